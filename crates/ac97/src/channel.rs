@@ -62,7 +62,7 @@ impl Channel {
             && self.control & !CONTROL == 0
     }
 
-    fn runs(&self) -> bool {
+    fn is_running(&self) -> bool {
         self.control & RUN != 0 && self.status & HALTED == 0
     }
 
@@ -151,9 +151,9 @@ impl Channel {
 
     /// Returns when the current buffer ends.
     pub(crate) fn next_deadline(&self, rate: u32, width: u16) -> Option<u64> {
-        let since = self.since.filter(|_| self.runs())?;
+        let since = self.since.filter(|_| self.is_running())?;
         let end = self.frames.saturating_add(self.frames_left(width));
-        Some(since.saturating_add(time_of(end, rate)))
+        Some(since.saturating_add(frames_to_ns(end, rate)))
     }
 
     fn frames_left(&self, width: u16) -> u64 {
@@ -169,7 +169,7 @@ impl Channel {
         memory: &M,
         mut transfer: impl FnMut(&Piece),
     ) {
-        if !self.runs() {
+        if !self.is_running() {
             return;
         }
         let since = *self.since.get_or_insert(now);
@@ -186,7 +186,7 @@ impl Channel {
                 transfer(&Piece {
                     address: GuestAddress(self.address.into()),
                     samples,
-                    at: since.saturating_add(time_of(self.frames, rate)),
+                    at: since.saturating_add(frames_to_ns(self.frames, rate)),
                     continues: self.frames > 0,
                 });
                 self.frames += frames;
@@ -237,7 +237,7 @@ fn frames_in(ns: u64, rate: u32) -> u64 {
 }
 
 /// Returns the first time at which `frames` frames are complete.
-fn time_of(frames: u64, rate: u32) -> u64 {
+fn frames_to_ns(frames: u64, rate: u32) -> u64 {
     let ns = (u128::from(frames) * NS).div_ceil(rate.into());
     u64::try_from(ns).unwrap_or(u64::MAX)
 }

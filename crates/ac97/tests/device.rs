@@ -10,16 +10,18 @@ fn memory(buffers: u32, samples: u32) -> GuestMemoryMmap {
     for index in 0..buffers {
         let (descriptor, place) = (0x1000 + 8 * index, 0x2000 + 0x1000 * index);
         let entry = [place, samples | INTERRUPTS];
-        memory.write_obj(entry, at(descriptor)).unwrap();
+        memory.write_obj(entry, guest_address(descriptor)).unwrap();
         for sample in 0..samples {
             let value = i16::try_from(1 + 100 * index + sample).unwrap();
-            memory.write_obj(value, at(place + 2 * sample)).unwrap();
+            memory
+                .write_obj(value, guest_address(place + 2 * sample))
+                .unwrap();
         }
     }
     memory
 }
 
-fn at(address: u32) -> GuestAddress {
+fn guest_address(address: u32) -> GuestAddress {
     GuestAddress(address.into())
 }
 
@@ -182,12 +184,18 @@ fn custom_rate_requires_variable_rate_mode() {
 fn microphone_records_silence() {
     let mut machine = Machine::new(memory(1, 96));
     for (engine, frames) in [(0, 48), (0x20, 96)] {
-        machine.memory.write_slice(&[7; 200], at(0x2000)).unwrap();
+        machine
+            .memory
+            .write_slice(&[7; 200], guest_address(0x2000))
+            .unwrap();
         machine.write(engine, &0x1000_u32.to_le_bytes());
         machine.write(engine + 0xb, &[RUN]);
         assert_eq!(machine.wait(), frames * 1_000_000 / 48);
         let mut samples = [1; 200];
-        machine.memory.read_slice(&mut samples, at(0x2000)).unwrap();
+        machine
+            .memory
+            .read_slice(&mut samples, guest_address(0x2000))
+            .unwrap();
         assert_eq!((samples[..192].iter().max(), samples[192]), (Some(&0), 7));
     }
     assert_eq!(machine.card.take_played(), []);
@@ -241,7 +249,7 @@ fn hostile_descriptor_lists_terminate() {
     let mut machine = Machine::new(memory(1, 96));
     machine
         .memory
-        .write_obj([u32::MAX, 0xffff], at(0x1000))
+        .write_obj([u32::MAX, 0xffff], guest_address(0x1000))
         .unwrap();
     machine.start(0);
     machine.wait();

@@ -15,7 +15,7 @@ use kvm_ioctls::{Kvm, VmFd};
 /// line.
 fn send(vm: &VmFd, ioapic: &mut IoApic) {
     ioapic.send_pending_writes(|address, data| {
-        let [low, high] = halves(address);
+        let [low, high] = split_into_dwords(address);
         let message = kvm_msi {
             address_lo: low,
             address_hi: high,
@@ -36,7 +36,7 @@ fn route(vm: &VmFd, ioapic: &IoApic) -> Result<(), Box<dyn std::error::Error>> {
             type_: KVM_IRQ_ROUTING_MSI,
             ..Default::default()
         };
-        [entry.u.msi.address_lo, entry.u.msi.address_hi] = halves(address);
+        [entry.u.msi.address_lo, entry.u.msi.address_hi] = split_into_dwords(address);
         entry.u.msi.data = data;
         Some(entry)
     };
@@ -45,7 +45,7 @@ fn route(vm: &VmFd, ioapic: &IoApic) -> Result<(), Box<dyn std::error::Error>> {
     Ok(vm.set_gsi_routing(&routes)?)
 }
 
-fn halves(address: u64) -> [u32; 2] {
+fn split_into_dwords(address: u64) -> [u32; 2] {
     let [a, b, c, d, e, f, g, h] = address.to_le_bytes();
     [[a, b, c, d], [e, f, g, h]].map(u32::from_le_bytes)
 }

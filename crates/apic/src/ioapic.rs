@@ -4,7 +4,7 @@
 //! (version 0x20 with the EOI register).
 
 use crate::message::{DeliveryMode, Destination, Message, Shorthand, Trigger};
-use crate::{InvalidState, check};
+use crate::{InvalidState, ensure_valid_field};
 
 /// The register set of a chip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl IoApic {
     #[must_use]
     pub fn new(id: u8, version: IoApicVersion) -> Self {
         assert!(id < 16, "an I/O APIC id has four bits, not {id}");
-        Self::with(IoApicState {
+        Self::from_registers(IoApicState {
             version,
             id,
             select: 0,
@@ -81,7 +81,7 @@ impl IoApic {
         })
     }
 
-    fn with(s: IoApicState) -> Self {
+    fn from_registers(s: IoApicState) -> Self {
         Self {
             s,
             reads: [0; 4],
@@ -119,7 +119,7 @@ impl IoApic {
     /// a level-triggered pin set, and the pin waits for the end of the interrupt. An entry with the
     /// reserved delivery mode sends nothing.
     pub fn send_pending(&mut self, mut send: impl FnMut(&Message) -> bool) {
-        self.send_entries(|entry| Some(send(&message_of(entry)?)));
+        self.send_entries(|entry| Some(send(&entry_to_message(entry)?)));
     }
 
     /// Like [`send_pending`](Self::send_pending), but passes each message to `send` as an MSI
@@ -127,7 +127,7 @@ impl IoApic {
     /// hypervisor's local APICs or an interrupt remapping unit.
     pub fn send_pending_writes(&mut self, mut send: impl FnMut(u64, u32) -> bool) {
         self.send_entries(|entry| {
-            let (address, data) = write_of(entry);
+            let (address, data) = entry_to_msi_write(entry);
             Some(send(address, data))
         });
     }
@@ -142,7 +142,7 @@ impl IoApic {
     #[must_use]
     pub fn msi(&self, pin: u8) -> Option<(u64, u32)> {
         let entry = self.s.redirection[usize::from(pin)];
-        (entry & RTE_MASKED == 0).then(|| write_of(entry))
+        (entry & RTE_MASKED == 0).then(|| entry_to_msi_write(entry))
     }
 
     /// Like [`msi`](Self::msi), for level-triggered pins only, but also while they are masked: a
@@ -154,7 +154,7 @@ impl IoApic {
     #[must_use]
     pub fn level_msi(&self, pin: u8) -> Option<(u64, u32)> {
         let entry = self.s.redirection[usize::from(pin)];
-        is_level(entry).then(|| write_of(entry))
+        is_level(entry).then(|| entry_to_msi_write(entry))
     }
 
     /// Calls `send` with the redirection entry of each pending pin. `send` returns whether the
@@ -266,7 +266,7 @@ impl IoApic {
                 u32::from(Self::PINS - 1) << 16 | version
             }
             select => match table_index(select) {
-                Some((pin, half)) => halves(self.s.redirection[pin])[half],
+                Some((pin, half)) => split_into_dwords(self.s.redirection[pin])[half],
                 None => 0,
             },
         }
@@ -281,7 +281,7 @@ impl IoApic {
             return;
         };
         let old = self.s.redirection[pin];
-        let mut parts = halves(old);
+        let mut parts = split_into_dwords(old);
         parts[half] = value;
         let mut entry = u64::from(parts[1]) << 32 | u64::from(parts[0]);
         entry = entry & self.s.version.writable() | old & RTE_REMOTE_IRR;
@@ -311,7 +311,7 @@ impl TryFrom<IoApicState> for IoApic {
     type Error = InvalidState;
 
     fn try_from(s: IoApicState) -> Result<Self, InvalidState> {
-        let ok = |valid, field| check(valid, "I/O APIC", field);
+        let ok = |valid, field| ensure_valid_field(valid, "I/O APIC", field);
         ok(s.id < 16, "id")?;
         ok(s.lines >> Self::PINS == 0, "lines")?;
         ok(s.pending >> Self::PINS == 0, "pending")?;
@@ -320,7 +320,7 @@ impl TryFrom<IoApicState> for IoApic {
                 && (is_level(entry) || entry & RTE_REMOTE_IRR == 0)
         };
         ok(s.redirection.iter().all(legal), "redirection")?;
-        Ok(Self::with(s))
+        Ok(Self::from_registers(s))
     }
 }
 
@@ -334,7 +334,7 @@ impl vm_device::MutDeviceMmio for IoApic {
     }
 }
 
-fn message_of(entry: u64) -> Option<Message> {
+fn entry_to_message(entry: u64) -> Option<Message> {
     let [vector, mode, .., destination] = entry.to_le_bytes();
     let delivery = DeliveryMode::from_bits(mode)?;
     let level = is_level(entry);
@@ -349,7 +349,7 @@ fn message_of(entry: u64) -> Option<Message> {
 
 /// Converts a redirection entry to an MSI address and data. In both entry formats, bits 63:48
 /// become address bits 19:4, and bit 11 becomes address bit 2.
-fn write_of(entry: u64) -> (u64, u32) {
+fn entry_to_msi_write(entry: u64) -> (u64, u32) {
     let address = MSI_RANGE | entry >> 48 << 4 | (entry >> 11 & 1) << 2;
     let level = if is_level(entry) { MSI_LEVEL_ASSERT } else { 0 };
     let [vector, mode, ..] = entry.to_le_bytes();
@@ -369,7 +369,7 @@ fn is_level(entry: u64) -> bool {
 }
 
 /// The low and high double word.
-fn halves(entry: u64) -> [u32; 2] {
+fn split_into_dwords(entry: u64) -> [u32; 2] {
     let [a, b, c, d, e, f, g, h] = entry.to_le_bytes();
     [
         u32::from_le_bytes([a, b, c, d]),
@@ -418,7 +418,7 @@ mod tests {
     use super::*;
 
     fn set_entry(ioapic: &mut IoApic, pin: u8, entry: u64) {
-        let [low, high] = halves(entry);
+        let [low, high] = split_into_dwords(entry);
         for (select, value) in [(0x11 + 2 * pin, high), (0x10 + 2 * pin, low)] {
             ioapic.write(IOREGSEL, &u32::from(select).to_le_bytes());
             ioapic.write(IOWIN, &value.to_le_bytes());
@@ -433,7 +433,7 @@ mod tests {
     }
 
     /// Sends and accepts everything that is pending, and returns the single message.
-    fn sent(ioapic: &mut IoApic) -> Option<Message> {
+    fn deliver_single_message(ioapic: &mut IoApic) -> Option<Message> {
         let mut messages = Vec::new();
         ioapic.send_pending(|message| {
             messages.push(*message);
@@ -474,15 +474,15 @@ mod tests {
         set_entry(&mut ioapic, 4, 0x0300_0000_0000_0834);
         ioapic.set_line(4, true);
         ioapic.set_line(4, true);
-        let message = sent(&mut ioapic).unwrap();
+        let message = deliver_single_message(&mut ioapic).unwrap();
         assert_eq!(
             (message.vector, message.destination),
             (0x34, Destination::Logical(3))
         );
-        assert_eq!(sent(&mut ioapic), None);
+        assert_eq!(deliver_single_message(&mut ioapic), None);
         ioapic.set_line(4, false);
         ioapic.set_line(4, true);
-        assert!(sent(&mut ioapic).is_some());
+        assert!(deliver_single_message(&mut ioapic).is_some());
     }
 
     #[test]
@@ -503,7 +503,7 @@ mod tests {
         assert_eq!(register(&mut ioapic, 0x1a), 0xc805, "remote IRR");
         assert_eq!(
             crate::msi_message(writes[0].0, writes[0].1),
-            message_of(0x0300_0000_0000_0934)
+            entry_to_message(0x0300_0000_0000_0934)
         );
     }
 
@@ -512,7 +512,7 @@ mod tests {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         ioapic.set_line(4, true);
         set_entry(&mut ioapic, 4, 0x34);
-        assert_eq!(sent(&mut ioapic), None);
+        assert_eq!(deliver_single_message(&mut ioapic), None);
     }
 
     #[test]
@@ -520,17 +520,20 @@ mod tests {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 9, 0x8039);
         ioapic.set_line(9, true);
-        assert_eq!(sent(&mut ioapic).unwrap().trigger, Trigger::Level);
+        assert_eq!(
+            deliver_single_message(&mut ioapic).unwrap().trigger,
+            Trigger::Level
+        );
         assert_eq!(register(&mut ioapic, 0x22) & 0x4000, 0x4000, "remote IRR");
         ioapic.set_line(9, true);
-        assert_eq!(sent(&mut ioapic), None);
+        assert_eq!(deliver_single_message(&mut ioapic), None);
         ioapic.end_of_interrupt(0x38);
-        assert_eq!(sent(&mut ioapic), None, "another vector");
+        assert_eq!(deliver_single_message(&mut ioapic), None, "another vector");
         ioapic.end_of_interrupt(0x39);
-        assert!(sent(&mut ioapic).is_some());
+        assert!(deliver_single_message(&mut ioapic).is_some());
         ioapic.set_line(9, false);
         ioapic.end_of_interrupt(0x39);
-        assert_eq!(sent(&mut ioapic), None);
+        assert_eq!(deliver_single_message(&mut ioapic), None);
     }
 
     #[test]
@@ -541,7 +544,7 @@ mod tests {
         ioapic.send_pending(|_| false);
         assert_eq!(register(&mut ioapic, 0x22) & 0x4000, 0);
         set_entry(&mut ioapic, 9, 0x803a);
-        assert_eq!(sent(&mut ioapic).unwrap().vector, 0x3a);
+        assert_eq!(deliver_single_message(&mut ioapic).unwrap().vector, 0x3a);
     }
 
     #[test]
@@ -549,9 +552,9 @@ mod tests {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 9, 0x1_8039);
         ioapic.set_line(9, true);
-        assert_eq!(sent(&mut ioapic), None);
+        assert_eq!(deliver_single_message(&mut ioapic), None);
         set_entry(&mut ioapic, 9, 0x8039);
-        assert!(sent(&mut ioapic).is_some());
+        assert!(deliver_single_message(&mut ioapic).is_some());
     }
 
     #[test]
@@ -559,10 +562,10 @@ mod tests {
         let mut ioapic = IoApic::new(0, IoApicVersion::V11);
         set_entry(&mut ioapic, 9, 0x8039);
         ioapic.set_line(9, true);
-        sent(&mut ioapic);
+        deliver_single_message(&mut ioapic);
         set_entry(&mut ioapic, 9, 0x1_0039);
         set_entry(&mut ioapic, 9, 0x8039);
-        assert!(sent(&mut ioapic).is_some());
+        assert!(deliver_single_message(&mut ioapic).is_some());
     }
 
     #[test]
@@ -571,9 +574,9 @@ mod tests {
             let mut ioapic = IoApic::new(0, version);
             set_entry(&mut ioapic, 9, 0x8039);
             ioapic.set_line(9, true);
-            sent(&mut ioapic);
+            deliver_single_message(&mut ioapic);
             ioapic.write(EOI, &0x39u32.to_le_bytes());
-            assert_eq!(sent(&mut ioapic).is_some(), again);
+            assert_eq!(deliver_single_message(&mut ioapic).is_some(), again);
         }
     }
 

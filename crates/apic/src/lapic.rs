@@ -13,7 +13,7 @@ mod vmm;
 pub use timer::TimerState;
 
 use crate::message::{DeliveryMode, Destination, Message, Trigger};
-use crate::{InvalidState, check};
+use crate::{InvalidState, ensure_valid_field};
 use registers::*;
 use timer::Timebase;
 
@@ -224,7 +224,7 @@ impl LocalApic {
     ///
     /// Like [`new`](Self::new).
     pub fn restore(config: LocalApicConfig, s: LapicState) -> Result<Self, InvalidState> {
-        let ok = |valid, field| check(valid, "local APIC", field);
+        let ok = |valid, field| ensure_valid_field(valid, "local APIC", field);
         let mut lapic = Self::new(config);
         ok(lapic.is_legal_base(s.apic_base), "apic_base")?;
         ok(!config.x2apic || s.xapic_id == lapic.s.xapic_id, "xapic_id")?;
@@ -250,7 +250,7 @@ impl LocalApic {
             return;
         }
         self.s.now = now;
-        let mode = timer::mode_of(self.s.lvt[TIMER]);
+        let mode = timer::lvt_timer_mode(self.s.lvt[TIMER]);
         let at = self.timebase();
         if self.s.timer.expire(mode, at) {
             self.timer_expired();
@@ -266,13 +266,13 @@ impl LocalApic {
         }
         self.s
             .timer
-            .deadline(timer::mode_of(self.s.lvt[TIMER]), self.timebase())
+            .deadline(timer::lvt_timer_mode(self.s.lvt[TIMER]), self.timebase())
     }
 
     /// The mode selected by `IA32_APIC_BASE`.
     #[must_use]
     pub fn mode(&self) -> LapicMode {
-        mode_of(self.s.apic_base)
+        decode_lapic_mode(self.s.apic_base)
     }
 
     /// The address of the register page, in xAPIC mode.
@@ -313,7 +313,7 @@ impl LocalApic {
     /// The processor priority (SDM 11.8.3.1).
     #[must_use]
     pub fn processor_priority(&self) -> u8 {
-        let serving = highest(&self.s.isr).unwrap_or(0) & 0xf0;
+        let serving = highest_set_vector(&self.s.isr).unwrap_or(0) & 0xf0;
         if self.s.tpr & 0xf0 >= serving {
             self.s.tpr
         } else {
@@ -330,7 +330,7 @@ impl LocalApic {
         if self.mode() == LapicMode::Disabled {
             return None;
         }
-        highest(&self.s.irr)
+        highest_set_vector(&self.s.irr)
             .filter(|vector| vector & 0xf0 > self.processor_priority() & 0xf0)
             .map(Pending::Vector)
     }
@@ -507,7 +507,7 @@ impl LocalApic {
 
     /// Ends the in-service interrupt with the highest priority.
     fn end_of_interrupt(&mut self) -> Option<Output> {
-        let vector = highest(&self.s.isr)?;
+        let vector = highest_set_vector(&self.s.isr)?;
         clear(&mut self.s.isr, vector);
         if !contains(&self.s.tmr, vector) {
             return None;
@@ -565,7 +565,7 @@ fn reset_registers(s: &mut LapicState) {
     s.external = false;
 }
 
-fn mode_of(apic_base: u64) -> LapicMode {
+fn decode_lapic_mode(apic_base: u64) -> LapicMode {
     match (apic_base & BASE_ENABLED != 0, apic_base & BASE_X2APIC != 0) {
         (false, _) => LapicMode::Disabled,
         (true, false) => LapicMode::XApic,
@@ -584,7 +584,7 @@ fn new_counters() -> LapicCounters {
     }
 }
 
-fn highest(vectors: &[u32; 8]) -> Option<u8> {
+fn highest_set_vector(vectors: &[u32; 8]) -> Option<u8> {
     // Return early for an empty register, which is the common case for IRR and ISR.
     if *vectors == [0; 8] {
         return None;

@@ -30,7 +30,11 @@ pub struct InvalidState {
     pub field: &'static str,
 }
 
-fn check(valid: bool, device: &'static str, field: &'static str) -> Result<(), InvalidState> {
+fn ensure_valid_field(
+    valid: bool,
+    device: &'static str,
+    field: &'static str,
+) -> Result<(), InvalidState> {
     if valid {
         Ok(())
     } else {

@@ -120,8 +120,9 @@ impl VirtualApic {
     /// The exit, if the processor cannot handle the read itself.
     pub fn read(&self, number: u8) -> Result<u32, ApicExit> {
         let number = number & 63;
-        let shadowed = number == TPR && self.has(VirtualApicControls::TPR_SHADOW);
-        let answered = shadowed || self.has(VirtualApicControls::REGISTERS) && is_readable(number);
+        let shadowed = number == TPR && self.has_control(VirtualApicControls::TPR_SHADOW);
+        let answered =
+            shadowed || self.has_control(VirtualApicControls::REGISTERS) && is_readable(number);
         if answered {
             Ok(self.register(number))
         } else {
@@ -140,11 +141,11 @@ impl VirtualApic {
     /// The exit, before or after the instruction.
     pub fn write(&mut self, number: u8, value: u64) -> Result<(), ApicExit> {
         let number = number & 63;
-        let delivers = self.has(VirtualApicControls::DELIVERY);
+        let delivers = self.has_control(VirtualApicControls::DELIVERY);
         let [low, ..] = value.to_le_bytes();
         let word = u32::try_from(value & 0xffff_ffff).expect("masked");
         match number {
-            TPR if self.has(VirtualApicControls::TPR_SHADOW) => {
+            TPR if self.has_control(VirtualApicControls::TPR_SHADOW) => {
                 self.set_register(TPR, u32::from(low));
                 self.tpr_written()
             }
@@ -152,21 +153,25 @@ impl VirtualApic {
                 self.set_register(EOI, 0);
                 self.end_of_interrupt()
             }
-            SELF_IPI if delivers && self.has(VirtualApicControls::X2APIC) => {
+            SELF_IPI if delivers && self.has_control(VirtualApicControls::X2APIC) => {
                 self.request(low);
                 Ok(())
             }
-            ICR_LOW if delivers && is_self_ipi(word) && !self.has(VirtualApicControls::X2APIC) => {
+            ICR_LOW
+                if delivers
+                    && is_self_ipi(word)
+                    && !self.has_control(VirtualApicControls::X2APIC) =>
+            {
                 self.set_register(ICR_LOW, word);
                 self.request(low);
                 Ok(())
             }
-            _ if self.has(VirtualApicControls::X2APIC) => Err(intercepted(number)),
-            ICR_HIGH if self.has(VirtualApicControls::REGISTERS) => {
+            _ if self.has_control(VirtualApicControls::X2APIC) => Err(intercepted(number)),
+            ICR_HIGH if self.has_control(VirtualApicControls::REGISTERS) => {
                 self.set_register(number, word & 0xff00_0000);
                 Ok(())
             }
-            _ if self.has(VirtualApicControls::REGISTERS) && is_writable(number) => {
+            _ if self.has_control(VirtualApicControls::REGISTERS) && is_writable(number) => {
                 self.set_register(number, word);
                 Err(ApicExit::Written { register: number })
             }
@@ -180,7 +185,7 @@ impl VirtualApic {
         if vector < 16 {
             return;
         }
-        self.registers[word_of(IRR, vector)] |= 1 << (vector % 32);
+        self.registers[vector_word_index(IRR, vector)] |= 1 << (vector % 32);
         self.requested = self.requested.max(vector);
     }
 
@@ -200,17 +205,17 @@ impl VirtualApic {
     #[must_use]
     pub fn recognized(&self) -> Option<u8> {
         let urgent = self.requested >> 4 > self.priority() >> 4;
-        (urgent && self.has(VirtualApicControls::DELIVERY)).then_some(self.requested)
+        (urgent && self.has_control(VirtualApicControls::DELIVERY)).then_some(self.requested)
     }
 
     /// Delivers the recognized interrupt without an exit (SDM 30.2.2).
     pub fn deliver(&mut self) -> Option<u8> {
         let vector = self.recognized()?;
-        self.registers[word_of(ISR, vector)] |= 1 << (vector % 32);
+        self.registers[vector_word_index(ISR, vector)] |= 1 << (vector % 32);
         self.serving = vector;
         self.set_register(PPR, u32::from(vector & 0xf0));
-        self.registers[word_of(IRR, vector)] &= !(1 << (vector % 32));
-        self.requested = self.highest(IRR);
+        self.registers[vector_word_index(IRR, vector)] &= !(1 << (vector % 32));
+        self.requested = self.highest_set_vector(IRR);
         Some(vector)
     }
 
@@ -222,7 +227,7 @@ impl VirtualApic {
 
     /// TPR virtualization (SDM 30.1.2).
     fn tpr_written(&mut self) -> Result<(), ApicExit> {
-        if self.has(VirtualApicControls::DELIVERY) {
+        if self.has_control(VirtualApicControls::DELIVERY) {
             self.virtualize_ppr();
             return Ok(());
         }
@@ -247,8 +252,8 @@ impl VirtualApic {
     /// EOI virtualization (SDM 30.1.4).
     fn end_of_interrupt(&mut self) -> Result<(), ApicExit> {
         let vector = self.serving;
-        self.registers[word_of(ISR, vector)] &= !(1 << (vector % 32));
-        self.serving = self.highest(ISR);
+        self.registers[vector_word_index(ISR, vector)] &= !(1 << (vector % 32));
+        self.serving = self.highest_set_vector(ISR);
         self.virtualize_ppr();
         if self.eoi_exit[usize::from(vector / 64)] >> (vector % 64) & 1 != 0 {
             return Err(ApicExit::EoiInduced { vector });
@@ -256,7 +261,7 @@ impl VirtualApic {
         Ok(())
     }
 
-    fn highest(&self, first: u8) -> u8 {
+    fn highest_set_vector(&self, first: u8) -> u8 {
         let words = &self.registers[usize::from(first)..][..8];
         let found = (0u8..8).zip(words).rev().find(|(_, bits)| **bits != 0);
         found.map_or(0, |(word, bits)| {
@@ -264,13 +269,13 @@ impl VirtualApic {
         })
     }
 
-    fn has(&self, control: VirtualApicControls) -> bool {
+    fn has_control(&self, control: VirtualApicControls) -> bool {
         self.controls.contains(control)
     }
 }
 
 /// Returns the word of a 256-bit register, starting at `first`, that contains `vector`.
-fn word_of(first: u8, vector: u8) -> usize {
+fn vector_word_index(first: u8, vector: u8) -> usize {
     usize::from(first + vector / 32)
 }
 

@@ -26,7 +26,7 @@ fn local_apic() -> LocalApic {
     })
 }
 
-fn all() -> VirtualApicControls {
+fn all_controls() -> VirtualApicControls {
     VirtualApicControls::TPR_SHADOW | VirtualApicControls::REGISTERS | VirtualApicControls::DELIVERY
 }
 
@@ -59,7 +59,7 @@ fn message(vector: u8, trigger: Trigger) -> Message {
     }
 }
 
-fn word(lapic: &mut LocalApic, register: u8) -> u32 {
+fn read_register(lapic: &mut LocalApic, register: u8) -> u32 {
     let mut bytes = [0; 4];
     lapic.read(u64::from(register) * 16, &mut bytes);
     u32::from_le_bytes(bytes)
@@ -68,7 +68,7 @@ fn word(lapic: &mut LocalApic, register: u8) -> u32 {
 proptest! {
     #[test]
     fn virtual_apic_page_matches_lapic(steps in prop::collection::vec(step(), 1..200)) {
-        let (mut lapic, mut page) = (local_apic(), VirtualApic::new(all()));
+        let (mut lapic, mut page) = (local_apic(), VirtualApic::new(all_controls()));
         let mut level_of = [false; 256];
         for step in steps {
             match step {
@@ -106,7 +106,9 @@ proptest! {
                 }
             }
             for number in (ISR..ISR + 8).chain(IRR..IRR + 8).chain([TPR, PPR]) {
-                prop_assert_eq!(page.register(number), word(&mut lapic, number), "{:#x}", number);
+                prop_assert_eq!(
+                    page.register(number), read_register(&mut lapic, number), "{:#x}", number
+                );
             }
             let pending = lapic.pending();
             prop_assert_eq!(page.recognized().map(Pending::Vector), pending);
@@ -135,8 +137,8 @@ fn tpr_threshold_exits_only_without_virtual_delivery() {
 }
 
 #[test]
-fn only_plain_self_ipis_avoid_exits() {
-    let mut page = VirtualApic::new(all());
+fn only_fixed_edge_triggered_self_ipis_avoid_vm_exits() {
+    let mut page = VirtualApic::new(all_controls());
     let written = Err(ApicExit::Written { register: ICR_LOW });
     // NMI, level trigger, another shorthand, invalid vectors.
     for low in [
@@ -154,7 +156,7 @@ fn only_plain_self_ipis_avoid_exits() {
 
 #[test]
 fn ppr_and_current_count_bypass_apic_page() {
-    let page = VirtualApic::new(all());
+    let page = VirtualApic::new(all_controls());
     for register in [PPR, 0x39] {
         let exit = ApicExit::Access {
             register,
@@ -166,7 +168,7 @@ fn ppr_and_current_count_bypass_apic_page() {
 }
 
 #[test]
-fn one_notification_is_outstanding_at_a_time() {
+fn posting_sends_no_notification_while_one_is_outstanding() {
     let to = PostedNotification {
         vector: 0xf2,
         destination: 3,

@@ -77,7 +77,7 @@ proptest! {
 }
 
 #[test]
-fn full_cache_writes_back_and_bounds_are_checked() {
+fn full_write_cache_flushes_oldest_sectors_and_out_of_range_io_fails() {
     let mut disk = CrashDisk::new(vec![0; 4 * SECTOR]).room(2);
     disk.write(0, &[1; 3 * SECTOR]).unwrap();
     assert_eq!(
@@ -92,7 +92,7 @@ fn full_cache_writes_back_and_bounds_are_checked() {
 }
 
 #[test]
-fn blocks_do_not_tear() {
+fn crash_never_tears_a_write_within_one_block() {
     let mut disk = CrashDisk::new(vec![0; 8 * SECTOR]).block(4);
     // Write half of the first block and all of the second, and then overwrite one sector of the
     // first block.

@@ -51,7 +51,7 @@ impl JoinInterval {
     }
 
     /// Returns the same range from the perspective of the second stream.
-    fn reversed(self) -> Self {
+    fn with_sides_swapped(self) -> Self {
         Self {
             lower: self.upper.saturating_neg(),
             upper: self.lower.saturating_neg(),
@@ -103,7 +103,7 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
                 context.ensure_timer_by(within.end(time));
             }
             Err(right) => {
-                let within = within.reversed();
+                let within = within.with_sides_swapped();
                 let pair = |left: &L| Joined::Both(left.clone(), right.clone());
                 let paired = emit_pairs(&mut self.left, within.matching_times(time), context, pair);
                 insert(&mut self.right, time, right, paired);
@@ -115,7 +115,12 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
     /// Removes the records that can no longer be matched.
     pub(crate) fn expire(&mut self, within: JoinInterval, context: &mut Context<'_, Joined<L, R>>) {
         let left = evict_expired(&mut self.left, within, context, Joined::Left);
-        let right = evict_expired(&mut self.right, within.reversed(), context, Joined::Right);
+        let right = evict_expired(
+            &mut self.right,
+            within.with_sides_swapped(),
+            context,
+            Joined::Right,
+        );
         match left.into_iter().chain(right).min() {
             Some(next) => context.ensure_timer_by(next),
             None => context.clear(),

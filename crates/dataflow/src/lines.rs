@@ -48,7 +48,7 @@ impl Lines {
     /// is opened at the first read.
     #[must_use]
     pub fn of(path: &Path) -> Self {
-        Self::until(path, ReadLimit::End)
+        Self::with_read_limit(path, ReadLimit::End)
     }
 
     /// Creates a source that follows a growing file. At the end of the file, the source waits for
@@ -72,7 +72,7 @@ impl Lines {
     /// be missing, the source reports this through [`on_warning`](Self::on_warning).
     #[must_use]
     pub fn follow(path: &Path) -> Self {
-        Self::until(path, ReadLimit::Stopped)
+        Self::with_read_limit(path, ReadLimit::Stopped)
     }
 
     /// Like [`follow`](Self::follow), but starts at the compressed rotated file `old`, and then
@@ -95,17 +95,17 @@ impl Lines {
     /// [`Job::pause_at_end`](crate::Job::pause_at_end).
     #[must_use]
     pub fn available_now(path: &Path) -> Self {
-        Self::until(path, ReadLimit::Now)
+        Self::with_read_limit(path, ReadLimit::Now)
     }
 
     /// Like [`available_now`](Self::available_now), but also emits an unterminated last line. Use
     /// this for the final run over a log that is no longer being written.
     #[must_use]
     pub fn complete(path: &Path) -> Self {
-        Self::until(path, ReadLimit::Complete)
+        Self::with_read_limit(path, ReadLimit::Complete)
     }
 
-    fn until(path: &Path, until: ReadLimit) -> Self {
+    fn with_read_limit(path: &Path, until: ReadLimit) -> Self {
         Self {
             log: Log::new(path, until),
             lossy: false,
@@ -158,7 +158,7 @@ impl Lines {
         let format = self.log.format();
         let skip = if begin == 0 { format.begin() } else { 0 };
         let line = &self.log.line()[skip..];
-        text(format, line, begin + skip as u64, self.lossy).map(Some)
+        decode_text_line(format, line, begin + skip as u64, self.lossy).map(Some)
     }
 }
 
@@ -171,7 +171,7 @@ impl ByteLines {
 
 /// Decodes a line and strips its line ending. `offset` is the line's position in the file, for
 /// error messages.
-fn text(format: Format, line: &[u8], offset: u64, lossy: bool) -> io::Result<String> {
+fn decode_text_line(format: Format, line: &[u8], offset: u64, lossy: bool) -> io::Result<String> {
     if lossy {
         return Ok(format.line_lossy(line).into_owned());
     }
@@ -206,7 +206,7 @@ macro_rules! source {
                         None => break,
                     }
                 }
-                Ok(match (records.is_empty(), self.log.until()) {
+                Ok(match (records.is_empty(), self.log.read_limit()) {
                     (false, _) => Poll::Emitted,
                     (true, ReadLimit::Stopped) => Poll::Idle,
                     (true, ReadLimit::Now | ReadLimit::Complete | ReadLimit::End) => Poll::Ended,

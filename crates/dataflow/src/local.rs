@@ -149,7 +149,7 @@ impl<'a> Attempt<'a> {
         let now = outcome.steps;
         let notes = match &recovered.manifest {
             Some(manifest) => recovery::adapt_snapshot(job, storage, manifest)?.notes,
-            None => JobMetadata::of(job),
+            None => JobMetadata::from_job(job),
         };
         let coordinator = Coordinator::new(
             schedule,
@@ -288,10 +288,10 @@ impl<'a> Attempt<'a> {
         let actions: Vec<_> = self.coordinator.actions().collect();
         for action in actions {
             match action {
-                Action::Initiate(id) => self.all(|task, now| task.initiate(now, id))?,
+                Action::Initiate(id) => self.for_each_task(|task, now| task.initiate(now, id))?,
                 Action::Abort(id) => {
                     self.persister.aborted(id);
-                    self.all(|task, now| task.abort(now, id))?;
+                    self.for_each_task(|task, now| task.abort(now, id))?;
                 }
                 Action::Write { id, name, bytes } => {
                     let Ok(()) = self.storage.put(&name, &bytes);
@@ -301,7 +301,7 @@ impl<'a> Attempt<'a> {
                     self.last = Some(id);
                     self.outcome.completed += 1;
                     self.persister.completed(id);
-                    self.all(|task, now| task.completed(now, id))?;
+                    self.for_each_task(|task, now| task.completed(now, id))?;
                 }
                 Action::Rebase(id) => {
                     let task = self.tasks.iter_mut().find(|task| task.id() == id);
@@ -316,7 +316,7 @@ impl<'a> Attempt<'a> {
         Ok(())
     }
 
-    fn all(
+    fn for_each_task(
         &mut self,
         mut f: impl FnMut(&mut Task, u64) -> Result<(), TaskError>,
     ) -> Result<(), TaskError> {
@@ -336,7 +336,7 @@ impl<'a> Attempt<'a> {
         let finished = self.tasks.iter().all(Task::is_finished);
         if !finished {
             if self.tasks.iter().all(|task| !task.is_reading()) {
-                self.all(Task::close_cycles)?;
+                self.for_each_task(Task::close_cycles)?;
             }
             return Ok(false);
         }

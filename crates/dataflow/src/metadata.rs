@@ -24,7 +24,7 @@ pub(crate) struct JobMetadata {
 }
 
 impl JobMetadata {
-    pub(crate) fn of(job: &Job) -> Self {
+    pub(crate) fn from_job(job: &Job) -> Self {
         Self {
             operators: job.descriptors().to_vec(),
             parameters: job.parameters().collect(),

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::metadata::JobMetadata;
 use crate::output_state::{FormerOutput, OutputState, SinkState};
-use crate::state_assignment::{OperatorName, writer_of};
+use crate::state_assignment::{OperatorName, successor_sink_name};
 use crate::{Job, RestoreError, TaskError};
 
 /// An output that holds records of the job.
@@ -43,7 +43,7 @@ pub(crate) struct OutputHistory {
 }
 
 impl OutputHistory {
-    pub(crate) fn of(
+    pub(crate) fn from_snapshot(
         job: &Job,
         manifest: &Manifest,
         notes: &JobMetadata,
@@ -58,7 +58,8 @@ impl OutputHistory {
         {
             let sink = SinkState::from_bytes(&part.transactions, task.subtask)?;
             is_rollback = sink.snapshot != Some(manifest.id);
-            let operator = writer_of(job, notes, task.operator).ok_or(TaskError::Snapshot)?;
+            let operator =
+                successor_sink_name(job, notes, task.operator).ok_or(TaskError::Snapshot)?;
             former.extend(sink.former.into_iter().map(|old| (operator.clone(), old)));
             for state in sink.outputs {
                 if !state.is_empty() {
@@ -206,7 +207,7 @@ impl OutputHistory {
         Ok(JobMetadata {
             detached,
             former: self.former,
-            ..JobMetadata::of(job)
+            ..JobMetadata::from_job(job)
         })
     }
 

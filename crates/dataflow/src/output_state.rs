@@ -152,9 +152,9 @@ impl OutputState {
             .for_each(|bytes| prepared.update(bytes));
         let end = self.end();
         Ok(
-            if differs(output, self.checksum_start, self.committed, self.checksum)? {
+            if checksum_differs(output, self.checksum_start, self.committed, self.checksum)? {
                 Contents::CommittedDiffer
-            } else if differs(output, self.committed, end, prepared.finalize())? {
+            } else if checksum_differs(output, self.committed, end, prepared.finalize())? {
                 Contents::PreparedDiffer
             } else {
                 Contents::Consistent
@@ -163,7 +163,12 @@ impl OutputState {
     }
 }
 
-fn differs(output: &mut dyn Output, start: u64, end: u64, checksum: u32) -> io::Result<bool> {
+fn checksum_differs(
+    output: &mut dyn Output,
+    start: u64,
+    end: u64,
+    checksum: u32,
+) -> io::Result<bool> {
     let (mut hasher, mut buffer) = (Hasher::new(), Vec::new());
     for offset in (start..end).step_by(READ_BYTES) {
         let left = usize::try_from(end - offset).unwrap_or(usize::MAX);

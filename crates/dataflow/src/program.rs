@@ -85,7 +85,7 @@ impl Program {
             state: None,
             head,
         };
-        Stream::of(self.clone(), open_vertex)
+        Stream::from_open_vertex(self.clone(), open_vertex)
     }
 
     /// Builds the job graph.

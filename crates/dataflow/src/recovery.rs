@@ -82,7 +82,7 @@ pub(crate) fn adapt_snapshot<S: Storage>(
     let (_, notes) = read(own)?.ok_or(TaskError::Snapshot)?;
     let mut adapted = adapt_manifest(job, manifest, &notes)?;
 
-    let mut outputs = OutputHistory::of(job, manifest, &notes)?;
+    let mut outputs = OutputHistory::from_snapshot(job, manifest, &notes)?;
     let names = storage.names().map_err(unreadable)?;
     let ids = BTreeSet::from_iter(names.iter().filter_map(|name| Manifest::id_of(name)));
     // Resuming from an older snapshot because a newer one is damaged also counts as a rollback.
@@ -94,7 +94,7 @@ pub(crate) fn adapt_snapshot<S: Storage>(
         if let Some((other, notes)) = read(id)?
             && !notes.operators.is_empty()
         {
-            outputs.abandon(OutputHistory::of(job, &other, &notes)?);
+            outputs.abandon(OutputHistory::from_snapshot(job, &other, &notes)?);
         }
     }
     let notes = outputs.assign(job, &mut adapted)?;

@@ -21,7 +21,7 @@ pub(crate) fn key_partitioner<T, K: Hash>(
 ) -> KeyPartitioner<T> {
     Arc::new(move |records, owners, tasks| {
         for record in records {
-            let owner = owners.of(stable_hash(&key(&record)));
+            let owner = owners.owner_of_hash(stable_hash(&key(&record)));
             tasks[owner].push(record);
         }
     })
@@ -42,7 +42,7 @@ impl KeyGroupOwners {
         }
     }
 
-    fn of(&self, hash: u64) -> usize {
+    fn owner_of_hash(&self, hash: u64) -> usize {
         let group = usize::try_from(self.groups.of_hash(hash)).unwrap_or(0);
         self.tasks.get(group).copied().unwrap_or(0)
     }

@@ -78,7 +78,11 @@ pub(crate) struct OperatorName(pub(crate) String, pub(crate) u32);
 
 /// Returns the name of the sink in `job` that takes over the outputs of a snapshot's operator.
 /// Falls back to the name in the snapshot.
-pub(crate) fn writer_of(job: &Job, notes: &JobMetadata, operator: u32) -> Option<OperatorName> {
+pub(crate) fn successor_sink_name(
+    job: &Job,
+    notes: &JobMetadata,
+    operator: u32,
+) -> Option<OperatorName> {
     let current = job.descriptors();
     let before = if notes.operators.is_empty() {
         current
@@ -145,7 +149,7 @@ fn remap_watermarks(
     stored: &JobMetadata,
     manifest: &mut Manifest,
 ) -> Result<(), TaskError> {
-    let current = JobMetadata::of(job);
+    let current = JobMetadata::from_job(job);
     for (task, part) in &mut manifest.parts {
         let operator = current
             .operators

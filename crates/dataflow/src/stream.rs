@@ -59,7 +59,7 @@ pub(crate) struct OpenVertex<T> {
 }
 
 impl<T: Record> Stream<T> {
-    pub(crate) fn of(program: Program, open_vertex: OpenVertex<T>) -> Self {
+    pub(crate) fn from_open_vertex(program: Program, open_vertex: OpenVertex<T>) -> Self {
         Self {
             program,
             open_vertices: vec![open_vertex],
@@ -390,7 +390,7 @@ impl<T: Record> Stream<T> {
             state: None,
             head: Arc::new(|_, ports, head| Box::new(Chain::new(ports, head))),
         };
-        Self::of(program, open_vertex)
+        Self::from_open_vertex(program, open_vertex)
     }
 
     /// Returns the inputs of a task that receives the records of this stream.

@@ -66,7 +66,11 @@ impl<U> Context<'_, U> {
 
     /// Ensures that a timer fires at or before `time`.
     pub(crate) fn ensure_timer_by(&mut self, time: Time) {
-        if self.timers.iter().all(|other| time_of(*other) > time) {
+        if self
+            .timers
+            .iter()
+            .all(|other| timer_deadline(*other) > time)
+        {
             self.set_timer(time);
         }
     }
@@ -92,7 +96,7 @@ pub(crate) struct TimedState<V> {
 const DEFERRED_FLAG: Time = 1 << 63;
 
 /// Returns the time of a stored timer, without its [`DEFERRED_FLAG`] flag.
-fn time_of(timer: Time) -> Time {
+fn timer_deadline(timer: Time) -> Time {
     if timer == Time::MAX {
         timer
     } else {
@@ -101,7 +105,7 @@ fn time_of(timer: Time) -> Time {
 }
 
 fn fires_at(timer: Time, time: Time) -> bool {
-    time_of(timer) == time
+    timer_deadline(timer) == time
 }
 
 /// Maps each time to the keys that have a timer at that time. It is rebuilt from the keyed state on
@@ -187,7 +191,12 @@ where
             f(&mut state.value, &mut context);
             let clear = context.clear;
             if clear {
-                changes.extend(state.timers.drain(..).map(|timer| (time_of(timer), false)));
+                changes.extend(
+                    state
+                        .timers
+                        .drain(..)
+                        .map(|timer| (timer_deadline(timer), false)),
+                );
             }
             clear
         })?;
@@ -222,7 +231,7 @@ where
                     state
                         .timers
                         .iter_mut()
-                        .for_each(|timer| *timer = time_of(*timer));
+                        .for_each(|timer| *timer = timer_deadline(*timer));
                     state.timers.sort_unstable();
                 })?;
             self.due.entry(time).or_default().insert(key);
@@ -311,7 +320,7 @@ where
         keyed_state.restore(from)?;
         keyed_state.table.for_each(|key, state| {
             for timer in &state.timers {
-                let time = time_of(*timer);
+                let time = timer_deadline(*timer);
                 if *timer == time {
                     due.entry(time).or_default().insert(key.clone());
                 } else {

@@ -93,7 +93,7 @@ impl Watermarks {
     /// input. All inputs start at the overall minimum if the number of inputs does not match, or if
     /// an older snapshot stores a single watermark.
     pub(crate) fn restore(&mut self, bytes: &[u8]) -> Result<(), TaskError> {
-        let times = times(bytes)?;
+        let times = decode_watermarks(bytes)?;
         self.current = times.iter().copied().min().unwrap_or(0);
         let inputs = self.inputs.len();
         let same = inputs > 0 && times.len().is_multiple_of(inputs);
@@ -123,7 +123,7 @@ pub(crate) fn drop_future_watermarks(
     let Some(latest) = latest else {
         return Ok(bytes);
     };
-    let times = times(&bytes)?.into_iter();
+    let times = decode_watermarks(&bytes)?.into_iter();
     let times = times.map(|time| if time > latest { 0 } else { time });
     Ok(times.flat_map(Time::to_le_bytes).collect())
 }
@@ -131,10 +131,10 @@ pub(crate) fn drop_future_watermarks(
 /// Returns the minimum of the watermarks in `bytes`, which has the format that
 /// [`Watermarks::restore`] reads.
 pub(crate) fn min_watermark(bytes: &[u8]) -> Result<Time, TaskError> {
-    Ok(times(bytes)?.into_iter().min().unwrap_or(0))
+    Ok(decode_watermarks(bytes)?.into_iter().min().unwrap_or(0))
 }
 
-fn times(bytes: &[u8]) -> Result<Vec<Time>, TaskError> {
+fn decode_watermarks(bytes: &[u8]) -> Result<Vec<Time>, TaskError> {
     let (times, rest) = bytes.as_chunks();
     let times = times.iter().map(|time| match Time::from_le_bytes(*time) {
         // Older snapshots store the end of input. Reset it, because the source may have grown
@@ -153,7 +153,7 @@ mod tests {
 
     const NOTHING: [Time; 0] = [];
 
-    fn restored(inputs: usize, times: &[Time]) -> Watermarks {
+    fn restored_watermarks(inputs: usize, times: &[Time]) -> Watermarks {
         let mut watermarks = Watermarks::new(inputs);
         let bytes: Vec<_> = times.iter().copied().flat_map(Time::to_le_bytes).collect();
         watermarks.restore(&bytes).unwrap();
@@ -189,9 +189,13 @@ mod tests {
         after.restore(&bytes).unwrap();
         assert!(after.advance(1, 30).eq([25]));
         // Restore watermarks from two tasks that had the same inputs, and from an older release.
-        assert!(restored(2, &[25, 5, 25, 5]).advance(1, 30).eq([25]));
-        assert!(restored(2, &[5]).advance(1, 30).eq(NOTHING));
-        assert!(restored(3, &[5, 7]).advance(1, 30).eq(NOTHING));
-        assert!(restored(1, &[Time::MAX]).advance(0, 30).eq([30]));
+        assert!(
+            restored_watermarks(2, &[25, 5, 25, 5])
+                .advance(1, 30)
+                .eq([25])
+        );
+        assert!(restored_watermarks(2, &[5]).advance(1, 30).eq(NOTHING));
+        assert!(restored_watermarks(3, &[5, 7]).advance(1, 30).eq(NOTHING));
+        assert!(restored_watermarks(1, &[Time::MAX]).advance(0, 30).eq([30]));
     }
 }

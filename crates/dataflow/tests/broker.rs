@@ -377,7 +377,7 @@ fn consumer_group_is_optional() {
 }
 
 #[test]
-fn length_at_does_not_fence_the_active_producer() {
+fn reading_old_topic_length_does_not_fence_its_active_producer() {
     let broker = Broker::new();
     let mut old = KafkaOutput::new(&broker.config, TOPIC, 0);
     let new = KafkaOutput::new(&broker.config, "new", 0);

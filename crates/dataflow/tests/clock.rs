@@ -212,7 +212,7 @@ fn recovers_from_far_future_watermark() {
 }
 
 #[test]
-fn pause_at_end_keeps_windows_open() {
+fn pausing_at_end_of_input_keeps_windows_open() {
     let (output, mut storage) = (MemoryOutput::default(), MemoryStorage::default());
     for (end, expected) in [
         (25, "0:10 10:10 "),

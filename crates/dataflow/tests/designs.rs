@@ -12,7 +12,7 @@ use dataflow::{
 use rdd::executor::Faults;
 use rdd::{Context, ThreadOptions, Threads};
 
-fn line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
+fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record:?}\n").into_bytes());
 }
 
@@ -49,11 +49,11 @@ fn job_stopping_at(output: &MemoryOutput, at: u64, stopper: &Stopper) -> Job {
             |sum, n| *sum += n,
         )
         .rebalance("write", 1)
-        .sink(move |_| output.clone(), line);
+        .sink(move |_| output.clone(), write_debug_line);
     program.job()
 }
 
-fn expected() -> Vec<String> {
+fn expected_lines() -> Vec<String> {
     let mut lines = Vec::new();
     for start in (0..NUMBERS).step_by(100) {
         for key in 0..9 {
@@ -99,7 +99,7 @@ fn micro_batches_survive_worker_loss() {
         .unwrap();
     assert_eq!(report.ended, Ended::Finished);
     assert_eq!(threads.counters().workers_lost, 1);
-    assert_eq!(lines(&output), expected());
+    assert_eq!(lines(&output), expected_lines());
 }
 
 #[test]
@@ -118,12 +118,12 @@ fn micro_batches_survive_driver_loss() {
         };
         assert_eq!((report.ended, report.restored.is_some()), (ended, run > 0));
     }
-    assert_eq!(lines(&output), expected());
+    assert_eq!(lines(&output), expected_lines());
 }
 
 /// Runs the job with `threads` threads per replica, and returns its output. The replica `lost`, if
 /// given, is stopped during the run.
-fn replicated(threads: usize, lost: Option<usize>) -> Vec<u8> {
+fn run_replicated(threads: usize, lost: Option<usize>) -> Vec<u8> {
     let output = MemoryOutput::default();
     let stoppers = [Stopper::default(), Stopper::default()];
     let job = job(&output);
@@ -148,12 +148,12 @@ fn replicated(threads: usize, lost: Option<usize>) -> Vec<u8> {
 fn replicas_agree_and_survive_single_loss() {
     let reference = MemoryOutput::default();
     Replicated::new().run(&job(&reference), &[]).unwrap();
-    assert_eq!(lines(&reference), expected());
+    assert_eq!(lines(&reference), expected_lines());
     // The job has five tasks.
     for threads in [1, 2, 3, 8] {
         for lost in [None, Some(0), Some(1)] {
             assert!(
-                replicated(threads, lost) == reference.bytes(),
+                run_replicated(threads, lost) == reference.bytes(),
                 "the same bytes on {threads} threads, whichever replica is lost: {lost:?}"
             );
         }
@@ -183,7 +183,7 @@ fn thread_panic_fails_only_its_replica() {
                 let output = output.clone();
                 move |_| output.clone()
             },
-            line,
+            write_debug_line,
         );
     let job = program.job();
     let report = Replicated::new().run_on_threads(3, &job, &[]).unwrap();
@@ -246,7 +246,7 @@ fn copy_job(
             open(opened.fetch_add(1, Ordering::Relaxed) / tasks, task)
         })
         .rebalance("write", 1)
-        .sink(move |_| sink.clone(), line);
+        .sink(move |_| sink.clone(), write_debug_line);
     (program.job(), output)
 }
 
@@ -307,14 +307,14 @@ fn idle_follower_replica_loses_no_records_and_can_be_stopped() {
 }
 
 #[test]
-fn replicas_may_run_ahead_without_limit() {
+fn replicated_job_is_correct_with_unlimited_run_ahead() {
     let output = MemoryOutput::default();
     let replicated = Replicated {
         ahead_max: u64::MAX,
         ..Replicated::new()
     };
     assert_eq!(replicated.run(&job(&output), &[]).unwrap().lost, 0);
-    assert_eq!(lines(&output), expected());
+    assert_eq!(lines(&output), expected_lines());
 }
 
 /// A storage whose first `put` fails after it has written the file.
@@ -359,7 +359,7 @@ fn failed_snapshot_leaves_no_files() {
     let output = MemoryOutput::default();
     let report = Continuous::new().run(&job(&output), storage, &Stopper::default());
     assert_eq!(report.unwrap().failed, 1);
-    assert_eq!(lines(&output), expected());
+    assert_eq!(lines(&output), expected_lines());
     let names = directory.names().unwrap();
     assert!(
         !names.iter().any(|name| name.ends_with("-1.0")),
@@ -403,7 +403,7 @@ fn refused_fresh_start_keeps_outputs() {
     // Both tasks open the same file, so the second task refuses to start.
     program
         .source("numbers", 2, 4, |_| three_numbers())
-        .sink(move |_| FileOutput::new(&shared), line);
+        .sink(move |_| FileOutput::new(&shared), write_debug_line);
     let job = program.job().allow_fresh_start();
     let check = |error: TaskError| {
         assert!(format!("{error:?}").contains("SharedOutput"), "{error:?}");
@@ -429,7 +429,7 @@ fn replica_fails_if_its_last_line_differs() {
             .source("lines", 1, 4, move |_| {
                 Lines::of(&root.join(opened.fetch_add(1, Ordering::Relaxed).to_string()))
             })
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         let report = Replicated::new().run(&program.job(), &[]).unwrap();
         assert_eq!((report.ended, report.lost), (Ended::Finished, lost));
         let text = String::from_utf8(output.bytes()).unwrap().replace('"', "");

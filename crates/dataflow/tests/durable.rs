@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use chandy_lamport::{MemoryStorage, Storage};
 use dataflow::{Continuous, Durable, Ended, MemoryOutput, RestoreError, Stopper, TaskError};
 
-use crate::joins::{expected_join, joined};
+use crate::joins::{expected_join, join_job};
 use crate::oracle::lines;
 
 /// A storage that survives across runs and fails after a set number of writes. The failing write
@@ -15,7 +15,7 @@ use crate::oracle::lines;
 struct FailingStorage(Arc<Mutex<(MemoryStorage, u64)>>);
 
 impl FailingStorage {
-    fn all(&self) -> MutexGuard<'_, (MemoryStorage, u64)> {
+    fn lock_storage(&self) -> MutexGuard<'_, (MemoryStorage, u64)> {
         self.0.lock().expect("nothing panics here")
     }
 }
@@ -24,7 +24,7 @@ impl Storage for FailingStorage {
     type Error = io::Error;
 
     fn put(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let mut all = self.all();
+        let mut all = self.lock_storage();
         let left = all.1;
         all.1 = left.saturating_sub(1);
         let there = match left {
@@ -42,17 +42,17 @@ impl Storage for FailingStorage {
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let Ok(bytes) = self.all().0.read(name);
+        let Ok(bytes) = self.lock_storage().0.read(name);
         Ok(bytes)
     }
 
     fn names(&self) -> io::Result<Vec<String>> {
-        let Ok(names) = self.all().0.names();
+        let Ok(names) = self.lock_storage().0.names();
         Ok(names)
     }
 
     fn delete(&mut self, name: &str) -> io::Result<()> {
-        let Ok(()) = self.all().0.delete(name);
+        let Ok(()) = self.lock_storage().0.delete(name);
         Ok(())
     }
 }
@@ -70,8 +70,8 @@ fn output_is_exactly_once_at_every_crash_point() {
             loop {
                 attempts += 1;
                 assert!(attempts < 100, "the job makes no progress");
-                storage.all().1 = writes + attempts;
-                let job = joined(&outputs, 3, within);
+                storage.lock_storage().1 = writes + attempts;
+                let job = join_job(&outputs, 3, within);
                 match Durable::new(workers).run(&job, storage.clone(), &Stopper::default()) {
                     Ok(report) => {
                         assert_eq!(report.ended, Ended::Finished);
@@ -103,12 +103,12 @@ fn steps_from_different_job_or_runtime_are_rejected() {
     };
     let outputs = || [MemoryOutput::default(), MemoryOutput::default()];
     let run = |storage| {
-        let job = joined(&outputs(), 3, (0, 0));
+        let job = join_job(&outputs(), 3, (0, 0));
         Durable::new(1).run(&job, storage, &Stopper::default())
     };
     let storage = FailingStorage::default();
-    storage.all().1 = u64::MAX;
-    let job = joined(&outputs(), 3, (0, 0));
+    storage.lock_storage().1 = u64::MAX;
+    let job = join_job(&outputs(), 3, (0, 0));
     Continuous::new()
         .run(&job, storage.clone(), &Stopper::default())
         .unwrap();

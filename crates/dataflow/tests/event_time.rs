@@ -117,7 +117,7 @@ fn lines(output: &MemoryOutput) -> Vec<String> {
     text.lines().map(str::to_owned).collect()
 }
 
-fn plain(times: Stream<u64>) -> Stream<u64> {
+fn with_event_time(times: Stream<u64>) -> Stream<u64> {
     times.event_time(|n| *n, 0)
 }
 
@@ -126,10 +126,10 @@ fn due_windows_fire_after_restart() {
     let (output, mut storage) = (MemoryOutput::default(), MemoryStorage::default());
     let ahead = ScriptedSource::new(&[(0, &[1, 25])]);
     let behind = ScriptedSource::new(&[(0, &[2, 5])]);
-    let job_before = job(&output, &[ahead.clone(), behind], plain);
+    let job_before = job(&output, &[ahead.clone(), behind], with_event_time);
     assert_eq!(run(&job_before, &output, &mut storage), [""; 0]);
     let more = ScriptedSource::new(&[(0, &[2, 5]), (0, &[30])]);
-    let job_after = job(&output, &[ahead, more], plain);
+    let job_after = job(&output, &[ahead, more], with_event_time);
     assert_eq!(run(&job_after, &output, &mut storage), ["Ok((0, 3))"]);
 }
 
@@ -142,7 +142,7 @@ fn idle_source_does_not_block_watermark() {
         let job = job(&output, &[busy.clone(), silent.clone()], time);
         run(&job, &output, &mut MemoryStorage::default())
     };
-    assert_eq!(run(plain), [""; 0]);
+    assert_eq!(run(with_event_time), [""; 0]);
     let waits = |times: Stream<u64>| times.event_time_with_idleness(|n| *n, 0, 500);
     assert_eq!(run(waits), ["Ok((0, 1))"]);
 }
@@ -152,11 +152,11 @@ fn idle_source_does_not_block_watermark() {
 fn slowest_split_determines_watermark() {
     let (output, mut storage) = (MemoryOutput::default(), MemoryStorage::default());
     let mut records: Vec<(u32, &[u64])> = vec![(3, &[1, 12, 23]), (3, &[34]), (5, &[2, 13])];
-    let first = job(&output, &[ScriptedSource::new(&records)], plain);
+    let first = job(&output, &[ScriptedSource::new(&records)], with_event_time);
     assert_eq!(run(&first, &output, &mut storage), ["Ok((0, 2))"]);
     // Partition 3 has no new records, so its event time must come from the snapshot.
     records.push((5, &[14, 25]));
-    let second = job(&output, &[ScriptedSource::new(&records)], plain);
+    let second = job(&output, &[ScriptedSource::new(&records)], with_event_time);
     assert_eq!(
         run(&second, &output, &mut storage),
         ["Ok((0, 2))", "Ok((10, 3))"]
@@ -169,7 +169,7 @@ fn finished_job_resumes_with_new_input() {
     for end in [25, 40] {
         let program = Program::new(KeyGroups::new(4).expect("allowed"));
         let numbers = program.source("times", 1, 8, move |_| Generator::new(0, 1, end, |n| n));
-        windows(plain(numbers), &output);
+        windows(with_event_time(numbers), &output);
         let run = Local::new(Protocol::AlignedCyclic, 1).run_on(&program.job(), &mut storage);
         run.expect("it ends");
     }

@@ -25,11 +25,11 @@ fn lines(outputs: &[MemoryOutput]) -> Vec<String> {
     lines
 }
 
-fn line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
+fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record:?}\n").into_bytes());
 }
 
-fn word(n: u64) -> u64 {
+fn word_id(n: u64) -> u64 {
     n * n % 17
 }
 
@@ -42,7 +42,7 @@ fn count(outputs: &[MemoryOutput; 2]) -> Job {
         .source("numbers", 2, 3, |task| {
             Generator::new(task.into(), 2, 200, |n| n)
         })
-        .flat_map(|n, words: &mut Vec<u64>| words.extend([word(n), word(n + 1)]))
+        .flat_map(|n, words: &mut Vec<u64>| words.extend([word_id(n), word_id(n + 1)]))
         .filter(|word| *word != 4)
         .key_by(|word| *word)
         .stateful(
@@ -54,7 +54,7 @@ fn count(outputs: &[MemoryOutput; 2]) -> Job {
                 out.push((*word, *count));
             },
         )
-        .sink(move |task| outputs[task as usize].clone(), line);
+        .sink(move |task| outputs[task as usize].clone(), write_debug_line);
     program.job()
 }
 
@@ -62,7 +62,7 @@ fn expected_counts() -> Vec<String> {
     let mut counts = BTreeMap::new();
     let mut lines = Vec::new();
     for word in (0..200)
-        .flat_map(|n| [word(n), word(n + 1)])
+        .flat_map(|n| [word_id(n), word_id(n + 1)])
         .filter(|word| *word != 4)
     {
         let count: &mut u64 = counts.entry(word).or_default();
@@ -103,7 +103,7 @@ fn counts_are_exact_despite_crashes() {
 }
 
 #[test]
-fn windows_close_once() {
+fn each_window_is_emitted_exactly_once_despite_crashes() {
     let mut expected = BTreeMap::new();
     let windows = Windows::sliding(20, 10);
     for n in 0..300u64 {
@@ -128,7 +128,7 @@ fn windows_close_once() {
                 .event_time(|n| *n, 0)
                 .key_by(|n| n % 5)
                 .window("sum", 2, windows, |n| *n, || 0u64, |sum, n| *sum += n)
-                .sink(move |task| sinks[task as usize].clone(), line);
+                .sink(move |task| sinks[task as usize].clone(), write_debug_line);
             crashing_runtime(protocol, seed)
                 .run(&program.job())
                 .unwrap();
@@ -176,7 +176,7 @@ fn late_records_are_emitted_once() {
                     || 0u64,
                     |sum, n| *sum += n,
                 )
-                .sink(move |task| sinks[task as usize].clone(), line);
+                .sink(move |task| sinks[task as usize].clone(), write_debug_line);
             crashing_runtime(protocol, seed)
                 .run(&program.job())
                 .unwrap();
@@ -209,7 +209,7 @@ fn collatz(outputs: &[MemoryOutput; 2]) -> Job {
                 }
             },
         )
-        .sink(move |task| outputs[task as usize].clone(), line);
+        .sink(move |task| outputs[task as usize].clone(), write_debug_line);
     program.job()
 }
 
@@ -274,7 +274,7 @@ fn hot_keys_are_combined_before_shuffle() {
                 out.push((*key, *all));
             },
         )
-        .sink(move |_| sink.clone(), line);
+        .sink(move |_| sink.clone(), write_debug_line);
     Local::new(Protocol::AlignedCyclic, 1)
         .run(&program.job())
         .unwrap();
@@ -306,7 +306,7 @@ fn keyed_state_survives_rescaling() {
                 },
             )
             .rebalance("write", 1)
-            .sink(move |_| output.clone(), line);
+            .sink(move |_| output.clone(), write_debug_line);
         program.job()
     };
     for (before, after) in [(1, 3), (3, 1), (2, 5)] {
@@ -330,7 +330,7 @@ fn keyed_state_survives_rescaling() {
 /// Without barrier alignment, some seed must produce wrong counts.
 #[cfg(feature = "mutation")]
 #[test]
-fn unaligned_router_miscounts() {
+fn counts_are_wrong_without_barrier_alignment() {
     let wrong = (0..60).any(|seed| {
         let outputs = [MemoryOutput::default(), MemoryOutput::default()];
         let local = Local {

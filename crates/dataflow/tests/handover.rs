@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
 use dataflow::{Continuous, MemoryOutput, Poll, Program, Source, Stopper, TaskError};
 
-use crate::oracle::{line, lines};
+use crate::oracle::{lines, write_debug_line};
 
 /// The last worker that counted each key, and whether any key has moved.
 #[derive(Clone, Default)]
@@ -89,7 +89,7 @@ fn task_handover_is_exactly_once() {
                 },
             )
             .rebalance("write", 1)
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         let continuous = Continuous {
             protocol,
             interval: Duration::from_millis(5),

@@ -9,7 +9,7 @@ use dataflow::{
     Stopper, Stream,
 };
 
-use crate::oracle::{crashing_runtime, line, lines, pseudo_random};
+use crate::oracle::{crashing_runtime, lines, pseudo_random, write_debug_line};
 
 fn program() -> Program {
     Program::new(KeyGroups::new(16).expect("allowed"))
@@ -34,14 +34,14 @@ fn event(seed: u64, n: u64) -> Event {
     )
 }
 
-pub(crate) fn joined(outputs: &[MemoryOutput; 2], seed: u64, within: (i64, i64)) -> Job {
+pub(crate) fn join_job(outputs: &[MemoryOutput; 2], seed: u64, within: (i64, i64)) -> Job {
     let (outputs, program) = (outputs.clone(), program());
     let orders = events(&program, "orders", seed, 60).key_by(|(key, _, _)| *key);
     let payments = events(&program, "payments", seed + 1, 40).key_by(|(key, _, _)| *key);
     let times = (|one: &Event| one.1, |one: &Event| one.1);
     orders
         .outer_join("pair", 2, payments, within.0..=within.1, times)
-        .sink(move |task| outputs[task as usize].clone(), line);
+        .sink(move |task| outputs[task as usize].clone(), write_debug_line);
     program.job()
 }
 
@@ -72,7 +72,7 @@ fn join_matches_nested_loop_despite_crashes() {
     let within = [(0, 0), (-5, 10), (3, 6), (-9, -2), (-1_000, 1_000)];
     for (seed, within) in (0..60).zip(within.into_iter().cycle()) {
         let outputs = [MemoryOutput::default(), MemoryOutput::default()];
-        let run = crashing_runtime(seed).run(&joined(&outputs, seed, within));
+        let run = crashing_runtime(seed).run(&join_job(&outputs, seed, within));
         crashes += run.unwrap().crashes;
         assert_eq!(lines(&outputs), expected_join(seed, within), "seed {seed}");
     }
@@ -85,11 +85,11 @@ fn all_runtimes_join_identically() {
     let outputs = || [MemoryOutput::default(), MemoryOutput::default()];
     let (storage, stopper) = (MemoryStorage::default, Stopper::default());
     let threads = outputs();
-    let run = Continuous::new().run(&joined(&threads, 7, within), storage(), &stopper);
+    let run = Continuous::new().run(&join_job(&threads, 7, within), storage(), &stopper);
     run.unwrap();
     assert_eq!(lines(&threads), expected);
     let replicas = outputs();
-    let run = Replicated::new().run(&joined(&replicas, 7, within), &[]);
+    let run = Replicated::new().run(&join_job(&replicas, 7, within), &[]);
     run.unwrap();
     assert_eq!(lines(&replicas), expected);
     let batches = outputs();
@@ -98,7 +98,7 @@ fn all_runtimes_join_identically() {
         interval: Duration::ZERO,
         reads_max: 4,
     };
-    let run = small.run(&joined(&batches, 7, within), &mut storage(), &stopper);
+    let run = small.run(&join_job(&batches, 7, within), &mut storage(), &stopper);
     run.unwrap();
     assert_eq!(lines(&batches), expected);
 }
@@ -119,7 +119,7 @@ fn late_record_is_not_joined() {
     let times = (|time: &u64| *time, |time: &u64| *time);
     let (left, right) = (left.key_by(|_| 0u8), right.key_by(|_| 0u8));
     left.outer_join("pair", 1, right, 0..=5, times)
-        .sink(move |_| sink.clone(), line);
+        .sink(move |_| sink.clone(), write_debug_line);
     Local::new(Protocol::Aligned, 3)
         .run(&program.job())
         .unwrap();
@@ -144,9 +144,9 @@ fn union_merges_and_fork_duplicates_records() {
         let (even, odd) = all.split("odd", |n| if n % 2 == 0 { Ok(n) } else { Err(n) });
         let [one, two, three, four] = sinks;
         odd.rebalance("write odd", 1)
-            .sink(move |_| one.clone(), line);
+            .sink(move |_| one.clone(), write_debug_line);
         // A sink on a union runs in separate tasks, with the parallelism of the first stream.
-        even.sink(move |_| two.clone(), line);
+        even.sink(move |_| two.clone(), write_debug_line);
         // A diamond: both paths lead to the same tasks.
         let (a, b) = copy.rebalance("meet", 1).fork("again");
         let sums = a.union(b).key_by(|n| *n).stateful(
@@ -161,9 +161,9 @@ fn union_merges_and_fork_duplicates_records() {
             },
         );
         let (sums, rest) = sums.fork("rest");
-        sums.sink(move |_| three.clone(), line);
+        sums.sink(move |_| three.clone(), write_debug_line);
         rest.rebalance("write rest", 1)
-            .sink(move |_| four.clone(), line);
+            .sink(move |_| four.clone(), write_debug_line);
         crashing_runtime(seed).run(&program.job()).unwrap();
         let expected = |has: fn(u64) -> bool| {
             let numbers = (1..=50).chain(101..=150).filter(|n| has(*n));

@@ -38,16 +38,16 @@ impl Log {
 
     /// Rotates the log by renaming it, as `logrotate` does by default.
     fn rename(&self, suffix: &str) {
-        fs::rename(&self.path, self.old(suffix)).unwrap();
+        fs::rename(&self.path, self.rotated_path(suffix)).unwrap();
     }
 
     /// Rotates the log like `logrotate` with `copytruncate`.
     fn copy_and_truncate(&self, suffix: &str) {
-        fs::copy(&self.path, self.old(suffix)).unwrap();
+        fs::copy(&self.path, self.rotated_path(suffix)).unwrap();
         File::create(&self.path).unwrap();
     }
 
-    fn old(&self, suffix: &str) -> PathBuf {
+    fn rotated_path(&self, suffix: &str) -> PathBuf {
         let name = self.path.file_name().unwrap().to_str().unwrap();
         self.path.with_file_name(format!("{name}{suffix}"))
     }
@@ -107,11 +107,14 @@ fn a_log_that_was_rotated_twice_is_read_in_order() {
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), ["a1"]);
     log.append("a2\n");
-    fs::write(log.old(".idx"), "no old log\n").unwrap();
+    fs::write(log.rotated_path(".idx"), "no old log\n").unwrap();
     for (text, day, seconds) in [("b1\n", "-20261219", 1_000), ("c1\n", "-20261220", 2_000)] {
         log.rename(day);
         let written = UNIX_EPOCH + Duration::from_secs(seconds);
-        let old = File::options().append(true).open(log.old(day)).unwrap();
+        let old = File::options()
+            .append(true)
+            .open(log.rotated_path(day))
+            .unwrap();
         old.set_modified(written).unwrap();
         log.append(text);
     }
@@ -131,7 +134,10 @@ fn copied_logs_are_ordered_by_name() {
     log.append("c1\n");
     let (first, last) = (UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(9));
     for (suffix, written) in [("", first), (".1", first), (".2", last)] {
-        let old = File::options().append(true).open(log.old(suffix)).unwrap();
+        let old = File::options()
+            .append(true)
+            .open(log.rotated_path(suffix))
+            .unwrap();
         old.set_modified(written).unwrap();
     }
     let mut lines = reopen(&lines, &log.path);
@@ -202,15 +208,15 @@ fn compressed_rotations_are_read_in_order() {
     let mut stopped = reopen(&lines, &log.path);
     log.append("a3\n");
     log.rename(".2");
-    gzip(&log.old(".2"));
+    gzip(&log.rotated_path(".2"));
     log.append("b1\nb2\n");
     log.rename(".1");
-    gzip(&log.old(".1"));
+    gzip(&log.rotated_path(".1"));
     log.append("c1\n");
     for lines in [&mut lines, &mut stopped] {
         assert_eq!(read(lines).unwrap(), ["a3", "b1", "b2", "c1"]);
     }
-    let mut since = Lines::follow_since(&log.old(".1.gz")).unwrap();
+    let mut since = Lines::follow_since(&log.rotated_path(".1.gz")).unwrap();
     assert_eq!(read(&mut since).unwrap(), ["b1", "b2", "c1"]);
     log.append("c2\n");
     let mut reopened = reopen(&since, &log.path);
@@ -218,7 +224,7 @@ fn compressed_rotations_are_read_in_order() {
         assert_eq!(read(lines).unwrap(), ["c2"]);
     }
     fs::remove_file(&log.path).unwrap();
-    Lines::follow_since(&log.old(".1.gz")).expect_err("there is no log");
+    Lines::follow_since(&log.rotated_path(".1.gz")).expect_err("there is no log");
 }
 
 #[test]
@@ -248,8 +254,8 @@ fn unsupported_compression_error_names_file() {
     );
     for number in [1, 2] {
         fs::rename(
-            log.old(&format!(".{number}.bz2")),
-            log.old(&format!(".{number}")),
+            log.rotated_path(&format!(".{number}.bz2")),
+            log.rotated_path(&format!(".{number}")),
         )
         .unwrap();
     }
@@ -337,7 +343,7 @@ fn next_run_resumes_at_saved_cursor() {
 /// The job stops while the new file holds only a partial line. That file is then rotated too,
 /// before the job restarts.
 #[test]
-fn unread_file_is_not_skipped() {
+fn file_rotated_before_its_first_line_was_read_is_not_skipped() {
     let log = Log::new(b"a1\n");
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), ["a1"]);
@@ -345,7 +351,7 @@ fn unread_file_is_not_skipped() {
     log.append("b");
     assert_eq!(read(&mut lines).unwrap(), [""; 0]);
     log.append("1\n");
-    fs::rename(log.old(".1"), log.old(".2")).unwrap();
+    fs::rename(log.rotated_path(".1"), log.rotated_path(".2")).unwrap();
     log.rename(".1");
     log.append("c1\n");
     assert_eq!(read(&mut reopen(&lines, &log.path)).unwrap(), ["b1", "c1"]);

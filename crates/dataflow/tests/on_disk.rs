@@ -42,11 +42,11 @@ fn job(backend: &Backend, end: u64, output: &MemoryOutput) -> Job {
             },
         )
         .rebalance("write", 1)
-        .sink(move |_| output.clone(), line);
+        .sink(move |_| output.clone(), write_debug_line);
     program.job()
 }
 
-fn line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
+fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record:?}\n").into_bytes());
 }
 
@@ -58,7 +58,7 @@ fn lines(output: &MemoryOutput) -> Vec<String> {
 }
 
 /// Returns the output of the same job with state in memory, without crashes.
-fn expected(end: u64) -> Vec<String> {
+fn expected_lines(end: u64) -> Vec<String> {
     let output = MemoryOutput::default();
     let run = Local::new(Protocol::AlignedCyclic, 1).run(&job(&Backend::Memory, end, &output));
     run.expect("runs");
@@ -68,7 +68,7 @@ fn expected(end: u64) -> Vec<String> {
 #[test]
 fn all_runtimes_keep_state_on_disk() {
     let directory = tempfile::tempdir().unwrap();
-    let (backend, expected) = (disk(&directory), expected(NUMBERS));
+    let (backend, expected) = (disk(&directory), expected_lines(NUMBERS));
     assert_eq!(expected.len(), 4 * 37);
     let check = |name, run: &dyn Fn(&Job)| {
         let output = MemoryOutput::default();
@@ -139,7 +139,7 @@ fn snapshots_are_portable_between_state_backends() {
                 },
             )
             .rebalance("write", 1)
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         let run = Local::new(Protocol::AlignedCyclic, 1).run_on(&program.job(), &mut storage);
         run.expect("runs");
     }

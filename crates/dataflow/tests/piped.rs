@@ -6,7 +6,7 @@ use std::io::{self, Cursor, Read, Write};
 use crate::outputs::read_until;
 use dataflow::{PipedLines, Poll, Source, TaskError};
 
-fn piped(text: &str) -> PipedLines {
+fn piped_lines(text: &str) -> PipedLines {
     PipedLines::new(Cursor::new(text.to_owned()))
 }
 
@@ -26,8 +26,11 @@ fn pipe_reads_like_file() {
     let wide: Vec<u8> = wide.flat_map(u16::to_le_bytes).collect();
     let mut lines = PipedLines::new(Cursor::new(wide));
     assert_eq!(read(&mut lines).unwrap(), ["one", "two"]);
-    assert_eq!(read(&mut piped("one\rtwo\r")).unwrap(), ["one", "two"]);
-    assert_eq!(read(&mut piped("")).unwrap(), [""; 0]);
+    assert_eq!(
+        read(&mut piped_lines("one\rtwo\r")).unwrap(),
+        ["one", "two"]
+    );
+    assert_eq!(read(&mut piped_lines("")).unwrap(), [""; 0]);
     let error = read(&mut PipedLines::new(&b"\x1f\x8b\x08\0\n"[..])).expect_err("it is packed");
     assert!(error.source().unwrap().to_string().contains("gunzip"));
 }
@@ -51,10 +54,10 @@ fn restart_accepts_repeated_or_continued_input() {
         (10..40).map(line).collect::<String>()
     };
     let (first, second) = (day(21), day(22));
-    let mut lines = piped(&first);
+    let mut lines = piped_lines(&first);
     assert_eq!(read(&mut lines).unwrap().len(), 30);
     let again = |text: &str| {
-        let mut next = piped(text);
+        let mut next = piped_lines(text);
         next.seek(&lines.cursor()).unwrap();
         read(&mut next)
     };

@@ -40,7 +40,7 @@ fn release(end: u64, tasks: u32) -> Release {
     }
 }
 
-fn numbers(program: &Program, end: u64) -> Stream<u64> {
+fn number_source(program: &Program, end: u64) -> Stream<u64> {
     program.source("numbers", 1, 4, move |_| Generator::new(0, 1, end, |n| n))
 }
 
@@ -96,7 +96,7 @@ impl Deployment {
     }
 
     fn counts(program: &Program, release: Release) -> Stream<String> {
-        let keyed = numbers(program, release.end).key_by(|n| n % KEYS);
+        let keyed = number_source(program, release.end).key_by(|n| n % KEYS);
         keyed.stateful(
             "count",
             release.tasks,
@@ -187,7 +187,7 @@ impl Deployment {
     }
 }
 
-fn expected(numbers: std::ops::Range<u64>, label: char) -> Vec<String> {
+fn expected_lines(numbers: std::ops::Range<u64>, label: char) -> Vec<String> {
     sorted(numbers.map(|n| format!("{n} {} {label}", n / KEYS + 1)))
 }
 
@@ -249,7 +249,7 @@ fn check_sequence(seed: u64) -> [u32; 2] {
         }
         outcomes[0] += u32::from(restores);
 
-        let new = expected(model.end..next.end, next.label);
+        let new = expected_lines(model.end..next.end, next.label);
         let audit = next
             .has_audit
             .then(|| ("audit", model.audit.get_or_insert_default()));
@@ -295,9 +295,9 @@ fn rollback_empties_the_outputs_of_added_tasks() {
         deployment.run(&one_file),
         Err(RestoreError::Outputs { .. })
     ));
-    assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
+    assert_eq!(deployment.lines("main"), expected_lines(0..40, 'a'));
     deployment.deploy(release(50, 2)).unwrap();
-    assert_eq!(deployment.lines("main"), expected(0..50, 'a'));
+    assert_eq!(deployment.lines("main"), expected_lines(0..50, 'a'));
 }
 
 #[test]
@@ -330,23 +330,23 @@ fn restoring_later_savepoint_needs_identical_records_or_new_output() {
     ));
     for end in [40, 50] {
         deployment.run(&moved(end).allow_new_outputs()).unwrap();
-        assert_eq!(deployment.lines("new"), expected(30..end, 'a'));
+        assert_eq!(deployment.lines("new"), expected_lines(30..end, 'a'));
     }
 }
 
 #[test]
 fn changed_parameters_are_refused() {
-    fn window(program: &Program, windows: Windows) {
-        let keyed = numbers(program, 5).key_by(|n| *n);
+    fn add_window_stage(program: &Program, windows: Windows) {
+        let keyed = number_source(program, 5).key_by(|n| *n);
         keyed
             .window("changed", 1, windows, |n| *n, || (), |(), _| ())
             .for_each(|_| drop);
     }
     let programs: [fn(&Program, u64); 5] = [
-        |program, size| window(program, Windows::sliding(size, 10)),
-        |program, slide| window(program, Windows::sliding(100, slide)),
+        |program, size| add_window_stage(program, Windows::sliding(size, 10)),
+        |program, slide| add_window_stage(program, Windows::sliding(100, slide)),
         |program, gap| {
-            let keyed = numbers(program, 5).key_by(|n| *n);
+            let keyed = number_source(program, 5).key_by(|n| *n);
             keyed
                 .sessions(
                     "changed",
@@ -359,7 +359,7 @@ fn changed_parameters_are_refused() {
                 .for_each(|_| drop);
         },
         |program, bound| {
-            let ((left, right), own) = (numbers(program, 5).fork("right"), |n: &u64| *n);
+            let ((left, right), own) = (number_source(program, 5).fork("right"), |n: &u64| *n);
             left.key_by(own)
                 .join(
                     "changed",
@@ -409,7 +409,7 @@ fn changed_key_hash_is_refused_unless_one_task_owns_all_keys() {
         K: dataflow::Record + std::hash::Hash + Eq + std::fmt::Debug,
     {
         deployment.run(&build(|program| {
-            let keyed = numbers(program, end).key_by(move |n| key(n % KEYS));
+            let keyed = number_source(program, end).key_by(move |n| key(n % KEYS));
             let lines = keyed.stateful(
                 "count",
                 tasks,
@@ -428,7 +428,7 @@ fn changed_key_hash_is_refused_unless_one_task_owns_all_keys() {
             Err(RestoreError::Schema { field, .. }) if field == "key"));
     run(deployment, Key::User, 30, 1).unwrap();
     run(deployment, Key::User, 40, 4).unwrap();
-    assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
+    assert_eq!(deployment.lines("main"), expected_lines(0..40, 'a'));
 }
 
 #[test]
@@ -471,7 +471,7 @@ fn fresh_start_keeps_outputs_if_snapshot_exists() {
         deployment.run(&job(10, true)).unwrap();
         deployment.run(&job(20, false)).unwrap();
         let result = deployment.try_run(&job(30, true));
-        assert_eq!(deployment.lines("audit"), expected(0..10, 'a'));
+        assert_eq!(deployment.lines("audit"), expected_lines(0..10, 'a'));
         assert!(result.is_err());
     }
 }
@@ -486,11 +486,11 @@ fn refused_rollback_keeps_the_outputs() {
         }
         deployment.restore("old");
         let result = deployment.try_run(&build(|program| {
-            let keyed = numbers(program, 30).key_by(|n| n % KEYS);
+            let keyed = number_source(program, 30).key_by(|n| n % KEYS);
             let lines = keyed.stateful("count", 1, String::new, |_, _, _, _| ());
             deployment.write(lines, "main", |task| task);
         }));
-        assert_eq!(deployment.lines("main"), expected(0..20, 'a'));
+        assert_eq!(deployment.lines("main"), expected_lines(0..20, 'a'));
         assert!(matches!(
             restore_error(&result.unwrap_err()),
             RestoreError::Schema { .. }
@@ -501,7 +501,7 @@ fn refused_rollback_keeps_the_outputs() {
 }
 
 #[test]
-fn moved_output_is_not_truncated() {
+fn relocating_an_output_does_not_truncate_it() {
     /// An output that keeps the default `begin`, which truncates.
     struct Located(MemoryOutput, &'static str);
     impl Output for Located {
@@ -525,7 +525,7 @@ fn moved_output_is_not_truncated() {
     for (location, end) in [("old", 3), ("new", 6)] {
         let output = output.clone();
         let job = build(|program| {
-            numbers(program, end).sink(
+            number_source(program, end).sink(
                 move |_| Located(output.clone(), location),
                 |n, bytes| bytes.extend(n.to_string().bytes()),
             );
@@ -540,7 +540,11 @@ fn rejected_durable_restore_changes_no_file() {
     let deployment = Deployment::new(Runtime::Durable);
     let job = |step| {
         build(|program| {
-            deployment.write(numbers(program, 3).map(|n| n.to_string()), "main", |_| 0);
+            deployment.write(
+                number_source(program, 3).map(|n| n.to_string()),
+                "main",
+                |_| 0,
+            );
             let later = program.source("later", 1, 4, move |_| Generator::new(0, step, 3, |n| n));
             deployment.write(later.map(|n| n.to_string()), "audit", |_| 0);
         })
@@ -593,10 +597,14 @@ fn no_process_truncates_if_another_refuses_the_rollback() {
             .try_run(&deployment.job(release(40, 2)))
             .unwrap_err();
         fs::write(path, text).unwrap();
-        assert_eq!(deployment.lines("main"), expected(0..30, 'a'), "{error:?}");
+        assert_eq!(
+            deployment.lines("main"),
+            expected_lines(0..30, 'a'),
+            "{error:?}"
+        );
     }
     deployment.deploy(release(40, 3)).unwrap();
-    assert_eq!(deployment.lines("main"), expected(0..40, 'a'));
+    assert_eq!(deployment.lines("main"), expected_lines(0..40, 'a'));
 }
 
 impl Deployment {
@@ -637,7 +645,7 @@ fn move_is_refused_until_the_last_commit_is_written() {
         fs::rename(deployment.path("archive"), &path).unwrap();
         deployment.deploy(release(20, 1)).unwrap();
         deployment.move_to("new", 30).unwrap();
-        assert_eq!(deployment.lines(""), expected(0..30, 'a'));
+        assert_eq!(deployment.lines(""), expected_lines(0..30, 'a'));
     }
 }
 
@@ -665,7 +673,7 @@ fn move_does_not_empty_an_output_that_cannot_be_read() {
     let run = |name, end| {
         let path = deployment.path(name);
         let job = build(|program| {
-            numbers(program, end).sink(
+            number_source(program, end).sink(
                 move |_| Minimal(FileOutput::new(&path), u64::MAX),
                 |n, bytes| bytes.extend(n.to_string().bytes()),
             );
@@ -700,7 +708,7 @@ fn rollback_is_refused_while_later_output_locations_hold_records() {
             fs::remove_file(deployment.path(name)).unwrap();
         }
         deployment.deploy(release(40, 1)).unwrap();
-        assert_eq!(deployment.lines(""), expected(0..40, 'a'));
+        assert_eq!(deployment.lines(""), expected_lines(0..40, 'a'));
     }
 }
 
@@ -718,7 +726,7 @@ fn restoring_savepoint_after_move_is_refused_if_old_output_has_grown() {
     deployment.move_to("new", 30).unwrap_err();
     fs::write(deployment.path("main-0"), text).unwrap();
     deployment.move_to("new", 30).unwrap();
-    assert_eq!(deployment.lines(""), expected(0..30, 'a'));
+    assert_eq!(deployment.lines(""), expected_lines(0..30, 'a'));
 }
 
 #[test]
@@ -735,7 +743,7 @@ fn moved_output_without_first_commit_is_refused() {
     ));
     fs::rename(deployment.path("main-0"), deployment.path("new-0")).unwrap();
     deployment.deploy(moved).unwrap();
-    assert_eq!(deployment.lines(""), expected(0..9, 'a'));
+    assert_eq!(deployment.lines(""), expected_lines(0..9, 'a'));
 }
 
 #[test]
@@ -747,7 +755,7 @@ fn lost_output_can_be_replaced_by_empty_file() {
     deployment.restore("last");
     fs::write(deployment.path("main-0"), "").unwrap();
     deployment.move_to("new", 30).unwrap();
-    assert_eq!(deployment.lines(""), expected(20..30, 'a'));
+    assert_eq!(deployment.lines(""), expected_lines(20..30, 'a'));
 }
 
 #[test]
@@ -782,6 +790,6 @@ fn removed_sink_locations_are_retained() {
         ));
         fs::remove_file(deployment.path("audit-a-0")).unwrap();
         run(40, Some("audit-b")).unwrap();
-        assert_eq!(deployment.lines("audit"), expected(10..40, 'a'));
+        assert_eq!(deployment.lines("audit"), expected_lines(10..40, 'a'));
     }
 }

@@ -8,7 +8,7 @@ use dataflow::{
     Generator, Job, Local, MemoryOutput, Poll, Program, Source, Stream, TaskError, Windows,
 };
 
-use crate::oracle::{line, lines, pseudo_random};
+use crate::oracle::{lines, pseudo_random, write_debug_line};
 
 const EVENTS: u64 = 150;
 
@@ -70,7 +70,7 @@ fn job(outputs: &[MemoryOutput; 4], tasks: u32, left: usize) -> Job {
     let write = |stream: Stream<String>, name: &str, output: usize| {
         let output = outputs[output].clone();
         let one = stream.rebalance(name, 1);
-        one.sink(move |_| output.clone(), line);
+        one.sink(move |_| output.clone(), write_debug_line);
     };
     let (left_side, more) = events("left", 1).rebalance("spread", tasks).fork("copy");
     let (for_windows, for_values) = more.fork("copy again");

@@ -48,11 +48,11 @@ impl Fixture {
     }
 }
 
-fn line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
+fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record:?}\n").into_bytes());
 }
 
-fn numbers(program: &Program, end: u64) -> Stream<u64> {
+fn number_source(program: &Program, end: u64) -> Stream<u64> {
     program.source("numbers", 1, 8, move |_| Generator::new(0, 1, end, |n| n))
 }
 
@@ -75,18 +75,18 @@ where
 fn job(fixture: &Fixture, build: impl FnOnce(&Program) -> Stream<(u64, u64)>) -> Job {
     let program = Program::new(KeyGroups::new(16).expect("allowed"));
     let output = fixture.path("output");
-    build(&program).sink(move |_| FileOutput::new(&output), line);
+    build(&program).sink(move |_| FileOutput::new(&output), write_debug_line);
     program.job()
 }
 
 /// Builds a job that counts the numbers below `end` by their last digit.
-fn counts(fixture: &Fixture, end: u64) -> Job {
+fn counting_job(fixture: &Fixture, end: u64) -> Job {
     job(fixture, |program| {
-        count(numbers(program, end).key_by(|n| n % 10), "count")
+        count(number_source(program, end).key_by(|n| n % 10), "count")
     })
 }
 
-fn expected(end: u64) -> String {
+fn expected_output(end: u64) -> String {
     (0..end)
         .map(|n| format!("{:?}\n", (n % 10, n / 10 + 1)))
         .collect()
@@ -116,12 +116,12 @@ fn foreign_files_in_snapshot_directory_are_kept() {
         fs::write(directory.join(name), "theirs").unwrap();
     }
     for end in [50, 80] {
-        fixture.run(&counts(&fixture, end)).unwrap();
+        fixture.run(&counting_job(&fixture, end)).unwrap();
         for name in foreign_files {
             assert_eq!(fs::read_to_string(directory.join(name)).unwrap(), "theirs");
         }
         assert!(directory.join("lost+found").is_dir());
-        assert_eq!(fixture.output(), expected(end));
+        assert_eq!(fixture.output(), expected_output(end));
     }
     // Files of the job itself that are no longer needed are deleted. The lock file stays.
     assert!(fixture.files("snapshots").len() <= foreign_files.len() + 2 * 2 + 1);
@@ -130,7 +130,7 @@ fn foreign_files_in_snapshot_directory_are_kept() {
 #[test]
 fn all_snapshots_damaged_fails_by_default() {
     let fixture = Fixture::new();
-    fixture.run(&counts(&fixture, 50)).unwrap();
+    fixture.run(&counting_job(&fixture, 50)).unwrap();
     let state = |path: &&PathBuf| path.to_string_lossy().contains("state-");
     let files = fixture.files("snapshots");
     for path in files.keys().filter(state) {
@@ -139,7 +139,7 @@ fn all_snapshots_damaged_fails_by_default() {
         fs::write(path, bytes).unwrap();
     }
     let before = fixture.files("snapshots");
-    let RestoreError::NoneUsable(skipped) = cause(fixture.run(&counts(&fixture, 80))) else {
+    let RestoreError::NoneUsable(skipped) = cause(fixture.run(&counting_job(&fixture, 80))) else {
         panic!("there is no whole one");
     };
     assert!(!skipped.is_empty());
@@ -149,24 +149,24 @@ fn all_snapshots_damaged_fails_by_default() {
             .all(|(_, reason)| matches!(reason, SkipReason::Damaged(_)))
     );
     assert_eq!(fixture.files("snapshots"), before);
-    assert_eq!(fixture.output(), expected(50));
+    assert_eq!(fixture.output(), expected_output(50));
     let report = fixture
-        .run(&counts(&fixture, 80).allow_fresh_start())
+        .run(&counting_job(&fixture, 80).allow_fresh_start())
         .unwrap();
     assert_eq!(report.restored, None);
-    assert_eq!(fixture.output(), expected(80));
+    assert_eq!(fixture.output(), expected_output(80));
     // Once a valid snapshot exists, `allow_fresh_start` has no effect.
     let report = fixture
-        .run(&counts(&fixture, 90).allow_fresh_start())
+        .run(&counting_job(&fixture, 90).allow_fresh_start())
         .unwrap();
     assert!(report.restored.is_some());
-    assert_eq!(fixture.output(), expected(90));
+    assert_eq!(fixture.output(), expected_output(90));
 }
 
 #[test]
 fn a_snapshot_of_a_later_release_is_an_error() {
     let fixture = Fixture::new();
-    fixture.run(&counts(&fixture, 50)).unwrap();
+    fixture.run(&counting_job(&fixture, 50)).unwrap();
     let newest = fixture
         .files("snapshots")
         .into_iter()
@@ -178,12 +178,12 @@ fn a_snapshot_of_a_later_release_is_an_error() {
         chandy_lamport::manifest::File::of(String::new(), SnapshotId(1), &bytes[..body]).checksum;
     bytes[body..].copy_from_slice(&checksum.to_le_bytes());
     fs::write(path, bytes).unwrap();
-    let error = cause(fixture.run(&counts(&fixture, 80)));
+    let error = cause(fixture.run(&counting_job(&fixture, 80)));
     assert!(
         matches!(error, RestoreError::Newer { version: 9, .. }),
         "{error:?}"
     );
-    assert_eq!(fixture.output(), expected(50));
+    assert_eq!(fixture.output(), expected_output(50));
 }
 
 fn is_manifest(path: &Path) -> bool {
@@ -194,17 +194,17 @@ fn is_manifest(path: &Path) -> bool {
 #[test]
 fn state_survives_adding_and_removing_stages() {
     let fixture = Fixture::new();
-    fixture.run(&counts(&fixture, 50)).unwrap();
+    fixture.run(&counting_job(&fixture, 50)).unwrap();
     // Insert an operator before the stateful one, after it, and on both sides; then remove them.
     let before = job(&fixture, |program| {
-        let spread = numbers(program, 60).rebalance("spread", 1);
+        let spread = number_source(program, 60).rebalance("spread", 1);
         count(spread.key_by(|n| n % 10), "count")
     });
     let behind = job(&fixture, |program| {
-        count(numbers(program, 70).key_by(|n| n % 10), "count").rebalance("write", 1)
+        count(number_source(program, 70).key_by(|n| n % 10), "count").rebalance("write", 1)
     });
     let both = job(&fixture, |program| {
-        let spread = numbers(program, 80)
+        let spread = number_source(program, 80)
             .rebalance("spread", 2)
             .rebalance("gather", 1);
         count(spread.key_by(|n| n % 10), "count").rebalance("write", 1)
@@ -213,7 +213,7 @@ fn state_survives_adding_and_removing_stages() {
         (60, before),
         (70, behind),
         (80, both),
-        (90, counts(&fixture, 90)),
+        (90, counting_job(&fixture, 90)),
     ] {
         let report = fixture.run(&job).unwrap();
         assert!(report.restored.is_some());
@@ -222,35 +222,35 @@ fn state_survives_adding_and_removing_stages() {
             lines.sort();
             lines
         };
-        assert_eq!(sorted(&fixture.output()), sorted(&expected(end)));
+        assert_eq!(sorted(&fixture.output()), sorted(&expected_output(end)));
     }
 }
 
 #[test]
 fn orphaned_state_fails_unless_skipped() {
     let fixture = Fixture::new();
-    fixture.run(&counts(&fixture, 50)).unwrap();
+    fixture.run(&counting_job(&fixture, 50)).unwrap();
     let before = fixture.files("snapshots");
     let renamed = || {
         job(&fixture, |program| {
-            count(numbers(program, 80).key_by(|n| n % 10), "tally")
+            count(number_source(program, 80).key_by(|n| n % 10), "tally")
         })
     };
     let error = cause(fixture.run(&renamed()));
     assert_eq!(error, RestoreError::Operator("count".into()));
     assert_eq!(fixture.files("snapshots"), before);
-    assert_eq!(fixture.output(), expected(50));
+    assert_eq!(fixture.output(), expected_output(50));
     fixture.run(&renamed().discard_state("count")).unwrap();
     let fresh: String = (50..80u64)
         .map(|n| format!("{:?}\n", (n % 10, (n - 50) / 10 + 1)))
         .collect();
-    assert_eq!(fixture.output(), expected(50) + &fresh);
+    assert_eq!(fixture.output(), expected_output(50) + &fresh);
 }
 
 #[test]
 fn incompatible_tasks_fail_restore() {
     let fixture = Fixture::new();
-    fixture.run(&counts(&fixture, 50)).unwrap();
+    fixture.run(&counting_job(&fixture, 50)).unwrap();
     let sources = job(&fixture, |program| {
         let numbers = program.source("numbers", 2, 8, |task| {
             Generator::new(task.into(), 2, 80, |n| n)
@@ -270,7 +270,7 @@ fn incompatible_tasks_fail_restore() {
         "{error:?}"
     );
     let two = job(&fixture, |program| {
-        let first = count(numbers(program, 80).key_by(|n| n % 10), "count");
+        let first = count(number_source(program, 80).key_by(|n| n % 10), "count");
         count(first.map(|(key, _)| key).key_by(|n| *n), "count")
     });
     let error = cause(fixture.run(&two));
@@ -286,41 +286,43 @@ fn incompatible_tasks_fail_restore() {
         "{error:?}"
     );
     let stateless = job(&fixture, |program| {
-        numbers(program, 80).rebalance("count", 1).map(|n| (n, n))
+        number_source(program, 80)
+            .rebalance("count", 1)
+            .map(|n| (n, n))
     });
     assert_eq!(
         cause(fixture.run(&stateless)),
         RestoreError::Stateless("count".into())
     );
-    assert_eq!(fixture.output(), expected(50));
+    assert_eq!(fixture.output(), expected_output(50));
 }
 
 #[test]
 fn modified_output_fails_restore() {
     let fixture = Fixture::new();
-    fixture.run(&counts(&fixture, 50)).unwrap();
+    fixture.run(&counting_job(&fixture, 50)).unwrap();
     let text = |run: Result<Report, TaskError>| {
         let error = run.expect_err("this is not the output");
         error.source().expect("a cause").to_string()
     };
     // With a different snapshot directory, the job has no record of writing this output.
-    let reason = text(fixture.run_in(&counts(&fixture, 80), "others"));
+    let reason = text(fixture.run_in(&counting_job(&fixture, 80), "others"));
     assert!(reason.contains("did not write"), "{reason}");
-    assert_eq!(fixture.output(), expected(50));
+    assert_eq!(fixture.output(), expected_output(50));
     // Replace the output with foreign, shortened and empty contents, and then delete it. Each case
     // must fail, because the last snapshot appends to the original contents.
-    fixture.run(&counts(&fixture, 60)).unwrap();
-    for other in ["x".repeat(600), expected(30), String::new()] {
+    fixture.run(&counting_job(&fixture, 60)).unwrap();
+    for other in ["x".repeat(600), expected_output(30), String::new()] {
         fs::write(fixture.path("output"), &other).unwrap();
-        let reason = text(fixture.run(&counts(&fixture, 80)));
+        let reason = text(fixture.run(&counting_job(&fixture, 80)));
         assert!(reason.contains("output"), "{reason}");
         assert_eq!(fixture.output(), other);
     }
     fs::remove_file(fixture.path("output")).unwrap();
-    assert!(fixture.run(&counts(&fixture, 80)).is_err());
-    fs::write(fixture.path("output"), expected(50)).unwrap();
-    fixture.run(&counts(&fixture, 80)).unwrap();
-    assert_eq!(fixture.output(), expected(80));
+    assert!(fixture.run(&counting_job(&fixture, 80)).is_err());
+    fs::write(fixture.path("output"), expected_output(50)).unwrap();
+    fixture.run(&counting_job(&fixture, 80)).unwrap();
+    assert_eq!(fixture.output(), expected_output(80));
 }
 
 /// Without durable storage, each run starts from scratch and overwrites the previous output.
@@ -329,8 +331,8 @@ fn job_without_durable_snapshots_overwrites_output() {
     let fixture = Fixture::new();
     for end in [50, 30] {
         let storage = MemoryStorage::default();
-        let run = Continuous::new().run(&counts(&fixture, end), storage, &Stopper::default());
+        let run = Continuous::new().run(&counting_job(&fixture, end), storage, &Stopper::default());
         run.unwrap();
-        assert_eq!(fixture.output(), expected(end));
+        assert_eq!(fixture.output(), expected_output(end));
     }
 }

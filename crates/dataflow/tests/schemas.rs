@@ -160,7 +160,7 @@ fn cursor_of_another_kind_of_source_is_refused() {
 }
 
 #[test]
-fn savepoint_undoes_a_bad_release() {
+fn restoring_savepoint_undoes_state_changes_of_a_bad_release() {
     let fixture = Fixture::new(false, false);
     fixture.update(1, pay).unwrap();
     savepoint::create(&mut fixture.storage(), "v1.0").unwrap();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
 use dataflow::{Generator, Job, Local, MemoryOutput, Program};
 
-use crate::oracle::{crashing_runtime, line, lines, pseudo_random};
+use crate::oracle::{crashing_runtime, lines, pseudo_random, write_debug_line};
 
 const GAP: u64 = 7;
 
@@ -40,7 +40,7 @@ fn sessions(output: &MemoryOutput, tasks: u32, numbers: u64, seed: u64) -> Job {
             (key, first, last, times)
         })
         .rebalance("write", 1)
-        .sink(move |_| output.clone(), line);
+        .sink(move |_| output.clone(), write_debug_line);
     program.job()
 }
 
@@ -105,7 +105,7 @@ fn sessions_do_not_depend_on_the_order() {
                 times.sort_unstable();
                 (key, first, last, times)
             })
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         let local = Local::new(Protocol::Aligned, 1);
         local.run(&program.job()).unwrap();
         assert_eq!(lines(&[output]), expected, "{times:?}");
@@ -136,9 +136,9 @@ fn late_record_is_emitted_separately() {
         let numbers = sessions.flat_map(|(_, _, _, all), out| out.extend(all));
         numbers
             .rebalance("write", 1)
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         let too_late = too_late.map(|(n, _)| n).rebalance("write late", 1);
-        too_late.sink(move |_| side.clone(), line);
+        too_late.sink(move |_| side.clone(), write_debug_line);
         crashing_runtime(seed).run(&program.job()).unwrap();
         let late = lines(&[late]);
         assert!(late.len() > 5, "{late:?}");
@@ -151,7 +151,7 @@ fn late_record_is_emitted_separately() {
 }
 
 #[test]
-fn idle_key_expires() {
+fn state_of_idle_key_expires_after_its_ttl() {
     const TTL: u64 = 9;
     // The events of each key arrive in timestamp order.
     let event = |seed: u64, n: u64| (pseudo_random(seed, n) % 5, n);
@@ -175,7 +175,7 @@ fn idle_key_expires() {
                 },
             )
             .rebalance("write", 1)
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         crashing_runtime(seed).run(&program.job()).unwrap();
         let mut counts: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         let mut expected = Vec::new();
@@ -252,7 +252,7 @@ fn timers_fire_in_order() {
                 },
             )
             .rebalance("write", 1)
-            .sink(move |_| sink.clone(), line);
+            .sink(move |_| sink.clone(), write_debug_line);
         crashing_runtime(seed).run(&program.job()).unwrap();
         let mut times: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         let text = String::from_utf8(output.bytes()).unwrap();

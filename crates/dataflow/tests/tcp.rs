@@ -20,7 +20,7 @@ fn program() -> Program {
     Program::new(KeyGroups::new(16).expect("allowed"))
 }
 
-fn line<T: std::fmt::Display>(record: &T, bytes: &mut Vec<u8>) {
+fn write_display_line<T: std::fmt::Display>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record}\n").into_bytes());
 }
 
@@ -29,7 +29,7 @@ fn sender(to: SocketAddr) -> Job {
     let program = program();
     program
         .source("numbers", 1, 64, |_| Generator::new(0, 1, NUMBERS, |n| n))
-        .sink(move |_| TcpOutput::new(to), line);
+        .sink(move |_| TcpOutput::new(to), write_display_line);
     program.job()
 }
 
@@ -45,7 +45,7 @@ fn receiver(listener: &TcpListener, directory: &Path, plain: bool) -> Job {
             let lines = TcpLines::new(listener, &directory.join("log")).expect("a log");
             if plain { lines.plain() } else { lines }
         })
-        .sink(move |_| FileOutput::new(&output), line);
+        .sink(move |_| FileOutput::new(&output), write_display_line);
     program.job()
 }
 
@@ -75,7 +75,7 @@ fn run_until(job: &Job, directory: &Path, name: &str, enough: impl Fn() -> bool)
     })
 }
 
-fn length(file: &Path) -> u64 {
+fn file_length(file: &Path) -> u64 {
     fs::metadata(file).map_or(0, |file| file.len())
 }
 
@@ -94,18 +94,18 @@ fn delivery_is_exactly_once_across_peer_crashes() {
     thread::scope(|scope| {
         let sent = scope.spawn(|| {
             for quarter in 0..3 {
-                let enough = || length(&log) > all * quarter / 4;
+                let enough = || file_length(&log) > all * quarter / 4;
                 run_until(&sender, directory.path(), "sender", enough);
             }
             run(&sender, directory.path(), "sender", &Stopper::default())
         });
         for third in 0..3 {
-            let enough = || length(&output) > all * third / 3;
+            let enough = || file_length(&output) > all * third / 3;
             run_until(&receiver, directory.path(), "receiver", enough);
         }
         // Keep receiving until the sender has finished, because a restarted sender resends its last
         // chunk.
-        let enough = || length(&output) >= all && sent.is_finished();
+        let enough = || file_length(&output) >= all && sent.is_finished();
         run_until(&receiver, directory.path(), "receiver", enough);
         assert_eq!(sent.join().expect("no panic"), Ended::Finished);
     });
@@ -124,7 +124,7 @@ fn plain_lines_are_logged_before_processing() {
     }
     for enough in [8, 17] {
         run_until(&job, directory.path(), "receiver", || {
-            length(&output) >= enough
+            file_length(&output) >= enough
         });
     }
     let written = fs::read_to_string(output).unwrap();
@@ -214,7 +214,7 @@ fn invalid_utf8_is_reported_to_sender() {
 }
 
 #[test]
-fn lines_that_were_read_are_not_replaced() {
+fn tcp_source_never_replaces_lines_that_it_has_delivered() {
     let receiver = Receiver::new();
     let mut lines = receiver.lines();
     let (count, done) = (AtomicUsize::new(0), AtomicBool::new(false));

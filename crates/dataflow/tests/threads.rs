@@ -19,7 +19,7 @@ const PROTOCOLS: [Protocol; 4] = [
 ];
 const NUMBERS: u64 = 30_000;
 
-fn line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
+fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record:?}\n").into_bytes());
 }
 
@@ -44,7 +44,7 @@ fn sums(output: &Path) -> Job {
                 out.push((*key, *sum));
             },
         )
-        .sink(move |_| FileOutput::new(&output), line);
+        .sink(move |_| FileOutput::new(&output), write_debug_line);
     program.job()
 }
 
@@ -183,7 +183,10 @@ fn lines_of_a_file_are_counted_by_several_tasks() {
                     out.push((word.clone(), *count));
                 },
             )
-            .sink(move |task| FileOutput::new(&sinks[task as usize]), line);
+            .sink(
+                move |task| FileOutput::new(&sinks[task as usize]),
+                write_debug_line,
+            );
         let reports = run_with_stops(
             &program.job(),
             &fast_snapshots(protocol),
@@ -240,7 +243,7 @@ fn cycles_terminate_when_drained() {
             },
         )
         .rebalance("write", 1)
-        .sink(move |_| FileOutput::new(&sink), line);
+        .sink(move |_| FileOutput::new(&sink), write_debug_line);
     let job = program.job();
     for protocol in PROTOCOLS {
         run_with_stops(&job, &fast_snapshots(protocol), &output, 8_000);
@@ -346,7 +349,7 @@ fn missing_source_fails_without_data_loss() {
     let program = program();
     program
         .source("lines", 1, 32, move |_| Lines::of(&from))
-        .sink(move |_| FileOutput::new(&to), line);
+        .sink(move |_| FileOutput::new(&to), write_debug_line);
     let job = program.job();
     let disk = Disk::default();
     let run =
@@ -382,7 +385,7 @@ fn user_panic_becomes_error() {
 
 /// `Local` can resume from a snapshot that `Continuous` wrote.
 #[test]
-fn runtimes_share_snapshots() {
+fn local_runtime_resumes_from_snapshot_of_continuous_runtime() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("sums");
     let job = sums(&output);

@@ -32,7 +32,7 @@ pub fn plant(target: &mut Target, fault: Fault) -> Result<()> {
     let patch_address = target.function(NAME)?;
     let allocate = target.function("__kmalloc");
     let allocate = allocate.or_else(|_| target.function("__kmalloc_noprof"))?;
-    let code = code(fault, patch_address, allocate, target.function("kfree")?)?;
+    let code = assemble_fault_code(fault, patch_address, allocate, target.function("kfree")?)?;
     let processor = target.machine.processor();
     let mut found = [0xcc; PATCH_SIZE];
     let read = processor.read_linear(patch_address, &mut found);
@@ -63,7 +63,7 @@ fn call(from: u64, to: u64) -> Result<[u8; 5]> {
 
 /// Assembles the injected code, which compares the payload with "BUG" byte by byte. On entry, RDX
 /// points to the frame behind the virtio header.
-fn code(fault: Fault, at: u64, allocate: u64, free: u64) -> Result<Vec<u8>> {
+fn assemble_fault_code(fault: Fault, at: u64, allocate: u64, free: u64) -> Result<Vec<u8>> {
     const HEADERS: u8 = 12 + 14;
     let mut code = Vec::new();
     for (at, byte) in (HEADERS..).zip(*b"BUG") {

@@ -17,7 +17,7 @@ fn missing_parents_are_created() {
 }
 
 #[test]
-fn bare_name_is_in_the_current_directory() {
+fn sync_parent_accepts_a_file_name_without_directory() {
     sync_parent(Path::new("Cargo.toml")).unwrap();
 }
 

@@ -10,7 +10,7 @@ fn is_busy<T>(result: io::Result<T>) -> bool {
 }
 
 #[test]
-fn file_has_one_holder_and_keeps_its_contents() {
+fn file_lock_is_exclusive_and_keeps_file_contents() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("lock");
     fs::write(&path, "another program's").unwrap();

@@ -75,7 +75,7 @@ mod unix {
     }
 
     #[test]
-    fn private_file_stays_private() {
+    fn replacing_a_private_file_keeps_its_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         for create in [NewFile::create_private, NewFile::create] {
@@ -85,7 +85,7 @@ mod unix {
     }
 
     #[test]
-    fn device_is_written_in_place() {
+    fn device_file_is_written_in_place_instead_of_replaced() {
         let device = Path::new("/dev/null");
         write(NewFile::create(device), b"gone").keep().unwrap();
         assert!(!device.is_file());

@@ -18,24 +18,28 @@ pub(crate) struct Payment {
 /// one of every thousand bursts, a thief makes eight payments within seconds.
 pub(crate) fn payment(number: u64) -> Payment {
     let burst = number / BURST;
-    let thief = mix(burst).is_multiple_of(1_000) && number.is_multiple_of(4);
-    let by = if thief { mix(burst ^ 1) } else { mix(number) };
-    let card = narrow(by % u64::from(CARDS));
-    let home = u8::try_from(mix(card.into()) % 30).unwrap_or(0);
+    let thief = hash_seed(burst).is_multiple_of(1_000) && number.is_multiple_of(4);
+    let by = if thief {
+        hash_seed(burst ^ 1)
+    } else {
+        hash_seed(number)
+    };
+    let card = to_u32_or_zero(by % u64::from(CARDS));
+    let home = u8::try_from(hash_seed(card.into()) % 30).unwrap_or(0);
     Payment {
         time: number + if thief { number % BURST * 200 } else { 0 },
         card,
-        cents: 100 + narrow(mix(number ^ 2) % if thief { 90_000 } else { 20_000 }),
+        cents: 100 + to_u32_or_zero(hash_seed(number ^ 2) % if thief { 90_000 } else { 20_000 }),
         country: if thief { 99 } else { home },
         stolen: thief,
     }
 }
 
-fn narrow(number: u64) -> u32 {
+fn to_u32_or_zero(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(0)
 }
 
-fn mix(mut seed: u64) -> u64 {
+fn hash_seed(mut seed: u64) -> u64 {
     seeded_rng::splitmix64(&mut seed)
 }
 

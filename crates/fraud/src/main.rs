@@ -127,7 +127,9 @@ fn job(payments: u64, folder: &Path) -> Job {
         )
         .sink(
             move |task| FileOutput::new(&refusals(&folder, task)),
-            |(payment, reason), bytes| bytes.extend(line(payment, *reason).into_bytes()),
+            |(payment, reason), bytes| {
+                bytes.extend(format_rejection(payment, *reason).into_bytes())
+            },
         );
     program.job()
 }
@@ -235,7 +237,7 @@ fn expected_result(payments: u64) -> Expected {
         if let Some(reason) = cards.entry(payment.card).or_default().decide(payment) {
             let group = groups().of_hash(chandy_lamport::state::stable_hash(&payment.card));
             let task = usize::from(groups().owner(group, TASKS) > 0);
-            expected.files[task].push_str(&line(&payment, reason));
+            expected.files[task].push_str(&format_rejection(&payment, reason));
             expected.refused += 1;
             expected.right += u64::from(payment.stolen);
         }
@@ -243,7 +245,7 @@ fn expected_result(payments: u64) -> Expected {
     expected
 }
 
-fn line(payment: &Payment, reason: Reason) -> String {
+fn format_rejection(payment: &Payment, reason: Reason) -> String {
     let mut line = String::new();
     let Payment {
         time, card, cents, ..

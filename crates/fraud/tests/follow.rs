@@ -87,7 +87,7 @@ fn future_dated_post_does_not_drop_others() {
 }
 
 #[test]
-fn sole_silent_machine_is_reported() {
+fn silent_machine_is_reported_even_if_no_other_machine_sends() {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let report = |time| format!("{time} web-1 cpu 10");
     // The second machine is in another time zone, and reports local times.
@@ -130,7 +130,7 @@ fn runs_resume_from_saved_state() {
 /// Runs of an earlier release closed all windows at the end of a file; a directory that it created
 /// is continued in the same way.
 #[test]
-fn old_state_directory_keeps_window_behaviour() {
+fn state_of_earlier_release_still_closes_windows_at_end_of_file() {
     let folder = tempfile::tempdir().expect("a folder");
     let path = |name: &str| folder.path().join(name).to_str().expect("text").to_owned();
     let (log, keep) = (path("posts"), path("kept"));

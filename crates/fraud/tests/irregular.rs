@@ -17,7 +17,7 @@ fn path(directory: &TempDir, name: &str) -> String {
 }
 
 /// The answers and notes for a file with this text.
-fn ask(question: &[&str], text: impl AsRef<[u8]>) -> String {
+fn run_query(question: &[&str], text: impl AsRef<[u8]>) -> String {
     let directory = tempfile::tempdir().unwrap();
     let log = path(&directory, "log");
     fs::write(&log, text).unwrap();
@@ -37,7 +37,7 @@ fn assert_has(printed: &str, text: &str) {
 }
 
 #[test]
-fn measurements_are_understood_or_reported() {
+fn measurement_lines_are_parsed_or_reported_as_malformed() {
     let understood = [
         "a     cpu 95.5",
         "b: cpu: 95.5",
@@ -54,7 +54,7 @@ fn measurements_are_understood_or_reported() {
         "INFO e cpu 95.5",
         "CET e cpu 95.5",
     ];
-    let printed = ask(&["monitor"], at_ten(&understood) + &at_ten(&reported));
+    let printed = run_query(&["monitor"], at_ten(&understood) + &at_ten(&reported));
     for machine in ["a", "b", "c", "d"] {
         assert_has(
             &printed,
@@ -69,8 +69,8 @@ fn measurements_are_understood_or_reported() {
 }
 
 #[test]
-fn cars_with_further_columns_are_reported() {
-    let printed = ask(
+fn car_lines_with_extra_columns_are_reported_as_malformed() {
+    let printed = run_query(
         &["cars"],
         at_ten(&["A7   car-1", "A7 \"car-1\"", "A7 \"B AB 1\"", "A7 car-1 50"]),
     );
@@ -92,7 +92,7 @@ fn equivalent_ip_addresses_count_as_one_visitor() {
     ];
     let lines =
         clients.map(|client| format!("{client} - - [21/Dec/2020:10:00:00 +0000] \"GET /\"\n"));
-    let printed = ask(&["visitors"], lines.concat());
+    let printed = run_query(&["visitors"], lines.concat());
     assert_has(&printed, "10:01:00  2 visitors\n");
     assert_has(&printed, "live: 3 lines have a different format");
 }
@@ -105,14 +105,14 @@ fn unicode_topics_are_normalized_and_not_truncated() {
         "https://example.org/#top it&#39;s",
     ];
     let expected = "2020-12-21 10:01:00  #café 2, #izmir 2, #rust 2, #हिन्दी 2, #น้ำ 2, #東京 2\n";
-    assert_eq!(ask(TRENDING, at_ten(&posts)), expected);
+    assert_eq!(run_query(TRENDING, at_ten(&posts)), expected);
 }
 
 #[test]
-fn unclear_times_and_topics_are_reported() {
+fn posts_with_ambiguous_time_or_topic_are_reported_as_malformed() {
     let posts = at_ten(&["#a", "CET #a", "PM #a", "GMT+2 #a", "Europe/Berlin #a"]);
     let others = b"20201221100000 #a\n7 2020-12-21T10:00:00Z #a\n1608544800 #a\xe9\n";
-    let printed = ask(TRENDING, [posts.as_bytes(), others].concat());
+    let printed = run_query(TRENDING, [posts.as_bytes(), others].concat());
     assert_has(&printed, "10:01:00  #a 1\n");
     assert_has(&printed, "live: 7 lines have a different format");
 }
@@ -129,12 +129,12 @@ fn sender_two_hours_ahead_does_not_suppress_answers() {
                 .map(|time| format!("{time} {text}\n"))
                 .collect()
         };
-        let printed = ask(TRENDING, log("#a"));
+        let printed = run_query(TRENDING, log("#a"));
         assert_eq!(printed.matches("#a 6\n").count(), 60, "{printed}");
         assert_has(&printed, "live: 1 times a line was dated");
         // The only silence reported must be the gap between the end of the log and the future-dated
         // lines.
-        let printed = ask(&["monitor"], log("web cpu 5"));
+        let printed = run_query(&["monitor"], log("web cpu 5"));
         assert_eq!(
             printed.matches("is back").count(),
             printed.matches("is back after 4210 s").count()
@@ -146,13 +146,13 @@ fn sender_two_hours_ahead_does_not_suppress_answers() {
 fn machine_that_stops_reporting_is_reported_as_silent() {
     let log = "1608544800 db cpu 5\n1608544860 web cpu 5\n";
     assert_eq!(
-        ask(&["monitor"], log),
+        run_query(&["monitor"], log),
         "2020-12-21 10:00:30  db is silent since 2020-12-21 10:00:00\n"
     );
 }
 
 #[test]
-fn silence_in_a_pipe_is_reported() {
+fn monitor_reports_silent_machine_while_its_input_pipe_is_idle() {
     let mut live = Command::new(LIVE)
         .args(["monitor", "--silent", "1", "--late", "0", "-"])
         .stdin(Stdio::piped())
@@ -189,7 +189,7 @@ fn rotated_log_and_restored_savepoint_match_a_clean_file() {
     fs::write(&log, "").unwrap();
     assert_eq!(
         run(&["--complete"]),
-        ask(TRENDING, [first, second].concat())
+        run_query(TRENDING, [first, second].concat())
     );
     assert_eq!(
         cli::succeed(env!("CARGO_BIN_EXE_fraud"), &["savepoint", "list", &keep]),

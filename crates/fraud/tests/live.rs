@@ -142,7 +142,7 @@ fn silent_and_busy_machines_are_reported() {
 }
 
 #[test]
-fn visitors_are_distinguished_from_sites_and_proxies() {
+fn visitor_address_is_not_confused_with_virtual_host_or_proxy() {
     let folder = tempfile::tempdir().expect("a folder");
     let rest = "- - [21/Dec/2026:10:00:30 +0000] \"GET / HTTP/1.1\" 200 1";
     let lines = [

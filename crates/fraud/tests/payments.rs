@@ -9,7 +9,7 @@ fn fraud(arguments: &[&str]) -> Output {
 }
 
 /// The integers in the program's output, in order.
-fn numbers(output: &Output) -> Vec<u64> {
+fn integers_in_output(output: &Output) -> Vec<u64> {
     let text = String::from_utf8_lossy(&output.stdout);
     let words = text.split(|letter: char| letter.is_whitespace() || ",:".contains(letter));
     words.filter_map(|word| word.parse().ok()).collect()
@@ -20,7 +20,7 @@ fn numbers(output: &Output) -> Vec<u64> {
 const EXPECTED: [u64; 5] = [300_000, 2, 42, 36, 48];
 
 #[test]
-fn rejections_match_plain_loop_across_kills() {
+fn rejected_payments_match_sequential_reference_despite_process_kills() {
     for processes in ["1", "2"] {
         let run = fraud(&[
             "--payments",
@@ -31,7 +31,7 @@ fn rejections_match_plain_loop_across_kills() {
             processes,
         ]);
         assert_eq!(run.status.code(), Some(0), "{run:?}");
-        assert_eq!(numbers(&run), EXPECTED, "{run:?}");
+        assert_eq!(integers_in_output(&run), EXPECTED, "{run:?}");
     }
 }
 

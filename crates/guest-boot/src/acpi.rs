@@ -113,7 +113,7 @@ impl AcpiTables {
     pub fn bytes(&self) -> Vec<u8> {
         let (processors, pci) = (self.processors, self.pci);
         let mut image = vec![0; 64];
-        let facs = append_table(&mut image, &bytes(&FACS::new()));
+        let facs = append_table(&mut image, &encode_aml(&FACS::new()));
         let dsdt = append_table(&mut image, self.dsdt().as_slice());
         let events = if self.has_generation_id {
             GENERATION_EVENTS
@@ -131,8 +131,8 @@ impl AcpiTables {
         for table in &self.more {
             xsdt.add_entry(append_table(&mut image, table));
         }
-        let xsdt = append_table(&mut image, &bytes(&xsdt));
-        let rsdp = bytes(&Rsdp::new(Self::OEM, xsdt));
+        let xsdt = append_table(&mut image, &encode_aml(&xsdt));
+        let rsdp = encode_aml(&Rsdp::new(Self::OEM, xsdt));
         image[..rsdp.len()].copy_from_slice(&rsdp);
         let room = usize::try_from(MP_TABLE - ACPI_TABLES).expect("64 KiB");
         let id = usize::try_from(GENERATION_ID - ACPI_TABLES).expect("60 KiB");
@@ -186,7 +186,7 @@ fn fadt(facs: u64, dsdt: u64, events: u16) -> Vec<u8> {
         RESET_PORT.into(),
     );
     fadt.reset_value = RESET_VALUE;
-    bytes(&fadt.finalize())
+    encode_aml(&fadt.finalize())
 }
 
 fn madt(processors: u8, pci: PciRoot) -> Sdt {
@@ -196,9 +196,9 @@ fn madt(processors: u8, pci: PciRoot) -> Sdt {
     madt.write_u32(40, PCAT_COMPAT);
     for id in 0..processors {
         let enabled = EnabledStatus::Enabled;
-        madt.append_slice(&bytes(&ProcessorLocalApic::new(id, id, enabled)));
+        madt.append_slice(&encode_aml(&ProcessorLocalApic::new(id, id, enabled)));
     }
-    madt.append_slice(&bytes(&IoApic::new(IOAPIC_ID, low(IOAPIC), 0)));
+    madt.append_slice(&encode_aml(&IoApic::new(IOAPIC_ID, low(IOAPIC), 0)));
     // The timer is at pin 2, the SCI is level triggered and active high.
     madt.append_slice(&source_override(0, 2, 0));
     madt.append_slice(&source_override(SCI, SCI, ACTIVE_HIGH | LEVEL));
@@ -227,10 +227,10 @@ fn local_apic_nmi() -> [u8; 6] {
 fn mcfg() -> Vec<u8> {
     let mut mcfg = MCFG::new(AcpiTables::OEM, AcpiTables::OEM_TABLE, 1);
     mcfg.add_ecam(PCI_CONFIGURATION.into(), 0, 0, 0);
-    bytes(&mcfg)
+    encode_aml(&mcfg)
 }
 
-fn bytes(table: &dyn Aml) -> Vec<u8> {
+fn encode_aml(table: &dyn Aml) -> Vec<u8> {
     let mut bytes = Vec::new();
     table.to_aml_bytes(&mut bytes);
     bytes
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_generation_id_has_a_device_and_an_event() {
+    fn vm_generation_id_adds_acpi_device_and_gpe_block() {
         let image = AcpiTables::new(1).with_generation_id().bytes();
         let xsdt = table(&image, u64::from(u32_at(&image, 24)));
         let fadt = table(&image, u64::from(u32_at(xsdt, 36)));

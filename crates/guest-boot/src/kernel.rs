@@ -323,6 +323,6 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
     ))
 }
 
-fn length(bytes: &[u8]) -> u64 {
+fn len_u64(bytes: &[u8]) -> u64 {
     u64::try_from(bytes.len()).expect("a length fits 64 bits")
 }

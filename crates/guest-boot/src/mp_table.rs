@@ -32,7 +32,7 @@ pub(crate) fn mp_table(
         add(b"\x01\x00PCI   ");
     }
     add(&[1, isa, b'I', b'S', b'A', b' ', b' ', b' ']);
-    let [a, b, c, d] = low(IOAPIC).to_le_bytes();
+    let [a, b, c, d] = address_to_u32(IOAPIC).to_le_bytes();
     add(&[2, IOAPIC_ID, IOAPIC_VERSION, ENABLED, a, b, c, d]);
     for &(slot, irq) in &functions {
         add(&interrupt(ACTIVE_HIGH | LEVEL, 0, slot << 2, irq));
@@ -53,13 +53,13 @@ pub(crate) fn mp_table(
     table[6] = REVISION;
     table[8..28].copy_from_slice(b"SOFTMETLMACHINE     ");
     table[34..36].copy_from_slice(&entries.to_le_bytes());
-    table[36..40].copy_from_slice(&low(LAPIC).to_le_bytes());
-    table[7] = complement(&table);
+    table[36..40].copy_from_slice(&address_to_u32(LAPIC).to_le_bytes());
+    table[7] = zero_sum_checksum(&table);
 
     let mut pointer = b"_MP_".to_vec();
     pointer.extend((address + pointer_length).to_le_bytes());
     pointer.extend([1, REVISION, 0, 0, 0, 0, 0, 0]);
-    pointer[10] = complement(&pointer);
+    pointer[10] = zero_sum_checksum(&pointer);
     pointer.extend(table);
     pointer
 }
@@ -79,14 +79,14 @@ fn interrupt(flags: u8, bus: u8, source: u8, pin: u8) -> [u8; 8] {
 }
 
 /// Returns the checksum that makes the sum zero.
-fn complement(bytes: &[u8]) -> u8 {
+fn zero_sum_checksum(bytes: &[u8]) -> u8 {
     let sum = bytes
         .iter()
         .fold(0, |sum: u8, &byte| sum.wrapping_add(byte));
     sum.wrapping_neg()
 }
 
-fn low(address: u64) -> u32 {
+fn address_to_u32(address: u64) -> u32 {
     u32::try_from(address).expect("controllers lie below 4 GiB")
 }
 
@@ -111,9 +111,12 @@ mod tests {
     fn mp_table_lists_all_cpus() {
         let bytes = mp_table(0xf_0000, 3, (0, 0), PciRoot::Shown);
         let (pointer, table) = bytes.split_at(16);
-        assert_eq!((&pointer[..4], complement(pointer)), (&b"_MP_"[..], 0));
+        assert_eq!(
+            (&pointer[..4], zero_sum_checksum(pointer)),
+            (&b"_MP_"[..], 0)
+        );
         assert_eq!(pointer[4..8], 0xf_0010_u32.to_le_bytes());
-        assert_eq!((&table[..4], complement(table)), (&b"PCMP"[..], 0));
+        assert_eq!((&table[..4], zero_sum_checksum(table)), (&b"PCMP"[..], 0));
         assert_eq!(
             usize::from(table[4]) | usize::from(table[5]) << 8,
             table.len()

@@ -112,7 +112,9 @@ impl Export {
         let open = || openat(directory, name, flags, Mode::empty());
         let file = File::from(self.as_root(&[directory], open)?);
         let is_directory = || file.metadata().is_ok_and(|found| found.is_dir());
-        let is_shown = self.listing(directory)?.shows(name, is_directory);
+        let is_shown = self
+            .listing(directory)?
+            .is_entry_visible(name, is_directory);
         is_shown.then_some(file).ok_or(Errno::NOENT)
     }
 
@@ -215,7 +217,7 @@ impl Listing<'_> {
     #[must_use]
     pub fn kind(&self, name: &[u8], kind: FileType) -> Option<FileType> {
         let look_up = || self.export.look_up(self.directory, name);
-        if !matches!(name, b"." | b"..") && !self.shows(name, || look_up().is_ok()) {
+        if !matches!(name, b"." | b"..") && !self.is_entry_visible(name, || look_up().is_ok()) {
             return None;
         }
         if kind.is_file()
@@ -228,7 +230,7 @@ impl Listing<'_> {
         Some(kind)
     }
 
-    fn shows(&self, name: &[u8], is_directory: impl FnOnce() -> bool) -> bool {
+    fn is_entry_visible(&self, name: &[u8], is_directory: impl FnOnce() -> bool) -> bool {
         let view = self.export.view.as_ref();
         view.is_none_or(|view| {
             view.contains(&self.path.join(OsStr::from_bytes(name)), is_directory)

@@ -60,7 +60,7 @@ impl Export {
         // Allow changes to the unsearchable directory itself, so that the guest can undo its
         // `chmod`.
         self.check(file, &|entries| {
-            self.unsearchable(entries)
+            self.find_unsearchable_directory(entries)
                 .is_some_and(|parent| !file.metadata().is_ok_and(|own| inode(&own) == parent))
         })
     }
@@ -68,7 +68,7 @@ impl Export {
     /// Returns a directory on a protected path whose search permission the guest could have
     /// removed. With root's rights, the guest could still reach the files below it, which can no
     /// longer be recognized as protected.
-    fn unsearchable(&self, entries: &[Entry]) -> Option<Inode> {
+    fn find_unsearchable_directory(&self, entries: &[Entry]) -> Option<Inode> {
         let denied = entries.iter().find(|entry| entry.is_denied)?;
         let parent = denied.path.parent()?.symlink_metadata();
         // Skip the directory if its parent belongs to another user. If the parent cannot be
@@ -85,7 +85,7 @@ impl Export {
             let Ok(parent) = directory.metadata().map(|found| inode(&found)) else {
                 return true;
             };
-            if self.unsearchable(entries).is_some() {
+            if self.find_unsearchable_directory(entries).is_some() {
                 return true;
             }
             let skipped = if is_mkdir {

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_between_the_ranges_are_kept() {
+    fn scattered_write_preserves_bytes_between_its_ranges() {
         let ranges: Vec<_> = (0..3000).map(|number| 3 * number..3 * number + 2).collect();
         let data: Vec<u8> = (1..=251).cycle().take(9000).collect();
         // An unaligned offset cannot be mapped.

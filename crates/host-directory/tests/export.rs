@@ -20,7 +20,7 @@ fn find(export: &Export, path: &str) -> Result<File> {
 }
 
 #[test]
-fn view_limits_lookups_and_listings() {
+fn paths_outside_the_view_are_hidden_from_lookups_and_listings() {
     let top = tempfile::tempdir().unwrap();
     let paths = ["a", "a/f", "a/b", "a/b/f", "a/b/c", "a/b/c/f", "ab", "ab/f"];
     for path in paths.map(|path| top.path().join(path)) {
@@ -66,14 +66,17 @@ fn view_limits_lookups_and_listings() {
     }
 }
 
-fn mapped(path: &Path) -> Export {
+fn export_with_mapped_owners(path: &Path) -> Export {
     let mut export = Export::open(path, false).unwrap();
     export.map_owners((geteuid().as_raw(), getegid().as_raw()), (0, 0));
     export
 }
 
 fn roots_changes_persist(top: &Path) -> Result<()> {
-    let (export, creator) = (mapped(top), Creator::new(Some(7), 8, 0o022));
+    let (export, creator) = (
+        export_with_mapped_owners(top),
+        Creator::new(Some(7), 8, 0o022),
+    );
     let closed = export.mkdir(export.root(), b"d", 0, creator)?;
     let file = export.create(&closed, Some(b"f"), OFlags::RDONLY, 0o6111, creator)?;
     export.reopen(&file, OFlags::RDWR)?;
@@ -105,7 +108,7 @@ fn roots_changes_persist(top: &Path) -> Result<()> {
     export.unlink(&closed, b"first", AtFlags::empty())?;
     assert_eq!(export.warning(), None);
 
-    let export = mapped(top);
+    let export = export_with_mapped_owners(top);
     assert_eq!(export.xattr_names(&file)?, b"security.capability\0");
     assert_eq!(export.xattr(&file, b"security.capability")?, b"x");
     assert_eq!(
@@ -218,7 +221,7 @@ fn lock_conflicts_match_linux() {
     }
 }
 
-fn protecting(root: &Path, path: &Path) -> Export {
+fn export_with_protected_path(root: &Path, path: &Path) -> Export {
     let mut export = Export::open(root, false).unwrap();
     export.map_owners((geteuid().as_raw(), getegid().as_raw()), (0, 0));
     export.protect(path).unwrap();
@@ -257,7 +260,7 @@ fn protected_directory_cannot_be_changed_by_any_name() {
     std::os::unix::fs::symlink("../real", path("home/link")).unwrap();
     fs::write(path("real/cache/sub/file"), "kept").unwrap();
     fs::write(path("free"), "").unwrap();
-    let export = protecting(top.path(), &path("home/link/cache"));
+    let export = export_with_protected_path(top.path(), &path("home/link/cache"));
     let (root, at) = (export.root(), |path| find(&export, path).unwrap());
     for file in ["real/cache", "real/cache/sub/file"].map(at) {
         let results = [
@@ -290,7 +293,7 @@ fn protected_directory_cannot_be_changed_by_any_name() {
     }
     export.link(&at("free"), &at("real"), b"cache2").unwrap();
     export.reopen(&at("real/cache2"), OFlags::RDWR).unwrap();
-    let inside = protecting(&path("real/cache/sub"), &path("home/link/cache"));
+    let inside = export_with_protected_path(&path("real/cache/sub"), &path("home/link/cache"));
     assert_eq!(
         inside.unlink(inside.root(), b"file", AtFlags::empty()),
         Err(Errno::ROFS)
@@ -301,7 +304,7 @@ fn protected_directory_cannot_be_changed_by_any_name() {
 fn missing_protected_directory_cannot_be_created() {
     let top = tempfile::tempdir().unwrap();
     fs::write(top.path().join("free"), "").unwrap();
-    let export = protecting(top.path(), &top.path().join("parent/cache"));
+    let export = export_with_protected_path(top.path(), &top.path().join("parent/cache"));
     let mkdir = |above: &File, name| export.mkdir(above, name, 0o700, Creator::new(None, 0, 0));
     // Repeat the checks after the host has removed both directories.
     for _ in 0..2 {
@@ -327,7 +330,7 @@ fn unsearchable_parent_does_not_lift_the_protection() {
         }
         fs::create_dir_all(path.join("home/real/cache")).unwrap();
         std::os::unix::fs::symlink("real", path.join("home/link")).unwrap();
-        let export = protecting(&path, &path.join("home/link/cache"));
+        let export = export_with_protected_path(&path, &path.join("home/link/cache"));
         let [home, real, cache] =
             ["home", "home/real", "home/real/cache"].map(|path| find(&export, path).unwrap());
         export.set_mode(&home, 0).unwrap();

@@ -16,7 +16,7 @@ use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use vtd::{Event, EventHandler, Message, SharedUnit, SourceId, Unit};
 
 use crate::routing::{enable_split_irqchip, set_msi_routes, signal_msi};
-use crate::{Error, Ram, failed, lock};
+use crate::{Error, Ram, kvm_error_for_step, lock};
 
 /// The maximum number of irqfds. The guest chooses the messages, and any beyond this number take
 /// the slow path.
@@ -71,7 +71,7 @@ impl SplitIrqchip {
         ioapic: IoApic,
         ioapic_source: SourceId,
     ) -> Result<Self, Error> {
-        enable_split_irqchip(&vm).map_err(failed("create a split irqchip"))?;
+        enable_split_irqchip(&vm).map_err(kvm_error_for_step("create a split irqchip"))?;
         let mut router = Router {
             vm,
             ioapic,
@@ -178,7 +178,7 @@ impl SplitIrqchip {
                     remapped.map_or(Ok(false), |message| signal_msi(&router.vm, msi(message)));
                 sent.inspect_err(|&error| result = Err(error)) == Ok(true)
             });
-            router.record(result.map_err(failed("signal an MSI")));
+            router.record(result.map_err(kvm_error_for_step("signal an MSI")));
         });
     }
 }
@@ -232,13 +232,18 @@ impl Router {
             .filter_map(|(gsi, route)| Some((gsi, route?)))
             .collect();
         if routes != self.routes {
-            self.record(set_msi_routes(&self.vm, &routes).map_err(failed("set the GSI routing")));
+            self.record(
+                set_msi_routes(&self.vm, &routes)
+                    .map_err(kvm_error_for_step("set the GSI routing")),
+            );
             self.routes = routes;
         }
     }
 
     fn signal(&mut self, message: Message) {
-        self.record(signal_msi(&self.vm, msi(message)).map_err(failed("signal an MSI")));
+        self.record(
+            signal_msi(&self.vm, msi(message)).map_err(kvm_error_for_step("signal an MSI")),
+        );
     }
 
     fn record<T>(&mut self, result: Result<T, Error>) {

@@ -48,7 +48,7 @@ pub enum Error {
     Slot(u8),
 }
 
-fn failed<E: Into<kvm_ioctls::Error>>(step: &'static str) -> impl Fn(E) -> Error {
+fn kvm_error_for_step<E: Into<kvm_ioctls::Error>>(step: &'static str) -> impl Fn(E) -> Error {
     move |source| Error::Kvm {
         step,
         source: source.into(),

@@ -8,7 +8,7 @@ use kvm_ioctls::VmFd;
 use vm_memory::bitmap::AtomicBitmap;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion, MmapRegion};
 
-use crate::{Error, failed};
+use crate::{Error, kvm_error_for_step};
 
 /// Guest RAM whose bitmap records the VMM's writes, which KVM does not see.
 pub type Ram = GuestMemoryMmap<AtomicBitmap>;
@@ -61,7 +61,7 @@ impl MemorySlots {
         let mut pages = Vec::new();
         for (slot, region) in (0..).zip(self.ram.iter()) {
             let by_vcpus = self.vm.get_dirty_log(slot, region.size());
-            let by_vcpus = by_vcpus.map_err(failed("read the dirty log"))?;
+            let by_vcpus = by_vcpus.map_err(kvm_error_for_step("read the dirty log"))?;
             let by_devices = MmapRegion::bitmap(region).get_and_reset();
             for (index, (vcpus, devices)) in (0..).zip(by_vcpus.iter().zip(by_devices)) {
                 let mut bits = vcpus | devices;
@@ -89,7 +89,8 @@ impl MemorySlots {
                 userspace_addr: region.as_ptr().addr() as u64,
             };
             // SAFETY: `self.ram` keeps the region mapped until `drop` has deleted the slot.
-            unsafe { self.vm.set_user_memory_region(slot) }.map_err(failed("set a memory slot"))?;
+            unsafe { self.vm.set_user_memory_region(slot) }
+                .map_err(kvm_error_for_step("set a memory slot"))?;
         }
         Ok(())
     }

@@ -7,7 +7,7 @@ use pci_config::{Bdf, MsiMessage};
 use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use vtd::{DmaMemory, SourceId};
 
-use crate::{Doorbell, Error, Ram, SplitIrqchip, failed};
+use crate::{Doorbell, Error, Ram, SplitIrqchip, kvm_error_for_step};
 
 /// Function 0 of a device on bus 0, for implementing [`PciDevice`](crate::PciDevice). Its DMA and
 /// its interrupts have the same source id.
@@ -29,7 +29,7 @@ impl PciSlot {
             number,
             irqchip: irqchip.clone(),
             eventfd: EventFd::new(EFD_NONBLOCK | EFD_CLOEXEC)
-                .map_err(failed("create an eventfd"))?,
+                .map_err(kvm_error_for_step("create an eventfd"))?,
         })
     }
 
@@ -83,7 +83,7 @@ impl PciSlot {
         Ok(Doorbell {
             bar,
             offset,
-            eventfd: eventfd.map_err(failed("duplicate an eventfd"))?,
+            eventfd: eventfd.map_err(kvm_error_for_step("duplicate an eventfd"))?,
         })
     }
 

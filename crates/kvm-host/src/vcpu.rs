@@ -8,7 +8,7 @@ use kvm_ioctls::{Cap, Kvm, VcpuExit, VcpuFd, VmFd};
 use pc_platform::start::{DescriptorTable, Segment, StartState};
 use vmm_sys_util::ioctl::{_IOC_WRITE, ioctl_expr, ioctl_with_ref};
 
-use crate::{Error, failed};
+use crate::{Error, kvm_error_for_step};
 
 const ECX_TSC_DEADLINE: u32 = 1 << 24;
 const ECX_HYPERVISOR: u32 = 1 << 31;
@@ -29,10 +29,12 @@ pub fn create_all(
     // Without a PIT, Linux needs the TSC deadline timer, and the hypervisor bit to find kvmclock.
     if !kvm.check_extension(Cap::TscDeadlineTimer) {
         let missing = kvm_ioctls::Error::new(libc::EOPNOTSUPP);
-        return Err(failed("emulate the TSC deadline timer")(missing));
+        return Err(kvm_error_for_step("emulate the TSC deadline timer")(
+            missing,
+        ));
     }
     let supported = kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES);
-    let mut cpuid = supported.map_err(failed("report its CPUID"))?;
+    let mut cpuid = supported.map_err(kvm_error_for_step("report its CPUID"))?;
     for leaf in cpuid.as_mut_slice() {
         if leaf.function == 1 {
             leaf.ecx |= ECX_TSC_DEADLINE | ECX_HYPERVISOR;
@@ -40,11 +42,11 @@ pub fn create_all(
     }
     let create = |id: u8| {
         let vcpu = vm.create_vcpu(id.into());
-        let vcpu = vcpu.map_err(failed("create that many vCPUs"))?;
+        let vcpu = vcpu.map_err(kvm_error_for_step("create that many vCPUs"))?;
         vcpu.set_cpuid2(&with_topology(&cpuid, id, count))
-            .map_err(failed("set CPUID"))?;
+            .map_err(kvm_error_for_step("set CPUID"))?;
         if id == 0 {
-            set_start_state(&vcpu, start).map_err(failed("set registers"))?;
+            set_start_state(&vcpu, start).map_err(kvm_error_for_step("set registers"))?;
         }
         Ok(vcpu)
     };

@@ -11,7 +11,7 @@ use vm_device::bus::{MmioAddress, PioAddress};
 use vm_device::device_manager::{IoManager, MmioManager, PioManager};
 use vmm_sys_util::signal::{Killable, SIGRTMIN, register_signal_handler, unblock_signal};
 
-use crate::{Error, SplitIrqchip, failed, vcpu};
+use crate::{Error, SplitIrqchip, kvm_error_for_step, vcpu};
 
 /// The interval between repeated kicks. A thread that is about to enter `KVM_RUN` misses a signal.
 const KICK_INTERVAL: Duration = Duration::from_millis(1);
@@ -36,7 +36,8 @@ impl VcpuThreads {
         bus: &Arc<IoManager>,
         irqchip: &SplitIrqchip,
     ) -> Result<Self, Error> {
-        register_signal_handler(SIGRTMIN(), ignore).map_err(failed("install the kick signal"))?;
+        register_signal_handler(SIGRTMIN(), ignore)
+            .map_err(kvm_error_for_step("install the kick signal"))?;
         let mut running = Self {
             threads: Vec::new(),
             is_stopping: Arc::default(),
@@ -50,7 +51,7 @@ impl VcpuThreads {
                 .spawn(move || run(&mut vcpu, &bus, &irqchip, &is_stopping).map(|()| vcpu));
             running
                 .threads
-                .push(thread.map_err(failed("start a vCPU thread"))?);
+                .push(thread.map_err(kvm_error_for_step("start a vCPU thread"))?);
         }
         Ok(running)
     }
@@ -119,7 +120,7 @@ fn run(
             }
             // EAGAIN: the guest has just started this vCPU.
             Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => continue,
-            Err(error) => return Err(failed("run a vCPU")(error)),
+            Err(error) => return Err(kvm_error_for_step("run a vCPU")(error)),
         };
         match exit {
             VcpuExit::IoIn(port, data) => {

@@ -137,7 +137,7 @@ impl PciDevice for DoorbellDevice {
 }
 
 #[test]
-fn doorbell_moves_with_its_bar() {
+fn doorbell_address_follows_bar_relocation() {
     let (vm, ram, _slots, _irqchip, mut vcpu) = create_vm();
     let mut config = ConfigSpace::new(Header::default());
     config.add_bar(0, BarKind::Io, 16).unwrap();
@@ -304,7 +304,7 @@ fn device_is_polled_while_it_discards_input() {
 /// `VirtioRng` serves only a few requests per call, so the function must keep polling it without
 /// further kicks.
 #[test]
-fn one_kick_serves_a_full_ring() {
+fn one_queue_notification_serves_all_requests_in_a_full_ring() {
     let (_, ram, _slots, irqchip, _) = create_vm();
     let source = |bytes: &mut [u8]| bytes.fill(1);
     let rng = VirtioFunction::new(&irqchip, 3, VirtioRng::new(RngFeatures::ALL), source).unwrap();

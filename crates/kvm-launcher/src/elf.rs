@@ -18,7 +18,7 @@ impl Elf {
         bytes.starts_with(b"\x7fELF\x02").then_some(Self(bytes))
     }
 
-    fn word(&self, at: usize, length: usize) -> Option<usize> {
+    fn read_le_integer(&self, at: usize, length: usize) -> Option<usize> {
         let bytes = self.0.get(at..at.checked_add(length)?)?;
         Some(
             bytes
@@ -29,16 +29,16 @@ impl Elf {
     }
 
     pub(crate) fn has_entry_point(&self) -> bool {
-        self.word(24, 8).is_some_and(|entry| entry != 0)
+        self.read_le_integer(24, 8).is_some_and(|entry| entry != 0)
     }
 
     pub(crate) fn is_static(&self) -> bool {
         const INTERPRETER: usize = 3;
         const HEADER: usize = 56;
         let kinds = || -> Option<Vec<_>> {
-            let (first, count) = (self.word(32, 8)?, self.word(56, 2)?);
+            let (first, count) = (self.read_le_integer(32, 8)?, self.read_le_integer(56, 2)?);
             (0..count)
-                .map(|number| self.word(first.checked_add(number * HEADER)?, 4))
+                .map(|number| self.read_le_integer(first.checked_add(number * HEADER)?, 4))
                 .collect()
         };
         kinds().is_some_and(|kinds| !kinds.contains(&INTERPRETER))

@@ -20,7 +20,10 @@ const VARIABLE: &str = "SOFT_KVM_LIBRARY";
 ///
 /// If there is no library, or no directory to extract it to. The message includes a remedy.
 pub fn library_path(embedded: Option<&[u8]>) -> io::Result<PathBuf> {
-    match (from_environment()?.or_else(installed), embedded) {
+    match (
+        from_environment()?.or_else(find_installed_library),
+        embedded,
+    ) {
         (Some(path), _) if has_separator(&path) => extract(&fs::read(path)?),
         (Some(path), _) => Ok(path),
         (None, Some(bytes)) => extract(bytes),
@@ -42,7 +45,7 @@ fn from_environment() -> io::Result<Option<PathBuf>> {
     path::absolute(path).map(Some)
 }
 
-fn installed() -> Option<PathBuf> {
+fn find_installed_library() -> Option<PathBuf> {
     let executable = env::current_exe().ok()?.canonicalize().ok()?;
     let dir = executable.parent()?;
     let candidates = ["", "deps", "../lib/softmetal"].map(|name| dir.join(name).join(LIBRARY));

@@ -77,7 +77,7 @@ pub fn lapic_to_kvm(lapic: &LapicState, now: u64) -> Result<LapicRegisters, Fore
     page[TMR..TMR + 8].copy_from_slice(&lapic.tmr);
     page[IRR..IRR + 8].copy_from_slice(&lapic.irr);
     page[ESR] = lapic.esr;
-    [page[ICR], page[ICR + 1]] = halves(lapic.icr);
+    [page[ICR], page[ICR + 1]] = split_into_dwords(lapic.icr);
     page[LVT..LVT + 6].copy_from_slice(&lapic.lvt);
     let timer = &lapic.timer;
     page[DIVIDE] = timer.divide;
@@ -274,7 +274,7 @@ fn chip_from_kvm(kvm: &kvm_pic_state, lines: u8) -> ChipState {
     }
 }
 
-fn halves(value: u64) -> [u32; 2] {
+fn split_into_dwords(value: u64) -> [u32; 2] {
     let [a, b, c, d, e, f, g, h] = value.to_le_bytes();
     [[a, b, c, d], [e, f, g, h]].map(u32::from_le_bytes)
 }

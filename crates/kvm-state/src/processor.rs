@@ -186,9 +186,9 @@ pub fn from_kvm(kvm: &VcpuState, tsc: u64, mut blank: SavedCpu) -> Result<SavedC
 /// Loads `sregs` into `state`, and derives the CPL from SS.
 pub fn take_system(state: &mut State, sregs: &kvm_sregs) {
     let segments = [sregs.es, sregs.cs, sregs.ss, sregs.ds, sregs.fs, sregs.gs];
-    state.segments = segments.map(segment_of);
-    (state.ldtr, state.tr) = (segment_of(sregs.ldt), segment_of(sregs.tr));
-    (state.gdtr, state.idtr) = (table_of(sregs.gdt), table_of(sregs.idt));
+    state.segments = segments.map(from_kvm_segment);
+    (state.ldtr, state.tr) = (from_kvm_segment(sregs.ldt), from_kvm_segment(sregs.tr));
+    (state.gdtr, state.idtr) = (from_kvm_dtable(sregs.gdt), from_kvm_dtable(sregs.idt));
     (state.cr0, state.cr2) = (sregs.cr0, sregs.cr2);
     (state.cr3, state.cr4) = (sregs.cr3, sregs.cr4);
     state.efer = sregs.efer;
@@ -271,7 +271,7 @@ pub fn registers(from: &kvm_regs) -> Registers {
 
 /// Converts the system registers to KVM's format, except CR8 and the APIC base.
 pub fn system(state: &State) -> kvm_sregs {
-    let [es, cs, ss, ds, fs, gs] = state.segments.map(usable);
+    let [es, cs, ss, ds, fs, gs] = state.segments.map(to_kvm_segment_with_usability);
     kvm_sregs {
         cs,
         ds,
@@ -283,8 +283,8 @@ pub fn system(state: &State) -> kvm_sregs {
             dpl: state.cpl,
             ..ss
         },
-        tr: usable(state.tr),
-        ldt: usable(state.ldtr),
+        tr: to_kvm_segment_with_usability(state.tr),
+        ldt: to_kvm_segment_with_usability(state.ldtr),
         gdt: table(state.gdtr),
         idt: table(state.idtr),
         cr0: state.cr0,
@@ -312,7 +312,7 @@ fn events(saved: &SavedCpu) -> kvm_vcpu_events {
 }
 
 /// Converts a segment, and marks it unusable if it is not present.
-fn usable(from: Segment) -> kvm_segment {
+fn to_kvm_segment_with_usability(from: Segment) -> kvm_segment {
     let segment = segment(from);
     kvm_segment {
         unusable: 1 - segment.present,
@@ -320,7 +320,7 @@ fn usable(from: Segment) -> kvm_segment {
     }
 }
 
-fn segment_of(from: kvm_segment) -> Segment {
+fn from_kvm_segment(from: kvm_segment) -> Segment {
     let fields = [
         (from.type_ & 15, 0),
         (from.s & 1, 4),
@@ -340,7 +340,7 @@ fn segment_of(from: kvm_segment) -> Segment {
     }
 }
 
-fn table_of(from: kvm_dtable) -> TableRegister {
+fn from_kvm_dtable(from: kvm_dtable) -> TableRegister {
     TableRegister {
         base: from.base,
         limit: from.limit,

@@ -44,7 +44,7 @@ fn main() -> ExitCode {
         Ok(None) => print(USAGE.as_bytes(), 0),
         Ok(Some(request)) => {
             let mut answer = Vec::new();
-            match request.judge(&mut answer) {
+            match request.check_and_report(&mut answer) {
                 Ok(code) => print(&answer, code),
                 Err(error) => {
                     eprintln!("{}: {error}", request.path);
@@ -105,10 +105,10 @@ impl Request {
     }
 
     /// Checks the history, writes the report to `out`, and returns the exit code.
-    fn judge(&self, out: &mut impl Write) -> Result<u8, Box<dyn Error>> {
+    fn check_and_report(&self, out: &mut impl Write) -> Result<u8, Box<dyn Error>> {
         let bytes = std::fs::read(&self.path)?;
         let text = plain_lines::decode(&bytes)?;
-        let form = self.form(&text)?;
+        let form = self.history_form(&text)?;
         let initial = self.initial.clone().or_else(|| Some(NIL.to_owned()));
         let (register, page) = (Register { initial }, self.page.as_deref());
         let versioned = VersionedRegister {
@@ -119,18 +119,18 @@ impl Request {
         match form {
             Form::Register => {
                 let history = nullable_register_history(&text)?;
-                verdict(&register, &history, page, why, out)
+                check_with_model(&register, &history, page, why, out)
             }
             Form::VersionedRegister => {
                 let history = versioned_register_history(&text)?;
-                verdict(&versioned, &history, page, |_, _| None, out)
+                check_with_model(&versioned, &history, page, |_, _| None, out)
             }
             Form::Registers => check_each_key(nullable_registers(&text)?, out, |history, out| {
-                verdict(&register, history, None, why, out)
+                check_with_model(&register, history, None, why, out)
             }),
             Form::VersionedRegisters => {
                 check_each_key(versioned_registers(&text)?, out, |history, out| {
-                    verdict(&versioned, history, None, |_, _| None, out)
+                    check_with_model(&versioned, history, None, |_, _| None, out)
                 })
             }
             Form::KeyValue if self.initial.is_some() => {
@@ -138,14 +138,14 @@ impl Request {
             }
             Form::KeyValue => {
                 let history = key_value_history(&text)?;
-                verdict(&KeyValue, &history, page, |_, _| None, out)
+                check_with_model(&KeyValue, &history, page, |_, _| None, out)
             }
             _ => Err("unsupported kind of history".into()),
         }
     }
 
     /// The history's kind: as given on the command line, if consistent, or else detected.
-    fn form(&self, text: &str) -> Result<Form, Box<dyn Error>> {
+    fn history_form(&self, text: &str) -> Result<Form, Box<dyn Error>> {
         let shown = form(text);
         let Some(kind) = &self.kind else {
             return Ok(shown?);
@@ -199,7 +199,7 @@ fn as_written(value: &str) -> String {
     }
 }
 
-fn verdict<M: Model>(
+fn check_with_model<M: Model>(
     model: &M,
     history: &History<M::Input, M::Output>,
     page: Option<&str>,
@@ -305,7 +305,7 @@ mod tests {
         let request = Request::read(arguments).unwrap().unwrap();
         let mut report = Vec::new();
         let code = request
-            .judge(&mut report)
+            .check_and_report(&mut report)
             .map_err(|error| error.to_string())?;
         Ok((code, String::from_utf8(report).unwrap()))
     }
@@ -314,7 +314,7 @@ mod tests {
         format!("{{:process {process}, :type :{kind}, :f :{f}, :value {value}}}\n")
     }
 
-    fn done(process: u8, f: &str, asked: &str, told: &str) -> String {
+    fn completed_operation_events(process: u8, f: &str, asked: &str, told: &str) -> String {
         event(process, "invoke", f, asked) + &event(process, "ok", f, told)
     }
 
@@ -324,18 +324,18 @@ mod tests {
         for keys in [["0", "1"], ["\"a\"", "\"b\""], [":a", ":b"], ["0", "0"]] {
             let [first, second] = keys.map(|key| move |value: &str| format!("[{key} {value}]"));
             let text = [
-                done(0, "write", &first("3"), &first("3")),
-                done(1, "cas", &first("[3 5]"), &first("[3 5]")),
+                completed_operation_events(0, "write", &first("3"), &first("3")),
+                completed_operation_events(1, "cas", &first("[3 5]"), &first("[3 5]")),
                 event(2, "invoke", "write", &second("4")),
                 event(2, "info", "write", &second("4")),
-                done(0, "read", &first("nil"), &first("5")),
+                completed_operation_events(0, "read", &first("nil"), &first("5")),
             ]
             .concat();
             assert_eq!(judge_text(&text, &[]).unwrap().0, LINEARIZABLE, "{text}");
             assert_eq!(judge_text(&text, &["registers"]).unwrap().0, LINEARIZABLE);
             let refused = judge_text(&text, &["register"]).unwrap_err();
             assert!(refused.contains("use registers"), "{refused}");
-            let stale = text + &done(0, "read", &first("nil"), &first("3"));
+            let stale = text + &completed_operation_events(0, "read", &first("nil"), &first("3"));
             assert_eq!(judge_text(&stale, &[]).unwrap().0, NOT_LINEARIZABLE);
         }
     }
@@ -344,7 +344,8 @@ mod tests {
     fn versioned_registers_are_detected() {
         let text = |version: &str| {
             let read = format!("[0 [{version} 3]]");
-            done(0, "write", "[0 [nil 3]]", "[0 [1 3]]") + &done(1, "read", "[0 [nil nil]]", &read)
+            completed_operation_events(0, "write", "[0 [nil 3]]", "[0 [1 3]]")
+                + &completed_operation_events(1, "read", "[0 [nil nil]]", &read)
         };
         for kind in [&[][..], &["registers"]] {
             assert_eq!(judge_text(&text("1"), kind).unwrap().0, LINEARIZABLE);
@@ -355,12 +356,13 @@ mod tests {
     /// The history could be one register of pairs or several registers, so the user must choose.
     #[test]
     fn ambiguous_history_needs_explicit_kind() {
-        let text = done(0, "write", "[0 3]", "[0 3]") + &done(0, "cas", "[0 [3 4]]", "[0 [3 4]]");
+        let text = completed_operation_events(0, "write", "[0 3]", "[0 3]")
+            + &completed_operation_events(0, "cas", "[0 [3 4]]", "[0 [3 4]]");
         let refused = judge_text(&text, &[]).unwrap_err();
         assert!(refused.contains("say which"), "{refused}");
         assert_eq!(judge_text(&text, &["registers"]).unwrap().0, LINEARIZABLE);
         // A read without a key shows that the pairs are values.
-        let read = text.clone() + &done(0, "read", "nil", "[0 3]");
+        let read = text.clone() + &completed_operation_events(0, "read", "nil", "[0 3]");
         let (code, report) = judge_text(&read, &[]).unwrap();
         assert!(
             code == NOT_LINEARIZABLE && !report.contains("register 0"),
@@ -393,7 +395,7 @@ mod tests {
     }
 
     /// Returns the exit code and the report for a single-register history.
-    fn judge(events: &[(u8, &str, &str)]) -> (u8, String) {
+    fn check_register_events(events: &[(u8, &str, &str)]) -> (u8, String) {
         let event = |(process, ask, answer): &(u8, &str, &str)| {
             format!(
                 "{{:process {process}, :type :invoke, {ask}}}\n{{:process {process}, :type :ok, {answer}}}\n"
@@ -407,7 +409,7 @@ mod tests {
         let write = (1, ":f :write, :value 1", ":f :write, :value 1");
         let swap = (1, ":f :cas, :value [1 2]", ":f :cas, :value [1 2]");
         let stale = (2, ":f :read, :value nil", ":f :read, :value 1");
-        let (code, report) = judge(&[write, swap, stale]);
+        let (code, report) = check_register_events(&[write, swap, stale]);
         let why = "\nWhy: \"set 2 in place of 1\" ended before \"read 1\", which read what was replaced by \"set 2 in place of 1\".\n";
         assert_eq!(code, NOT_LINEARIZABLE);
         assert!(report.ends_with(why), "{report}");
@@ -435,8 +437,9 @@ mod tests {
 
     /// The value read was never written, so there is no cycle to report.
     #[test]
-    fn unwritten_value_gives_no_cycle() {
-        let (code, report) = judge(&[(1, ":f :read, :value nil", ":f :read, :value 7")]);
+    fn read_of_unwritten_value_is_reported_without_a_cycle() {
+        let (code, report) =
+            check_register_events(&[(1, ":f :read, :value nil", ":f :read, :value 7")]);
         assert_eq!(code, NOT_LINEARIZABLE);
         assert!(report.contains("process 1: Read"), "{report}");
         assert!(!report.contains("Why"), "{report}");

@@ -57,7 +57,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_are_equal_exactly_when_the_sets_are(
+        fn prefix_set_keys_are_equal_exactly_when_the_sets_are_equal(
             flips in prop::collection::vec(0..200usize, 0..400),
             filled in 0..200usize,
         ) {

@@ -74,7 +74,9 @@ pub(crate) fn read(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
             }
             ":ok" | ":fail" | ":info" => {
                 let none = "an :invoke of this client before";
-                let request = open.remove(client).ok_or_else(|| line.expected(none))?;
+                let request = open
+                    .remove(client)
+                    .ok_or_else(|| line.expected_error(none))?;
                 line.answer(client, &kind[1..], &request)?
             }
             _ => continue,
@@ -96,7 +98,7 @@ impl<'t> Line<'t> {
         }
     }
 
-    fn expected(&self, what: &'static str) -> ReadError {
+    fn expected_error(&self, what: &'static str) -> ReadError {
         self.edn(self.text, Value::Word).expected(what)
     }
 
@@ -114,7 +116,7 @@ impl<'t> Line<'t> {
             [function @ "read", key] => Ok((function, key, vec![])),
             [function @ "write", key, value] => Ok((function, key, vec![value])),
             [function @ "cas", key, old, new] => Ok((function, key, vec![old, new])),
-            _ => Err(self.expected("`read KEY`, `write KEY VALUE` or `cas KEY OLD NEW`")),
+            _ => Err(self.expected_error("`read KEY`, `write KEY VALUE` or `cas KEY OLD NEW`")),
         }
         .map(|(function, key, values)| OpenRequest {
             function: self.edn(function, Value::Keyword(function)),
@@ -132,7 +134,9 @@ impl<'t> Line<'t> {
         let reads = request.function.name() == Some("read");
         Ok(match (kind, &self.words[1..]) {
             ("ok", [value]) if reads => self.event(client, kind, request, vec![self.value(value)]),
-            ("ok", _) if reads => return Err(self.expected("the value that was read, or nil")),
+            ("ok", _) if reads => {
+                return Err(self.expected_error("the value that was read, or nil"));
+            }
             ("ok", ["false", ..]) => self.event(client, "fail", request, request.values.clone()),
             _ => self.event(client, kind, request, request.values.clone()),
         })
@@ -172,7 +176,7 @@ impl<'t> Line<'t> {
 mod tests {
     use crate::{Budget, NIL, Outcome, Register, check, nullable_registers};
 
-    fn judge(text: &str) -> Vec<(String, usize, bool)> {
+    fn check_each_register(text: &str) -> Vec<(String, usize, bool)> {
         let register = Register {
             initial: Some(NIL.to_owned()),
         };
@@ -190,9 +194,12 @@ mod tests {
         let text = "0 :invoke write k 0.0\n1 :invoke read k\n1 :ok nil\nserver 1 leads\n0 :ok\n1 :invoke cas k 0.0 1.1\n1 :ok\n\
                     0 :invoke cas k 0.0 0.2\n0 :ok false\n0 :invoke read k\n0 :ok 1.1\n1 :invoke write other 1.3\n1 :info\n";
         let (k, other) = ("k".to_owned(), "other".to_owned());
-        assert_eq!(judge(text), [(k.clone(), 5, true), (other, 1, true)]);
+        assert_eq!(
+            check_each_register(text),
+            [(k.clone(), 5, true), (other, 1, true)]
+        );
         let stale = text.replace(":ok 1.1", ":ok 0.0");
-        assert_eq!(judge(&stale)[0], (k, 5, false));
+        assert_eq!(check_each_register(&stale)[0], (k, 5, false));
     }
 
     #[test]

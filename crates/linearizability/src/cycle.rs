@@ -80,7 +80,8 @@ impl Counterexample {
             .collect();
         // Add the writers of all observed values: the counterexample omits those invoked after the
         // read.
-        let wrote = |index: &usize| written(&all[*index]).is_some_and(|value| seen.contains(value));
+        let wrote =
+            |index: &usize| written_value(&all[*index]).is_some_and(|value| seen.contains(value));
         let mut unanswered: BTreeSet<_> = (0..all.len()).filter(wrote).collect();
         unanswered.extend(&self.unanswered);
         for answered in &self.answered {
@@ -127,7 +128,7 @@ impl PrecedenceGraph {
         let count = operations.len();
         let wrote = |value: &V| {
             let mut writers =
-                (0..count).filter(|&place| written(&operations[place]) == Some(value));
+                (0..count).filter(|&place| written_value(&operations[place]) == Some(value));
             match (writers.next(), writers.next()) {
                 (writer, None) => Some(writer),
                 _ => None,
@@ -146,7 +147,7 @@ impl PrecedenceGraph {
         }
         let happened = |place: &usize| {
             let was_read = sources.contains(&Some(Some(*place)));
-            written(&operations[*place]).is_some()
+            written_value(&operations[*place]).is_some()
                 && (was_read || operations[*place].response.is_some())
         };
         let mut order = Self {
@@ -255,7 +256,7 @@ fn read<V>(operation: &RegisterOp<V>) -> Option<Option<&V>> {
 }
 
 /// The value that an operation writes if it takes effect.
-fn written<V>(operation: &RegisterOp<V>) -> Option<&V> {
+fn written_value<V>(operation: &RegisterOp<V>) -> Option<&V> {
     match (&operation.input, operation.output()) {
         (RegisterInput::Write(value), _) => Some(value),
         (_, Some(RegisterOutput::Swapped(false))) | (RegisterInput::Read, _) => None,

@@ -142,9 +142,9 @@ impl<'t> Reader<'t> {
             Some('"') => Value::Text(self.string()?),
             Some('\\') => self.character(),
             Some('#') => self.dispatch_form(depth)?,
-            _ => match self.word() {
+            _ => match self.read_word() {
                 "" => return Err(self.expected("a value")),
-                word => self.named(word),
+                word => self.word_to_value(word),
             },
         };
         Ok(Edn {
@@ -167,11 +167,11 @@ impl<'t> Reader<'t> {
             }
             // Accept symbolic values such as `##Inf`, and var quotes such as `#'a-var`.
             Some('#' | '\'') => {
-                self.word();
+                self.read_word();
                 Ok(Value::Word)
             }
             _ => {
-                self.word();
+                self.read_word();
                 match self.skip_blank(depth)? {
                     Some(_) => self.value(depth + 1).map(|tagged| tagged.value),
                     None => Err(self.expected("a value after its tag")),
@@ -271,11 +271,11 @@ impl<'t> Reader<'t> {
     fn character(&mut self) -> Value<'t> {
         self.bump();
         self.bump();
-        self.word();
+        self.read_word();
         Value::Word
     }
 
-    fn word(&mut self) -> &'t str {
+    fn read_word(&mut self) -> &'t str {
         let start = self.at;
         while let Some(next) = self.peek() {
             if next.is_whitespace() || ",;\"[]{}()".contains(next) || (self.json && next == ':') {
@@ -286,7 +286,7 @@ impl<'t> Reader<'t> {
         &self.text[start..self.at]
     }
 
-    fn named(&self, word: &'t str) -> Value<'t> {
+    fn word_to_value(&self, word: &'t str) -> Value<'t> {
         match word.strip_prefix(':') {
             Some(name) if !name.is_empty() => Value::Keyword(name),
             _ if word == "nil" => Value::Nil,

@@ -53,7 +53,7 @@ impl EventList {
         self.nodes.len()
     }
 
-    pub(crate) fn after(&self, position: usize) -> usize {
+    pub(crate) fn next_position(&self, position: usize) -> usize {
         self.after[position]
     }
 

@@ -64,11 +64,11 @@ pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
 }
 
 fn is_client(event: &Edn<'_>) -> Result<bool, ReadError> {
-    let process = required(event, "process")?;
+    let process = required_field(event, "process")?;
     if let Value::Integer(..0) = process.value {
         return Err(process.expected("a process number that is not negative"));
     }
-    let is_client = process_of(event).is_some();
+    let is_client = parse_process_number(event).is_some();
     let invokes = event.field("type").and_then(Edn::name) == Some("invoke");
     if !is_client && invokes && process.name() != Some("nemesis") {
         return Err(process.expected("a number, as clients have: only a nemesis has a name"));
@@ -77,7 +77,7 @@ fn is_client(event: &Edn<'_>) -> Result<bool, ReadError> {
 }
 
 /// The client's process number. Accepts `"0"` and `0.0`, as spreadsheets export it.
-pub(crate) fn process_of(event: &Edn<'_>) -> Option<u64> {
+pub(crate) fn parse_process_number(event: &Edn<'_>) -> Option<u64> {
     let process = event.field("process")?;
     let text = match &process.value {
         Value::Integer(number) => return u64::try_from(*number).ok(),
@@ -97,8 +97,8 @@ pub(crate) fn record<I, O>(
     reader: &mut impl Reader<Input = I, Output = O>,
 ) -> Result<(), ReadError> {
     let edn = &event.edn;
-    let Some(process) = process_of(edn) else {
-        let number = required(edn, "process")?;
+    let Some(process) = parse_process_number(edn) else {
+        let number = required_field(edn, "process")?;
         return Err(number.expected("a process number that fits 64 bits"));
     };
     recorder.set_tie_group(event.tie_group);
@@ -107,7 +107,7 @@ pub(crate) fn record<I, O>(
             edn.expected("one operation on one register or key: transactions are not supported")
         );
     }
-    let kind = required(edn, "type")?;
+    let kind = required_field(edn, "type")?;
     let done = match kind.name() {
         Some("invoke") => recorder.invoke(process, reader.input(edn)?),
         Some("ok") => {
@@ -182,7 +182,7 @@ pub(crate) fn history<R: Reader>(
     Ok(recorder.finish())
 }
 
-pub(crate) fn required<'e, 't>(
+pub(crate) fn required_field<'e, 't>(
     event: &'e Edn<'t>,
     name: &'static str,
 ) -> Result<&'e Edn<'t>, ReadError> {
@@ -206,14 +206,14 @@ pub(crate) struct ValueInterner {
 }
 
 impl ValueInterner {
-    pub(crate) fn of(&mut self, value: &Edn<'_>) -> Result<i64, ReadError> {
+    pub(crate) fn intern_value(&mut self, value: &Edn<'_>) -> Result<i64, ReadError> {
         if let Value::Integer(integer) = value.value {
             let is_free = integer >= i64::MIN + RESERVED;
             return is_free
                 .then_some(integer)
                 .ok_or_else(|| value.error(ReadProblem::IntegerTooLarge));
         }
-        let text = written(value)?;
+        let text = canonical_text(value)?;
         let next = i64::try_from(self.by_text.len()).unwrap_or(RESERVED);
         if next == RESERVED {
             return Err(value.expected("fewer non-integer values"));
@@ -223,14 +223,17 @@ impl ValueInterner {
 }
 
 /// A value's canonical text. Fails for `nil`, and for maps and sets, whose text is not canonical.
-pub(crate) fn written(value: &Edn<'_>) -> Result<String, ReadError> {
+pub(crate) fn canonical_text(value: &Edn<'_>) -> Result<String, ReadError> {
     match &value.value {
         Value::Nil | Value::Map(_) | Value::Set => {
             Err(value.expected("a number, a string, a keyword or a vector of them"))
         }
         Value::Integer(number) => Ok(number.to_string()),
         Value::Vector(items) => {
-            let items = items.iter().map(written).collect::<Result<Vec<_>, _>>()?;
+            let items = items
+                .iter()
+                .map(canonical_text)
+                .collect::<Result<Vec<_>, _>>()?;
             Ok(format!("[{}]", items.join(" ")))
         }
         _ => Ok(value.text.to_owned()),

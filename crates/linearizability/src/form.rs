@@ -2,7 +2,7 @@
 //! registers, and a wrong guess gives a wrong verdict.
 
 use crate::edn::{Edn, Value};
-use crate::events::{events, required};
+use crate::events::{events, required_field};
 use crate::read_error::ReadError;
 
 /// A history's data model.
@@ -38,7 +38,7 @@ pub fn form(text: &str) -> Result<Form, ReadError> {
     let (mut by_reads, mut by_writes, mut pair) = (None, None, None);
     for event in &events {
         let edn = &event.edn;
-        let asks = required(edn, "type")?.name() == Some("invoke");
+        let asks = required_field(edn, "type")?.name() == Some("invoke");
         let value = edn.field("value").filter(|_| asks);
         match (edn.field("f").and_then(Edn::name), value) {
             (Some("get" | "put" | "append"), _) => return Ok(Form::KeyValue),
@@ -70,7 +70,7 @@ pub fn form(text: &str) -> Result<Form, ReadError> {
 const UNCLEAR: &str = "a read, or a non-pair value, to distinguish one register of pairs (`register`) from \
                        several with [key value] (`registers`); say which";
 
-fn pair<'e, 't>(value: &'e Edn<'t>) -> Option<(&'e Edn<'t>, &'e Edn<'t>)> {
+fn as_two_element_vector<'e, 't>(value: &'e Edn<'t>) -> Option<(&'e Edn<'t>, &'e Edn<'t>)> {
     match &value.value {
         Value::Vector(items) => match &items[..] {
             [first, second] => Some((first, second)),
@@ -85,10 +85,10 @@ fn is_nil(value: &Edn<'_>) -> bool {
 }
 
 fn of_read(value: &Edn<'_>) -> Form {
-    match pair(value) {
+    match as_two_element_vector(value) {
         None => Form::Register,
         Some((first, second)) if is_nil(first) && is_nil(second) => Form::VersionedRegister,
-        Some((_, second)) => match pair(second) {
+        Some((_, second)) => match as_two_element_vector(second) {
             Some((version, _)) if is_nil(version) => Form::VersionedRegisters,
             _ => Form::Registers,
         },
@@ -98,18 +98,19 @@ fn of_read(value: &Edn<'_>) -> Form {
 /// Infers the data model from the value of a write invocation. In a versioned history, the version
 /// in an invocation is always `nil`.
 fn of_write(value: &Edn<'_>) -> Option<Form> {
-    let Some((first, second)) = pair(value) else {
+    let Some((first, second)) = as_two_element_vector(value) else {
         return Some(Form::Register);
     };
     if is_nil(first) {
         return Some(Form::VersionedRegister);
     }
-    let (version, _) = pair(second)?;
+    let (version, _) = as_two_element_vector(second)?;
     is_nil(version).then_some(Form::VersionedRegisters)
 }
 
 fn of_swap(value: &Edn<'_>) -> Option<Form> {
-    let (first, second) = pair(value)?;
-    let is_plain = pair(first).is_none() && pair(second).is_none();
+    let (first, second) = as_two_element_vector(value)?;
+    let is_plain =
+        as_two_element_vector(first).is_none() && as_two_element_vector(second).is_none();
     is_plain.then_some(Form::Register)
 }

@@ -20,7 +20,7 @@ pub(crate) fn read_log(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
         let column = line[..line.len() - printed.len()].chars().count() + 1;
         let values = read_line(printed, number + 1, column, FIELDS.len())?;
         let fields = FIELDS.iter().zip(values);
-        let fields = fields.map(|(name, value)| (named(name, &value), value));
+        let fields = fields.map(|(name, value)| (keyword_at_position(name, &value), value));
         events.push(Event {
             edn: Edn {
                 line: number + 1,
@@ -61,7 +61,7 @@ fn operation(line: &str) -> Option<&str> {
     is_operation.then_some(printed)
 }
 
-fn named<'t>(name: &'static str, value: &Edn<'t>) -> Edn<'t> {
+fn keyword_at_position<'t>(name: &'static str, value: &Edn<'t>) -> Edn<'t> {
     Edn {
         value: Value::Keyword(name),
         ..value.clone()

@@ -212,7 +212,7 @@ impl Expansion {
             .expanded
             .insert((configuration.state, configuration.linearized.clone()))
         {
-            expander.successors(&configuration, &mut self.to_expand);
+            expander.push_successors(&configuration, &mut self.to_expand);
         }
     }
 }
@@ -246,7 +246,7 @@ impl<M: Model> Expander<'_, '_, '_, M> {
         }
     }
 
-    fn successors(&mut self, from: &Configuration, to: &mut Vec<Configuration>) {
+    fn push_successors(&mut self, from: &Configuration, to: &mut Vec<Configuration>) {
         for (slot, op) in self.slots.iter().enumerate() {
             let Some(op) = op.filter(|_| !from.linearized.contains(slot)) else {
                 continue;

@@ -7,12 +7,12 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::edn::{Edn, Value};
-use crate::events::{Event, process_of};
+use crate::events::{Event, parse_process_number};
 use crate::read_error::ReadError;
 
 /// Puts events in order.
 pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadError> {
-    let times = stamps(&events, "time");
+    let times = event_timestamps(&events, "time");
     if let Some(back) = first_decrease(&times) {
         let Some(times) = times.into_iter().collect::<Option<Vec<_>>>() else {
             return Err(events[back].edn.expected(
@@ -29,7 +29,7 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
             .collect());
     }
     let has_times = times.iter().any(Option::is_some);
-    let indexes = stamps(&events, "index");
+    let indexes = event_timestamps(&events, "index");
     let Some(back) = first_decrease(&indexes).filter(|_| !has_times) else {
         return Ok(events);
     };
@@ -40,7 +40,7 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
         ));
     };
     let place = |event: &Event<'_>| {
-        let index = event.edn.field("index").and_then(Timestamp::of);
+        let index = event.edn.field("index").and_then(Timestamp::from_edn);
         index.map_or(0, |index| order.range(..index).count())
     };
     let mut events = events;
@@ -58,7 +58,7 @@ fn order_ties<'e, 't: 'e>(
     let mut clients: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for event in same {
         clients
-            .entry(process_of(&event.edn))
+            .entry(parse_process_number(&event.edn))
             .or_default()
             .push(event.clone());
     }
@@ -106,14 +106,14 @@ enum Timestamp {
 }
 
 impl Timestamp {
-    fn of(value: &Edn<'_>) -> Option<Self> {
+    fn from_edn(value: &Edn<'_>) -> Option<Self> {
         let text = match &value.value {
             Value::Integer(_) | Value::Word => value.text,
             Value::Text(text) => text,
             _ => return None,
         };
         let is_date = text.contains('T') && text.starts_with(|first: char| first.is_ascii_digit());
-        billionths(text)
+        parse_decimal_as_nanos(text)
             .map(Self::Number)
             .or_else(|| is_date.then(|| Self::Text(text.to_owned())))
     }
@@ -130,7 +130,7 @@ impl Timestamp {
     }
 }
 
-fn billionths(number: &str) -> Option<i128> {
+fn parse_decimal_as_nanos(number: &str) -> Option<i128> {
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
     let is_number = part.len() <= 9 && part.bytes().all(|digit| digit.is_ascii_digit());
     let digits = format!("{whole}{part:0<9}");
@@ -140,8 +140,8 @@ fn billionths(number: &str) -> Option<i128> {
         .filter(|_| is_number && !whole.is_empty())
 }
 
-fn stamps(events: &[Event<'_>], name: &str) -> Vec<Option<Timestamp>> {
-    let stamp = |event: &Event<'_>| event.edn.field(name).and_then(Timestamp::of);
+fn event_timestamps(events: &[Event<'_>], name: &str) -> Vec<Option<Timestamp>> {
+    let stamp = |event: &Event<'_>| event.edn.field(name).and_then(Timestamp::from_edn);
     let all: Vec<_> = events.iter().map(stamp).collect();
     let known: Vec<_> = all.iter().flatten().collect();
     let comparable = known.windows(2).all(|two| two[0].order(two[1]).is_some());

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::edn::{Edn, Value};
 use crate::events::{
-    Reader, ValueInterner, events, history, process_of, record, required, written,
+    Reader, ValueInterner, canonical_text, events, history, parse_process_number, record,
+    required_field,
 };
 use crate::read_error::ReadError;
 use crate::{
@@ -51,7 +52,10 @@ pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
 /// As [`key_value_history`].
 pub fn register_history(text: &str) -> Result<RegisterHistory, ReadError> {
     let mut numbers = ValueInterner::default();
-    history(text, Registers::of(|value: &Edn<'_>| numbers.of(value)))
+    history(
+        text,
+        Registers::with_value_parser(|value: &Edn<'_>| numbers.intern_value(value)),
+    )
 }
 
 /// Like [`register_history`], but keeps each value as its source text, for display.
@@ -60,7 +64,7 @@ pub fn register_history(text: &str) -> Result<RegisterHistory, ReadError> {
 ///
 /// As [`key_value_history`].
 pub fn text_register_history(text: &str) -> Result<TextRegisterHistory, ReadError> {
-    history(text, Registers::of(written))
+    history(text, Registers::with_value_parser(canonical_text))
 }
 
 /// The representation of `nil` in [`nullable_register_history`].
@@ -90,7 +94,7 @@ pub fn nullable_registers(text: &str) -> Result<BTreeMap<String, TextRegisterHis
 pub(crate) fn written_or_nil(value: &Edn<'_>) -> Result<String, ReadError> {
     match value.value {
         Value::Nil => Ok(NIL.to_owned()),
-        _ => written(value),
+        _ => canonical_text(value),
     }
 }
 
@@ -120,7 +124,10 @@ pub fn jepsen_log(text: &str) -> Result<RegisterHistory, ReadError> {
 /// As [`key_value_history`].
 pub fn independent_registers(text: &str) -> Result<BTreeMap<String, RegisterHistory>, ReadError> {
     let mut numbers = ValueInterner::default();
-    registers(text, Registers::of(|value: &Edn<'_>| numbers.of(value)))
+    registers(
+        text,
+        Registers::with_value_parser(|value: &Edn<'_>| numbers.intern_value(value)),
+    )
 }
 
 pub(crate) type ByKey<I, O> = BTreeMap<String, History<I, O>>;
@@ -134,10 +141,10 @@ pub(crate) fn registers<R: Reader>(
     // Each client's last key, since `:fail` and `:info` events may omit `:value`.
     let mut request: HashMap<u64, String> = HashMap::new();
     for mut event in events(text)? {
-        let (process, value) = (process_of(&event.edn), event.edn.field("value"));
+        let (process, value) = (parse_process_number(&event.edn), event.edn.field("value"));
         let key = match value.map(|value| (value, &value.value)) {
             Some((_, Value::Vector(items))) if items.len() == 2 => {
-                let (key, value) = (names.of(&items[0])?, items[1].clone());
+                let (key, value) = (names.name_for_key(&items[0])?, items[1].clone());
                 event.edn = event.edn.with_field("value", value);
                 key
             }
@@ -177,8 +184,8 @@ struct KeyNames {
 }
 
 impl KeyNames {
-    fn of(&mut self, key: &Edn<'_>) -> Result<String, ReadError> {
-        let written = written(key)?;
+    fn name_for_key(&mut self, key: &Edn<'_>) -> Result<String, ReadError> {
+        let written = canonical_text(key)?;
         let name = name(key).unwrap_or_else(|_| written.clone());
         match self.written.get(&name) {
             Some(known) if *known != written => return Ok(written),
@@ -204,7 +211,7 @@ struct KeyValues;
 
 impl KeyValues {
     fn value(event: &Edn<'_>) -> Result<String, ReadError> {
-        let value = required(event, "value")?;
+        let value = required_field(event, "value")?;
         if value.value == Value::Nil {
             return Ok(String::new());
         }
@@ -217,8 +224,8 @@ impl Reader for KeyValues {
     type Output = KeyValueOutput;
 
     fn input(&mut self, event: &Edn<'_>) -> Result<KeyValueInput, ReadError> {
-        let key = name(required(event, "key")?)?;
-        let function = required(event, "f")?;
+        let key = name(required_field(event, "key")?)?;
+        let function = required_field(event, "f")?;
         let request = match function.name() {
             Some("get") => KeyValueRequest::Get,
             Some("put") => KeyValueRequest::Put(Self::value(event)?),
@@ -233,10 +240,10 @@ impl Reader for KeyValues {
         request: &KeyValueInput,
         event: &Edn<'_>,
     ) -> Result<Option<KeyValueOutput>, ReadError> {
-        if name(required(event, "key")?)? != request.key {
+        if name(required_field(event, "key")?)? != request.key {
             return Ok(None);
         }
-        match (&request.request, required(event, "f")?.name()) {
+        match (&request.request, required_field(event, "f")?.name()) {
             (KeyValueRequest::Get, Some("get")) => {
                 Ok(Some(KeyValueOutput::Value(Self::value(event)?)))
             }
@@ -264,7 +271,7 @@ pub(crate) struct Registers<F> {
 }
 
 impl<F> Registers<F> {
-    fn of(value: F) -> Self {
+    fn with_value_parser(value: F) -> Self {
         let is_nullable = false;
         Self { value, is_nullable }
     }
@@ -276,7 +283,7 @@ impl<F> Registers<F> {
 }
 
 impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Registers<F> {
-    fn pair(&mut self, edn: &Edn<'_>) -> Result<(V, V), ReadError> {
+    fn parse_value_pair(&mut self, edn: &Edn<'_>) -> Result<(V, V), ReadError> {
         match &edn.value {
             Value::Vector(items) if items.len() == 2 => {
                 Ok(((self.value)(&items[0])?, (self.value)(&items[1])?))
@@ -291,15 +298,17 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
     type Output = RegisterOutput<V>;
 
     fn input(&mut self, event: &Edn<'_>) -> Result<RegisterInput<V>, ReadError> {
-        let function = required(event, "f")?;
+        let function = required_field(event, "f")?;
         match function.name() {
             Some("read") => match event.field("value") {
                 Some(value) if is_pair_with_nil(value) => Err(value.expected(ONE_REGISTER)),
                 _ => Ok(RegisterInput::Read),
             },
-            Some("write") => (self.value)(required(event, "value")?).map(RegisterInput::Write),
+            Some("write") => {
+                (self.value)(required_field(event, "value")?).map(RegisterInput::Write)
+            }
             Some("cas") => {
-                let (expected, new) = self.pair(required(event, "value")?)?;
+                let (expected, new) = self.parse_value_pair(required_field(event, "value")?)?;
                 Ok(RegisterInput::CompareAndSet { expected, new })
             }
             _ => Err(function.expected(":read, :write or :cas")),
@@ -311,9 +320,9 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
         request: &RegisterInput<V>,
         event: &Edn<'_>,
     ) -> Result<Option<RegisterOutput<V>>, ReadError> {
-        Ok(match (request, required(event, "f")?.name()) {
+        Ok(match (request, required_field(event, "f")?.name()) {
             (RegisterInput::Read, Some("read")) => {
-                let value = required(event, "value")?;
+                let value = required_field(event, "value")?;
                 let is_value = self.is_nullable || value.value != Value::Nil;
                 let held = is_value.then(|| (self.value)(value));
                 Some(RegisterOutput::Value(held.transpose()?))
@@ -471,7 +480,11 @@ mod tests {
     }
 
     /// The events of two clients, one client after the other.
-    fn joined(write: [(&str, i32); 2], read: [(&str, i32); 2], value: &str) -> String {
+    fn concatenated_client_events(
+        write: [(&str, i32); 2],
+        read: [(&str, i32); 2],
+        value: &str,
+    ) -> String {
         let line = |process, f, (kind, time): (&str, i32), value| {
             format!("{{:process {process} :type :{kind} :f :{f} :value {value} :time {time}}}\n")
         };
@@ -489,7 +502,7 @@ mod tests {
     #[test]
     fn concatenated_logs_are_sorted_by_time() {
         let judge = |write: [i32; 2], read: [i32; 2], value| {
-            let text = joined(
+            let text = concatenated_client_events(
                 [("invoke", write[0]), ("ok", write[1])],
                 [("invoke", read[0]), ("ok", read[1])],
                 value,
@@ -801,7 +814,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_cas_is_response_only_in_old_logs() {
+    fn failed_cas_counts_as_a_response_only_in_old_jepsen_logs() {
         let of = |logger: &str, failed: &str| {
             let text =
                 format!("{logger}4\t:invoke\t:cas\t[1 2]\n{logger}4\t:fail\t:cas\t{failed}\n");

@@ -31,7 +31,7 @@ pub fn timeline<I: Debug, O: Debug>(history: &History<I, O>, outcome: &Outcome) 
     };
     let times = ranks(history.operations());
     let rows = rows(history.operations());
-    let marks = marks(outcome, history.operations().len());
+    let marks = operation_marks(outcome, history.operations().len());
     let _ = write!(
         page,
         "<p>{said}</p>\n<div class=t style=\"width:{}em\">\n",
@@ -79,7 +79,7 @@ struct Mark {
     position: Option<usize>,
 }
 
-fn marks(outcome: &Outcome, count: usize) -> Vec<Mark> {
+fn operation_marks(outcome: &Outcome, count: usize) -> Vec<Mark> {
     let plain = Mark {
         class: "",
         position: None,

@@ -31,15 +31,19 @@ pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
     initial: Option<&'a V>,
     operations: &'a [RegisterOp<'a, V>],
 ) -> Shortcut {
-    let Some(mut values) = Values::written(initial, operations) else {
+    let Some(mut values) = Values::from_unique_writes(initial, operations) else {
         return Shortcut::NotApplicable;
     };
     let failed_cas = values.record_responses();
-    let order = failed_cas.as_ref().and_then(|_| arrange(values.runs()?));
+    let order = failed_cas
+        .as_ref()
+        .and_then(|_| arrange(values.build_runs()?));
     let (Some(failed_cas), Some(order)) = (failed_cas, order) else {
         return Shortcut::NotLinearizable;
     };
-    match insert(operations, order, failed_cas, |order| values.held(order)) {
+    match insert(operations, order, failed_cas, |order| {
+        values.current_value_ranges(order)
+    }) {
         Some(order) => Shortcut::Linearizable(Witness { order }),
         None => Shortcut::NotApplicable,
     }
@@ -65,7 +69,10 @@ struct Values<'a, V> {
 
 impl<'a, V: Eq + Hash> Values<'a, V> {
     /// Collects the written values. Returns `None` for a duplicate.
-    fn written(initial: Option<&'a V>, operations: &'a [RegisterOp<'a, V>]) -> Option<Self> {
+    fn from_unique_writes(
+        initial: Option<&'a V>,
+        operations: &'a [RegisterOp<'a, V>],
+    ) -> Option<Self> {
         let certain = Value {
             certain: true,
             ..Value::default()
@@ -79,7 +86,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
         values.numbers.insert(initial, 0);
         values.all.push(certain);
         for (index, operation) in operations.iter().enumerate() {
-            let Some(value) = written(operation) else {
+            let Some(value) = written_value(operation) else {
                 continue;
             };
             if values
@@ -126,11 +133,11 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
     }
 
     /// Builds the runs. Returns `None` on a contradiction.
-    fn runs(&mut self) -> Option<Vec<Run>> {
+    fn build_runs(&mut self) -> Option<Vec<Run>> {
         let certain = self.link_cas_chains()?;
         let (mut runs, mut held) = (Vec::new(), 0);
         for number in 0..self.all.len() {
-            if !self.all[number].certain || self.condition(number).is_some() {
+            if !self.all[number].certain || self.cas_expected_value(number).is_some() {
                 continue;
             }
             let mut run = Run::default();
@@ -163,7 +170,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
             .collect();
         let mut certain = to_tie.len();
         while let Some(number) = to_tie.pop() {
-            let Some(condition) = self.condition(number) else {
+            let Some(condition) = self.cas_expected_value(number) else {
                 continue;
             };
             let before = *self.numbers.get(&Some(condition))?;
@@ -180,7 +187,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
     }
 
     /// The expected value of the compare-and-set that wrote this one.
-    fn condition(&self, number: usize) -> Option<&'a V> {
+    fn cas_expected_value(&self, number: usize) -> Option<&'a V> {
         match self.operations[self.all[number].writer?].input {
             RegisterInput::CompareAndSet { expected, .. } => Some(expected),
             _ => None,
@@ -188,11 +195,11 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
     }
 
     /// The range of positions in `order` during which each value is current.
-    fn held(&self, order: &[usize]) -> Vec<std::ops::Range<usize>> {
+    fn current_value_ranges(&self, order: &[usize]) -> Vec<std::ops::Range<usize>> {
         let mut held = vec![0..0; self.all.len()];
         let (mut number, mut from) = (0, 0);
         for (position, index) in order.iter().enumerate() {
-            if let Some(value) = written(&self.operations[*index]) {
+            if let Some(value) = written_value(&self.operations[*index]) {
                 held[number] = from..position + 1;
                 (number, from) = (self.numbers[&Some(value)], position + 1);
             }
@@ -203,7 +210,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
 }
 
 /// The value that an operation writes if it takes effect.
-fn written<'a, V>(operation: &RegisterOp<'a, V>) -> Option<&'a V> {
+fn written_value<'a, V>(operation: &RegisterOp<'a, V>) -> Option<&'a V> {
     match (operation.input, operation.output().copied()) {
         (RegisterInput::Read, _)
         | (RegisterInput::CompareAndSet { .. }, Some(RegisterOutput::Swapped(false))) => None,

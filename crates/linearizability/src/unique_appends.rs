@@ -41,7 +41,7 @@ pub(crate) fn unique_pieces(part: &[KeyValueOp<'_>]) -> Shortcut {
 
 /// Translates to a register history, or returns an early verdict.
 fn as_register(part: &[KeyValueOp<'_>]) -> Result<Vec<RegisterOp>, Shortcut> {
-    let mut strings = StringIndex::written(part).ok_or(Shortcut::NotApplicable)?;
+    let mut strings = StringIndex::from_writes(part).ok_or(Shortcut::NotApplicable)?;
     let read = strings.read()?;
     let translate = |(index, operation): (usize, &KeyValueOp<'_>)| {
         let (input, output) = match (&operation.input.request, operation.output()) {
@@ -100,7 +100,7 @@ struct ObservedString<'a> {
 
 impl<'a> StringIndex<'a> {
     /// Indexes the writes. Returns `None` for an empty piece or if a limit is exceeded.
-    fn written(part: &'a [KeyValueOp<'a>]) -> Option<Self> {
+    fn from_writes(part: &'a [KeyValueOp<'a>]) -> Option<Self> {
         let mut strings = Self {
             part,
             writers: FxHashMap::with_capacity_and_hasher(part.len(), FxBuildHasher),
@@ -110,7 +110,7 @@ impl<'a> StringIndex<'a> {
             made: vec![None; part.len()],
         };
         for (index, operation) in part.iter().enumerate() {
-            let Some((kind, piece)) = written(operation) else {
+            let Some((kind, piece)) = written_string(operation) else {
                 continue;
             };
             if kind == WriteKind::Append && !strings.lengths.contains(&piece.len()) {
@@ -220,7 +220,8 @@ impl<'a> StringIndex<'a> {
             .map_or(0, |made| made.invoked);
         let mut writers = self.suffix_writers(string, start).filter(|&writer| {
             let operation = &self.part[writer];
-            let to_nothing = start == 0 && written(operation) == Some((WriteKind::Append, string));
+            let to_nothing =
+                start == 0 && written_string(operation) == Some((WriteKind::Append, string));
             // Each write takes effect at most once.
             self.made[writer].is_none()
                 && operation.invoked <= returned
@@ -262,7 +263,7 @@ impl<'a> StringIndex<'a> {
     /// The register input and output equivalent to the put or append at `index`.
     fn write(&self, index: usize) -> (RegisterInput<usize>, RegisterOutput<usize>) {
         let new = index + 1;
-        match (written(&self.part[index]), self.made[index]) {
+        match (written_string(&self.part[index]), self.made[index]) {
             (Some((WriteKind::Append, _)), Some(ObservedString { before, .. })) => (
                 RegisterInput::CompareAndSet {
                     expected: before,
@@ -275,7 +276,7 @@ impl<'a> StringIndex<'a> {
     }
 }
 
-fn written<'a>(operation: &KeyValueOp<'a>) -> Option<(WriteKind, &'a [u8])> {
+fn written_string<'a>(operation: &KeyValueOp<'a>) -> Option<(WriteKind, &'a [u8])> {
     match &operation.input.request {
         KeyValueRequest::Get => None,
         KeyValueRequest::Put(text) => Some((WriteKind::Put, text.as_bytes())),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::edn::{Edn, Value};
-use crate::events::{Reader, history, required};
+use crate::events::{Reader, history, required_field};
 use crate::read_error::ReadError;
 use crate::text_history::{Registers, registers, written_or_nil};
 use crate::{History, RegisterInput, RegisterOutput, Versioned};
@@ -57,7 +57,7 @@ impl<V, R: Reader<Output = RegisterOutput<V>>> Reader for Versions<R> {
 
 /// The version, and the event without it.
 fn split_version<'t>(event: &Edn<'t>) -> Result<(Option<u64>, Edn<'t>), ReadError> {
-    let value = required(event, "value")?;
+    let value = required_field(event, "value")?;
     let Value::Vector(items) = &value.value else {
         return Err(value.expected("a version and a value in brackets"));
     };
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_count_the_writes() {
+    fn register_version_must_match_the_number_of_writes() {
         assert!(is_linearizable(["[1 3]", "[1 3]", "[2 [3 4]]"]));
         assert!(is_linearizable(["[nil 3]", "[nil 3]", "[2 [3 4]]"]));
         // The value matches, but the version implies another write.

@@ -119,7 +119,7 @@ impl Wgl {
             .is_some_and(|earlier_duplicate| !self.linearized(earlier_duplicate));
         let next = space.next(self.state, op);
         let Some(next) = space.choice(next, self.choice).filter(|_| !waits) else {
-            self.position = self.links.after(self.position);
+            self.position = self.links.next_position(self.position);
             self.choice = 0;
             return;
         };
@@ -153,7 +153,7 @@ impl Wgl {
                     self.linearize(op);
                 }
             }
-            position = self.links.after(position);
+            position = self.links.next_position(position);
         }
         self.position = self.links.first();
         self.choice = 0;

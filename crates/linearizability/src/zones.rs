@@ -68,7 +68,7 @@ pub(crate) fn arrange(runs: Vec<Run>) -> Option<Vec<usize>> {
     }
     let mut placed = Vec::with_capacity(runs.len());
     for run in runs {
-        placed.push((place(run.zone(), &forward)?, run));
+        placed.push((zone_sort_key(run.zone(), &forward)?, run));
     }
     placed.sort_by_key(|(place, _)| *place);
     let runs = placed.into_iter();
@@ -84,7 +84,7 @@ fn forward_zone(run: &Run) -> Option<(i128, i128)> {
 
 /// A run's sort key: its start time, with backward zones before a forward zone that starts at the
 /// same time. `None` if it lies within a forward zone.
-fn place(zone: Zone, forward: &[(i128, i128)]) -> Option<(i128, bool)> {
+fn zone_sort_key(zone: Zone, forward: &[(i128, i128)]) -> Option<(i128, bool)> {
     let (from, to) = match zone {
         Zone::Forward(from, _) => return Some((from, true)),
         Zone::Backward(from, to) => (from, to),

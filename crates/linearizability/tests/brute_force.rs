@@ -147,7 +147,7 @@ fn bag_operation() -> impl Strategy<Value = (BagInput, u8)> {
 
 /// Compares all engines with brute force on `cases` random histories. Returns how many were
 /// linearizable.
-fn agree<M: Model>(
+fn compare_engines_with_brute_force<M: Model>(
     model: &M,
     strategy: &impl Strategy<Value = History<M::Input, M::Output>>,
     cases: u32,
@@ -223,7 +223,7 @@ where
 #[test]
 fn engines_match_brute_force_on_registers() {
     let cases = crate::cases();
-    let count = agree(
+    let count = compare_engines_with_brute_force(
         &Register::default(),
         &histories(register_operation()),
         cases,
@@ -237,7 +237,7 @@ fn engines_match_brute_force_on_registers() {
 #[test]
 fn engines_match_brute_force_on_nondeterministic_model() {
     let cases = crate::cases();
-    let count = agree(&Bag, &histories(bag_operation()), cases);
+    let count = compare_engines_with_brute_force(&Bag, &histories(bag_operation()), cases);
     assert!(
         (cases / 5..cases / 5 * 4).contains(&count),
         "both verdicts are common: {count}"

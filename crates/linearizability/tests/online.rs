@@ -36,7 +36,7 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 /// Applies `input` to the register, and falsifies the output if `lie` is set.
-fn answer(value: &mut Option<u8>, input: Input, lie: bool) -> Output {
+fn apply_to_register(value: &mut Option<u8>, input: Input, lie: bool) -> Output {
     match input {
         Input::Read if lie => Output::Value(Some(3)),
         Input::Read => Output::Value(*value),
@@ -75,7 +75,7 @@ proptest! {
                 Event::Invoke(..) => continue,
                 Event::Respond(process, lie) => {
                     let Some(&input) = recorder.waiting(process) else { continue };
-                    let output = answer(&mut value, input, lie);
+                    let output = apply_to_register(&mut value, input, lie);
                     recorder.respond(process, output).unwrap();
                     (process, online.respond(process, output))
                 }

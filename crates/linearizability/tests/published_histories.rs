@@ -36,7 +36,7 @@ fn jepsen_etcd(engines: Engines) {
     for number in 0..test_support::sized(6, 50) {
         let history = jepsen_log(&read(&format!("jepsen-etcd/etcd_{number:03}.log"))).unwrap();
         let linearizable = LINEARIZABLE.contains(&number);
-        judge(
+        assert_verdict(
             &format!("etcd_{number:03}"),
             &Register::default(),
             &history,
@@ -81,12 +81,12 @@ fn key_value(engines: Engines) {
         .take(test_support::sized(3, usize::MAX))
     {
         let history = key_value_history(&read(&format!("kv-histories/{name}.txt"))).unwrap();
-        judge(name, &KeyValue, &history, engines, linearizable);
+        assert_verdict(name, &KeyValue, &history, engines, linearizable);
     }
 }
 
 /// Checks the verdict and its certificate.
-fn judge<M>(
+fn assert_verdict<M>(
     name: &str,
     model: &M,
     history: &History<M::Input, M::Output>,

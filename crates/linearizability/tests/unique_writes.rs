@@ -125,12 +125,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: crate::cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn reads_and_writes_are_always_decided(history in histories(2)) {
+    fn unique_writes_check_always_decides_read_write_histories(history in histories(2)) {
         prop_assert!(compare(&Register::default(), &history)?);
     }
 
     #[test]
-    fn cas_shortcut_matches_search(
+    fn unique_writes_check_agrees_with_search_on_cas_histories(
         history in histories(4),
         initial in prop::option::of(0..12usize),
     ) {
@@ -147,28 +147,28 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: crate::cases(), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn shortcut_always_decides_unique_single_letter_writes(
+    fn unique_appends_check_always_decides_single_letter_writes(
         history in strings(|index| LETTERS[index].into()),
     ) {
         prop_assert!(compare(&KeyValue, &history)?);
     }
 
     #[test]
-    fn duplicate_pieces_match_search(
+    fn unique_appends_check_agrees_with_search_on_duplicate_appends(
         history in strings(|index| LETTERS[index / 2].into()),
     ) {
         compare(&KeyValue, &history)?;
     }
 
     #[test]
-    fn rewritten_strings_match_search(
+    fn unique_appends_check_agrees_with_search_on_rewritten_strings(
         history in strings(|index| LETTERS[index % 2].into()),
     ) {
         compare(&KeyValue, &history)?;
     }
 
     #[test]
-    fn ambiguous_pieces_match_search(
+    fn unique_appends_check_agrees_with_search_on_ambiguous_appends(
         history in strings(|index| ["a", "b", "aa", "ab", "ba", "bb", "aab", "c", "d"][index].into()),
     ) {
         compare(&KeyValue, &history)?;
@@ -209,7 +209,7 @@ fn repeated_put_allows_repeated_read_of_the_same_string() {
 }
 
 #[test]
-fn shortcut_does_not_apply_to_duplicate_values() {
+fn unique_writes_check_is_not_applicable_if_a_value_is_written_twice() {
     let write = Operation {
         process: 0,
         input: Input::Write(1),

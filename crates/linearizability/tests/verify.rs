@@ -28,7 +28,7 @@ fn history() -> History<Input<u8>, Output<u8>> {
     .unwrap()
 }
 
-fn verdict(order: &[usize]) -> Result<(), WitnessError> {
+fn verify_order(order: &[usize]) -> Result<(), WitnessError> {
     verify(
         &Register::default(),
         &history(),
@@ -40,24 +40,27 @@ fn verdict(order: &[usize]) -> Result<(), WitnessError> {
 
 #[test]
 fn witness_may_include_or_omit_pending_operations() {
-    assert_eq!(verdict(&[0, 1]), Ok(()));
-    assert_eq!(verdict(&[0, 1, 2]), Ok(()));
+    assert_eq!(verify_order(&[0, 1]), Ok(()));
+    assert_eq!(verify_order(&[0, 1, 2]), Ok(()));
 }
 
 #[test]
-fn wrong_orders_are_refused() {
-    assert_eq!(verdict(&[0]), Err(WitnessError::Missing { index: 1 }));
+fn witness_with_invalid_operation_order_is_rejected() {
+    assert_eq!(verify_order(&[0]), Err(WitnessError::Missing { index: 1 }));
     assert_eq!(
-        verdict(&[0, 1, 1]),
+        verify_order(&[0, 1, 1]),
         Err(WitnessError::Repeated { index: 1 })
     );
     assert_eq!(
-        verdict(&[0, 3]),
+        verify_order(&[0, 3]),
         Err(WitnessError::NoSuchOperation { index: 3 })
     );
-    assert_eq!(verdict(&[2, 0, 1]), Err(WitnessError::TooLate { index: 0 }));
     assert_eq!(
-        verdict(&[0, 2, 1]),
+        verify_order(&[2, 0, 1]),
+        Err(WitnessError::TooLate { index: 0 })
+    );
+    assert_eq!(
+        verify_order(&[0, 2, 1]),
         Err(WitnessError::WrongAnswer { index: 1 })
     );
 }

@@ -73,7 +73,7 @@ impl SharedFolder {
         // lacks the directories that it traverses.
         let is_plain = path.is_absolute() && !path.iter().any(|name| name == "..");
         let at: PathBuf = if is_plain { path } else { &resolved }.iter().collect();
-        if system::needs(&at) {
+        if system::mount_hides_guest_files(&at) {
             return Err(invalid("the daemon's VM keeps its own files there"));
         }
         let at = resolved.to_str().and_then(|_| at.to_str());
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn share_keeps_symlinked_path() {
+    fn shared_folder_keeps_the_symlink_path_that_was_given() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path().canonicalize().unwrap();
         fs::create_dir(root.join("real")).unwrap();

@@ -130,7 +130,7 @@ pub fn debug(
     let stub = GdbStub::<DebugTarget<'_>, TcpStream>::new(stream);
     let left = match stub.run_blocking::<Loop<'_>>(&mut target) {
         Ok(DisconnectReason::Kill) => Left::Killed,
-        Ok(_) => target.ended().map_or(Left::Running, Left::Ended),
+        Ok(_) => target.exit_reason().map_or(Left::Running, Left::Ended),
         Err(error) if error.is_target_error() => {
             let failure = error.into_target_error();
             let failure = failure.map(|Failure(error)| error);

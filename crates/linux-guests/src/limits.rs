@@ -12,7 +12,7 @@ use rustix::process::{Resource, getrlimit};
 pub fn memory() -> Option<u64> {
     let groups = fs::read_to_string(GROUPS).ok()?;
     let files = ["memory.max", "memory.limit_in_bytes"];
-    lowest(Path::new(ROOT), &groups, "memory", &files)
+    lowest_cgroup_limit(Path::new(ROOT), &groups, "memory", &files)
 }
 
 /// The host's total memory in bytes, from `/proc/meminfo`.
@@ -30,7 +30,7 @@ pub fn host_memory() -> Option<u64> {
 #[must_use]
 pub fn processes() -> Option<String> {
     let groups = fs::read_to_string(GROUPS).unwrap_or_default();
-    let group = lowest(Path::new(ROOT), &groups, "pids", &["pids.max"]);
+    let group = lowest_cgroup_limit(Path::new(ROOT), &groups, "pids", &["pids.max"]);
     let user = getrlimit(Resource::Nproc).current;
     let limits = [(group, "the container's pids.max"), (user, "ulimit -u")];
     let limits = limits
@@ -64,7 +64,7 @@ pub fn spawn<T: Send + 'static>(
 
 /// A controller's lowest limit in the process's cgroups (v1 or v2) and their ancestors. In a
 /// container, only some levels may be visible.
-fn lowest(root: &Path, groups: &str, controller: &str, files: &[&str]) -> Option<u64> {
+fn lowest_cgroup_limit(root: &Path, groups: &str, controller: &str, files: &[&str]) -> Option<u64> {
     let groups = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
         let applies = controllers.is_empty() || controllers.split(',').any(|c| c == controller);
@@ -104,7 +104,7 @@ mod tests {
             fs::write(file, limit).unwrap();
         }
         let files = ["memory.max", "memory.limit_in_bytes"];
-        let of = |groups| lowest(root.path(), groups, "memory", &files);
+        let of = |groups| lowest_cgroup_limit(root.path(), groups, "memory", &files);
         assert_eq!(of("0::/pod/job\n"), Some(2 << 30));
         assert_eq!(of("3:pids:/other\n2:memory:/old/gone\n"), Some(4096));
         assert_eq!(of("2:memory:/\n0::/\n"), None);

@@ -69,12 +69,12 @@ impl RealtimeVm {
         // Advance the clock over the idle period before delivering any input.
         let now = self.clock();
         self.machine.board_mut().skip_idle_to(now);
-        self.pass();
+        self.relay_client_data();
         loop {
             match self.machine.advance(INSTRUCTIONS) {
                 Progress::Asleep => {
                     // Relay pending data in both directions before sleeping.
-                    self.pass();
+                    self.relay_client_data();
                     let now = self.clock();
                     let next = self.machine.board().next_deadline();
                     if next.is_none_or(|next| next > now) {
@@ -85,7 +85,7 @@ impl RealtimeVm {
                     self.machine.board_mut().skip_idle_to(now);
                 }
                 Progress::Ended(stop) => return Some(stop),
-                _ => self.pass(),
+                _ => self.relay_client_data(),
             }
             if slice_start.elapsed() > TIME_SLICE {
                 // Catch the guest clock up with the host's, or it would fall behind in a guest that
@@ -99,7 +99,7 @@ impl RealtimeVm {
     }
 
     /// Relays data between the clients and the guest.
-    fn pass(&mut self) {
+    fn relay_client_data(&mut self) {
         self.links.pass(&mut self.network.0.borrow_mut());
         self.machine.board_mut().look_at_network();
     }
@@ -128,7 +128,7 @@ impl Network {
 
 /// The source port, if `frame` refuses a connection: a TCP segment with RST, ACK and sequence
 /// number 0 (RFC 9293, 3.5.2).
-fn refusal(frame: &[u8]) -> Option<u16> {
+fn refused_tcp_port(frame: &[u8]) -> Option<u16> {
     const IPV4: &[u8] = &[8, 0];
     const TCP: u8 = 6;
     const RESET: u8 = 0x14;
@@ -146,7 +146,7 @@ fn refusal(frame: &[u8]) -> Option<u16> {
 
 impl Wire for Network {
     fn send(&mut self, frame: &[u8], now: u64) {
-        if let Some(port) = refusal(frame) {
+        if let Some(port) = refused_tcp_port(frame) {
             self.1.set(Some(port));
         }
         self.0.borrow_mut().send(frame, now);

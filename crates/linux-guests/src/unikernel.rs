@@ -17,7 +17,7 @@ use cpio::newc;
 use linux_images::internal::{ErrorContext, SkippedFiles};
 
 use crate::{Error, Packed, Result, debian};
-use libraries::{LIBRARY_DIRS, closure, find, list, without_version};
+use libraries::{LIBRARY_DIRS, find, list, read_with_dependencies, without_version};
 
 pub use run::{Lines, run, server};
 pub use snapshot::{CLOCK, restore, save};
@@ -158,7 +158,8 @@ impl Program {
         }
         for path in modules {
             let file = find(packages, &path);
-            let with_libraries = file.and_then(|file| closure(packages, vec![(path, file)]).ok());
+            let with_libraries =
+                file.and_then(|file| read_with_dependencies(packages, vec![(path, file)]).ok());
             for (path, bytes) in with_libraries.into_iter().flatten() {
                 self.add(&path, bytes, 0o755);
             }
@@ -210,7 +211,7 @@ impl Program {
             .map(|folder| format!("/{folder}/{UNWINDER}"));
         let found = unwinders.filter_map(|place| Some((find(folders, &place)?, place)));
         missing.extend(found.take(1).map(|(file, place)| (place, file)));
-        for (path, bytes) in closure(folders, missing)? {
+        for (path, bytes) in read_with_dependencies(folders, missing)? {
             program.add(&path, bytes, 0o755);
         }
         Ok(program)
@@ -362,7 +363,7 @@ impl Program {
             .chain(self.environment.iter().map(String::as_str))
             .chain(["--", &self.path])
             .chain(self.arguments.iter().map(String::as_str));
-        let words: Vec<_> = words.map(quoted).collect();
+        let words: Vec<_> = words.map(quote_argument).collect();
         words.join(" ")
     }
 }
@@ -372,7 +373,7 @@ fn no_program(name: &str) -> Error {
 }
 
 /// Quotes a word for the unikernel's command line.
-fn quoted(word: &str) -> String {
+fn quote_argument(word: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && byte != b'"' && byte != b'\\';
     if !word.is_empty() && word.bytes().all(is_plain) {
         return word.to_owned();

@@ -13,7 +13,7 @@ const EXECUTABLE: u32 = 0o100_755;
 const FILE: u32 = 0o100_644;
 
 #[test]
-fn deferred_identity_ignores_mount_points() {
+fn initramfs_identity_ignores_mount_points_if_commands_are_deferred() {
     let files = ["/a", "/b"].map(|at| HostFiles {
         at: at.to_owned(),
         tools: false,

@@ -22,7 +22,7 @@ use crate::{Error, Result, new_file};
 /// If no candidate is usable. The error lists those that were tried.
 pub fn directory() -> Result<PathBuf> {
     let mut reasons = Vec::new();
-    for (place, is_shared) in candidates() {
+    for (place, is_shared) in candidate_cache_dirs() {
         match prepare(&place, is_shared) {
             Ok(dir) => return Ok(dir),
             Err(error) => reasons.push(format!("{}: {error}", place.display())),
@@ -48,7 +48,7 @@ pub fn protected_directories() -> Vec<PathBuf> {
         true => vec![place.join("guests/private"), place.join("guests/warm")],
         false => vec![place],
     };
-    let mut all: Vec<_> = candidates().into_iter().flat_map(below).collect();
+    let mut all: Vec<_> = candidate_cache_dirs().into_iter().flat_map(below).collect();
     // Also protect the default locations, because a later run may have neither XDG_CACHE_HOME nor
     // TMPDIR set.
     all.extend(
@@ -77,7 +77,7 @@ fn own_directory(shared: &Path) -> PathBuf {
 }
 
 /// The candidate directories in order, each with whether other users share its parent.
-fn candidates() -> Vec<(PathBuf, bool)> {
+fn candidate_cache_dirs() -> Vec<(PathBuf, bool)> {
     let named = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = named.or_else(home_cache).filter(|dir| dir.is_absolute());
     let candidates = [
@@ -115,7 +115,10 @@ pub fn keep_newest(dir: &Path, count: usize) {
 
 /// Returns the text that `derive` computes for `path`. The result is cached if the path is inside
 /// an unpacked kernel package, whose directory name includes the version.
-pub(crate) fn derived(path: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
+pub(crate) fn cached_or_derive(
+    path: &Path,
+    derive: impl FnOnce() -> Result<String>,
+) -> Result<String> {
     let is_in_package = |cache: &PathBuf| {
         let mut names = path.strip_prefix(cache).into_iter().flatten();
         names.any(|name| name.as_encoded_bytes().starts_with(b"linux-image-"))

@@ -59,7 +59,7 @@ pub fn obtain(flavour: Flavour, net: Option<Net>) -> Result<Files> {
 /// As [`obtain`]. For an unknown version, the error lists the available ones.
 pub fn obtain_version(version: &str, flavour: Flavour, net: Option<Net>) -> Result<Files> {
     let apt = Apt::new(cache::directory()?)?;
-    let kernel = kernel_in(&suites::kernel_of(&apt, version, flavour)?)?;
+    let kernel = kernel_in(&suites::newest_kernel_dir(&apt, version, flavour)?)?;
     Files::new(kernel, busybox(&apt)?, net)
 }
 
@@ -69,7 +69,7 @@ pub fn obtain_version(version: &str, flavour: Flavour, net: Option<Net>) -> Resu
 ///
 /// As [`obtain`]. Debian has no such kernel after release 12.
 pub fn obtain_i386() -> Result<Files> {
-    let apt = Apt::foreign(&cache::directory()?, "i386")?;
+    let apt = Apt::open_for_architecture(&cache::directory()?, "i386")?;
     let kernel = kernel_in(&apt.kernel_named_by(&["linux-image-686-pae"])?)?;
     Files::new(kernel, busybox_in(&apt.package("busybox-static")?)?, None)
 }
@@ -82,7 +82,7 @@ pub fn obtain_i386() -> Result<Files> {
 pub fn packages_i386(names: &[&str]) -> Result<Vec<PathBuf>> {
     match names {
         [] => Ok(Vec::new()),
-        _ => Apt::foreign(&cache::directory()?, "i386")?.with_dependencies(names),
+        _ => Apt::open_for_architecture(&cache::directory()?, "i386")?.with_dependencies(names),
     }
 }
 
@@ -94,7 +94,7 @@ pub fn packages_i386(names: &[&str]) -> Result<Vec<PathBuf>> {
 pub fn beside(kernel: &Path, net: Option<Net>) -> Result<Files> {
     let busybox = match programs::find("busybox") {
         None if has_apt() => busybox(&Apt::new(cache::directory()?)?)?,
-        own => own.ok_or_else(|| programs::missing("busybox"))?,
+        own => own.ok_or_else(|| programs::missing_program_error("busybox"))?,
     };
     Files::new(kernel.to_path_buf(), busybox, net)
 }
@@ -107,7 +107,7 @@ pub fn module_directories(custom_kernel: Option<&Path>) -> Vec<PathBuf> {
         let entries = dir.read_dir().into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).collect::<Vec<_>>()
     };
-    let mut found = Vec::from_iter(custom_kernel.and_then(trees::of));
+    let mut found = Vec::from_iter(custom_kernel.and_then(trees::find_module_tree));
     if let Ok(cache) = cache::directory() {
         found.push(cache.join("modules"));
         let sources = entries(&cache.join(suites::DIRECTORY))
@@ -228,7 +228,7 @@ impl Files {
             return Ok(Vec::new());
         }
         match self.tree() {
-            Some(tree) => Modules::of(&tree)?.with_dependencies(names),
+            Some(tree) => Modules::scan_tree(&tree)?.with_dependencies(names),
             None => Ok(Vec::new()),
         }
     }
@@ -249,7 +249,9 @@ impl Files {
         let own_names: Vec<_> = own.iter().filter_map(|file| modules::name(file)).collect();
         let names = names.iter().copied();
         let names: Vec<_> = names.chain(own_names.iter().map(String::as_str)).collect();
-        Modules::of(&tree)?.with(own).with_dependencies(&names)
+        Modules::scan_tree(&tree)?
+            .with_extra_modules(own)
+            .with_dependencies(&names)
     }
 
     /// Like [`modules`](Self::modules), but skips modules that the kernel lacks.
@@ -264,7 +266,7 @@ impl Files {
         let Some(tree) = self.tree() else {
             return Ok(Vec::new());
         };
-        let modules = Modules::of(&tree)?;
+        let modules = Modules::scan_tree(&tree)?;
         let names = names.iter().filter(|name| modules.has(name));
         modules.with_dependencies(&names.copied().collect::<Vec<_>>())
     }
@@ -272,13 +274,13 @@ impl Files {
     /// Whether the kernel's module tree lists a module, as a file or as built in.
     #[must_use]
     pub fn has_module(&self, name: &str) -> bool {
-        let modules = self.tree().and_then(|tree| Modules::of(&tree).ok());
+        let modules = self.tree().and_then(|tree| Modules::scan_tree(&tree).ok());
         modules.is_some_and(|modules| modules.has(name))
     }
 
     /// The kernel's module tree. Without one, all drivers are assumed to be built in.
     fn tree(&self) -> Option<PathBuf> {
-        trees::of(&self.kernel)
+        trees::find_module_tree(&self.kernel)
     }
 }
 
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn builtin_driver_yields_placeholder() {
+    fn built_in_driver_yields_placeholder_module_file() {
         let root = tempfile::tempdir().unwrap();
         let tree = root.path().join("lib/modules/6.8");
         fs::create_dir_all(&tree).unwrap();

@@ -16,7 +16,8 @@ use crate::{Error, Net, Result, programs};
 pub fn obtain(net: Option<Net>) -> Result<Files> {
     let running = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let kernel = kernel(Path::new("/"), running.trim())?;
-    let busybox = programs::find("busybox").ok_or_else(|| programs::missing("busybox"))?;
+    let busybox =
+        programs::find("busybox").ok_or_else(|| programs::missing_program_error("busybox"))?;
     Files::new(kernel, busybox, net)
 }
 

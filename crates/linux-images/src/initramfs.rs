@@ -313,7 +313,7 @@ impl<'a> RamDisk<'a> {
         }
         archive.add("bin/busybox", EXECUTABLE, self.busybox)?;
         archive.add("bin/sh", LINK, b"busybox")?;
-        for (path, library) in libraries::of(self.busybox)? {
+        for (path, library) in libraries::read_loader_and_libraries(self.busybox)? {
             archive.add_with_parents(&path, EXECUTABLE, &library)?;
         }
         for (path, program) in self.programs {
@@ -340,7 +340,7 @@ impl<'a> RamDisk<'a> {
         setup += &self.modules(&mut archive)?;
         if self.own_kernel {
             if self.supervisor {
-                setup += &scripts::cannot();
+                setup += &scripts::setup_failure_shell_function();
             }
             let needs_9p = self.files.is_some() && !self.virtio_fs;
             setup += &scripts::checks(self.streams.is_some(), needs_9p);

@@ -11,7 +11,7 @@ use object::read::elf::{FileHeader, ProgramHeader};
 use rustix::fs::{MemfdFlags, memfd_create};
 
 /// The host paths and contents of a program's loader and libraries; empty for a static program.
-pub(crate) fn of(program: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
+pub(crate) fn read_loader_and_libraries(program: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
     let Some(loader) = loader(program) else {
         return Ok(Vec::new());
     };
@@ -74,9 +74,13 @@ mod tests {
     #[test]
     fn test_executable_lists_libc_as_dependency() {
         let program = fs::read("/proc/self/exe").unwrap();
-        let found = of(&program).unwrap();
+        let found = read_loader_and_libraries(&program).unwrap();
         let has_libc = found.iter().any(|(path, _)| path.contains("libc"));
         assert!(has_libc || loader(&program).is_none());
-        assert!(of(b"#!/bin/sh\n").unwrap().is_empty());
+        assert!(
+            read_loader_and_libraries(b"#!/bin/sh\n")
+                .unwrap()
+                .is_empty()
+        );
     }
 }

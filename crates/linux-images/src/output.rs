@@ -65,7 +65,7 @@ pub fn can_write(file: Option<&PathBuf>) -> crate::Result<()> {
 
 /// Writes a line to standard error, or buffers it after [`hold_back`]. Write errors are ignored.
 pub fn say(line: impl Display) {
-    match &mut *held() {
+    match &mut *lock_held_output() {
         Some(lines) => lines.push_str(&format!("{line}\n")),
         None => complain(line),
     }
@@ -78,18 +78,18 @@ pub fn complain(line: impl Display) {
 
 /// Starts buffering the lines of [`say`], so that a successful run shows only the guest's output.
 pub fn hold_back() {
-    held().get_or_insert_default();
+    lock_held_output().get_or_insert_default();
 }
 
 /// Prints the buffered lines and stops buffering.
 pub fn let_out() {
-    let lines = held().take();
+    let lines = lock_held_output().take();
     if let Some(lines) = lines {
         let _ = write_all(io::stderr(), lines.as_bytes());
     }
 }
 
-fn held() -> MutexGuard<'static, Option<String>> {
+fn lock_held_output() -> MutexGuard<'static, Option<String>> {
     static HELD: Mutex<Option<String>> = Mutex::new(None);
     HELD.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -149,7 +149,7 @@ impl Packed {
 
     /// Adds a program's libraries and interpreter.
     fn add_needed(&mut self, program: &[u8]) -> io::Result<()> {
-        for (path, library) in libraries::of(program)? {
+        for (path, library) in libraries::read_loader_and_libraries(program)? {
             self.files.entry(path).or_insert(library);
         }
         let Some(interpreter) = interpreter(program) else {
@@ -210,7 +210,9 @@ mod tests {
         let cat = programs::find("cat").unwrap();
         assert!(has(&inside("data/input").display().to_string()));
         assert!(has(&cat.display().to_string()));
-        let needs_libraries = !libraries::of(&fs::read(&cat).unwrap()).unwrap().is_empty();
+        let needs_libraries = !libraries::read_loader_and_libraries(&fs::read(&cat).unwrap())
+            .unwrap()
+            .is_empty();
         assert_eq!(
             files.iter().any(|(name, _)| name.contains("libc")),
             needs_libraries

@@ -16,7 +16,7 @@ pub fn find(name: &str) -> Option<PathBuf> {
 
 /// A command with the extended `PATH`, so that it finds its own helpers, as `dpkg-deb` needs `tar`.
 pub fn command(name: &str) -> Result<Command> {
-    let program = find(name).ok_or_else(|| missing(name))?;
+    let program = find(name).ok_or_else(|| missing_program_error(name))?;
     let mut command = Command::new(program);
     let dirs = env::join_paths(dirs()).map_err(io::Error::other);
     command.env("PATH", dirs.doing(|| format!("run {name}"))?);
@@ -24,7 +24,7 @@ pub fn command(name: &str) -> Result<Command> {
 }
 
 /// The error for a program that the host lacks.
-pub(crate) fn missing(name: &str) -> Error {
+pub(crate) fn missing_program_error(name: &str) -> Error {
     let remedy = match name {
         "busybox" => "install the package busybox",
         "dpkg-deb" => "install the package dpkg",
@@ -66,7 +66,7 @@ mod tests {
     fn find_locates_programs_and_names_missing_ones() {
         assert!(find("sh").is_some());
         assert!(
-            missing("apt-cache")
+            missing_program_error("apt-cache")
                 .to_string()
                 .contains("Debian or Ubuntu")
         );

@@ -25,7 +25,7 @@ impl SkippedFiles {
 
     /// Records a special file, such as a socket.
     pub fn add_special(&mut self, path: &Path, metadata: &Metadata) {
-        self.add(path, kind(metadata.file_type()));
+        self.add(path, describe_special_file(metadata.file_type()));
     }
 
     /// Records `path` if it is a dangling symlink, and returns whether it is.
@@ -55,7 +55,7 @@ impl SkippedFiles {
     }
 }
 
-fn kind(file: FileType) -> &'static str {
+fn describe_special_file(file: FileType) -> &'static str {
     match file {
         kind if kind.is_socket() => "a socket",
         kind if kind.is_fifo() => "a named pipe",
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn warning_summarizes_many_files() {
+    fn skipped_files_warning_names_three_files_and_counts_the_rest() {
         let mut left = SkippedFiles::default();
         assert_eq!(left.line(), None);
         left.add(Path::new("a"), "a socket");

@@ -44,7 +44,7 @@ impl Guest {
         std::thread::spawn(move || {
             let (began, before) = (Instant::now(), guest.written.load(Ordering::Relaxed));
             loop {
-                let due = before + rate * micros(began.elapsed()) / 1_000_000;
+                let due = before + rate * saturating_micros(began.elapsed()) / 1_000_000;
                 while guest.written.load(Ordering::Relaxed) < due {
                     let number = guest.written.fetch_add(1, Ordering::Relaxed);
                     let page = number % (pages / 10).max(1);
@@ -54,10 +54,10 @@ impl Guest {
                     if wait > WAIT
                         && let Ok(mut waits) = guest.waits.lock()
                     {
-                        waits.push(micros(wait));
+                        waits.push(saturating_micros(wait));
                     }
                 }
-                let now = micros(clock.elapsed());
+                let now = saturating_micros(clock.elapsed());
                 let last = guest.last.swap(now, Ordering::Relaxed);
                 if last > 0 {
                     guest.gap.fetch_max(now - last, Ordering::Relaxed);
@@ -79,7 +79,7 @@ impl Guest {
     }
 }
 
-fn micros(time: Duration) -> u64 {
+fn saturating_micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
@@ -177,7 +177,7 @@ fn main() -> Result<(), Error> {
         }
         let row = rows.into_iter().min_by_key(|row| row.total);
         let row = row.ok_or("no turn")?;
-        let speed = gibibytes(mebibytes << 20, row.total);
+        let speed = gibibytes_per_second(mebibytes << 20, row.total);
         println!(
             "{name:14} {:>8.0} {speed:>8.2} {:>7.2} {:>10.1} {:>10} {:>7} {:>11} {:>6} {:>8}",
             row.total.as_secs_f64() * 1e3,
@@ -194,7 +194,7 @@ fn main() -> Result<(), Error> {
     Ok(())
 }
 
-fn gibibytes(bytes: u64, time: Duration) -> f64 {
+fn gibibytes_per_second(bytes: u64, time: Duration) -> f64 {
     bytes as f64 / (1_u64 << 30) as f64 / time.as_secs_f64()
 }
 
@@ -213,7 +213,7 @@ fn raw_stream(bytes: usize) -> Result<f64, Error> {
             .join()
             .map_err(|_| io::Error::other("the reader failed"))?
     })?;
-    Ok(gibibytes(bytes as u64, began.elapsed()))
+    Ok(gibibytes_per_second(bytes as u64, began.elapsed()))
 }
 
 /// Number of runs of each strategy and of the stream.

@@ -94,7 +94,7 @@ fn stream(here: &[u8], there: &mut [u8]) -> Result<(), Error> {
 /// Prepares an end of a connection; the flag is `true` for the source.
 type Prepare = fn(Channel, bool) -> io::Result<Channel>;
 
-fn plain(channel: Channel, _: bool) -> io::Result<Channel> {
+fn unencrypted_channel(channel: Channel, _: bool) -> io::Result<Channel> {
     Ok(channel)
 }
 
@@ -158,7 +158,7 @@ fn main() -> Result<(), Error> {
         |memory| GuestRam::new(memory).ok_or("the memory size is not a multiple of the page size");
     let (here, there) = (ram(&source)?, ram(&target)?);
     let ways: &[(&str, Prepare)] = &[
-        ("migration", plain),
+        ("migration", unencrypted_channel),
         #[cfg(feature = "secret")]
         ("encrypted", encrypted),
     ];

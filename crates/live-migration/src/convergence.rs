@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_continue_while_converging() {
+    fn pre_copy_rounds_continue_while_dirty_set_shrinks() {
         let mut config = Config::AUTOMATIC;
         let after = |config: &Config, number, pages, left, throttle| {
             decide(config, &round(config, number, pages, left), throttle)

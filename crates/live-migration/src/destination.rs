@@ -270,11 +270,11 @@ impl Destination {
                 self.handle_pages(batch, Writing { pages, bytes }, out)?;
             }
             DestinationEvent::Written { epoch, batch } if epoch == self.epoch => {
-                self.written(batch, out);
+                self.on_batch_written(batch, out);
             }
-            DestinationEvent::Loaded(fine) => self.loaded(fine, out),
+            DestinationEvent::Loaded(fine) => self.on_state_loaded(fine, out),
             DestinationEvent::Fault(page) => self.fault(page, out),
-            DestinationEvent::Fence(won) => self.fenced(won, out),
+            DestinationEvent::Fence(won) => self.on_fence_result(won, out),
             DestinationEvent::Cancel => self.give_up(Failure::Cancelled, out),
             _ => {}
         }
@@ -299,7 +299,7 @@ impl Destination {
                 self.discard(out);
                 self.load(out)?;
             }
-            Message::Commit => self.committed(out)?,
+            Message::Commit => self.on_commit(out)?,
             Message::Cancel => self.give_up(Failure::GaveUp, out),
             _ => return Err(LinkError::Unexpected("a message of a destination")),
         }

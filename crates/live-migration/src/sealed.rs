@@ -109,7 +109,7 @@ impl Handshake {
     pub fn finish(mut self, body: &[u8]) -> Result<(Sealer, Opener), SealError> {
         let read = self.0.read_message(body, &mut []);
         read.map_err(|_| SealError::Broken)?;
-        pair(*self.0)
+        into_transport_ciphers(*self.0)
     }
 }
 
@@ -125,7 +125,7 @@ pub fn answer(secret: &Secret, body: &[u8]) -> Result<(Vec<u8>, Sealer, Opener),
     put_record(&mut out, HANDSHAKE_MAX, |body| {
         state.write_message(&[], body).expect("room for a message")
     });
-    let (sealer, opener) = pair(state)?;
+    let (sealer, opener) = into_transport_ciphers(state)?;
     Ok((out, sealer, opener))
 }
 
@@ -134,7 +134,7 @@ pub fn refusal() -> [u8; 2] {
     OTHER_SECRET.to_le_bytes()
 }
 
-fn pair(state: HandshakeState) -> Result<(Sealer, Opener), SealError> {
+fn into_transport_ciphers(state: HandshakeState) -> Result<(Sealer, Opener), SealError> {
     let state = state.into_stateless_transport_mode();
     let state = Arc::new(state.map_err(|_| SealError::Broken)?);
     let sealer = Sealer {

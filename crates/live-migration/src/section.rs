@@ -34,13 +34,13 @@ pub(crate) fn encode(sections: &[Section]) -> Vec<u8> {
 pub(crate) fn decode(mut bytes: &[u8]) -> Result<Vec<Section>, SectionError> {
     let mut sections = Vec::new();
     while !bytes.is_empty() {
-        let section = take(&mut bytes).ok_or(SectionError(sections.len()))?;
+        let section = decode_next_section(&mut bytes).ok_or(SectionError(sections.len()))?;
         sections.push(section);
     }
     Ok(sections)
 }
 
-fn take(bytes: &mut &[u8]) -> Option<Section> {
+fn decode_next_section(bytes: &mut &[u8]) -> Option<Section> {
     let mut next = |length: usize| {
         let (field, rest) = bytes.split_at_checked(length)?;
         *bytes = rest;

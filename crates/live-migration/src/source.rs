@@ -329,8 +329,8 @@ impl Source {
                 }
             }
             SourceEvent::Dirty(dirty) => self.round_over(&dirty, now, out),
-            SourceEvent::Paused { dirty, state } => self.paused(&dirty, &state, now, out),
-            SourceEvent::Fence(won) => self.fenced(won, out),
+            SourceEvent::Paused { dirty, state } => self.on_guest_paused(&dirty, &state, now, out),
+            SourceEvent::Fence(won) => self.on_fence_result(won, out),
             SourceEvent::PostCopyNow => {
                 self.post_copy_now = self.config.post_copy != PostCopy::Never;
             }
@@ -350,7 +350,7 @@ impl Source {
             Message::Missing(part) if self.link != Link::Up => {
                 part.add_to(&mut self.reported_missing)?;
             }
-            Message::Accept(holds) => self.accepted(holds, now, out)?,
+            Message::Accept(holds) => self.on_handshake_accepted(holds, now, out)?,
             Message::Refuse(refusal @ Refusal::Features(lacking))
                 if self.phase == SourcePhase::Live && self.can_drop_features(lacking) =>
             {
@@ -361,10 +361,10 @@ impl Source {
                 self.fail(Failure::Refused(refusal), out);
             }
             Message::Refuse(refusal) => return Err(refusal.into()),
-            Message::Ack { batch, bytes } => self.acknowledged(batch, bytes)?,
-            Message::Request(page) => self.requested(page, out),
-            Message::Prepared => self.prepared(out)?,
-            Message::Running => self.running(now, out)?,
+            Message::Ack { batch, bytes } => self.on_batch_acknowledged(batch, bytes)?,
+            Message::Request(page) => self.on_page_request(page, out),
+            Message::Prepared => self.on_destination_prepared(out)?,
+            Message::Running => self.on_destination_running(now, out)?,
             Message::LoadFailed => self.fail(Failure::LoadFailed, out),
             Message::GaveUp => self.keep_guest(Failure::GaveUp, out),
             Message::State(bytes) if bytes.is_empty() && self.preparation.is_requested() => {
@@ -390,7 +390,11 @@ impl Source {
                 give_up.filter(|_| self.config.fence && !self.fence_asked)
             }
             (_, Link::Down) => None,
-            _ => Some(self.preparation.until().unwrap_or(self.deadline)),
+            _ => Some(
+                self.preparation
+                    .switchover_deadline()
+                    .unwrap_or(self.deadline),
+            ),
         }
     }
 

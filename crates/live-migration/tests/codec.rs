@@ -31,7 +31,7 @@ fn noise(page: u64, version: u64, bytes: &mut [u8]) {
 }
 
 /// Calls `check` with the batch in `frame`.
-fn parsed<T>(
+fn with_parsed_batch<T>(
     frame: &[u8],
     layout: &Layout,
     check: impl FnOnce(Result<PageBatch<'_>, BatchError>) -> T,
@@ -52,7 +52,7 @@ fn raw_page_overhead_is_small() {
     // The overhead is 32 bytes of header, 8 bytes of trailer, and two to three bytes of record for
     // each range.
     assert_eq!(frame.len(), 64 * 4096 + 32 + 8 + 8);
-    parsed(frame, &LAYOUT, |batch| {
+    with_parsed_batch(frame, &LAYOUT, |batch| {
         let batch = batch.unwrap();
         assert_eq!(batch.ranges(), pages);
         for record in batch.records() {
@@ -168,7 +168,7 @@ fn pages_are_compressed_when_smaller() {
         }
     });
     assert!(frame.len() < 4096 + 200);
-    parsed(frame, &LAYOUT, |batch| {
+    with_parsed_batch(frame, &LAYOUT, |batch| {
         let records: Vec<_> = batch.unwrap().records().collect();
         let (mut scratch, mut expected) = ([0; 4096], [0; 4096]);
         text(&mut expected);
@@ -180,7 +180,7 @@ fn pages_are_compressed_when_smaller() {
 
 const SIZE: usize = 64;
 
-fn place(page: u64) -> usize {
+fn page_offset(page: u64) -> usize {
     usize::try_from(page).unwrap() * SIZE
 }
 
@@ -200,18 +200,18 @@ proptest! {
         for writes in rounds {
             let mut ranges = Vec::new();
             for (page, offset, value) in writes {
-                let at = place(page);
+                let at = page_offset(page);
                 source[at + offset] = value;
                 // Pages may be repeated, in any order.
                 PageRange::append(&mut ranges, page);
             }
             let frame = encoder.encode(&mut writer, &batch(1, &ranges), |page, bytes| {
-                bytes.copy_from_slice(&source[place(page)..][..SIZE]);
+                bytes.copy_from_slice(&source[page_offset(page)..][..SIZE]);
             });
             prop_assert!(reader.take(&mut &frame[..]).unwrap());
             let batch = PageBatch::parse(reader.frame().unwrap().payload, &layout).unwrap();
             for record in batch.records() {
-                let here = &mut destination[place(record.page)..][..SIZE];
+                let here = &mut destination[page_offset(record.page)..][..SIZE];
                 let mut scratch = [0; SIZE];
                 let content = record.content(&mut scratch, |old| old.copy_from_slice(here)).unwrap();
                 here.copy_from_slice(content);

@@ -204,7 +204,7 @@ impl io::Write for Short {
 }
 
 /// A connection that is lost after a number of bytes.
-fn short(path: &Path, left: usize) -> Channel {
+fn connection_failing_after(path: &Path, left: usize) -> Channel {
     let stream = UnixStream::connect(path).unwrap();
     let (reader, closer) = (stream.try_clone().unwrap(), stream.try_clone().unwrap());
     let writer = Short { stream, left };
@@ -221,7 +221,7 @@ fn migration_survives_repeated_disconnects() {
         let mut left = 30_000;
         let connect = || {
             left = left * 3 / 2;
-            vec![short(&path, left)]
+            vec![connection_failing_after(&path, left)]
         };
         migrate(config, guest::memory, connect, || {
             Channel::unix(listener.accept()?.0)
@@ -230,7 +230,7 @@ fn migration_survives_repeated_disconnects() {
 }
 
 #[test]
-fn guest_stays_on_timeout_or_cancel() {
+fn guest_stays_at_source_on_timeout_or_cancel() {
     test_support::require!("userfaultfd-wp-async", probe_write_log());
     let memory = guest::memory();
     let ram = GuestRam::new(&memory).unwrap();

@@ -29,7 +29,7 @@ fn pages(first: u64, count: u32) -> Vec<PageRange> {
 }
 
 /// A source whose destination has accepted it and has no pages.
-fn connected(config: Config) -> (Source, Vec<SourceAction>) {
+fn connected_source(config: Config) -> (Source, Vec<SourceAction>) {
     let mut source = Source::new(config, LAYOUT, 5).unwrap();
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
     let actions = source.step(from_destination(1, Message::Accept(Holds::Nothing)), MS);
@@ -47,7 +47,7 @@ fn send_pages(number: u32, pages: Vec<PageRange>, delta: bool) -> SourceAction {
 
 #[test]
 fn pre_copy_emits_expected_actions_at_each_step() {
-    let (mut source, actions) = connected(Config {
+    let (mut source, actions) = connected_source(Config {
         batch_pages: 64,
         ..Config::PRE_COPY
     });
@@ -134,7 +134,7 @@ fn destination_protocol_error_keeps_guest_running() {
         ),
     ];
     for (message, error) in errors {
-        let (mut source, _) = connected(Config::PRE_COPY);
+        let (mut source, _) = connected_source(Config::PRE_COPY);
         assert_eq!(
             source.step(from_destination(1, message), 0),
             [SourceAction::Close(error)]
@@ -149,7 +149,7 @@ fn destination_protocol_error_keeps_guest_running() {
 
 #[test]
 fn timeout_closes_connection_then_aborts() {
-    let (mut source, _) = connected(Config::STOP_AND_COPY);
+    let (mut source, _) = connected_source(Config::STOP_AND_COPY);
     let paused = SourceEvent::Paused {
         dirty: PageSet::new(100),
         state: vec![],
@@ -184,7 +184,7 @@ fn guest_stays_at_source_after_refusal_or_cancel() {
         SourcePhase::Failed(Failure::Refused(refusal))
     );
 
-    let (mut source, _) = connected(Config::POST_COPY);
+    let (mut source, _) = connected_source(Config::POST_COPY);
     let cancelled = Failure::Cancelled;
     let actions = source.step(SourceEvent::Cancel, 0);
     let told = [
@@ -342,7 +342,7 @@ fn source_protocol_error_closes_connection() {
 }
 
 /// A destination whose guest runs without pages 90 to 99.
-fn running() -> Destination {
+fn running_destination() -> Destination {
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     destination.step(from_source(1, hello(1, 1, Features::POST_COPY)), 0);
     let mut missing = PageSet::new(100);
@@ -368,7 +368,7 @@ fn running() -> Destination {
 
 #[test]
 fn possibly_dirty_page_is_not_overwritten() {
-    let mut destination = running();
+    let mut destination = running_destination();
     let event = DestinationEvent::Pages {
         epoch: 1,
         batch: 0,
@@ -392,7 +392,7 @@ fn possibly_dirty_page_is_not_overwritten() {
 
 #[test]
 fn faulted_page_is_requested_once_per_connection() {
-    let mut destination = running();
+    let mut destination = running_destination();
     let request = DestinationAction::Send(Message::Request(95));
     assert_eq!(
         destination.step(DestinationEvent::Fault(95), MS),

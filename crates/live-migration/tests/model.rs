@@ -10,7 +10,7 @@ use live_migration::{Config, PostCopy};
 use world::{Budget, World};
 
 /// Small limits, so that all orders can be tried.
-fn small(config: Config) -> Config {
+fn with_small_limits(config: Config) -> Config {
     Config {
         live_rounds: config.live_rounds.min(2),
         // The clock does not advance, so every predicted downtime is 0 and only the round limit
@@ -33,11 +33,11 @@ const STRATEGIES: [(&str, Config); 4] = [
 ];
 
 /// Whether `MIGRATION_MODEL` is set, which selects larger models that take minutes.
-fn large() -> bool {
+fn uses_large_models() -> bool {
     std::env::var_os("MIGRATION_MODEL").is_some()
 }
 
-fn check(name: &str, config: Config, pages: u64, channels: u16, budget: Budget) -> Found {
+fn explore_model(name: &str, config: Config, pages: u64, channels: u16, budget: Budget) -> Found {
     let found = explore(World::new(config, pages, channels, budget));
     eprintln!("{name}: {found:?}");
     found
@@ -47,11 +47,17 @@ fn check(name: &str, config: Config, pages: u64, channels: u16, budget: Budget) 
 fn guest_state_survives_disconnect_at_any_step() {
     for (name, config) in STRATEGIES {
         let budget = Budget {
-            cuts: if large() { 2 } else { 1 },
-            writes: if large() { 2 } else { 1 },
+            cuts: if uses_large_models() { 2 } else { 1 },
+            writes: if uses_large_models() { 2 } else { 1 },
             ..Budget::default()
         };
-        let found = check(name, small(config), if large() { 3 } else { 2 }, 1, budget);
+        let found = explore_model(
+            name,
+            with_small_limits(config),
+            if uses_large_models() { 3 } else { 2 },
+            1,
+            budget,
+        );
         assert!(found.moved > 0);
     }
 }
@@ -64,7 +70,7 @@ fn migration_with_preparation_completes() {
             writes: 1,
             ..Budget::default()
         };
-        let found = explore(World::new(small(config), 2, 1, budget).preparing());
+        let found = explore(World::new(with_small_limits(config), 2, 1, budget).with_preparation());
         eprintln!("{name}: {found:?}");
         assert!(found.moved > 0);
     }
@@ -79,7 +85,7 @@ fn guest_survives_either_side_crashing() {
             writes: 1,
             ..Budget::default()
         };
-        check(name, small(config), 3, 1, budget);
+        explore_model(name, with_small_limits(config), 3, 1, budget);
     }
 }
 
@@ -87,15 +93,21 @@ fn guest_survives_either_side_crashing() {
 fn fencing_resolves_ambiguous_ownership() {
     for (name, config) in STRATEGIES {
         let fence = true;
-        let config = small(Config { fence, ..config });
+        let config = with_small_limits(Config { fence, ..config });
         let budget = Budget {
             cuts: 1,
             ticks: 1,
             kills: 1,
-            restarts: large().into(),
+            restarts: uses_large_models().into(),
             ..Budget::default()
         };
-        let found = check(name, config, if large() { 3 } else { 2 }, 1, budget);
+        let found = explore_model(
+            name,
+            config,
+            if uses_large_models() { 3 } else { 2 },
+            1,
+            budget,
+        );
         assert!(found.stayed > 0);
     }
 }
@@ -109,14 +121,14 @@ fn guest_returns_to_source_if_disks_cannot_be_opened() {
             refusals: 1,
             ..Budget::default()
         };
-        let found = check(name, small(config), 2, 1, budget);
+        let found = explore_model(name, with_small_limits(config), 2, 1, budget);
         assert!(found.moved > 0 && found.stayed > 0);
     }
 }
 
 #[test]
 fn pages_may_be_reordered_across_channels() {
-    let config = small(Config {
+    let config = with_small_limits(Config {
         post_copy: PostCopy::Always,
         ..Config::HYBRID
     });
@@ -125,5 +137,5 @@ fn pages_may_be_reordered_across_channels() {
         writes: 1,
         ..Budget::default()
     };
-    check("two channels", config, 2, 2, budget);
+    explore_model("two channels", config, 2, 2, budget);
 }

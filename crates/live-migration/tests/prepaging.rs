@@ -20,7 +20,7 @@ fn policies() -> impl Strategy<Value = Prepaging> {
 
 proptest! {
     #[test]
-    fn each_page_is_taken_once(
+    fn prepager_selects_each_page_exactly_once(
         policy in policies(),
         around in 0_u32..20,
         asked in prop::collection::vec(prop::option::of(0_u64..210), 0..100),

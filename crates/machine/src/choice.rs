@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_choice_skips_probe() {
+    fn explicit_engine_choice_skips_kvm_probe() {
         let never = || -> Probe { panic!("probed") };
         assert!(EngineChoice::Kvm.decide_with(never).kvm);
         assert!(!EngineChoice::Dbt.decide_with(never).kvm);

@@ -269,7 +269,7 @@ impl DbtEngine {
             after,
         };
         // Set up eagerly, so that an unsuitable host is reported here.
-        let direct = plan.make(true)?;
+        let direct = plan.create_for_vcpu(true)?;
         match &mut self.workers {
             Some(workers) => workers.run_natively(plan, direct),
             None if self.processors.cpus().count() > 1 => return Err(DirectError::Processors),
@@ -467,7 +467,7 @@ impl DbtEngine {
     /// The index of the vCPU that hit the latest breakpoint or watchpoint.
     #[must_use]
     pub fn stopped_processor(&self) -> usize {
-        self.processors.stopped()
+        self.processors.last_stopped_vcpu()
     }
 
     /// The guest's memory.

@@ -115,25 +115,28 @@ impl KvmEngine {
         controllers: Controllers,
         irqchip: Irqchip,
     ) -> Result<Self, EngineError> {
-        let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
+        let kvm = Kvm::new().map_err(kvm_error_for_step("open /dev/kvm"))?;
         let vm = kvm
             .create_vm()
-            .map_err(failed("create a virtual machine"))?;
+            .map_err(kvm_error_for_step("create a virtual machine"))?;
         memory::map(&vm, ram)?;
         vm.set_identity_map_address(IDENTITY_MAP)
-            .map_err(failed("place the identity map"))?;
+            .map_err(kvm_error_for_step("place the identity map"))?;
         vm.set_tss_address(TSS_ADDRESS)
-            .map_err(failed("place the TSS"))?;
+            .map_err(kvm_error_for_step("place the TSS"))?;
         let wanted = chipset == Chipset::Acpi && controllers == Controllers::Kernel;
         let controllers = if wanted && irqchip.create(&vm)? {
             Controllers::Kernel
         } else {
             Controllers::Board
         };
-        let vcpu = vm.create_vcpu(0).map_err(failed("create a vCPU"))?;
+        let vcpu = vm
+            .create_vcpu(0)
+            .map_err(kvm_error_for_step("create a vCPU"))?;
         let cpuid = model::cpuid(&kvm, chipset, controllers)?;
-        vcpu.set_cpuid2(&cpuid).map_err(failed("set CPUID"))?;
-        set_start_state(&vcpu, start).map_err(failed("set registers"))?;
+        vcpu.set_cpuid2(&cpuid)
+            .map_err(kvm_error_for_step("set CPUID"))?;
+        set_start_state(&vcpu, start).map_err(kvm_error_for_step("set registers"))?;
         Ok(Self {
             others: None,
             vcpu,
@@ -193,17 +196,18 @@ impl KvmEngine {
         if engine.controllers != Controllers::Kernel {
             return Err(KvmStateError::Controllers);
         }
-        let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
+        let kvm = Kvm::new().map_err(kvm_error_for_step("open /dev/kvm"))?;
         let common = model::cpuid(&kvm, chipset, Controllers::Kernel)?;
         let set_cpuid = |vcpu: &VcpuFd, number| {
             let own = with_topology(&common, number, count);
-            vcpu.set_cpuid2(&own).map_err(failed("set CPUID"))
+            vcpu.set_cpuid2(&own)
+                .map_err(kvm_error_for_step("set CPUID"))
         };
         set_cpuid(&engine.vcpu, 0)?;
         let mut others = Vec::new();
         for number in 1..count {
             let vcpu = engine.vm.create_vcpu(number.into());
-            let vcpu = vcpu.map_err(failed("create a vCPU"))?;
+            let vcpu = vcpu.map_err(kvm_error_for_step("create a vCPU"))?;
             set_cpuid(&vcpu, number)?;
             others.push(vcpu);
         }
@@ -289,7 +293,7 @@ impl KvmEngine {
                 let was_queued = self.holds_extint();
                 let queued = inject_extint(&mut self.vcpu, is_pending, || board.acknowledge_pic());
                 self.is_extint_queued =
-                    queued.map_err(failed("inject an interrupt"))? || was_queued;
+                    queued.map_err(kvm_error_for_step("inject an interrupt"))? || was_queued;
                 self.vcpu.get_kvm_run().request_interrupt_window |= u8::from(was_queued);
                 Ok(())
             }
@@ -314,7 +318,9 @@ impl KvmEngine {
         let has_interrupt = board.interrupt_pending();
         run.request_interrupt_window = u8::from(has_interrupt && !ready);
         if board.take_nmi() {
-            self.vcpu.nmi().map_err(failed("inject an NMI"))?;
+            self.vcpu
+                .nmi()
+                .map_err(kvm_error_for_step("inject an NMI"))?;
         }
         let Some(vector) = (has_interrupt && ready)
             .then(|| board.acknowledge())
@@ -325,17 +331,20 @@ impl KvmEngine {
         let mut events = self
             .vcpu
             .get_vcpu_events()
-            .map_err(failed("read pending events"))?;
+            .map_err(kvm_error_for_step("read pending events"))?;
         events.interrupt.injected = 1;
         events.interrupt.nr = vector;
         events.interrupt.soft = 0;
         self.vcpu
             .set_vcpu_events(&events)
-            .map_err(failed("inject an interrupt"))
+            .map_err(kvm_error_for_step("inject an interrupt"))
     }
 
     fn is_interruptible(&self) -> Result<bool, EngineError> {
-        let registers = self.vcpu.get_regs().map_err(failed("read registers"))?;
+        let registers = self
+            .vcpu
+            .get_regs()
+            .map_err(kvm_error_for_step("read registers"))?;
         Ok(registers.rflags & RFLAGS_IF != 0)
     }
 
@@ -353,16 +362,16 @@ fn board_has_nmi(board: &Board) -> bool {
     board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi()
 }
 
-fn failed(step: &'static str) -> impl Fn(kvm_ioctls::Error) -> EngineError {
+fn kvm_error_for_step(step: &'static str) -> impl Fn(kvm_ioctls::Error) -> EngineError {
     move |source| EngineError::Kvm { step, source }
 }
 
 /// The current value of a clock that read `ns` at instant `at`.
 fn time_since((ns, at): (u64, Instant)) -> u64 {
-    ns.saturating_add(nanoseconds(at.elapsed()))
+    ns.saturating_add(saturating_nanos(at.elapsed()))
 }
 
-fn nanoseconds(duration: Duration) -> u64 {
+fn saturating_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 

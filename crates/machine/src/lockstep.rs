@@ -132,7 +132,7 @@ impl Lockstep {
                 text,
                 "translated ({exit:?}): {subject:?}\ninterpreted ({expected:?}): {reference:?}"
             );
-            return Err(diverged(from, subject.retired(), text));
+            return Err(divergence_error(from, subject.retired(), text));
         }
         if subject.retired() - self.memory_compared_at >= MEMORY_INTERVAL {
             self.memory_compared_at = subject.retired();
@@ -149,7 +149,7 @@ impl Lockstep {
                 let (a, b) = (chunk(subject, offset)?, chunk(reference, offset)?);
                 if let Some(at) = a.iter().zip(&b).position(|(a, b)| a != b) {
                     let text = format!("memory at {:#x}", start + offset + at as u64);
-                    return Err(diverged(
+                    return Err(divergence_error(
                         from,
                         self.subject.engine.processors.retired(),
                         text,
@@ -161,7 +161,7 @@ impl Lockstep {
     }
 }
 
-fn diverged(from: u64, to: u64, difference: String) -> EngineError {
+fn divergence_error(from: u64, to: u64, difference: String) -> EngineError {
     EngineError::Diverged {
         from,
         to,

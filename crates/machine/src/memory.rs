@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_shared_memory_leaves_its_holes() {
+    fn reading_shared_memory_does_not_allocate_untouched_pages() {
         let ram = allocate_shared_ram(16 << 20).unwrap();
         write(&ram, (3 << 20) - 1, &[1]).unwrap();
         let mut used = Vec::new();

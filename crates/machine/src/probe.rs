@@ -118,7 +118,7 @@ pub(crate) fn thread_cpu_time() -> Duration {
 fn time_loop() -> Result<Duration, Box<dyn std::error::Error>> {
     let ram = allocate_ram(SIZE)?;
     write_boot_tables(&ram)?;
-    ram.write_slice(&code(), GuestAddress(CODE))?;
+    ram.write_slice(&probe_loop_code(), GuestAddress(CODE))?;
     let start = StartState::linux_64(CODE);
     let mut engine = KvmEngine::new(&ram, &start, Chipset::Legacy, Controllers::Board)?;
     let mut board = Board::new(BoardConfig {
@@ -133,7 +133,7 @@ fn time_loop() -> Result<Duration, Box<dyn std::error::Error>> {
 }
 
 /// `mov ecx, LOOPS; again: nop; nop; dec ecx; jnz again; hlt`
-fn code() -> Vec<u8> {
+fn probe_loop_code() -> Vec<u8> {
     let mut code = vec![0xb9];
     code.extend(LOOPS.to_le_bytes());
     code.extend([0x90, 0x90, 0xff, 0xc9, 0x75, 0xfa, 0xf4]);

@@ -83,7 +83,7 @@ impl VcpuSet {
 
     /// The BSP starts runnable; the APs wait for a SIPI.
     pub(crate) fn new(cpus: Vec<Cpu>) -> Self {
-        let mut all: Vec<_> = cpus.into_iter().map(Vcpu::waiting).collect();
+        let mut all: Vec<_> = cpus.into_iter().map(Vcpu::awaiting_startup).collect();
         all[0].activity = Activity::Runs;
         Self {
             all,
@@ -231,7 +231,7 @@ impl VcpuSet {
     }
 
     /// The index of the vCPU whose debug stop was taken last.
-    pub(crate) fn stopped(&self) -> usize {
+    pub(crate) fn last_stopped_vcpu(&self) -> usize {
         self.stopped
     }
 
@@ -280,7 +280,7 @@ impl VcpuSet {
 }
 
 impl Vcpu {
-    fn waiting(cpu: Cpu) -> Self {
+    fn awaiting_startup(cpu: Cpu) -> Self {
         Self {
             cpu,
             activity: Activity::AwaitsStartUp,

@@ -109,7 +109,7 @@ impl Recording {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<u64, MachineStateError> {
-        let digest = SavedMachine::digest_of(engine, board)?;
+        let digest = SavedMachine::digest_live_machine(engine, board)?;
         self.record(engine, board, &Event::Digest(digest));
         self.record(engine, board, &Event::End);
         Ok(digest)

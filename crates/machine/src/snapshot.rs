@@ -79,7 +79,7 @@ impl PartialEq for MadeBy {
 
 impl MadeBy {
     /// Parses a stored engine name, ignoring unknown ones.
-    fn named(name: &[u8]) -> Self {
+    fn from_engine_name(name: &[u8]) -> Self {
         let known = [DBT, KVM]
             .into_iter()
             .find(|known| known.as_bytes() == name);
@@ -188,7 +188,7 @@ impl SavedMachine {
         let memory = CopiedMemory::zeroed_like(engine.guest_ram()?);
         Ok(Self {
             made_by: MadeBy(Some(engine.name().to_owned())),
-            origin: Origin::of(board),
+            origin: Origin::from_board(board),
             ..Self::new(state, memory)
         })
     }
@@ -204,7 +204,7 @@ impl SavedMachine {
     }
 
     /// The [digest](Self::digest) of a machine as it is now, without a copy of its memory.
-    pub(crate) fn digest_of(
+    pub(crate) fn digest_live_machine(
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<u64, MachineStateError> {

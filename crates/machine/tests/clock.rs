@@ -53,13 +53,13 @@ fn first_slice(builder: MachineBuilder, lag: Duration) -> Duration {
 }
 
 #[test]
-fn busy_guest_catches_up_in_one_slice() {
+fn lagging_guest_clock_catches_up_with_host_in_one_slice() {
     let lag = Duration::from_millis(15);
     assert!(first_slice(builder(), lag) >= lag);
 }
 
 #[test]
-fn pause_of_an_hour_is_caught_up_in_steps() {
+fn guest_clock_catches_up_in_bounded_steps_after_an_hour_long_pause() {
     // Expect one clock step of 16 ms, plus 25,000 instructions of 1 ns each.
     let passed = first_slice(builder(), HOUR);
     assert_eq!(passed, Duration::from_micros(16_025));

@@ -35,7 +35,7 @@ unsafe impl GlobalAlloc for Counting {
 static ALLOCATOR: Counting = Counting;
 
 /// Returns the result of `work` and its peak additional heap use in bytes.
-fn measured<T>(work: impl FnOnce() -> T) -> (T, usize) {
+fn measure_peak_heap<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = ALLOCATED.load(Relaxed);
     PEAK.store(before, Relaxed);
     let answer = work();
@@ -62,7 +62,7 @@ fn snapshot_streaming_bounds_heap_use() {
 
     let mut file = tempfile::tempfile().unwrap();
     let program = Section::new(1, &"mine");
-    let (saved, most) = measured(|| machine.save_to(&mut file, &program).map(drop));
+    let (saved, most) = measure_peak_heap(|| machine.save_to(&mut file, &program).map(drop));
     saved.unwrap();
     assert!(most < ALLOWED, "{most} bytes to save it");
 
@@ -72,7 +72,7 @@ fn snapshot_streaming_bounds_heap_use() {
         .ram()
         .write_obj(7_u64, GuestAddress(0x3000_0000))
         .unwrap();
-    let (program, most) = measured(|| {
+    let (program, most) = measure_peak_heap(|| {
         let (stored, program) = SavedMachine::open(&file).unwrap();
         other.restore(&stored).unwrap();
         program

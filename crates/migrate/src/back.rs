@@ -5,14 +5,14 @@ use linux_guests::output::say;
 
 use crate::Strategy;
 use crate::demo::{Demo, Pair, milliseconds};
-use crate::process::answers;
+use crate::process::parse_client_replies;
 use crate::sides::{CAME, LISTENS, MOVED};
 use crate::work::{RIGHT, Work};
 
 /// Migrates a guest there and back, and compares what its client received.
 pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let work = Work::new(&demo.shape.storage)?;
-    let home = demo.side(demo.from_engine, &["receive"], &[])?;
+    let home = demo.spawn_side(demo.from_engine, &["receive"], &[])?;
     let address = home.wait_for_message(LISTENS)?;
     let name = strategy.name();
     let on = ["--on-to", &address, "--strategy", &name];
@@ -26,9 +26,9 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let mut seen = work.watch();
     let mut all = Vec::new();
     let before = source.out.try_iter().chain(away.out.try_iter());
-    all.extend(answers(before.inspect(|line| seen.line(line))));
+    all.extend(parse_client_replies(before.inspect(|line| seen.line(line))));
     let after = home.out.iter().inspect(|line| seen.line(line));
-    all.extend(answers(after).take(AFTER));
+    all.extend(parse_client_replies(after).take(AFTER));
     let pairs = all.iter().zip(&all[1..]);
     let mut waited = 0;
     for (&(before, number), &(at, next)) in pairs {

@@ -173,7 +173,7 @@ impl Curves {
             ..Faults::default()
         };
         let line = Line::new(faults, None);
-        let channel = line.sending(near)?;
+        let channel = line.sending_channel(near)?;
         guest.run(&memory);
         thread::sleep(SETTLED);
         guest.forget();
@@ -199,10 +199,10 @@ impl Curves {
         guest.pause();
         Ok(Cost {
             written,
-            sent: line.passed() as f64 / f64::from(1 << 20),
-            pause: guest.longest().as_secs_f64() * 1e3,
+            sent: line.bytes_transferred() as f64 / f64::from(1 << 20),
+            pause: guest.longest_pause().as_secs_f64() * 1e3,
             waits,
-            share: 100.0 * waits as f64 / habits.accessed(steps).max(1) as f64,
+            share: 100.0 * waits as f64 / habits.count_accessed_pages(steps).max(1) as f64,
         })
     }
 }

@@ -11,7 +11,7 @@ use linux_guests::output::say;
 use crate::engine::EngineArg;
 use crate::line::Point;
 use crate::outside::InjectedFailure;
-use crate::process::{MigrateProcess, answers};
+use crate::process::{MigrateProcess, parse_client_replies};
 use crate::shape::GuestConfig;
 use crate::sides::{CAME, LISTENS, MOVED, ReceiveReport, Sent};
 use crate::work::Work;
@@ -98,7 +98,7 @@ pub(crate) struct MigrationResult {
 
 impl MigrationResult {
     /// Describes the parts of the client's waiting time.
-    fn parts(&self) -> String {
+    fn describe_wait_breakdown(&self) -> String {
         let (sent, came) = (&self.sent, &self.came);
         let last = self.first - self.waited;
         let times = [
@@ -167,7 +167,7 @@ pub(crate) fn run(demo: &Demo) -> Result<()> {
         say(format_args!(
             "{}: the client waited {}",
             one.strategy.name(),
-            one.parts()
+            one.describe_wait_breakdown()
         ));
     }
     say("the client's connection went on each time, with every answer once and in order");
@@ -198,10 +198,11 @@ impl Demo {
         ]);
         here.extend(options(&[("--bandwidth", self.bandwidth)]));
         here.extend(options(&[("--run", work.commands())]));
-        let destination = self.side(self.to_engine, &[&["receive"], more].concat(), &there)?;
+        let destination =
+            self.spawn_side(self.to_engine, &[&["receive"], more].concat(), &there)?;
         let address = destination.wait_for_message(LISTENS)?;
         let name = strategy.name();
-        let source = self.side(
+        let source = self.spawn_side(
             self.from_engine,
             &["send", "--strategy", &name, "--to", &address],
             &here,
@@ -213,7 +214,7 @@ impl Demo {
     }
 
     /// Returns the fault injection options for one side when the guest migrates repeatedly.
-    pub(crate) fn faults(&self, accident: Option<InjectedFailure>) -> Vec<String> {
+    pub(crate) fn fault_injection_options(&self, accident: Option<InjectedFailure>) -> Vec<String> {
         let (cut_at, kill_at) = match accident {
             Some(InjectedFailure::Cut(point)) => (Some(point), None),
             Some(InjectedFailure::Kill(point)) => (None, Some(point)),
@@ -226,7 +227,7 @@ impl Demo {
     }
 
     /// Creates a process with the guest's configuration.
-    pub(crate) fn side(
+    pub(crate) fn spawn_side(
         &self,
         engine: EngineArg,
         words: &[&str],
@@ -250,12 +251,12 @@ impl Demo {
         let came: ReceiveReport = serde_json::from_str(&destination.wait_for_message(CAME)?)?;
         let mut seen = work.watch();
         let lines = source.out.try_iter().inspect(|line| seen.line(line));
-        let before: Vec<_> = answers(lines).collect();
+        let before: Vec<_> = parse_client_replies(lines).collect();
         let &(last, number) = before
             .last()
             .context("the client received no answer before the move")?;
         let lines = destination.out.iter().inspect(|line| seen.line(line));
-        let after: Vec<_> = answers(lines).take(AFTER).collect();
+        let after: Vec<_> = parse_client_replies(lines).take(AFTER).collect();
         let &(first, next) = after
             .first()
             .context("the client receives no answer after the move")?;

@@ -159,7 +159,7 @@ pub(crate) fn receive(
     let mut accepts = Accepts::new(ram.layout(machine));
     accepts.state_max += drives.memory_max();
     let receiver = Receiver::new(accepts, &ram, there);
-    let connect = move || line.receiving(listener.accept()?.0);
+    let connect = move || line.receiving_channel(listener.accept()?.0);
     loop {
         match receiver.run(&connect) {
             Ok(End::Finished(Ok(()))) => break,

@@ -37,7 +37,10 @@ impl Host {
 
     /// Runs a function on this host. Processes and sockets that it creates stay in the host's
     /// network.
-    pub(crate) fn within<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+    pub(crate) fn run_in_namespace<T: Send>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send,
+    ) -> Result<T> {
         let enter = || {
             move_into_link_name_space(self.network.as_fd(), Some(LinkNameSpaceType::Network))?;
             work()
@@ -48,7 +51,7 @@ impl Host {
 
     /// Runs `ip` commands, one per line.
     fn ip(&self, commands: &str) -> Result<()> {
-        self.within(|| {
+        self.run_in_namespace(|| {
             let mut ip = Command::new("ip")
                 .args(["-batch", "-"])
                 .stdin(Stdio::piped())

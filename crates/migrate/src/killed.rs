@@ -9,7 +9,7 @@ use linux_guests::output::say;
 use crate::Strategy;
 use crate::demo::{Demo, End, Pair};
 use crate::line::Point;
-use crate::process::{MigrateProcess, answers};
+use crate::process::{MigrateProcess, parse_client_replies};
 use crate::sides::RUNS;
 use crate::work::Work;
 
@@ -61,11 +61,11 @@ pub(crate) fn run(demo: &Demo, end: End, strategy: Strategy) -> Result<()> {
 /// Returns whether the client receives more answers from now on.
 fn still_responds(side: &MigrateProcess) -> bool {
     // Answers from before may still be in transit.
-    answers(side.out.try_iter()).for_each(drop);
+    parse_client_replies(side.out.try_iter()).for_each(drop);
     let until = Instant::now() + TIMEOUT;
     let left = || until.saturating_duration_since(Instant::now());
     let lines = std::iter::from_fn(|| side.out.recv_timeout(left()).ok());
-    answers(lines).take(MORE).count() == MORE
+    parse_client_replies(lines).take(MORE).count() == MORE
 }
 
 /// The number of answers to wait for. It exceeds the number that could already be in transit.

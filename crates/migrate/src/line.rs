@@ -104,11 +104,11 @@ impl Line {
     }
 
     /// A connection that sends the guest's memory.
-    pub(crate) fn sending(&self, stream: TcpStream) -> io::Result<Channel> {
+    pub(crate) fn sending_channel(&self, stream: TcpStream) -> io::Result<Channel> {
         let channel = if self.0.faults == Faults::default() {
             Channel::tcp(stream)?
         } else {
-            let (reader, writer) = (stream.try_clone()?, self.counted(&stream)?);
+            let (reader, writer) = (stream.try_clone()?, self.counting_stream(&stream)?);
             channel(stream, reader, writer)?
         };
         match &self.0.secret {
@@ -118,11 +118,11 @@ impl Line {
     }
 
     /// A connection that receives the guest's memory.
-    pub(crate) fn receiving(&self, stream: TcpStream) -> io::Result<Channel> {
+    pub(crate) fn receiving_channel(&self, stream: TcpStream) -> io::Result<Channel> {
         let channel = if self.0.faults == Faults::default() {
             Channel::tcp(stream)?
         } else {
-            let (reader, writer) = (self.counted(&stream)?, stream.try_clone()?);
+            let (reader, writer) = (self.counting_stream(&stream)?, stream.try_clone()?);
             channel(stream, reader, writer)?
         };
         match &self.0.secret {
@@ -132,7 +132,7 @@ impl Line {
     }
 
     /// Number of bytes transferred, if this side counts them.
-    pub(crate) fn passed(&self) -> u64 {
+    pub(crate) fn bytes_transferred(&self) -> u64 {
         self.0.passed.load(Ordering::Relaxed)
     }
 
@@ -151,7 +151,7 @@ impl Line {
         }
     }
 
-    fn counted(&self, stream: &TcpStream) -> io::Result<Counted> {
+    fn counting_stream(&self, stream: &TcpStream) -> io::Result<Counted> {
         *lock(&self.0.stream) = Some(stream.try_clone()?);
         Ok(Counted {
             stream: stream.try_clone()?,
@@ -160,7 +160,7 @@ impl Line {
     }
 
     /// How many of `length` bytes may be sent now.
-    fn allowed(&self, length: usize) -> usize {
+    fn sendable_bytes(&self, length: usize) -> usize {
         let faults = &self.0.faults;
         let Some(bandwidth) = faults.bandwidth else {
             return length;
@@ -198,7 +198,7 @@ impl Line {
         is_cut
     }
 
-    fn pass(&self, stream: &TcpStream, length: usize) -> io::Result<usize> {
+    fn admit_bytes_or_cut(&self, stream: &TcpStream, length: usize) -> io::Result<usize> {
         if self.is_cut_by(length) {
             stream.shutdown(Shutdown::Both)?;
             return Err(io::ErrorKind::ConnectionAborted.into());
@@ -209,9 +209,9 @@ impl Line {
 
 impl Write for Counted {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let length = self.line.allowed(bytes.len());
+        let length = self.line.sendable_bytes(bytes.len());
         let length = self.stream.write(&bytes[..length])?;
-        self.line.pass(&self.stream, length)
+        self.line.admit_bytes_or_cut(&self.stream, length)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -222,7 +222,7 @@ impl Write for Counted {
 impl Read for Counted {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let length = self.stream.read(bytes)?;
-        self.line.pass(&self.stream, length)
+        self.line.admit_bytes_or_cut(&self.stream, length)
     }
 }
 

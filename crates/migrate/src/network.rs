@@ -173,7 +173,7 @@ impl HostLink {
 
     /// The frames for the guest that arrived since it was paused, for
     /// [`inject_arrivals`](Self::inject_arrivals) at the destination.
-    pub(crate) fn arrivals(&self) -> Vec<u8> {
+    pub(crate) fn frames_since_pause(&self) -> Vec<u8> {
         let mut state = self.lock();
         for frame in state.read() {
             state.arrivals.take(frame, self.mac);

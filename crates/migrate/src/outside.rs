@@ -32,7 +32,7 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     };
     let is_over = AtomicBool::new(false);
     let (moves, answers) = thread::scope(|scope| {
-        let client = scope.spawn(|| lan.client.within(|| run_echo_client(&is_over)));
+        let client = scope.spawn(|| lan.client.run_in_namespace(|| run_echo_client(&is_over)));
         let moves = route.run_migrations();
         // Also after an error: the client must not wait forever.
         is_over.store(true, Ordering::Relaxed);
@@ -43,7 +43,10 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
         let (moves, _last) = moves?;
         Ok::<_, anyhow::Error>((moves, answers?))
     })?;
-    let mut waits: Vec<_> = moves.iter().map(|one| longest(&answers, one)).collect();
+    let mut waits: Vec<_> = moves
+        .iter()
+        .map(|one| longest_reply_gap(&answers, one))
+        .collect();
     if moves.len() <= SHOWN {
         for (number, (&wait, one)) in (1..).zip(waits.iter().zip(&moves)) {
             say(format_args!(
@@ -96,7 +99,7 @@ impl MigrationResult {
 }
 
 /// The longest time without an answer during the migration.
-fn longest(answers: &[u64], one: &MigrationResult) -> u64 {
+fn longest_reply_gap(answers: &[u64], one: &MigrationResult) -> u64 {
     let pairs = answers.iter().zip(&answers[1..]);
     let during = pairs.filter(|&(&before, &at)| at > one.began && before < one.ended);
     let waits = during.map(|(before, at)| at - before);
@@ -116,7 +119,7 @@ pub(crate) enum InjectedFailure {
 
 impl InjectedFailure {
     /// The failure to inject into migration number `place`. Each occurs at a different point.
-    fn of(place: usize, strategy: Strategy) -> Self {
+    fn for_migration(place: usize, strategy: Strategy) -> Self {
         let point = Point::Passed(1 + place as u64 * 7 % 24);
         // Kill a process only without post-copy. With post-copy, the source may still hold memory
         // of the running guest, which would be lost.
@@ -142,8 +145,8 @@ impl Route<'_> {
     /// Migrates the guest as often as requested. Returns the times of each migration, and the
     /// process that runs the guest in the end.
     fn run_migrations(&self) -> Result<(Vec<MigrationResult>, MigrateProcess)> {
-        let mut next = Some(self.receive(1, self.accident(1))?);
-        let (to, name) = (listens(1), self.strategy.name());
+        let mut next = Some(self.receive(1, self.failure_for_migration(1))?);
+        let (to, name) = (host_listen_address(1), self.strategy.name());
         let send = ["send", "--to", &to, "--strategy", &name];
         let guest = ["--address", GUEST_AND_BITS, "--after", "answers "];
         let mut words = [&send[..], &guest].concat();
@@ -157,14 +160,14 @@ impl Route<'_> {
             // Start the following destination in advance, because the guest migrates onward as soon
             // as it arrives.
             if place < self.last() {
-                next = Some(self.receive(place + 1, self.accident(place + 1))?);
+                next = Some(self.receive(place + 1, self.failure_for_migration(place + 1))?);
             }
-            if let Some(InjectedFailure::Kill(_)) = self.accident(place) {
+            if let Some(InjectedFailure::Kill(_)) = self.failure_for_migration(place) {
                 let had_moved = here.killed_after(RUNS)?;
                 ensure!(!had_moved, "the guest ran there before all of it had come");
                 here = self.receive(place, None)?;
             }
-            let sent = match self.accident(place) {
+            let sent = match self.failure_for_migration(place) {
                 Some(InjectedFailure::KillSource) => {
                     here.wait_for_message(RUNS)?;
                     last.kill()?;
@@ -211,17 +214,21 @@ impl Route<'_> {
         self.moves + usize::from(self.demo.accidents)
     }
 
-    fn accident(&self, place: usize) -> Option<InjectedFailure> {
+    fn failure_for_migration(&self, place: usize) -> Option<InjectedFailure> {
         match self.demo.accidents {
             true if place > self.moves => Some(InjectedFailure::Kill(Point::HandOver)),
-            true => Some(InjectedFailure::of(place, self.strategy)),
+            true => Some(InjectedFailure::for_migration(place, self.strategy)),
             false => None,
         }
     }
 
     /// Starts a process that receives the guest, and migrates it onward unless it is the last one.
     fn receive(&self, place: usize, accident: Option<InjectedFailure>) -> Result<MigrateProcess> {
-        let (here, on_to, name) = (listens(place), listens(place + 1), self.strategy.name());
+        let (here, on_to, name) = (
+            host_listen_address(place),
+            host_listen_address(place + 1),
+            self.strategy.name(),
+        );
         let mut words = vec!["receive", "--listen", &here];
         if place < self.last() {
             words.extend(["--on-to", &on_to, "--strategy", &name]);
@@ -242,13 +249,13 @@ impl Route<'_> {
         // this host may still be using one.
         let tap = format!("tap{}", place / 2 % 2);
         let words = [words, &["--tap", &tap]].concat();
-        let options = self.demo.faults(accident);
-        self.lan.ends[place % 2].within(|| self.demo.side(engine, &words, &options))
+        let options = self.demo.fault_injection_options(accident);
+        self.lan.ends[place % 2].run_in_namespace(|| self.demo.spawn_side(engine, &words, &options))
     }
 }
 
 /// The address of the guest's n-th host.
-fn listens(place: usize) -> String {
+fn host_listen_address(place: usize) -> String {
     format!("{}:{}", address(place % 2), 7000 + place % 1000)
 }
 

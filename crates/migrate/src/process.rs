@@ -97,7 +97,9 @@ fn lines(stream: impl Read + Send + 'static) -> Receiver<Line> {
 }
 
 /// The client's answers: the time and number of each.
-pub(crate) fn answers(lines: impl Iterator<Item = Line>) -> impl Iterator<Item = (u64, u64)> {
+pub(crate) fn parse_client_replies(
+    lines: impl Iterator<Item = Line>,
+) -> impl Iterator<Item = (u64, u64)> {
     lines.filter_map(|(at, line)| {
         let number = line.trim().strip_prefix("tick ")?.parse().ok()?;
         Some((at, number))

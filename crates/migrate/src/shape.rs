@@ -65,7 +65,7 @@ impl GuestConfig {
             Some((_, false)) => 1,
             Some((_, true)) => 2,
         };
-        let disks: Vec<_> = drives.kinds().collect();
+        let disks: Vec<_> = drives.disk_kinds_and_sizes().collect();
         let kinds = disks.iter().map(|&(kind, _)| kind).collect::<Vec<_>>();
         // The virtio-fs flag is 0 for 9p, which keeps the fingerprint compatible with earlier
         // releases. Those support only 9p and fewer than 32 disks.

@@ -38,14 +38,14 @@ pub(crate) struct Sent {
 
 impl Sent {
     /// Pages that were sent after the guest had started at the destination.
-    pub(crate) fn followed(&self) -> u64 {
+    pub(crate) fn post_copy_pages(&self) -> u64 {
         self.rounds.last().map_or(0, |round| round.left)
     }
 
     /// All pages that were sent; pages that were sent again count again.
     pub(crate) fn pages(&self) -> u64 {
         let rounds = self.rounds.iter().map(|round| round.pages);
-        rounds.sum::<u64>() + self.followed()
+        rounds.sum::<u64>() + self.post_copy_pages()
     }
 }
 
@@ -194,7 +194,7 @@ impl SourceVmm for SourceSide {
     fn arrivals(&mut self) -> Vec<u8> {
         self.cable
             .as_ref()
-            .map(HostLink::arrivals)
+            .map(HostLink::frames_since_pause)
             .unwrap_or_default()
     }
 
@@ -318,7 +318,7 @@ fn connect_until_over(
 ) -> Result<(), MigrationFailure> {
     let (mut attempts, mut has_asked) = (0, false);
     loop {
-        let connected = connect(to).and_then(|stream| line.sending(stream));
+        let connected = connect(to).and_then(|stream| line.sending_channel(stream));
         let unreachable = match connected {
             Ok(channel) => {
                 sender.run(vec![channel]);

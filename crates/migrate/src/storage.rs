@@ -144,7 +144,7 @@ impl Drives {
     }
 
     /// The kind and size in sectors of each disk, in the guest's order.
-    pub(crate) fn kinds(&self) -> impl Iterator<Item = (u8, u64)> {
+    pub(crate) fn disk_kinds_and_sizes(&self) -> impl Iterator<Item = (u8, u64)> {
         let ata = self.ata.iter().map(|image| (0, image.sectors()));
         let drives = self.virtio.images().map(|image| {
             let kind = match image.access() {
@@ -171,7 +171,9 @@ impl Drives {
     /// Maximum size in bytes of the guest's changes that are kept in memory, including their
     /// positions.
     pub(crate) fn memory_max(&self) -> usize {
-        let kept = self.kinds().filter(|&(kind, _)| kind == 0 || kind == 3);
+        let kept = self
+            .disk_kinds_and_sizes()
+            .filter(|&(kind, _)| kind == 0 || kind == 3);
         let bytes = kept
             .map(|(_, sectors)| sectors * SECTOR as u64)
             .sum::<u64>();

@@ -9,14 +9,18 @@ use crate::demo::{MigrationResult, milliseconds};
 /// Draws an SVG with the phases of each migration, and below them the costs over time.
 pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
     let charts = [
-        chart("memory sent (MiB)", moves, sent),
+        chart("memory sent (MiB)", moves, pages_sent_series),
         chart(
             "written again after it was sent (MiB)",
             moves,
             dirtied_again,
         ),
-        chart("waits for pages of the source", moves, waits),
-        chart("time between two answers of the client (ms)", moves, gaps),
+        chart("waits for pages of the source", moves, page_wait_series),
+        chart(
+            "time between two answers of the client (ms)",
+            moves,
+            reply_gap_series,
+        ),
     ];
     let lanes = LANE * u32::try_from(moves.len())? + 110 + LEGEND;
     let mut svg = String::new();
@@ -35,7 +39,9 @@ pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
 
 /// One lane per strategy, which shows where the guest was.
 fn phases<'a>(moves: &[MigrationResult], area: &Area<'a>) -> Result<(), Failed<'a>> {
-    let ends = moves.iter().map(|one| one.after(one.sent.ended));
+    let ends = moves
+        .iter()
+        .map(|one| one.millis_since_start(one.sent.ended));
     let end = ends.fold(1.0, f64::max);
     let lanes = moves.len() as f64;
     let (area, below) = area.split_vertically(area.dim_in_pixel().1 - LEGEND);
@@ -75,7 +81,7 @@ fn phases<'a>(moves: &[MigrationResult], area: &Area<'a>) -> Result<(), Failed<'
         below.draw(&Rectangle::new([(x, 3), (x + 18, 13)], color))?;
         below.draw(&Text::new(label, (x + 24, 2), ("sans-serif", 13)))?;
         let bars = moves.iter().zip(0..).map(|(one, lane)| {
-            let [from, to] = times(one).map(|time| one.after(time));
+            let [from, to] = times(one).map(|time| one.millis_since_start(time));
             let (low, high) = (f64::from(lane) + 0.2, f64::from(lane) + 0.8);
             Rectangle::new([(from, low), (to.max(from), high)], color)
         });
@@ -86,7 +92,7 @@ fn phases<'a>(moves: &[MigrationResult], area: &Area<'a>) -> Result<(), Failed<'
 
 impl MigrationResult {
     /// Milliseconds since the start of the migration.
-    fn after(&self, time: u64) -> f64 {
+    fn millis_since_start(&self, time: u64) -> f64 {
         milliseconds(time.saturating_sub(self.sent.began))
     }
 }
@@ -118,15 +124,18 @@ fn rounds(one: &MigrationResult, pages: fn(&crate::sides::Copied) -> u64) -> Vec
     let begin = std::iter::once((0.0, 0.0));
     let points = one.sent.rounds.iter().map(|round| {
         sum += pages(round);
-        (one.after(round.ended), sum as f64 / 256.0)
+        (one.millis_since_start(round.ended), sum as f64 / 256.0)
     });
     begin.chain(points).collect()
 }
 
-fn sent(one: &MigrationResult) -> Vec<(f64, f64)> {
+fn pages_sent_series(one: &MigrationResult) -> Vec<(f64, f64)> {
     let mut points = rounds(one, |round| round.pages);
-    if one.sent.followed() > 0 {
-        points.push((one.after(one.sent.ended), one.sent.pages() as f64 / 256.0));
+    if one.sent.post_copy_pages() > 0 {
+        points.push((
+            one.millis_since_start(one.sent.ended),
+            one.sent.pages() as f64 / 256.0,
+        ));
     }
     points
 }
@@ -139,20 +148,20 @@ fn dirtied_again(one: &MigrationResult) -> Vec<(f64, f64)> {
     points
 }
 
-fn waits(one: &MigrationResult) -> Vec<(f64, f64)> {
+fn page_wait_series(one: &MigrationResult) -> Vec<(f64, f64)> {
     let waits = one.came.waits.iter().zip(1..);
-    let points = waits.map(|(&at, count)| (one.after(at), f64::from(count)));
-    std::iter::once((one.after(one.came.runs), 0.0))
+    let points = waits.map(|(&at, count)| (one.millis_since_start(at), f64::from(count)));
+    std::iter::once((one.millis_since_start(one.came.runs), 0.0))
         .chain(points)
         .collect()
 }
 
 /// The answers during the migration, and some before and after.
-fn gaps(one: &MigrationResult) -> Vec<(f64, f64)> {
+fn reply_gap_series(one: &MigrationResult) -> Vec<(f64, f64)> {
     let pairs = one.answers.iter().zip(&one.answers[1..]);
     pairs
         .filter(|&(before, _)| *before >= one.sent.began)
-        .map(|(before, at)| (one.after(*at), milliseconds(at - before)))
+        .map(|(before, at)| (one.millis_since_start(*at), milliseconds(at - before)))
         .collect()
 }
 

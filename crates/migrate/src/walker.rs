@@ -31,7 +31,7 @@ impl AccessPattern {
     }
 
     /// Number of different pages that the guest accesses in these steps.
-    pub(crate) fn accessed(&self, steps: Range<u64>) -> usize {
+    pub(crate) fn count_accessed_pages(&self, steps: Range<u64>) -> usize {
         let pages = steps.flat_map(|step| {
             let (read, written) = self.accesses(step);
             [Some(read), written]
@@ -70,7 +70,7 @@ impl Walker {
         thread::spawn(move || {
             let (since, before) = (Instant::now(), guest.steps.load(Ordering::Relaxed));
             loop {
-                let elapsed = nanoseconds(since.elapsed());
+                let elapsed = saturating_nanos(since.elapsed());
                 let due = before + elapsed / (1_000_000_000 / guest.habits.rate.max(1)).max(1);
                 while guest.steps.load(Ordering::Relaxed) < due {
                     guest.step(&memory);
@@ -96,7 +96,7 @@ impl Walker {
 
     /// Records how long the guest has not run.
     fn record_pause(&self) {
-        let now = nanoseconds(self.began.elapsed());
+        let now = saturating_nanos(self.began.elapsed());
         let last = self.last.swap(now, Ordering::Relaxed);
         if last > 0 {
             self.longest.fetch_max(now - last, Ordering::Relaxed);
@@ -121,12 +121,12 @@ impl Walker {
     }
 
     /// The longest time for which the guest did not run.
-    pub(crate) fn longest(&self) -> Duration {
+    pub(crate) fn longest_pause(&self) -> Duration {
         Duration::from_nanos(self.longest.load(Ordering::Relaxed))
     }
 }
 
-fn nanoseconds(time: Duration) -> u64 {
+fn saturating_nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -194,9 +194,9 @@ mod tests {
             written,
             rate: 1,
         };
-        assert_eq!(habits(0).accessed(0..3), 3);
-        assert_eq!(habits(0).accessed(0..30), 10);
+        assert_eq!(habits(0).count_accessed_pages(0..3), 3);
+        assert_eq!(habits(0).count_accessed_pages(0..30), 10);
         // Reads pages 5, 6, 7 and 8, and writes 0, 1, 0 and 1.
-        assert_eq!(habits(2).accessed(0..4), 6);
+        assert_eq!(habits(2).count_accessed_pages(0..4), 6);
     }
 }

@@ -84,7 +84,7 @@ impl Work {
             let disk = DiskImage::open(file, Access::Read)?;
             let mut bytes = vec![0; BLOCKS * BLOCK];
             disk.read(0, &mut bytes)?;
-            let numbers: Vec<_> = bytes.chunks(BLOCK).map(number).collect();
+            let numbers: Vec<_> = bytes.chunks(BLOCK).map(parse_block_number).collect();
             let checked = check_block_sequence(&numbers);
             checked.with_context(|| format!("{} has lost writes", file.display()))?;
         }
@@ -103,7 +103,8 @@ fn clear(file: &Path) -> Result<()> {
     );
     let mut bytes = vec![0; BLOCKS * BLOCK];
     disk.read(0, &mut bytes)?;
-    let is_ours = |block: &[u8]| block.iter().all(|&byte| byte == 0) || number(block) > 0;
+    let is_ours =
+        |block: &[u8]| block.iter().all(|&byte| byte == 0) || parse_block_number(block) > 0;
     ensure!(
         bytes.chunks(BLOCK).all(is_ours),
         "{} has something on it, and the demo's guest writes over its disks: give it an empty one, or {0},snapshot",
@@ -114,7 +115,7 @@ fn clear(file: &Path) -> Result<()> {
 }
 
 /// The number that the guest wrote to a block, or 0.
-fn number(block: &[u8]) -> usize {
+fn parse_block_number(block: &[u8]) -> usize {
     let text = block.split(|&byte| byte == b'\n').next();
     let text = text.and_then(|text| std::str::from_utf8(text).ok());
     let number = text.and_then(|text| text.strip_prefix(MARK)?.trim().parse().ok());
@@ -217,15 +218,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lost_write_is_detected() {
+    fn block_sequence_check_detects_a_lost_write() {
         for whole in [&[0, 1, 0, 0][..], &[4, 1, 2, 3], &[4, 5, 6, 3]] {
             check_block_sequence(whole).unwrap();
         }
         for broken in [&[0, 0, 0, 0][..], &[4, 5, 2, 7], &[0, 1, 0, 3]] {
             assert!(check_block_sequence(broken).is_err(), "{broken:?}");
         }
-        assert_eq!(number(b"softmetal block 12\n\0\0"), 12);
-        assert_eq!(number(b"another file system"), 0);
+        assert_eq!(parse_block_number(b"softmetal block 12\n\0\0"), 12);
+        assert_eq!(parse_block_number(b"another file system"), 0);
     }
 
     #[test]

@@ -100,16 +100,16 @@ fn migration_is_refused_without_same_disk() {
         ),
     ] {
         let mut destination = End::start(MIGRATE, &["receive", "--disk", disk]);
-        let address = destination.says("listens at ");
+        let address = destination.read_text_after("listens at ");
         let send = ["send", "--to", &address, "--disk", &own, "--run", work];
         let mut source = End::start(MIGRATE, &send);
-        let reason = source.says("the guest stays: ");
+        let reason = source.read_text_after("the guest stays: ");
         assert!(reason.contains(here), "{reason}");
         if let Some(there) = there {
-            destination.says(there);
+            destination.read_text_after(there);
         }
         // The guest continues with its disk.
-        let said = source.says("wrote ");
+        let said = source.read_text_after("wrote ");
         let said: u64 = said.split('.').next().unwrap().parse().unwrap();
         drop(source);
         let bytes = std::fs::read(folder.path().join("disk")).unwrap();
@@ -145,13 +145,13 @@ fn source_reports_a_failed_write() {
     let directory = tempfile::tempdir().unwrap();
     let image = disk(directory.path(), "disk", 4 << 30) + ",rw";
     let mut destination = End::start(MIGRATE, &["receive", "--disk", &image]);
-    let address = destination.says("listens at ");
+    let address = destination.read_text_after("listens at ");
     // The host refuses writes beyond 2 GiB.
     let script = "trap '' XFSZ; ulimit -f 2097152
         \"$0\" send --to $1 --disk \"$2\" --strategy stop-and-copy --after written \\
             --run 'echo | dd of=/dev/vda bs=1M seek=3000 conv=fsync; echo; echo written'
         echo status $?";
     let mut source = End::start("bash", &["-c", script, MIGRATE, &address, &image]);
-    source.says("the guest has lost data");
-    assert_eq!(source.says("status "), "1");
+    source.read_text_after("the guest has lost data");
+    assert_eq!(source.read_text_after("status "), "1");
 }

@@ -55,20 +55,24 @@ fn there_and_back(boot: &str, folder: &str) {
     let listen = format!("{HERE}:{PORT}");
     let receive = ["receive", "--listen", &listen];
     let mut home = End::start(MIGRATE, &[&receive[..], &memory].concat());
-    home.says("listens at ");
+    home.read_text_after("listens at ");
     let mut away = host_with_kvm(boot, folder, &listen);
     let address = format!("{THERE}:{PORT}");
     let send = ["send", "--to", &address, "--strategy", "pre-copy"];
     let mut source = End::start(MIGRATE, &[&send[..], &memory].concat());
-    away.says("engine:  kvm");
-    source.says("moved: ");
-    away.says("moved: ");
-    home.says("came: ");
+    away.read_text_after("engine:  kvm");
+    source.read_text_after("moved: ");
+    away.read_text_after("moved: ");
+    home.read_text_after("came: ");
     for _ in 0..200 {
-        home.says("tick ");
+        home.read_text_after("tick ");
     }
 
-    let parts = [source.answers(), away.answers(), home.answers()];
+    let parts = [
+        source.client_replies(),
+        away.client_replies(),
+        home.client_replies(),
+    ];
     assert!(parts.iter().all(|part| !part.is_empty()), "{parts:?}");
     assert!(!home.has_said("BUG: "), "the guest's memory is not whole");
     let all = parts.concat();

@@ -12,7 +12,7 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
-use crate::pem_file::{PemFile, unusable};
+use crate::pem_file::{PemFile, unusable_file_error};
 
 /// The contents of the three files, and what was made of them.
 pub(crate) struct Configs {
@@ -32,7 +32,7 @@ impl Configs {
         let mut roots = RootCertStore::empty();
         for root in authority.certificates()? {
             let added = roots.add(root);
-            added.map_err(|error| unusable(&authority.path, error))?;
+            added.map_err(|error| unusable_file_error(&authority.path, error))?;
         }
         let (chain, private_key) = (certificate.certificates()?, key.key()?);
         let (roots, provider) = (Arc::new(roots), Arc::new(provider()));

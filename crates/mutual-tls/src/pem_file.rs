@@ -34,7 +34,7 @@ impl PemFile {
                 is_regular,
             })
         };
-        read().map_err(|error: io::Error| unusable(path, error))
+        read().map_err(|error: io::Error| unusable_file_error(path, error))
     }
 
     pub(crate) fn read_again(&self) -> io::Result<Self> {
@@ -48,21 +48,23 @@ impl PemFile {
     pub(crate) fn certificates(&self) -> io::Result<Vec<CertificateDer<'static>>> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
         let all = all.map_err(|error| match error {
-            pem::Error::MissingSectionEnd { .. } => unusable(&self.path, "the file is truncated"),
-            error => unusable(&self.path, error),
+            pem::Error::MissingSectionEnd { .. } => {
+                unusable_file_error(&self.path, "the file is truncated")
+            }
+            error => unusable_file_error(&self.path, error),
         })?;
         match all.is_empty() {
-            true => Err(unusable(&self.path, "no PEM certificate")),
+            true => Err(unusable_file_error(&self.path, "no PEM certificate")),
             false => Ok(all),
         }
     }
 
     pub(crate) fn key(&self) -> io::Result<PrivateKeyDer<'static>> {
         PrivateKeyDer::from_pem_slice(&self.bytes)
-            .map_err(|error| unusable(&self.path, format_args!("no PEM key ({error})")))
+            .map_err(|error| unusable_file_error(&self.path, format_args!("no PEM key ({error})")))
     }
 }
 
-pub(crate) fn unusable(file: &Path, cause: impl Display) -> io::Error {
+pub(crate) fn unusable_file_error(file: &Path, cause: impl Display) -> io::Error {
     io::Error::other(format!("{}: {cause}", file.display()))
 }

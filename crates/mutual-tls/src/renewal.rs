@@ -8,7 +8,7 @@ use std::{fmt, mem};
 use rustls::{ClientConfig, ServerConfig};
 
 use crate::config::{Configs, describe_error};
-use crate::pem_file::{PemFile, unusable};
+use crate::pem_file::{PemFile, unusable_file_error};
 
 type KeyCheck = fn(&Path) -> io::Result<()>;
 
@@ -43,7 +43,7 @@ impl Tls {
     /// If a file cannot be used, or the check fails. The message names the file.
     pub fn load_checked(files: [impl AsRef<Path>; 3], check_key: KeyCheck) -> io::Result<Self> {
         let [authority, certificate, key] = files.map(|path| PemFile::read(path.as_ref()));
-        let configs = checked([authority?, certificate?, key?], check_key)?;
+        let configs = check_key_and_build_configs([authority?, certificate?, key?], check_key)?;
         Ok(Self(Arc::new(Mutex::new(State {
             was_accepted: configs.rejection.is_none(),
             configs,
@@ -55,27 +55,31 @@ impl Tls {
     /// The configuration for one outgoing connection, from the files as they are now.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
-        self.renewed().configs.client.clone()
+        self.renew_and_lock_state().configs.client.clone()
     }
 
     /// The configuration for one incoming connection, from the files as they are now. It requires a
     /// client certificate.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
-        self.renewed().configs.server.clone()
+        self.renew_and_lock_state().configs.server.clone()
     }
 
     /// The contents that a new connection would use, in the order of [`load`](Self::load).
     #[must_use]
     pub fn pem(&self) -> [Vec<u8>; 3] {
-        self.renewed().configs.files.clone().map(|file| file.bytes)
+        self.renew_and_lock_state()
+            .configs
+            .files
+            .clone()
+            .map(|file| file.bytes)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn renewed(&self) -> MutexGuard<'_, State> {
+    fn renew_and_lock_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state();
         let refusal = state.renew().err().map(|error| error.to_string());
         if mem::replace(&mut state.refusal, refusal) != state.refusal
@@ -131,11 +135,11 @@ impl State {
         if files == self.configs.files {
             return Ok(());
         }
-        let new = checked(files, self.check_key)?;
+        let new = check_key_and_build_configs(files, self.check_key)?;
         if let Some(error) = new.rejection.as_ref().filter(|_| self.was_accepted) {
             let (authority, cause) = (authority.path.display(), describe_error(error));
             let cause = format_args!("the CA in {authority} rejects it: {cause}");
-            return Err(unusable(&certificate.path, cause));
+            return Err(unusable_file_error(&certificate.path, cause));
         }
         self.was_accepted = new.rejection.is_none();
         self.configs = new;
@@ -143,9 +147,9 @@ impl State {
     }
 }
 
-fn checked(files: [PemFile; 3], check_key: KeyCheck) -> io::Result<Configs> {
+fn check_key_and_build_configs(files: [PemFile; 3], check_key: KeyCheck) -> io::Result<Configs> {
     let [.., key] = &files;
-    check_key(&key.path).map_err(|error| unusable(&key.path, error))?;
+    check_key(&key.path).map_err(|error| unusable_file_error(&key.path, error))?;
     Configs::new(files)
 }
 

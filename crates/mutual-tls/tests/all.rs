@@ -116,7 +116,7 @@ fn handshake(client: &Tls, server: &Tls) -> Result<[CertificateDer<'static>; 2],
 }
 
 #[test]
-fn renewed_pairs_are_used_from_the_next_handshake() {
+fn renewed_certificates_are_used_from_the_next_handshake() {
     let (authority, [client, server]) = cluster();
     let connect = || handshake(&client.tls, &server.tls).unwrap();
     assert_eq!(
@@ -232,14 +232,14 @@ fn clients_and_servers_may_have_different_authorities() {
 }
 
 #[test]
-fn restored_authority_issues_for_the_same_cluster() {
+fn ca_restored_from_its_key_issues_certificates_that_peers_accept() {
     let (authority, [client, server]) = cluster();
     let renewed = client.renew(&Authority::from_key_pem("old CA", &authority.key_pem()).unwrap());
     assert_eq!(handshake(&client.tls, &server.tls).unwrap()[0], renewed);
 }
 
 #[test]
-fn renewed_key_must_pass_the_check() {
+fn renewed_key_is_used_only_if_the_key_check_accepts_it() {
     let (authority, [client, server]) = cluster();
     let check = |key: &Path| match key.with_file_name("exposed").exists() {
         true => Err(io::Error::other("it is exposed")),
@@ -257,7 +257,7 @@ fn renewed_key_must_pass_the_check() {
 /// The key file may be a pipe, as in `--tls-key <(decrypt key)`.
 #[cfg(target_os = "linux")]
 #[test]
-fn pipe_is_read_only_once() {
+fn key_file_that_is_a_pipe_is_read_only_once() {
     use std::os::fd::AsRawFd;
 
     let (_, [client, server]) = cluster();

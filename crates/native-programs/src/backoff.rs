@@ -26,7 +26,7 @@ pub(crate) struct StackPage {
 }
 
 impl Backoff {
-    fn length(self) -> Duration {
+    fn delay_duration(self) -> Duration {
         BASE_DELAY * 2_u32.pow(self.fallbacks)
     }
 
@@ -45,7 +45,7 @@ impl Backoffs {
             fallbacks: (before + 1).min(DOUBLINGS),
             stack,
         };
-        backoff.until += backoff.length();
+        backoff.until += backoff.delay_duration();
         self.0.insert(root, backoff);
     }
 
@@ -71,7 +71,7 @@ impl Backoffs {
     /// last delay.
     pub(crate) fn record_profit(&mut self, root: u64, native: Duration) {
         let backoff = self.0.get(&root);
-        if backoff.is_some_and(|backoff| native >= backoff.length() * 4) {
+        if backoff.is_some_and(|backoff| native >= backoff.delay_duration() * 4) {
             self.0.remove(&root);
         }
     }
@@ -91,7 +91,7 @@ mod tests {
     const ROOT: u64 = 0x1000;
 
     #[test]
-    fn repeated_fallbacks_raise_threshold() {
+    fn repeated_fallbacks_raise_the_native_execution_threshold() {
         let (mut backoff, mut now) = (Backoffs::default(), Instant::now());
         assert_eq!(backoff.threshold_factor(ROOT, now), Some(1));
         for threshold_factor in [2, 4, 8, 16, 32, 32] {

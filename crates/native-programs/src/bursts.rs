@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn prediction_survives_address_randomization_and_adapts() {
+    fn burst_prediction_ignores_address_randomization_and_adapts_to_change() {
         let mut bursts = Bursts::default();
         for process in 1..100 {
             assert_eq!(run(&mut bursts, process << 20, true), [process > 8, false]);

@@ -72,7 +72,7 @@ impl Checker {
     /// Repeats a run in the emulator and compares the results. `cpu` holds the native result on
     /// entry, and the emulated result on return.
     pub(crate) fn compare(&mut self, cpu: &mut Cpu, start: &RunStart, exit: StubExit) {
-        let mut native = UserState::of(cpu);
+        let mut native = UserState::from_cpu(cpu);
         let rip = native.state.registers.rip;
         if rip == start.user.registers.rip && reads_host(cpu, rip) {
             // The run stopped at its first instruction.
@@ -82,7 +82,7 @@ impl Checker {
         start.go_back(cpu);
         let began = cpu.ticks();
         let mut differences = run_to(cpu, exit, rip);
-        let emulated = UserState::of(cpu);
+        let emulated = UserState::from_cpu(cpu);
         let [a, b] = [&native, &emulated].map(|side| side.state.registers.rflags & STATUS);
         if a != b {
             let undefined = start.undefined_flags(cpu, cpu.ticks() - began, a ^ b);
@@ -157,7 +157,7 @@ struct UserState {
 }
 
 impl UserState {
-    fn of(cpu: &Cpu) -> Self {
+    fn from_cpu(cpu: &Cpu) -> Self {
         Self {
             state: cpu.state(),
             ymm_upper: cpu.vector_state().map(|vectors| vectors.ymm_upper),

@@ -47,13 +47,17 @@ impl CodePage {
     /// Whether some offset has a sensitive instruction that is followed by plausible code. Only
     /// then must the whole page be decoded.
     pub(crate) fn needs_decoding(&self, traps: Traps) -> bool {
-        self.candidates(traps).any(|(instruction, encoding)| {
-            self.is_plausible(encoding, instruction.next_ip16().into())
-        })
+        self.sensitive_instructions(traps)
+            .any(|(instruction, encoding)| {
+                self.is_plausible(encoding, instruction.next_ip16().into())
+            })
     }
 
     /// The sensitive instructions at all offsets, without their prefixes.
-    fn candidates(&self, traps: Traps) -> impl Iterator<Item = (Instruction, Encoding)> {
+    fn sensitive_instructions(
+        &self,
+        traps: Traps,
+    ) -> impl Iterator<Item = (Instruction, Encoding)> {
         const CHUNK: usize = 64;
         // Constant lengths let the compiler unroll the filter.
         let chunks = (0..MARGIN + PAGE).step_by(CHUNK).map(|at| at + MARGIN / 2);
@@ -81,7 +85,9 @@ impl CodePage {
                 && start < MARGIN + PAGE + INSTRUCTION_MAX
                 && !replaced.contains(&start.wrapping_sub(MARGIN))
         };
-        let candidates = self.candidates(Traps::default()).filter(is_needed);
+        let candidates = self
+            .sensitive_instructions(Traps::default())
+            .filter(is_needed);
         let mut pending: Vec<usize> = candidates.map(|(found, _)| found.ip16().into()).collect();
         let mut mask = Mask::new();
         while let Some(at) = pending.pop() {
@@ -106,7 +112,7 @@ impl CodePage {
     }
 
     /// The bytes of the page, with HLT at each offset of `mask`.
-    pub(crate) fn masked(&self, mask: &Mask) -> Vec<u8> {
+    pub(crate) fn masked_bytes(&self, mask: &Mask) -> Vec<u8> {
         let mut bytes = self.bytes().to_vec();
         mask.iter().for_each(|&offset| bytes[offset] = HLT);
         bytes

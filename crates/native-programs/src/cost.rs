@@ -62,7 +62,7 @@ impl CostTracker {
     }
 
     /// Records the wall-clock time of one stub entry.
-    pub(crate) fn ran(&mut self, time: Duration) {
+    pub(crate) fn record_run_time(&mut self, time: Duration) {
         let mappings = take(&mut self.pending_mappings);
         // Subtract the overhead to estimate the time in guest code. With cold caches, a round trip
         // costs twice its measured time, and each mapping costs half of that measured time.
@@ -145,13 +145,13 @@ mod tests {
         let mut cost = CostTracker::new(Duration::from_micros(10));
         (1..10_000).find(|&stop| {
             (0..mappings).for_each(|_| cost.add_mapping());
-            cost.ran(Duration::from_micros(micros(stop)));
+            cost.record_run_time(Duration::from_micros(micros(stop)));
             cost.stop(cause) == Some(cause)
         })
     }
 
     #[test]
-    fn earlier_gain_offsets_a_bounded_burst_of_stops() {
+    fn time_saved_by_long_runs_offsets_a_bounded_number_of_stops() {
         // Each long run gains 30 round trips, and its stop costs one.
         let after = |long| {
             stops_until_loss(
@@ -165,12 +165,12 @@ mod tests {
     }
 
     #[test]
-    fn gain_is_limited_by_cpu_time() {
+    fn estimated_time_saving_is_capped_by_cpu_time() {
         // Each entry takes 200 us on the wall clock.
         let stops_until_loss = |cpu_micros: u64| {
             let mut cost = CostTracker::new(Duration::from_micros(10));
             (1..10_000_u64).find(|&stop| {
-                cost.ran(Duration::from_micros(200));
+                cost.record_run_time(Duration::from_micros(200));
                 if cost.needs_cpu_time() {
                     cost.limit_gain(Duration::from_micros(stop * cpu_micros));
                 }
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_short_runs_are_unprofitable() {
+    fn native_execution_is_unprofitable_only_for_short_runs() {
         assert_eq!(stops_until_loss(StopCause::Kernel, 0, |_| 15), Some(65));
         assert_eq!(stops_until_loss(StopCause::Emulation, 0, |_| 15), Some(513));
         assert_eq!(stops_until_loss(StopCause::Kernel, 0, |_| 50), None);

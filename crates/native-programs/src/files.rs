@@ -64,7 +64,7 @@ impl MemoryFiles {
         })
     }
 
-    pub(crate) fn all(&self) -> Vec<BorrowedFd<'_>> {
+    pub(crate) fn borrowed_fds(&self) -> Vec<BorrowedFd<'_>> {
         self.files.iter().map(|file| file.file().as_fd()).collect()
     }
 

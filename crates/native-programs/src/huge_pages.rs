@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readahead_grows_only_in_a_sequence() {
+    fn huge_page_readahead_grows_only_for_sequential_access() {
         let ram = allocate_shared_ram(4 << 20).unwrap();
         let mut pages = HugePages::new(&ram, Instant::now());
         let region = &mut pages.regions[0];

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_chunk_has_the_snapshot_and_later_writes() {
+    fn lazily_shared_chunk_contains_snapshot_data_and_later_writes() {
         let ram = allocate_shared_ram(4 * CHUNK).unwrap();
         let snapshot = File::from(memfd_create("snapshot", MemfdFlags::CLOEXEC).unwrap());
         snapshot.write_all_at(&[7; 8192], 4096).unwrap();

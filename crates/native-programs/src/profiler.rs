@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_program_after_repeated_misses() {
+    fn profiler_drops_its_candidate_after_repeated_samples_of_another_program() {
         let mut profiler = Profiler::default();
         profiler.observe(0x1000, PROFILE_INTERVAL);
         for _ in 0..=MISSED_MAX {

@@ -164,7 +164,7 @@ pub(crate) fn new_stub(
     files: &MemoryFiles,
     can_mask: bool,
 ) -> Result<(Stub, Option<MaskedPages>), StubError> {
-    let mut all = files.all();
+    let mut all = files.borrowed_fds();
     let masked = (can_mask && all.len() < FILES_MAX)
         .then(|| MaskedPages::new(all.len()).ok())
         .flatten();
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mapping_is_valid_while_guest_pte_permits() {
+    fn host_mapping_stays_valid_while_guest_pte_grants_its_permissions() {
         let page = 0x5000 | PRESENT | ACCESSED;
         let written = page | WRITE | DIRTY;
         assert!(

@@ -345,7 +345,7 @@ impl<P> ReleaseNode<P> {
         let Some(twin) = slot.twin.take() else {
             return self.record_write(page, self.me);
         };
-        let changes = changes(memory, &twin, page);
+        let changes = diff_against_twin(memory, &twin, page);
         if !changes.is_empty() {
             slot.unmerged += 1;
             let home = slot.home;
@@ -462,7 +462,7 @@ impl<P> ReleaseNode<P> {
     }
 }
 
-fn changes<M: Merge>(memory: &mut M, twin: &M::Page, page: PageId) -> Vec<Change> {
+fn diff_against_twin<M: Merge>(memory: &mut M, twin: &M::Page, page: PageId) -> Vec<Change> {
     let now = memory.load(page);
     M::changes(twin, &now)
 }

@@ -46,13 +46,13 @@ impl NodeSet {
     /// Returns this set with `node` added.
     #[must_use]
     pub fn with(self, node: NodeId) -> Self {
-        Self(self.0 | bit(node))
+        Self(self.0 | node_bit_mask(node))
     }
 
     /// Returns this set with `node` removed.
     #[must_use]
     pub fn without(self, node: NodeId) -> Self {
-        Self(self.0 & !bit(node))
+        Self(self.0 & !node_bit_mask(node))
     }
 
     /// Returns the union of both sets.
@@ -70,7 +70,7 @@ impl NodeSet {
     /// Returns whether the node is in the set.
     #[must_use]
     pub fn contains(self, node: NodeId) -> bool {
-        self.0 & bit(node) != 0
+        self.0 & node_bit_mask(node) != 0
     }
 
     /// Returns whether the other set is a subset of this one.
@@ -109,6 +109,6 @@ impl FromIterator<NodeId> for NodeSet {
 }
 
 /// Returns the bit mask of a node, or 0 if its ID is out of range.
-fn bit(node: NodeId) -> u64 {
+fn node_bit_mask(node: NodeId) -> u64 {
     1u64.checked_shl(u32::from(node.0)).unwrap_or(0)
 }

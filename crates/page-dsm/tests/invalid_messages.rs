@@ -129,7 +129,7 @@ fn invalid_messages_are_rejected() {
 }
 
 #[test]
-fn evicted_node_must_stop() {
+fn node_declared_lost_by_a_peer_gets_excluded_error() {
     let mut node: Node<u8> = Node::new(Config::new(3, 4), NodeId(0)).unwrap();
     let message = Message {
         lost: NodeSet::EMPTY.with(NodeId(0)),

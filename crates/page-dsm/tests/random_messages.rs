@@ -15,11 +15,11 @@ impl Random {
         NodeId(u8::try_from(self.below(5)).unwrap())
     }
 
-    fn coin(&mut self) -> bool {
+    fn next_bool(&mut self) -> bool {
         self.below(2) == 0
     }
 
-    fn number(&mut self) -> u64 {
+    fn boundary_number(&mut self) -> u64 {
         [0, 1, 2, 3, u64::MAX][self.below(5)]
     }
 
@@ -27,10 +27,10 @@ impl Random {
         (0..self.below(3)).map(|_| self.node()).collect()
     }
 
-    fn saved(&mut self) -> SavedPage<u8> {
+    fn saved_page(&mut self) -> SavedPage<u8> {
         SavedPage {
             page: self.page(),
-            version: self.number(),
+            version: self.boundary_number(),
             contents: 9,
         }
     }
@@ -38,8 +38,8 @@ impl Random {
     fn grant(&mut self) -> Grant {
         Grant {
             page: self.page(),
-            write: self.coin(),
-            version: self.number(),
+            write: self.next_bool(),
+            version: self.boundary_number(),
             copies: self.nodes(),
             manager: self.node(),
         }
@@ -48,11 +48,11 @@ impl Random {
     fn report(&mut self, page: PageId) -> Report {
         Report {
             page,
-            version: self.number(),
+            version: self.boundary_number(),
             access: [Access::None, Access::Read, Access::Write][self.below(3)],
-            owns: self.coin(),
-            taker: self.coin().then(|| self.node()),
-            batch: self.coin().then(|| self.number()),
+            owns: self.next_bool(),
+            taker: self.next_bool().then(|| self.node()),
+            batch: self.next_bool().then(|| self.boundary_number()),
         }
     }
 
@@ -61,9 +61,9 @@ impl Random {
         match self.below(15) {
             0 => Body::Request {
                 page,
-                write: self.coin(),
+                write: self.next_bool(),
                 origin: self.node(),
-                since: self.number(),
+                since: self.boundary_number(),
             },
             1 => Body::Fetch {
                 to: self.node(),
@@ -71,38 +71,38 @@ impl Random {
             },
             2 | 3 => Body::Give {
                 grant: self.grant(),
-                contents: self.coin().then_some(9),
+                contents: self.next_bool().then_some(9),
             },
             4 => Body::Invalidate {
                 page,
                 writer: self.node(),
-                version: self.number(),
+                version: self.boundary_number(),
             },
             5 => Body::Gone { page },
             6 => Body::Confirm { page },
             7 => Body::Offer { page },
             8 => Body::Keep {
-                batch: self.number(),
-                pages: vec![self.saved()],
+                batch: self.boundary_number(),
+                pages: vec![self.saved_page()],
             },
             9 => Body::Kept {
-                batch: self.number(),
+                batch: self.boundary_number(),
             },
             13 => Body::Heard,
             10 => Body::Decline { page },
             11 => Body::Farewell {
-                pages: self.number(),
+                pages: self.boundary_number(),
             },
             12 => Body::Report(
                 (0..3)
                     .map(PageId)
-                    .filter(|_| self.coin())
+                    .filter(|_| self.next_bool())
                     .map(|page| Random(7).report(page))
                     .collect(),
             ),
             _ => Body::Verdict {
                 lost: Vec::new(),
-                restored: vec![(page, self.number())],
+                restored: vec![(page, self.boundary_number())],
             },
         }
     }
@@ -118,8 +118,8 @@ impl Random {
             1 => ReleaseMessage::Copy(page, 9),
             2 => ReleaseMessage::Changes(page, vec![change]),
             3 => ReleaseMessage::Merged(page),
-            4 => ReleaseMessage::Since(self.number()),
-            _ => ReleaseMessage::Changed(self.number(), vec![page]),
+            4 => ReleaseMessage::Since(self.boundary_number()),
+            _ => ReleaseMessage::Changed(self.boundary_number(), vec![page]),
         }
     }
 }

@@ -344,7 +344,7 @@ fn snapshots_with_other_node_count_are_kept() {
 
 /// Build hosts often have paths too long for a Unix socket address.
 #[test]
-fn directory_path_may_be_long() {
+fn peer_directory_path_may_exceed_unix_socket_address_limit() {
     let directory = tempfile::tempdir().unwrap();
     let long = directory.path().join("a".repeat(200));
     std::fs::create_dir(&long).unwrap();

@@ -88,7 +88,7 @@ impl WalkRequest {
     /// Translates the address, and updates the flags in `image`.
     pub fn translate_in(&self, image: &mut Image) -> Outcome {
         let Some(mode) = self.mode() else {
-            return Outcome::Mapped(self.unpaged());
+            return Outcome::Mapped(self.mapping_without_paging());
         };
         match self.collect(mode, image) {
             Ok(used) => self.access(mode, &used, image),
@@ -98,18 +98,24 @@ impl WalkRequest {
 
     fn mode(&self) -> Option<Mode> {
         let Registers { cr0, cr4, efer, .. } = self.registers;
-        if !bit(cr0, 31) {
+        if !is_bit_set(cr0, 31) {
             return None;
         }
-        Some(match (bit(cr4, 5), bit(efer, 10), bit(cr4, 12)) {
-            (false, _, _) => Mode::Bits32,
-            (true, false, _) => Mode::Pae,
-            (true, true, false) => Mode::Long { levels: 4 },
-            (true, true, true) => Mode::Long { levels: 5 },
-        })
+        Some(
+            match (
+                is_bit_set(cr4, 5),
+                is_bit_set(efer, 10),
+                is_bit_set(cr4, 12),
+            ) {
+                (false, _, _) => Mode::Bits32,
+                (true, false, _) => Mode::Pae,
+                (true, true, false) => Mode::Long { levels: 4 },
+                (true, true, true) => Mode::Long { levels: 5 },
+            },
+        )
     }
 
-    fn unpaged(&self) -> Mapped {
+    fn mapping_without_paging(&self) -> Mapped {
         Mapped {
             gpa: self.gva % (1 << 32),
             size: 4096,
@@ -125,7 +131,7 @@ impl WalkRequest {
     /// Follows the tables. Entries that reference a table are marked when they are passed.
     fn collect(&self, mode: Mode, image: &mut Image) -> Result<Vec<Used>, Outcome> {
         let mut used = Vec::new();
-        let mut table = field(self.registers.cr3, 12, 51) << 12;
+        let mut table = extract_bits(self.registers.cr3, 12, 51) << 12;
         let mut level = match mode {
             Mode::Bits32 => 2,
             Mode::Pae => 3,
@@ -135,18 +141,18 @@ impl WalkRequest {
             table %= 1 << 32;
         }
         if mode == Mode::Pae {
-            table = field(self.registers.cr3, 5, 31) << 5;
+            table = extract_bits(self.registers.cr3, 5, 31) << 5;
         }
         loop {
             let (size, index) = match (mode, level) {
-                (Mode::Bits32, 2) => (4, field(self.gva, 22, 31)),
-                (Mode::Bits32, _) => (4, field(self.gva, 12, 21)),
-                (Mode::Pae, 3) => (8, field(self.gva, 30, 31)),
-                (_, 5) => (8, field(self.gva, 48, 56)),
-                (_, 4) => (8, field(self.gva, 39, 47)),
-                (_, 3) => (8, field(self.gva, 30, 38)),
-                (_, 2) => (8, field(self.gva, 21, 29)),
-                (_, _) => (8, field(self.gva, 12, 20)),
+                (Mode::Bits32, 2) => (4, extract_bits(self.gva, 22, 31)),
+                (Mode::Bits32, _) => (4, extract_bits(self.gva, 12, 21)),
+                (Mode::Pae, 3) => (8, extract_bits(self.gva, 30, 31)),
+                (_, 5) => (8, extract_bits(self.gva, 48, 56)),
+                (_, 4) => (8, extract_bits(self.gva, 39, 47)),
+                (_, 3) => (8, extract_bits(self.gva, 30, 38)),
+                (_, 2) => (8, extract_bits(self.gva, 21, 29)),
+                (_, _) => (8, extract_bits(self.gva, 12, 20)),
             };
             let at = table + index * size;
             let (at, value) = match (mode, level, self.registers.pdptes) {
@@ -156,11 +162,11 @@ impl WalkRequest {
                     None => return Err(Outcome::Absent { level, at }),
                 },
             };
-            if !bit(value, 0) {
+            if !is_bit_set(value, 0) {
                 return Err(self.page_fault(false, false, false));
             }
             let reserved = self.reserved(mode, level, value);
-            if reserved.iter().any(|&n| bit(value, n)) {
+            if reserved.iter().any(|&n| is_bit_set(value, n)) {
                 return Err(self.page_fault(true, true, false));
             }
             used.push(Used { level, at, value });
@@ -170,15 +176,15 @@ impl WalkRequest {
             if let (Some(at), true) = (at, self.marking && !(mode == Mode::Pae && level == 3)) {
                 image.set_bits(at, &[5]);
             }
-            table = field(value, 12, if mode == Mode::Bits32 { 31 } else { 51 }) << 12;
+            table = extract_bits(value, 12, if mode == Mode::Bits32 { 31 } else { 51 }) << 12;
             level -= 1;
         }
     }
 
     fn maps_page(&self, mode: Mode, level: u8, value: u64) -> bool {
         match (mode, level) {
-            (Mode::Bits32, 2) => bit(value, 7) && bit(self.registers.cr4, 4),
-            (Mode::Pae, 2) | (Mode::Long { .. }, 2 | 3) => bit(value, 7),
+            (Mode::Bits32, 2) => is_bit_set(value, 7) && is_bit_set(self.registers.cr4, 4),
+            (Mode::Pae, 2) | (Mode::Long { .. }, 2 | 3) => is_bit_set(value, 7),
             _ => false,
         }
     }
@@ -206,7 +212,7 @@ impl WalkRequest {
             }
             Mode::Long { .. } => reserved.extend(m..=51),
         }
-        if mode != Mode::Bits32 && !bit(self.registers.efer, 11) {
+        if mode != Mode::Bits32 && !is_bit_set(self.registers.efer, 11) {
             reserved.push(63);
         }
         if let Mode::Long { .. } = mode {
@@ -235,9 +241,9 @@ impl WalkRequest {
             .filter(|used| !(mode == Mode::Pae && used.level == 3))
             .map(|used| used.value)
             .collect();
-        let writable = rights.iter().all(|&value| bit(value, 1));
-        let user = rights.iter().all(|&value| bit(value, 2));
-        let executable = mode == Mode::Bits32 || !rights.iter().any(|&value| bit(value, 63));
+        let writable = rights.iter().all(|&value| is_bit_set(value, 1));
+        let user = rights.iter().all(|&value| is_bit_set(value, 2));
+        let executable = mode == Mode::Bits32 || !rights.iter().any(|&value| is_bit_set(value, 63));
 
         let Registers {
             cr0,
@@ -246,8 +252,13 @@ impl WalkRequest {
             pkrs,
             ..
         } = self.registers;
-        let (wp, pge) = (bit(cr0, 16), bit(cr4, 7));
-        let (smep, smap, pke, pks) = (bit(cr4, 20), bit(cr4, 21), bit(cr4, 22), bit(cr4, 24));
+        let (wp, pge) = (is_bit_set(cr0, 16), is_bit_set(cr4, 7));
+        let (smep, smap, pke, pks) = (
+            is_bit_set(cr4, 20),
+            is_bit_set(cr4, 21),
+            is_bit_set(cr4, 22),
+            is_bit_set(cr4, 24),
+        );
         let Access {
             kind,
             privilege,
@@ -276,7 +287,7 @@ impl WalkRequest {
         // SDM 4.6.2.
         let long = matches!(mode, Mode::Long { .. });
         let key = if long && (pke || pks) {
-            field(leaf.value, 59, 62)
+            extract_bits(leaf.value, 59, 62)
         } else {
             0
         };
@@ -303,8 +314,8 @@ impl WalkRequest {
             writable,
             user,
             executable,
-            global: bit(leaf.value, 8) && pge,
-            dirty: bit(leaf.value, 6) || write && self.marking,
+            global: is_bit_set(leaf.value, 8) && pge,
+            dirty: is_bit_set(leaf.value, 6) || write && self.marking,
             key: key as u8,
         })
     }
@@ -317,9 +328,9 @@ impl WalkRequest {
             _ => 30,
         };
         let size = 1 << shift;
-        let mut page = field(leaf.value, shift, 51) << shift;
+        let mut page = extract_bits(leaf.value, shift, 51) << shift;
         if shift == 22 {
-            page = field(leaf.value, 22, 31) << 22 | field(leaf.value, 13, 20) << 32;
+            page = extract_bits(leaf.value, 22, 31) << 22 | extract_bits(leaf.value, 13, 20) << 32;
         }
         (page + self.gva % size, size)
     }
@@ -328,7 +339,7 @@ impl WalkRequest {
     fn page_fault(&self, present: bool, reserved: bool, key: bool) -> Outcome {
         let Registers { cr4, efer, .. } = self.registers;
         let fetch = self.access.kind == AccessKind::Fetch;
-        let reports_fetch = bit(cr4, 20) || bit(cr4, 5) && bit(efer, 11);
+        let reports_fetch = is_bit_set(cr4, 20) || is_bit_set(cr4, 5) && is_bit_set(efer, 11);
         let flags = [
             present,
             self.access.kind == AccessKind::Write,
@@ -372,11 +383,11 @@ impl Image {
     }
 }
 
-fn bit(value: u64, number: u8) -> bool {
+fn is_bit_set(value: u64, number: u8) -> bool {
     value >> number & 1 == 1
 }
 
 /// Bits `low` to `high`, inclusive.
-fn field(value: u64, low: u32, high: u32) -> u64 {
+fn extract_bits(value: u64, low: u32, high: u32) -> u64 {
     (value >> low) & (u64::MAX >> (63 - (high - low)))
 }

@@ -443,7 +443,7 @@ impl World {
     /// Retries until the access is permitted, delivered as a fault, or emulated.
     fn perform(&mut self, gva: u64, access: Access, value: u64) {
         for _ in 0..4 {
-            if let Some(hpa) = self.hit(gva, access) {
+            if let Some(hpa) = self.tlb_lookup(gva, access) {
                 if access.kind == AccessKind::Write {
                     self.events.silent_writes += 1;
                     self.store_machine(hpa, value);
@@ -458,7 +458,7 @@ impl World {
                 };
                 self.shadow.fault(guest, Gva(gva), access)
             };
-            self.remember();
+            self.record_cacheable_walks();
             match resolution {
                 Resolution::Filled => {
                     self.events.filled += 1;
@@ -499,7 +499,7 @@ impl World {
 
     /// Returns the access's address if the processor's TLB permits it, after reading the shadow's
     /// tables.
-    fn hit(&mut self, gva: u64, access: Access) -> Option<Hpa> {
+    fn tlb_lookup(&mut self, gva: u64, access: Access) -> Option<Hpa> {
         let page = gva & !0xfff;
         let tag = self.shadow.sink().root;
         if self.mode.kept_pages().any(|kept| kept == page)
@@ -652,7 +652,7 @@ impl World {
             (4, Mode::Legacy) => 0x40_0000 + ((rest % 1024) << 12),
             (4, _) => 0x20_0000 + ((rest % 512) << 12),
             (_, mode) => {
-                let [a, b, c, d] = [0, 1, 2, 3].map(|level| digit(rest >> (2 * level)));
+                let [a, b, c, d] = [0, 1, 2, 3].map(|level| low_two_bits(rest >> (2 * level)));
                 match mode {
                     Mode::FourLevel => {
                         let [a, b, c, d] = [a, b, c, d].map(|digit| INDICES[digit]);
@@ -686,13 +686,13 @@ impl World {
             }
             Mode::Legacy => {
                 let (low, high) = (entry(next)?, entry(next)?);
-                Some(legacy(low) | legacy(high) << 32)
+                Some(to_32_bit_entry(low) | to_32_bit_entry(high) << 32)
             }
         }
     }
 
     /// Records the results of walks for every page that the TLB contains or may read at any time.
-    fn remember(&mut self) {
+    fn record_cacheable_walks(&mut self) {
         self.mode
             .kept_pages()
             .for_each(|page| self.remember_page(page));
@@ -715,7 +715,7 @@ impl World {
 
     /// Checks all invariants, and that the TLB has no entry that it should have been told to drop.
     pub fn check(&mut self) -> Result<(), Violation> {
-        self.remember();
+        self.record_cacheable_walks();
         self.shadow.check(self.guest())?;
         let tlb = self.shadow.sink();
         for page in self.mode.kept_pages() {
@@ -766,7 +766,7 @@ fn initial_host_frame(gfn: u64) -> u64 {
     gfn + 0x10_0000 + (gfn / 512) * 0x200
 }
 
-fn digit(number: u64) -> usize {
+fn low_two_bits(number: u64) -> usize {
     usize::try_from(number % 4).unwrap()
 }
 
@@ -775,7 +775,7 @@ fn index(next: &mut Numbers<'_>) -> Option<u64> {
     Some(if number % 4 == 0 {
         (number >> 2) % KEPT_FRAMES
     } else {
-        INDICES[digit(number >> 2)]
+        INDICES[low_two_bits(number >> 2)]
     })
 }
 
@@ -805,7 +805,7 @@ fn entry(next: &mut Numbers<'_>) -> Option<u64> {
 
 /// Converts an entry to the 32-bit format. A large page is then at 0, or at the address given by
 /// PSE-36 bits.
-fn legacy(entry: u64) -> u64 {
+fn to_32_bit_entry(entry: u64) -> u64 {
     let large = if entry & 0x80 != 0 { 0x3f_e000 } else { 0 };
     entry & 0xffff_ffff & !large
 }

@@ -74,10 +74,10 @@ impl UserNetwork {
     /// Creates a network at time zero.
     #[must_use]
     pub fn new() -> Self {
-        Self::started((0, 0), UserNetworkCounts::default())
+        Self::from_start_state((0, 0), UserNetworkCounts::default())
     }
 
-    fn started(started: (u64, u64), counts: UserNetworkCounts) -> Self {
+    fn from_start_state(started: (u64, u64), counts: UserNetworkCounts) -> Self {
         let mut router = Router::new(started.0, started.1);
         router.counts = counts;
         Self {
@@ -111,7 +111,7 @@ impl UserNetwork {
     fn compact_log(&mut self, now: u64) {
         if self.log_bytes > LOG_COMPACT_BYTES && self.router.is_quiet() {
             let (_, before) = self.log.started;
-            *self = Self::started((now, before + 1), self.router.counts);
+            *self = Self::from_start_state((now, before + 1), self.router.counts);
         }
     }
 }
@@ -150,7 +150,7 @@ impl Wire for UserNetwork {
 
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
         let log: EventLog = saved.get(1)?;
-        let mut network = Self::started(log.started, log.counts);
+        let mut network = Self::from_start_state(log.started, log.counts);
         let mut delivered = VecDeque::new();
         let mut before = log.started.0;
         for (now, frame) in log.events.unwrap_or_default() {

@@ -56,7 +56,7 @@ impl Shared {
             let left = left.and_then(|left| Timespec::try_from(left).ok());
             let mut events = [PollFd::new(&self.programmed, PollFlags::IN)];
             if poll(&mut events, left.as_ref())? > 0 {
-                take(&self.programmed)?;
+                read_eventfd(&self.programmed)?;
             }
         }
     }
@@ -68,7 +68,7 @@ fn signal(event: &OwnedFd) -> io::Result<()> {
 }
 
 /// Waits on an eventfd, and returns its count.
-fn take(event: &OwnedFd) -> io::Result<u64> {
+fn read_eventfd(event: &OwnedFd) -> io::Result<u64> {
     let mut count = [0; 8];
     rustix::io::read(event, &mut count)?;
     Ok(u64::from_ne_bytes(count))
@@ -90,7 +90,7 @@ fn main() -> io::Result<()> {
     }
     let mut interrupts = 0;
     while interrupts < 10 {
-        interrupts += take(&shared.interrupt)?;
+        interrupts += read_eventfd(&shared.interrupt)?;
     }
     println!("{interrupts} interrupts in {:?}", shared.start.elapsed());
     Ok(())

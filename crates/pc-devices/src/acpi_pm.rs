@@ -3,7 +3,7 @@
 //! Reference: ACPI 6.5, 4.8.3 (fixed hardware registers) and 4.8.4.1 (GPE blocks).
 
 use crate::accesses::{Accesses, each_byte_read, each_byte_write};
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// Width of the PM timer's counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl AcpiPm {
             return;
         }
         // TMR_STS: "set any time the most significant bit of the counter changes".
-        let half = 1u64 << (self.bits() - 1);
+        let half = 1u64 << (self.timer_width_bits() - 1);
         if tick / half != self.s.tick / half {
             self.s.pm1_status |= TMR;
         }
@@ -108,8 +108,8 @@ impl AcpiPm {
         if s.pm1_enable & TMR == 0 || s.pm1_status & TMR != 0 || s.pm1_control & SCI_EN == 0 {
             return None;
         }
-        let half = 1u64 << (self.bits() - 1);
-        Some(ns_of(
+        let half = 1u64 << (self.timer_width_bits() - 1);
+        Some(tick_to_ns(
             (s.tick / half).saturating_add(1).saturating_mul(half),
         ))
     }
@@ -147,7 +147,7 @@ impl AcpiPm {
     /// The counter of the PM timer.
     #[must_use]
     pub fn timer(&self) -> u32 {
-        let mask = (1u64 << self.bits()) - 1;
+        let mask = (1u64 << self.timer_width_bits()) - 1;
         u32::try_from(self.s.tick & mask).expect("masked to 32 bits")
     }
 
@@ -163,20 +163,20 @@ impl AcpiPm {
         self.s.clone()
     }
 
-    fn bits(&self) -> u32 {
+    fn timer_width_bits(&self) -> u32 {
         match self.s.width {
             TimerWidth::Bits24 => 24,
             TimerWidth::Bits32 => 32,
         }
     }
 
-    fn offset_of(&self, port: u16) -> Option<usize> {
+    fn register_offset(&self, port: u16) -> Option<usize> {
         let offset = port.checked_sub(self.s.base)?;
         (offset < Self::LENGTH).then(|| usize::from(offset))
     }
 
     fn read_byte(&mut self, port: u16) -> u8 {
-        let Some(offset) = self.offset_of(port) else {
+        let Some(offset) = self.register_offset(port) else {
             return 0xff;
         };
         self.accesses.count_read(offset);
@@ -191,7 +191,7 @@ impl AcpiPm {
     }
 
     fn write_byte(&mut self, port: u16, value: u8) {
-        let Some(offset) = self.offset_of(port) else {
+        let Some(offset) = self.register_offset(port) else {
             return;
         };
         self.accesses.count_write(offset);
@@ -220,7 +220,7 @@ impl TryFrom<AcpiPmState> for AcpiPm {
     type Error = InvalidState;
 
     fn try_from(s: AcpiPmState) -> Result<Self, InvalidState> {
-        let ok = |valid, field| check(valid, "ACPI PM", field);
+        let ok = |valid, field| ensure_valid_field(valid, "ACPI PM", field);
         ok(s.base.checked_add(Self::LENGTH).is_some(), "base")?;
         ok(s.pm1_enable & !ENABLES == 0, "pm1_enable")?;
         ok(
@@ -241,7 +241,7 @@ fn ticks_at(ns: u64) -> u64 {
     u64::try_from(u128::from(ns) * 315 / 88_000).unwrap_or(u64::MAX)
 }
 
-fn ns_of(tick: u64) -> u64 {
+fn tick_to_ns(tick: u64) -> u64 {
     u64::try_from((u128::from(tick) * 88_000).div_ceil(315)).unwrap_or(u64::MAX)
 }
 
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_32_bit_timer_wraps_later() {
+    fn pm_timer_with_32_bits_does_not_wrap_at_24_bits() {
         let mut pm = AcpiPm::new(0x600, TimerWidth::Bits32);
         pm.advance(5_000_000_000);
         assert_eq!(inl(&mut pm, 8), 17_897_727);

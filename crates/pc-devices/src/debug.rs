@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_exit_code_wins() {
+    fn debug_exit_keeps_the_first_exit_code_written() {
         let mut exit = DebugExit::default();
         exit.write(0xf4, &[]);
         assert_eq!(exit.code(), Some(0));
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_console_is_bounded() {
+    fn debug_console_drops_output_beyond_its_capacity() {
         let mut console = DebugConsole::default();
         console.write(0x402, b"a");
         console.write(0xe9, b"b");

@@ -5,7 +5,7 @@
 
 use crate::accesses::{Accesses, each_byte_read, each_byte_write};
 use crate::ps2::{Keyboard, KeyboardState, Mouse, MouseState, SET_2_TO_1};
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// Saved state of an [`I8042`]; untrusted until `TryFrom` accepts it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,10 +93,10 @@ impl I8042 {
             now: 0,
             reset_requested: false,
         };
-        Self::with(s, Keyboard::new(), Mouse::new())
+        Self::from_parts(s, Keyboard::new(), Mouse::new())
     }
 
-    fn with(s: Registers, keyboard: Keyboard, mouse: Mouse) -> Self {
+    fn from_parts(s: Registers, keyboard: Keyboard, mouse: Mouse) -> Self {
         Self {
             s,
             keyboard,
@@ -185,7 +185,7 @@ impl I8042 {
 
     /// Moves the mouse to the right and upwards; `buttons` are left, right, middle in bits 0 to 2.
     pub fn move_mouse(&mut self, dx: i16, dy: i16, buttons: u8) {
-        self.mouse.moved(dx, dy, buttons);
+        self.mouse.record_movement(dx, dy, buttons);
     }
 
     /// Number of byte accesses by register: 0x60, 0x64.
@@ -354,7 +354,7 @@ impl TryFrom<I8042State> for I8042 {
         let known = state
             .awaiting
             .is_none_or(|command| matches!(command, 0x60 | 0xd1..=0xd4));
-        check(known, "i8042", "awaiting")?;
+        ensure_valid_field(known, "i8042", "awaiting")?;
         let s = Registers {
             command_byte: state.command_byte,
             output_port: state.output_port,
@@ -367,7 +367,7 @@ impl TryFrom<I8042State> for I8042 {
             now: state.now,
             reset_requested: state.reset_requested,
         };
-        Ok(Self::with(
+        Ok(Self::from_parts(
             s,
             Keyboard::restore(state.keyboard)?,
             Mouse::restore(state.mouse)?,
@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn queues_are_bounded() {
+    fn keyboard_queue_holds_at_most_16_bytes() {
         let mut kbc = I8042::new();
         (0..100).for_each(|_| kbc.write(0x60, &[0xf2]));
         assert_eq!(kbc.state().keyboard.queue.len(), 16);

@@ -84,7 +84,7 @@ impl I8254 {
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
         let ticks = self.channels[0].ticks_to_output_change()?;
-        Some(ns_of(self.tick.saturating_add(ticks)))
+        Some(tick_to_ns(self.tick.saturating_add(ticks)))
     }
 
     /// Reads bytes from consecutive ports; ports of other devices read as 0xff.
@@ -133,7 +133,7 @@ impl I8254 {
     }
 
     fn read_byte(&mut self, port: u16) -> u8 {
-        let Some(register) = register_of(port) else {
+        let Some(register) = port_to_register_index(port) else {
             return 0xff;
         };
         self.accesses.count_read(register);
@@ -146,7 +146,7 @@ impl I8254 {
     }
 
     fn write_byte(&mut self, port: u16, value: u8) {
-        let Some(register) = register_of(port) else {
+        let Some(register) = port_to_register_index(port) else {
             return;
         };
         self.accesses.count_write(register);
@@ -202,7 +202,7 @@ impl TryFrom<I8254State> for I8254 {
             Channel::restore(b)?,
             Channel::restore(c)?,
         ];
-        crate::state_error::check(
+        crate::state_error::ensure_valid_field(
             state.port_61 & !PORT_61_WRITABLE == 0
                 && (state.port_61 & GATE_2 != 0) == channels[2].state().gate,
             "8254",
@@ -226,11 +226,11 @@ fn ticks_at(ns: u64) -> u64 {
 }
 
 /// Returns the first nanosecond after pulse `tick`.
-fn ns_of(tick: u64) -> u64 {
+fn tick_to_ns(tick: u64) -> u64 {
     u64::try_from((u128::from(tick) * 88_000).div_ceil(105)).unwrap_or(u64::MAX)
 }
 
-fn register_of(port: u16) -> Option<usize> {
+fn port_to_register_index(port: u16) -> Option<usize> {
     match port {
         0x40..=0x43 => Some(usize::from(port - 0x40)),
         0x61 => Some(PORT_61),

@@ -157,7 +157,7 @@ impl I8259Pair {
     }
 
     fn read_byte(&mut self, port: u16) -> u8 {
-        let Some(register) = register_of(port) else {
+        let Some(register) = port_to_register_index(port) else {
             return 0xff;
         };
         self.accesses.count_read(register);
@@ -175,7 +175,7 @@ impl I8259Pair {
     }
 
     fn write_byte(&mut self, port: u16, value: u8) {
-        let Some(register) = register_of(port) else {
+        let Some(register) = port_to_register_index(port) else {
             return;
         };
         self.accesses.count_write(register);
@@ -200,7 +200,7 @@ impl TryFrom<I8259PairState> for I8259Pair {
     }
 }
 
-fn register_of(port: u16) -> Option<usize> {
+fn port_to_register_index(port: u16) -> Option<usize> {
     match port {
         0x20 => Some(0),
         0x21 => Some(1),

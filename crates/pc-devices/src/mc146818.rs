@@ -6,7 +6,7 @@
 mod calendar;
 
 use crate::accesses::{Accesses, each_byte_read, each_byte_write};
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 use calendar::Calendar;
 
 /// Saved state of an [`Mc146818`]; untrusted until `TryFrom` accepts it.
@@ -81,7 +81,7 @@ impl Mc146818 {
     /// second.
     pub fn set_time(&mut self, unix_seconds: i64, nanoseconds: u32) {
         self.s.seconds = unix_seconds.clamp(0, LAST_SECOND);
-        self.s.second_began = signed(self.s.now) - i64::from(nanoseconds).min(SECOND - 1);
+        self.s.second_began = clamp_ns_to_i64(self.s.now) - i64::from(nanoseconds).min(SECOND - 1);
     }
 
     /// Writes the memory sizes and the checksum that PC firmware stores in the CMOS.
@@ -244,7 +244,7 @@ impl Mc146818 {
         self.s.ram[REGISTER_A] = value & !A_UIP;
         if !ran && self.divider_runs() {
             // "The first update cycle begins one-half second later."
-            self.s.second_began = signed(self.s.now) - HALF_SECOND;
+            self.s.second_began = clamp_ns_to_i64(self.s.now) - HALF_SECOND;
         }
     }
 
@@ -284,7 +284,8 @@ impl Mc146818 {
             time.month,
             time.year_of_century,
         ];
-        let [second, minute, weekday, day, month, year] = fields.map(|field| self.coded(field));
+        let [second, minute, weekday, day, month, year] =
+            fields.map(|field| self.encode_bcd_or_binary(field));
         [
             second,
             minute,
@@ -293,7 +294,7 @@ impl Mc146818 {
             day,
             month,
             year,
-            self.coded(time.century),
+            self.encode_bcd_or_binary(time.century),
         ]
     }
 
@@ -303,22 +304,22 @@ impl Mc146818 {
         let [second, minute, hour, weekday, day, month, year, century] =
             TIME_BYTES.map(|index| self.s.ram[index]);
         let time = Calendar {
-            second: self.decoded(second),
-            minute: self.decoded(minute),
+            second: self.decode_bcd_or_binary(second),
+            minute: self.decode_bcd_or_binary(minute),
             hour: self.decoded_hour(hour),
             weekday: 0,
-            day: self.decoded(day),
-            month: self.decoded(month),
-            year_of_century: self.decoded(year),
-            century: self.decoded(century),
+            day: self.decode_bcd_or_binary(day),
+            month: self.decode_bcd_or_binary(month),
+            year_of_century: self.decode_bcd_or_binary(year),
+            century: self.decode_bcd_or_binary(century),
         };
         self.s.seconds = time.to_seconds();
         let natural = Calendar::from_seconds(self.s.seconds).weekday;
-        let wanted = self.decoded(weekday).clamp(1, 7) - 1;
+        let wanted = self.decode_bcd_or_binary(weekday).clamp(1, 7) - 1;
         self.s.weekday_offset = (wanted + 7 - natural) % 7;
     }
 
-    fn coded(&self, value: u8) -> u8 {
+    fn encode_bcd_or_binary(&self, value: u8) -> u8 {
         if self.s.ram[REGISTER_B] & B_BINARY != 0 {
             value
         } else {
@@ -326,7 +327,7 @@ impl Mc146818 {
         }
     }
 
-    fn decoded(&self, raw: u8) -> u8 {
+    fn decode_bcd_or_binary(&self, raw: u8) -> u8 {
         if self.s.ram[REGISTER_B] & B_BINARY != 0 {
             return raw;
         }
@@ -335,18 +336,18 @@ impl Mc146818 {
 
     fn coded_hour(&self, hour: u8) -> u8 {
         if self.s.ram[REGISTER_B] & B_24_HOURS != 0 {
-            return self.coded(hour);
+            return self.encode_bcd_or_binary(hour);
         }
         let afternoon = if hour >= 12 { HOUR_PM } else { 0 };
-        self.coded((hour + 11) % 12 + 1) | afternoon
+        self.encode_bcd_or_binary((hour + 11) % 12 + 1) | afternoon
     }
 
     fn decoded_hour(&self, raw: u8) -> u8 {
         if self.s.ram[REGISTER_B] & B_24_HOURS != 0 {
-            return self.decoded(raw);
+            return self.decode_bcd_or_binary(raw);
         }
         let afternoon = if raw & HOUR_PM != 0 { 12 } else { 0 };
-        self.decoded(raw & !HOUR_PM) % 12 + afternoon
+        self.decode_bcd_or_binary(raw & !HOUR_PM) % 12 + afternoon
     }
 
     fn is_set(&self) -> bool {
@@ -360,7 +361,7 @@ impl Mc146818 {
 
     /// Returns the update-in-progress bit: set 244 us before the update and for 1984 us during it.
     fn is_update_in_progress(&self) -> bool {
-        let phase = signed(self.s.now) - self.s.second_began;
+        let phase = clamp_ns_to_i64(self.s.now) - self.s.second_began;
         self.divider_runs() && !self.is_set() && phase >= SECOND - UPDATE_NS
     }
 
@@ -374,7 +375,7 @@ impl Mc146818 {
     }
 
     fn advance_seconds(&mut self) {
-        let passed = (signed(self.s.now) - self.s.second_began) / SECOND;
+        let passed = (clamp_ns_to_i64(self.s.now) - self.s.second_began) / SECOND;
         if passed <= 0 {
             return;
         }
@@ -402,9 +403,9 @@ impl Mc146818 {
             let time = Calendar::from_seconds(of_day);
             if !matches(ALARM_HOUR, self.coded_hour(time.hour)) {
                 ahead += 3600 - of_day % 3600;
-            } else if !matches(ALARM_MINUTE, self.coded(time.minute)) {
+            } else if !matches(ALARM_MINUTE, self.encode_bcd_or_binary(time.minute)) {
                 ahead += 60 - of_day % 60;
-            } else if !matches(ALARM_SECOND, self.coded(time.second)) {
+            } else if !matches(ALARM_SECOND, self.encode_bcd_or_binary(time.second)) {
                 ahead += 1;
             } else {
                 return Some(ahead);
@@ -438,7 +439,7 @@ impl TryFrom<Mc146818State> for Mc146818 {
     type Error = InvalidState;
 
     fn try_from(s: Mc146818State) -> Result<Self, InvalidState> {
-        let ok = |valid, field| check(valid, "MC146818", field);
+        let ok = |valid, field| ensure_valid_field(valid, "MC146818", field);
         ok(s.index < 0x80, "index")?;
         ok(s.ram.len() == RAM_SIZE, "ram")?;
         ok(s.flags & !(PF | AF | UF) == 0, "flags")?;
@@ -456,7 +457,7 @@ impl TryFrom<Mc146818State> for Mc146818 {
     }
 }
 
-fn signed(ns: u64) -> i64 {
+fn clamp_ns_to_i64(ns: u64) -> i64 {
     i64::try_from(ns.min(LAST_NS)).expect("below LAST_NS")
 }
 

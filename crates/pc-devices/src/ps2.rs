@@ -3,7 +3,7 @@
 //! Reference: IBM PS/2 Hardware Interface Technical Reference (1988), "Keyboard" and
 //! "Auxiliary Device".
 
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// Capacity of a device's queue for the controller. Further bytes are lost.
 pub(crate) const QUEUE_SIZE: usize = 16;
@@ -71,7 +71,7 @@ impl Keyboard {
     }
 
     pub(crate) fn restore(s: KeyboardState) -> Result<Self, InvalidState> {
-        let ok = |valid, field| check(valid, "keyboard", field);
+        let ok = |valid, field| ensure_valid_field(valid, "keyboard", field);
         ok(s.queue.len() <= QUEUE_SIZE, "queue")?;
         ok((1..=3).contains(&s.scan_code_set), "scan_code_set")?;
         Ok(Self { s })
@@ -163,7 +163,7 @@ impl Mouse {
     }
 
     pub(crate) fn restore(s: MouseState) -> Result<Self, InvalidState> {
-        let ok = |valid, field| check(valid, "mouse", field);
+        let ok = |valid, field| ensure_valid_field(valid, "mouse", field);
         ok(s.queue.len() <= QUEUE_SIZE, "queue")?;
         ok(s.buttons < 8, "buttons")?;
         Ok(Self { s })
@@ -171,7 +171,7 @@ impl Mouse {
 
     /// Records a movement, and reports it if reporting is enabled and there is space for the
     /// packet.
-    pub(crate) fn moved(&mut self, dx: i16, dy: i16, buttons: u8) {
+    pub(crate) fn record_movement(&mut self, dx: i16, dy: i16, buttons: u8) {
         self.s.dx = self.s.dx.saturating_add(dx);
         self.s.dy = self.s.dy.saturating_add(dy);
         self.s.buttons = buttons & 7;

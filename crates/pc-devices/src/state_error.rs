@@ -11,7 +11,7 @@ pub struct InvalidState {
 }
 
 /// Returns `Ok` if `valid`, otherwise an error with the name of the field.
-pub(crate) fn check(
+pub(crate) fn ensure_valid_field(
     valid: bool,
     device: &'static str,
     field: &'static str,

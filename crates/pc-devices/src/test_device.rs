@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latch_truncates_wide_writes() {
+    fn write_past_the_end_of_the_latch_register_is_truncated() {
         let mut device = TestDevice::new();
         device.write(0xe2, &[1, 2, 3, 4]);
         let mut data = [0; 6];

@@ -8,7 +8,7 @@ use pc_devices::{AcpiPm, Button, I8042, I8254, I8259Pair, Mc146818, TimerWidth};
 use serde_json::{from_str, to_string};
 
 /// Converts a state to text and back.
-fn saved<S>(state: &S) -> S
+fn serde_round_trip<S>(state: &S) -> S
 where
     S: serde::Serialize + serde::de::DeserializeOwned + PartialEq + Debug,
 {
@@ -27,7 +27,7 @@ fn pic_state_keeps_irr_and_isr() {
     assert_eq!(pic.acknowledge(), 0x34);
     pic.set_line(3, true);
 
-    let mut restored = I8259Pair::try_from(saved(&pic.state())).unwrap();
+    let mut restored = I8259Pair::try_from(serde_round_trip(&pic.state())).unwrap();
     assert!(
         restored.intr(),
         "IRQ 3 is more urgent than IRQ 4 in service"
@@ -43,7 +43,7 @@ fn pit_state_round_trip_keeps_counter_phase() {
     }
     pit.advance(7_000_000);
 
-    let mut restored = I8254::try_from(saved(&pit.state())).unwrap();
+    let mut restored = I8254::try_from(serde_round_trip(&pit.state())).unwrap();
     assert_eq!(restored.next_deadline(), pit.next_deadline());
     restored.advance(500_000_000);
     pit.advance(500_000_000);
@@ -57,7 +57,7 @@ fn rtc_state_round_trip_keeps_time_and_cmos() {
     rtc.write(0x71, &[0xa5]);
     rtc.advance(1_500_000_000);
 
-    let mut restored = Mc146818::try_from(saved(&rtc.state())).unwrap();
+    let mut restored = Mc146818::try_from(serde_round_trip(&rtc.state())).unwrap();
     let mut value = [0];
     restored.read(0x71, &mut value);
     assert_eq!(value, [0xa5]);
@@ -74,7 +74,7 @@ fn i8042_state_keeps_output_queue() {
     kbc.write(0x64, &[0xaa]);
     kbc.advance(1_000_000);
 
-    let mut restored = I8042::try_from(saved(&kbc.state())).unwrap();
+    let mut restored = I8042::try_from(serde_round_trip(&kbc.state())).unwrap();
     restored.advance(2_000_000);
     let mut value = [0];
     restored.read(0x60, &mut value);
@@ -89,6 +89,6 @@ fn acpi_pm_state_round_trip_keeps_button_status() {
     pm.press(Button::Power);
     assert!(pm.sci());
 
-    let restored = AcpiPm::try_from(saved(&pm.state())).unwrap();
+    let restored = AcpiPm::try_from(serde_round_trip(&pm.state())).unwrap();
     assert!(restored.sci());
 }

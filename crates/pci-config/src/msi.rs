@@ -134,18 +134,18 @@ mod tests {
     use super::*;
     use crate::Header;
 
-    fn put(space: &mut ConfigSpace, offset: u16, value: u32) {
+    fn write_dword(space: &mut ConfigSpace, offset: u16, value: u32) {
         space.write(offset, &value.to_le_bytes());
     }
 
     #[test]
-    fn vectors_fill_the_low_bits_of_the_data() {
+    fn msi_vector_number_fills_the_low_bits_of_message_data() {
         let mut space = ConfigSpace::new(Header::default());
         let msi = Msi::add(&mut space, 4).unwrap();
         assert_eq!(msi.raise(&mut space, 1), None, "off");
-        put(&mut space, 0x44, 0xfee0_1000);
-        put(&mut space, 0x4c, 0x40);
-        put(&mut space, 0x40, 0x0021_0000);
+        write_dword(&mut space, 0x44, 0xfee0_1000);
+        write_dword(&mut space, 0x4c, 0x40);
+        write_dword(&mut space, 0x40, 0x0021_0000);
         let message = msi.raise(&mut space, 3).unwrap();
         assert_eq!(
             message,
@@ -154,13 +154,13 @@ mod tests {
                 data: 0x43
             }
         );
-        put(&mut space, 0x40, 0x0001_0000);
+        write_dword(&mut space, 0x40, 0x0001_0000);
         assert_eq!(
             msi.raise(&mut space, 3).unwrap().data,
             0x40,
             "one vector enabled"
         );
-        put(&mut space, 0x40, 0x0071_0000);
+        write_dword(&mut space, 0x40, 0x0071_0000);
         assert_eq!(
             msi.raise(&mut space, 7).unwrap().data,
             0x43,
@@ -172,8 +172,8 @@ mod tests {
     fn masked_vectors_stay_pending() {
         let mut space = ConfigSpace::new(Header::default());
         let msi = Msi::add(&mut space, 2).unwrap();
-        put(&mut space, 0x40, 0x0011_0000);
-        put(&mut space, 0x50, 0b10);
+        write_dword(&mut space, 0x40, 0x0011_0000);
+        write_dword(&mut space, 0x50, 0b10);
         assert_eq!(msi.raise(&mut space, 1), None);
         assert_eq!(space.u32(0x54), 0b10);
         assert_eq!(msi.next_unmasked(&mut space), None);
@@ -181,7 +181,7 @@ mod tests {
         Msi::add(&mut fresh, 2).unwrap();
         fresh.restore(&space.state()).unwrap();
         assert_eq!(fresh.u32(0x54), 0b10, "a pending bit survives");
-        put(&mut space, 0x50, 0);
+        write_dword(&mut space, 0x50, 0);
         assert_eq!(msi.next_unmasked(&mut space).unwrap().data, 1);
         assert_eq!(msi.next_unmasked(&mut space), None);
     }

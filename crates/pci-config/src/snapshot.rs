@@ -58,7 +58,7 @@ impl TryFrom<SerializedSpace> for ConfigSpace {
         let length = whole.bytes.len();
         let masks = [&whole.writable, &whole.clear_by_one, &whole.by_device];
         let is_length = length == SIZE || length == EXTENDED_SIZE;
-        check(
+        ensure_valid_field(
             is_length && masks.iter().all(|mask| mask.len() == length),
             "bytes",
         )?;
@@ -70,17 +70,17 @@ impl TryFrom<SerializedSpace> for ConfigSpace {
         for (index, bar) in whole.bars.iter().enumerate() {
             if let &Some((kind, size)) = bar {
                 let added = space.add_bar(index, kind, size);
-                check(added.is_ok(), "base address registers")?;
+                ensure_valid_field(added.is_ok(), "base address registers")?;
             }
         }
         if let Some(size) = whole.rom {
-            check(space.add_rom(size).is_ok(), "expansion ROM")?;
+            ensure_valid_field(space.add_rom(size).is_ok(), "expansion ROM")?;
         }
         let last_extended = whole.last_extended.map(usize::from);
         let is_list = usize::from(whole.next_capability) <= SIZE
             && (SIZE..=EXTENDED_SIZE).contains(&whole.next_extended.into())
             && last_extended.is_none_or(|at| (SIZE..length.saturating_sub(3)).contains(&at));
-        check(is_list, "capabilities")?;
+        ensure_valid_field(is_list, "capabilities")?;
         // A BAR's read-only bits encode its type and size, so they must match.
         let (registers, rom) = if is_bridge { (2, BRIDGE_ROM) } else { (6, ROM) };
         let mut addresses = (BAR_0..BAR_0 + 4 * registers).chain(rom..rom + 4);
@@ -88,9 +88,9 @@ impl TryFrom<SerializedSpace> for ConfigSpace {
             let fixed = !space.writable[at];
             whole.writable[at] == !fixed && (whole.bytes[at] ^ space.bytes[at]) & fixed == 0
         });
-        check(are_right, "addresses")?;
+        ensure_valid_field(are_right, "addresses")?;
         let is_register = whole.reset_by.is_none_or(|(at, _)| at < u8::MAX);
-        check(is_register, "reset register")?;
+        ensure_valid_field(is_register, "reset register")?;
         space.bytes = whole.bytes;
         space.writable = whole.writable;
         space.clear_by_one = whole.clear_by_one;
@@ -105,6 +105,6 @@ impl TryFrom<SerializedSpace> for ConfigSpace {
     }
 }
 
-fn check(holds: bool, part: &'static str) -> Result<(), Invalid> {
+fn ensure_valid_field(holds: bool, part: &'static str) -> Result<(), Invalid> {
     if holds { Ok(()) } else { Err(Invalid(part)) }
 }

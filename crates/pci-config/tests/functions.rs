@@ -153,7 +153,7 @@ fn bridge_forwards_programmed_ranges() {
 }
 
 #[test]
-fn bar_moves_ignore_size_probes() {
+fn bar_size_probe_is_not_reported_as_a_relocation() {
     let mut space = ConfigSpace::new(Header::default());
     space.add_bar(0, MEMORY, 0x1000).unwrap();
     space

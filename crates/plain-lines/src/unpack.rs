@@ -74,7 +74,7 @@ impl<R> fmt::Debug for Unpacked<R> {
 }
 
 fn open<R: Read + Send + 'static>(mut from: R) -> io::Result<State<R>> {
-    let head = head(&mut from)?;
+    let head = read_leading_bytes(&mut from)?;
     let is_gzip = head.starts_with(&[0x1f, 0x8b, 8]);
     let (is_xz, is_zstd) = (head == XZ, head.starts_with(&ZSTD));
     let whole: Reader = Box::new(Cursor::new(head).chain(from));
@@ -90,7 +90,7 @@ fn open<R: Read + Send + 'static>(mut from: R) -> io::Result<State<R>> {
 }
 
 /// Reads enough leading bytes to detect the format.
-fn head(from: &mut impl Read) -> io::Result<Vec<u8>> {
+fn read_leading_bytes(from: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     from.take(XZ.len() as u64).read_to_end(&mut head)?;
     Ok(head)
@@ -100,7 +100,7 @@ fn next_frame(from: Option<Reader>) -> io::Result<Frame> {
     let Some(mut from) = from else {
         return Ok(None);
     };
-    let head = head(&mut from)?;
+    let head = read_leading_bytes(&mut from)?;
     if head.is_empty() {
         return Ok(None);
     }

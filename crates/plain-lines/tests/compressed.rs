@@ -4,7 +4,7 @@ use std::io::{self, Cursor, Read, Write};
 
 use plain_lines::{TextError, Unpacked, decode_lossy};
 
-fn unpacked(bytes: &[u8]) -> io::Result<String> {
+fn unpack_to_string(bytes: &[u8]) -> io::Result<String> {
     let mut text = String::new();
     Unpacked::new(Cursor::new(bytes.to_vec())).read_to_string(&mut text)?;
     Ok(text)
@@ -31,15 +31,15 @@ fn xz(text: &str) -> Vec<u8> {
 fn multi_member_archive_is_read_fully() {
     let text = "a line of a log\n".repeat(10_000);
     for pack in [gzip, xz, zstd, |text: &str| text.as_bytes().to_vec()] {
-        assert_eq!(unpacked(&pack(&text)).unwrap(), text);
+        assert_eq!(unpack_to_string(&pack(&text)).unwrap(), text);
         assert_eq!(
-            unpacked(&[pack(&text), pack("more\n")].concat()).unwrap(),
+            unpack_to_string(&[pack(&text), pack("more\n")].concat()).unwrap(),
             text.clone() + "more\n"
         );
-        assert_eq!(unpacked(&pack("")).unwrap(), "");
+        assert_eq!(unpack_to_string(&pack("")).unwrap(), "");
     }
     for short in ["", "a", "abc"] {
-        assert_eq!(unpacked(short.as_bytes()).unwrap(), short);
+        assert_eq!(unpack_to_string(short.as_bytes()).unwrap(), short);
     }
 }
 
@@ -49,7 +49,7 @@ fn truncated_archive_is_an_error() {
         .map(|number| format!("line {number}\n"))
         .collect();
     for packed in [gzip(&text), xz(&text), zstd(&text)] {
-        unpacked(&packed[..packed.len() / 2]).expect_err("half of it");
+        unpack_to_string(&packed[..packed.len() / 2]).expect_err("half of it");
     }
 }
 

@@ -67,7 +67,7 @@ fn line_decoding_matches_whole_text() {
 }
 
 #[test]
-fn growing_file_may_complete_line_ending() {
+fn trailing_carriage_return_in_growing_file_may_be_start_of_crlf() {
     let bar = b"10 %\r20 %\r";
     assert!(Format::of_growing(bar).unwrap().is_plain());
     assert!(!Format::of(bar).unwrap().is_plain());
@@ -133,7 +133,7 @@ fn only_line_ending_is_stripped() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_text_or_an_error(bytes: Vec<u8>) {
+    fn arbitrary_bytes_decode_to_text_or_an_error_without_panic(bytes: Vec<u8>) {
         if let (Ok(lines), Ok(whole)) = (by_lines(&bytes), decode(&bytes)) {
             // CR line endings in UTF-16 are supported only when decoding a whole text.
             let whole = whole.replace('\r', "");

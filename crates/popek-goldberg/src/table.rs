@@ -200,7 +200,7 @@ mod tests {
     use super::*;
     use iced_x86::{Decoder, DecoderOptions};
 
-    fn classified(bits: u32, bytes: &[u8]) -> Option<Group> {
+    fn classify_bytes(bits: u32, bytes: &[u8]) -> Option<Group> {
         let mut decoder = Decoder::new(bits, bytes, DecoderOptions::NONE);
         classify(&decoder.decode()).map(|entry| entry.group)
     }
@@ -208,18 +208,21 @@ mod tests {
     #[test]
     fn mnemonic_forms_are_distinguished() {
         // mov eax, ebx; mov ax, ds; mov eax, cr0
-        assert_eq!(classified(32, &[0x89, 0xd8]), None);
-        assert_eq!(classified(32, &[0x8c, 0xd8]), Some(Group::Segments));
-        assert_eq!(classified(32, &[0x0f, 0x20, 0xc0]), Some(Group::Privileged));
-        // call near; call far
-        assert_eq!(classified(32, &[0xe8, 0, 0, 0, 0]), None);
+        assert_eq!(classify_bytes(32, &[0x89, 0xd8]), None);
+        assert_eq!(classify_bytes(32, &[0x8c, 0xd8]), Some(Group::Segments));
         assert_eq!(
-            classified(32, &[0x9a, 0, 0, 0, 0, 8, 0]),
+            classify_bytes(32, &[0x0f, 0x20, 0xc0]),
+            Some(Group::Privileged)
+        );
+        // call near; call far
+        assert_eq!(classify_bytes(32, &[0xe8, 0, 0, 0, 0]), None);
+        assert_eq!(
+            classify_bytes(32, &[0x9a, 0, 0, 0, 0, 8, 0]),
             Some(Group::Gates)
         );
         // push eax; push ds
-        assert_eq!(classified(32, &[0x50]), None);
-        assert_eq!(classified(32, &[0x1e]), Some(Group::Segments));
+        assert_eq!(classify_bytes(32, &[0x50]), None);
+        assert_eq!(classify_bytes(32, &[0x1e]), Some(Group::Segments));
     }
 
     #[test]

@@ -63,7 +63,7 @@ impl Balloon {
     }
 
     /// Guest memory outside the balloon, in bytes.
-    pub(crate) fn actual(&self) -> Option<u64> {
+    pub(crate) fn actual_guest_bytes(&self) -> Option<u64> {
         let state = self.state();
         let state = state.as_ref()?;
         Some(state.memory.saturating_sub(state.actual))

@@ -48,12 +48,12 @@ pub(crate) enum Address {
 
 impl Default for ChardevConfig {
     fn default() -> Self {
-        Self::to(Backend::Stdio)
+        Self::for_backend(Backend::Stdio)
     }
 }
 
 impl ChardevConfig {
-    pub(crate) fn to(to: Backend) -> Self {
+    pub(crate) fn for_backend(to: Backend) -> Self {
         Self {
             to,
             log: None,
@@ -77,7 +77,9 @@ impl ChardevConfig {
                     }
                     (None, None) => {
                         let number = properties.get("fd");
-                        Address::inherited(number.context("it needs a path, a port or an fd")?)?
+                        Address::parse_inherited_fd(
+                            number.context("it needs a path, a port or an fd")?,
+                        )?
                     }
                 };
                 Backend::Socket(Socket::new(address, properties))
@@ -118,12 +120,12 @@ impl ChardevConfig {
             "tcp" => socket(|properties| Address::Tcp(properties.first.clone())),
             _ => bail!("expected stdio, file:, pipe:, unix:, tcp:, null or none"),
         };
-        Ok(Self::to(to))
+        Ok(Self::for_backend(to))
     }
 }
 
 impl Address {
-    pub(crate) fn inherited(number: &str) -> Result<Self> {
+    pub(crate) fn parse_inherited_fd(number: &str) -> Result<Self> {
         let parsed = number.parse().ok().filter(|number| *number >= 0);
         let parsed = parsed.with_context(|| format!("{number} is not a file descriptor"))?;
         Ok(Self::Inherited(parsed))

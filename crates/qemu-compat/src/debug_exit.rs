@@ -17,7 +17,9 @@ pub struct DebugExit {
 impl DebugExit {
     pub(crate) fn new(properties: &Properties) -> Result<Self> {
         let number = |name: &str, default| match properties.get(name) {
-            Some(text) => number(text).with_context(|| format!("{name}={text}: not a port number")),
+            Some(text) => {
+                parse_c_integer(text).with_context(|| format!("{name}={text}: not a port number"))
+            }
             None => Ok(default),
         };
         Ok(Self {
@@ -29,7 +31,7 @@ impl DebugExit {
 }
 
 /// Parses a C integer literal: hexadecimal after `0x`, octal after `0`.
-fn number(text: &str) -> Option<u16> {
+fn parse_c_integer(text: &str) -> Option<u16> {
     let (digits, base) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
         Some(digits) => (digits, 16),
         None if text.len() > 1 && text.starts_with('0') => (&text[1..], 8),

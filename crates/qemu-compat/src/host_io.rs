@@ -130,7 +130,7 @@ pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
             open(&to).with_context(named)?,
         ));
     }
-    let both = match inherited(path) {
+    let both = match duplicate_inherited_fd(path) {
         Some(file) => file,
         None => OpenOptions::new().read(true).write(true).open(path),
     };
@@ -141,7 +141,7 @@ pub(crate) fn pipe(path: &Path) -> Result<(File, File)> {
 
 /// Creates or truncates a file. An inherited descriptor is not truncated.
 pub(crate) fn open_output(path: &Path) -> Result<File> {
-    let file = match inherited(path) {
+    let file = match duplicate_inherited_fd(path) {
         Some(file) => file,
         None => File::create(path),
     };
@@ -150,7 +150,7 @@ pub(crate) fn open_output(path: &Path) -> Result<File> {
 
 /// Duplicates the descriptor behind a path such as `/dev/fd/3`. Reopening would lose the file
 /// offset, and fails for sockets.
-fn inherited(path: &Path) -> Option<io::Result<File>> {
+fn duplicate_inherited_fd(path: &Path) -> Option<io::Result<File>> {
     let path = path.to_str()?;
     let number = match path {
         "/dev/stdin" => 0,

@@ -26,8 +26,8 @@ impl Keys {
         if queue.len() > QUEUE_MAX {
             return Err("the guest does not read its keyboard".to_owned());
         }
-        queue.extend(codes.iter().map(|code| bytes(*code, true)));
-        queue.extend(codes.iter().rev().map(|code| bytes(*code, false)));
+        queue.extend(codes.iter().map(|code| scancode_bytes(*code, true)));
+        queue.extend(codes.iter().rev().map(|code| scancode_bytes(*code, false)));
         Ok(())
     }
 
@@ -65,7 +65,7 @@ fn scan_code(name: &str) -> Option<u16> {
     u16::from_str_radix(found?, 16).ok()
 }
 
-fn bytes(code: u16, is_pressed: bool) -> Vec<u8> {
+fn scancode_bytes(code: u16, is_pressed: bool) -> Vec<u8> {
     let [first, last] = code.to_be_bytes();
     let mut bytes = Vec::new();
     if first != 0 {
@@ -100,7 +100,9 @@ mod tests {
 
     #[test]
     fn keys_have_make_and_break_codes() {
-        let code = |name| scan_code(name).map(|code| (bytes(code, true), bytes(code, false)));
+        let code = |name| {
+            scan_code(name).map(|code| (scancode_bytes(code, true), scancode_bytes(code, false)))
+        };
         assert_eq!(code("a"), Some((vec![0x1c], vec![0xf0, 0x1c])));
         assert_eq!(code("F1"), Some((vec![0x05], vec![0xf0, 0x05])));
         let delete = (vec![0xe0, 0x71], vec![0xe0, 0xf0, 0x71]);

@@ -74,7 +74,7 @@ impl Monitors {
             is_server: true,
             waits: false,
         });
-        Ok(self.add(MonitorMode::Qmp, &ChardevConfig::to(to))?)
+        Ok(self.add(MonitorMode::Qmp, &ChardevConfig::for_backend(to))?)
     }
 
     fn add(&mut self, mode: MonitorMode, stream: &ChardevConfig) -> Result<()> {
@@ -186,7 +186,9 @@ fn balloon_command(
 ) -> Result<Value, (&'static str, &'static str)> {
     let number = |name: &str, text| arguments[name].as_u64().ok_or(("GenericError", text));
     let response = match (name, arguments["property"].as_str()) {
-        ("query-balloon", _) => balloon.actual().map(|actual| json!({"actual": actual})),
+        ("query-balloon", _) => balloon
+            .actual_guest_bytes()
+            .map(|actual| json!({"actual": actual})),
         ("balloon", _) => {
             let wanted = number("value", "Parameter 'value' expects a size in bytes")?;
             balloon.set(wanted).map(|()| json!({}))
@@ -210,7 +212,7 @@ fn balloon_command(
 fn screendump(screendumps: &Screendumps, arguments: &Value) -> Result<(), String> {
     let file = arguments["filename"].as_str();
     let file = file.ok_or("Parameter 'filename' is missing")?;
-    let format = Format::of(arguments["format"].as_str().unwrap_or("ppm"));
+    let format = Format::from_name(arguments["format"].as_str().unwrap_or("ppm"));
     let format = format.ok_or("Parameter 'format' must be ppm or png")?;
     screendumps.request(Path::new(file), format)
 }
@@ -242,7 +244,7 @@ fn serve_hmp(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<
                 return Ok(());
             }
             "info status" => "VM status: running\r\n".to_owned(),
-            "info balloon" => match shared.balloon.actual() {
+            "info balloon" => match shared.balloon.actual_guest_bytes() {
                 Some(actual) => format!("balloon: actual={}\r\n", actual >> 20),
                 None => NO_BALLOON.to_owned(),
             },

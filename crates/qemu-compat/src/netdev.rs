@@ -56,7 +56,7 @@ impl SocketNetdev {
                     .into(),
             ),
             "inet" => Address::Tcp(format!("{}:{}", value("addr.host")?, value("addr.port")?)),
-            "fd" => Address::inherited(value("addr.str")?)?,
+            "fd" => Address::parse_inherited_fd(value("addr.str")?)?,
             other => bail!("addr.type={other}: it must be unix, inet or fd"),
         };
         let number = |name| {
@@ -84,7 +84,9 @@ impl SocketNetdev {
         match ["listen", "connect", "fd"].map(|name| properties.get(name)) {
             [Some(at), None, None] => Ok(Self::new(tcp(at), true)),
             [None, Some(to), None] => Ok(Self::new(tcp(to), false)),
-            [None, None, Some(number)] => Ok(Self::new(Address::inherited(number)?, false)),
+            [None, None, Some(number)] => {
+                Ok(Self::new(Address::parse_inherited_fd(number)?, false))
+            }
             _ => bail!("it needs one of listen, connect and fd"),
         }
     }

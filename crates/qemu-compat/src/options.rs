@@ -97,7 +97,7 @@ fn parse_options(line: &[OsString]) -> Result<Action> {
                 continue;
             }
             _ if !VALUES.split(' ').any(|known| known == name) => {
-                bail!("option -{name} {}", help::remedy(name))
+                bail!("option -{name} {}", help::unsupported_option_advice(name))
             }
             _ => {}
         }
@@ -203,14 +203,14 @@ impl Parser {
             "hda" | "hdb" | "hdc" | "hdd" => {
                 let index = name.as_bytes()[2] - b'a';
                 let index = index.to_string();
-                self.drive(&Properties::of(&[
+                self.drive(&Properties::from_pairs(&[
                     ("file", value),
                     ("index", index.as_ref()),
                 ]))?;
             }
             "cdrom" => {
                 let (index, media) = ("2".as_ref(), "cdrom".as_ref());
-                self.drive(&Properties::of(&[
+                self.drive(&Properties::from_pairs(&[
                     ("file", value),
                     ("index", index),
                     ("media", media),
@@ -225,7 +225,7 @@ impl Parser {
                 let port = port.and_then(|port| port.parse().ok());
                 self.vm.gdb_port = Some(port.context("it must be tcp::PORT")?);
             }
-            "sandbox" => self.vm.sandbox = Sandbox::of(&properties)?,
+            "sandbox" => self.vm.sandbox = Sandbox::from_properties(&properties)?,
             // Deferred, because a device may precede its backend.
             "device" => self.devices.push(text.into_owned()),
             "net" | "nic" | "netdev" => self.network(name, &properties)?,
@@ -285,11 +285,11 @@ impl Parser {
         }
         if self.serials.is_empty() {
             return match self.has_no_display {
-                _ if self.has_no_defaults => Ok(vec![ChardevConfig::to(Backend::Null)]),
+                _ if self.has_no_defaults => Ok(vec![ChardevConfig::for_backend(Backend::Null)]),
                 false => bail!("there is no graphical display: add -nographic or -serial stdio"),
                 true => Ok(vec![ChardevConfig {
                     is_multiplexed: self.is_shared,
-                    ..ChardevConfig::to(Backend::Stdio)
+                    ..ChardevConfig::for_backend(Backend::Stdio)
                 }]),
             };
         }

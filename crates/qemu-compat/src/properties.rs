@@ -21,7 +21,7 @@ struct Value {
 
 impl Properties {
     pub(crate) fn new(text: impl AsRef<OsStr>) -> Self {
-        let mut words = words(text.as_ref()).into_iter();
+        let mut words = split_at_commas(text.as_ref()).into_iter();
         let first = words.next().unwrap_or_default();
         let mut properties = Self {
             first: String::new(),
@@ -44,7 +44,7 @@ impl Properties {
     }
 
     /// Builds a list from names and values.
-    pub(crate) fn of(all: &[(&str, &OsStr)]) -> Self {
+    pub(crate) fn from_pairs(all: &[(&str, &OsStr)]) -> Self {
         let mut properties = Self::new("");
         for (name, value) in all {
             properties.add(name.as_ref(), value);
@@ -61,7 +61,7 @@ impl Properties {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.all(name).next()
+        self.text_values(name).next()
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
@@ -77,7 +77,7 @@ impl Properties {
         self.first_path.as_ref()
     }
 
-    pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn text_values(&self, name: &str) -> impl Iterator<Item = &str> {
         self.values(name).map(|value| value.text.as_str())
     }
 
@@ -95,7 +95,7 @@ impl Properties {
     }
 }
 
-fn words(text: &OsStr) -> Vec<OsString> {
+fn split_at_commas(text: &OsStr) -> Vec<OsString> {
     let mut words = vec![Vec::new()];
     let mut bytes = text.as_bytes().iter().peekable();
     while let Some(&byte) = bytes.next() {
@@ -121,7 +121,7 @@ mod tests {
         assert!(properties.is_on("readonly", false) && properties.is_on("other", true));
         let nameless = Properties::new("id=a,id=b");
         assert_eq!(nameless.first, "");
-        assert_eq!(nameless.all("id").collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(nameless.text_values("id").collect::<Vec<_>>(), ["a", "b"]);
     }
 
     #[test]

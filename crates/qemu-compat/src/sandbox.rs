@@ -18,7 +18,7 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// `None` for `-sandbox off`.
-    pub(crate) fn of(properties: &Properties) -> Result<Option<Self>> {
+    pub(crate) fn from_properties(properties: &Properties) -> Result<Option<Self>> {
         if let Some(name) = properties.names().find(|name| !NAMES.contains(name)) {
             bail!("there is no {name}; there are {}", NAMES.join(", "));
         }
@@ -168,9 +168,9 @@ mod tests {
     use super::*;
 
     /// Whether a filtered thread can spawn programs, and set its affinity.
-    fn allowed(line: &'static str) -> (bool, bool) {
+    fn can_spawn_and_set_affinity(line: &'static str) -> (bool, bool) {
         let filtered = thread::spawn(move || {
-            Sandbox::of(&Properties::new(line))
+            Sandbox::from_properties(&Properties::new(line))
                 .unwrap()
                 .unwrap()
                 .enter()
@@ -186,10 +186,16 @@ mod tests {
 
     #[test]
     fn sandbox_denies_each_requested_syscall_group() {
-        assert_eq!(allowed("on"), (true, true));
-        assert_eq!(allowed("on,spawn=deny"), (false, true));
-        assert_eq!(allowed("on,resourcecontrol=deny"), (true, false));
-        assert_eq!(Sandbox::of(&Properties::new("off")).unwrap(), None);
+        assert_eq!(can_spawn_and_set_affinity("on"), (true, true));
+        assert_eq!(can_spawn_and_set_affinity("on,spawn=deny"), (false, true));
+        assert_eq!(
+            can_spawn_and_set_affinity("on,resourcecontrol=deny"),
+            (true, false)
+        );
+        assert_eq!(
+            Sandbox::from_properties(&Properties::new("off")).unwrap(),
+            None
+        );
     }
 
     /// Imitates a container's seccomp profile.

@@ -27,7 +27,7 @@ struct PendingDump {
 }
 
 impl Format {
-    pub(crate) fn of(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         match name {
             "ppm" => Some(Self::Ppm),
             "png" => Some(Self::Png),

@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_delays_conflicting_writer_first() {
+    fn schedule_plan_first_delays_the_writer_of_a_conflicting_access() {
         let accesses = [
             access(0, 0x10, 0x1000, true, [50, 70]),
             access(0, 0x14, 0x2000, false, [51, 70]),

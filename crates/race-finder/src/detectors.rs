@@ -246,7 +246,7 @@ impl Detectors {
     /// Returns the detectors' state at this moment, for runs that continue from it.
     pub(crate) fn snapshot(&self) -> DetectorState {
         DetectorState {
-            freed: self.state.freed.latest(),
+            freed: self.state.freed.most_recently_freed(),
             bounds: self.state.bounds.clone(),
         }
     }

@@ -197,13 +197,17 @@ impl Finding {
             } => {
                 let verb = if *write { "written" } else { "read" };
                 let location = match offset.checked_sub_unsigned(*size) {
-                    _ if *offset < 0 => format!("{} before", bytes(offset.unsigned_abs())),
+                    _ if *offset < 0 => {
+                        format!("{} before", format_byte_count(offset.unsigned_abs()))
+                    }
                     Some(0) | None => "right behind".to_owned(),
-                    Some(distance) => format!("{} behind", bytes(distance.unsigned_abs())),
+                    Some(distance) => {
+                        format!("{} behind", format_byte_count(distance.unsigned_abs()))
+                    }
                 };
                 format!(
                     "memory is {verb} out of bounds: {location} an object of {}",
-                    bytes(*size)
+                    format_byte_count(*size)
                 )
             }
             Fault::DataRace {
@@ -215,18 +219,18 @@ impl Finding {
             } => match (is_lost, writes) {
                 (true, _) => format!(
                     "an update of {} is lost: {initial:#x} was read, another processor wrote {intermediate:#x}, and {now:#x} is written over it",
-                    bytes(*length)
+                    format_byte_count(*length)
                 ),
                 (false, [false, _]) => format!(
                     "{} change while they are read: {initial:#x} becomes {intermediate:#x}",
-                    bytes(*length)
+                    format_byte_count(*length)
                 ),
                 (false, [true, _]) => format!(
                     "{} change while another processor accesses them: {intermediate:#x} becomes {now:#x}",
-                    bytes(*length)
+                    format_byte_count(*length)
                 ),
             },
-            Fault::DoubleFree { size } => format!("{} are freed twice", bytes(*size)),
+            Fault::DoubleFree { size } => format!("{} are freed twice", format_byte_count(*size)),
             Fault::Lockup { processors: 1 } => {
                 "a processor waits for ever, as for a lock that it has itself".to_owned()
             }
@@ -262,7 +266,7 @@ impl Finding {
     }
 }
 
-fn bytes(count: u64) -> String {
+fn format_byte_count(count: u64) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} byte{plural}")
 }

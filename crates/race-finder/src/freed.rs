@@ -69,7 +69,7 @@ impl FreedMemory {
 
     /// Returns a copy that holds only the most recently freed objects. A use after free usually
     /// comes soon after the free, and each watched object slows the guest down.
-    pub(crate) fn latest(&self) -> Self {
+    pub(crate) fn most_recently_freed(&self) -> Self {
         let old = self.objects.len().saturating_sub(OBJECTS_PER_CHECKPOINT);
         Self {
             objects: self.objects[old..].to_vec(),

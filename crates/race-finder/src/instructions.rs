@@ -43,7 +43,7 @@ impl MemoryInstructions {
         Self(all)
     }
 
-    pub(crate) fn at(&self, address: u64) -> Option<&Operand> {
+    pub(crate) fn operand_at(&self, address: u64) -> Option<&Operand> {
         self.0.get(&address)
     }
 
@@ -126,7 +126,7 @@ pub(crate) fn was_atomic(cpu: &Cpu, symbols: &Symbols, address: u64) -> bool {
 /// Returns the addresses at which execution can continue after the instruction at `address`.
 /// Returns `None` if the instruction writes memory, or transfers control other than by a direct
 /// jump.
-pub(crate) fn successors(cpu: &Cpu, address: u64) -> Option<Vec<u64>> {
+pub(crate) fn next_instruction_addresses(cpu: &Cpu, address: u64) -> Option<Vec<u64>> {
     let mut bytes = [0; 15];
     let read = cpu.read_linear(address, &mut bytes);
     let mut decoder = Decoder::with_ip(64, &bytes[..read], address, DecoderOptions::NONE);

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shrunk_set_is_minimal() {
+    fn shrinking_returns_a_minimal_failing_subset() {
         // 9 is necessary as long as 3 is present.
         let predicate =
             |subset: &[u32]| subset.contains(&5) && (!subset.contains(&3) || subset.contains(&9));

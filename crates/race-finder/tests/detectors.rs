@@ -74,7 +74,7 @@ fn use_after_free_is_detected_until_reallocation() {
 
 /// A page holds many objects, and its next owner clears the whole page with a single `memset`.
 #[test]
-fn bulk_clear_marks_objects_reallocated() {
+fn memset_over_freed_objects_marks_them_as_reallocated() {
     const REALLOCATE: u64 = KSIZE + 64;
     let next = |cleared: u32| {
         after_free_with(
@@ -191,7 +191,7 @@ fn stack_trace_handles_tail_calls() {
 }
 
 #[test]
-fn word_overread_and_ksize_are_allowed() {
+fn word_sized_overread_and_access_after_ksize_are_not_reported() {
     let by_words = after_allocation(|a| a.mov(rcx, qword_ptr(rax + 36)).unwrap());
     assert!(matches!(by_words, RunOutcome::Ended(_)), "{by_words:?}");
     let all = after_allocation(|a| {

@@ -90,7 +90,7 @@ fn report(used: u64, freed: u64, module: &Module<'_>) -> Report {
 }
 
 /// Applies a patch with git and compiles the result.
-fn patched(patch: &str, source: &str) -> String {
+fn apply_and_compile_patch(patch: &str, source: &str) -> String {
     let directory = tempfile::tempdir().unwrap();
     let write = |name, text| std::fs::write(directory.path().join(name), text).unwrap();
     write("mine.c", source);
@@ -121,7 +121,7 @@ fn patched(patch: &str, source: &str) -> String {
 
 #[test]
 #[ignore = "system test"]
-fn patch_delays_before_use_and_after_free() {
+fn generated_patch_inserts_delays_before_use_and_after_free() {
     test_support::require!(program "git");
     test_support::require!(program "cc");
     let windows = SOURCE.replace('\n', "\r\n");
@@ -166,7 +166,7 @@ fn patch_delays_before_use_and_after_free() {
             "{text}"
         );
         assert!(text.ends_with(patch));
-        let text = patched(patch, source);
+        let text = apply_and_compile_patch(patch, source);
         assert!(text.contains(expected), "{text}");
     }
 }

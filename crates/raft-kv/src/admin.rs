@@ -176,7 +176,7 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
         node: id,
         address: address.to_owned(),
     })?;
-    change(to, |voters, learners| {
+    change_membership(to, |voters, learners| {
         if !voters.contains(&id) {
             learners.insert(id);
         }
@@ -187,7 +187,7 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
              and add it again, or remove it"
         )
     })?;
-    change(to, |voters, learners| {
+    change_membership(to, |voters, learners| {
         learners.remove(&id);
         voters.insert(id);
     })
@@ -260,7 +260,7 @@ fn remove(to: &ClientArgs, id: u64) -> Result<()> {
         voters.contains(&id) || learners.contains(&id),
         "server {id} is no member; members are {members}"
     );
-    change(to, |voters, learners| {
+    change_membership(to, |voters, learners| {
         voters.remove(&id);
         learners.remove(&id);
     })
@@ -268,7 +268,10 @@ fn remove(to: &ClientArgs, id: u64) -> Result<()> {
 
 /// Applies `change` to the leader's current voters and learners, until it has no further effect and
 /// joint consensus has ended. So it is repeated after a concurrent change or an election.
-fn change(to: &ClientArgs, change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>)) -> Result<()> {
+fn change_membership(
+    to: &ClientArgs,
+    change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>),
+) -> Result<()> {
     let deadline = Instant::now() + Duration::from_millis(to.timeout);
     loop {
         let is_late = Instant::now() >= deadline;

@@ -72,8 +72,8 @@ struct HistoryClient<'a> {
 impl HistoryClient<'_> {
     fn step(&mut self, step: u64) {
         let new = format!("{}{}.{step}", self.args.prefix, self.number);
-        let key = self.below(self.args.keys);
-        let answer = match (self.below(8), self.read.take()) {
+        let key = self.random_below(self.args.keys);
+        let answer = match (self.random_below(8), self.read.take()) {
             (0, Some((key, old))) => self.swap(key, &old, &new),
             (0..=3, _) => self.write(key, &new),
             (kind, _) => self.read(key, kind),
@@ -120,7 +120,7 @@ impl HistoryClient<'_> {
         }
     }
 
-    fn below(&mut self, limit: u64) -> u64 {
+    fn random_below(&mut self, limit: u64) -> u64 {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005);
         self.random = self.random.wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) % limit

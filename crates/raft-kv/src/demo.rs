@@ -112,7 +112,7 @@ impl Demo {
         for id in 1..=self.first {
             self.servers.start(id, self.first)?;
         }
-        self.until("a leader", |all| leader(all).is_some())?;
+        self.wait_for_statuses("a leader", |all| leader(all).is_some())?;
         let load = Load::start(&self.client_args(), self.stale)?;
         self.run_load(&load)?;
         self.kill_and_corrupt(&load)?;
@@ -128,7 +128,7 @@ impl Demo {
         let victim = self.leader()?;
         self.servers.kill(victim)?;
         self.log_event(&format!("server {victim}, the leader, was killed"));
-        let term = self.until("another leader", |all| leader(all).is_some())?;
+        let term = self.wait_for_statuses("another leader", |all| leader(all).is_some())?;
         let next = leader(&term).map_or(0, |status| status.node);
         self.log_event(&format!("server {next} leads"));
         self.run_load(load)?;
@@ -137,7 +137,7 @@ impl Demo {
             "a bit was flipped in entry {entry} of server {victim}'s log, and it was started again"
         ));
         self.servers.start(victim, self.first)?;
-        let all = self.until("the log's repair", |all| {
+        let all = self.wait_for_statuses("the log's repair", |all| {
             let repaired =
                 |status: &&Status| status.node == victim && status.lost.is_some() && status.whole;
             let found = all.iter().find(repaired);
@@ -157,9 +157,9 @@ impl Demo {
     fn partition_leader(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.put("first")?;
-        self.cut(victim, true)?;
+        self.set_partitioned(victim, true)?;
         self.log_event(&format!("server {victim}, the leader, was cut off"));
-        self.until("another leader", |all| {
+        self.wait_for_statuses("another leader", |all| {
             leader(all).is_some_and(|status| status.node != victim)
         })?;
         self.put("second")?;
@@ -175,9 +175,9 @@ impl Demo {
         );
         self.log_event("cut off, it still tells the old value to who asks for a stale one, and nothing to others");
         self.run_load(load)?;
-        self.cut(victim, false)?;
+        self.set_partitioned(victim, false)?;
         self.log_event(&format!("server {victim} is back"));
-        self.until("the server to catch up", |all| {
+        self.wait_for_statuses("the server to catch up", |all| {
             let Some(leader) = leader(all) else {
                 return false;
             };
@@ -205,13 +205,13 @@ impl Demo {
         self.members.remove(&old);
         self.servers.kill(old)?;
         self.log_event(&format!("server {old}, the leader, was removed"));
-        self.until("another leader", |all| leader(all).is_some())?;
+        self.wait_for_statuses("another leader", |all| leader(all).is_some())?;
         self.run_load(load)
     }
 
     /// Checks that all servers reach the same applied index and the same values.
     fn check_convergence(&mut self) -> Result<()> {
-        let all = self.until("the same log everywhere", |all| {
+        let all = self.wait_for_statuses("the same log everywhere", |all| {
             let same = all.windows(2).all(|two| two[0].applied == two[1].applied);
             same && all
                 .iter()
@@ -294,13 +294,13 @@ impl Demo {
     }
 
     fn statuses(&mut self) -> Result<Vec<Status>> {
-        let stopped = self.servers.stopped();
+        let stopped = self.servers.exited_ids();
         ensure!(
             stopped.is_empty(),
             "servers {stopped:?} have exited unexpectedly"
         );
         let mut all = Vec::new();
-        for id in self.servers.running() {
+        for id in self.servers.running_ids() {
             let mut client = self.client_of(id, Duration::from_millis(200))?;
             all.extend(client.status().ok());
         }
@@ -308,7 +308,11 @@ impl Demo {
         Ok(all)
     }
 
-    fn until(&mut self, what: &str, wanted: impl Fn(&[Status]) -> bool) -> Result<Vec<Status>> {
+    fn wait_for_statuses(
+        &mut self,
+        what: &str,
+        wanted: impl Fn(&[Status]) -> bool,
+    ) -> Result<Vec<Status>> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let all = self.statuses()?;
@@ -329,14 +333,14 @@ impl Demo {
         let end = Instant::now() + self.phase / 2;
         let answered = || load.answered.load(std::sync::atomic::Ordering::Relaxed);
         let before = answered();
-        self.until("50 responses to clients", |_| {
+        self.wait_for_statuses("50 responses to clients", |_| {
             Instant::now() >= end && answered() >= before + 50
         })?;
         Ok(())
     }
 
     fn leader(&mut self) -> Result<u64> {
-        let all = self.until("a leader", |all| leader(all).is_some())?;
+        let all = self.wait_for_statuses("a leader", |all| leader(all).is_some())?;
         leader(&all)
             .map(|status| status.node)
             .context("the cluster has no leader")
@@ -351,7 +355,7 @@ impl Demo {
         Ok(())
     }
 
-    fn cut(&self, victim: u64, cut: bool) -> Result<()> {
+    fn set_partitioned(&self, victim: u64, cut: bool) -> Result<()> {
         if self.servers.set_link(victim, !cut)? {
             return Ok(());
         }

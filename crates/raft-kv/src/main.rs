@@ -269,7 +269,7 @@ fn run(action: Action) -> Result<ExitCode> {
             Err(error) => return Ok(report_failed_request(&error)),
         },
         Action::Put { key, value, to } => {
-            let (key, value) = (key.as_bytes(), &value_of(value)?);
+            let (key, value) = (key.as_bytes(), &read_value_argument(value)?);
             write(&to, Operation::Put { key, value })?;
         }
         Action::Delete { key, to } => {
@@ -277,7 +277,7 @@ fn run(action: Action) -> Result<ExitCode> {
             write(&to, Operation::Delete { key })?;
         }
         Action::Append { key, value, to } => {
-            let (key, value) = (key.as_bytes(), &value_of(value)?);
+            let (key, value) = (key.as_bytes(), &read_value_argument(value)?);
             write(&to, Operation::Append { key, value })?;
         }
         Action::Cas {
@@ -289,7 +289,7 @@ fn run(action: Action) -> Result<ExitCode> {
             let operation = Operation::CompareAndSet {
                 key: key.as_bytes(),
                 expected: expect.as_ref().map(|it| it.as_bytes()),
-                value: &value_of(value)?,
+                value: &read_value_argument(value)?,
             };
             match write(&to, operation) {
                 Ok(Effect::Swapped(true)) => {}
@@ -326,7 +326,7 @@ fn report_failed_request(error: &anyhow::Error) -> ExitCode {
 }
 
 /// Returns the value of an argument, or reads standard input if it is `-`.
-fn value_of(argument: OsString) -> Result<Vec<u8>> {
+fn read_value_argument(argument: OsString) -> Result<Vec<u8>> {
     if argument != "-" {
         return Ok(argument.into_vec());
     }

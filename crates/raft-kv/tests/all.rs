@@ -103,22 +103,25 @@ impl Cluster {
 
     fn run(&mut self, id: u64, mut command: Command) {
         let mut message = File::options();
-        let message = message.create(true).append(true).open(self.log_of(id));
+        let message = message
+            .create(true)
+            .append(true)
+            .open(self.server_log_path(id));
         let child = command.stderr(message.unwrap()).spawn().unwrap();
         self.running.insert(id, child);
     }
 
-    fn log_of(&self, id: u64) -> PathBuf {
+    fn server_log_path(&self, id: u64) -> PathBuf {
         self.directory.path().join(format!("{id}.said"))
     }
 
     /// A server's standard error, across all its restarts.
     fn stderr_of(&self, id: u64) -> String {
-        fs::read_to_string(self.log_of(id)).unwrap_or_default()
+        fs::read_to_string(self.server_log_path(id)).unwrap_or_default()
     }
 
     fn wait_for_message(&self, id: u64, what: &str) {
-        self.until(&format!("\"{what}\" from server {id}"), |cluster| {
+        self.wait_for_value(&format!("\"{what}\" from server {id}"), |cluster| {
             cluster.stderr_of(id).contains(what).then_some(())
         });
     }
@@ -160,7 +163,7 @@ impl Cluster {
             .ok()
     }
 
-    fn until<T>(&self, what: &str, found: impl Fn(&Self) -> Option<T>) -> T {
+    fn wait_for_value<T>(&self, what: &str, found: impl Fn(&Self) -> Option<T>) -> T {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(found) = found(self) {
@@ -179,7 +182,7 @@ impl Cluster {
     }
 
     fn leader(&self) -> u64 {
-        self.until("a leader", |cluster| {
+        self.wait_for_value("a leader", |cluster| {
             let all = cluster.running.keys().filter_map(|id| cluster.status(*id));
             let latest = all.max_by_key(|status| (status.term, status.role == "leader"))?;
             (latest.role == "leader").then_some(latest.node)
@@ -232,7 +235,7 @@ fn program(arguments: &[&str]) -> Command {
     command
 }
 
-fn put<'a>(key: &'a str, value: &'a [u8]) -> Operation<'a> {
+fn put_operation<'a>(key: &'a str, value: &'a [u8]) -> Operation<'a> {
     let key = key.as_bytes();
     Operation::Put { key, value }
 }

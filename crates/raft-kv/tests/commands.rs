@@ -11,7 +11,7 @@ use raft_kv::protocol::VALUE_MAX;
 
 use crate::{Cluster, program};
 
-fn code(output: &Output) -> Option<i32> {
+fn exit_code(output: &Output) -> Option<i32> {
     output.status.code()
 }
 
@@ -22,15 +22,15 @@ fn missing_key_and_timeout_have_distinct_exit_codes() {
     cluster.cli_ok(&["put", "colour", "blue"]);
     assert_eq!(cluster.cli_ok(&["get", "colour"]), "blue\n");
     assert_eq!(cluster.cli_ok(&["get", "colour", "--exact"]), "blue");
-    assert_eq!(code(&cluster.cli(&["get", "size"])), Some(1));
+    assert_eq!(exit_code(&cluster.cli(&["get", "size"])), Some(1));
     let swap = ["cas", "colour", "red", "--expect", "green"];
-    assert_eq!(code(&cluster.cli(&swap)), Some(1));
+    assert_eq!(exit_code(&cluster.cli(&swap)), Some(1));
     cluster.kill(1);
     let hasty = ["--timeout", "100"];
     let ask = |what: &[&str]| cluster.cli(&[what, &hasty].concat());
-    assert_eq!(code(&ask(&["get", "colour"])), Some(3));
-    assert_eq!(code(&ask(&swap)), Some(3));
-    assert_eq!(code(&ask(&["put", "colour", "red"])), Some(1));
+    assert_eq!(exit_code(&ask(&["get", "colour"])), Some(3));
+    assert_eq!(exit_code(&ask(&swap)), Some(3));
+    assert_eq!(exit_code(&ask(&["put", "colour", "red"])), Some(1));
 }
 
 #[test]
@@ -44,17 +44,17 @@ fn stdin_values_are_stored_verbatim() {
         every_byte.clone().take(VALUE_MAX).collect(),
     ] {
         let stored = cluster.cli_with_input(&["put", "k", "-"], &value);
-        assert_eq!(code(&stored), Some(0), "{stored:?}");
+        assert_eq!(exit_code(&stored), Some(0), "{stored:?}");
         let read = cluster.cli(&["get", "k", "--exact"]);
         assert!(read.stdout == value, "{} bytes", read.stdout.len());
     }
     let long: Vec<_> = every_byte.take(VALUE_MAX + 1).collect();
     let refused = cluster.cli_with_input(&["put", "k", "-"], &long);
-    assert_eq!(code(&refused), Some(1));
+    assert_eq!(exit_code(&refused), Some(1));
     cluster.cli_ok(&["put", "k", "a"]);
     cluster.cli_with_input(&["append", "k", "-"], b"\n");
     let swap = ["cas", "k", "-", "--expect", "a\n"];
-    assert_eq!(code(&cluster.cli_with_input(&swap, b"\xff")), Some(0));
+    assert_eq!(exit_code(&cluster.cli_with_input(&swap, b"\xff")), Some(0));
     assert_eq!(cluster.cli(&["get", "k"]).stdout, b"\xff\n");
 }
 
@@ -145,13 +145,13 @@ fn admin_reports_invalid_and_redundant_changes() {
     ] {
         let output = cluster.cli(&arguments);
         let message = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(code(&output), Some(1), "{message}");
+        assert_eq!(exit_code(&output), Some(1), "{message}");
         assert!(message.contains(why), "{message}");
     }
     let output = program(&["get", "a", "--to", "127.0.0.1"])
         .output()
         .unwrap();
-    assert_eq!(code(&output), Some(2));
+    assert_eq!(exit_code(&output), Some(2));
     let message = String::from_utf8_lossy(&output.stderr);
     assert!(message.contains("it has no port"), "{message}");
     let both = format!("{own},");
@@ -189,7 +189,7 @@ fn invalid_arguments_create_no_data_directory() {
     ];
     for arguments in wrong {
         let output = program(arguments).output().unwrap();
-        assert_eq!(code(&output), Some(2), "{arguments:?}");
+        assert_eq!(exit_code(&output), Some(2), "{arguments:?}");
     }
     assert!(!directory.path().join("data").exists());
 }
@@ -216,7 +216,7 @@ fn redis_and_http_clients_get_protocol_error() {
 
 /// An argument can contain any byte except NUL.
 #[test]
-fn keys_are_bytes() {
+fn keys_may_contain_arbitrary_bytes() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
     let to = &cluster.addresses[&1];
@@ -229,7 +229,7 @@ fn keys_are_bytes() {
         (&b"gr\xfc\xdfe"[..], "latin"),
         (b"gr\xc3\xbc\xc3\x9fe", "utf"),
     ] {
-        assert_eq!(code(&run(&["put", value], key)), Some(0));
+        assert_eq!(exit_code(&run(&["put", value], key)), Some(0));
     }
     assert_eq!(run(&["get"], b"gr\xfc\xdfe").stdout, b"latin\n");
     cluster.kill(1);

@@ -7,7 +7,7 @@ use std::process::Command;
 use raft_kv::protocol::ReadConsistency;
 use test_support::require;
 
-use crate::{Cluster, put};
+use crate::{Cluster, put_operation};
 
 /// Three data directories from commit df08319, which had neither directory nor cluster IDs.
 #[test]
@@ -45,7 +45,7 @@ fn df08319_data_directories_open_and_gain_ids() {
         "{all:?}"
     );
     // Once the IDs are in the log, a wiped data directory is detected.
-    cluster.until("all folders in the log", |cluster| {
+    cluster.wait_for_value("all folders in the log", |cluster| {
         let all = (1..=3).map(|id| cluster.status(id));
         let all: Option<Vec<_>> = all.collect();
         let all = all?;
@@ -57,5 +57,5 @@ fn df08319_data_directories_open_and_gain_ids() {
     fs::remove_dir_all(cluster.data(2)).unwrap();
     cluster.spawn(2, &[]);
     cluster.wait_for_message(2, "with a different data directory");
-    client.write(put("colour", b"red")).unwrap();
+    client.write(put_operation("colour", b"red")).unwrap();
 }

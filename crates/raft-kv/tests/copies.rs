@@ -7,7 +7,7 @@ use std::time::Duration;
 use raft_kv::client::Client;
 use raft_kv::protocol::ReadConsistency;
 
-use crate::{Cluster, free_addresses, program, put};
+use crate::{Cluster, free_addresses, program, put_operation};
 
 /// Copies a directory recursively.
 fn copy(from: &Path, to: &Path) {
@@ -30,7 +30,7 @@ fn restore_backup(from: &Path, to: &Path) {
 
 /// Waits until there is a leader, and all three servers have applied the same entries.
 fn settle(cluster: &Cluster) {
-    cluster.until("the same everywhere", |cluster| {
+    cluster.wait_for_value("the same everywhere", |cluster| {
         let all: Vec<_> = (1..=3).map_while(|id| cluster.status(id)).collect();
         let same = all.len() == 3 && all.iter().all(|one| one.applied == all[0].last);
         (same && all.iter().any(|one| one.role == "leader")).then_some(())
@@ -41,7 +41,7 @@ fn settle(cluster: &Cluster) {
 /// restarted, and `copy_to` has its data directory from before the restart.
 fn cluster_with_backup(copy_to: &Path) -> (Cluster, [u64; 3]) {
     let mut cluster = Cluster::start();
-    cluster.client().write(put("a", b"1")).unwrap();
+    cluster.client().write(put_operation("a", b"1")).unwrap();
     settle(&cluster);
     let leader = cluster.leader();
     let (copied, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
@@ -52,14 +52,14 @@ fn cluster_with_backup(copy_to: &Path) -> (Cluster, [u64; 3]) {
     // its new incarnation is registered.
     cluster.kill(other);
     for value in [b"2", b"3"] {
-        cluster.client().write(put("a", value)).unwrap();
+        cluster.client().write(put_operation("a", value)).unwrap();
     }
     cluster.spawn(other, &[]);
     settle(&cluster);
     (cluster, [leader, copied, other])
 }
 
-fn value(cluster: &Cluster, key: &str) -> Option<Vec<u8>> {
+fn read_key(cluster: &Cluster, key: &str) -> Option<Vec<u8>> {
     let mut client = cluster.client();
     client
         .get(key.as_bytes(), ReadConsistency::Linearizable)
@@ -83,7 +83,7 @@ fn clone_is_refused_while_original_runs() {
         let mut command = program(&["server", "--id", &copied.to_string(), "--peers", &peers]);
         command.arg("--data").arg(clone);
         cluster.run(9, command);
-        let status = cluster.until("its standing back", |_| {
+        let status = cluster.wait_for_value("its standing back", |_| {
             let mut client =
                 Client::new("", std::slice::from_ref(&address), Duration::from_secs(1));
             client.status().ok().filter(|status| status.role == "copy")
@@ -93,13 +93,16 @@ fn clone_is_refused_while_original_runs() {
         cluster.wait_for_message(9, &format!("at {original}: this one is a copy"));
         // The quorum must include the original, not the clone.
         cluster.kill(other);
-        cluster.client().write(put("paid", b"yes")).unwrap();
+        cluster
+            .client()
+            .write(put_operation("paid", b"yes"))
+            .unwrap();
         assert!(cluster.status(copied).unwrap().last >= cluster.status(leader).unwrap().commit);
         cluster.spawn(other, &[]);
         cluster.kill(9);
-        fs::remove_file(cluster.log_of(9)).unwrap();
+        fs::remove_file(cluster.server_log_path(9)).unwrap();
     }
-    assert_eq!(value(&cluster, "paid").unwrap(), b"yes");
+    assert_eq!(read_key(&cluster, "paid").unwrap(), b"yes");
 }
 
 #[test]
@@ -113,8 +116,8 @@ fn server_restored_from_backup_catches_up() {
     settle(&cluster);
     // The restored server has caught up, and can be part of a quorum.
     cluster.kill(other);
-    cluster.client().write(put("b", b"2")).unwrap();
-    assert_eq!(value(&cluster, "a").unwrap(), b"3");
+    cluster.client().write(put_operation("b", b"2")).unwrap();
+    assert_eq!(read_key(&cluster, "a").unwrap(), b"3");
     cluster.spawn(other, &[]);
     // A further restart does not make it stale again.
     cluster.kill(copied);
@@ -133,7 +136,10 @@ fn stale_backup_cannot_outvote_acknowledged_write() {
     for accepts_loss in [false, true] {
         let (mut cluster, [leader, copied, other]) = cluster_with_backup(directory.path());
         cluster.kill(other);
-        cluster.client().write(put("paid", b"yes")).unwrap();
+        cluster
+            .client()
+            .write(put_operation("paid", b"yes"))
+            .unwrap();
         cluster.kill(leader);
         cluster.kill(copied);
         restore_backup(directory.path(), &cluster.data(copied));
@@ -143,15 +149,15 @@ fn stale_backup_cannot_outvote_acknowledged_write() {
         cluster.spawn(other, &[]);
         cluster.spawn(copied, &[]);
         if accepts_loss {
-            cluster.client().write(put("b", b"2")).unwrap();
+            cluster.client().write(put_operation("b", b"2")).unwrap();
             cluster.spawn(leader, &[]);
             cluster.wait_for_message(leader, "which this server had applied");
             settle(&cluster);
-            assert_eq!(value(&cluster, "paid"), None);
+            assert_eq!(read_key(&cluster, "paid"), None);
         } else {
             cluster.wait_for_message(copied, "knows a newer incarnation");
             cluster.spawn(leader, &[]);
-            assert_eq!(value(&cluster, "paid").unwrap(), b"yes");
+            assert_eq!(read_key(&cluster, "paid").unwrap(), b"yes");
             settle(&cluster);
         }
         fs::remove_dir_all(directory.path()).unwrap();
@@ -169,7 +175,7 @@ fn server_can_restart_at_new_address() {
     cluster.kill(other);
     cluster
         .client_of([leader, moved])
-        .write(put("b", b"2"))
+        .write(put_operation("b", b"2"))
         .unwrap();
     assert!(!cluster.stderr_of(moved).contains("copy"));
 }

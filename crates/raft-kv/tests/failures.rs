@@ -12,7 +12,7 @@ use raft_kv::client::{Client, ClientError};
 use raft_kv::folder::flip_a_bit;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, Request};
 
-use crate::{Cluster, TIMEOUT, free_addresses, put};
+use crate::{Cluster, TIMEOUT, free_addresses, put_operation};
 
 #[test]
 fn acknowledged_writes_survive_leader_kill() {
@@ -27,7 +27,7 @@ fn acknowledged_writes_survive_leader_kill() {
                 let mut keys = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
                     let key = format!("{writer}-{}", keys.len());
-                    client.write(put(&key, key.as_bytes())).unwrap();
+                    client.write(put_operation(&key, key.as_bytes())).unwrap();
                     keys.push(key);
                     written.fetch_add(1, Ordering::Relaxed);
                 }
@@ -66,7 +66,7 @@ fn acknowledged_writes_survive_leader_kill() {
     }
     // The killed server has the writes too, after its restart.
     cluster.spawn(leader, &[]);
-    let last = cluster.until("its catching up", |cluster| {
+    let last = cluster.wait_for_value("its catching up", |cluster| {
         let all: Vec<_> = (1..=3).map_while(|id| cluster.status(id)).collect();
         let same = all.len() == 3 && all.iter().all(|status| status.applied == all[0].commit);
         same.then(|| acknowledged.last().unwrap())
@@ -124,7 +124,9 @@ fn corrupt_log_is_repaired_from_peers() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     for count in 0..40 {
-        client.write(put(&format!("k{count}"), b"value")).unwrap();
+        client
+            .write(put_operation(&format!("k{count}"), b"value"))
+            .unwrap();
     }
     // Corrupts the leader, which is the hardest case.
     let victim = cluster.leader();
@@ -133,7 +135,7 @@ fn corrupt_log_is_repaired_from_peers() {
     // Also destroys the state machine's database, which is then rebuilt from the log.
     fs::write(cluster.data(victim).join("state.redb"), b"no database").unwrap();
     cluster.spawn(victim, &[]);
-    let status = cluster.until("the repair", |cluster| {
+    let status = cluster.wait_for_value("the repair", |cluster| {
         cluster.status(victim).filter(|status| {
             status.whole && status.applied == status.commit && status.applied > entry
         })
@@ -152,7 +154,7 @@ fn corrupt_log_is_repaired_from_peers() {
     // The repair is durable: a restart finds no damage.
     cluster.kill(victim);
     cluster.spawn(victim, &[]);
-    let status = cluster.until("its return", |cluster| cluster.status(victim));
+    let status = cluster.wait_for_value("its return", |cluster| cluster.status(victim));
     assert_eq!(status.lost, None);
 }
 
@@ -167,10 +169,10 @@ fn new_member_installs_snapshot_and_can_lead() {
     let mut client = cluster.client();
     for count in 0..40 {
         client
-            .write(put(&format!("k{}", count % 5), &value))
+            .write(put_operation(&format!("k{}", count % 5), &value))
             .unwrap();
     }
-    cluster.until("a snapshot", |cluster| {
+    cluster.wait_for_value("a snapshot", |cluster| {
         cluster
             .status(cluster.leader())
             .filter(|status| status.snapshot > 10)
@@ -229,7 +231,7 @@ fn new_member_installs_snapshot_and_can_lead() {
 }
 
 /// Runs a server that must refuse to start, and returns its error message.
-fn refusal(mut command: Command) -> String {
+fn startup_error(mut command: Command) -> String {
     let Output { status, stderr, .. } = command.stderr(Stdio::piped()).output().unwrap();
     assert_eq!(status.code(), Some(2));
     String::from_utf8(stderr).unwrap()
@@ -239,12 +241,12 @@ fn refusal(mut command: Command) -> String {
 fn server_reports_startup_errors() {
     let mut cluster = Cluster::start();
     cluster.leader();
-    let again = refusal(cluster.command(1));
+    let again = startup_error(cluster.command(1));
     assert!(again.contains("another server uses"), "{again}");
     cluster.kill(2);
     let mut other_cluster = cluster.command(2);
     other_cluster.args(["--cluster", "another"]);
-    let wrong = refusal(other_cluster);
+    let wrong = startup_error(other_cluster);
     assert!(
         wrong.contains("belongs to cluster raft-kv, server 2, not to cluster another"),
         "{wrong}"
@@ -253,19 +255,19 @@ fn server_reports_startup_errors() {
     cluster.kill(1);
     fs::rename(cluster.data(2), cluster.directory.path().join("kept")).unwrap();
     fs::rename(moved, cluster.data(2)).unwrap();
-    let wrong = refusal(cluster.command(2));
+    let wrong = startup_error(cluster.command(2));
     assert!(
         wrong.contains("belongs to cluster raft-kv, server 1, not to"),
         "{wrong}"
     );
-    let port = refusal({
+    let port = startup_error({
         let mut command = cluster.command(1);
         command.args(["--listen", &cluster.addresses[&3]]);
         command
     });
     assert!(port.contains("cannot listen on"), "{port}");
     fs::remove_dir_all(cluster.data(1).join("log")).unwrap();
-    let gone = refusal(cluster.command(1));
+    let gone = startup_error(cluster.command(1));
     assert!(gone.contains("remove it from the cluster"), "{gone}");
 }
 
@@ -287,14 +289,14 @@ fn client_reports_refusals_and_timeouts() {
     assert!(matches!(refused, ClientError::Refused(_)));
     let long = vec![0; raft_kv::protocol::VALUE_MAX + 1];
     assert!(matches!(
-        client.write(put("k", &long)),
+        client.write(put_operation("k", &long)),
         Err(ClientError::Refused(_))
     ));
     cluster.kill(1);
     cluster.kill(2);
     let mut hasty = Client::new("raft-kv", &addresses, Duration::from_millis(300));
     assert!(matches!(
-        hasty.write(put("k", b"v")),
+        hasty.write(put_operation("k", b"v")),
         Err(ClientError::Timeout(_))
     ));
 }

@@ -12,14 +12,14 @@ use raft_kv::client::Client;
 use raft_kv::protocol::ReadConsistency::{Linearizable, Stale};
 use raft_kv::protocol::Request;
 
-use crate::{Cluster, program, put};
+use crate::{Cluster, program, put_operation};
 
 /// A generous timeout, which only ends a test that hangs.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 type History = Mutex<Recorder<RegisterInput<u64>, RegisterOutput<u64>>>;
 
-fn value(number: usize) -> Vec<u8> {
+fn large_value(number: usize) -> Vec<u8> {
     format!("{number:010}").repeat(100_000).into_bytes()
 }
 
@@ -59,7 +59,7 @@ impl Cluster {
         let mut client = self.patient_client(ids);
         for number in (0..megabytes).chain(0..=megabytes / 20) {
             client
-                .write(put(&number.to_string(), &value(number)))
+                .write(put_operation(&number.to_string(), &large_value(number)))
                 .unwrap();
         }
         let last = client.status().unwrap().applied;
@@ -79,7 +79,7 @@ impl Cluster {
         let mut client = self.patient_client(&[id]);
         for number in 0..megabytes {
             let found = client.get(number.to_string().as_bytes(), Stale).unwrap();
-            assert!(found == Some(value(number)), "key {number} differs");
+            assert!(found == Some(large_value(number)), "key {number} differs");
         }
     }
 
@@ -109,7 +109,7 @@ fn write_and_read(
         .invoke(process, RegisterInput::Write(number))
         .unwrap();
     writer
-        .write(put("register", &number.to_le_bytes().repeat(100)))
+        .write(put_operation("register", &number.to_le_bytes().repeat(100)))
         .unwrap();
     history().respond(process, RegisterOutput::Written).unwrap();
     history().invoke(process, RegisterInput::Read).unwrap();
@@ -141,7 +141,7 @@ fn join_with_kill(cluster: &mut Cluster, megabytes: usize) {
                 learners: [3].into(),
             })
             .unwrap();
-        admin.write(put("barrier", b"")).unwrap();
+        admin.write(put_operation("barrier", b"")).unwrap();
     }
     cluster.wait(|| {
         let sizes = cluster
@@ -250,9 +250,9 @@ fn corrupt_snapshot_files_are_replaced_or_reported() {
             .output()
             .unwrap()
     };
-    assert!(read_offline().stdout == value(1));
+    assert!(read_offline().stdout == large_value(1));
     corrupt(&cluster, 2);
-    assert!(read_offline().stdout == value(1));
+    assert!(read_offline().stdout == large_value(1));
     fs::remove_file(cluster.data(2).join("state.redb")).unwrap();
     let error = String::from_utf8(read_offline().stderr).unwrap();
     assert!(error.contains(".snap is missing or corrupt"), "{error}");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_kv::client::Client;
 use raft_kv::protocol::{Operation, ReadConsistency, Request};
 
-use crate::{Cluster, namespaces, put};
+use crate::{Cluster, namespaces, put_operation};
 
 #[test]
 fn clients_beyond_descriptor_limit_are_rejected() {
@@ -22,7 +22,7 @@ fn clients_beyond_descriptor_limit_are_rejected() {
     cluster.run(1, few);
     // A client that is already connected keeps its service.
     let mut writer = cluster.client_of([1]);
-    writer.write(put("a", b"1")).unwrap();
+    writer.write(put_operation("a", b"1")).unwrap();
     let address = [cluster.addresses[&1].clone()];
     let client = || Client::new("", &address, Duration::from_secs(1));
     let mut clients: Vec<_> = (0..60).map(|_| client()).collect();
@@ -41,7 +41,7 @@ fn clients_beyond_descriptor_limit_are_rejected() {
     assert_eq!(client().status().unwrap().role, "leader");
     let value = vec![7; 1 << 20];
     for _ in 0..40 {
-        writer.write(put("big", &value)).unwrap();
+        writer.write(put_operation("big", &value)).unwrap();
     }
     drop(clients);
     let mut next = cluster.client_of([1]);
@@ -63,7 +63,7 @@ fn write_to_a_full_disk() {
     let mut cluster = Cluster::new();
     cluster.spawn_among(1, [1]);
     let mut client = cluster.client_of([1]);
-    client.write(put("a", b"1")).unwrap();
+    client.write(put_operation("a", b"1")).unwrap();
     let path = cluster.directory.path().join("others");
     let mut others = File::create(&path).unwrap();
     while others.write_all(&[1; 1 << 16]).is_ok() {}
@@ -71,9 +71,9 @@ fn write_to_a_full_disk() {
     others.set_len(bytes - (8 << 20)).unwrap();
     let address = [cluster.addresses[&1].clone()];
     // The server checks the free space only periodically.
-    let why = cluster.until("a refusal", |_| {
+    let why = cluster.wait_for_value("a refusal", |_| {
         let mut hasty = Client::new("", &address, Duration::from_millis(500));
-        hasty.write(put("a", b"2")).err()
+        hasty.write(put_operation("a", b"2")).err()
     });
     assert!(why.to_string().contains("nearly full"), "{why}");
     assert!(client.get(b"a", ReadConsistency::Lease).unwrap().is_some());
@@ -82,7 +82,7 @@ fn write_to_a_full_disk() {
     cluster.wait_for_message(1, "space");
     fs::remove_file(path).unwrap();
     drop(others);
-    client.write(put("a", b"3")).unwrap();
+    client.write(put_operation("a", b"3")).unwrap();
 }
 
 #[test]
@@ -116,15 +116,15 @@ fn delete_on_a_full_disk() {
     let (mut client, value) = (cluster.client_of([1]), vec![7; 1_000_000]);
     let keys = || (0..14).map(|key: u8| key.to_string());
     for key in keys() {
-        client.write(put(&key, &value)).unwrap();
+        client.write(put_operation(&key, &value)).unwrap();
     }
     let applied = client.status().unwrap().applied;
-    cluster.until("a snapshot", |cluster| {
+    cluster.wait_for_value("a snapshot", |cluster| {
         cluster.client_of([1]).admin(&Request::Snapshot).unwrap();
         (cluster.status(1)?.snapshot >= applied).then_some(())
     });
     fill_disk(cluster.directory.path());
-    cluster.until("a refusal", |cluster| {
+    cluster.wait_for_value("a refusal", |cluster| {
         let output = cluster.cli(&["put", "a", "1", "--timeout", "500"]);
         (!output.status.success() && cluster.stderr_of(1).contains("nearly full")).then_some(())
     });
@@ -136,11 +136,11 @@ fn delete_on_a_full_disk() {
             })
             .unwrap();
     }
-    client.write(put("a", b"2")).unwrap();
-    cluster.until("a small snapshot", |cluster| {
+    client.write(put_operation("a", b"2")).unwrap();
+    cluster.wait_for_value("a small snapshot", |cluster| {
         let mut client = cluster.client_of([1]);
         client.admin(&Request::Snapshot).unwrap();
-        client.write(put("a", b"3")).unwrap();
+        client.write(put_operation("a", b"3")).unwrap();
         let files = cluster.data(1).join("snapshots").read_dir().unwrap();
         (files.count() == 0).then_some(())
     });
@@ -160,7 +160,7 @@ fn fill_the_leaders_disk() {
         .status();
     assert!(mount.unwrap().success());
     (1..=3).for_each(|id| cluster.spawn(id, &[]));
-    cluster.until("leader 1 and learner 3", |cluster| {
+    cluster.wait_for_value("leader 1 and learner 3", |cluster| {
         let (mut client, status) = (cluster.client(), cluster.status(1)?);
         if status.learners.is_empty() {
             client
@@ -172,7 +172,7 @@ fn fill_the_leaders_disk() {
         (status.role == "leader" && status.outgoing.is_empty()).then_some(())
     });
     fill_disk(&cluster.data(1));
-    cluster.until("leader 2", |cluster| (cluster.leader() == 2).then_some(()));
+    cluster.wait_for_value("leader 2", |cluster| (cluster.leader() == 2).then_some(()));
     cluster.kill(1);
     assert!(
         Command::new("umount")

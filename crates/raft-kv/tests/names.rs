@@ -5,7 +5,7 @@ use std::net::UdpSocket;
 
 use test_support::require;
 
-use crate::{Cluster, namespaces, put};
+use crate::{Cluster, namespaces, put_operation};
 
 /// The network setup for these tests. The DNS server never answers. `here` has two addresses, and
 /// nothing listens at the first.
@@ -30,10 +30,13 @@ fn write_with_unresolvable_peer() {
     cluster.spawn(2, &[]);
     let mut client = cluster.client_of([1, 2]);
     for count in 0..20_u8 {
-        client.write(put("k", &[count])).unwrap();
+        client.write(put_operation("k", &[count])).unwrap();
     }
     // A client that also lists the unresolvable third server must not wait for it either.
-    cluster.client_of([3, 1, 2]).write(put("k", b"v")).unwrap();
+    cluster
+        .client_of([3, 1, 2])
+        .write(put_operation("k", b"v"))
+        .unwrap();
     // The writes completed before the DNS lookup timed out.
     for id in [1, 2] {
         let message = cluster.stderr_of(id);
@@ -57,6 +60,6 @@ fn write_through_second_address() {
     for id in [1, 2] {
         cluster.spawn(id, &["--listen", &listen[&id]]);
     }
-    cluster.client().write(put("k", b"v")).unwrap();
+    cluster.client().write(put_operation("k", b"v")).unwrap();
     assert_eq!(cluster.cli_ok(&["get", "k"]), "v\n");
 }

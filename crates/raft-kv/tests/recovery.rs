@@ -5,7 +5,7 @@ use std::process::Command;
 
 use raft_kv::protocol::ReadConsistency;
 
-use crate::{Cluster, program, put};
+use crate::{Cluster, program, put_operation};
 
 /// The paths and contents of all files below a directory.
 fn contents(directory: &Path) -> Vec<(std::path::PathBuf, Vec<u8>)> {
@@ -35,10 +35,12 @@ fn cluster_recovers_from_one_data_directory() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     for count in 0..20 {
-        client.write(put(&format!("k{count}"), b"value")).unwrap();
+        client
+            .write(put_operation(&format!("k{count}"), b"value"))
+            .unwrap();
     }
     let last = cluster.status(cluster.leader()).unwrap().commit;
-    cluster.until("all of it at server 3", |cluster| {
+    cluster.wait_for_value("all of it at server 3", |cluster| {
         cluster.status(3).filter(|status| status.applied >= last)
     });
     let (left, new) = (cluster.data(3), cluster.directory.path().join("new"));
@@ -90,10 +92,10 @@ fn cluster_recovers_from_one_data_directory() {
         );
         assert_eq!(value.unwrap().unwrap(), b"value");
     }
-    client.write(put("k0", b"new")).unwrap();
+    client.write(put_operation("k0", b"new")).unwrap();
     cluster.spawn(1, &[]);
     // If the old server had not yet stored its cluster ID, it only sees that it is not a member.
-    cluster.until("its refusal", |cluster| {
+    cluster.wait_for_value("its refusal", |cluster| {
         let message = cluster.stderr_of(1);
         let refusals = ["belongs to another cluster", "was removed from the cluster"];
         refusals
@@ -122,7 +124,7 @@ fn cluster_recovers_from_one_data_directory() {
         "{}",
         String::from_utf8_lossy(&added.stderr)
     );
-    cluster.until("a copy of everything", |cluster| {
+    cluster.wait_for_value("a copy of everything", |cluster| {
         let mut client = cluster.client_of([1]);
         let value = client.get(b"k0", ReadConsistency::Stale).ok().flatten();
         (value.as_deref() == Some(b"new")).then_some(())

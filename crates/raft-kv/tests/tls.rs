@@ -64,7 +64,7 @@ impl Pair {
     }
 
     /// The reason why a client is refused. It must be a refusal, not a timeout.
-    fn refusal(&self, credentials: Option<&Papers>) -> String {
+    fn client_rejection_reason(&self, credentials: Option<&Papers>) -> String {
         match self.put(credentials) {
             Err(ClientError::Refused(why)) => why,
             other => panic!("not refused: {other:?}"),
@@ -92,16 +92,16 @@ fn only_clients_certified_by_ca_are_served() {
 
     let pair = Pair::start(Some(&server));
     pair.put(Some(&client)).unwrap();
-    let plain = pair.refusal(None);
+    let plain = pair.client_rejection_reason(None);
     assert!(plain.contains("speaks TLS: give --tls-ca"), "{plain}");
-    let unknown = pair.refusal(Some(&stranger));
+    let unknown = pair.client_rejection_reason(Some(&stranger));
     assert!(unknown.contains("invalid peer certificate"), "{unknown}");
     // This client trusts the servers' CA, but its own certificate was issued by a different CA.
     let intruder = Papers {
         authority: client.authority.clone(),
         ..stranger
     };
-    let unwanted = pair.refusal(Some(&intruder));
+    let unwanted = pair.client_rejection_reason(Some(&intruder));
     assert!(unwanted.contains("alert"), "{unwanted}");
 }
 
@@ -119,7 +119,7 @@ fn running_servers_use_renewed_files() {
     // This replaces the CA, and the servers' certificate and key.
     let (_, new) = certify("new");
     pair.put(Some(&new)).unwrap();
-    let refusal = pair.refusal(Some(&old));
+    let refusal = pair.client_rejection_reason(Some(&old));
     assert!(refusal.contains("alert"), "{refusal}");
 }
 
@@ -128,12 +128,12 @@ fn plaintext_server_and_wrong_host_are_reported() {
     let directory = TempDir::new().unwrap();
     let authority = Authority::new(directory.path()).unwrap();
     let client = authority.certify("client", &[]).unwrap();
-    let plain = Pair::start(None).refusal(Some(&client));
+    let plain = Pair::start(None).client_rejection_reason(Some(&client));
     assert!(plain.contains("speaks plain text, not TLS"), "{plain}");
     let elsewhere = authority
         .certify("server", &["10.0.0.1".to_owned()])
         .unwrap();
-    let wrong = Pair::start(Some(&elsewhere)).refusal(Some(&client));
+    let wrong = Pair::start(Some(&elsewhere)).client_rejection_reason(Some(&client));
     assert!(wrong.contains("not valid for name"), "{wrong}");
 }
 

@@ -17,8 +17,8 @@ use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
 use crate::disk::{Disk, Storage};
-use crate::error::concerning;
-use crate::replica::{Batch, Execute, Replica, Save, SnapshotStore, file_of};
+use crate::error::prefix_error_with;
+use crate::replica::{Batch, Execute, Replica, Save, SnapshotStore, manifest_snapshot_file};
 use crate::{GroupId, NodeError, StateMachine, frame, shared_log};
 
 const MAGIC: [u8; 8] = *b"RAFTBAK\x01";
@@ -59,7 +59,7 @@ impl PinnedSnapshot {
             self.write_backup(&mut new.file())?;
             new.keep().map(drop)
         };
-        write().map_err(concerning(path.display()))
+        write().map_err(prefix_error_with(path.display()))
     }
 }
 
@@ -90,7 +90,7 @@ pub fn import(
     }
     let (Position { term, index }, blocks): (Position, u64) = read_frame(input)?;
     if term.max(index) >= 1 << 61 {
-        return Err(damaged());
+        return Err(corrupt_backup_error());
     }
     // The original group may have advanced past the backup. Skip ahead, so that new fencing tokens
     // exceed all that it has issued.
@@ -110,14 +110,14 @@ pub fn import(
         for expected in 0..blocks {
             let (block, bytes): (u64, ByteBuf) = read_frame(input)?;
             if block != expected {
-                return Err(damaged());
+                return Err(corrupt_backup_error());
             }
             checksum = XxHash3_64::oneshot_with_seed(checksum, &bytes);
             output.write_all(&bytes)?;
         }
         (input.read(&mut [0])? == 0)
             .then_some(())
-            .ok_or_else(damaged)
+            .ok_or_else(corrupt_backup_error)
     })?;
     Ok(Imported {
         last,
@@ -186,7 +186,7 @@ pub fn recover<M: StateMachine>(
         .filter(|_| !results.state.is_deleted)
         .map(|save| save())
         .transpose()?;
-    let file = saved.and_then(|(_, data)| file_of(&data));
+    let file = saved.and_then(|(_, data)| manifest_snapshot_file(&data));
     let file = file.ok_or_else(|| io::Error::other("the group was deleted"))?;
     let mut files = store.files();
     let written = PinnedSnapshot {
@@ -211,15 +211,18 @@ fn read_frame<T: DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
     input
         .take(frame::HEADER_BYTES as u64)
         .read_to_end(&mut bytes)?;
-    let length = u32::from_le_bytes(*bytes.first_chunk().ok_or_else(damaged)?);
+    let length = u32::from_le_bytes(*bytes.first_chunk().ok_or_else(corrupt_backup_error)?);
     input
         .take(u64::from(length).min(frame::PAYLOAD_MAX as u64))
         .read_to_end(&mut bytes)?;
-    let (payload, _) = frame::first(&bytes).ok().flatten().ok_or_else(damaged)?;
-    frame::decode(payload).map_err(|_| damaged())
+    let (payload, _) = frame::first(&bytes)
+        .ok()
+        .flatten()
+        .ok_or_else(corrupt_backup_error)?;
+    frame::decode(payload).map_err(|_| corrupt_backup_error())
 }
 
-fn damaged() -> io::Error {
+fn corrupt_backup_error() -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         "the backup is corrupt or incomplete: use another one",

@@ -108,7 +108,7 @@ impl Config {
 
 /// Converts a duration to microseconds, Raft's unit of time. The result is capped at a thousand
 /// years, so that sums and multiples do not overflow.
-pub(crate) fn micros(duration: Duration) -> u64 {
+pub(crate) fn capped_micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros())
         .unwrap_or(u64::MAX)
         .min(1 << 55)

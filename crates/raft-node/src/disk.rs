@@ -10,7 +10,7 @@ pub use raft_log::wal::{Storage, StorageError};
 use rustix::fs::fstatvfs;
 
 use crate::GroupId;
-use crate::error::concerning;
+use crate::error::prefix_error_with;
 
 /// The lock file in the subdirectory `log`, where the application has no files.
 const LOCK_FILE: &str = "raft-node.lock";
@@ -62,7 +62,7 @@ impl DataDir {
         };
         path::absolute(&path)
             .and_then(open)
-            .map_err(concerning(path.as_ref().display()))
+            .map_err(prefix_error_with(path.as_ref().display()))
     }
 }
 
@@ -111,7 +111,7 @@ impl Prefixed {
         unused.try_for_each(|name| self.remove(&name))
     }
 
-    fn full(&self, name: &str) -> String {
+    fn prefixed_name(&self, name: &str) -> String {
         [&self.prefix, name].concat()
     }
 }
@@ -131,26 +131,27 @@ impl Storage for Prefixed {
     }
 
     fn len(&self, name: &str) -> Result<u64, StorageError> {
-        self.storage.len(&self.full(name))
+        self.storage.len(&self.prefixed_name(name))
     }
 
     fn read(&self, name: &str, offset: u64, bytes: &mut [u8]) -> Result<(), StorageError> {
-        self.storage.read(&self.full(name), offset, bytes)
+        self.storage.read(&self.prefixed_name(name), offset, bytes)
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        self.storage.write(&self.full(name), offset, bytes)
+        self.storage.write(&self.prefixed_name(name), offset, bytes)
     }
 
     fn sync(&mut self, name: &str) -> Result<(), StorageError> {
-        self.storage.sync(&self.full(name))
+        self.storage.sync(&self.prefixed_name(name))
     }
 
     fn remove(&mut self, name: &str) -> Result<(), StorageError> {
-        self.storage.remove(&self.full(name))
+        self.storage.remove(&self.prefixed_name(name))
     }
 
     fn rename(&mut self, name: &str, new: &str) -> Result<(), StorageError> {
-        self.storage.rename(&self.full(name), &self.full(new))
+        self.storage
+            .rename(&self.prefixed_name(name), &self.prefixed_name(new))
     }
 }

@@ -105,6 +105,8 @@ impl From<StorageError> for NodeError {
 }
 
 /// Prefixes an error with the file or address that it concerns.
-pub(crate) fn concerning(subject: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+pub(crate) fn prefix_error_with(
+    subject: impl std::fmt::Display,
+) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{subject}: {error}"))
 }

@@ -24,7 +24,7 @@ use std::{fmt, io, mem};
 use raft_log::{HardState, Time};
 use rustc_hash::FxHashMap;
 
-use crate::config::micros;
+use crate::config::capped_micros;
 use crate::disk::Disk;
 use crate::release::{Release, count_variants};
 use crate::replica::{Execute, Open, Replica, SnapshotStore};
@@ -203,8 +203,8 @@ impl Host {
                 log: LogWriter::new(log),
                 entries: EntryBuilder::default(),
                 release,
-                election_timeout: micros(config.election_timeout),
-                request_timeout: micros(config.request_timeout),
+                election_timeout: capped_micros(config.election_timeout),
+                request_timeout: capped_micros(config.request_timeout),
                 config,
                 now: 0,
                 unix_millis: 0,
@@ -245,8 +245,10 @@ impl Host {
     /// Sets the current time. `now` is the time since the node started, and `wall_clock` timestamps
     /// commands.
     pub fn set_time(&mut self, now: Duration, wall_clock: SystemTime) {
-        self.shared.now = self.shared.now.max(micros(now));
-        let unix_micros = wall_clock.duration_since(UNIX_EPOCH).map_or(0, micros);
+        self.shared.now = self.shared.now.max(capped_micros(now));
+        let unix_micros = wall_clock
+            .duration_since(UNIX_EPOCH)
+            .map_or(0, capped_micros);
         self.shared.unix_millis =
             self.shared.peers.limit_clock(self.shared.now, unix_micros) / 1_000;
     }

@@ -16,7 +16,7 @@ use std::{fmt, io, thread};
 use tokio::sync::{oneshot, watch};
 
 use crate::disk::Disk;
-use crate::error::concerning;
+use crate::error::prefix_error_with;
 use crate::host::Host;
 use crate::host::request::Proposal;
 use crate::tls::random;
@@ -137,7 +137,7 @@ impl<M: StateMachine> Node<M> {
             let import = |mut file| backup::import(disk, id, random()?, reserve_bytes, &mut file);
             File::open(&path)
                 .and_then(import)
-                .map_err(concerning(path.display()))
+                .map_err(prefix_error_with(path.display()))
         });
         self.create(id, members.clone(), Some(imported.await?))
             .await

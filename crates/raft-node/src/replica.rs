@@ -19,7 +19,7 @@ use crate::driver::Digest;
 use crate::release::Release;
 use crate::{Context, Error, GroupId, StateMachine, codec};
 pub(crate) use entry::{Commands, EntryKind};
-pub(crate) use file::{SnapshotStore, file_of};
+pub(crate) use file::{SnapshotStore, manifest_snapshot_file};
 pub(crate) use sessions::CommandId;
 use sessions::Sessions;
 
@@ -173,7 +173,7 @@ impl<M: StateMachine> Replica<M> {
         for (key, query) in batch.reads {
             let answer = query.map_or_else(
                 || Ok(Vec::new()),
-                |query| answer(&machine, &query, &mut self.answers),
+                |query| answer_query(&machine, &query, &mut self.answers),
             );
             results.responses.push((key, answer.map(Into::into)));
         }
@@ -299,7 +299,7 @@ impl<M: StateMachine> Execute for Replica<M> {
     }
 }
 
-fn answer<M: StateMachine>(
+fn answer_query<M: StateMachine>(
     machine: &M,
     query: &[u8],
     answers: &mut MessageCodec<M::Answer>,

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use twox_hash::XxHash3_64;
 
-use crate::error::concerning;
+use crate::error::prefix_error_with;
 
 const VALUE: u8 = 1;
 const PAIR: u8 = 2;
@@ -32,11 +32,11 @@ impl<'a> SnapshotWriter<'a> {
     pub fn new(output: &'a mut dyn Write) -> Self {
         Self {
             output: Some(output),
-            ..Self::hashing()
+            ..Self::digest_only()
         }
     }
 
-    pub(crate) fn hashing() -> Self {
+    pub(crate) fn digest_only() -> Self {
         Self {
             output: None,
             digest: 0,
@@ -84,10 +84,10 @@ impl<'a> SnapshotWriter<'a> {
                 "files cannot be compared between replicas: implement `StateMachine::digest`",
             ));
         }
-        for entry in fs::read_dir(directory).map_err(concerning(directory.display()))? {
+        for entry in fs::read_dir(directory).map_err(prefix_error_with(directory.display()))? {
             let path = entry?.path();
             self.write_entry(&path)
-                .map_err(concerning(path.display()))?;
+                .map_err(prefix_error_with(path.display()))?;
         }
         self.write_record(END_OF_DIRECTORY, &[])
     }
@@ -178,7 +178,7 @@ impl<'a> SnapshotReader<'a> {
     ///
     /// If no directory follows, or one of its files exists or cannot be written.
     pub fn read_directory(&mut self, directory: &Path) -> io::Result<()> {
-        durable_files::create_dir_all(directory).map_err(concerning(directory.display()))?;
+        durable_files::create_dir_all(directory).map_err(prefix_error_with(directory.display()))?;
         while !self.take_tag(END_OF_DIRECTORY)? {
             let is_file = self.take_tag(FILE)?;
             if !is_file && !self.take_tag(SUBDIRECTORY)? {
@@ -193,7 +193,8 @@ impl<'a> SnapshotReader<'a> {
             }
             let path = directory.join(name);
             if is_file {
-                let mut file = File::create_new(&path).map_err(concerning(path.display()))?;
+                let mut file =
+                    File::create_new(&path).map_err(prefix_error_with(path.display()))?;
                 self.copy_field(&mut file)?;
                 file.sync_all()?;
             } else {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::error::concerning;
+use crate::error::prefix_error_with;
 use crate::tls::Tls;
 use crate::{Inbox, Transport};
 pub use client::Client;
@@ -47,7 +47,7 @@ impl Tcp {
     /// If the address is invalid or in use.
     pub fn bind(address: impl ToSocketAddrs + Display, tls: Option<Tls>) -> io::Result<Self> {
         let listener = TcpListener::bind(&address)
-            .map_err(concerning(format!("cannot listen on {address}")))?;
+            .map_err(prefix_error_with(format!("cannot listen on {address}")))?;
         listener.set_nonblocking(true)?;
         Ok(Self {
             address: listener.local_addr()?,

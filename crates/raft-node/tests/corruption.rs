@@ -4,7 +4,7 @@ use raft_node::disk::Storage;
 use raft_node::host::Request;
 
 use crate::sim::disk::{LOG, SNAPSHOTS};
-use crate::sim::{MS, SECOND, Sim, assert_error, put};
+use crate::sim::{MS, SECOND, Sim, assert_error, put_request};
 
 /// Node 3 misses the last writes, and a file of another node is then damaged. The damaged node must
 /// remember that it had these writes, or it and node 3 would elect a leader that lacks them.
@@ -172,7 +172,7 @@ fn diverged_state_spreads_to_no_member_or_backup() {
     });
 
     let mut sim = with_transient_fault(1, |sim| drop(sim.kill(3)));
-    (0..20).for_each(|key| drop(sim.call(1, 1, put(key, 2_000)).unwrap()));
+    (0..20).for_each(|key| drop(sim.call(1, 1, put_request(key, 2_000)).unwrap()));
     sim.run_for(15 * SECOND);
     sim.start(3);
     sim.run_for(15 * SECOND);
@@ -194,7 +194,7 @@ fn diverged_state_spreads_to_no_member_or_backup() {
 #[test]
 fn one_slow_batch_does_not_suspend_digests() {
     let mut sim = with_transient_fault(2, |sim| {
-        sim.call(1, 1, put(0, 1)).unwrap();
+        sim.call(1, 1, put_request(0, 1)).unwrap();
         sim.node(1).job_time = 9 * SECOND;
         sim.run_for(25 * SECOND);
         sim.node(1).job_time = 0;
@@ -311,7 +311,7 @@ fn undecided_divergence_error_suggests_a_remedy() {
 }
 
 #[test]
-fn wrong_state_does_not_spread_after_a_shutdown() {
+fn diverged_state_does_not_spread_to_new_member_after_a_shutdown() {
     let mut sim = with_transient_fault(1, |_| {});
     sim.shut_down(1);
     sim.start(1);

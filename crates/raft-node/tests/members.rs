@@ -66,7 +66,7 @@ fn changes_that_would_lose_the_quorum_have_no_effect() {
 }
 
 #[test]
-fn grown_cluster_moves_to_new_addresses() {
+fn cluster_with_added_member_survives_change_of_all_addresses() {
     let mut sim = Sim::with_group(0, 4, |_| {});
     sim.call(1, 1, Request::move_member(3, 4, "node-4"))
         .unwrap();
@@ -84,7 +84,7 @@ fn grown_cluster_moves_to_new_addresses() {
 }
 
 #[test]
-fn returning_member_follows_a_leader_that_it_has_never_met() {
+fn restarted_member_follows_a_leader_added_while_it_was_down() {
     let mut sim = Sim::with_group(0, 5, |_| {});
     sim.kill(3);
     sim.call(1, 1, Request::move_member(2, 4, "node-4"))

@@ -8,7 +8,7 @@ use raft_node::host::Request;
 use raft_node::{Error, GroupId, NodeError, NodeId};
 
 use crate::sim::machine::{Account, Command, Machine, Specification};
-use crate::sim::{MS, SECOND, Sim, propose, put};
+use crate::sim::{MS, SECOND, Sim, propose, put_request};
 
 const NODES: u64 = 5;
 const GROUPS: u64 = 3;
@@ -113,7 +113,7 @@ impl Run {
                     sim.pick(&[0, 300_000, 800_000]),
                     sim.nodes[&node].disk.lock(),
                 );
-                disk.capacity = Some(disk.used() + free);
+                disk.capacity = Some(disk.used_bytes() + free);
             }
             // Restart the node before damaging its files. Startup syncs all data, so the damage
             // cannot be mistaken for a torn write.
@@ -149,7 +149,7 @@ impl Run {
             2 => Request::remove_member(member),
             3 => Request::move_member(other, member, address),
             4 => Request::snapshot(),
-            5 => put(0, sim.pick(&[10, 50_000])),
+            5 => put_request(0, sim.pick(&[10, 50_000])),
             _ => Request::transfer_leadership(1 + sim.random(NODES)),
         };
         sim.submit(node, group, request);

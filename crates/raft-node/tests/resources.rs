@@ -5,22 +5,22 @@ use raft_node::host::Request;
 
 use crate::sim::disk::SNAPSHOTS;
 use crate::sim::machine::Command;
-use crate::sim::{SECOND, Sim, propose, put};
+use crate::sim::{SECOND, Sim, propose, put_request};
 
 #[test]
-fn deleting_frees_a_full_disk() {
+fn delete_command_succeeds_on_a_full_disk_and_frees_space() {
     let mut sim = Sim::with_group(0, 3, |node| node.disk.lock().capacity = Some(6 << 20));
-    let error = (0..=255).find_map(|key| sim.call(2, 1, put(key, 50_000)).err());
+    let error = (0..=255).find_map(|key| sim.call(2, 1, put_request(key, 50_000)).err());
     assert!(
         matches!(&error, Some(Error::Unavailable(cause)) if cause.contains("delete data")),
         "{error:?}"
     );
     sim.call(2, 1, propose(&Command::DeleteAll)).unwrap();
-    sim.call(2, 1, put(0, 1_000)).unwrap();
+    sim.call(2, 1, put_request(0, 1_000)).unwrap();
     sim.run_for(SECOND);
     sim.nodes
         .values()
-        .for_each(|node| assert!(node.disk.lock().used() < 200_000));
+        .for_each(|node| assert!(node.disk.lock().used_bytes() < 200_000));
 }
 
 #[test]
@@ -28,16 +28,16 @@ fn deleted_data_is_reclaimed_despite_an_idle_group() {
     let mut sim = Sim::with_group(0, 3, |node| node.config.snapshot_bytes = 500_000);
     sim.create(1, 2, &[1, 2, 3]).unwrap();
     sim.call(1, 2, propose(&Command::Swap(7))).unwrap();
-    (0..60).for_each(|key| drop(sim.call(1, 1, put(key, 50_000)).unwrap()));
+    (0..60).for_each(|key| drop(sim.call(1, 1, put_request(key, 50_000)).unwrap()));
     sim.call(1, 1, propose(&Command::DeleteAll)).unwrap();
     sim.run_for(12 * SECOND);
     for id in 1..=3 {
         let disk = sim.nodes[&id].disk.lock().clone();
         // The limit allows for the log segment that holds the last large commit.
         assert!(
-            disk.bytes(SNAPSHOTS) < 1_000 && disk.used() < 1_000_000,
+            disk.bytes(SNAPSHOTS) < 1_000 && disk.used_bytes() < 1_000_000,
             "{}",
-            disk.used()
+            disk.used_bytes()
         );
         sim.lose_power(id);
         sim.start(id);
@@ -46,11 +46,11 @@ fn deleted_data_is_reclaimed_despite_an_idle_group() {
 }
 
 #[test]
-fn full_leader_hands_over_to_a_voter() {
+fn leader_with_full_disk_transfers_leadership_to_a_voter() {
     for free in [0, 800_000] {
         let mut sim = Sim::with_group(0, 4, |_| {});
         sim.call(1, 1, Request::add_learner(4, "node-4")).unwrap();
-        let used = sim.nodes[&1].disk.lock().used();
+        let used = sim.nodes[&1].disk.lock().used_bytes();
         sim.node(1).disk.lock().capacity = Some(used + free);
         sim.run_for(SECOND);
         assert_eq!([sim.swap(4, 7), sim.swap(2, 8)], [(0, 0), (7, 1)]);
@@ -76,11 +76,11 @@ fn durable_engine_is_copied_only_for_a_new_member() {
 }
 
 #[test]
-fn slow_link_sends_nothing_twice_and_causes_no_election() {
+fn slow_link_causes_no_retransmission_or_election() {
     let mut sim = Sim::with_group(0, 4, |_| {});
     sim.network.bytes_per_second = Some(100_000);
     // This test makes four 3 MB transfers, each of which takes three times the request timeout.
-    sim.call(2, 1, put(0, 3_000_000)).unwrap();
+    sim.call(2, 1, put_request(0, 3_000_000)).unwrap();
     sim.call(2, 1, Request::add_member(4, "node-4")).unwrap();
     assert!(sim.network.bytes < 13_000_000, "{}", sim.network.bytes);
     assert_eq!(sim.status(4, 1).unwrap().leadership.term, 1);
@@ -99,7 +99,7 @@ fn slow_query_runs_once_and_causes_no_election() {
 }
 
 #[test]
-fn leader_with_a_hung_engine_hands_over() {
+fn leader_with_hung_storage_engine_transfers_leadership() {
     let mut sim = Sim::with_group(0, 3, |_| {});
     sim.node(1).job_time = 10_000 * SECOND;
     assert_eq!((sim.swap(1, 7), sim.read(1, 1)), ((0, 0), Ok((7, 1))));
@@ -127,7 +127,7 @@ fn writes_do_not_stall_when_the_log_is_full() {
     let mut sim = Sim::with_group(0, 3, |node| node.config.log_bytes = 1 << 20);
     let started = sim.now;
     for _ in 0..4 {
-        let tokens = [0; 8].map(|key| sim.submit(1, 1, put(key, 300_000)));
+        let tokens = [0; 8].map(|key| sim.submit(1, 1, put_request(key, 300_000)));
         for token in tokens {
             sim.wait(token).unwrap();
         }

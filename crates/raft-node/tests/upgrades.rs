@@ -126,7 +126,7 @@ fn command_time_ignores_clocks_that_are_behind_or_far_ahead() {
 }
 
 #[test]
-fn behaviour_changes_once_all_members_have_the_version() {
+fn new_behaviour_takes_effect_once_all_members_are_upgraded() {
     let mut sim = Sim::with_group(0, 3, |_| {});
     // Node 1 is also downgraded once before all nodes are upgraded.
     for (id, version, fees) in [

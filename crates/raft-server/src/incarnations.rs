@@ -140,7 +140,7 @@ impl IncarnationFile {
     }
 
     /// Persists whether the directory is up to date, stale or cloned.
-    pub(crate) fn mark(&mut self, dir_state: DataDirState) -> Result<()> {
+    pub(crate) fn persist_dir_state(&mut self, dir_state: DataDirState) -> Result<()> {
         self.history.standing = dir_state;
         self.write()
     }
@@ -149,7 +149,7 @@ impl IncarnationFile {
     pub(crate) fn readmit(&mut self, at: Index) -> Result<()> {
         self.history.lives = vec![self.history.current()];
         self.history.since = at;
-        self.mark(DataDirState::Whole)
+        self.persist_dir_state(DataDirState::Whole)
     }
 
     fn write(&self) -> Result<()> {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn stale_copy_lacks_recorded_incarnation() {
+    fn stale_data_directory_copy_lacks_the_recorded_incarnation() {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let first = start(dir.path(), None).current();
         fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();
@@ -217,7 +217,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut file = IncarnationFile::start(dir.path(), None).unwrap();
         for dir_state in [DataDirState::Old, DataDirState::Copy] {
-            file.mark(dir_state).unwrap();
+            file.persist_dir_state(dir_state).unwrap();
             file = IncarnationFile::start(dir.path(), None).unwrap();
             assert_eq!(file.history.standing, dir_state);
         }

@@ -37,14 +37,14 @@ mod tests {
     use super::*;
     use crate::frame;
 
-    fn at(term: u64, index: u64) -> Position {
+    fn log_position(term: u64, index: u64) -> Position {
         Position { term, index }
     }
 
     /// One message of each kind, with all optional parts.
-    fn bodies() -> Vec<Body> {
+    fn sample_message_bodies() -> Vec<Body> {
         let of = SnapshotId {
-            last: at(3, 9),
+            last: log_position(3, 9),
             size: 5,
             fingerprint: u64::MAX,
         };
@@ -56,13 +56,13 @@ mod tests {
         ];
         let entries = payloads.into_iter().zip(1..);
         let entries = entries.map(|(payload, index)| Entry {
-            at: at(2, index),
+            at: log_position(2, index),
             payload,
         });
         vec![
             Body::RequestVote {
                 pre: true,
-                last: at(1, 2),
+                last: log_position(1, 2),
                 transfer: false,
             },
             Body::Vote {
@@ -70,22 +70,22 @@ mod tests {
                 granted: true,
             },
             Body::Append {
-                prev: at(1, 0),
+                prev: log_position(1, 0),
                 commit: 3,
                 entries: entries.collect(),
             },
             Body::Committed {
-                last: at(1, 2),
+                last: log_position(1, 2),
                 index: 2,
             },
             Body::Appended { index: 7 },
             Body::Regained {
                 index: 7,
-                last: at(2, 9),
+                last: log_position(2, 9),
             },
             Body::Rejected {
                 prev: 4,
-                hint: at(1, 1),
+                hint: log_position(1, 1),
                 lost: true,
             },
             Body::Heartbeat {
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn all_messages_round_trip() {
-        for body in bodies() {
+        for body in sample_message_bodies() {
             let message = Message { term: 5, body };
             let mut out = Vec::new();
             frame::push(&Envelope(message.clone()), &mut out).unwrap();
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn announcement_is_a_stale_message_to_earlier_releases() {
+    fn earlier_releases_decode_the_extension_announcement_as_a_stale_message() {
         let Envelope(message) = frame::decode(&Extension::ANNOUNCEMENT).unwrap();
         assert_eq!(
             (message.term, message.body),
@@ -148,6 +148,12 @@ mod tests {
                 .map(|byte| format!("{byte:02x}"))
                 .collect::<String>()
         };
-        assert_eq!(bodies().into_iter().map(hex).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            sample_message_bodies()
+                .into_iter()
+                .map(hex)
+                .collect::<Vec<_>>(),
+            expected
+        );
     }
 }

@@ -15,7 +15,7 @@ use raft_server::protocol::{Hello, Numbered, Reply, Request, VALUE_MAX};
 use raft_server::recover::RecoverySource;
 use raft_server::{Error, frame};
 
-use crate::cluster::{TIMEOUT, until};
+use crate::cluster::{TIMEOUT, wait_until};
 
 type Cluster = crate::cluster::Cluster<KeyValue>;
 
@@ -51,7 +51,7 @@ fn backup_under_writes_is_consistent_and_current() {
     };
     thread::scope(|scope| {
         let backups = scope.spawn(|| {
-            until(|| acknowledged.load(SeqCst) > 0);
+            wait_until(|| acknowledged.load(SeqCst) > 0);
             (1..=3).for_each(check);
         });
         while !backups.is_finished() {
@@ -64,11 +64,11 @@ fn backup_under_writes_is_consistent_and_current() {
 }
 
 #[test]
-fn isolated_server_gives_no_backup() {
+fn backup_from_a_server_without_quorum_fails() {
     let cluster = Cluster::new("127.0.98.2", 2, 1 << 20);
     put(&mut cluster.client(1), b"a", b"");
     cluster
-        .only(1)
+        .client_for_single_server(1)
         .admin(&Request::Cut { from: [2].into() })
         .unwrap();
     let mut client =

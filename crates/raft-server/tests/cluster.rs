@@ -95,19 +95,19 @@ impl<P: Program> Cluster<P> {
 
     /// Returns a client that knows only server `id`, and contacts other servers only if it is
     /// redirected.
-    pub(crate) fn only(&self, id: u64) -> Client<P> {
+    pub(crate) fn client_for_single_server(&self, id: u64) -> Client<P> {
         Client::new("", std::slice::from_ref(&self.peers[&id]), TIMEOUT)
     }
 
     pub(crate) fn status(&self, id: u64) -> Status {
-        self.only(id).status().unwrap()
+        self.client_for_single_server(id).status().unwrap()
     }
 
     /// Waits until all running servers have reached the highest applied index among them.
     pub(crate) fn converge(&self) {
         let applied = || self.running.keys().map(|id| self.status(*id).applied);
         let highest = applied().max();
-        until(|| applied().min() >= highest);
+        wait_until(|| applied().min() >= highest);
     }
 
     /// Adds a running server as a learner. An accepted change is lost if the leader changes.
@@ -116,7 +116,7 @@ impl<P: Program> Cluster<P> {
         client
             .admin(&Request::Address { node: id, address })
             .unwrap();
-        until(|| {
+        wait_until(|| {
             let Status {
                 voters,
                 mut learners,
@@ -138,7 +138,7 @@ impl<P: Program> Cluster<P> {
             self.client(ids[0]),
             BTreeSet::from_iter(ids.iter().copied()),
         );
-        until(|| {
+        wait_until(|| {
             let status = self.status(ids[0]);
             if status.voters != voters {
                 client
@@ -150,7 +150,7 @@ impl<P: Program> Cluster<P> {
     }
 
     pub(crate) fn transfer_to(&self, id: u64) {
-        until(|| {
+        wait_until(|| {
             self.client(id)
                 .admin(&Request::Transfer { to: id })
                 .unwrap();
@@ -161,8 +161,10 @@ impl<P: Program> Cluster<P> {
     /// Waits for a snapshot that covers all applied entries.
     pub(crate) fn snapshot(&self, id: u64) {
         let applied = self.status(id).applied;
-        self.only(id).admin(&Request::Snapshot).unwrap();
-        until(|| self.status(id).snapshot >= applied);
+        self.client_for_single_server(id)
+            .admin(&Request::Snapshot)
+            .unwrap();
+        wait_until(|| self.status(id).snapshot >= applied);
     }
 }
 
@@ -180,7 +182,7 @@ impl<P> Drop for Cluster<P> {
 }
 
 #[track_caller]
-pub(crate) fn until(mut condition: impl FnMut() -> bool) {
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "the condition never held");

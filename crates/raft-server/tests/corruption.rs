@@ -14,7 +14,7 @@ type Cluster = crate::cluster::Cluster<KeyValue>;
 
 const KEYS: u8 = 24;
 
-fn value(key: u8) -> Vec<u8> {
+fn value_for_key(key: u8) -> Vec<u8> {
     format!("balance={key:04}").repeat(100).into_bytes()
 }
 
@@ -26,7 +26,7 @@ fn populated_server(host: &'static str) -> Cluster {
         client
             .write(Operation::Append {
                 key: &[key],
-                value: &value(key),
+                value: &value_for_key(key),
             })
             .unwrap();
         if key % 5 == 0 {
@@ -40,7 +40,7 @@ fn assert_values(cluster: &Cluster) {
     let mut client = cluster.client(1);
     for key in 0..KEYS {
         let found = client.get(&[key], Linearizable).unwrap();
-        assert!(found == Some(value(key)), "key {key} differs");
+        assert!(found == Some(value_for_key(key)), "key {key} differs");
     }
 }
 
@@ -113,7 +113,7 @@ fn corruption_while_running_reaches_neither_clients_nor_snapshots() {
 #[test]
 fn corrupt_snapshot_is_replaced_without_a_quorum() {
     let mut cluster = Cluster::new("127.0.93.20", 3, 8_000);
-    let (mut client, key, value) = (cluster.client(1), b"key", &value(0).repeat(10));
+    let (mut client, key, value) = (cluster.client(1), b"key", &value_for_key(0).repeat(10));
     client.write(Operation::Put { key, value: b"" }).unwrap();
     cluster.transfer_to(1);
     cluster.converge();

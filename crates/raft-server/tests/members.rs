@@ -10,11 +10,11 @@ use raft_server::key_value::{KeyValue, Operation};
 use raft_server::protocol::ReadConsistency::Stale;
 use raft_server::protocol::Request;
 
-use crate::cluster::{TIMEOUT, until};
+use crate::cluster::{TIMEOUT, wait_until};
 
 type Cluster = crate::cluster::Cluster<KeyValue>;
 
-fn put(cluster: &Cluster, key: &[u8]) {
+fn put_empty_value(cluster: &Cluster, key: &[u8]) {
     cluster
         .client(1)
         .write(Operation::Put { key, value: b"" })
@@ -34,19 +34,19 @@ fn added_members_can_restart_at_new_addresses() {
     (1..=3).for_each(|id| cluster.assign_address(id));
     (1..=3).for_each(|id| cluster.stop(id));
     (2..=3).for_each(|id| cluster.start(id));
-    put(&cluster, b"a");
+    put_empty_value(&cluster, b"a");
     let addresses = Vec::from_iter(cluster.peers.clone());
-    until(|| cluster.status(2).addresses == addresses);
+    wait_until(|| cluster.status(2).addresses == addresses);
 }
 
 #[test]
-fn returning_server_follows_a_replaced_member() {
+fn restarted_server_follows_a_member_replaced_while_it_was_down() {
     let mut cluster = Cluster::new("127.0.96.2", 4, 1 << 20);
-    put(&cluster, b"a");
+    put_empty_value(&cluster, b"a");
     cluster.converge();
     // Make server 2 the leader and write, which ensures that it has registered its data directory.
     cluster.transfer_to(2);
-    put(&cluster, b"b");
+    put_empty_value(&cluster, b"b");
     cluster.converge();
     cluster.stop(4);
     cluster.set_voters(&[1, 3, 4]);
@@ -56,16 +56,22 @@ fn returning_server_follows_a_replaced_member() {
     cluster.add_learner(2);
     cluster.set_voters(&[1, 2, 3]);
     cluster.set_voters(&[2]);
-    put(&cluster, b"c");
+    put_empty_value(&cluster, b"c");
     // Stop servers 1 and 3, so that only the replaced member can be the leader.
     [1, 3].into_iter().for_each(|id| cluster.stop(id));
     let status = cluster.status(2);
     cluster
-        .only(2)
+        .client_for_single_server(2)
         .change_members(&status, [2].into(), [4].into())
         .unwrap();
     cluster.start(4);
-    until(|| cluster.only(4).get(b"c", Stale).unwrap().is_some());
+    wait_until(|| {
+        cluster
+            .client_for_single_server(4)
+            .get(b"c", Stale)
+            .unwrap()
+            .is_some()
+    });
 }
 
 #[test]
@@ -88,7 +94,7 @@ fn membership_change_based_on_stale_status_is_declined() {
 #[test]
 fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
     let cluster = Cluster::new("127.0.96.4", 1, 1 << 20);
-    put(&cluster, b"a");
+    put_empty_value(&cluster, b"a");
     let follower = TcpListener::bind("127.0.96.4:0").unwrap();
     follower.set_nonblocking(true).unwrap();
     let (mut client, address) = (
@@ -123,12 +129,12 @@ fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
         });
         closed.is_ok()
     };
-    until(|| reply(&[1, current]));
+    wait_until(|| reply(&[1, current]));
     assert_eq!(cluster.status(1).role, "leader");
-    put(&cluster, b"b");
+    put_empty_value(&cluster, b"b");
     // If the same answer is the first reply on a connection, the server concludes that it has been
     // replaced.
-    until(|| {
+    wait_until(|| {
         reply(&[current]);
         cluster.status(1).role == "removed"
     });

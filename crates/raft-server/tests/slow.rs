@@ -16,7 +16,7 @@ use raft_server::state_machine::{Replicated, StateMachine};
 use raft_server::store::StoreError;
 use raft_server::{Values, frame};
 
-use crate::cluster::{Cluster, TIMEOUT, until};
+use crate::cluster::{Cluster, TIMEOUT, wait_until};
 
 static LOCK: Mutex<()> = Mutex::new(());
 static HAS_STARTED: AtomicBool = AtomicBool::new(false);
@@ -63,7 +63,7 @@ fn raft_continues_while_the_application_blocks() {
                 true => client.query(&(), Linearizable).unwrap(),
                 false => client.execute(&()).unwrap(),
             });
-            until(|| HAS_STARTED.load(Ordering::SeqCst));
+            wait_until(|| HAS_STARTED.load(Ordering::SeqCst));
             // Transfer leadership while the application is blocked. Each election needs both
             // servers to respond.
             (1..=2).for_each(|id| cluster.transfer_to(id));
@@ -129,7 +129,7 @@ fn large_request_to_a_frozen_server_times_out() {
     let address = [frozen.local_addr().unwrap().to_string()];
     let mut client = Client::<KeyValue>::new("", &address, Duration::from_millis(300));
     let request = thread::spawn(move || client.get(&vec![0; 8_000_000], Linearizable));
-    until(|| request.is_finished());
+    wait_until(|| request.is_finished());
     assert!(matches!(
         request.join().unwrap(),
         Err(ClientError::Timeout(_))

@@ -17,7 +17,7 @@ use raft_server::store::StoreError;
 use serde::{Deserialize, Serialize};
 use serde_bytes::{ByteBuf, Bytes};
 
-use crate::cluster::{TIMEOUT, assert_refused, until};
+use crate::cluster::{TIMEOUT, assert_refused, wait_until};
 
 /// Makes the saved state span several chunks, and snapshots use files.
 const PADDING: [u8; 1_000] = [7; 1_000];
@@ -152,10 +152,16 @@ fn queue_is_linearizable_across_follower_reads_and_restarts() {
     // needs both other servers in order to join.
     record(0, &mut cluster.client(1), Some(Command::Push(1)));
     for id in 1..=3 {
-        until(|| cluster.only(id).query(&(), Stale).unwrap() == [1]);
+        wait_until(|| {
+            cluster
+                .client_for_single_server(id)
+                .query(&(), Stale)
+                .unwrap()
+                == [1]
+        });
     }
     // A read that is redirected leaves the client at the leader.
-    until(|| {
+    wait_until(|| {
         (1..=3).any(|id| {
             let mut client = cluster.client(id);
             record(0, &mut client, None);
@@ -181,7 +187,7 @@ fn queue_is_linearizable_across_follower_reads_and_restarts() {
     }
     // An isolated server must not answer from its outdated state.
     cluster
-        .only(3)
+        .client_for_single_server(3)
         .admin(&Request::Cut {
             from: [1, 2].into(),
         })
@@ -198,7 +204,13 @@ fn snapshot_files_carry_state_and_cached_replies() {
     let mut cluster = Cluster::new("127.0.92.2", 3, 30_000);
     let (mut client, mut filler) = (cluster.client(1), cluster.client(1));
     client.execute(&Command::Push(1)).unwrap();
-    until(|| cluster.only(3).query(&(), Stale).unwrap() == [1]);
+    wait_until(|| {
+        cluster
+            .client_for_single_server(3)
+            .query(&(), Stale)
+            .unwrap()
+            == [1]
+    });
     cluster.stop(3);
     client.execute(&Command::Push(2)).unwrap();
     assert_eq!(client.execute_as(3, &Command::Pop).unwrap(), [1]);
@@ -211,11 +223,25 @@ fn snapshot_files_carry_state_and_cached_replies() {
             .map(|file| file.unwrap().path())
     };
     let mut fill = || filler.execute(&repeat(30_000, 0)).unwrap().is_empty();
-    until(|| fill() && cluster.only(1).status().unwrap().snapshot > 0);
+    wait_until(|| {
+        fill()
+            && cluster
+                .client_for_single_server(1)
+                .status()
+                .unwrap()
+                .snapshot
+                > 0
+    });
     let earliest: Vec<_> = files(1).collect();
-    until(|| fill() && earliest.iter().all(|file| !file.exists()));
+    wait_until(|| fill() && earliest.iter().all(|file| !file.exists()));
     cluster.start(3);
-    until(|| cluster.only(3).query(&(), Stale).unwrap() == [2]);
+    wait_until(|| {
+        cluster
+            .client_for_single_server(3)
+            .query(&(), Stale)
+            .unwrap()
+            == [2]
+    });
     (1..=3).for_each(|id| cluster.stop(id));
     for id in 1..=3 {
         std::fs::remove_file(dir.join(format!("{id}/state.redb"))).unwrap();
@@ -224,7 +250,13 @@ fn snapshot_files_carry_state_and_cached_replies() {
     assert_eq!(client.execute_as(3, &Command::Pop).unwrap(), [1]);
     client.execute(&Command::Push(3)).unwrap();
     for id in 1..=3 {
-        until(|| cluster.only(id).query(&(), Stale).unwrap() == [2, 3]);
+        wait_until(|| {
+            cluster
+                .client_for_single_server(id)
+                .query(&(), Stale)
+                .unwrap()
+                == [2, 3]
+        });
     }
 }
 
@@ -236,7 +268,7 @@ fn queries_in_progress_are_answered_when_a_server_joins() {
         cluster.assign_address(id);
         cluster.start(id);
         thread::scope(|scope| {
-            for mut reader in [(); 4].map(|()| cluster.only(id)) {
+            for mut reader in [(); 4].map(|()| cluster.client_for_single_server(id)) {
                 let deadline = Instant::now() + TIMEOUT;
                 // Query without pausing, so that the state machine is busy when the server joins.
                 scope.spawn(move || {
@@ -251,7 +283,7 @@ fn queries_in_progress_are_answered_when_a_server_joins() {
 }
 
 #[test]
-fn requests_are_replicated_or_refused() {
+fn malformed_or_oversized_requests_are_refused_and_others_are_replicated() {
     let cluster = Cluster::new("127.0.92.3", 2, 64 << 20);
     let mut client = cluster.client(1);
     assert_refused(client.write(Bytes::new(&[9])), "not a command");
@@ -275,7 +307,16 @@ fn requests_are_replicated_or_refused() {
     for listener in &unused {
         let row = (9, listener.local_addr().unwrap().to_string());
         client.admin(&set_address(&row.1)).unwrap();
-        until(|| (1..=2).all(|id| cluster.only(id).status().unwrap().addresses.contains(&row)));
+        wait_until(|| {
+            (1..=2).all(|id| {
+                cluster
+                    .client_for_single_server(id)
+                    .status()
+                    .unwrap()
+                    .addresses
+                    .contains(&row)
+            })
+        });
     }
     assert_refused(client.execute(&repeat(1, MESSAGE_MAX)), "was executed, but");
     let mut without_servers = Client::<Replicated<Queue>>::new("", &[], Duration::MAX);

@@ -15,7 +15,7 @@ use raft_server::store::StoreError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Cluster, assert_refused, until};
+use crate::cluster::{Cluster, assert_refused, wait_until};
 
 /// Charges `FEE` for each deposit from `VERSION` on, and keeps the receipts of the last ten.
 #[derive(Default)]
@@ -84,7 +84,13 @@ fn snapshots_store_results_instead_of_commands() {
     cluster.assign_address(2);
     cluster.start_as::<Bank<1>>(2).unwrap();
     cluster.add_learner(2);
-    assert_eq!(cluster.only(2).query(&(), Stale).unwrap(), (1_400, 10));
+    assert_eq!(
+        cluster
+            .client_for_single_server(2)
+            .query(&(), Stale)
+            .unwrap(),
+        (1_400, 10)
+    );
     let files = cluster.data(2).join("snapshots").read_dir().unwrap();
     assert_eq!(files.count(), 3, "a base and two deltas");
 }
@@ -106,7 +112,7 @@ fn backup_holds_results_and_sessions() {
 }
 
 #[test]
-fn behaviour_changes_at_the_same_entry_everywhere() {
+fn upgraded_behaviour_starts_at_the_same_log_entry_on_all_replicas() {
     let mut cluster = Cluster::<Bank<0>>::new("127.0.94.2", 3, 1 << 20);
     let mut client = cluster.client(1);
     for id in 1..=3 {
@@ -116,7 +122,7 @@ fn behaviour_changes_at_the_same_entry_everywhere() {
         cluster.start_as::<Bank<1, 1>>(id).unwrap();
         cluster.transfer_to(id);
     }
-    until(|| client.execute(&1_001).is_ok());
+    wait_until(|| client.execute(&1_001).is_ok());
     cluster.converge();
     cluster.stop(1);
     let error = cluster.start_as::<Bank<0>>(1).unwrap_err().to_string();
@@ -125,12 +131,19 @@ fn behaviour_changes_at_the_same_entry_everywhere() {
     cluster.start_as::<Bank<1, 1>>(1).unwrap();
     cluster.converge();
     for id in 1..=3 {
-        assert_eq!(cluster.only(id).query(&(), Stale).unwrap().0, 1_300);
+        assert_eq!(
+            cluster
+                .client_for_single_server(id)
+                .query(&(), Stale)
+                .unwrap()
+                .0,
+            1_300
+        );
     }
 }
 
 #[test]
-fn replica_that_differs_stops_serving() {
+fn diverged_replica_stops_serving() {
     let mut cluster = Cluster::<Bank<0>>::new("127.0.94.5", 3, 1 << 20);
     let mut client = cluster.client(1);
     client.execute(&100).unwrap();
@@ -140,7 +153,7 @@ fn replica_that_differs_stops_serving() {
     cluster.transfer_to(3);
     client.execute(&100).unwrap();
     for _ in 0..2 {
-        until(|| cluster.status(3).role == "diverged");
+        wait_until(|| cluster.status(3).role == "diverged");
         for consistency in [Stale, Linearizable] {
             assert_eq!(cluster.client(3).query(&(), consistency).unwrap().0, 200);
         }
@@ -234,7 +247,7 @@ fn new_command_is_refused_until_all_members_have_it() {
         cluster.start_as::<List<NewCommand, Vec<i64>>>(id).unwrap();
         cluster.transfer_to(id);
     }
-    until(|| client.execute(&NewCommand::Tick).is_ok());
+    wait_until(|| client.execute(&NewCommand::Tick).is_ok());
     assert_eq!(client.query(&(), Linearizable).unwrap(), "[1000, 1000]");
 }
 
@@ -253,7 +266,7 @@ fn serde_alias_is_not_counted_as_a_new_command() {
     cluster.stop(1);
     cluster.start_as::<List<NewCommand, Vec<i64>>>(1).unwrap();
     // Retry, because server 2 refuses with a different message if the request reaches it first.
-    until(|| {
+    wait_until(|| {
         cluster.transfer_to(1);
         let mut client = cluster.client_as::<List<NewCommand>>(1);
         let error = client.execute(&NewCommand::Tick).unwrap_err();
@@ -272,12 +285,18 @@ fn server_survives_an_undecodable_command() {
     cluster.stop(3);
     client.execute(&Some(NewCommand::Tick)).unwrap();
     cluster.start_as::<List<Option<OldCommand>>>(3).unwrap();
-    until(|| cluster.status(3).role == "outdated");
+    wait_until(|| cluster.status(3).role == "outdated");
     assert_eq!(
         cluster.client(3).query(&(), Linearizable).unwrap(),
         "[1000, 1000]"
     );
     cluster.stop(3);
     cluster.start(3);
-    until(|| cluster.only(3).query(&(), Stale).unwrap() == "[1000, 1000]");
+    wait_until(|| {
+        cluster
+            .client_for_single_server(3)
+            .query(&(), Stale)
+            .unwrap()
+            == "[1000, 1000]"
+    });
 }

@@ -35,7 +35,7 @@ impl<'a, 'de> Members<'a, 'de> {
             _ => (node.arity, usize::MAX),
         };
         if !reader.tagged && count / 2 > reader.rest.len().max(EMPTY_VALUES_MAX) {
-            return Err(Error::damaged());
+            return Err(Error::corrupt_data());
         }
         reader.is_partial |= count == 0;
         Ok(Self {
@@ -66,7 +66,7 @@ impl<'a, 'de> Members<'a, 'de> {
             .members
             .get(position)
             .map(Some)
-            .ok_or_else(Error::damaged)
+            .ok_or_else(Error::corrupt_data)
     }
 
     #[inline]
@@ -89,8 +89,8 @@ impl<'a, 'de> Members<'a, 'de> {
 #[cold]
 fn locate(error: Error, node: &Node, member: &Member) -> Error {
     match node.kind {
-        Kind::Tuple => error.within(&member.index.to_string()),
-        _ => error.within(&member.name),
+        Kind::Tuple => error.prefix_field_path(&member.index.to_string()),
+        _ => error.prefix_field_path(&member.name),
     }
 }
 
@@ -128,7 +128,7 @@ impl<'de> MapAccess<'de> for Members<'_, 'de> {
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
         let member = match self.field.take() {
             Some(field) => field,
-            None => self.next()?.ok_or_else(Error::damaged)?,
+            None => self.next()?.ok_or_else(Error::corrupt_data)?,
         };
         self.value(member, seed)
     }
@@ -188,18 +188,18 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
     #[inline]
     fn unit_variant(self) -> Result<()> {
         let result = self.contents.require(Kind::Unit);
-        result.map_err(|error| error.within(self.name))
+        result.map_err(|error| error.prefix_field_path(self.name))
     }
 
     #[inline]
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value> {
         let result = seed.deserialize(self.contents);
-        result.map_err(|error| error.within(self.name))
+        result.map_err(|error| error.prefix_field_path(self.name))
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, arity: usize, visitor: V) -> Result<V::Value> {
         let result = self.contents.deserialize_tuple(arity, visitor);
-        result.map_err(|error| error.within(self.name))
+        result.map_err(|error| error.prefix_field_path(self.name))
     }
 
     #[inline]
@@ -209,7 +209,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
         visitor: V,
     ) -> Result<V::Value> {
         let result = self.contents.deserialize_struct("", fields, visitor);
-        result.map_err(|error| error.within(self.name))
+        result.map_err(|error| error.prefix_field_path(self.name))
     }
 }
 
@@ -227,7 +227,7 @@ impl<'de> MapAccess<'de> for VariantEntry<'_, 'de> {
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value> {
-        let variant = self.0.take().ok_or_else(Error::damaged)?;
+        let variant = self.0.take().ok_or_else(Error::corrupt_data)?;
         variant.newtype_variant_seed(seed)
     }
 }

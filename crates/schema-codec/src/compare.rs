@@ -32,7 +32,7 @@ struct Changes {
 impl Changes {
     /// Adds the result of comparing the member `name`.
     fn merge(&mut self, name: &str, member: Result<Self>) -> Result<()> {
-        let member = member.map_err(|error| error.within(name))?;
+        let member = member.map_err(|error| error.prefix_field_path(name))?;
         for (own, path) in [
             (&mut self.removed, member.removed),
             (&mut self.added, member.added),
@@ -84,7 +84,7 @@ impl<'a> Comparison<'a> {
             Changes {
                 removed: Some(old),
                 added: Some(new),
-            } => Err(Error::renamed(&old, &new)),
+            } => Err(Error::possibly_renamed_field(&old, &new)),
             _ => Ok(()),
         }
     }
@@ -93,7 +93,7 @@ impl<'a> Comparison<'a> {
         match (old, new) {
             (Value::Some(old), Value::Some(new)) => self.values(old, new),
             (Value::Tuple(old), Value::Tuple(new)) => self.in_order(old, new),
-            (Value::Collection(old), Value::Collection(new)) => self.collections(old, new),
+            (Value::Collection(old), Value::Collection(new)) => self.compare_collections(old, new),
             (Value::Record(old), Value::Record(new)) => self.records(old, new),
             (Value::Variant(name, old), Value::Variant(new_name, new))
                 if name == new_name || self.declares_variant(name, name) =>
@@ -103,13 +103,13 @@ impl<'a> Comparison<'a> {
                 Ok(changes)
             }
             _ if old == new => Ok(Changes::default()),
-            _ if self.tolerance == Tolerance::Migration => self.converted(old, new),
+            _ if self.tolerance == Tolerance::Migration => self.compare_across_kinds(old, new),
             _ => Err(other_value()),
         }
     }
 
     /// Compares values of different kinds.
-    fn converted(&mut self, old: &Value<'_>, new: &Value<'_>) -> Result<Changes> {
+    fn compare_across_kinds(&mut self, old: &Value<'_>, new: &Value<'_>) -> Result<Changes> {
         let is_equal = match (old, new) {
             (_, Value::Some(new)) => return self.values(old, new),
             (Value::Some(old), _) if !old.is_null() => return self.values(old, new),
@@ -152,7 +152,7 @@ impl<'a> Comparison<'a> {
         Ok(changes)
     }
 
-    fn collections(&mut self, old: &[Value<'_>], new: &[Value<'_>]) -> Result<Changes> {
+    fn compare_collections(&mut self, old: &[Value<'_>], new: &[Value<'_>]) -> Result<Changes> {
         let error = match self.in_order(old, new) {
             Err(error) if old.len() == new.len() && old.len() > 1 => error,
             result => return result,
@@ -204,7 +204,9 @@ impl<'a> Comparison<'a> {
         added.extend(new_fields);
         if self.tolerance != Tolerance::Migration {
             let differing = removed.first().or_else(|| added.first());
-            return differing.map_or(Ok(changes), |(name, _)| Err(other_value().within(name)));
+            return differing.map_or(Ok(changes), |(name, _)| {
+                Err(other_value().prefix_field_path(name))
+            });
         }
 
         let new_schema = self.new_schema;
@@ -236,7 +238,7 @@ impl<'a> Comparison<'a> {
                 // skipped.
                 let reason =
                     "its value would be lost; keep the field, or rename it with #[serde(alias)]";
-                return Err(Error::new(reason).within(name));
+                return Err(Error::new(reason).prefix_field_path(name));
             }
         }
         let mut names = added.iter().map(|field| &*field.0).chain(skipped());
@@ -258,7 +260,7 @@ impl<'a> Comparison<'a> {
         if let Some((name, _)) = added.iter().find(is_invented) {
             let reason = "it was skipped, and its default may be another value; keep its \
                           skip_serializing_if and its default";
-            return Err(Error::new(reason).within(name));
+            return Err(Error::new(reason).prefix_field_path(name));
         }
         if let Some(name) = names.find(is_new) {
             changes.added.get_or_insert_with(|| name.to_string());

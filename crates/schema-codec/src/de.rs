@@ -132,7 +132,7 @@ fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str])
     for name in stored().filter(|name| !fields.contains(name)) {
         let new = fields.iter().find(|new| stored().all(|name| name != **new));
         if let (Some(new), Matching::Unchecked) = (new, reader.matching) {
-            return Err(Error::renamed(name, new));
+            return Err(Error::possibly_renamed_field(name, new));
         }
         if reader.ignored_field(name).is_none() {
             reader.ignored.push(IgnoredField {
@@ -209,7 +209,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
             self.reader.is_partial = true;
             return visitor.visit_none();
         }
-        let member = self.node.members.first().ok_or_else(Error::damaged)?;
+        let member = self.node.members.first().ok_or_else(Error::corrupt_data)?;
         visitor.visit_some(Stored::new(self.reader, member.node)?)
     }
 

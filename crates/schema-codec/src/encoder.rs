@@ -143,7 +143,7 @@ impl Encoder {
             self.revision += 1;
             self.has_failed |= result.is_err();
             (self.schema.has_grown, self.schema.has_new_skip) = (self.has_failed, false);
-            result.map_err(|error| error.unreadable(type_name::<T>()))?;
+            result.map_err(|error| error.into_unreadable_type_error(type_name::<T>()))?;
         }
         run.unflagged += u32::from(!run.has_flags);
         Ok(())
@@ -182,7 +182,7 @@ impl Encoder {
     }
 
     fn verify(&mut self, read_back: ReadBack, bytes: &[u8], tagged: bool) -> Result<(), Error> {
-        let mut reader = Reader::at(&self.schema, bytes, tagged);
+        let mut reader = Reader::from_parts(&self.schema, bytes, tagged);
         let tolerance = if self.schema.is_canonical {
             Tolerance::Exact
         } else {

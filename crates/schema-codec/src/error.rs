@@ -59,18 +59,18 @@ impl Error {
     }
 
     #[cold]
-    pub(crate) fn damaged() -> Self {
+    pub(crate) fn corrupt_data() -> Self {
         Self(Box::new(FormatError::Form.into()))
     }
 
     /// The field at the path `old` may have become the one at `new`.
-    pub(crate) fn renamed(old: &str, new: &str) -> Self {
+    pub(crate) fn possibly_renamed_field(old: &str, new: &str) -> Self {
         let name = old.rsplit('.').next().unwrap_or(old);
         let error = Self::new(format_args!(
             "the field is gone and `{new}` is new; a renamed field needs \
              #[serde(alias = \"{name}\")], and other fields must be removed and added in two runs"
         ));
-        error.within(old)
+        error.prefix_field_path(old)
     }
 
     pub(crate) fn is_unknown_variant(&self) -> bool {
@@ -79,7 +79,7 @@ impl Error {
 
     /// Prepends a name to the path of the field.
     #[cold]
-    pub(crate) fn within(mut self, name: &str) -> Self {
+    pub(crate) fn prefix_field_path(mut self, name: &str) -> Self {
         if let SchemaError::Incompatible { field, .. } = &mut *self.0
             && !name.is_empty()
         {
@@ -90,10 +90,10 @@ impl Error {
     }
 
     pub(crate) fn at_root(self, root: &str) -> SchemaError {
-        *self.within(root).0
+        *self.prefix_field_path(root).0
     }
 
-    pub(crate) fn unreadable(self, type_name: &'static str) -> SchemaError {
+    pub(crate) fn into_unreadable_type_error(self, type_name: &'static str) -> SchemaError {
         let reason = match self.at_root("value") {
             SchemaError::Incompatible { field, reason } => format!("`{field}`: {reason}"),
             other => other.to_string(),
@@ -120,7 +120,7 @@ impl serde::de::Error for Error {
     }
 
     fn missing_field(field: &'static str) -> Self {
-        Self::new("the field was not written and needs #[serde(default)]").within(field)
+        Self::new("the field was not written and needs #[serde(default)]").prefix_field_path(field)
     }
 }
 

@@ -89,7 +89,7 @@ pub(crate) struct Member {
 
 impl Member {
     #[inline]
-    pub(crate) fn is(&self, name: &str, index: usize) -> bool {
+    pub(crate) fn has_name_and_index(&self, name: &str, index: usize) -> bool {
         let own = &*self.name;
         self.index == index && (core::ptr::eq(own, name) || own == name)
     }
@@ -198,7 +198,10 @@ impl Schema {
         rust_type: Option<&'static str>,
     ) -> (usize, usize) {
         let members = &self.nodes[id].members;
-        if let Some(position) = members.iter().position(|member| member.is(name, index)) {
+        if let Some(position) = members
+            .iter()
+            .position(|member| member.has_name_and_index(name, index))
+        {
             return (position, members[position].node);
         }
         (members.len(), self.add_member(id, (name, index), rust_type))
@@ -246,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn vector_is_described_only_after_an_element() {
+    fn schema_describes_a_vec_only_after_seeing_an_element() {
         let names = [
             "(u8, alloc::string::String)",
             "alloc::vec::Vec<u8>",

@@ -154,7 +154,7 @@ fn sort_entries(out: &mut Vec<u8>, starts: &[usize]) {
         .for_each(|entry| out.extend_from_slice(entry));
 }
 
-fn wide(out: &mut Vec<u8>, mut number: u128) {
+fn write_varint_u128(out: &mut Vec<u8>, mut number: u128) {
     while number >= 0x80 {
         out.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -191,12 +191,13 @@ impl<'a> Serializer for Slot<'a> {
         serialize_u16(u16) varint(out, value.into());
         serialize_u32(u32) varint(out, value.into());
         serialize_u64(u64) varint(out, value);
-        serialize_u128(u128) wide(out, value);
+        serialize_u128(u128) write_varint_u128(out, value);
         serialize_i8(i8) out.push(value.cast_unsigned());
         serialize_i16(i16) zigzag(out, value.into());
         serialize_i32(i32) zigzag(out, value.into());
         serialize_i64(i64) zigzag(out, value);
-        serialize_i128(i128) wide(out, ((value << 1) ^ (value >> 127)).cast_unsigned());
+        serialize_i128(i128)
+            write_varint_u128(out, ((value << 1) ^ (value >> 127)).cast_unsigned());
         serialize_f32(f32) out.extend_from_slice(&value.to_le_bytes());
         serialize_f64(f64) out.extend_from_slice(&value.to_le_bytes());
         serialize_char(char) slice(out, value.encode_utf8(&mut [0; 4]).as_bytes());

@@ -63,10 +63,10 @@ pub(crate) struct Reader<'de> {
 
 impl<'de> Reader<'de> {
     pub(crate) fn new(schema: &'de Schema) -> Self {
-        Self::at(schema, &[], false)
+        Self::from_parts(schema, &[], false)
     }
 
-    pub(crate) fn at(schema: &'de Schema, rest: &'de [u8], tagged: bool) -> Self {
+    pub(crate) fn from_parts(schema: &'de Schema, rest: &'de [u8], tagged: bool) -> Self {
         Self {
             schema,
             matching: Matching::ByName,
@@ -116,7 +116,7 @@ impl<'de> Reader<'de> {
     #[inline]
     pub(crate) fn node(&mut self, id: usize) -> Result<&'de Node> {
         let id = if self.tagged { self.tag()? } else { id };
-        self.nodes.get(id).ok_or_else(Error::damaged)
+        self.nodes.get(id).ok_or_else(Error::corrupt_data)
     }
 
     #[cold]
@@ -127,7 +127,7 @@ impl<'de> Reader<'de> {
     #[inline]
     pub(crate) fn variant(&mut self, node: &'de Node) -> Result<&'de Member> {
         let position: usize = self.unsigned()?;
-        node.members.get(position).ok_or_else(Error::damaged)
+        node.members.get(position).ok_or_else(Error::corrupt_data)
     }
 
     /// Whether the next value has exactly these fields in this order.
@@ -150,7 +150,10 @@ impl<'de> Reader<'de> {
 
     #[inline]
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(Error::damaged)?;
+        let (bytes, rest) = self
+            .rest
+            .split_first_chunk()
+            .ok_or_else(Error::corrupt_data)?;
         self.rest = rest;
         Ok(*bytes)
     }
@@ -168,19 +171,19 @@ impl<'de> Reader<'de> {
             }
             (shift, rest) = (shift + 7, after);
         }
-        Err(Error::damaged())
+        Err(Error::corrupt_data())
     }
 
     #[inline]
     pub(crate) fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T> {
-        self.varint()?.try_into().map_err(|_| Error::damaged())
+        self.varint()?.try_into().map_err(|_| Error::corrupt_data())
     }
 
     #[inline]
     pub(crate) fn signed<T: TryFrom<i64>>(&mut self) -> Result<T> {
         let zigzag = self.varint()?;
         let number = (zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed();
-        number.try_into().map_err(|_| Error::damaged())
+        number.try_into().map_err(|_| Error::corrupt_data())
     }
 
     #[inline]
@@ -188,23 +191,25 @@ impl<'de> Reader<'de> {
         match self.array()? {
             [0] => Ok(false),
             [1] => Ok(true),
-            _ => Err(Error::damaged()),
+            _ => Err(Error::corrupt_data()),
         }
     }
 
     #[inline]
     pub(crate) fn bytes(&mut self) -> Result<&'de [u8]> {
         let length = self.unsigned()?;
-        self.rest.split_off(..length).ok_or_else(Error::damaged)
+        self.rest
+            .split_off(..length)
+            .ok_or_else(Error::corrupt_data)
     }
 
     #[inline]
     pub(crate) fn text(&mut self) -> Result<&'de str> {
-        str::from_utf8(self.bytes()?).map_err(|_| Error::damaged())
+        str::from_utf8(self.bytes()?).map_err(|_| Error::corrupt_data())
     }
 
     pub(crate) fn character(&mut self) -> Result<char> {
-        char::from_u32(self.unsigned()?).ok_or_else(Error::damaged)
+        char::from_u32(self.unsigned()?).ok_or_else(Error::corrupt_data)
     }
 
     /// Passes a scalar of any kind to a visitor, which checks the range of numbers.
@@ -226,7 +231,7 @@ impl<'de> Reader<'de> {
             }
             Kind::Bytes => visitor.visit_borrowed_bytes(self.bytes()?),
             Kind::Unit => visitor.visit_unit(),
-            _ => Err(Error::damaged()),
+            _ => Err(Error::corrupt_data()),
         }
     }
 }

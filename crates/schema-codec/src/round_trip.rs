@@ -70,7 +70,7 @@ impl RoundTrip {
         stored: &[u8],
     ) -> Result<bool> {
         if self.schema.is_none() && !reader.schema.is_valid() {
-            return Err(Error::damaged());
+            return Err(Error::corrupt_data());
         }
         let schema = self.schema.get_or_insert_with(|| reader.schema.clone());
         self.bytes.clear();
@@ -90,13 +90,16 @@ impl RoundTrip {
         read_again: fn(&mut Reader<'_>) -> Result<()>,
     ) -> Result<()> {
         let schema = self.schema.as_ref().unwrap_or(reader.schema);
-        let old = Value::parse(&mut Reader::at(reader.schema, stored, reader.tagged), 0)?;
-        let new = Value::parse(&mut Reader::at(schema, &self.bytes, self.tagged), 0)?;
+        let old = Value::parse(
+            &mut Reader::from_parts(reader.schema, stored, reader.tagged),
+            0,
+        )?;
+        let new = Value::parse(&mut Reader::from_parts(schema, &self.bytes, self.tagged), 0)?;
         // Probe whether the enum declares a stored name, because serde does not reveal aliases. An
         // enum that rejects a garbled name has no catch-all variant, so it must have recognized the
         // stored name.
         let is_variant = |name: &str| {
-            let mut probe = Reader::at(reader.schema, stored, reader.tagged);
+            let mut probe = Reader::from_parts(reader.schema, stored, reader.tagged);
             probe.garbled = Some(name);
             read_again(&mut probe).is_err_and(|error| error.is_unknown_variant())
         };

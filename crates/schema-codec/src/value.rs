@@ -101,7 +101,7 @@ impl<'a> Value<'a> {
         let node = reader.node(id)?;
         match node.kind {
             Kind::Option if reader.flag()? => {
-                let member = node.members.first().ok_or_else(Error::damaged)?;
+                let member = node.members.first().ok_or_else(Error::corrupt_data)?;
                 Ok(Self::Some(Box::new(Self::parse(reader, member.node)?)))
             }
             Kind::Option => Ok(Self::None),
@@ -134,7 +134,7 @@ impl<'a> Value<'a> {
             Kind::String => return Ok(Self::Text(reader.text()?.into())),
             Kind::Bytes => return reader.bytes().map(Self::Bytes),
             Kind::Unit => return Ok(Self::Unit),
-            _ => return Err(Error::damaged()),
+            _ => return Err(Error::corrupt_data()),
         };
         Ok(Self::Number(number, kind))
     }

@@ -123,7 +123,9 @@ impl Writer<'_> {
             return Ok(SORT_KEY);
         }
         match self.schema.nodes[node].members.get(position) {
-            Some(member) if !self.tagged && name.is_none_or(|name| member.is(name, 0)) => {
+            Some(member)
+                if !self.tagged && name.is_none_or(|name| member.has_name_and_index(name, 0)) =>
+            {
                 Ok(member.node)
             }
             _ => self.other_member(node, position, name, rust_type),

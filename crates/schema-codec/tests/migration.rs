@@ -28,10 +28,12 @@ fn migrate<New: Serialize + DeserializeOwned>(
     old: impl Serialize + DeserializeOwned,
 ) -> Result<New, String> {
     let values = from_bytes(&to_bytes(&[old]).unwrap());
-    values.map(|mut values| values.remove(0)).map_err(field)
+    values
+        .map(|mut values| values.remove(0))
+        .map_err(schema_error_field_path)
 }
 
-fn field(error: SchemaError) -> String {
+fn schema_error_field_path(error: SchemaError) -> String {
     match error {
         SchemaError::Incompatible { field, .. } => field,
         other => panic!("{other}"),
@@ -100,7 +102,7 @@ fn extreme_scalars_are_read_back() {
 }
 
 #[test]
-fn later_values_may_differ_from_the_first() {
+fn later_values_may_have_fields_that_the_first_value_omits() {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Sparse {
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -207,7 +209,7 @@ fn field_can_be_removed_from_struct_with_alias() {
 }
 
 #[test]
-fn moved_field_is_refused() {
+fn field_moved_into_a_nested_struct_is_refused() {
     types! {
         struct Old { refunds: u64, account: Account }
         struct New { account: Extended }
@@ -267,7 +269,7 @@ fn omitted_field_is_refused_if_its_default_changed() {
             roles.map(|role| Dense { role: role.into() })
         );
         assert_eq!(
-            field(from_bytes::<Guest>(&bytes).unwrap_err()),
+            schema_error_field_path(from_bytes::<Guest>(&bytes).unwrap_err()),
             "record.role"
         );
     }

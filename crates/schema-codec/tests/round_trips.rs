@@ -71,7 +71,7 @@ fn round_trip_works_if_only_later_values_need_a_schema() {
 }
 
 #[test]
-fn names_may_differ_between_reading_and_writing() {
+fn types_with_different_serialize_and_deserialize_names_round_trip() {
     types! {
         #[serde(rename_all(deserialize = "UPPERCASE"))]
         struct Row { cents: Option<u64>, side: Option<Side> }
@@ -105,7 +105,7 @@ fn lossy_value_is_refused_even_after_lossless_values() {
 }
 
 #[test]
-fn plain_rows_are_read_back_once_per_branch() {
+fn row_encoder_verifies_each_combination_of_variants_only_once() {
     static READS: AtomicUsize = AtomicUsize::new(0);
     fn counted<'de, D: Deserializer<'de>>(input: D) -> Result<u32, D::Error> {
         READS.fetch_add(1, Ordering::Relaxed);

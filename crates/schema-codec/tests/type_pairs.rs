@@ -29,7 +29,7 @@ struct Type {
     read: fn(&[u8]) -> Option<Vec<String>>,
 }
 
-fn numbers(value: &dyn Debug) -> Vec<String> {
+fn numbers_in_debug_output(value: &dyn Debug) -> Vec<String> {
     // Specify a precision, so that floats are printed with all their digits.
     let text = format!("{value:.0?}");
     let words = text.split(|c: char| !c.is_ascii_digit() && c != '-');
@@ -39,14 +39,16 @@ fn numbers(value: &dyn Debug) -> Vec<String> {
 }
 
 fn write<T: Debug + Serialize + DeserializeOwned>(values: &[T]) -> (Vec<u8>, Vec<String>) {
-    (to_bytes(values).unwrap(), numbers(&values))
+    (to_bytes(values).unwrap(), numbers_in_debug_output(&values))
 }
 
 fn read<T: Debug + Serialize + DeserializeOwned>(
     bytes: &[u8],
     _: fn(u64) -> T,
 ) -> Option<Vec<String>> {
-    from_bytes::<T>(bytes).ok().map(|values| numbers(&values))
+    from_bytes::<T>(bytes)
+        .ok()
+        .map(|values| numbers_in_debug_output(&values))
 }
 
 macro_rules! product {

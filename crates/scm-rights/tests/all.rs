@@ -9,14 +9,14 @@ use std::thread;
 use scm_rights::{MAX, receive, receive_exact, send};
 
 /// Two connected sockets.
-fn pair() -> (UnixStream, UnixStream) {
+fn socket_pair() -> (UnixStream, UnixStream) {
     UnixStream::pair().unwrap()
 }
 
 #[test]
 fn descriptors_arrive_once_with_the_first_byte() {
-    let (here, there) = pair();
-    let (line, mut far_end) = pair();
+    let (here, there) = socket_pair();
+    let (line, mut far_end) = socket_pair();
     send(&here, b"abcd", &[line.as_fd()]).unwrap();
     let mut byte = [0];
     let (count, files) = receive(&there, &mut byte).unwrap();
@@ -40,7 +40,7 @@ fn descriptors_arrive_once_with_the_first_byte() {
 
 #[test]
 fn a_message_longer_than_the_sockets_buffer_arrives_whole() {
-    let (here, there) = pair();
+    let (here, there) = socket_pair();
     let sent: Vec<u8> = (0..=250).cycle().take(4 << 20).collect();
     let mut received = vec![0; sent.len()];
     let files = thread::scope(|scope| {
@@ -53,13 +53,13 @@ fn a_message_longer_than_the_sockets_buffer_arrives_whole() {
 
 #[test]
 fn eof_differs_from_truncated_message() {
-    let (here, there) = pair();
+    let (here, there) = socket_pair();
     send(&here, b"ab", &[]).unwrap();
     drop(here);
     let mut bytes = [0; 2];
     assert!(receive_exact(&there, &mut bytes).unwrap().is_some());
     assert!(receive_exact(&there, &mut bytes).unwrap().is_none());
-    let (here, there) = pair();
+    let (here, there) = socket_pair();
     send(&here, b"a", &[]).unwrap();
     drop(here);
     let error = receive_exact(&there, &mut bytes).unwrap_err();
@@ -68,7 +68,7 @@ fn eof_differs_from_truncated_message() {
 
 #[test]
 fn kernel_fd_limit_is_enforced() {
-    let (here, there) = pair();
+    let (here, there) = socket_pair();
     let many = vec![here.as_fd(); MAX + 1];
     send(&here, b"a", &many[..MAX]).unwrap();
     assert_eq!(receive(&there, &mut [0]).unwrap().1.len(), MAX);

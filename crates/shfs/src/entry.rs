@@ -98,7 +98,7 @@ pub(crate) struct Raw<'a>(&'a [u8; ENTRY]);
 
 impl<'a> Raw<'a> {
     /// Returns the entries of a block.
-    pub(crate) fn all(block: &'a [u8; BLOCK]) -> impl Iterator<Item = Self> {
+    pub(crate) fn entries_in_block(block: &'a [u8; BLOCK]) -> impl Iterator<Item = Self> {
         block.as_chunks().0.iter().map(Self)
     }
 

@@ -72,7 +72,7 @@ impl Extents {
     }
 
     /// Returns the length of the longest free range.
-    pub(crate) fn longest(&self) -> u64 {
+    pub(crate) fn longest_free_range(&self) -> u64 {
         let mut at = self.within.start;
         let mut longest = 0;
         for (&start, &(blocks, _)) in &self.used {
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(extents.take(6), Some(10));
         assert!(extents.insert(10, 6), "a second entry");
         assert_eq!(extents.take(5), None);
-        assert_eq!(extents.longest(), 4);
+        assert_eq!(extents.longest_free_range(), 4);
         extents.remove(10, 6);
         assert_eq!(extents.take(5), None);
         extents.remove(10, 6);
@@ -127,7 +127,7 @@ mod tests {
                 let room = owners[3..].chunk_by(|a, b| a.is_none() && b.is_none())
                     .filter(|run| run[0].is_none())
                     .map(|run| run.len() as u64).max().unwrap_or(0);
-                prop_assert_eq!(extents.longest(), room);
+                prop_assert_eq!(extents.longest_free_range(), room);
                 match extents.take(blocks) {
                     None => prop_assert!(room < blocks),
                     Some(start) => {

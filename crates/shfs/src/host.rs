@@ -58,11 +58,11 @@ impl Device for HostFile {
     }
 
     fn read(&mut self, sector: u64, into: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(into, place(sector)?)
+        self.file.read_exact_at(into, sector_byte_offset(sector)?)
     }
 
     fn write(&mut self, sector: u64, from: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(from, place(sector)?)
+        self.file.write_all_at(from, sector_byte_offset(sector)?)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -73,7 +73,7 @@ impl Device for HostFile {
     }
 }
 
-fn place(sector: u64) -> io::Result<u64> {
+fn sector_byte_offset(sector: u64) -> io::Result<u64> {
     let place = sector.checked_mul(SECTOR as u64);
     place.ok_or_else(|| ErrorKind::InvalidInput.into())
 }

@@ -147,10 +147,10 @@ impl Volume {
     /// If the file's entry refers to blocks outside of the volume.
     pub fn find(&self, key: Key<'_>, bucket: &[u8; BLOCK]) -> Result<Option<File>, Corrupt> {
         let block = self.bucket(key);
-        let newest = Raw::all(bucket)
+        let newest = Raw::entries_in_block(bucket)
             .filter(|entry| entry.is_for(key) && entry.is_valid(&self.seed, block))
             .max_by_key(|entry| entry.sequence());
-        let found = newest.map(|entry| self.checked(entry, block));
+        let found = newest.map(|entry| self.validate_entry(entry, block));
         found.transpose()
     }
 
@@ -161,45 +161,49 @@ impl Volume {
         bucket: &'a [u8; BLOCK],
     ) -> impl Iterator<Item = Result<Listed<'a>, Corrupt>> {
         let volume = *self;
-        volume.current(number, bucket).map(move |(_, key, entry)| {
-            let file = volume.checked(entry, number)?;
-            Ok(Listed { key, file })
-        })
+        volume
+            .current_entries(number, bucket)
+            .map(move |(_, key, entry)| {
+                let file = volume.validate_entry(entry, number)?;
+                Ok(Listed { key, file })
+            })
     }
 
     /// Returns the entries that are current: valid, in the block for their key, and the newest for
     /// that key.
-    pub(crate) fn current<'a>(
+    pub(crate) fn current_entries<'a>(
         self,
         number: u64,
         bucket: &'a [u8; BLOCK],
     ) -> impl Iterator<Item = (usize, Key<'a>, Raw<'a>)> {
-        self.valid(number, bucket)
+        self.valid_entries(number, bucket)
             .filter(move |&(slot, key, entry)| {
                 let rank = (entry.sequence(), slot);
-                !Raw::all(bucket).enumerate().any(|(slot, other)| {
-                    other.is_for(key)
-                        && (other.sequence(), slot) > rank
-                        && other.is_valid(&self.seed, number)
-                })
+                !Raw::entries_in_block(bucket)
+                    .enumerate()
+                    .any(|(slot, other)| {
+                        other.is_for(key)
+                            && (other.sequence(), slot) > rank
+                            && other.is_valid(&self.seed, number)
+                    })
             })
     }
 
     /// Returns valid entries with their slots; there may be several for a key after a power failure
     /// between two writes.
-    pub(crate) fn valid<'a>(
+    pub(crate) fn valid_entries<'a>(
         self,
         number: u64,
         bucket: &'a [u8; BLOCK],
     ) -> impl Iterator<Item = (usize, Key<'a>, Raw<'a>)> {
-        Raw::all(bucket)
+        Raw::entries_in_block(bucket)
             .enumerate()
             .filter(move |(_, entry)| entry.is_valid(&self.seed, number))
             .filter_map(|(slot, entry)| Some((slot, entry.key()?, entry)))
             .filter(move |(_, key, _)| self.bucket(*key) == number)
     }
 
-    pub(crate) fn checked(&self, entry: Raw<'_>, bucket: u64) -> Result<File, Corrupt> {
+    pub(crate) fn validate_entry(&self, entry: Raw<'_>, bucket: u64) -> Result<File, Corrupt> {
         let file = entry.file();
         let (start, length) = (file.start, file.length);
         let end = start.checked_add(file.blocks());

@@ -118,8 +118,8 @@ impl Writer {
     ///
     /// If the volume was not written according to these rules. It can still be read.
     pub fn read(&mut self, number: u64, bucket: &[u8; BLOCK]) -> Result<(), WriteError> {
-        for (_, _, entry) in self.volume.valid(number, bucket) {
-            let file = self.volume.checked(entry, number)?;
+        for (_, _, entry) in self.volume.valid_entries(number, bucket) {
+            let file = self.volume.validate_entry(entry, number)?;
             if !self.extents.insert(file.start, file.blocks()) {
                 return Err(WriteError::Overlap {
                     bucket: number,
@@ -142,7 +142,7 @@ impl Writer {
             Some(start) => Ok(Space { start, length }),
             None => Err(WriteError::NoRoom {
                 blocks,
-                longest: self.extents.longest(),
+                longest: self.extents.longest_free_range(),
             }),
         }
     }
@@ -239,7 +239,7 @@ impl Writer {
         let number = self.volume.bucket(key);
         let versions = self.versions(key, bucket)?;
         let (slot, superseded) = self.free_slot(number, bucket)?;
-        let newest = Raw::all(bucket)
+        let newest = Raw::entries_in_block(bucket)
             .filter(|entry| entry.is_valid(self.volume.seed(), number))
             .map(Raw::sequence);
         let sequence = newest.max().unwrap_or(0) + 1;
@@ -272,14 +272,14 @@ impl Writer {
         bucket: &[u8; BLOCK],
     ) -> Result<Vec<(usize, File)>, WriteError> {
         let number = self.volume.bucket(key);
-        let valid = self.volume.valid(number, bucket);
+        let valid = self.volume.valid_entries(number, bucket);
         let mut versions: Vec<_> = valid
             .filter(|(_, other, _)| *other == key)
             .map(|(slot, _, entry)| (entry.sequence(), slot, entry))
             .collect();
         versions.sort_unstable_by_key(|&(sequence, slot, _)| (sequence, slot));
         let files = versions.into_iter().map(|(_, slot, entry)| {
-            let file = self.volume.checked(entry, number)?;
+            let file = self.volume.validate_entry(entry, number)?;
             Ok((slot, file))
         });
         files.collect()
@@ -292,11 +292,12 @@ impl Writer {
         number: u64,
         bucket: &[u8; BLOCK],
     ) -> Result<(usize, Option<File>), WriteError> {
-        let free = Raw::all(bucket).position(|entry| !entry.is_valid(self.volume.seed(), number));
+        let free = Raw::entries_in_block(bucket)
+            .position(|entry| !entry.is_valid(self.volume.seed(), number));
         let superseded = || {
-            let mut valid = self.volume.valid(number, bucket);
+            let mut valid = self.volume.valid_entries(number, bucket);
             let (slot, _, entry) = valid.find(|(slot, _, _)| {
-                let mut current = self.volume.current(number, bucket);
+                let mut current = self.volume.current_entries(number, bucket);
                 !current.any(|(other, _, _)| other == *slot)
             })?;
             Some((slot, Some(entry.file())))

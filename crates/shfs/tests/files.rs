@@ -15,7 +15,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn files_hold_latest_write(changes in prop::collection::vec((0..6_usize, prop::option::of(0..3 * BLOCK), any::<u8>()), 1..40)) {
+    fn file_contents_match_a_model_after_random_changes(
+        changes in prop::collection::vec(
+            (0..6_usize, prop::option::of(0..3 * BLOCK), any::<u8>()),
+            1..40,
+        )
+    ) {
         let mut store = store(20);
         let mut model = BTreeMap::new();
         for (name, length, value) in changes {

@@ -15,7 +15,7 @@ enum Action {
 type Files = BTreeMap<&'static str, u8>;
 
 /// Returns the expected files after an action.
-fn after(files: &Files, action: Action) -> Files {
+fn expected_files_after(files: &Files, action: Action) -> Files {
     let mut files = files.clone();
     match action {
         Action::Put(name, value) => files.insert(name, value),
@@ -125,7 +125,7 @@ fn power_loss_leaves_old_or_new_contents() {
     let mut losses = 0;
     for action in RUN {
         let done = perform(&medium, action);
-        let new = after(&old, action);
+        let new = expected_files_after(&old, action);
         each_loss(&medium, &done.events, &mut |left| {
             let found = files(left);
             assert!(found == old || found == new, "{action:?}: {found:?}");
@@ -160,7 +160,7 @@ fn second_power_loss_leaves_old_or_new_contents() {
                 Action::Remove("b"),
             ] {
                 let again = perform(left, next);
-                let new = after(&found, next);
+                let new = expected_files_after(&found, next);
                 assert_eq!(files(&again.medium), new);
                 if again.events.is_empty() {
                     continue; // There was nothing to remove.
@@ -195,7 +195,7 @@ fn second_power_loss_leaves_old_or_new_contents() {
                 });
             }
         }
-        (medium, old) = (done.medium, after(&old, action));
+        (medium, old) = (done.medium, expected_files_after(&old, action));
     }
     assert_eq!(files(&medium), old);
 }

@@ -18,7 +18,7 @@ fn shfs(arguments: &[&str], input: &[u8]) -> Output {
 }
 
 #[track_caller]
-fn works(arguments: &[&str], input: &[u8]) -> Vec<u8> {
+fn run_successfully(arguments: &[&str], input: &[u8]) -> Vec<u8> {
     let output = shfs(arguments, input);
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {said}");
@@ -26,7 +26,7 @@ fn works(arguments: &[&str], input: &[u8]) -> Vec<u8> {
 }
 
 #[track_caller]
-fn fails(code: i32, arguments: &[&str], words: &str) {
+fn assert_fails_with(code: i32, arguments: &[&str], words: &str) {
     let output = shfs(arguments, b"");
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {said}");
@@ -34,7 +34,7 @@ fn fails(code: i32, arguments: &[&str], words: &str) {
 }
 
 #[test]
-fn directory_round_trips() {
+fn directory_is_unchanged_after_packing_and_extracting() {
     let here = tempfile::tempdir().unwrap();
     let path = |name: &str| here.path().join(name).to_str().unwrap().to_owned();
     fs::create_dir_all(path("site/css")).unwrap();
@@ -44,26 +44,29 @@ fn directory_round_trips() {
     fs::write(path("site/css/site.css"), "body {}").unwrap();
     let (image, site, out) = (path("site.img"), path("site"), path("out"));
 
-    works(&["make", &image, &site, "64K"], b"");
-    assert_eq!(works(&["get", &image, "css/site.css"], b""), b"body {}");
-    works(&["put", &image, "css/site.css"], b"p {}");
-    works(&["remove", &image, "7.html"], b"");
-    works(&["check", &image], b"");
-    let listed = String::from_utf8(works(&["list", &image], b"")).unwrap();
+    run_successfully(&["make", &image, &site, "64K"], b"");
+    assert_eq!(
+        run_successfully(&["get", &image, "css/site.css"], b""),
+        b"body {}"
+    );
+    run_successfully(&["put", &image, "css/site.css"], b"p {}");
+    run_successfully(&["remove", &image, "7.html"], b"");
+    run_successfully(&["check", &image], b"");
+    let listed = String::from_utf8(run_successfully(&["list", &image], b"")).unwrap();
     assert_eq!(listed.lines().count(), 200);
-    works(&["extract", &image, &out], b"");
+    run_successfully(&["extract", &image, &out], b"");
     assert_eq!(fs::read(path("out/css/site.css")).unwrap(), b"p {}");
     assert_eq!(fs::read(path("out/199.html")).unwrap().len(), 199 * 97);
     assert!(!fs::exists(path("out/7.html")).unwrap());
 
-    fails(1, &["extract", &image, &out], "exists");
-    fails(1, &["get", &image, "7.html"], "no file \"7.html\"");
-    fails(1, &["list", &site], "site");
-    fails(1, &["list", &path("site/9.html")], "shfs volume");
-    fails(1, &["make", &image, &site, "much"], "not a number of bytes");
-    fails(2, &["make", &image], "usage");
+    assert_fails_with(1, &["extract", &image, &out], "exists");
+    assert_fails_with(1, &["get", &image, "7.html"], "no file \"7.html\"");
+    assert_fails_with(1, &["list", &site], "site");
+    assert_fails_with(1, &["list", &path("site/9.html")], "shfs volume");
+    assert_fails_with(1, &["make", &image, &site, "much"], "not a number of bytes");
+    assert_fails_with(2, &["make", &image], "usage");
     assert!(
-        String::from_utf8(works(&["--help"], b""))
+        String::from_utf8(run_successfully(&["--help"], b""))
             .unwrap()
             .contains("usage")
     );
@@ -73,19 +76,19 @@ fn directory_round_trips() {
     let place = bytes.iter().rposition(|&byte| byte == b'x').unwrap();
     bytes[place] = b'y';
     fs::write(&image, bytes).unwrap();
-    fails(1, &["check", &image], "1 of 200 files are damaged");
+    assert_fails_with(1, &["check", &image], "1 of 200 files are damaged");
 }
 
 #[test]
-fn names_cannot_escape_directory() {
+fn extracted_file_names_cannot_escape_the_target_directory() {
     let here = tempfile::tempdir().unwrap();
     let path = |name: &str| here.path().join(name).to_str().unwrap().to_owned();
     fs::create_dir(path("empty")).unwrap();
     for name in ["../outside", "/tmp/outside", "a/../../outside"] {
         let image = path("image");
-        works(&["make", &image, &path("empty"), "64K"], b"");
-        works(&["put", &image, name], b"x");
-        fails(1, &["extract", &image, &path("out")], "would not be below");
+        run_successfully(&["make", &image, &path("empty"), "64K"], b"");
+        run_successfully(&["put", &image, name], b"x");
+        assert_fails_with(1, &["extract", &image, &path("out")], "would not be below");
         assert!(!fs::exists(path("outside")).unwrap());
         fs::remove_dir_all(path("out")).unwrap();
     }
@@ -93,7 +96,7 @@ fn names_cannot_escape_directory() {
 
 /// Builds a volume twice from the directory that contains its own image file.
 #[test]
-fn volume_excludes_its_own_file() {
+fn volume_built_from_its_own_directory_omits_its_image_file() {
     let folder = tempfile::tempdir().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     fs::write(path("index.html"), "hi").unwrap();
@@ -101,9 +104,12 @@ fn volume_excludes_its_own_file() {
     fs::write(path("style.css"), "p {}").unwrap();
     let (image, site) = (path("site.img"), path(""));
     for _ in 0..2 {
-        let printed = works(&["make", &image, &site], b"");
+        let printed = run_successfully(&["make", &image, &site], b"");
         assert!(printed.starts_with(b"3 files, "));
-        assert_eq!(works(&["get", &image, "style.css"], b""), b"p {}");
+        assert_eq!(
+            run_successfully(&["get", &image, "style.css"], b""),
+            b"p {}"
+        );
     }
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 4);
 }
@@ -117,11 +123,11 @@ fn failed_build_keeps_old_volume() {
     fs::create_dir(&site).unwrap();
     fs::write(path("site/a"), "a").unwrap();
     let image = path("site.img");
-    works(&["make", &image, &site], b"");
+    run_successfully(&["make", &image, &site], b"");
     let before = fs::read(&image).unwrap();
     // An existing file that cannot be read.
     std::os::unix::fs::symlink("/proc/self/mem", path("site/b")).unwrap();
-    fails(1, &["make", &image, &site], "");
+    assert_fails_with(1, &["make", &image, &site], "");
     assert!(fs::read(&image).unwrap() == before);
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2);
 }
@@ -134,7 +140,7 @@ fn full_volume_is_an_error() {
     fs::create_dir(&site).unwrap();
     // Without a line end, the text stays in a buffer until it is flushed.
     fs::write(path("site/a"), "text").unwrap();
-    works(&["make", &image, &site], b"");
+    run_successfully(&["make", &image, &site], b"");
     for arguments in [&["--help"][..], &["list", &image], &["get", &image, "a"]] {
         let run = |stdout: Stdio| {
             let mut command = Command::new(env!("CARGO_BIN_EXE_shfs"));
@@ -159,18 +165,18 @@ fn a_volume_in_use_is_not_changed() {
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (image, site) = (path("site.img"), path("site"));
     fs::create_dir(&site).unwrap();
-    works(&["make", &image, &site, "1M"], b"");
+    run_successfully(&["make", &image, &site, "1M"], b"");
     let machine = disk_image::DiskImage::open(&image, disk_image::Access::Read).unwrap();
-    works(&["list", &image], b"");
+    run_successfully(&["list", &image], b"");
     for arguments in [
         &["put", &image, "a"][..],
         &["remove", &image, "a"],
         &["make", &image, &site],
     ] {
-        fails(1, arguments, "another program uses it");
+        assert_fails_with(1, arguments, "another program uses it");
     }
     drop(machine);
-    works(&["put", &image, "a"], b"text");
+    run_successfully(&["put", &image, "a"], b"text");
 }
 
 #[test]
@@ -192,5 +198,8 @@ fn dangling_links_are_skipped_with_a_note() {
     for (link, _) in dangling {
         assert!(notes.contains(&format!("{link}, a dangling")), "{notes}");
     }
-    assert_eq!(works(&["get", &path("image"), "alias"], b""), b"text");
+    assert_eq!(
+        run_successfully(&["get", &path("image"), "alias"], b""),
+        b"text"
+    );
 }

@@ -38,7 +38,7 @@ use thread::Thread;
 use tracer::{Event, Tracer};
 use vcpu::Vcpu;
 
-use crate::error::{Error, Result, checked};
+use crate::error::{Error, Result, check_libc_result};
 
 /// The broker's timer. Its first expiry parks the threads that are in `KVM_RUN`, and later ones
 /// free closed VMs.
@@ -262,7 +262,7 @@ impl Broker {
         let Some(vmm) = parent.and_then(|id| self.state.vmms.get(&Thread(id.ok()? as i32))) else {
             return event.resume(thread);
         };
-        let mut call = Call::returning(&mut self.tracer, thread)?;
+        let mut call = Call::at_fork_return(&mut self.tracer, thread)?;
         let result = moved::copy_for_child(&mut call, &vmm.moved);
         match result {
             Ok(()) if call.has_injected() => call.finish(&Ok(0)),
@@ -358,5 +358,5 @@ fn report(process: Thread, text: &str) {
 pub(crate) fn redirect_to_null(standard_stream: i32) -> Result<()> {
     let null = File::options().read(true).write(true).open("/dev/null")?;
     // SAFETY: the standard stream stays open.
-    checked(unsafe { libc::dup2(null.as_raw_fd(), standard_stream) }).map(drop)
+    check_libc_result(unsafe { libc::dup2(null.as_raw_fd(), standard_stream) }).map(drop)
 }

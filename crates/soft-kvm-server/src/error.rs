@@ -65,7 +65,7 @@ impl From<rustix::io::Errno> for Error {
 }
 
 /// Converts the result of a libc function.
-pub(crate) fn checked(result: impl Into<c_long>) -> Result<u64> {
+pub(crate) fn check_libc_result(result: impl Into<c_long>) -> Result<u64> {
     u64::try_from(result.into()).map_err(|_| io::Error::last_os_error().into())
 }
 

@@ -79,7 +79,7 @@ pub(crate) fn send_request(
     let request = postcard::to_slice(&request, &mut buffer).expect("a request has few fields");
     let header: Header = [0, (request.len() + payload.len()) as u64];
     let message = [header.as_bytes(), request, payload].concat();
-    scm_rights::send(socket, &message, files).map_err(|error| lost(&error))
+    scm_rights::send(socket, &message, files).map_err(|error| vm_process_lost_error(&error))
 }
 
 /// Returns `None` once the broker has gone.
@@ -106,7 +106,7 @@ pub(crate) fn receive_reply(
     let length = loop {
         match socket.read(&mut first) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            result => break result.map_err(|error| lost(&error))?,
+            result => break result.map_err(|error| vm_process_lost_error(&error))?,
         }
     };
     let (value, payload) = read_rest(socket, &first[..length], limit)?;
@@ -122,7 +122,7 @@ fn read_rest(socket: &UnixStream, first: &[u8], limit: usize) -> Result<(u64, Ve
     let mut header = Header::default();
     input
         .read_exact(header.as_mut_bytes())
-        .map_err(|error| lost(&error))?;
+        .map_err(|error| vm_process_lost_error(&error))?;
     let [value, length] = header;
     if length > limit as u64 {
         return Err(Error::invalid_reply());
@@ -130,11 +130,11 @@ fn read_rest(socket: &UnixStream, first: &[u8], limit: usize) -> Result<(u64, Ve
     let mut payload = vec![0; length as usize];
     input
         .read_exact(&mut payload)
-        .map_err(|error| lost(&error))?;
+        .map_err(|error| vm_process_lost_error(&error))?;
     Ok((value, payload))
 }
 
-fn lost(error: &io::Error) -> Error {
+fn vm_process_lost_error(error: &io::Error) -> Error {
     Error::Fatal(match error.kind() {
         io::ErrorKind::WouldBlock => "the VM's process does not reply".into(),
         _ => "the VM's process has died".into(),
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_bounded() {
+    fn oversized_or_out_of_range_sandbox_replies_are_rejected() {
         let relay = |result, length| {
             let (broker, sandbox) = UnixStream::pair().unwrap();
             send_reply(&sandbox, &result, &vec![7; length]);

@@ -18,7 +18,7 @@ use memory::Memory;
 use soft_kvm_core::{Argument, CopiedArgument, IoctlResult, RunPage, VcpuFile, Vm};
 use zerocopy::IntoBytes;
 
-use crate::error::{Result, checked};
+use crate::error::{Result, check_libc_result};
 use crate::protocol::{PIO, RUN_STATE, Request, THE_VM, receive_request, send_reply};
 
 /// Serves one VM for the broker that has started this process, and then exits.
@@ -34,7 +34,7 @@ pub fn serve_vm() -> ! {
 fn serve() -> Result<()> {
     let requests = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     // SAFETY: standard output, which is the library's file, stays open as a copy of standard error.
-    checked(unsafe { libc::dup2(2, 1) })?;
+    check_libc_result(unsafe { libc::dup2(2, 1) })?;
     rustix::thread::set_name(c"soft-kvm vm")?;
     let Some((Request::Confine { uid, gid }, _, files)) = receive_request(&requests) else {
         return Err(libc::EPROTO.into());

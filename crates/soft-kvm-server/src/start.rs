@@ -10,7 +10,7 @@ use rustix::process::{self, PTracer, Pid, Resource, WaitOptions};
 
 use crate::broker::thread::Thread;
 use crate::broker::{Broker, filter, redirect_to_null};
-use crate::error::{Error, Result, checked};
+use crate::error::{Error, Result, check_libc_result};
 use crate::protocol::{receive_reply, send_reply};
 
 /// Makes `/dev/kvm` available to this process and its future descendants.
@@ -67,7 +67,7 @@ fn start(library: &Path) -> Result<()> {
 
 fn fork(child: impl FnOnce() -> Result<()>) -> Result<Pid> {
     // SAFETY: the caller of `start_broker` guarantees that there is no other thread.
-    let pid = checked(unsafe { libc::fork() })?;
+    let pid = check_libc_result(unsafe { libc::fork() })?;
     Ok(Pid::from_raw(pid as i32).unwrap_or_else(|| {
         let result = child().inspect_err(|error| eprintln!("soft-kvm: broker: {error}"));
         // SAFETY: the call has no preconditions.

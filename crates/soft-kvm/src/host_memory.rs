@@ -65,7 +65,7 @@ fn lock() -> MutexGuard<'static, HostMemory> {
 
 /// Runs `test` on the filter if the VMM made the current call. Returns the default for the
 /// library's own calls.
-fn check<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T {
+fn with_filter_if_vmm_call<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T {
     // The guard also keeps a signal handler that maps memory from deadlocking on the filter's lock.
     let internal = InternalCallGuard::enter();
     if internal.0 {
@@ -86,44 +86,48 @@ fn read_or_assume(range: &Range<u64>) -> Vec<Mapping> {
 
 /// Records that the VMM has created a private anonymous mapping.
 pub(crate) fn track_anonymous(range: &Range<u64>) {
-    check(|filter| filter.add_movable(range.clone()));
+    with_filter_if_vmm_call(|filter| filter.add_movable(range.clone()));
 }
 
 /// Records that the mapping in `range` is about to be removed.
 pub(crate) fn untrack_anonymous(range: &Range<u64>) {
-    check(|filter| filter.take_movable(range, drop));
+    with_filter_if_vmm_call(|filter| filter.take_movable(range, drop));
 }
 
-/// Whether a change of the VMM's mappings in `range` must go through [`change`].
+/// Whether a change of the VMM's mappings in `range` must go through
+/// [`change_mappings_with_vcpus_stopped`].
 pub(crate) fn is_watched(range: &Range<u64>) -> bool {
-    check(|filter| filter.is_in_slot(range) || filter.is_moved(range))
+    with_filter_if_vmm_call(|filter| filter.is_in_slot(range) || filter.is_moved(range))
 }
 
 pub(crate) fn is_moved(range: &Range<u64>) -> bool {
-    check(|filter| filter.is_moved(range))
+    with_filter_if_vmm_call(|filter| filter.is_moved(range))
 }
 
 /// Changes mappings in `ranges` while the vCPUs of all affected VMs are stopped.
-pub(crate) fn change<T>(ranges: &[&Range<u64>], act: impl FnOnce(&mut HostMemory) -> T) -> T {
-    locked(|memory| memory.change(ranges, act))
+pub(crate) fn change_mappings_with_vcpus_stopped<T>(
+    ranges: &[&Range<u64>],
+    act: impl FnOnce(&mut HostMemory) -> T,
+) -> T {
+    with_host_memory_locked(|memory| memory.change(ranges, act))
 }
 
 /// Turns moved memory in `range` into private anonymous memory again, and ends native execution
 /// in the range.
 pub(crate) fn make_private(range: &Range<u64>) -> Result<(), c_int> {
     match is_watched(range) && has_files(range) {
-        true => change(&[range], |memory| memory.make_private(range)),
+        true => change_mappings_with_vcpus_stopped(&[range], |memory| memory.make_private(range)),
         false => Ok(()),
     }
 }
 
 fn has_files(range: &Range<u64>) -> bool {
-    is_moved(range) || locked(|memory| memory.shared.overlaps(range))
+    is_moved(range) || with_host_memory_locked(|memory| memory.shared.overlaps(range))
 }
 
 /// Runs `act` under the lock, so that no other thread can make moved memory private again. A
 /// concurrent move would restore the content and the `madvise` flags that it read before `act`.
-pub(crate) fn locked<T>(act: impl FnOnce(&mut HostMemory) -> T) -> T {
+pub(crate) fn with_host_memory_locked<T>(act: impl FnOnce(&mut HostMemory) -> T) -> T {
     let _internal = InternalCallGuard::enter();
     act(&mut lock())
 }
@@ -213,14 +217,14 @@ impl HostMemory {
             self.set_protection(&unused, libc::PROT_WRITE);
         }
         let moved = self
-            .moved(&(0..u64::MAX))
+            .moved_ranges(&(0..u64::MAX))
             .into_iter()
             .map(|(range, _)| range);
         filter::publish(slots.into_iter().collect(), moved.collect());
     }
 
     /// Returns the parts of `range` that were moved to a memfd.
-    fn moved(&self, range: &Range<u64>) -> Vec<(Range<u64>, MemoryFile)> {
+    fn moved_ranges(&self, range: &Range<u64>) -> Vec<(Range<u64>, MemoryFile)> {
         let parts = self
             .layout
             .overlapping(range)
@@ -246,7 +250,7 @@ impl HostMemory {
     /// Asks the kernel for the protection of `range`.
     pub(crate) fn inspect(&mut self, range: &Range<u64>) {
         let is_known = self
-            .moved(range)
+            .moved_ranges(range)
             .first()
             .is_some_and(|(part, _)| part == range);
         if !is_known
@@ -291,7 +295,7 @@ impl HostMemory {
             return;
         }
         self.shared.remove(range.clone());
-        let moved = self.moved(range);
+        let moved = self.moved_ranges(range);
         match protection & (libc::PROT_READ | libc::PROT_WRITE) {
             libc::PROT_NONE => self.layout.insert(range.clone(), Backing::Inaccessible),
             libc::PROT_READ => self.layout.insert(range.clone(), Backing::ReadOnly),
@@ -302,8 +306,8 @@ impl HostMemory {
     }
 
     /// Records that `range` was unmapped, or remapped with `protection`.
-    pub(crate) fn replaced(&mut self, range: &Range<u64>, protection: c_int) {
-        for (part, file) in self.moved(range) {
+    pub(crate) fn record_remap(&mut self, range: &Range<u64>, protection: c_int) {
+        for (part, file) in self.moved_ranges(range) {
             // Nothing maps the pages any more: a failure only delays their release.
             let _ = file.discard(&part);
             self.layout.remove(part);
@@ -313,7 +317,7 @@ impl HostMemory {
 
     /// Frees moved memory in `range`, which then reads as zeros.
     pub(crate) fn discard(&self, range: &Range<u64>) -> Result<(), c_int> {
-        self.moved(range)
+        self.moved_ranges(range)
             .iter()
             .try_for_each(|(part, file)| file.discard(part))
     }
@@ -322,7 +326,7 @@ impl HostMemory {
         if !range.is_empty() {
             self.shared.remove(range.clone());
         }
-        for (part, file) in self.moved(range) {
+        for (part, file) in self.moved_ranges(range) {
             for mapping in read_or_assume(&part) {
                 file.move_out(&mapping, |done| self.layout.remove(done))?;
             }
@@ -332,7 +336,7 @@ impl HostMemory {
 
     /// Makes moved memory private again before `fork`, so that the child gets its own copy.
     fn prepare_fork(&mut self) {
-        let moved = self.moved(&(0..u64::MAX));
+        let moved = self.moved_ranges(&(0..u64::MAX));
         let mappings = moved.iter().flat_map(|(range, _)| read_or_assume(range));
         for range in mappings
             .filter(Mapping::is_inherited)

@@ -134,7 +134,7 @@ fn recognize(fd: c_int) -> Option<Entry> {
 }
 
 /// Updates the table after `from` was duplicated to `to`.
-pub(crate) fn duplicated(from: c_int, to: c_int) {
+pub(crate) fn record_duplicate(from: c_int, to: c_int) {
     let original = entry(from);
     if original.is_some() || entry(to).is_some() {
         set(to, original);

@@ -40,7 +40,7 @@ const DATA: usize = 0x20_0000;
 const READ_WRITE: c_int = libc::PROT_READ | libc::PROT_WRITE;
 const IO: Result<u32, c_int> = Ok(KVM_EXIT_IO);
 
-fn checked(result: c_int) -> Result<c_int, c_int> {
+fn check_libc_result(result: c_int) -> Result<c_int, c_int> {
     if result < 0 {
         Err(io::Error::last_os_error().raw_os_error().unwrap())
     } else {
@@ -52,17 +52,17 @@ fn checked(result: c_int) -> Result<c_int, c_int> {
 fn request<T>(fd: &impl AsRawFd, number: u64, argument: &T) -> Result<c_int, c_int> {
     let code = 0x4000_ae00 | (size_of::<T>() as u64) << 16 | number;
     // SAFETY: the code has the argument's size.
-    checked(unsafe { libc::ioctl(fd.as_raw_fd(), code, ptr::from_ref(argument)) })
+    check_libc_result(unsafe { libc::ioctl(fd.as_raw_fd(), code, ptr::from_ref(argument)) })
 }
 
-pub(crate) fn owned(fd: c_int) -> File {
+pub(crate) fn file_from_new_fd(fd: c_int) -> File {
     // SAFETY: callers have just created the descriptor.
-    unsafe { File::from_raw_fd(checked(fd).unwrap()) }
+    unsafe { File::from_raw_fd(check_libc_result(fd).unwrap()) }
 }
 
 fn eventfd() -> File {
     // SAFETY: the call has no preconditions.
-    owned(unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) })
+    file_from_new_fd(unsafe { libc::eventfd(0, libc::EFD_NONBLOCK | libc::EFD_CLOEXEC) })
 }
 
 fn take_count(mut event: &File) -> u64 {
@@ -95,14 +95,14 @@ impl Memory {
         }
     }
 
-    fn at<T>(self, offset: usize) -> *mut T {
+    fn pointer_at<T>(self, offset: usize) -> *mut T {
         assert!(offset + size_of::<T>() <= self.length);
         ptr::with_exposed_provenance_mut(self.start + offset)
     }
 
     fn get(self, offset: usize) -> u64 {
         // SAFETY: the access is inside the mapping.
-        unsafe { self.at::<u64>(offset).read_volatile() }
+        unsafe { self.pointer_at::<u64>(offset).read_volatile() }
     }
 
     fn set(self, offset: usize, value: u64) {
@@ -112,7 +112,10 @@ impl Memory {
     fn load(self, offset: usize, bytes: &[u8]) {
         assert!(offset + bytes.len() <= self.length);
         // SAFETY: the access is inside the mapping.
-        unsafe { self.at::<u8>(offset).copy_from(bytes.as_ptr(), bytes.len()) };
+        unsafe {
+            self.pointer_at::<u8>(offset)
+                .copy_from(bytes.as_ptr(), bytes.len())
+        };
     }
 }
 
@@ -250,7 +253,7 @@ impl Vcpu {
     /// The exit's reason, or the error.
     fn run(&mut self) -> Result<u32, c_int> {
         // SAFETY: `KVM_RUN` has no argument.
-        checked(unsafe { libc::ioctl(self.0.as_raw_fd(), 0xae80, 0_usize) })?;
+        check_libc_result(unsafe { libc::ioctl(self.0.as_raw_fd(), 0xae80, 0_usize) })?;
         Ok(self.0.get_kvm_run().exit_reason)
     }
 

@@ -122,7 +122,7 @@ fn signal_interrupts_kvm_run() {
 }
 
 #[test]
-fn ins_exits_once_and_outs_per_element() {
+fn rep_ins_exits_once_and_rep_outs_exits_per_element() {
     // mov di, 0x1800; mov cx, 5; cld; rep insb; mov si, 0x1800; mov cx, 3; rep outsw; hlt
     let code = [
         0xbf, 0x00, 0x18, 0xb9, 0x05, 0x00, 0xfc, 0xf3, 0x6c, 0xbe, 0x00, 0x18, 0xb9, 0x03, 0x00,

@@ -71,13 +71,13 @@ fn compare_with(version: &str) {
 
 #[test]
 #[ignore = "system test"]
-fn linux_6_12_agrees() {
+fn ioctl_trace_matches_real_kvm_of_linux_6_12() {
     compare_with("6.12");
 }
 
 #[test]
 #[ignore = "long test"]
-fn long_linux_6_1_agrees() {
+fn long_ioctl_trace_matches_real_kvm_of_linux_6_1() {
     compare_with("6.1");
 }
 

@@ -69,7 +69,7 @@ fn launcher_works_without_installed_library() {
 }
 
 #[test]
-fn transport_depends_on_the_program() {
+fn launcher_chooses_preload_or_server_by_vmm_binary_and_arguments() {
     let directory = tempfile::tempdir().unwrap();
     let go = &b"\x7fELF\x02\0\0\0\x04\0\0\0Go\0\0"[..];
     for (line, content, expected) in [
@@ -112,7 +112,7 @@ fn transport_depends_on_the_program() {
 
 #[test]
 #[ignore = "system test"]
-fn library_refuses_or_reports_a_missing_sandbox() {
+fn preloaded_library_fails_or_warns_if_the_requested_sandbox_is_missing() {
     test_support::require!(program "perl");
     for (transport, sandbox, errno, message) in [
         ("server", "off", libc::EPERM, "requires the sandbox"),
@@ -140,7 +140,7 @@ fn library_refuses_or_reports_a_missing_sandbox() {
 
 #[test]
 #[ignore = "system test"]
-fn library_refuses_after_the_vmm_has_cleared_its_environment() {
+fn preloaded_library_still_requires_sandbox_after_vmm_clears_its_environment() {
     test_support::require!(program "perl");
     let output = launcher()
         .env("SOFT_KVM_TRANSPORT", "preload")

@@ -13,7 +13,7 @@ const VECTOR: u32 = 0x41;
 const LEVEL: u32 = 1 << 15;
 
 /// Sends an MSI, and returns whether its vector is set in IRR and in TMR.
-fn received(address_lo: u32, data: u32) -> [bool; 2] {
+fn send_msi_and_read_irr_tmr(address_lo: u32, data: u32) -> [bool; 2] {
     let guest = Guest::with_irqchip(&[0xf4]);
     let mut lapic = guest.vcpu.get_lapic().unwrap();
     // Enables the APIC.
@@ -32,15 +32,29 @@ fn received(address_lo: u32, data: u32) -> [bool; 2] {
 
 #[test]
 fn msi_ignores_address_base() {
-    assert_eq!(received(0xfee0_0000, VECTOR), [true, false]);
-    assert_eq!(received(0, VECTOR), [true, false], "as QEMU's devices");
-    assert_eq!(received(0x1000, VECTOR), [false, false], "for vCPU 1");
+    assert_eq!(
+        send_msi_and_read_irr_tmr(0xfee0_0000, VECTOR),
+        [true, false]
+    );
+    assert_eq!(
+        send_msi_and_read_irr_tmr(0, VECTOR),
+        [true, false],
+        "as QEMU's devices"
+    );
+    assert_eq!(
+        send_msi_and_read_irr_tmr(0x1000, VECTOR),
+        [false, false],
+        "for vCPU 1"
+    );
 }
 
 #[test]
 fn level_msi_needs_no_assert_bit() {
     // QEMU's I/O APIC sends this encoding with a split irqchip.
-    assert_eq!(received(0xfee0_0000, VECTOR | LEVEL), [true, true]);
+    assert_eq!(
+        send_msi_and_read_irr_tmr(0xfee0_0000, VECTOR | LEVEL),
+        [true, true]
+    );
 }
 
 #[test]

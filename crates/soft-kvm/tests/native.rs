@@ -65,7 +65,9 @@ fn allocate() -> GuestMemoryMmap {
         _ => return GuestMemoryMmap::from_ranges(&[(GuestAddress(0), SIZE)]).unwrap(),
     };
     // SAFETY: the name is a C string.
-    let file = crate::api::owned(unsafe { libc::memfd_create(c"ram".as_ptr(), libc::MFD_CLOEXEC) });
+    let file = crate::api::file_from_new_fd(unsafe {
+        libc::memfd_create(c"ram".as_ptr(), libc::MFD_CLOEXEC)
+    });
     file.set_len(2 * SIZE as u64).unwrap();
     let region = MmapRegion::build(
         Some(FileOffset::new(file, 0x3000)),
@@ -183,7 +185,7 @@ fn programs_run_natively() {
     let probe = native_programs::user_stubs::Stub::new(&[]).map(drop);
     test_support::require!("native-execution", probe);
     for memory in ["anonymous", "shared"] {
-        let output = linked(memory).output().unwrap();
+        let output = linked_test_command(memory).output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(
             output.status.success() && text.contains("3 passed"),
@@ -192,7 +194,7 @@ fn programs_run_natively() {
     }
 }
 
-fn linked(memory: &str) -> Command {
+fn linked_test_command(memory: &str) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
     command
         .args(["native::user_code_", "--test-threads=1"])
@@ -202,7 +204,7 @@ fn linked(memory: &str) -> Command {
     command
 }
 
-fn served(memory: &str) -> Command {
+fn server_test_command(memory: &str) -> Command {
     let mut command = server::tests("native::user_code_resumes");
     command
         .env(THRESHOLD_VARIABLE, "0")
@@ -221,7 +223,7 @@ fn programs_run_natively_in_the_sandbox() {
     let landlock = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0_u64, 0_u64, 1_u64) };
     test_support::require!("landlock", landlock > 0);
     for memory in ["anonymous", "shared", "snapshot"] {
-        assert_eq!(server::assert_passes(&mut served(memory)), "");
+        assert_eq!(server::assert_passes(&mut server_test_command(memory)), "");
     }
 }
 
@@ -234,10 +236,13 @@ fn reason_for_disabling_native_execution_is_printed_once() {
             "{errors}"
         );
     };
-    check(&mut linked("snapshot"), "cannot map guest RAM");
+    check(&mut linked_test_command("snapshot"), "cannot map guest RAM");
     test_support::require!("kvm-server", server::probe());
     check(
-        server::deny(&mut served("anonymous"), libc::SYS_landlock_create_ruleset),
+        server::deny(
+            &mut server_test_command("anonymous"),
+            libc::SYS_landlock_create_ruleset,
+        ),
         "needs Landlock",
     );
 }

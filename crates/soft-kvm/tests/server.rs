@@ -148,7 +148,7 @@ fn userfaultfd_is_refused() {
 }
 
 #[test]
-fn unsuitable_host_is_refused() {
+fn server_fails_to_start_on_host_without_seccomp_or_ptrace() {
     test_support::require!("kvm-server", probe());
     for (number, cause) in [
         (libc::SYS_seccomp, "Linux 5.9"),

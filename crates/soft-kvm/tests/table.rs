@@ -13,7 +13,7 @@ fn names<'a>(text: &'a str, prefix: &'a str) -> impl Iterator<Item = &'a str> {
 }
 
 #[test]
-fn api_table_matches_source() {
+fn documented_ioctl_table_matches_implemented_requests() {
     let column = |index| -> BTreeSet<_> {
         let rows = include_str!("../doc/api.md")
             .lines()

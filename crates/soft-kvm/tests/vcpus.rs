@@ -11,7 +11,7 @@ use kvm_ioctls::{Kvm, VcpuFd};
 
 use crate::guest::{CODE, Guest};
 
-fn supported() -> CpuId {
+fn supported_cpuid() -> CpuId {
     let kvm = Kvm::new().unwrap();
     kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES).unwrap()
 }
@@ -20,7 +20,7 @@ fn supported() -> CpuId {
 fn cpuid_change_fails_after_first_run() {
     // hlt; hlt
     let mut guest = Guest::new(&[0xf4, 0xf4]);
-    let mut cpuid = supported();
+    let mut cpuid = supported_cpuid();
     guest.vcpu.set_cpuid2(&cpuid).unwrap();
     guest.expect_halt();
     guest.vcpu.set_cpuid2(&cpuid).unwrap();
@@ -31,7 +31,7 @@ fn cpuid_change_fails_after_first_run() {
 #[test]
 fn xsave_preserves_ymm_upper_halves() {
     const AVX2: u32 = 1 << 5;
-    let cpuid = supported();
+    let cpuid = supported_cpuid();
     let mut leaves = cpuid.as_slice().iter();
     let has_avx2 = leaves.any(|leaf| leaf.function == 7 && leaf.ebx & AVX2 != 0);
     test_support::require!("avx2", has_avx2);
@@ -121,7 +121,7 @@ fn vcpu_can_close_while_another_runs() {
 
 #[test]
 fn supported_cpuid_has_the_hosts_vendor() {
-    let leaf = supported().as_slice()[0];
+    let leaf = supported_cpuid().as_slice()[0];
     let vendor = [leaf.ebx, leaf.edx, leaf.ecx]
         .map(u32::to_le_bytes)
         .concat();

@@ -208,7 +208,7 @@ pub(crate) fn prepare(
     saved: Option<StoredMachine<File>>,
 ) -> anyhow::Result<Session> {
     log::debug!("building a VM: {}", config.hardware_options().join(" "));
-    streams::check(config)?;
+    streams::check_stdin_reaches_command(config)?;
     let chipset = check_chipset(config)?;
     let needs_generation_id = needs_generation_id(config, saved.as_ref());
     let payload = match saved {
@@ -216,7 +216,7 @@ pub(crate) fn prepare(
             Payload::Saved(Box::new(saved.for_zeroed_memory()))
         }
         Some(saved) => Payload::Saved(Box::new(saved)),
-        None => Payload::of(config)?,
+        None => Payload::from_config(config)?,
     };
     let pci = if devices::need_pci(config) {
         PciRoot::Shown
@@ -260,7 +260,7 @@ pub(crate) fn prepare(
     let mut extra = devices::Devices::open(config, &ram, &console, shares)?;
     let input_mode = InputMode::new(config)?;
     let network = network(config, &ram, &input_mode)?;
-    let debugger = gdb::Server::of(config)?;
+    let debugger = gdb::Server::start_if_configured(config)?;
     if let Some(symbols) = &config.processor.perf_map {
         perf_map::start(symbols)?;
     }

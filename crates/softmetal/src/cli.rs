@@ -105,14 +105,16 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
         Some(("kvm", matches)) => {
             let arguments = matches.get_many("PROGRAM").into_iter().flatten().skip(1);
             Ok(Request::Kvm(
-                required(matches, "PROGRAM"),
+                required_argument(matches, "PROGRAM"),
                 arguments.cloned().collect(),
             ))
         }
         Some(("kernels", _)) => Ok(Request::Kernels),
         Some(("doctor", _)) => Ok(Request::Doctor),
-        Some(("completions", matches)) => Ok(Request::Completions(required(matches, "SHELL"))),
-        Some(("man", matches)) => Ok(Request::Man(required(matches, "DIR"))),
+        Some(("completions", matches)) => {
+            Ok(Request::Completions(required_argument(matches, "SHELL")))
+        }
+        Some(("man", matches)) => Ok(Request::Man(required_argument(matches, "DIR"))),
         _ => Err(command().error(
             clap::error::ErrorKind::MissingSubcommand,
             "name a subcommand",
@@ -142,7 +144,7 @@ fn with_docker_advice(mut error: clap::Error, line: &[OsString]) -> clap::Error 
     error
 }
 
-fn required<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> T {
+fn required_argument<T: Clone + Send + Sync + 'static>(matches: &ArgMatches, id: &str) -> T {
     matches
         .get_one(id)
         .cloned()

@@ -32,7 +32,7 @@ use qemu_compat::QemuSettings;
 pub(crate) use choices::{
     Check, ConsoleArg, CpuArg, EngineArg, GuestArg, IommuArg, MachineArg, StreamsArg,
 };
-pub(crate) use command::{hidden_program_dir, text};
+pub(crate) use command::{hidden_program_dir, path_as_utf8};
 pub(crate) use count::CountArgs;
 pub(crate) use devices::DeviceArgs;
 pub(crate) use network::NetworkArgs;

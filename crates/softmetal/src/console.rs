@@ -177,7 +177,7 @@ impl Console {
 
     /// Describes output that could not be written. A closed pipe (for example, after `head` exits)
     /// is not reported.
-    pub(crate) fn lost(&self) -> Option<String> {
+    pub(crate) fn lost_output_message(&self) -> Option<String> {
         let state = self.state();
         let lost = state.lost.as_ref()?;
         Some(format!(

@@ -159,7 +159,7 @@ fn run_pass(config: &Config, pass: Option<&Pass>) -> Result<Counted<PassResults>
     let option = ("--count-pass", file.path());
     let status = subprocess::run(option, &config.raw_options, &config.program.command)?;
     if !status.success() {
-        return Ok(Err(ExitCode::from(kernels::code(status))));
+        return Ok(Err(ExitCode::from(kernels::shell_exit_code(status))));
     }
     let outcome: PassOutcome = serde_json::from_slice(&fs::read(&file)?)?;
     outcome.map(Ok).map_err(anyhow::Error::msg)
@@ -189,7 +189,7 @@ fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
 
 /// Runs the program in a VM that is restored from a warm snapshot. Also returns the next pass.
 fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>> {
-    let program = Program::of(config, pass)?;
+    let program = Program::from_config(config, pass)?;
     let (config, setting, preparation) = guest::configure(config, &program)?;
     let (saved, config) =
         warm::prepare(&config, &preparation)?.context("the warm snapshot is missing")?;
@@ -199,7 +199,10 @@ fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>>
     };
     session.counter = Some(Counter::new(engine, program));
     let code = session.run_in_place(&config);
-    let lost_output = session.stream_names.as_ref().and_then(StreamNames::lost);
+    let lost_output = session
+        .stream_names
+        .as_ref()
+        .and_then(StreamNames::lost_output_message);
     if code != ExitCode::SUCCESS {
         if let Some(lost) = lost_output {
             warn(format_args!("the command has ended, and {lost}"));

@@ -11,7 +11,7 @@ const ENTRY: u64 = 0x10_0000;
 
 /// The program as an ELF image.
 pub(crate) fn elf() -> Vec<u8> {
-    let code = code();
+    let code = embedded_guest_code();
     let mut elf = header(code.len() as u64);
     elf.resize(CODE_OFFSET, 0);
     elf.extend_from_slice(&code);
@@ -21,7 +21,7 @@ pub(crate) fn elf() -> Vec<u8> {
 /// Each iteration has five instructions.
 const ITERATIONS: u32 = MILLIONS * 1_000_000 / 5;
 
-fn code() -> Vec<u8> {
+fn embedded_guest_code() -> Vec<u8> {
     // The RIP-relative offsets of the messages, measured from the end of the LEA that loads each.
     const TO_RIGHT: u8 = 39;
     let to_wrong = u8::try_from(27 + RIGHT.len() + 1).expect("a short text");
@@ -41,7 +41,7 @@ fn code() -> Vec<u8> {
         0x75, 0xf2, // jnz turn
         0x48, 0xba, // mov rdx, what comes out
     ];
-    code.extend(expected().to_le_bytes());
+    code.extend(expected_sum().to_le_bytes());
     code.extend([
         0x48, 0x8d, 0x35, TO_RIGHT, 0, 0, 0, // lea rsi, RIGHT
         0x48, 0x39, 0xd3, // cmp rbx, rdx
@@ -66,7 +66,7 @@ fn code() -> Vec<u8> {
 }
 
 /// The value of RBX after the loop.
-fn expected() -> u64 {
+fn expected_sum() -> u64 {
     let (mut sum, mut mixed) = (0u64, 0u64);
     for n in (1..=u64::from(ITERATIONS)).rev() {
         sum = sum.wrapping_add(n);

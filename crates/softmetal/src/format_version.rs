@@ -27,7 +27,7 @@ pub(crate) fn write(dir: &Path) -> Result<()> {
 }
 
 /// Fails if `dir` has a version that this program cannot read.
-pub(crate) fn check(dir: &Path) -> Result<()> {
+pub(crate) fn check_format_version(dir: &Path) -> Result<()> {
     let path = dir.join(FILE);
     let text = match File::open(&path).and_then(|file| io::read_to_string(file.take(LENGTH_MAX))) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -55,15 +55,15 @@ mod tests {
     fn only_version_1_is_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, file) = (dir.path(), dir.path().join(FILE));
-        check(dir).unwrap();
+        check_format_version(dir).unwrap();
         write(dir).unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "1\n");
-        check(dir).unwrap();
+        check_format_version(dir).unwrap();
         fs::write(&file, "\u{feff}1\r\n").unwrap();
-        check(dir).unwrap();
+        check_format_version(dir).unwrap();
         fs::write(&file, "2\n").unwrap();
         assert!(
-            check(dir)
+            check_format_version(dir)
                 .unwrap_err()
                 .to_string()
                 .contains("version \"2\"")

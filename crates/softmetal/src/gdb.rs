@@ -30,7 +30,7 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts the server if configured, and prints its address.
-    pub(crate) fn of(config: &Config) -> Result<Option<Self>> {
+    pub(crate) fn start_if_configured(config: &Config) -> Result<Option<Self>> {
         let Some(port) = config.state.gdb else {
             return Ok(None);
         };

@@ -64,7 +64,7 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
         }
         let ended = subprocess::run(("--kernel", kernel), &rest, &config.program.command);
         let code = match ended {
-            Ok(status) => code(status),
+            Ok(status) => shell_exit_code(status),
             Err(error) => {
                 warn(format_args!("cannot start itself: {error}"));
                 1
@@ -79,7 +79,7 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
 }
 
 /// The exit code as a shell reports it.
-pub(crate) fn code(status: ExitStatus) -> u8 {
+pub(crate) fn shell_exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn strips_kernel_options() {
+    fn kernel_options_are_removed_from_the_command_line() {
         let line = "-k 6.1 --run x --kernel=b -k./c --memory 1G --kernel d";
         let rest = without_kernels(line.split(' ').map(OsString::from));
         assert_eq!(rest.join(" ".as_ref()), "--run x --memory 1G");
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn signal_maps_to_exit_code() {
-        assert_eq!(code(ExitStatus::from_raw(9)), 137);
-        assert_eq!(code(ExitStatus::from_raw(3 << 8)), 3);
+        assert_eq!(shell_exit_code(ExitStatus::from_raw(9)), 137);
+        assert_eq!(shell_exit_code(ExitStatus::from_raw(3 << 8)), 3);
     }
 }

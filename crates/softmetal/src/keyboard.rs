@@ -91,7 +91,7 @@ impl Keyboard {
     }
 
     /// Returns an error message if a read error has truncated the command's input.
-    pub(crate) fn lost() -> Option<String> {
+    pub(crate) fn lost_input_message() -> Option<String> {
         let error = READ_ERROR.get()?;
         Some(format!("its standard input could not be read: {error}"))
     }
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn handles_escape_key() {
+    fn ctrl_a_escapes_console_commands() {
         let mut keyboard = keyboard(mpsc::channel().1);
         assert_eq!(
             keyboard.interpret(b"a\x01\x01b"),

@@ -28,9 +28,11 @@ const THRESHOLD_VARIABLE: &str = "BOOT_DIRECT";
 const CHECK_VARIABLE: &str = "BOOT_DIRECT_CHECK";
 
 /// The value of `--direct`, or else of its environment variable.
-pub(crate) fn requested(config: &Config) -> anyhow::Result<Option<DirectArg>> {
+pub(crate) fn requested_direct_mode(config: &Config) -> anyhow::Result<Option<DirectArg>> {
     match config.processor.direct_choice {
-        None if allows_native(config) => Ok(number(THRESHOLD_VARIABLE)?.map(DirectArg::After)),
+        None if allows_native(config) => {
+            Ok(number_from_env(THRESHOLD_VARIABLE)?.map(DirectArg::After))
+        }
         choice => Ok(choice),
     }
 }
@@ -41,7 +43,7 @@ pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
     Ok(match config.processor.direct_choice {
         Some(DirectArg::Off) => None,
         Some(DirectArg::After(milliseconds)) => {
-            if let Some(obstacle) = obstacle(config) {
+            if let Some(conflicting_option_message) = conflicting_option_message(config) {
                 bail!(obstacle);
             }
             Some(milliseconds)
@@ -51,7 +53,7 @@ pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
 }
 
 /// Returns an error message if another option rules out native execution.
-fn obstacle(config: &Config) -> Option<String> {
+fn conflicting_option_message(config: &Config) -> Option<String> {
     let others = [
         (config.processor.icount, "--icount"),
         (config.state.record.is_some(), "--record"),
@@ -83,7 +85,7 @@ fn obstacle(config: &Config) -> Option<String> {
 
 /// Whether the user could add `--direct`. A restored VM keeps its vCPUs as they are.
 fn allows_native(config: &Config) -> bool {
-    config.state.restore.is_none() && obstacle(config).is_none()
+    config.state.restore.is_none() && conflicting_option_message(config).is_none()
 }
 
 /// Whether native execution is enabled by default. It is for host programs, which the user already
@@ -124,7 +126,7 @@ pub(crate) fn is_checked() -> bool {
 }
 
 /// The value of an environment variable, if it is set.
-fn number(name: &str) -> anyhow::Result<Option<u64>> {
+fn number_from_env(name: &str) -> anyhow::Result<Option<u64>> {
     let value = std::env::var_os(name);
     let value = value.map(|value| {
         value
@@ -165,7 +167,7 @@ pub(crate) fn engine(
         Err(_) if processor.direct_choice.is_none() => return create(),
         engine => engine?,
     };
-    if let Some(intervals) = number(CHECK_VARIABLE)? {
+    if let Some(intervals) = number_from_env(CHECK_VARIABLE)? {
         engine.check_direct(intervals);
     }
     Ok(engine)

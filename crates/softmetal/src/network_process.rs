@@ -153,7 +153,7 @@ pub(crate) fn serve() -> Result<ExitCode> {
         return Ok(ExitCode::FAILURE);
     };
     while receive(&socket)
-        .and_then(|request| answer(&socket, &mut network, request))
+        .and_then(|request| serve_request(&socket, &mut network, request))
         .is_ok()
     {}
     Ok(ExitCode::SUCCESS)
@@ -173,7 +173,7 @@ fn open(forwards: &[(u16, u16)]) -> Result<(Outside, Vec<u16>)> {
     Ok((network, ports))
 }
 
-fn answer(socket: &UnixStream, network: &mut Outside, request: Request) -> Result<()> {
+fn serve_request(socket: &UnixStream, network: &mut Outside, request: Request) -> Result<()> {
     let text = |error: StateError| error.to_string();
     match request {
         Request::Advance { now, sent } => {

@@ -49,7 +49,7 @@ pub(crate) struct Kernel {
 
 impl Payload {
     /// Reads the configured kernel or firmware.
-    pub(crate) fn of(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn from_config(config: &Config) -> anyhow::Result<Self> {
         if let Some(path) = &config.payload.firmware {
             return Ok(Self::Firmware(KernelImage::read(path)?));
         }
@@ -59,7 +59,7 @@ impl Payload {
             _ => linux(config)?,
         };
         let seed = kernel.seed(config.processor.icount)?;
-        let screen = screen::of(&config.devices);
+        let screen = screen::screenshot_framebuffer(&config.devices);
         Ok(Self::Kernel(Kernel {
             seed,
             screen,

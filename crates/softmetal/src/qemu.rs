@@ -119,7 +119,7 @@ pub(crate) fn exit_or_reboot(qemu: &QemuSettings, stop: Stop) -> ExitCode {
 mod tests {
     use super::*;
 
-    fn converted(options: &str) -> Result<Config> {
+    fn convert_qemu_options(options: &str) -> Result<Config> {
         let line = format!("-nographic -kernel K {options}");
         let line: Vec<_> = line.split(' ').map(OsString::from).collect();
         match qemu_compat::parse(&line)? {
@@ -129,8 +129,8 @@ mod tests {
     }
 
     #[test]
-    fn settings_reach_the_configuration() {
-        let config = converted(
+    fn qemu_options_are_converted_to_the_vm_configuration() {
+        let config = convert_qemu_options(
             "-m 1G -smp 2 -accel tcg,thread=multi -device virtio-rng -device virtio-balloon \
              -device AC97 -device virtio-gpu -nic user,model=virtio,hostfwd=tcp::2222-:22",
         )
@@ -145,9 +145,14 @@ mod tests {
         assert!(config.processor.threads && config.network.net_outside);
         assert_eq!(config.network.forward[0].from, 2222);
         assert_eq!(config.payload.cmdline.as_deref(), Some(""));
-        let config = converted("-nic tap,ifname=tap0").unwrap();
+        let config = convert_qemu_options("-nic tap,ifname=tap0").unwrap();
         assert_eq!(config.network.net_tap.as_deref(), Some("tap0"));
-        assert_eq!(converted("-s").unwrap().state.gdb, Some(1234));
-        assert!(converted("-m 65G").unwrap_err().to_string().contains("64G"));
+        assert_eq!(convert_qemu_options("-s").unwrap().state.gdb, Some(1234));
+        assert!(
+            convert_qemu_options("-m 65G")
+                .unwrap_err()
+                .to_string()
+                .contains("64G")
+        );
     }
 }

@@ -100,7 +100,11 @@ impl Shared {
     /// How many pairs have been tried.
     fn progress(&self) -> Option<String> {
         let (pairs, _) = self.pairs.as_ref()?;
-        Some(format!("{} of {} pairs", pairs.begun(), pairs.count()))
+        Some(format!(
+            "{} of {} pairs",
+            pairs.started_count(),
+            pairs.count()
+        ))
     }
 }
 

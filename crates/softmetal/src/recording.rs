@@ -240,7 +240,11 @@ fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> 
         let played = replay.run_to(engine, &mut session.board, part)?;
         session.media.capture(&mut session.board);
         if played != ReplayOutcome::Paused || engine.ticks() >= until {
-            return Ok(verdict(played, replay, (begin, engine.ticks())));
+            return Ok(describe_replay_outcome(
+                played,
+                replay,
+                (begin, engine.ticks()),
+            ));
         }
     }
 }
@@ -253,7 +257,11 @@ fn ticks(session: &Session) -> Result<u64> {
 }
 
 /// Describes the result of a replay, and whether it matches the recording.
-fn verdict(played: ReplayOutcome, replay: &Replay, (begin, now): (u64, u64)) -> (String, bool) {
+fn describe_replay_outcome(
+    played: ReplayOutcome,
+    replay: &Replay,
+    (begin, now): (u64, u64),
+) -> (String, bool) {
     let so_far = format!("played {now} instructions");
     match played {
         ReplayOutcome::End { same: Some(true) } => {

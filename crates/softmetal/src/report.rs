@@ -32,7 +32,7 @@ impl Report<'_> {
     pub(crate) fn print(&self) {
         let cost = cost(self.engine, self.before);
         let mut rows = Rows::new(cost.as_ref().map(|cost| cost.instructions));
-        self.times(&mut rows, cost.as_ref());
+        self.add_timing_rows(&mut rows, cost.as_ref());
         if let Some(cost) = &cost {
             self.guest(&mut rows, cost);
         }
@@ -73,7 +73,7 @@ impl Report<'_> {
         }
     }
 
-    fn times(&self, rows: &mut Rows, cost: Option<&DbtCost>) {
+    fn add_timing_rows(&self, rows: &mut Rows, cost: Option<&DbtCost>) {
         // Omit the emulator's timings in lockstep mode, where the elapsed time covers two engines.
         let cost = cost.filter(|_| !matches!(self.engine, Engine::Lockstep(_)));
         rows.heading("time");
@@ -95,7 +95,10 @@ impl Report<'_> {
     /// Adds instructions, system calls, interrupts and exceptions.
     fn guest(&self, rows: &mut Rows, cost: &DbtCost) {
         rows.heading("guest");
-        rows.text("instructions", &grouped(cost.instructions));
+        rows.text(
+            "instructions",
+            &with_thousands_separators(cost.instructions),
+        );
         match self.engine {
             Engine::Dbt(engine) => rows.count("system calls", engine.system_calls()),
             Engine::Lockstep(engine) => {
@@ -119,15 +122,21 @@ impl Report<'_> {
         }
         rows.heading("accesses to devices");
         for (device, exits) in exits {
-            let (reads, writes) = (grouped(exits.reads), grouped(exits.writes));
-            let label = format!("{}: {reads} reads, {writes} writes", purpose(device));
+            let (reads, writes) = (
+                with_thousands_separators(exits.reads),
+                with_thousands_separators(exits.writes),
+            );
+            let label = format!(
+                "{}: {reads} reads, {writes} writes",
+                device_display_name(device)
+            );
             rows.count(&label, exits.reads + exits.writes);
         }
     }
 }
 
 /// Returns a device's display name. If the name is a chip number, the device's purpose is added.
-fn purpose(device: &str) -> &str {
+fn device_display_name(device: &str) -> &str {
     match device {
         "8254" => "8254 timer",
         "8259A" => "8259A interrupt controller",
@@ -155,12 +164,12 @@ fn clusters(rows: &mut Rows, counters: &ClusterCounters) {
 fn print_iommu(unit: &Counters, iotlb: &IotlbCounters) {
     say(format_args!(
         "IOMMU: {} addresses translated by its TLB, {} by page tables; {} interrupts remapped, {} blocked; {} invalidations; {} faults",
-        grouped(iotlb.hits),
-        grouped(unit.walks),
-        grouped(unit.interrupts_remapped),
-        grouped(unit.interrupts_blocked),
-        grouped(unit.descriptors),
-        grouped(unit.faults_recorded + unit.faults_unrecorded),
+        with_thousands_separators(iotlb.hits),
+        with_thousands_separators(unit.walks),
+        with_thousands_separators(unit.interrupts_remapped),
+        with_thousands_separators(unit.interrupts_blocked),
+        with_thousands_separators(unit.descriptors),
+        with_thousands_separators(unit.faults_recorded + unit.faults_unrecorded),
     ));
 }
 
@@ -217,7 +226,7 @@ pub(crate) fn seconds(time: Duration) -> String {
 }
 
 /// Formats a number with thousands separators.
-pub(crate) fn grouped(number: u64) -> String {
+pub(crate) fn with_thousands_separators(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (at, digit) in digits.chars().enumerate() {
@@ -259,8 +268,8 @@ mod tests {
 
     #[test]
     fn numbers_get_thousands_separators() {
-        assert_eq!(grouped(7), "7");
-        assert_eq!(grouped(1_234), "1,234");
-        assert_eq!(grouped(420_000_000), "420,000,000");
+        assert_eq!(with_thousands_separators(7), "7");
+        assert_eq!(with_thousands_separators(1_234), "1,234");
+        assert_eq!(with_thousands_separators(420_000_000), "420,000,000");
     }
 }

@@ -94,7 +94,7 @@ fn check_output_directories(config: &Config) -> Result<()> {
     let own: Vec<_> = outputs().flat_map(|path| path.canonicalize()).collect();
     for path in outputs().filter(|path| path.is_file() || !path.exists()) {
         let named = || format!("cannot write {}", path.display());
-        let dir = directory_of(path).canonicalize().with_context(named)?;
+        let dir = parent_directory(path).canonicalize().with_context(named)?;
         let is_shared = shares
             .iter()
             .any(|share| !share.read_only && dir.starts_with(&share.path));
@@ -195,13 +195,13 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
             true => sandbox.allow_path(path, Access::Write),
             false => sandbox
                 .allow(Calls::ChangeNames)
-                .allow_path(directory_of(path), Access::Full),
+                .allow_path(parent_directory(path), Access::Full),
         };
     }
     if let Some(socket) = &devices.qmp {
         sandbox
             .allow(Calls::ChangeNames)
-            .allow_path(directory_of(socket), Access::Remove);
+            .allow_path(parent_directory(socket), Access::Remove);
         // With a GPU, a monitor client may pass any path to `screendump`, so allow writing
         // everywhere.
         if devices.gpu.is_some() && !config.program.isolate {
@@ -211,7 +211,7 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
     Ok(())
 }
 
-fn directory_of(file: &Path) -> PathBuf {
+fn parent_directory(file: &Path) -> PathBuf {
     let mut path = Path::new(".").join(linux_guests::new_file::target(file));
     path.pop();
     path

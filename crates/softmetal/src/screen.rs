@@ -13,7 +13,7 @@ use crate::config::{Config, DeviceArgs};
 use crate::streams::GuestStatus;
 
 /// The framebuffer to give the guest, if a screenshot is wanted and there is no GPU.
-pub(crate) fn of(devices: &DeviceArgs) -> Option<Screen> {
+pub(crate) fn screenshot_framebuffer(devices: &DeviceArgs) -> Option<Screen> {
     let is_wanted = devices.screen.is_some() && devices.gpu.is_none();
     is_wanted.then(|| Screen::new(WIDTH, HEIGHT))
 }
@@ -40,7 +40,7 @@ impl Screenshot {
         let Some(path) = config.devices.screen.clone() else {
             return Ok(None);
         };
-        let screen = of(&config.devices).map(|screen| (screen, ram.clone()));
+        let screen = screenshot_framebuffer(&config.devices).map(|screen| (screen, ram.clone()));
         // Without a GPU, the screenshot needs a framebuffer, which can be announced to the guest
         // only in a direct kernel boot.
         for (is_so, option) in [

@@ -114,7 +114,8 @@ impl Session {
             }
         };
         self.console.write_pending();
-        if let (Some(qemu), None, None) = (&config.qemu, &lost, self.console.lost()) {
+        if let (Some(qemu), None, None) = (&config.qemu, &lost, self.console.lost_output_message())
+        {
             return match end {
                 ExitReason::Machine(stop) => qemu::exit_or_reboot(qemu, stop),
                 _ => ExitCode::SUCCESS,
@@ -136,7 +137,7 @@ impl Session {
             report.print_digest(&mut self.console.line(Channel::Output));
             self.console.write_pending();
         }
-        let (mut verdict, mut code) = self.verdict(end, config);
+        let (mut verdict, mut code) = self.final_message_and_exit_code(end, config);
         let plain_length = verdict.len();
         if let Some(lost) = lost {
             verdict = format!("{verdict}, but lost data: {lost}");
@@ -148,12 +149,12 @@ impl Session {
             .stream_names
             .as_ref()
             .filter(|_| self.counter.is_none());
-        let misdirected = names.and_then(StreamNames::lost);
+        let misdirected = names.and_then(StreamNames::lost_output_message);
         let losses = [
-            self.console.lost(),
+            self.console.lost_output_message(),
             misdirected,
-            self.status.lost(),
-            Keyboard::lost(),
+            self.status.lost_output_message(),
+            Keyboard::lost_input_message(),
         ];
         for lost in losses.into_iter().flatten() {
             verdict = format!("{verdict}, but {lost}");

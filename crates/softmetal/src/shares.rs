@@ -42,7 +42,7 @@ pub(crate) fn tags() -> impl Iterator<Item = String> {
 }
 
 /// Rejects a `--share-protocol` that this run cannot use.
-pub(crate) fn check(config: &Config) -> Result<()> {
+pub(crate) fn check_share_protocol(config: &Config) -> Result<()> {
     match (config.storage.share_protocol, virtio_fs_obstacle(config)) {
         (Some(ShareProtocol::VirtioFs), Some(obstacle)) => {
             bail!("--share-protocol virtio-fs cannot be used {obstacle}: leave it out")
@@ -220,7 +220,7 @@ mod tests {
     fn virtio_fs_is_refused_where_9p_is_needed() {
         let check = |options| {
             let line = format!("boot --share . --share-protocol virtio-fs {options}");
-            check(&Config::from_line(&line)).map_err(|error| error.to_string())
+            check_share_protocol(&Config::from_line(&line)).map_err(|error| error.to_string())
         };
         for options in ["--run x --warm", "--run x --save s", "--verbose"] {
             assert_eq!(check(options), Ok(()));

@@ -36,7 +36,7 @@ pub(crate) fn on_request() -> io::Result<Arc<AtomicBool>> {
 }
 
 /// Reads and clears the flag.
-pub(crate) fn take(flag: &AtomicBool) -> bool {
+pub(crate) fn take_flag(flag: &AtomicBool) -> bool {
     flag.swap(false, Ordering::Relaxed)
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn enter_raw_mode() -> bool {
 fn watch() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
-        let ignored = ignored();
+        let ignored = ignored_signal_mask();
         let watched = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM];
         // Signals that were ignored at start, as under `nohup`, stay ignored.
         let watched = watched
@@ -136,7 +136,7 @@ fn terminate_by(signal: i32) {
 }
 
 /// The mask of ignored signals, with signal 1 in bit 0 (proc(5), `SigIgn`).
-fn ignored() -> u64 {
+fn ignored_signal_mask() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status
         .lines()

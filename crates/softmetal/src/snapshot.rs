@@ -47,7 +47,7 @@ impl SnapshotWriter {
 
     /// Whether SIGUSR1 has arrived since the last call.
     pub(crate) fn is_requested(&self) -> bool {
-        signals::take(&self.requested)
+        signals::take_flag(&self.requested)
     }
 
     /// Writes the snapshot, and replaces an older file atomically. `code` is the command's exit
@@ -112,7 +112,7 @@ pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, C
 pub(crate) fn open(file: File, given: Config) -> Result<(StoredMachine<File>, Config)> {
     let (saved, program) = SavedMachine::open(file)?;
     let options: Vec<String> = program.get(VERSION)?;
-    hardware::check(&options)?;
+    hardware::reject_host_access_options(&options)?;
     let line = std::iter::once("boot".to_owned()).chain(options.clone());
     let built = Config::try_parse_from(line).map_err(|error| {
         let text = error.to_string();

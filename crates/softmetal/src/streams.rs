@@ -60,7 +60,7 @@ pub(crate) fn choose(config: &Config) -> StreamsArg {
 }
 
 /// Rejects a configuration in which stdin cannot reach the command.
-pub(crate) fn check(config: &Config) -> Result<()> {
+pub(crate) fn check_stdin_reaches_command(config: &Config) -> Result<()> {
     let has_input = config.program.streams.is_some_and(StreamsArg::has_input);
     if has_input && config.state.record.is_some() && config.devices.console == ConsoleArg::Virtio {
         bail!(
@@ -170,14 +170,14 @@ impl GuestStatus {
     }
 
     /// Returns an error message if the guest has given up on delivering data to a TCP peer.
-    pub(crate) fn lost(&self) -> Option<String> {
+    pub(crate) fn lost_output_message(&self) -> Option<String> {
         let text = "a TCP peer did not accept its last data: make the command wait for the peer";
         self.state().has_unsent_data.then(|| text.to_owned())
     }
 
     /// Returns the first few entries of the home directory in which the command made changes that
     /// were discarded.
-    pub(crate) fn discarded(&self) -> Vec<String> {
+    pub(crate) fn discarded_home_entries(&self) -> Vec<String> {
         self.state().discarded.clone()
     }
 

@@ -28,13 +28,13 @@ pub(crate) struct Volume {
 }
 
 /// All volumes of the disks, in order.
-pub(crate) fn of(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
+pub(crate) fn list_volumes(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
     let (mut volumes, mut virtio) = (Vec::new(), 0);
     for disk in disks {
         let device = match disk.bus {
             Bus::Virtio => {
                 virtio += 1;
-                format!("/dev/vd{}", letters(virtio))
+                format!("/dev/vd{}", disk_letters(virtio))
             }
             Bus::Ata | Bus::Scsi => "/dev/sda".to_owned(),
             Bus::Cdrom => "/dev/sr0".to_owned(),
@@ -42,7 +42,7 @@ pub(crate) fn of(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
         let kind = fs::metadata(&disk.file).map(|found| found.file_type());
         // Do not probe a pipe. It can be read only once, and the VM needs its contents.
         if kind.is_ok_and(|kind| kind.is_fifo() || kind.is_char_device()) {
-            volumes.push(Volume::unknown(device));
+            volumes.push(Volume::unidentified_device(device));
             continue;
         }
         let options = Options {
@@ -57,19 +57,21 @@ pub(crate) fn of(disks: &[DiskConfig]) -> Result<Vec<Volume>> {
 
 fn volumes_of(device: &str, disk: &DiskImage) -> Vec<Volume> {
     let whole = Volume {
-        file_system: FileSystem::of(&read_superblocks(disk, 0)),
-        ..Volume::unknown(device.to_owned())
+        file_system: FileSystem::from_superblock(&read_superblocks(disk, 0)),
+        ..Volume::unidentified_device(device.to_owned())
     };
     // Check for a file system before looking for partitions, because a FAT boot sector also looks
     // like an MBR.
     if whole.file_system.is_some() {
         return vec![whole];
     }
-    let partitions = partitions::of(disk).into_iter().map(|partition| Volume {
-        device: format!("{device}{}", partition.number),
-        file_system: FileSystem::of(&read_superblocks(disk, partition.start)),
-        partition: Some(partition),
-    });
+    let partitions = partitions::read_partitions(disk)
+        .into_iter()
+        .map(|partition| Volume {
+            device: format!("{device}{}", partition.number),
+            file_system: FileSystem::from_superblock(&read_superblocks(disk, partition.start)),
+            partition: Some(partition),
+        });
     let mut volumes: Vec<_> = partitions.collect();
     if volumes.is_empty() {
         volumes.push(whole);
@@ -142,7 +144,7 @@ pub(crate) fn drivers(volumes: &[Volume], files: &Files) -> Vec<&'static str> {
 }
 
 impl Volume {
-    fn unknown(device: String) -> Self {
+    fn unidentified_device(device: String) -> Self {
         Self {
             device,
             partition: None,
@@ -176,12 +178,12 @@ impl Volume {
 }
 
 /// The letters of the `count`th disk: a to z, aa and so on.
-fn letters(count: u32) -> String {
+fn disk_letters(count: u32) -> String {
     let (before, last) = ((count - 1) / 26, (count - 1) % 26);
     let last = char::from(b'a' + u8::try_from(last).expect("below 26"));
     match before {
         0 => last.to_string(),
-        _ => format!("{}{last}", letters(before)),
+        _ => format!("{}{last}", disk_letters(before)),
     }
 }
 
@@ -194,7 +196,7 @@ mod tests {
 
     #[test]
     fn disk_letters_match_linux() {
-        let names = [1, 26, 27, 52, 53, 702, 703].map(letters);
+        let names = [1, 26, 27, 52, 53, 702, 703].map(disk_letters);
         assert_eq!(names, ["a", "z", "aa", "az", "ba", "zz", "aaa"]);
     }
 

@@ -50,7 +50,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
     if config.program.run.is_none() {
         bail!("--warm needs commands: --run COMMANDS, or -- PROGRAM");
     }
-    let waiting = waiting(config);
+    let waiting = warm_snapshot_config(config);
     if let Some(path) = &config.program.warm_into {
         create::serve(&waiting, path)?;
         std::process::exit(0);
@@ -69,7 +69,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
         true => [preamble, &disk.start()].concat().into_bytes(),
         false => disk.plan(&seed),
     })?;
-    let name = key::of(&waiting, &files)?;
+    let name = key::snapshot_cache_key(&waiting, &files)?;
     let mut restored = config.clone();
     restored.state.restore = Some(PathBuf::from(&name));
     restored.program.start = Some(start);
@@ -93,7 +93,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
 }
 
 /// Derives the configuration of the snapshot's VM, which boots and waits for a command.
-fn waiting(config: &Config) -> Config {
+fn warm_snapshot_config(config: &Config) -> Config {
     let mut waiting = config.clone();
     if config.program.streams != Some(StreamsArg::Terminal) {
         // This stream mode has the ports that every other mode needs.

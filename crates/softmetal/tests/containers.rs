@@ -10,7 +10,7 @@ use crate::common::RunOutput;
 
 use crate::common::BOOT;
 
-fn works(words: &[&str]) -> bool {
+fn command_succeeds(words: &[&str]) -> bool {
     let ended = Command::new(words[0]).args(&words[1..]).output();
     ended.is_ok_and(|ended| ended.status.success())
 }
@@ -24,7 +24,8 @@ fn long_make_gives_the_same_result_in_gvisor() {
     // gVisor releases before 2023 support only the `ptrace` platform.
     let mut platforms = ["--platform=systrap", "--platform=ptrace"].into_iter();
     let gvisor = |platform| ["runsc", "--rootless", "--network=none", platform, "do"];
-    let has_make = |platform: &_| works(&[&gvisor(*platform)[..], &["make", "-v"]].concat());
+    let has_make =
+        |platform: &_| command_succeeds(&[&gvisor(*platform)[..], &["make", "-v"]].concat());
     let gvisor = require!("gvisor-sandbox", platforms.find(has_make).map(gvisor));
     let rules = "passes:\n\t@cat given && echo made > new && mkdir d && mv new d && cat d/new\n\
                  fails:\n\t@grep absent given\n";
@@ -58,10 +59,10 @@ fn long_unprivileged_container_runs_guest_and_reports_memory_limit() {
         "--bounding-set=-all",
         "true",
     ];
-    require!("root", works(&probe));
+    require!("root", command_succeeds(&probe));
     // Run once outside the container to populate the package cache, because only the cache is
     // writable inside it.
-    assert!(works(&[BOOT, "--", "true"]));
+    assert!(command_succeeds(&[BOOT, "--", "true"]));
     let cache = linux_guests::cache::directory().unwrap();
     // Fake a cgroup memory limit with a file in this mount namespace. The kernel does not enforce
     // it.

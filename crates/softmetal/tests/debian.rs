@@ -16,7 +16,7 @@ fn has_lines(out: &str, lines: &[&str]) -> bool {
 }
 
 /// The output of commands in the Debian guest.
-fn printed(arguments: &[&str], commands: &str) -> Option<String> {
+fn guest_command_output(arguments: &[&str], commands: &str) -> Option<String> {
     require!(program "apt-get");
     let ended = run(&[arguments, &["--run", commands]].concat());
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.out, ended.errors);
@@ -43,10 +43,10 @@ fn input_during_boot_is_preserved() {
 
 #[test]
 #[ignore = "system test"]
-fn standard_files_exist() {
+fn guest_has_standard_etc_files_and_mounts() {
     let commands = "ping -c 1 localhost > /dev/null && id -un && stat -c %a /tmp /dev/shm \
                     && grep -c -E 'devpts|/dev/shm' /proc/mounts && grep root /etc/group";
-    let Some(out) = printed(&[], commands) else {
+    let Some(out) = guest_command_output(&[], commands) else {
         return;
     };
     assert!(
@@ -59,7 +59,7 @@ fn standard_files_exist() {
 #[ignore = "system test"]
 fn clock_and_rng_initialize_early() {
     let commands = "dmesg | grep -E 'crng init done|TSC'; head -c 8 /dev/urandom | wc -c";
-    let Some(out) = printed(&["--icount"], commands) else {
+    let Some(out) = guest_command_output(&["--icount"], commands) else {
         return;
     };
     assert!(out.contains("Fast TSC calibration using PIT"), "{out}");
@@ -75,7 +75,7 @@ fn clock_and_rng_initialize_early() {
 fn each_vm_has_distinct_rng_seed() {
     let commands = "cat /proc/sys/kernel/random/boot_id";
     let id = |arguments: &[&str]| {
-        let out = printed(arguments, commands)?;
+        let out = guest_command_output(arguments, commands)?;
         let is_id = |line: &&str| line.len() == 36 && line.split('-').count() == 5;
         let found = out.lines().map(str::trim).find(is_id).map(str::to_owned);
         Some(found.expect(&out))
@@ -99,7 +99,7 @@ fn icount_run_is_deterministic() {
                 "--translate-after",
                 translate,
             ];
-            printed(&arguments, "cat /proc/sys/kernel/random/boot_id")
+            guest_command_output(&arguments, "cat /proc/sys/kernel/random/boot_id")
         };
         assert_eq!(run("16"), run("1"));
     }
@@ -109,7 +109,7 @@ fn icount_run_is_deterministic() {
 #[ignore = "system test"]
 fn vcpus_run_in_parallel() {
     let commands = "for n in 1 2 3 4; do head -c 3000000 /dev/zero | sha256sum & done; wait; nproc";
-    if let Some(out) = printed(&["--cpus", "2", "--threads"], commands) {
+    if let Some(out) = guest_command_output(&["--cpus", "2", "--threads"], commands) {
         let digest = "35bce4eae54ec8e6cc2868baa8d157914d6ae2858811b4cc0c078c94460fa26f";
         assert_eq!(out.matches(digest).count(), 4, "{out}");
         assert!(has_lines(&out, &["2"]), "{out}");
@@ -122,7 +122,9 @@ fn aps_start_late_unless_maxcpus_is_set() {
     let commands = "nproc; cat /sys/kernel/rcu_expedited; dmesg | grep -o 'Brought up.*'
         dmesg | grep -c 'switching to SMP code' | sed 's/^/patched /'";
     for (append, booted) in [("quiet", "1 CPU"), ("maxcpus=2", "2 CPUs")] {
-        if let Some(out) = printed(&["--cpus=3", "--threads", "--append", append], commands) {
+        if let Some(out) =
+            guest_command_output(&["--cpus=3", "--threads", "--append", append], commands)
+        {
             let running = if append == "quiet" { "3" } else { "2" };
             let booted = format!("Brought up 1 node, {booted}");
             assert!(
@@ -141,7 +143,7 @@ fn linux_detects_disk() {
     let disk = TempFile::new("disk.img", &disk);
     let commands =
         "head -c 8 /dev/sda; echo; echo changed > /dev/sda; sync; head -c 7 /dev/sda; echo";
-    let Some(out) = printed(&["--disk", disk.path()], commands) else {
+    let Some(out) = guest_command_output(&["--disk", disk.path()], commands) else {
         return;
     };
     assert!(has_lines(&out, &["sector 0", "changed"]), "{out}");
@@ -152,7 +154,7 @@ fn linux_detects_disk() {
 #[ignore = "system test"]
 fn fragmented_ping_round_trips() {
     let commands = "ping -c 1 -s 3000 10.0.2.2";
-    if let Some(out) = printed(&["--net", "virtio"], commands) {
+    if let Some(out) = guest_command_output(&["--net", "virtio"], commands) {
         assert!(out.contains("1 packets received"), "{out}");
     }
 }
@@ -162,7 +164,7 @@ fn fragmented_ping_round_trips() {
 fn smp_works_without_acpi() {
     let commands = "nproc; grep -c IO-APIC.*ttyS0 /proc/interrupts";
     let arguments = ["--guest", "full", "--cpus", "2", "--append", "acpi=off"];
-    if let Some(out) = printed(&arguments, commands) {
+    if let Some(out) = guest_command_output(&arguments, commands) {
         assert!(has_lines(&out, &["2", "1"]), "{out}");
     }
 }
@@ -181,7 +183,7 @@ fn intel_timer_matches_crystal_frequency() {
     ];
     let commands = "count() { awk '/LOC:/ { print $2 }' /proc/interrupts; }
         before=$(count); sleep 1; echo interrupts: $(($(count) - before))";
-    let Some(out) = printed(&arguments, commands) else {
+    let Some(out) = guest_command_output(&arguments, commands) else {
         return;
     };
     let count = out

@@ -11,7 +11,7 @@ use test_support::require;
 use crate::common::{TempFile, boot, run};
 
 /// A disk of 64 MiB with an empty ext4, if the host can make one.
-fn formatted() -> Option<TempFile> {
+fn empty_ext4_disk() -> Option<TempFile> {
     require!(program "apt-get");
     require!(program "mke2fs");
     let disk = TempFile::new("disk.img", &[]);
@@ -23,7 +23,7 @@ fn formatted() -> Option<TempFile> {
 }
 
 /// The exit code of e2fsck: 0 if the file system was clean, 1 if it was repaired.
-fn checked(disk: &TempFile, how: &str) -> Option<i32> {
+fn e2fsck_exit_code(disk: &TempFile, how: &str) -> Option<i32> {
     let output = Command::new("e2fsck")
         .args(["-f", how, disk.path()])
         .output()
@@ -43,19 +43,23 @@ fn content(disk: &TempFile, file: &str) -> Vec<u8> {
 #[test]
 #[ignore = "system test"]
 fn power_off_leaves_clean_file_system() {
-    let Some(disk) = formatted() else { return };
+    let Some(disk) = empty_ext4_disk() else {
+        return;
+    };
     let written = format!("{},rw", disk.path());
     let commands = "mount /dev/vda /mnt && echo kept > /mnt/file && umount /mnt";
     let ended = run(&["--disk", &written, "--run", commands]);
     assert_eq!(ended.code, Some(0), "{ended:?}");
-    assert_eq!(checked(&disk, "-n"), Some(0));
+    assert_eq!(e2fsck_exit_code(&disk, "-n"), Some(0));
     assert_eq!(content(&disk, "/file"), b"kept\n");
 }
 
 #[test]
 #[ignore = "system test"]
 fn synced_data_survives_kill() {
-    let Some(disk) = formatted() else { return };
+    let Some(disk) = empty_ext4_disk() else {
+        return;
+    };
     let written = format!("{},rw", disk.path());
     let commands = "mount /dev/vda /mnt; echo kept > /mnt/file; sync; echo all is synced; \
                     n=0; while :; do n=$((n+1)); head -c 50000 /dev/urandom > /mnt/$((n % 50)); sync; done";
@@ -70,8 +74,8 @@ fn synced_data_survives_kill() {
     guest.wait().unwrap();
     assert!(is_synced);
     // After the journal is replayed, nothing needs repair.
-    assert!(matches!(checked(&disk, "-p"), Some(0 | 1)));
-    assert_eq!(checked(&disk, "-n"), Some(0));
+    assert!(matches!(e2fsck_exit_code(&disk, "-p"), Some(0 | 1)));
+    assert_eq!(e2fsck_exit_code(&disk, "-n"), Some(0));
     assert_eq!(content(&disk, "/file"), b"kept\n");
 }
 

@@ -307,7 +307,7 @@ fn deterministic_guest_reports_lost_output_and_resets() {
 }
 
 #[test]
-fn save_without_a_trigger_is_reported() {
+fn save_option_warns_if_no_snapshot_was_taken() {
     let guest = TempFile::new("guest", &kernel(|_| {}));
     let ended = run(&[
         "-k",

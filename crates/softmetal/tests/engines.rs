@@ -8,7 +8,7 @@ use linux_guests::{Flavour, Net, debian};
 use test_support::require;
 
 /// Runs with console input.
-fn typed(arguments: &[&str], text: &str) -> RunOutput {
+fn run_with_console_input(arguments: &[&str], text: &str) -> RunOutput {
     type_into(boot(arguments), text)
 }
 
@@ -25,7 +25,7 @@ fn type_into(mut command: Command, text: &str) -> RunOutput {
 }
 
 /// Parses the guest's counter values from output lines of the form `count N`.
-fn counts(out: &str) -> Vec<u32> {
+fn parse_counter_values(out: &str) -> Vec<u32> {
     let lines = out.lines().filter_map(|line| line.strip_prefix("count "));
     lines
         .filter_map(|number| number.trim().parse().ok())
@@ -38,7 +38,7 @@ const CHECKS: &str = "echo word: $word; echo count $(cat /count); ping -c 1 10.0
 /// The second run uses the KVM of an outer guest with SVM, so the test needs no hardware support.
 #[test]
 #[ignore = "long test"]
-fn long_a_running_guest_switches_to_kvm_and_back() {
+fn long_running_guest_switches_from_emulator_to_kvm_and_back() {
     require!(program "apt-get");
     require!(
         "debian-packages",
@@ -51,7 +51,7 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     let count = "(n=0; while sleep 0.1; do n=$((n+1)); echo $n > /count; done) &";
     let begin = format!("word=kept; {count} sleep 0.5; echo begun-$((40+2))\n");
     let options = ["--memory", "96", "--net", "virtio", "--save", &first];
-    let saved = typed(&[&options[..], &["--expect", "begun-42"]].concat(), &begin);
+    let saved = run_with_console_input(&[&options[..], &["--expect", "begun-42"]].concat(), &begin);
     assert_eq!(saved.code, Some(0), "{}", saved.errors);
 
     // Copy the program into the shared directory, because it may be under /tmp, which the guest
@@ -75,13 +75,17 @@ fn long_a_running_guest_switches_to_kvm_and_back() {
     assert!(on_kvm.contains("1 packets received"), "{on_kvm}");
 
     let end = format!("{CHECKS}; poweroff\n");
-    let back = typed(&["--restore", &last], &end);
+    let back = run_with_console_input(&["--restore", &last], &end);
     assert_eq!(back.code, Some(0), "{}", back.errors);
     assert!(back.errors.contains("a snapshot from the kvm engine"));
     assert!(back.out.contains("word: kept"), "{}", back.out);
     assert!(back.out.contains("1 packets received"), "{}", back.out);
 
-    let counted = [counts(&on_kvm), counts(&back.out)].concat();
+    let counted = [
+        parse_counter_values(&on_kvm),
+        parse_counter_values(&back.out),
+    ]
+    .concat();
     assert_eq!(counted.len(), 4, "{on_kvm}\n{}", back.out);
     assert!(counted.is_sorted() && counted[0] > 0, "{counted:?}");
     assert!(counted[0] < counted[1] && counted[2] < counted[3]);

@@ -107,7 +107,7 @@ fn assert_lines(text: &str, expected: &[&str]) {
 
 #[test]
 #[ignore = "system test"]
-fn steps_forwards_and_backwards() {
+fn gdb_steps_forwards_and_backwards() {
     let Some(text) = debug(BOTH_WAYS, "1") else {
         return;
     };

@@ -17,7 +17,7 @@ fn run(arguments: &[&str]) -> RunOutput {
     ended
 }
 
-fn text(path: &Path) -> &str {
+fn path_as_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -46,11 +46,11 @@ fn wav_matches_aplay_input() {
     run(&[
         "--ac97",
         "--sound",
-        text(&heard),
+        path_as_str(&heard),
         "--install",
         "alsa-utils",
         "--share",
-        text(dir.path()),
+        path_as_str(dir.path()),
         "--run",
         commands,
     ]);
@@ -79,7 +79,7 @@ fn screenshot_matches_modetest_pattern() {
     run(&[
         "--gpu=640x480",
         "--screen",
-        text(&path),
+        path_as_str(&path),
         "--install",
         "libdrm-tests",
         "--run",

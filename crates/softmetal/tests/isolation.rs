@@ -62,7 +62,7 @@ fn probe(account: &Account, options: &str) -> (String, bool) {
     (found.join(" "), environment.contains("PRIVATE"))
 }
 
-fn isolates(account: &Account) {
+fn assert_isolation(account: &Account) {
     require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
     assert_eq!(
         probe(account, ""),
@@ -74,11 +74,11 @@ fn isolates(account: &Account) {
     );
 }
 
-for_each_account!(isolates);
+for_each_account!(assert_isolation);
 
 #[test]
 #[ignore = "system test"]
-fn warm_guest_is_isolated_over_9p() {
+fn isolate_option_confines_warm_guest_with_9p_share() {
     require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
     if let Some(account) = Account::new(false, "6.1") {
         let found = probe(&account, "--isolate --share . --warm --share-protocol 9p");

@@ -1,10 +1,12 @@
 //! Kernel formats and boot protocols, and files that are not kernels.
 
-use crate::common::{LOAD_ADDRESS, MULTIBOOT, TempFile, code, elf, kernel, print, run};
+use crate::common::{
+    LOAD_ADDRESS, MULTIBOOT, TempFile, assemble_guest_code, elf, kernel, print, run,
+};
 use iced_x86::code_asm::*;
 
 /// The output of a kernel that exits successfully.
-fn printed(image: &[u8], arguments: &[&str]) -> String {
+fn kernel_output(image: &[u8], arguments: &[&str]) -> String {
     let guest = TempFile::new("kernel.elf", image);
     let ended = run(&[&["--kernel", guest.path()], arguments].concat());
     assert_eq!(ended.code, Some(0), "{}", ended.errors);
@@ -12,14 +14,14 @@ fn printed(image: &[u8], arguments: &[&str]) -> String {
 }
 
 /// The error message for a rejected file.
-fn refusal(name: &str, bytes: &[u8]) -> String {
+fn kernel_rejection_message(name: &str, bytes: &[u8]) -> String {
     let given = TempFile::new(name, bytes);
     let ended = run(&["--kernel", given.path()]);
     assert_eq!(ended.code, Some(2), "{}", ended.errors);
     ended.errors
 }
 
-fn say(text: &'static str) -> impl Fn(&mut CodeAssembler) {
+fn emit_print_text(text: &'static str) -> impl Fn(&mut CodeAssembler) {
     move |a| {
         for letter in text.bytes() {
             a.mov(eax, u32::from(letter)).unwrap();
@@ -39,7 +41,7 @@ fn bios_data_area_reports_conventional_memory() {
             print(a);
         }
     });
-    assert_eq!(printed(&image, &[]), "111");
+    assert_eq!(kernel_output(&image, &[]), "111");
 }
 
 #[test]
@@ -53,7 +55,7 @@ fn initial_selectors_can_be_reloaded() {
         a.lea(eax, dword_ptr(ecx + i32::from(b'0'))).unwrap();
         print(a);
     });
-    assert_eq!(printed(&image, &[]), "8");
+    assert_eq!(kernel_output(&image, &[]), "8");
 }
 
 #[test]
@@ -61,16 +63,21 @@ fn virtual_entry_point_is_translated() {
     let image = elf(
         false,
         &MULTIBOOT,
-        &code(say("MB OK")),
+        &assemble_guest_code(emit_print_text("MB OK")),
         0xc000_0000 - LOAD_ADDRESS,
     );
-    assert_eq!(printed(&image, &[]), "MB OK");
+    assert_eq!(kernel_output(&image, &[]), "MB OK");
 }
 
 #[test]
 fn multiboot_header_in_elf64_is_used() {
-    let image = elf(true, &MULTIBOOT, &code(say("OK")), 0);
-    assert_eq!(printed(&image, &[]), "OK");
+    let image = elf(
+        true,
+        &MULTIBOOT,
+        &assemble_guest_code(emit_print_text("OK")),
+        0,
+    );
+    assert_eq!(kernel_output(&image, &[]), "OK");
 }
 
 #[test]
@@ -93,9 +100,9 @@ fn modules_keep_order_and_cmdline() {
     });
     let (one, two) = (TempFile::new("one", b"1st"), TempFile::new("two", b"2nd"));
     let texts = [one.path(), two.path()].map(|path| format!("{path} console=hvc0"));
-    let out = printed(&image, &["--module", &texts[0], "--module", &texts[1]]);
+    let out = kernel_output(&image, &["--module", &texts[0], "--module", &texts[1]]);
     assert_eq!(out, format!("21{0}2{0}", &one.path()[..3]));
-    let out = printed(&image, &["--module", &texts[1], "--initrd", one.path()]);
+    let out = kernel_output(&image, &["--module", &texts[1], "--initrd", one.path()]);
     assert_eq!(
         out,
         format!("21{0}2{0}", &one.path()[..3]),
@@ -106,10 +113,10 @@ fn modules_keep_order_and_cmdline() {
 #[test]
 fn a_compressed_kernel_is_unpacked() {
     use std::io::Write;
-    let image = kernel(say("gzip"));
+    let image = kernel(emit_print_text("gzip"));
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(&image).unwrap();
-    assert_eq!(printed(&encoder.finish().unwrap(), &[]), "gzip");
+    assert_eq!(kernel_output(&encoder.finish().unwrap(), &[]), "gzip");
 }
 
 #[test]
@@ -140,9 +147,9 @@ fn polled_pit_matches_virtual_time() {
         a.mov(ebx, eax).unwrap();
         a.sub(edi, ecx).unwrap();
         a.jg(again).unwrap();
-        say("K")(a);
+        emit_print_text("K")(a);
     });
-    let out = printed(&image, &["--icount"]);
+    let out = kernel_output(&image, &["--icount"]);
     let rest = out.strip_prefix("Kicount: ").expect(&out);
     let instructions: u64 = rest.split(' ').next().unwrap().parse().unwrap();
     // Each poll takes 3 microseconds of virtual time and executes 11 instructions.
@@ -152,18 +159,25 @@ fn polled_pit_matches_virtual_time() {
 #[test]
 fn unsupported_kernel_error_names_the_file_format() {
     let multiboot_2 = [0xe852_50d6, 0, 24, 0x17ad_af12, 0, 8];
-    let start = code(say("never"));
-    assert!(refusal("mb2", &elf(true, &multiboot_2, &start, 0)).contains("Multiboot 2"));
+    let start = assemble_guest_code(emit_print_text("never"));
+    assert!(
+        kernel_rejection_message("mb2", &elf(true, &multiboot_2, &start, 0))
+            .contains("Multiboot 2")
+    );
     // The header is aligned to 8 bytes.
     let aligned = [&[0], &multiboot_2[..]].concat();
-    assert!(refusal("mb2", &elf(false, &aligned, &start, 0)).contains("Multiboot 2"));
-    assert!(refusal("disk.img", b"QFI\xfb\0\0\0\x03").contains("qcow2"));
+    assert!(
+        kernel_rejection_message("mb2", &elf(false, &aligned, &start, 0)).contains("Multiboot 2")
+    );
+    assert!(kernel_rejection_message("disk.img", b"QFI\xfb\0\0\0\x03").contains("qcow2"));
     // Xen's UEFI executable contains a Multiboot header, but cannot be loaded through it.
     let mut program = [&b"MZ"[..], &[0; 0x3a], &[0x40, 0, 0, 0], b"PE\0\0"].concat();
     program.extend(MULTIBOOT.iter().flat_map(|word| word.to_le_bytes()));
-    assert!(refusal("xen.efi", &program).contains("a UEFI or Windows program"));
+    assert!(kernel_rejection_message("xen.efi", &program).contains("a UEFI or Windows program"));
     let program = std::fs::read("/proc/self/exe").unwrap();
-    assert!(refusal("true", &program).contains("a program for an operating system"));
+    assert!(
+        kernel_rejection_message("true", &program).contains("a program for an operating system")
+    );
 }
 
 #[test]
@@ -233,7 +247,7 @@ fn invalid_configuration_fails_before_boot() {
 }
 
 #[test]
-fn the_embedded_guest_needs_no_file() {
+fn embedded_guest_boots_without_a_kernel_file() {
     let ended = run(&["--guest", "embedded", "--expect", "the sum is right"]);
     assert_eq!(ended.code, Some(0), "{}", ended.errors);
     let ended = run(&["--guest", "embedded", "--expect", "never printed"]);

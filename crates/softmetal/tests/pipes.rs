@@ -19,7 +19,7 @@ fn invocations(commands: &str) -> [Vec<&str>; 2] {
     [vec!["--run", commands], vec!["--", "sh", "-c", commands]]
 }
 
-fn started(arguments: &[&str]) -> Child {
+fn spawn_with_piped_stdout(arguments: &[&str]) -> Child {
     let mut command = booted(arguments);
     command.stdout(Stdio::piped()).stderr(Stdio::null());
     command.spawn().unwrap()
@@ -32,7 +32,7 @@ fn background_process_loses_no_output() {
     for left in LEFT {
         let commands = format!("{left} seq 1 20000; exit 3");
         for arguments in invocations(&commands) {
-            let mut child = started(&arguments);
+            let mut child = spawn_with_piped_stdout(&arguments);
             let mut out = child.stdout.take().unwrap();
             // A slow reader blocks the guest repeatedly.
             fcntl_setpipe_size(&out, 4096).unwrap();
@@ -94,7 +94,7 @@ fn script_continues_after_pipe_closes() {
     let dir = tempfile::tempdir().unwrap();
     let share = dir.path().to_str().unwrap();
     let commands = "yes; echo after > after; exit 5";
-    let mut child = started(&["--share", share, "--run", commands]);
+    let mut child = spawn_with_piped_stdout(&["--share", share, "--run", commands]);
     let mut out = child.stdout.take().unwrap();
     out.read_exact(&mut [0; 2]).unwrap();
     drop(out);
@@ -107,7 +107,7 @@ fn script_continues_after_pipe_closes() {
 /// the IRQ because of that.
 #[test]
 #[ignore = "system test"]
-fn large_output_keeps_irq_enabled() {
+fn large_console_output_does_not_make_linux_disable_the_irq() {
     require!(program "apt-get");
     let commands = "i=0; while [ $i -lt 100100 ]; do echo $i; i=$((i+1)); done > /dev/hvc0; dmesg | grep -c 'nobody cared'";
     let ended = run(&["--console=virtio", "--run", commands]);

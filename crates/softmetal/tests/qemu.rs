@@ -21,12 +21,12 @@ const PRINTS_B: [u8; 11] = [
 const EXIT: [&str; 2] = ["-device", "isa-debug-exit,iobase=0xf4,iosize=0x04"];
 
 fn qemu(given: &TempFile, arguments: &[&str]) -> RunOutput {
-    let output = started(given.dir(), arguments).output();
+    let output = command_under_qemu_name(given.dir(), arguments).output();
     output.expect("it starts").into()
 }
 
 /// Runs `boot` through a link with QEMU's name.
-fn started(dir: &Path, arguments: &[&str]) -> Command {
+fn command_under_qemu_name(dir: &Path, arguments: &[&str]) -> Command {
     let name = dir.join("qemu-system-x86_64");
     if !name.exists() {
         symlink(BOOT, &name).unwrap();
@@ -49,7 +49,7 @@ fn connect(to: &Path, machine: &mut Child) -> BufReader<UnixStream> {
 }
 
 /// Sends a QMP command on a new connection, and returns the response.
-fn ask(at: &Path, machine: &mut Child, question: &str) -> String {
+fn send_qmp_command(at: &Path, machine: &mut Child, question: &str) -> String {
     let mut monitor = connect(at, machine);
     let asked = format!(r#"{{"execute": "qmp_capabilities"}} {question}"#);
     monitor.get_mut().write_all(asked.as_bytes()).unwrap();
@@ -215,7 +215,7 @@ fn socket_ports_and_qmp_quit_work() {
     fs::write(dir.path().join("disc"), disc).unwrap();
     let arguments: Vec<&str> = line.split_whitespace().collect();
     let kernel = ["-kernel", kernel.to_str().unwrap()];
-    let mut machine = started(dir.path(), &[&arguments[..], &kernel].concat());
+    let mut machine = command_under_qemu_name(dir.path(), &[&arguments[..], &kernel].concat());
     let mut machine = machine.spawn().unwrap();
     let mut port = connect(&dir.path().join("line"), &mut machine);
     let mut said = String::new();
@@ -239,7 +239,7 @@ fn socket_ports_and_qmp_quit_work() {
     while !said.contains("by COM2") {
         line.read_line(&mut said).unwrap();
     }
-    let mut ask = |asked: &str| ask(&dir.path().join("qmp"), &mut machine, asked);
+    let mut ask = |asked: &str| send_qmp_command(&dir.path().join("qmp"), &mut machine, asked);
     // The guest releases 56 of its 256 MiB, and reports its free memory.
     ask(r#"{"execute": "balloon", "arguments": {"value": 209715200}}"#);
     ask(
@@ -286,7 +286,7 @@ fn send_key_reaches_guest() {
             .map(|key| format!(r#"{{"type": "qcode", "data": "{key}"}}"#));
         let keys = keys.collect::<Vec<_>>().join(", ");
         let press = format!(r#"{{"execute": "send-key", "arguments": {{"keys": [{keys}]}}}}"#);
-        ask(&monitor, &mut machine, &press);
+        send_qmp_command(&monitor, &mut machine, &press);
     }
     assert_eq!(out.next().unwrap().unwrap(), "typed Hi+");
     assert!(machine.wait().unwrap().success());

@@ -19,7 +19,7 @@ fn guest() -> TempFile {
     TempFile::new("kernel", &kernel(letters))
 }
 
-fn letters(arguments: &[&str]) -> String {
+fn rdrand_output(arguments: &[&str]) -> String {
     let ended = run(&[&["--engine", "dbt", "--memory", "16"], arguments].concat());
     assert_eq!(ended.code, Some(0), "{ended:?}");
     ended.out[..16].to_owned()
@@ -35,7 +35,7 @@ fn rdrand_values_repeat_only_in_deterministic_runs() {
     ] {
         let arguments = [&["--kernel", guest.path(), "--rdrand"], options].concat();
         assert_eq!(
-            letters(&arguments) == letters(&arguments),
+            rdrand_output(&arguments) == rdrand_output(&arguments),
             repeats,
             "{options:?}"
         );
@@ -47,11 +47,11 @@ fn replay_repeats_rdrand_values_but_restore_does_not() {
     let guest = guest();
     let [first, second] =
         ["first", "second"].map(|name| guest.dir().join(name).display().to_string());
-    let recorded = letters(&["--kernel", guest.path(), "--rdrand", "--record", &first]);
-    assert_eq!(letters(&["--replay", &first]), recorded);
-    let again = letters(&["--restore", &first, "--record", &second]);
-    assert_eq!(letters(&["--replay", &second]), again);
-    let restored = || letters(&["--restore", &first]);
+    let recorded = rdrand_output(&["--kernel", guest.path(), "--rdrand", "--record", &first]);
+    assert_eq!(rdrand_output(&["--replay", &first]), recorded);
+    let again = rdrand_output(&["--restore", &first, "--record", &second]);
+    assert_eq!(rdrand_output(&["--replay", &second]), again);
+    let restored = || rdrand_output(&["--restore", &first]);
     assert_eq!(
         BTreeSet::from([recorded, again, restored(), restored()]).len(),
         4

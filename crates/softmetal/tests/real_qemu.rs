@@ -11,7 +11,7 @@ use test_support::require;
 use crate::common::{BOOT, run};
 
 /// Finds the real QEMU, not a link to this program.
-fn real() -> Option<PathBuf> {
+fn find_real_qemu() -> Option<PathBuf> {
     let path = std::env::var_os("PATH")?;
     let mut files = std::env::split_paths(&path).map(|dir| dir.join(NAME));
     files.find(|file| {
@@ -39,7 +39,7 @@ fn outcome(program: &Path, dir: &Path, line: &str) -> (Vec<String>, Option<i32>)
 #[test]
 #[ignore = "system test"]
 fn results_match_real_qemu() {
-    let real = require!(NAME, real());
+    let real = require!(NAME, find_real_qemu());
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();

@@ -80,7 +80,7 @@ dd if=/dev/vda bs=64k count=32 | md5sum; dd if=/tmp/x of=/dev/vda bs=4096; sync"
 
 #[test]
 #[ignore = "system test"]
-fn snapshots_are_transparent_with_virtio() {
+fn save_and_restore_do_not_change_execution_with_virtio_devices() {
     let Some(guest) = Guest::new(Net::Virtio, Some(SCRIPT)) else {
         return;
     };
@@ -99,7 +99,7 @@ fn snapshots_are_transparent_with_virtio() {
 
 #[test]
 #[ignore = "long test"]
-fn long_snapshots_are_transparent_with_four_vcpus_and_an_e1000() {
+fn long_save_and_restore_do_not_change_execution_with_four_vcpus_and_an_e1000() {
     let Some(guest) = Guest::new(Net::E1000, Some(SCRIPT)) else {
         return;
     };

@@ -101,7 +101,7 @@ fn failed_write_back_fails_the_run() {
 /// removes the loose ref.
 #[test]
 #[ignore = "system test"]
-fn branch_keeps_its_history_when_the_host_packs_refs() {
+fn guest_git_branch_keeps_its_history_when_the_host_runs_pack_refs() {
     require!(program "apt-get");
     require!(program "git");
     let directory = tempfile::tempdir().unwrap();
@@ -130,7 +130,7 @@ fn branch_keeps_its_history_when_the_host_packs_refs() {
 }
 
 /// Runs one of the checks in `sides.py`, and returns the output of its VM runs.
-fn sides(account: &Account, arguments: &str) -> Option<String> {
+fn run_host_guest_check(account: &Account, arguments: &str) -> Option<String> {
     require!("python3", fs::exists("/usr/bin/python3").unwrap());
     fs::write(account.path("sides.py"), include_str!("shares/sides.py")).unwrap();
     let outside = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -148,8 +148,8 @@ fn sides(account: &Account, arguments: &str) -> Option<String> {
 mod coherence {
     use super::*;
 
-    fn check(account: &Account) {
-        if let Some(errors) = sides(
+    fn check_coherence(account: &Account) {
+        if let Some(errors) = run_host_guest_check(
             account,
             &format!("coherence {}", test_support::sized(3, 10)),
         ) {
@@ -161,14 +161,14 @@ mod coherence {
         }
     }
 
-    for_each_account!(check);
+    for_each_account!(check_coherence);
 }
 
 mod agent {
     use super::*;
 
-    fn check(account: &Account) {
-        if let Some(errors) = sides(account, "agent") {
+    fn check_killed_agent_warning(account: &Account) {
+        if let Some(errors) = run_host_guest_check(account, "agent") {
             assert_eq!(
                 errors.matches("before the host was locked").count(),
                 1,
@@ -181,7 +181,7 @@ mod agent {
         }
     }
 
-    for_each_account!(check);
+    for_each_account!(check_killed_agent_warning);
 }
 
 #[test]
@@ -233,21 +233,21 @@ fn deterministic_run_warns_of_a_directory_lock() {
 mod uncached_9p {
     use super::*;
 
-    fn check(account: &Account) {
-        if let Some(errors) = sides(account, "over_9p") {
+    fn check_9p_warnings(account: &Account) {
+        if let Some(errors) = run_host_guest_check(account, "over_9p") {
             for text in ["cannot clear O_APPEND", "which the guest had cached"] {
                 assert!(errors.contains(text), "{errors}");
             }
         }
     }
 
-    for_each_account!(check);
+    for_each_account!(check_9p_warnings);
 }
 
 fn share_tools(rounds: u32) {
     require!(program "git");
     if let Some(account) = Account::new(rustix::process::geteuid().is_root(), "6.1") {
-        sides(&account, &format!("tools {rounds} $CARGO"));
+        run_host_guest_check(&account, &format!("tools {rounds} $CARGO"));
     }
 }
 
@@ -312,7 +312,7 @@ fn sync_and_fsync_reach_the_host() {
 
 #[test]
 #[ignore = "system test"]
-fn cache_is_read_only_in_a_writable_share() {
+fn softmetal_cache_directory_stays_read_only_inside_a_writable_share() {
     let Some(account) = Account::new(false, "6.12") else {
         return;
     };

@@ -11,7 +11,7 @@ use test_support::require;
 use crate::common::{RunOutput, TempFile, boot, kernel, print, run};
 
 /// Runs with console input.
-fn typed(arguments: &[&str], text: &str) -> RunOutput {
+fn run_with_console_input(arguments: &[&str], text: &str) -> RunOutput {
     let mut child = boot(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -48,7 +48,8 @@ fn snapshot_restores_repeatedly() {
             "echo is $(({number} * 7)); taskset 1 ping -c 1 10.0.2.2; taskset 2 ping -c 1 10.0.2.2
             grep virtio /proc/interrupts; poweroff\n"
         );
-        let ended = typed(&[&["--restore", place.path()], threads].concat(), &text);
+        let ended =
+            run_with_console_input(&[&["--restore", place.path()], threads].concat(), &text);
         assert_eq!(ended.code, Some(0), "{}", ended.errors);
         let answer = number.parse::<u32>().unwrap() * 7;
         assert!(ended.out.contains(&format!("is {answer}")), "{}", ended.out);
@@ -83,13 +84,13 @@ fn invalid_snapshot_is_rejected() {
 
 #[test]
 #[ignore = "system test"]
-fn recording_replays() {
+fn recorded_run_replays_identically() {
     require!(program "apt-get");
     for cpus in ["1", "3"] {
         let place = TempFile::new("run", b"");
         let record = ["--net", "virtio", "--cpus", cpus, "--record", place.path()];
         let text = "head -c 20 /dev/urandom | md5sum; ping -c 1 10.0.2.2; poweroff\n";
-        let recorded = typed(&record, text);
+        let recorded = run_with_console_input(&record, text);
         assert_eq!(recorded.code, Some(0), "{}", recorded.errors);
         let again = run(&["--replay", place.path()]);
         assert_eq!(again.code, Some(0), "{}", again.errors);
@@ -108,7 +109,7 @@ fn recording_replays() {
 }
 
 /// A kernel that prints one letter and hangs.
-fn hanging() -> TempFile {
+fn hanging_kernel() -> TempFile {
     let image = kernel(|a| {
         a.mov(iced_x86::code_asm::eax, u32::from(b'h')).unwrap();
         print(a);
@@ -121,7 +122,7 @@ fn hanging() -> TempFile {
 
 /// Records a hanging guest, and signals `boot` once `is_enough` accepts the log.
 fn record_until(file: &str, signal: Signal, is_enough: impl Fn(u64) -> bool) {
-    let guest = hanging();
+    let guest = hanging_kernel();
     let mut child = boot(&["--kernel", guest.path(), "--record", file])
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -144,7 +145,7 @@ fn record_until(file: &str, signal: Signal, is_enough: impl Fn(u64) -> bool) {
 const EMPTY: u64 = 80;
 
 #[test]
-fn interrupted_recording_replays() {
+fn recording_interrupted_by_a_signal_can_be_replayed() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("run").to_str().unwrap().to_owned();
     record_until(&file, Signal::TERM, |_| true);

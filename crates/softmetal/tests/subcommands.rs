@@ -52,7 +52,7 @@ fn errors_name_the_subcommand() {
 }
 
 #[test]
-fn doctor_gives_remedies() {
+fn doctor_subcommand_suggests_a_remedy_for_each_missing_requirement() {
     let dir = tempfile::tempdir().unwrap();
     let doctor = || output(softmetal("doctor").env("PATH", dir.path()), 0);
     let text = doctor();

@@ -21,7 +21,7 @@ pub(crate) fn terminal() -> (File, File) {
     (user.into(), program.unwrap())
 }
 
-fn echoes(terminal: &File) -> bool {
+fn is_echo_enabled(terminal: &File) -> bool {
     let modes = tcgetattr(terminal).unwrap().local_modes;
     modes.contains(LocalModes::ECHO)
 }
@@ -36,7 +36,7 @@ fn signal_restores_terminal_mode() {
     let guest = TempFile::new("busy.elf", &image);
     for signal in [Signal::TERM, Signal::HUP, Signal::INT] {
         let (_user, terminal) = terminal();
-        assert!(echoes(&terminal));
+        assert!(is_echo_enabled(&terminal));
         let mut command = boot(&["--kernel", guest.path()]);
         // Background jobs inherit an ignored SIGINT, and `nohup` ignores SIGHUP.
         let restore_default = move || {
@@ -50,20 +50,20 @@ fn signal_restores_terminal_mode() {
             .stdin(terminal.try_clone().unwrap())
             .spawn()
             .unwrap();
-        while echoes(&terminal) {
+        while is_echo_enabled(&terminal) {
             assert_eq!(child.try_wait().unwrap(), None, "it runs");
             std::thread::yield_now();
         }
         kill_process(Pid::from_child(&child), signal).unwrap();
         let status = child.wait().unwrap();
         assert_eq!(status.signal(), Some(signal.as_raw()));
-        assert!(echoes(&terminal), "{signal:?}");
+        assert!(is_echo_enabled(&terminal), "{signal:?}");
     }
 }
 
 #[test]
 #[ignore = "system test"]
-fn warm_run_shows_output() {
+fn warm_run_prints_output_on_a_terminal() {
     require!(program "apt-get");
     let (mut user, terminal) = terminal();
     let mut child = boot(&["--warm", "--", "echo", "visible"])
@@ -90,19 +90,19 @@ fn ctrl_c_interrupts_boot() {
             .stdout(terminal.try_clone().unwrap())
             .spawn()
             .unwrap();
-        while echoes(&terminal) {
+        while is_echo_enabled(&terminal) {
             assert_eq!(child.try_wait().unwrap(), None, "it runs");
             std::thread::yield_now();
         }
         user.write_all(b"\x03").unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(130), "{arguments:?}");
-        assert!(echoes(&terminal));
+        assert!(is_echo_enabled(&terminal));
     }
 }
 
 #[test]
 #[ignore = "system test"]
-fn runs_as_background_job() {
+fn vm_runs_as_background_job_of_a_shell_with_job_control() {
     require!(program "setsid");
     let (_user, terminal) = terminal();
     // A shell with job control that owns the terminal, and runs `boot` in the background.
@@ -123,5 +123,5 @@ fn runs_as_background_job() {
     out.read_to_string(&mut text).unwrap();
     child.wait().unwrap();
     assert!(text.contains("ended with 0"), "{text}");
-    assert!(echoes(&terminal), "it left the terminal alone");
+    assert!(is_echo_enabled(&terminal), "it left the terminal alone");
 }

@@ -15,13 +15,13 @@ fn server() -> u16 {
     let port = listener.local_addr().unwrap().port();
     thread::spawn(move || {
         for socket in listener.incoming().flatten() {
-            thread::spawn(move || answer(socket));
+            thread::spawn(move || serve_connection(socket));
         }
     });
     port
 }
 
-fn answer(mut socket: TcpStream) {
+fn serve_connection(mut socket: TcpStream) {
     let mut line = Vec::new();
     let mut byte = [0];
     while socket.read_exact(&mut byte).is_ok() && byte != *b"\n" {

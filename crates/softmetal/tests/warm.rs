@@ -32,7 +32,7 @@ fn warm_start_matches_cold_boot() {
 
 #[test]
 #[ignore = "system test"]
-fn clock_and_random_numbers_are_fresh() {
+fn each_warm_start_gets_current_time_and_new_random_numbers() {
     require!(program "apt-get");
     let script = "date +%s; cat /proc/sys/kernel/random/boot_id; od -An -N 8 -tx8 /dev/urandom";
     let now = || UNIX_EPOCH.elapsed().unwrap().as_secs();
@@ -301,7 +301,7 @@ fn warm_run_keeps_the_kernel_and_reseeds_it() {
 
 #[test]
 #[ignore = "system test"]
-fn each_kernel_reads_the_input_file() {
+fn stdin_file_is_read_from_its_start_for_each_kernel() {
     require!(program "apt-get");
     let mut command = boot(&["--warm", "-k6.1", "-k6.1", "--run", "head -n 1"]);
     command.stdin(File::open("Cargo.toml").unwrap());
@@ -332,7 +332,7 @@ fn timeout_during_boot_exits_with_the_timeout_code() {
 }
 
 #[test]
-fn warm_requires_command() {
+fn warm_option_without_a_command_is_rejected() {
     let ended = run(&["--warm"]);
     assert_eq!(ended.code, Some(2));
     assert!(ended.errors.contains("--warm needs commands"), "{ended:?}");

@@ -6,7 +6,7 @@ use std::{env, fs};
 use test_support::require;
 
 #[test]
-fn present_requirement_yields_its_value() {
+fn require_macro_returns_the_value_of_a_met_requirement() {
     let sum = || {
         require!("flag", true);
         assert!(require!(program "sh").ends_with("sh"));

@@ -68,7 +68,7 @@ fn label_address(label: *const u8) -> u64 {
 }
 
 /// Returns the bytes of the whole code.
-pub(crate) fn code() -> &'static [u8] {
+pub(crate) fn stub_code_bytes() -> &'static [u8] {
     let start = &raw const user_stubs_code;
     let length = (&raw const user_stubs_end).addr() - start.addr();
     // SAFETY: the two labels mark the start and end of contiguous constant data.

@@ -30,7 +30,7 @@ pub enum StubError {
 impl StubError {
     /// Builds the error for a failed `step`. It names the step if the host forbids it, or the
     /// process limit if that was reached.
-    pub(crate) fn of(step: &'static str, error: io::Error) -> Self {
+    pub(crate) fn for_failed_step(step: &'static str, error: io::Error) -> Self {
         match error.raw_os_error() {
             Some(libc::EPERM | libc::EACCES | libc::ENOSYS) => Self::Unsupported { step },
             Some(libc::EAGAIN) => {

@@ -12,7 +12,7 @@ use crate::commands::ARCH_SET_CPUID;
 use crate::layout::{REACH, STOP, WINDOW};
 
 /// Creates the seccomp filter that forwards a stub's stops to the VMM.
-pub(crate) fn stops(sites: &Sites) -> Vec<sock_filter> {
+pub(crate) fn stop_notification_filter(sites: &Sites) -> Vec<sock_filter> {
     let mut filter = Filter::new(SECCOMP_RET_ALLOW);
     filter.add(STOP, &called_from(sites.told), SECCOMP_RET_USER_NOTIF);
     filter.into_program()
@@ -75,7 +75,13 @@ mod tests {
         }
     }
 
-    fn expected(sites: &Sites, number: i64, from: u64, first: u64, second: u64) -> u32 {
+    fn expected_seccomp_action(
+        sites: &Sites,
+        number: i64,
+        from: u64,
+        first: u64,
+        second: u64,
+    ) -> u32 {
         let is_near_stub = (WINDOW - REACH..WINDOW + REACH).contains(&first);
         let is_allowed = match number {
             STOP if from == sites.told => return SECCOMP_RET_USER_NOTIF,
@@ -93,9 +99,9 @@ mod tests {
     }
 
     #[test]
-    fn each_call_is_allowed_only_from_its_site_with_its_arguments() {
+    fn seccomp_allows_each_syscall_only_from_its_call_site_with_its_arguments() {
         let sites = crate::code::sites();
-        let filters = [stops(&sites), filter(&sites)];
+        let filters = [stop_notification_filter(&sites), filter(&sites)];
         // The kernel applies the most restrictive action, which has the lowest value.
         let action = |data| filters.iter().map(|filter| run(filter, data)).min();
         let places = [sites.told, sites.ordered, sites.returned];
@@ -109,7 +115,7 @@ mod tests {
                     for second in [REACH - 1, REACH] {
                         let data = |arch: u64| [arch << 32 | number, from, first, second];
                         let number = number.cast_signed();
-                        let expected = expected(&sites, number, from, first, second);
+                        let expected = expected_seccomp_action(&sites, number, from, first, second);
                         assert_eq!(action(data(X86_64)), Some(expected), "{:x?}", data(0));
                         assert_eq!(action(data(I386)), Some(SECCOMP_RET_TRAP));
                     }

@@ -67,7 +67,7 @@ pub(crate) struct Frame {
 impl Frame {
     /// Returns `None` if the address is not in the stub's stack.
     pub(crate) fn new(at: u64, bytes: [u8; FRAME]) -> Option<Self> {
-        let vectors_at = word(&bytes, VECTORS_AT);
+        let vectors_at = read_u64_at(&bytes, VECTORS_AT);
         let is_inside = |at: u64, length: usize| {
             at.is_multiple_of(8)
                 && (WINDOW + STACK..WINDOW + SHARED_END - length as u64).contains(&at)
@@ -89,7 +89,7 @@ impl Frame {
         set(&mut self.bytes, RFLAGS, context.rflags);
         set(&mut self.bytes, MASK, 0);
         self.vectors[..SOFTWARE].copy_from_slice(&context.fx[..SOFTWARE]);
-        let present = word(&self.vectors, PRESENT) & !XSTATE_COMPONENTS | 3;
+        let present = read_u64_at(&self.vectors, PRESENT) & !XSTATE_COMPONENTS | 3;
         let halves = context.ymm_upper.iter().flatten();
         if self.has_avx() {
             for (at, &half) in (YMM..).step_by(8).zip(halves) {
@@ -103,13 +103,13 @@ impl Frame {
     /// Returns whether the host's frames contain the upper halves of the YMM registers: the saved
     /// components are listed in the part of the FXSAVE area that is reserved for software.
     fn has_avx(&self) -> bool {
-        word(&self.vectors, SOFTWARE + 8) & AVX != 0
+        read_u64_at(&self.vectors, SOFTWARE + 8) & AVX != 0
     }
 
     /// Returns whether the host has protection keys, whose register it then saves too.
     pub(crate) fn has_pkru(&self) -> bool {
         const PKRU: u64 = 1 << 9;
-        word(&self.vectors, SOFTWARE + 8) & PKRU != 0
+        read_u64_at(&self.vectors, SOFTWARE + 8) & PKRU != 0
     }
 
     /// Reads the registers from a frame with the same layout, and returns the cause of `signal`.
@@ -121,16 +121,16 @@ impl Frame {
         context: &mut Context,
     ) -> Exit {
         for (at, register) in (REGISTERS..).step_by(8).zip(ORDER) {
-            context.gpr[register] = word(bytes, at);
+            context.gpr[register] = read_u64_at(bytes, at);
         }
-        context.rip = word(bytes, RIP);
-        context.rflags = context.rflags & !(FLAGS | RF) | word(bytes, RFLAGS) & FLAGS;
+        context.rip = read_u64_at(bytes, RIP);
+        context.rflags = context.rflags & !(FLAGS | RF) | read_u64_at(bytes, RFLAGS) & FLAGS;
         context.fx[..SOFTWARE].copy_from_slice(&vectors[..SOFTWARE]);
         if self.has_avx() {
-            let is_used = word(vectors, PRESENT) & AVX != 0;
+            let is_used = read_u64_at(vectors, PRESENT) & AVX != 0;
             let halves = context.ymm_upper.iter_mut().flatten();
             for (at, half) in (YMM..).step_by(8).zip(halves) {
-                *half = if is_used { word(vectors, at) } else { 0 };
+                *half = if is_used { read_u64_at(vectors, at) } else { 0 };
             }
         }
         (context.fs_base, context.gs_base) = (told.fs_base, told.gs_base);
@@ -141,7 +141,7 @@ impl Frame {
 /// Returns whether the mask registers or the wider or additional vector registers are in use.
 pub(crate) fn has_avx512_state(vectors: &[u8; VECTORS]) -> bool {
     const AVX512: u64 = 7 << 5;
-    word(vectors, PRESENT) & AVX512 != 0
+    read_u64_at(vectors, PRESENT) & AVX512 != 0
 }
 
 /// Returns the program's segment selectors.
@@ -164,11 +164,11 @@ fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
     const BREAKPOINT: u8 = 3;
     const OVERFLOW: u8 = 4;
     const PAGE_FAULT: u8 = 14;
-    let vector = word(bytes, TRAP) as u8;
+    let vector = read_u64_at(bytes, TRAP) as u8;
     match i32::try_from(told.signal).unwrap_or(0) {
         libc::SIGALRM => Exit::Time,
         libc::SIGSYS => {
-            let from = word(bytes, CALLED_FROM);
+            let from = read_u64_at(bytes, CALLED_FROM);
             if from & !0xfff == VSYSCALL {
                 // Undo the return that the host kernel has already emulated for the vsyscall.
                 context.rip = from;
@@ -179,11 +179,11 @@ fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
             Exit::SystemCall
         }
         _ if vector == PAGE_FAULT => Exit::PageFault {
-            address: word(bytes, CR2),
-            error: word(bytes, ERROR) as u32,
+            address: read_u64_at(bytes, CR2),
+            error: read_u64_at(bytes, ERROR) as u32,
         },
         // This is INT1, the only debug event for which the host kernel reports `TRAP_BRKPT`.
-        _ if vector == DEBUG && word(bytes, REASON) as i32 == libc::TRAP_BRKPT => {
+        _ if vector == DEBUG && read_u64_at(bytes, REASON) as i32 == libc::TRAP_BRKPT => {
             context.rip = context.rip.wrapping_sub(1);
             Exit::Exception { vector: BREAKPOINT }
         }
@@ -199,7 +199,7 @@ fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
     }
 }
 
-fn word(bytes: &[u8], at: usize) -> u64 {
+fn read_u64_at(bytes: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(word)

@@ -3,7 +3,7 @@
 
 use crate::code;
 use crate::commands::{Call, trap_cpuid, trap_rdtsc};
-use crate::filter::{filter, stops};
+use crate::filter::{filter, stop_notification_filter};
 use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
@@ -90,7 +90,7 @@ pub(crate) fn image(parent: u32, files: usize) -> Image {
     bytes.extend(data.0);
     assert!(bytes.len() as u64 <= CODE, "the data has the rest");
     bytes.resize(CODE as usize, 0);
-    bytes.extend(code::code());
+    bytes.extend(code::stub_code_bytes());
     assert!(bytes.len() as u64 <= IMAGE_END, "the code has a page");
     bytes.resize(IMAGE_END as usize, 0);
     let steps = script.iter().map(|step| step.what).collect();
@@ -238,7 +238,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
     }
     let close = |what, file: i32| step(what, libc::SYS_close, &[file.unsigned_abs().into()]);
     let filter_mode = libc::SECCOMP_SET_MODE_FILTER.into();
-    let listener = data.add_filter(&stops(&code::sites()));
+    let listener = data.add_filter(&stop_notification_filter(&code::sites()));
     all.extend([
         Step {
             answer: Some(STOPS.unsigned_abs().into()),

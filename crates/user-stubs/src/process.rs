@@ -72,7 +72,7 @@ impl Process {
         let mut pid = 0;
         // SAFETY: all pointers are valid until the call returns; both lists end with a null
         // pointer.
-        check(unsafe {
+        check_error_number(unsafe {
             libc::posix_spawn(
                 &raw mut pid,
                 path.as_ptr(),
@@ -104,7 +104,7 @@ impl Process {
         }
         let mut clock = 0;
         // SAFETY: `clock` is written before the call returns.
-        check(unsafe { libc::clock_getcpuclockid(self.pid, &raw mut clock) })?;
+        check_error_number(unsafe { libc::clock_getcpuclockid(self.pid, &raw mut clock) })?;
         Ok(*self.clock.get_or_init(|| clock))
     }
 
@@ -153,7 +153,7 @@ impl Process {
     }
 
     /// Returns how the process ended, if it has: its exit code, or 128 plus the signal.
-    pub(crate) fn ended(&mut self) -> Option<i32> {
+    pub(crate) fn exit_code_if_ended(&mut self) -> Option<i32> {
         self.wait(libc::WNOHANG)
     }
 
@@ -214,13 +214,15 @@ impl Actions {
         // SAFETY: plain data, which the next call initializes.
         let mut actions = Self(unsafe { std::mem::zeroed() });
         // SAFETY: the data is not shared.
-        check(unsafe { libc::posix_spawn_file_actions_init(&raw mut actions.0) })?;
+        check_error_number(unsafe { libc::posix_spawn_file_actions_init(&raw mut actions.0) })?;
         Ok(actions)
     }
 
     fn duplicate(&mut self, from: i32, to: i32) -> io::Result<()> {
         // SAFETY: `new` has initialized the file actions object.
-        check(unsafe { libc::posix_spawn_file_actions_adddup2(&raw mut self.0, from, to) })
+        check_error_number(unsafe {
+            libc::posix_spawn_file_actions_adddup2(&raw mut self.0, from, to)
+        })
     }
 }
 
@@ -240,12 +242,12 @@ impl Attributes {
         let mut attributes = Self(unsafe { std::mem::zeroed() });
         let all = &raw mut attributes.0;
         // SAFETY: the data is not shared.
-        check(unsafe { libc::posix_spawnattr_init(all) })?;
+        check_error_number(unsafe { libc::posix_spawnattr_init(all) })?;
         let flags = libc::POSIX_SPAWN_SETPGROUP | libc::POSIX_SPAWN_SETSIGMASK;
         let flags = i16::try_from(flags).expect("the flags fit");
         // SAFETY: the attributes object is initialized; its group is 0, which means a new one, and
         // its signal mask is empty, since everything was zero.
-        check(unsafe { libc::posix_spawnattr_setflags(all, flags) })?;
+        check_error_number(unsafe { libc::posix_spawnattr_setflags(all, flags) })?;
         Ok(attributes)
     }
 }
@@ -257,7 +259,7 @@ impl Drop for Attributes {
     }
 }
 
-fn check(error: i32) -> io::Result<()> {
+fn check_error_number(error: i32) -> io::Result<()> {
     match error {
         0 => Ok(()),
         error => Err(io::Error::from_raw_os_error(error)),

@@ -8,7 +8,7 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity}
 /// The processors to which threads of this process are pinned.
 static TAKEN: LazyLock<Mutex<CpuSet>> = LazyLock::new(|| Mutex::new(CpuSet::new()));
 
-fn taken() -> MutexGuard<'static, CpuSet> {
+fn lock_reserved_cpus() -> MutexGuard<'static, CpuSet> {
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -30,7 +30,7 @@ impl OneProcessor {
     /// Returns the host's error if the thread cannot be pinned.
     pub fn here() -> io::Result<Self> {
         let before = sched_getaffinity(None)?;
-        let mut all = taken();
+        let mut all = lock_reserved_cpus();
         let current = sched_getcpu();
         let mut free = [current].into_iter().chain(0..CpuSet::MAX_CPU);
         let free = free.find(|&number| before.is_set(number) && !all.is_set(number));
@@ -50,7 +50,7 @@ impl OneProcessor {
 impl Drop for OneProcessor {
     fn drop(&mut self) {
         if let Some(number) = self.taken {
-            taken().unset(number);
+            lock_reserved_cpus().unset(number);
         }
         // Ignore errors. This fails only if CPUs were removed, in which case the host has already
         // moved the thread.

@@ -86,12 +86,12 @@ impl Stub {
         let kind = (AddressFamily::UNIX, SocketType::STREAM);
         let pair = socketpair(kind.0, kind.1, SocketFlags::CLOEXEC, None);
         let step = "reach its monitor (system call socketpair)";
-        let (ours, its) = pair.map_err(|error| StubError::of(step, error.into()))?;
+        let (ours, its) = pair.map_err(|error| StubError::for_failed_step(step, error.into()))?;
         let mut files = vec![its.as_fd(), shared.as_fd()];
         files.extend_from_slice(memory);
         let process = Process::start(program.as_fd(), &files);
         let step = "start from memory (system calls clone and execve of /proc/self/fd)";
-        let mut process = process.map_err(|error| StubError::of(step, error))?;
+        let mut process = process.map_err(|error| StubError::for_failed_step(step, error))?;
         let end = Instant::now() + GRACE;
         let mut stops = None;
         loop {
@@ -103,7 +103,7 @@ impl Stub {
                     }
                 }
             }
-            let step = match process.ended() {
+            let step = match process.exit_code_if_ended() {
                 Some(ILLEGAL) => {
                     Some(&"set the bases of FS and GS by itself (FSGSBASE, Linux 5.9)")
                 }
@@ -318,7 +318,7 @@ impl Stub {
             grace = grace.saturating_sub(SHORT_STEP);
             let blocks_signal =
                 self.process.user_time().saturating_sub(computed) > BLOCKED_SIGNAL_CPU_TIME;
-            if blocks_signal || self.process.ended().is_some() || grace.is_zero() {
+            if blocks_signal || self.process.exit_code_if_ended().is_some() || grace.is_zero() {
                 return Err(self.end(StubError::Ended));
             }
         }
@@ -346,7 +346,7 @@ fn executable_file() -> Result<OwnedFd, StubError> {
             }
             _ => "have a file in memory (system call memfd_create)",
         };
-        StubError::of(step, error.into())
+        StubError::for_failed_step(step, error.into())
     })
 }
 

@@ -160,7 +160,7 @@ impl Test {
     }
 
     /// Reads the first word of a page in the file.
-    fn word(&self, page: u64) -> u64 {
+    fn first_word_of_page(&self, page: u64) -> u64 {
         let mut word = [0; 8];
         self.memory.read_exact_at(&mut word, page * PAGE).unwrap();
         u64::from_le_bytes(word)
@@ -434,7 +434,7 @@ fn another_thread_interrupts_a_program() {
 }
 
 #[test]
-fn mapping_exhaustion_preserves_context() {
+fn running_out_of_host_mappings_preserves_guest_registers() {
     let Some(mut test) = Test::new(idle()) else {
         return;
     };

@@ -30,6 +30,6 @@ impl<'a> Reader<'a> {
 }
 
 /// Encodes the words in the protocol's byte order.
-pub(crate) fn words<const N: usize>(words: [u32; N]) -> Vec<u8> {
+pub(crate) fn encode_u32s<const N: usize>(words: [u32; N]) -> Vec<u8> {
     words.into_iter().flat_map(u32::to_le_bytes).collect()
 }

@@ -111,7 +111,11 @@ impl DmaTable {
     }
 
     /// Returns the regions that make up a range.
-    pub(crate) fn within(&self, address: u64, size: u64) -> Result<Vec<DmaRegion>, DmaError> {
+    pub(crate) fn regions_in_range(
+        &self,
+        address: u64,
+        size: u64,
+    ) -> Result<Vec<DmaRegion>, DmaError> {
         let range = DmaError::Range {
             address,
             size,
@@ -239,12 +243,12 @@ mod tests {
     #[test]
     fn whole_regions_are_unmapped_and_parts_are_not() {
         let table = table(&[(0x1000, 0x1000), (0x3000, 0x1000)]);
-        assert_eq!(table.within(0, 0x10000).unwrap().len(), 2);
-        assert_eq!(table.within(0x1000, 0x1000).unwrap().len(), 1);
+        assert_eq!(table.regions_in_range(0, 0x10000).unwrap().len(), 2);
+        assert_eq!(table.regions_in_range(0x1000, 0x1000).unwrap().len(), 1);
         let part = DmaError::Part { address: 0x3000 };
-        assert_eq!(table.within(0x1000, 0x2001), Err(part));
+        assert_eq!(table.regions_in_range(0x1000, 0x2001), Err(part));
         let absent = DmaError::Absent { address: 0x2000 };
-        assert_eq!(table.within(0x2000, 0x1000), Err(absent));
+        assert_eq!(table.regions_in_range(0x2000, 0x1000), Err(absent));
     }
 
     #[test]

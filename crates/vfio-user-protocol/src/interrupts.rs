@@ -195,7 +195,7 @@ impl<F> Interrupts<F> {
                 kind.vectors.iter_mut().for_each(Vector::clear);
             }
             (Action::Trigger, data) => {
-                let vectors = chosen(numbers, &data);
+                let vectors = selected_vectors(numbers, &data);
                 return Ok(InterruptAction::Raise { index, vectors });
             }
             // Accept a request to remove mask or unmask eventfds as a no-op. Only the kernel's VFIO
@@ -203,7 +203,7 @@ impl<F> Interrupts<F> {
             (_, Data::Events(events)) if events.is_empty() => {}
             (_, Data::Events(_)) => return Err(IrqError::Flags { flags }),
             (action, data) => {
-                for number in chosen(numbers, &data) {
+                for number in selected_vectors(numbers, &data) {
                     kind.vectors[number as usize].masked = action == Action::Mask;
                 }
             }
@@ -244,7 +244,7 @@ fn split<F>(irqs: &SetIrqs, descriptors: Vec<F>) -> Result<(Action, Data<F>), Ir
 }
 
 /// Returns the numbers selected by the data: all, except those whose byte is zero.
-fn chosen<F>(numbers: std::ops::Range<u32>, data: &Data<F>) -> Vec<u32> {
+fn selected_vectors<F>(numbers: std::ops::Range<u32>, data: &Data<F>) -> Vec<u32> {
     match data {
         Data::Bools(bools) => numbers
             .zip(bools)

@@ -1,7 +1,7 @@
 //! Commands of both directions. All are sent by the client, except [`Request::DmaRead`] and
 //! [`Request::DmaWrite`], which the server sends.
 
-use crate::bytes::{Reader, words};
+use crate::bytes::{Reader, encode_u32s};
 use crate::errno;
 use crate::header::{Header, Kind};
 use crate::version::Version;
@@ -254,18 +254,18 @@ impl Request {
             Self::Version(version) => version.encode(),
             Self::DmaMap(map) => {
                 let flags = u32::from(map.direction.read) | u32::from(map.direction.write) << 1;
-                let head = words([32, flags]);
+                let head = encode_u32s([32, flags]);
                 let tail = [map.offset, map.address, map.size].map(u64::to_le_bytes);
                 [head.as_slice(), tail.as_flattened()].concat()
             }
             Self::DmaUnmap { all, address, size } => {
-                let head = words([24, if *all { UNMAP_ALL } else { 0 }]);
+                let head = encode_u32s([24, if *all { UNMAP_ALL } else { 0 }]);
                 let tail = [address, size].map(|number| number.to_le_bytes());
                 [head.as_slice(), tail.as_flattened()].concat()
             }
-            Self::DeviceInfo => words([16, 0, 0, 0]),
-            Self::RegionInfo { index, room } => words([*room, 0, *index, 0, 0, 0, 0, 0]),
-            Self::IrqInfo { index } => words([16, 0, *index, 0]),
+            Self::DeviceInfo => encode_u32s([16, 0, 0, 0]),
+            Self::RegionInfo { index, room } => encode_u32s([*room, 0, *index, 0, 0, 0, 0, 0]),
+            Self::IrqInfo { index } => encode_u32s([16, 0, *index, 0]),
             Self::SetIrqs(irqs) => {
                 let SetIrqs {
                     index,
@@ -275,7 +275,7 @@ impl Request {
                     bools,
                 } = irqs;
                 let size = u32::try_from(20 + bools.len()).expect("at most a byte for each");
-                let head = words([size, *flags, *index, *start, *count]);
+                let head = encode_u32s([size, *flags, *index, *start, *count]);
                 [head.as_slice(), bools].concat()
             }
             Self::RegionRead(access) => access.encode(),
@@ -295,18 +295,18 @@ fn read(command: u16, reader: &mut Reader<'_>) -> Result<Option<Request>, Reques
         VERSION => Version::decode(reader.rest()).map(Request::Version),
         DMA_MAP => dma_map(reader)?,
         DMA_UNMAP => dma_unmap(reader)?,
-        DEVICE_INFO => sized(reader, 16).and_then(|_| {
+        DEVICE_INFO => read_struct_size(reader, 16).and_then(|_| {
             let (_flags, _regions, _irqs) = (reader.u32()?, reader.u32()?, reader.u32()?);
             Some(Request::DeviceInfo)
         }),
         REGION_INFO => region_info(reader),
-        IRQ_INFO => sized(reader, 16).and_then(|_| {
+        IRQ_INFO => read_struct_size(reader, 16).and_then(|_| {
             let (_flags, index, _count) = (reader.u32()?, reader.u32()?, reader.u32()?);
             Some(Request::IrqInfo { index })
         }),
         SET_IRQS => set_irqs(reader),
         REGION_READ => match Access::read(reader) {
-            Some(access) => Some(Request::RegionRead(access.within()?)),
+            Some(access) => Some(Request::RegionRead(access.check_count_limit()?)),
             None => None,
         },
         REGION_WRITE => Access::read(reader).and_then(|access| {
@@ -334,7 +334,7 @@ fn read(command: u16, reader: &mut Reader<'_>) -> Result<Option<Request>, Reques
 }
 
 fn dma_map(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
-    let Some(flags) = sized(reader, 32).and_then(|_| reader.u32()) else {
+    let Some(flags) = read_struct_size(reader, 32).and_then(|_| reader.u32()) else {
         return Ok(None);
     };
     if flags & !(MAP_READ | MAP_WRITE) != 0 {
@@ -358,7 +358,7 @@ fn dma_map(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
 }
 
 fn dma_unmap(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
-    let Some(flags) = sized(reader, 24).and_then(|_| reader.u32()) else {
+    let Some(flags) = read_struct_size(reader, 24).and_then(|_| reader.u32()) else {
         return Ok(None);
     };
     // Dirty page bitmaps are not supported.
@@ -375,14 +375,14 @@ fn dma_unmap(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
 }
 
 fn region_info(reader: &mut Reader<'_>) -> Option<Request> {
-    let room = sized(reader, 32)?;
+    let room = read_struct_size(reader, 32)?;
     let (_flags, index, _cap) = (reader.u32()?, reader.u32()?, reader.u32()?);
     let (_size, _offset) = (reader.u64()?, reader.u64()?);
     Some(Request::RegionInfo { index, room })
 }
 
 fn set_irqs(reader: &mut Reader<'_>) -> Option<Request> {
-    sized(reader, 20)?;
+    read_struct_size(reader, 20)?;
     let flags = reader.u32()?;
     let (index, start, count) = (reader.u32()?, reader.u32()?, reader.u32()?);
     let bools = reader.rest();
@@ -399,7 +399,7 @@ fn set_irqs(reader: &mut Reader<'_>) -> Option<Request> {
 }
 
 /// Reads the size at the beginning of a structure, if it is at least `least`.
-fn sized(reader: &mut Reader<'_>, least: u32) -> Option<u32> {
+fn read_struct_size(reader: &mut Reader<'_>, least: u32) -> Option<u32> {
     reader.u32().filter(|&size| size >= least)
 }
 
@@ -418,11 +418,11 @@ impl Access {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let tail = words([self.region, self.count]);
+        let tail = encode_u32s([self.region, self.count]);
         [self.offset.to_le_bytes().as_slice(), &tail].concat()
     }
 
-    fn within(self) -> Result<Self, RequestError> {
+    fn check_count_limit(self) -> Result<Self, RequestError> {
         match usize::try_from(self.count) {
             Ok(count) if count <= DATA_MAX => Ok(self),
             _ => Err(RequestError::TooMuch {

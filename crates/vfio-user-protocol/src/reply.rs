@@ -1,6 +1,6 @@
 //! Replies, for both ends.
 
-use crate::bytes::{Reader, words};
+use crate::bytes::{Reader, encode_u32s};
 use crate::header::{Header, Kind};
 use crate::message::{Access, Request};
 use crate::version::Version;
@@ -137,7 +137,7 @@ impl Reply {
             // The reply repeats the unmapped range; the client ignores the flags.
             (Self::Done, Request::DmaUnmap { address, size, .. }) => {
                 let tail = [*address, *size].map(u64::to_le_bytes);
-                [words([24, 0]).as_slice(), tail.as_flattened()].concat()
+                [encode_u32s([24, 0]).as_slice(), tail.as_flattened()].concat()
             }
             (Self::Done | Self::Data(_), _) => Vec::new(),
         }
@@ -193,7 +193,7 @@ impl DeviceInfo {
     fn encode(self) -> Vec<u8> {
         let resets = if self.resets { DEVICE_RESETS } else { 0 };
         let pci = if self.pci { DEVICE_PCI } else { 0 };
-        words([16, resets | pci, self.regions, self.irqs])
+        encode_u32s([16, resets | pci, self.regions, self.irqs])
     }
 }
 
@@ -212,7 +212,7 @@ impl RegionInfo {
     fn encode(self) -> Vec<u8> {
         let flags = u32::from(self.read) | u32::from(self.write) << 1;
         let numbers = [self.size, 0].map(u64::to_le_bytes);
-        let head = words([32, flags, self.index, 0]);
+        let head = encode_u32s([32, flags, self.index, 0]);
         [head.as_slice(), numbers.as_flattened()].concat()
     }
 }
@@ -233,7 +233,7 @@ impl IrqInfo {
         let flags = u32::from(self.eventfd)
             | u32::from(self.maskable) << 1
             | u32::from(self.automasked) << 2;
-        words([16, flags, self.index, self.count])
+        encode_u32s([16, flags, self.index, self.count])
     }
 }
 

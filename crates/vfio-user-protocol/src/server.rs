@@ -333,7 +333,7 @@ impl<F> Server<F> {
                 let regions = if all {
                     self.dma.iter().collect()
                 } else {
-                    self.dma.within(address, size)?
+                    self.dma.regions_in_range(address, size)?
                 };
                 let effect = Effect::Unmap(regions.clone());
                 Ok((effect, Reply::Done, StateChange::Unmapped(regions)))
@@ -358,11 +358,11 @@ impl<F> Server<F> {
                 done(Effect::Interrupts(action))
             }
             Request::RegionRead(access) => {
-                self.check(*access, false)?;
+                self.check_region_access(*access, false)?;
                 done(Effect::Read(*access))
             }
             Request::RegionWrite(access, data) => {
-                self.check(*access, true)?;
+                self.check_region_access(*access, true)?;
                 done(Effect::Write(*access, data.clone()))
             }
             Request::Reset if !self.device.resets => Err(SessionError::NoReset),
@@ -377,7 +377,7 @@ impl<F> Server<F> {
         found.copied().ok_or(SessionError::Region { index })
     }
 
-    fn check(&self, access: Access, write: bool) -> Result<(), SessionError> {
+    fn check_region_access(&self, access: Access, write: bool) -> Result<(), SessionError> {
         let Access {
             region,
             offset,

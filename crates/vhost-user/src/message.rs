@@ -231,35 +231,35 @@ impl Request {
     fn decode_payload(code: Code, payload: &[u8]) -> Result<Self, MessageError> {
         let fields = Fields { code, payload };
         Ok(match code {
-            Code::Features => fields.none(Self::Features)?,
-            Code::SetOwner => fields.none(Self::SetOwner)?,
-            Code::ResetOwner => fields.none(Self::ResetOwner)?,
-            Code::ProtocolFeatures => fields.none(Self::ProtocolFeatures)?,
-            Code::QueueCount => fields.none(Self::QueueCount)?,
-            Code::Status => fields.none(Self::Status)?,
-            Code::SetFeatures => Self::SetFeatures(fields.word()?),
-            Code::SetProtocolFeatures => Self::SetProtocolFeatures(fields.word()?),
+            Code::Features => fields.expect_no_payload(Self::Features)?,
+            Code::SetOwner => fields.expect_no_payload(Self::SetOwner)?,
+            Code::ResetOwner => fields.expect_no_payload(Self::ResetOwner)?,
+            Code::ProtocolFeatures => fields.expect_no_payload(Self::ProtocolFeatures)?,
+            Code::QueueCount => fields.expect_no_payload(Self::QueueCount)?,
+            Code::Status => fields.expect_no_payload(Self::Status)?,
+            Code::SetFeatures => Self::SetFeatures(fields.payload_u64()?),
+            Code::SetProtocolFeatures => Self::SetProtocolFeatures(fields.payload_u64()?),
             Code::SetStatus => Self::SetStatus(fields.byte()?),
             Code::SetMemoryTable => Self::SetMemoryTable(fields.regions()?),
             Code::SetVringAddresses => Self::SetVringAddresses(fields.addresses()?),
             Code::SetVringSize => {
-                let [ring, size] = fields.pair()?;
+                let [ring, size] = fields.payload_u32_pair()?;
                 Self::SetVringSize { ring, size }
             }
             Code::SetVringBase => {
-                let [ring, base] = fields.pair()?;
+                let [ring, base] = fields.payload_u32_pair()?;
                 Self::SetVringBase { ring, base }
             }
             Code::VringBase => {
-                let [ring, _] = fields.pair()?;
+                let [ring, _] = fields.payload_u32_pair()?;
                 Self::VringBase { ring }
             }
-            Code::SetVringEnable => match fields.pair()? {
+            Code::SetVringEnable => match fields.payload_u32_pair()? {
                 [ring, flag @ (0 | 1)] => Self::SetVringEnable {
                     ring,
                     enabled: flag == 1,
                 },
-                [_, value] => return Err(fields.wrong(value.into())),
+                [_, value] => return Err(fields.invalid_value_error(value.into())),
             },
             Code::SetVringKick => {
                 let (ring, has_fd) = fields.event()?;
@@ -425,10 +425,10 @@ impl Reply {
         }
         let fields = Fields { code, payload };
         if code == Code::VringBase {
-            let [ring, base] = fields.pair()?;
+            let [ring, base] = fields.payload_u32_pair()?;
             return Ok(Self::VringBase { ring, base });
         }
-        Ok(Self::Number(fields.word()?))
+        Ok(Self::Number(fields.payload_u64()?))
     }
 }
 
@@ -451,24 +451,24 @@ struct Fields<'a> {
 
 impl Fields<'_> {
     /// Checks that there is no payload. Front ends may send one unused word.
-    fn none(&self, request: Request) -> Result<Request, MessageError> {
+    fn expect_no_payload(&self, request: Request) -> Result<Request, MessageError> {
         match self.payload.len() {
             0 | 8 => Ok(request),
             _ => Err(self.wrong_size()),
         }
     }
 
-    fn word(&self) -> Result<u64, MessageError> {
+    fn payload_u64(&self) -> Result<u64, MessageError> {
         let bytes = <[u8; 8]>::try_from(self.payload);
         bytes.map(u64::from_le_bytes).map_err(|_| self.wrong_size())
     }
 
     fn byte(&self) -> Result<u8, MessageError> {
-        let value = self.word()?;
-        u8::try_from(value).map_err(|_| self.wrong(value))
+        let value = self.payload_u64()?;
+        u8::try_from(value).map_err(|_| self.invalid_value_error(value))
     }
 
-    fn pair(&self) -> Result<[u32; 2], MessageError> {
+    fn payload_u32_pair(&self) -> Result<[u32; 2], MessageError> {
         let (words, rest) = self.payload.as_chunks::<4>();
         match (words, rest) {
             ([a, b], []) => Ok([a, b].map(|word| u32::from_le_bytes(*word))),
@@ -477,8 +477,9 @@ impl Fields<'_> {
     }
 
     fn event(&self) -> Result<(u8, bool), MessageError> {
-        let value = self.word()?;
-        let ring = u8::try_from(value & !NO_DESCRIPTOR).map_err(|_| self.wrong(value))?;
+        let value = self.payload_u64()?;
+        let ring =
+            u8::try_from(value & !NO_DESCRIPTOR).map_err(|_| self.invalid_value_error(value))?;
         Ok((ring, value & NO_DESCRIPTOR == 0))
     }
 
@@ -517,7 +518,7 @@ impl Fields<'_> {
         let (words, tail) = rest.as_chunks::<32>();
         let there = usize::try_from(count).unwrap_or(usize::MAX);
         if there > REGIONS_MAX {
-            return Err(self.wrong(count.into()));
+            return Err(self.invalid_value_error(count.into()));
         }
         // Some front ends always send the whole table, regardless of the count.
         if !tail.is_empty() || words.len() < there {
@@ -533,7 +534,7 @@ impl Fields<'_> {
         }
     }
 
-    fn wrong(&self, value: u64) -> MessageError {
+    fn invalid_value_error(&self, value: u64) -> MessageError {
         MessageError::Value {
             code: self.code.number(),
             value,

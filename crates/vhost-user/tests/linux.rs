@@ -13,7 +13,7 @@ use vhost_user::{Header, Region, Reply, Request, SessionError};
 use virtio_rng::{RngFeatures, VirtioRng};
 
 /// The front end's socket, and the back end's thread.
-fn served() -> (Socket, JoinHandle<Result<(), ConnectionError>>) {
+fn spawn_backend() -> (Socket, JoinHandle<Result<(), ConnectionError>>) {
     let (ours, theirs) = UnixStream::pair().unwrap();
     let device = thread::spawn(|| {
         let source = |bytes: &mut [u8]| bytes.fill(4);
@@ -24,7 +24,7 @@ fn served() -> (Socket, JoinHandle<Result<(), ConnectionError>>) {
 }
 
 fn error_after(message: &[u8]) -> ConnectionError {
-    let (mut front_end, device) = served();
+    let (mut front_end, device) = spawn_backend();
     front_end.send(message, &[]).unwrap();
     drop(front_end);
     device.join().unwrap().unwrap_err()
@@ -32,7 +32,7 @@ fn error_after(message: &[u8]) -> ConnectionError {
 
 #[test]
 fn a_front_end_that_disconnects_ends_the_session() {
-    let (mut front_end, device) = served();
+    let (mut front_end, device) = spawn_backend();
     let Reply::Number(features) = front_end.ask(&Request::Features, &[]).unwrap() else {
         panic!("features are a number");
     };
@@ -73,7 +73,7 @@ fn invalid_messages_end_the_session_with_their_reason() {
 
 #[test]
 fn memory_file_shorter_than_its_region_is_rejected() {
-    let (mut front_end, device) = served();
+    let (mut front_end, device) = spawn_backend();
     let (_, file) = shared(4096).unwrap();
     let region = Region {
         guest_address: 0,

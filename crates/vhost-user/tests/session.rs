@@ -31,7 +31,7 @@ fn addresses(ring: u32, at: u64) -> Request {
     })
 }
 
-fn ask(session: &mut Session, request: Request) -> Result<Effect<u32>, SessionError> {
+fn handle_request(session: &mut Session, request: Request) -> Result<Effect<u32>, SessionError> {
     let descriptors = (0..request.descriptors()).map(|fd| u32::try_from(fd).unwrap());
     let outcome = session.handle(request, false, descriptors.collect())?;
     Ok(outcome.effect)
@@ -42,7 +42,7 @@ fn kick(ring: u8) -> Request {
 }
 
 /// Returns a session in which ring 0 is fully configured, except for its kick descriptor.
-fn configured(features: u64) -> Session {
+fn configured_session(features: u64) -> Session {
     let mut session = Session::new(2, VERSION_1 | PACKED);
     for request in [
         Request::SetOwner,
@@ -52,14 +52,14 @@ fn configured(features: u64) -> Session {
         Request::SetVringBase { ring: 0, base: 7 },
         addresses(0, USER + 0x21000),
     ] {
-        ask(&mut session, request).unwrap();
+        handle_request(&mut session, request).unwrap();
     }
     session
 }
 
 #[test]
 fn kick_fd_starts_configured_ring() {
-    let mut session = configured(VERSION_1);
+    let mut session = configured_session(VERSION_1);
     assert_eq!(session.ring(0), Err(SessionError::NotRunning { ring: 0 }));
     let setup = RingSetup {
         size: 256,
@@ -69,7 +69,7 @@ fn kick_fd_starts_configured_ring() {
         base: 7,
         features: VERSION_1,
     };
-    let started = ask(&mut session, kick(0)).unwrap();
+    let started = handle_request(&mut session, kick(0)).unwrap();
     let expected = Effect::Start {
         ring: 0,
         setup,
@@ -81,23 +81,23 @@ fn kick_fd_starts_configured_ring() {
 
 #[test]
 fn rings_start_disabled_with_protocol_features() {
-    let mut session = configured(VERSION_1);
-    ask(&mut session, kick(0)).unwrap();
+    let mut session = configured_session(VERSION_1);
+    handle_request(&mut session, kick(0)).unwrap();
     assert!(session.is_enabled(0));
-    let mut session = configured(VERSION_1 | VHOST_USER_F_PROTOCOL_FEATURES);
-    ask(&mut session, kick(0)).unwrap();
+    let mut session = configured_session(VERSION_1 | VHOST_USER_F_PROTOCOL_FEATURES);
+    handle_request(&mut session, kick(0)).unwrap();
     assert!(!session.is_enabled(0));
     let enable = |enabled| Request::SetVringEnable { ring: 0, enabled };
-    ask(&mut session, enable(true)).unwrap();
+    handle_request(&mut session, enable(true)).unwrap();
     assert!(session.is_enabled(0));
-    ask(&mut session, enable(false)).unwrap();
+    handle_request(&mut session, enable(false)).unwrap();
     assert!(!session.is_enabled(0));
 }
 
 #[test]
 fn a_running_ring_cannot_be_moved() {
-    let mut session = configured(VERSION_1);
-    ask(&mut session, kick(0)).unwrap();
+    let mut session = configured_session(VERSION_1);
+    handle_request(&mut session, kick(0)).unwrap();
     for request in [
         Request::SetVringSize { ring: 0, size: 8 },
         Request::SetVringBase { ring: 0, base: 0 },
@@ -105,10 +105,13 @@ fn a_running_ring_cannot_be_moved() {
         Request::SetFeatures(0),
         kick(0),
     ] {
-        assert_eq!(ask(&mut session, request), Err(SessionError::Running));
+        assert_eq!(
+            handle_request(&mut session, request),
+            Err(SessionError::Running)
+        );
     }
     assert_eq!(session.ring(0).unwrap().descriptors, 0x21000);
-    let stopped = ask(&mut session, Request::VringBase { ring: 0 });
+    let stopped = handle_request(&mut session, Request::VringBase { ring: 0 });
     assert_eq!(stopped, Ok(Effect::Stop { ring: 0 }));
     let answer = session.stopped(0, 99);
     let (header, payload) = answer.split_first_chunk().unwrap();
@@ -116,36 +119,36 @@ fn a_running_ring_cannot_be_moved() {
     let code = Request::VringBase { ring: 0 }.code();
     let base = Reply::VringBase { ring: 0, base: 99 };
     assert_eq!(Reply::decode(code, &header, payload), Ok(base));
-    ask(&mut session, addresses(0, USER)).unwrap();
-    ask(&mut session, kick(0)).unwrap();
+    handle_request(&mut session, addresses(0, USER)).unwrap();
+    handle_request(&mut session, kick(0)).unwrap();
     assert_eq!(session.ring(0).unwrap().base, 99);
 }
 
 #[test]
 fn ring_must_be_inside_memory() {
-    let mut session = configured(VERSION_1);
+    let mut session = configured_session(VERSION_1);
     // Try an address in the gap between the regions, and one below the first region.
     for address in [USER + 0x10000, USER - 1, 0] {
-        ask(&mut session, addresses(0, address)).unwrap();
+        handle_request(&mut session, addresses(0, address)).unwrap();
         let refused = Err(SessionError::Unmapped { address });
-        assert_eq!(ask(&mut session, kick(0)), refused);
+        assert_eq!(handle_request(&mut session, kick(0)), refused);
     }
     let refused = Err(SessionError::Unconfigured { ring: 1 });
-    assert_eq!(ask(&mut session, kick(1)), refused);
+    assert_eq!(handle_request(&mut session, kick(1)), refused);
 }
 
 #[test]
 fn memory_update_must_cover_running_rings() {
-    let mut session = configured(VERSION_1);
-    ask(&mut session, kick(0)).unwrap();
+    let mut session = configured_session(VERSION_1);
+    handle_request(&mut session, kick(0)).unwrap();
     let elsewhere = Request::SetMemoryTable(vec![region(0, 0x10000)]);
     let address = USER + 0x21000;
     let refused = Err(SessionError::Unmapped { address });
-    assert_eq!(ask(&mut session, elsewhere), refused);
+    assert_eq!(handle_request(&mut session, elsewhere), refused);
     assert_eq!(session.regions().as_slice().len(), 2);
     let mut moved = region(0x20000, 0x10000);
     moved.guest_address = 0x90000;
-    let mapped = ask(&mut session, Request::SetMemoryTable(vec![moved]));
+    let mapped = handle_request(&mut session, Request::SetMemoryTable(vec![moved]));
     assert_eq!(mapped, Ok(Effect::Map(vec![(moved, 0)])));
     assert_eq!(session.ring(0).unwrap().descriptors, 0x91000);
 }
@@ -168,47 +171,50 @@ fn memory_regions_are_validated() {
         ),
     ];
     for (regions, error) in cases {
-        let refused = ask(&mut Session::new(2, 0), Request::SetMemoryTable(regions));
+        let refused = handle_request(&mut Session::new(2, 0), Request::SetMemoryTable(regions));
         assert_eq!(refused, Err(SessionError::Region(error)));
     }
     let many: Vec<_> = (0..8).map(|index| region(16 * index, 16)).collect();
     assert_eq!(many.len(), REGIONS_MAX);
-    ask(&mut Session::new(2, 0), Request::SetMemoryTable(many)).unwrap();
+    handle_request(&mut Session::new(2, 0), Request::SetMemoryTable(many)).unwrap();
 }
 
 #[test]
 fn ring_parameters_and_features_are_range_checked() {
-    let mut session = configured(VERSION_1);
+    let mut session = configured_session(VERSION_1);
     for ring in [2, u32::MAX] {
         let refused = Err(SessionError::NoRing { ring });
-        assert_eq!(ask(&mut session, Request::VringBase { ring }), refused);
+        assert_eq!(
+            handle_request(&mut session, Request::VringBase { ring }),
+            refused
+        );
         let enable = Request::SetVringEnable {
             ring,
             enabled: true,
         };
-        assert_eq!(ask(&mut session, enable), refused);
+        assert_eq!(handle_request(&mut session, enable), refused);
     }
     for size in [0, 32769, u32::MAX] {
         let refused = Err(SessionError::Size { size });
         let request = Request::SetVringSize { ring: 1, size };
-        assert_eq!(ask(&mut session, request), refused);
+        assert_eq!(handle_request(&mut session, request), refused);
     }
     let base = 0x8000_8000;
     let wide = Request::SetVringBase { ring: 1, base };
     let refused = Err(SessionError::Base { base });
-    assert_eq!(ask(&mut session, wide.clone()), refused);
-    ask(&mut configured(VERSION_1 | PACKED), wide).unwrap();
+    assert_eq!(handle_request(&mut session, wide.clone()), refused);
+    handle_request(&mut configured_session(VERSION_1 | PACKED), wide).unwrap();
     let features = 1 << 63;
     let refused = Err(SessionError::NotOffered { features });
     let request = Request::SetFeatures(features);
-    assert_eq!(ask(&mut session, request), refused);
+    assert_eq!(handle_request(&mut session, request), refused);
     let request = Request::SetProtocolFeatures(features);
-    assert_eq!(ask(&mut session, request), refused);
+    assert_eq!(handle_request(&mut session, request), refused);
 }
 
 #[test]
 fn dirty_logging_is_rejected() {
-    let mut session = configured(VERSION_1);
+    let mut session = configured_session(VERSION_1);
     let request = Request::SetVringAddresses(VringAddresses {
         ring: 0,
         flags: 1,
@@ -217,7 +223,10 @@ fn dirty_logging_is_rejected() {
         device: USER,
         log: 0,
     });
-    assert_eq!(ask(&mut session, request), Err(SessionError::Log));
+    assert_eq!(
+        handle_request(&mut session, request),
+        Err(SessionError::Log)
+    );
 }
 
 #[test]
@@ -228,7 +237,7 @@ fn acks_need_request_flag_and_negotiation() {
         outcome.unwrap().answer.message(false)
     };
     assert_eq!(done(&mut session, true), None);
-    ask(&mut session, Request::SetProtocolFeatures(1 << 3)).unwrap();
+    handle_request(&mut session, Request::SetProtocolFeatures(1 << 3)).unwrap();
     assert_eq!(done(&mut session, false), None);
     let failed = Reply::Number(1).encode(Request::SetOwner.code());
     assert_eq!(done(&mut session, true), Some(failed));
@@ -240,22 +249,28 @@ fn acks_need_request_flag_and_negotiation() {
 
 #[test]
 fn a_status_of_zero_resets_all_rings() {
-    let mut session = configured(VERSION_1);
-    ask(&mut session, kick(0)).unwrap();
-    ask(&mut session, Request::SetStatus(0x0f)).unwrap();
-    assert_eq!(ask(&mut session, Request::SetStatus(0)), Ok(Effect::Reset));
+    let mut session = configured_session(VERSION_1);
+    handle_request(&mut session, kick(0)).unwrap();
+    handle_request(&mut session, Request::SetStatus(0x0f)).unwrap();
+    assert_eq!(
+        handle_request(&mut session, Request::SetStatus(0)),
+        Ok(Effect::Reset)
+    );
     assert_eq!(session.ring(0), Err(SessionError::NotRunning { ring: 0 }));
     let refused = Err(SessionError::Unconfigured { ring: 0 });
-    assert_eq!(ask(&mut session, kick(0)), refused);
+    assert_eq!(handle_request(&mut session, kick(0)), refused);
 }
 
 #[test]
 fn reset_owner_changes_nothing() {
-    let mut session = configured(VERSION_1);
-    assert_eq!(ask(&mut session, Request::ResetOwner), Ok(Effect::None));
+    let mut session = configured_session(VERSION_1);
+    assert_eq!(
+        handle_request(&mut session, Request::ResetOwner),
+        Ok(Effect::None)
+    );
     // Earlier settings are still in effect.
     assert!(matches!(
-        ask(&mut session, kick(0)),
+        handle_request(&mut session, kick(0)),
         Ok(Effect::Start { ring: 0, .. })
     ));
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use crate::client::Field::{Long, Name, Word};
-use crate::client::{Client, INVAL, OPNOTSUPP, ROOT, mode_of, u32_at, u64_at};
+use crate::client::{Client, INVAL, OPNOTSUPP, ROOT, host_file_mode, u32_at, u64_at};
 
 #[test]
 fn attributes_match_host() {
@@ -36,7 +36,7 @@ fn mode_size_and_times_are_set() {
     assert_eq!(fs::read(client.path("file")).unwrap(), b"0123");
     client.setattr(fid, [1, 0o6751, 0, 0], 0, [0; 4]).unwrap();
     assert_eq!(
-        mode_of(client.path("file")),
+        host_file_mode(client.path("file")),
         0o751,
         "no set-user-ID from a guest"
     );
@@ -157,7 +157,7 @@ fn unknown_uid_can_create_files() {
         let file = client.create(ROOT, b"file", 0o640).unwrap();
         client.write(file, 0, b"text").unwrap();
         assert_eq!(fs::read(client.path("file")).unwrap(), b"text");
-        assert_eq!(mode_of(client.path("file")), 0o640);
+        assert_eq!(host_file_mode(client.path("file")), 0o640);
         let fields = [Word(ROOT), Name(b"folder"), Word(0o700), Word(0)];
         client.call(72, &fields).unwrap();
         assert!(client.path("folder").is_dir());

@@ -48,7 +48,7 @@ const REQUEST: GuestAddress = GuestAddress(0x1_0000);
 const REPLY: GuestAddress = GuestAddress(0x10_0000);
 
 /// Returns the reply to `request`, with a buffer of `room` bytes.
-fn ask(
+fn exchange_request(
     device: &mut Virtio9p,
     memory: &GuestMemoryMmap,
     server: &mut dyn Server,
@@ -89,7 +89,7 @@ fn requests_reach_server_and_replies_reach_driver() {
         let folder = tempfile::tempdir().unwrap();
         let mut folder = Folder::open(folder.path(), false).unwrap();
         let request = message(100, &[Word(8192), Name(b"9P2000.L")]);
-        let reply = ask(&mut device, &memory, &mut folder, &request, 8192);
+        let reply = exchange_request(&mut device, &memory, &mut folder, &request, 8192);
         assert_eq!(
             reply,
             [
@@ -112,7 +112,7 @@ fn unanswerable_request_is_an_error() {
     let mut device = device(P9Features::MOUNT_TAG);
     let mut echo = Echo::default();
     let error = [11, 0, 0, 0, 7, 1, 2, 5, 0, 0, 0];
-    let long = ask(
+    let long = exchange_request(
         &mut device,
         &memory,
         &mut echo,
@@ -120,7 +120,7 @@ fn unanswerable_request_is_an_error() {
         100,
     );
     assert_eq!((&long[..], device.counts().too_long), (&error[..], 1));
-    let fits = ask(
+    let fits = exchange_request(
         &mut device,
         &memory,
         &mut echo,
@@ -131,11 +131,16 @@ fn unanswerable_request_is_an_error() {
     // A size that exceeds the message, exceeds the limit, or is less than that of a header.
     for size in [[8, 0, 0, 0], [0, 0, 0x10, 0], [6, 0, 0, 0], [0xff; 4]] {
         let request = [&size[..], &[200, 1, 2]].concat();
-        assert_eq!(ask(&mut device, &memory, &mut echo, &request, 100), error);
+        assert_eq!(
+            exchange_request(&mut device, &memory, &mut echo, &request, 100),
+            error
+        );
     }
-    assert!(ask(&mut device, &memory, &mut echo, &[7, 0, 0, 0, 200, 1], 100).is_empty());
     assert!(
-        ask(
+        exchange_request(&mut device, &memory, &mut echo, &[7, 0, 0, 0, 200, 1], 100).is_empty()
+    );
+    assert!(
+        exchange_request(
             &mut device,
             &memory,
             &mut echo,
@@ -164,16 +169,22 @@ fn twrite_accepts_header_only_size() {
     let request = [&header(3000)[..], &[7; 3000]].concat();
     let mut whole = request.clone();
     whole[..4].copy_from_slice(&3023_u32.to_le_bytes());
-    assert_eq!(ask(&mut device, &memory, &mut echo, &request, 4000), whole);
+    assert_eq!(
+        exchange_request(&mut device, &memory, &mut echo, &request, 4000),
+        whole
+    );
     // Test a Twrite without data, and then Twrites with less data than their count field announces.
     assert_eq!(
-        ask(&mut device, &memory, &mut echo, &header(0), 100),
+        exchange_request(&mut device, &memory, &mut echo, &header(0), 100),
         header(0)
     );
     let error = [11, 0, 0, 0, 7, 1, 2, 5, 0, 0, 0];
     for count in [3001, u32::MAX] {
         let request = [&header(count)[..], &[7; 3000]].concat();
-        assert_eq!(ask(&mut device, &memory, &mut echo, &request, 4000), error);
+        assert_eq!(
+            exchange_request(&mut device, &memory, &mut echo, &request, 4000),
+            error
+        );
     }
 }
 
@@ -197,7 +208,7 @@ fn reset_reaches_server_and_restore_resumes() {
     let mut device = device(P9Features::EVENT_IDX);
     let mut echo = Echo::default();
     let request = [7, 0, 0, 0, 1, 1, 2];
-    ask(&mut device, &memory, &mut echo, &request, 100);
+    exchange_request(&mut device, &memory, &mut echo, &request, 100);
     assert_eq!(echo.resets, 0);
     let state = device.state();
     let json = serde_json::to_string(&state).unwrap();
@@ -207,12 +218,12 @@ fn reset_reaches_server_and_restore_resumes() {
         .restore(serde_json::from_str(&json).unwrap())
         .unwrap();
     assert_eq!(device.state(), state);
-    ask(&mut device, &memory, &mut echo, &request, 100);
+    exchange_request(&mut device, &memory, &mut echo, &request, 100);
     assert_eq!(echo.resets, 0, "it was restored too, by whom it belongs to");
     device.reset();
     assert!(device.negotiate(P9Features::VERSION_1));
-    ask(&mut device, &memory, &mut echo, &request, 100);
-    ask(&mut device, &memory, &mut echo, &request, 100);
+    exchange_request(&mut device, &memory, &mut echo, &request, 100);
+    exchange_request(&mut device, &memory, &mut echo, &request, 100);
     assert_eq!(echo.resets, 1);
     let features = P9Features(1 << 63);
     let forged = P9State { features, ..state };

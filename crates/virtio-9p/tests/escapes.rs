@@ -89,7 +89,10 @@ fn server_never_follows_symlinks() {
     assert_eq!(client.create(inner, b"secret", 0o600), Err(ACCES));
     let secret = fs::metadata(outside.path().join("secret")).unwrap();
     assert_eq!(secret.len(), 6);
-    assert_ne!(crate::client::mode_of(outside.path().join("secret")), 0o777);
+    assert_ne!(
+        crate::client::host_file_mode(outside.path().join("secret")),
+        0o777
+    );
     assert!(secret.modified().unwrap().elapsed().unwrap().as_secs() < 1000);
 }
 

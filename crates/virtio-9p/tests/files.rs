@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use crate::client::Field::{Long, Name, Word};
-use crate::client::{BADF, Client, Entry, INVAL, PROTO, ROOT, mode_of, u32_at, u64_at};
+use crate::client::{BADF, Client, Entry, INVAL, PROTO, ROOT, host_file_mode, u32_at, u64_at};
 
 #[test]
 fn host_and_guest_see_each_others_writes() {
@@ -29,7 +29,7 @@ fn host_and_guest_see_each_others_writes() {
         fs::read(client.path("of the guest")).unwrap(),
         b"012abc6789"
     );
-    assert_eq!(mode_of(client.path("of the guest")), 0o640);
+    assert_eq!(host_file_mode(client.path("of the guest")), 0o640);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 
 use crate::client::Field::{Name, Word};
-use crate::client::{ACCES, Client, EXIST, NOENT, NOTDIR, PERM, ROOT, mode_of};
+use crate::client::{ACCES, Client, EXIST, NOENT, NOTDIR, PERM, ROOT, host_file_mode};
 
 #[test]
 fn names_may_contain_arbitrary_bytes() {
@@ -48,7 +48,11 @@ fn names_may_contain_arbitrary_bytes() {
 fn mkdir_and_rmdir_work() {
     let mut client = Client::new();
     client.mkdir(ROOT, b"a", 0o777).unwrap();
-    assert_eq!(mode_of(client.path("a")), 0o777, "whatever our umask is");
+    assert_eq!(
+        host_file_mode(client.path("a")),
+        0o777,
+        "whatever our umask is"
+    );
     assert_eq!(client.mkdir(ROOT, b"a", 0o755), Err(EXIST));
     let a = client.fid("a");
     client.mkdir(a, b"b", 0o700).unwrap();
@@ -149,7 +153,7 @@ fn special_files_cannot_be_opened() {
     );
     assert_eq!(client.create(ROOT, b"pipe", 0o600), Err(ACCES));
     make(&mut client, b"file", 0o100_640).unwrap();
-    assert_eq!(mode_of(client.path("file")), 0o640);
+    assert_eq!(host_file_mode(client.path("file")), 0o640);
     assert_eq!(make(&mut client, b"null", 0o020_666), Err(PERM));
     assert_eq!(make(&mut client, b"disk", 0o060_666), Err(PERM));
     assert!(!client.path("null").exists() && !client.path("disk").exists());

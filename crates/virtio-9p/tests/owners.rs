@@ -7,7 +7,7 @@ use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use virtio_9p::{Folder, Owner};
 
 use crate::client::Field::{Long, Name, Word};
-use crate::client::{Client, OPNOTSUPP, ROOT, mode_of, u32_at, u64_at};
+use crate::client::{Client, OPNOTSUPP, ROOT, host_file_mode, u32_at, u64_at};
 
 const SHOWN: Owner = Owner { uid: 70, gid: 71 };
 const UNCHANGED: u32 = u32::MAX;
@@ -45,19 +45,19 @@ fn chown_works_for_every_file_type() {
     client.mkdir(ROOT, b"directory", 0o700).unwrap();
     client.symlink(ROOT, b"link", b"nowhere").unwrap();
     for name in ["read-only", "unreadable", "directory", "link"] {
-        let mode = mode_of(client.path(name));
+        let mode = host_file_mode(client.path(name));
         assert_eq!(owner(&mut client, name), (0, 71), "the creator of {name}");
         chown(&mut client, name, 999, UNCHANGED);
         chown(&mut client, name, UNCHANGED, 54_321);
         assert_eq!(owner(&mut client, name), (999, 54_321), "{name}");
         chown(&mut client, name, 70, 71);
         assert_eq!(owner(&mut client, name), (70, 71), "{name}");
-        assert_eq!(mode_of(client.path(name)), mode, "{name}");
+        assert_eq!(host_file_mode(client.path(name)), mode, "{name}");
     }
 }
 
 #[test]
-fn an_owner_survives_a_restart_a_rename_and_a_chmod() {
+fn guest_file_owner_survives_server_restart_rename_and_chmod() {
     let mut client = Client::new();
     let flags = rustix::fs::XattrFlags::empty();
     let probe = rustix::fs::setxattr(client.folder.path(), "user.test", b"1", flags);
@@ -75,7 +75,7 @@ fn an_owner_survives_a_restart_a_rename_and_a_chmod() {
 }
 
 #[test]
-fn the_guest_cannot_list_or_write_the_attribute() {
+fn guest_cannot_list_or_write_the_owner_xattr() {
     let mut client = Client::new();
     restart(&mut client);
     let fid = client.create(ROOT, b"file", 0o644).unwrap();

@@ -12,7 +12,7 @@ const DSYNC: u32 = 0o10_000;
 const LARGEFILE: u32 = 0o100_000;
 
 /// Opens a file with `text` once for each of `flags`.
-fn opened<const N: usize>(text: &str, flags: [u32; N]) -> (Client, [u32; N]) {
+fn open_file_with_flags<const N: usize>(text: &str, flags: [u32; N]) -> (Client, [u32; N]) {
     let mut client = Client::new();
     fs::write(client.path("file"), text).unwrap();
     let fids = flags.map(|flags| {
@@ -30,7 +30,7 @@ fn content(client: &Client) -> String {
 #[test]
 fn an_append_follows_data_that_the_host_has_added() {
     for flags in [RDWR | APPEND, RDWR | APPEND | LARGEFILE] {
-        let (mut client, [fid]) = opened("", [flags]);
+        let (mut client, [fid]) = open_file_with_flags("", [flags]);
         fs::write(client.path("file"), "host ").unwrap();
         client.read(fid, 0, 4096).unwrap();
         client.write(fid, 0, b"guest").unwrap();
@@ -41,7 +41,7 @@ fn an_append_follows_data_that_the_host_has_added() {
 #[test]
 fn only_an_appending_fid_bypasses_the_cache() {
     for (flags, bypasses) in [(RDWR, false), (RDWR | APPEND, true)] {
-        let (mut client, []) = opened("", []);
+        let (mut client, []) = open_file_with_flags("", []);
         let fid = client.fid("file");
         let version = u32_at(&client.lopen(fid, flags).unwrap(), 1);
         assert_eq!(version == 0, bypasses);
@@ -49,13 +49,13 @@ fn only_an_appending_fid_bypasses_the_cache() {
 }
 
 #[test]
-fn caching_guest_chooses_the_offsets_of_cached_appends_only() {
+fn append_offset_from_caching_guest_is_used_only_for_cached_writes() {
     for (flags, expected) in [
         (0, "oldnew"),
         (DSYNC, "oldoldnew"),
         (LARGEFILE, "oldoldnew"),
     ] {
-        let (mut client, []) = opened("old", []);
+        let (mut client, []) = open_file_with_flags("old", []);
         client.server = client.server.with_caching_guest();
         client.server.restore(client.server.state()).unwrap();
         let fid = client.fid("file");
@@ -68,7 +68,7 @@ fn caching_guest_chooses_the_offsets_of_cached_appends_only() {
 
 #[test]
 fn append_of_a_32_bit_program_on_linux_6_1_goes_to_the_end() {
-    let (mut client, [_]) = opened("old", [LARGEFILE]);
+    let (mut client, [_]) = open_file_with_flags("old", [LARGEFILE]);
     client.server = client.server.with_caching_guest();
     let fid = client.fid("file");
     client.lopen(fid, RDWR | APPEND).unwrap();
@@ -78,7 +78,7 @@ fn append_of_a_32_bit_program_on_linux_6_1_goes_to_the_end() {
 
 #[test]
 fn write_back_through_an_appending_fid_stays_in_place_after_a_restore() {
-    let (mut client, [fid]) = opened("old", [RDWR | APPEND]);
+    let (mut client, [fid]) = open_file_with_flags("old", [RDWR | APPEND]);
     client.read(fid, 0, 4096).unwrap();
     client.write(fid, 0, b"Old").unwrap();
     client.server.restore(client.server.state()).unwrap();
@@ -89,7 +89,7 @@ fn write_back_through_an_appending_fid_stays_in_place_after_a_restore() {
 
 #[test]
 fn stale_page_write_back_preserves_newer_write_but_fresh_page_overwrites_it() {
-    let (mut client, [program, pages]) = opened("...", [RDWR | LARGEFILE, RDWR]);
+    let (mut client, [program, pages]) = open_file_with_flags("...", [RDWR | LARGEFILE, RDWR]);
     client.write(program, 1, b"B").unwrap();
     client.write(pages, 0, b"A.C").unwrap();
     assert_eq!(content(&client), "ABC");
@@ -102,7 +102,7 @@ fn stale_page_write_back_preserves_newer_write_but_fresh_page_overwrites_it() {
 
 #[test]
 fn stat_reports_the_size_to_a_caching_writer_only_if_the_host_has_changed_it() {
-    let (mut client, [fid]) = opened("old", [RDWR]);
+    let (mut client, [fid]) = open_file_with_flags("old", [RDWR]);
     let has_size = |client: &mut Client| {
         let reply = client.call(24, &[Word(fid), Long(0x3fff)]).unwrap();
         u32_at(&reply, 0) & 0x200 != 0

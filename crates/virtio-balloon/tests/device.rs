@@ -147,7 +147,7 @@ fn free_page_reporting_accepts_both_queue_indices() {
 }
 
 #[test]
-fn poisoned_pages_keep_pattern() {
+fn free_pages_with_nonzero_poison_value_are_not_released() {
     let memory = memory();
     let poison = BalloonFeatures::REPORTING.with(BalloonFeatures::PAGE_POISON);
     let mut machine = Machine::new(&memory, poison);

@@ -122,7 +122,7 @@ impl VirtioBlk {
         self.check_transfer(sector, room, given, disk)?;
         let mut data = chain.writer(memory);
         for (sector, length) in pieces(sector, room) {
-            let piece = self.piece(length);
+            let piece = self.transfer_buffer(length);
             disk.read(sector, piece)?;
             data.write_all(piece).map_err(|_| Failure::Refused)?;
         }
@@ -146,7 +146,7 @@ impl VirtioBlk {
         let mut data = chain.reader(memory);
         data.advance(u32::try_from(HEADER).expect("a header is short"));
         for (sector, length) in pieces(sector, given) {
-            let piece = self.piece(length);
+            let piece = self.transfer_buffer(length);
             data.read_exact(piece).map_err(|_| Failure::Refused)?;
             disk.write(sector, piece)?;
         }
@@ -248,7 +248,7 @@ impl VirtioBlk {
     }
 
     /// Returns the first `length` bytes of the transfer buffer, and grows the buffer if necessary.
-    fn piece(&mut self, length: usize) -> &mut [u8] {
+    fn transfer_buffer(&mut self, length: usize) -> &mut [u8] {
         if self.buffer.len() < length {
             self.buffer.resize(length, 0);
         }

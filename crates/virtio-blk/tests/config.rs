@@ -23,7 +23,7 @@ fn config() -> BlkConfig {
     config
 }
 
-fn field(blk: &VirtioBlk, offset: usize, length: usize) -> u64 {
+fn read_config_field(blk: &VirtioBlk, offset: usize, length: usize) -> u64 {
     let mut bytes = [0; 8];
     blk.read_config(offset as u64, &mut bytes[..length]);
     u64::from_le_bytes(bytes)
@@ -55,11 +55,15 @@ fn config_layout_matches_linux() {
         (offset_of!(Kernel, unused1), 3, 0),
     ];
     for (offset, length, value) in fields {
-        assert_eq!(field(&blk, offset, length), value, "at {offset}");
+        assert_eq!(
+            read_config_field(&blk, offset, length),
+            value,
+            "at {offset}"
+        );
     }
     let end = offset_of!(Kernel, max_secure_erase_sectors);
     assert_eq!(VirtioBlk::CONFIG_LENGTH, end as u64);
-    assert_eq!(field(&blk, end - 1, 8), 0, "past the end");
+    assert_eq!(read_config_field(&blk, end - 1, 8), 0, "past the end");
     let mut bytes = [7; 4];
     blk.read_config(u64::MAX, &mut bytes);
     assert_eq!(bytes, [0; 4]);
@@ -121,7 +125,7 @@ fn unoffered_features_are_rejected() {
 #[test]
 fn only_writeback_field_is_writable() {
     let mut blk = VirtioBlk::new(BlkConfig::new(8));
-    let cache = |blk: &VirtioBlk| field(blk, 32, 1);
+    let cache = |blk: &VirtioBlk| read_config_field(blk, 32, 1);
     let chosen = BlkFeatures::VERSION_1.with(BlkFeatures::FLUSH);
     assert!(blk.negotiate(chosen));
     blk.write_config(32, &[0]);
@@ -130,7 +134,7 @@ fn only_writeback_field_is_writable() {
     blk.write_config(0, &[9; 32]);
     blk.write_config(33, &[0; 8]);
     blk.write_config(u64::MAX, &[0]);
-    assert_eq!((field(&blk, 0, 8), cache(&blk)), (8, 1));
+    assert_eq!((read_config_field(&blk, 0, 8), cache(&blk)), (8, 1));
     blk.write_config(30, &[5, 5, 0, 5]);
     assert_eq!(cache(&blk), 0);
     blk.reset();
@@ -142,7 +146,7 @@ fn disk_can_be_resized() {
     let mut blk = VirtioBlk::new(BlkConfig::new(8));
     assert!(!blk.set_sectors(8));
     assert!(blk.set_sectors(16));
-    assert_eq!(field(&blk, 0, 8), 16);
+    assert_eq!(read_config_field(&blk, 0, 8), 16);
 }
 
 #[test]

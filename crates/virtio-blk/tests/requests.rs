@@ -71,7 +71,7 @@ fn large_requests_are_chunked() {
 
 /// The disk is read once, even if the driver's data is spread over many pages.
 #[test]
-fn many_buffers_are_one_transfer() {
+fn request_with_many_buffers_causes_one_disk_read() {
     let memory = memory();
     let mut machine = Machine::new(&memory, BlkConfig::new(SECTORS));
     let mut parts: Vec<_> = (0..8)

@@ -2,7 +2,7 @@
 
 use virtio_blk::{BlkConfig, BlkFeatures, BlkState, InvalidState, VirtioBlk};
 
-fn chosen() -> VirtioBlk {
+fn negotiated_device() -> VirtioBlk {
     let mut blk = VirtioBlk::new(BlkConfig::new(8));
     let features = BlkFeatures::VERSION_1.with(BlkFeatures::FLUSH);
     assert!(blk.negotiate(features.with(BlkFeatures::CONFIG_WCE)));
@@ -12,7 +12,7 @@ fn chosen() -> VirtioBlk {
 
 #[test]
 fn restored_device_resumes() {
-    let blk = chosen();
+    let blk = negotiated_device();
     let text = serde_json::to_string(&blk.state()).unwrap();
     let state: BlkState = serde_json::from_str(&text).unwrap();
     let mut other = VirtioBlk::new(BlkConfig::new(8));
@@ -26,7 +26,7 @@ fn restored_device_resumes() {
 
 #[test]
 fn forged_state_is_refused_and_changes_nothing() {
-    let good = chosen().state();
+    let good = negotiated_device().state();
     let mut blk = VirtioBlk::new(BlkConfig::new(8));
     let untouched = blk.state();
     let mut refused = |change: fn(&mut BlkState)| {

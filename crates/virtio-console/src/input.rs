@@ -20,7 +20,7 @@ impl VirtioConsole {
     /// Returns how many bytes [`push_input`](Self::push_input) currently accepts.
     #[must_use]
     pub fn input_room(&self) -> usize {
-        self.receiver.room()
+        self.receiver.free_input_capacity()
     }
 
     /// Writes input to the driver's buffers. If there are not enough, the rest waits, and kicks for
@@ -63,7 +63,7 @@ impl Default for Receiver {
 impl Receiver {
     /// Adds as many bytes as fit.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> usize {
-        let taken = bytes.len().min(self.room());
+        let taken = bytes.len().min(self.free_input_capacity());
         self.input.extend(&bytes[..taken]);
         taken
     }
@@ -76,7 +76,7 @@ impl Receiver {
         }
     }
 
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn free_input_capacity(&self) -> usize {
         INPUT_MAX.saturating_sub(self.input.len())
     }
 
@@ -106,7 +106,7 @@ impl Receiver {
         let mut empty = EmptyChains::new(queue);
         while !self.input.is_empty() {
             if let Some(head) = queue.pop(chain)? {
-                if empty.skips(chain) {
+                if empty.should_skip(chain) {
                     counts.malformed += 1;
                     complete(queue, head, 0)?;
                 } else {
@@ -160,7 +160,7 @@ impl EmptyChains {
     }
 
     /// Returns whether to return `chain` unused.
-    pub(crate) fn skips(&mut self, chain: &Chain) -> bool {
+    pub(crate) fn should_skip(&mut self, chain: &Chain) -> bool {
         let skips = chain.readable_bytes() + chain.writable_bytes() == 0 && self.left > 0;
         self.left -= u16::from(skips);
         skips

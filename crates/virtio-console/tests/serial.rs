@@ -82,12 +82,12 @@ impl<'m> Machine<'m> {
         }
     }
 
-    fn place(queue: usize, at: u64) -> GuestAddress {
+    fn buffer_address(queue: usize, at: u64) -> GuestAddress {
         GuestAddress(0x10_0000 + 0x1_0000 * queue as u64 + at)
     }
 
     fn send_bytes(&mut self, queue: usize, at: u64, bytes: &[u8]) {
-        let address = Self::place(queue, at);
+        let address = Self::buffer_address(queue, at);
         self.memory.write_slice(bytes, address).unwrap();
         let length = u32::try_from(bytes.len()).unwrap();
         let driver = &mut self.queues[queue].0;
@@ -105,7 +105,7 @@ impl<'m> Machine<'m> {
 
     fn add_room(&mut self, queue: usize, count: u64) {
         for number in 0..count {
-            let (address, length) = (Self::place(queue, 0x400 * number), 0x400);
+            let (address, length) = (Self::buffer_address(queue, 0x400 * number), 0x400);
             let driver = &mut self.queues[queue].0;
             let id = driver.add(&[], &[Segment { address, length }]).unwrap();
             self.room.insert((queue, id), address);

@@ -38,7 +38,7 @@ use locks::Locks;
 use lookup::{Caching, Static};
 use nodes::Nodes;
 use open::Handles;
-use wire::{Fields, put};
+use wire::{Fields, append_u64s_then_u32s};
 
 pub use guest::Guest;
 pub use locks::{LockWaiter, LockWaiters};
@@ -251,7 +251,7 @@ impl Directory {
             wire::FSYNC | wire::FSYNCDIR | wire::SYNCFS if self.nodes.export.is_read_only() => {}
             wire::SYNCFS => self.sync_file_systems()?,
             wire::FSYNC => self.sync(fields)?,
-            wire::FSYNCDIR => fsync(self.nodes.readable(node, FileType::Directory)?)?,
+            wire::FSYNCDIR => fsync(self.nodes.open_for_reading(node, FileType::Directory)?)?,
             wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
             wire::IOCTL => self.ioctl(request, reply)?,
             wire::SETATTR => {
@@ -262,7 +262,7 @@ impl Directory {
             wire::FALLOCATE => self.own_change(node, |this| this.allocate(fields))?,
             wire::COPY_FILE_RANGE => self.writable(node)?.copy(fields, reply)?,
             wire::MKDIR | wire::MKNOD | wire::SYMLINK => {
-                self.writable(node)?.make(request, reply)?;
+                self.writable(node)?.make_node(request, reply)?;
             }
             wire::LINK => self.writable(node)?.link(node, fields, reply)?,
             wire::UNLINK => self
@@ -355,14 +355,14 @@ impl Directory {
         let agreed = [wire::MAJOR, wire::MINOR, readahead, flags & offered];
         let pages_max = wire::TRANSFER_MAX / 4096;
         let limits = [0, wire::TRANSFER_MAX, TIME_GRANULARITY_NS, pages_max];
-        put(reply, &[], &agreed.map(u64::from));
-        put(reply, &[], &limits.map(u64::from));
-        put(
+        append_u64s_then_u32s(reply, &[], &agreed.map(u64::from));
+        append_u64s_then_u32s(reply, &[], &limits.map(u64::from));
+        append_u64s_then_u32s(
             reply,
             &[],
             &[if self.has_streams { high.into() } else { 0 }],
         );
-        put(reply, &[], &[0; 7]);
+        append_u64s_then_u32s(reply, &[], &[0; 7]);
         self.is_mounted = true;
         Ok(())
     }

@@ -31,7 +31,7 @@ fn reply(error: i32, body: &[u8]) -> Vec<u8> {
 }
 
 /// The reply to `request`, in a buffer of `room` bytes.
-fn ask(request: &[u8], room: u32) -> Vec<u8> {
+fn exchange_request(request: &[u8], room: u32) -> Vec<u8> {
     const VERSION_1: u64 = 1 << 32;
     let (memory, mut device) = (testing::memory(0x1_0000), VirtioFs::new("tag").unwrap());
     assert!(device.negotiate(VERSION_1));
@@ -51,21 +51,31 @@ fn ask(request: &[u8], room: u32) -> Vec<u8> {
 
 #[test]
 fn reply_carries_length_and_request_id() {
-    assert_eq!(ask(&request(42, 0, b"abc"), 19), reply(0, b"\x03ab"));
-    assert_eq!(ask(&request(42, 2, b"ab"), 99), reply(-2, b""));
-    assert_eq!(ask(&request(40, 0, b""), 0), b"", "as for FORGET");
+    assert_eq!(
+        exchange_request(&request(42, 0, b"abc"), 19),
+        reply(0, b"\x03ab")
+    );
+    assert_eq!(exchange_request(&request(42, 2, b"ab"), 99), reply(-2, b""));
+    assert_eq!(
+        exchange_request(&request(40, 0, b""), 0),
+        b"",
+        "as for FORGET"
+    );
 }
 
 #[test]
 fn request_with_wrong_length_gets_error_reply() {
     for (length, room) in [(39, 99), (43, 99), (u32::MAX, 99), (42, 18)] {
-        assert_eq!(ask(&request(length, 0, b"ab"), room), reply(-5, b""));
+        assert_eq!(
+            exchange_request(&request(length, 0, b"ab"), room),
+            reply(-5, b"")
+        );
     }
-    assert_eq!(ask(&request(40, 0, b"")[..39], 99), b"");
+    assert_eq!(exchange_request(&request(40, 0, b"")[..39], 99), b"");
 }
 
 #[test]
-fn the_configuration_has_the_tag_and_one_queue_for_requests() {
+fn config_space_holds_tag_and_one_request_queue() {
     let mut config = [0xff; 44];
     VirtioFs::new("tools").unwrap().read_config(0, &mut config);
     assert_eq!(
@@ -111,7 +121,7 @@ fn postponed_request_completes_after_later_ones() {
 }
 
 #[test]
-fn forgets_are_polled_while_they_keep_arriving() {
+fn forget_requests_are_polled_without_kicks_while_they_keep_arriving() {
     let memory = testing::memory(0x1_0000);
     let mut device = VirtioFs::new("tag").unwrap().with_batched_forgets();
     let (mut driver, mut queue) = testing::driver_and_device(&memory, 1 << 32, 8, 0x1000);

@@ -23,7 +23,7 @@ struct Share {
     _outside: TempDir,
 }
 
-fn word(bytes: &[u8], at: usize) -> u64 {
+fn read_u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().unwrap())
 }
 
@@ -54,12 +54,12 @@ impl Share {
     }
 
     fn find(&mut self, name: &str) -> u64 {
-        word(&self.ask(1, ROOT, &[], name).unwrap(), 0)
+        read_u64_at(&self.ask(1, ROOT, &[], name).unwrap(), 0)
     }
 
     fn open(&mut self, node: u64, flags: u64) -> Result<u64, u16> {
         self.ask(14, node, &[flags], "")
-            .map(|reply| word(&reply, 0))
+            .map(|reply| read_u64_at(&reply, 0))
     }
 
     fn content(&mut self, node: u64) -> Result<String, u16> {
@@ -126,11 +126,11 @@ fn only_failed_write_back_is_reported_to_the_host() {
 }
 
 #[test]
-fn cached_name_of_a_program_is_checked_when_it_is_used() {
+fn cached_lookup_of_an_executable_is_revalidated_on_use() {
     let mut share = Share::new(false);
     let timeouts = |share: &mut Share| {
         let entry = share.ask(1, ROOT, &[], "a").unwrap();
-        [16, 24, 32].map(|at| word(&entry, at))
+        [16, 24, 32].map(|at| read_u64_at(&entry, at))
     };
     assert_eq!(timeouts(&mut share), [0; 3]);
     fs::write(share.path.join("a"), [0; 20_000]).unwrap();
@@ -145,7 +145,7 @@ fn cached_name_of_a_program_is_checked_when_it_is_used() {
 }
 
 #[test]
-fn directory_that_the_host_has_recreated_is_stale_and_not_empty() {
+fn directory_recreated_by_host_is_reported_as_stale_instead_of_empty() {
     const OPENDIR: u32 = 27;
     let mut share = Share::new(false);
     let path = share.path.join("d");
@@ -168,19 +168,19 @@ fn directory_that_the_host_has_recreated_is_stale_and_not_empty() {
 }
 
 #[test]
-fn node_survives_links_renames_and_removal() {
+fn node_id_stays_valid_across_links_renames_and_removal() {
     let mut share = Share::new(false);
     let node = share.find("a");
     fs::hard_link(share.path.join("a"), share.path.join("b")).unwrap();
     assert_eq!(share.find("b"), node);
     share.ask(10, ROOT, &[], "b").unwrap();
-    let directory = word(&share.ask(9, ROOT, &[0o755], "d").unwrap(), 0);
+    let directory = read_u64_at(&share.ask(9, ROOT, &[0o755], "d").unwrap(), 0);
     share.ask(12, ROOT, &[directory], "a\0c").unwrap();
     share.ask(12, ROOT, &[ROOT], "d\0e").unwrap();
     // More directories than the server keeps open.
     for number in 0..400 {
         let other = share.ask(9, ROOT, &[0o755], &number.to_string()).unwrap();
-        share.ask(3, word(&other, 0), &[], "").unwrap();
+        share.ask(3, read_u64_at(&other, 0), &[], "").unwrap();
     }
     share.open(node, 0).unwrap();
     share.ask(10, directory, &[], "c").unwrap();
@@ -188,7 +188,7 @@ fn node_survives_links_renames_and_removal() {
 }
 
 #[test]
-fn node_outlives_its_removal_by_the_host() {
+fn file_removed_by_host_stays_readable_through_its_node_id() {
     let mut share = Share::new(false);
     let old = share.find("a");
     fs::remove_file(share.path.join("a")).unwrap();
@@ -252,7 +252,7 @@ fn read_only_directory_refuses_changes() {
 }
 
 #[test]
-fn guest_sees_any_owner_and_mode_but_the_host_no_set_id_bits() {
+fn guest_can_set_any_owner_and_mode_but_host_file_gets_no_set_id_bits() {
     let mut share = Share::new(false);
     let (node, path) = (share.find("a"), share.path.join("a"));
     fs::set_permissions(&path, Permissions::from_mode(0o4755)).unwrap();
@@ -262,7 +262,7 @@ fn guest_sees_any_owner_and_mode_but_the_host_no_set_id_bits() {
     share.ask(2, node, &[1], "").unwrap();
     let entry = share.ask(1, ROOT, &[], "a").unwrap();
     assert_eq!(
-        [100, 108].map(|at| word(&entry, at)),
+        [100, 108].map(|at| read_u64_at(&entry, at)),
         [1 << 32 | 0o106_111, 8 << 32 | 7]
     );
     assert_eq!(fs::metadata(&path).unwrap().mode(), 0o100_111);
@@ -302,7 +302,7 @@ fn only_host_writes_make_an_open_file_outdated() {
     let alias = share.server.outdated_files().remove(0);
     assert_eq!(share.find(&alias), node);
     assert_eq!(
-        word(&share.ask(14, node, &[0], "").unwrap(), 8) & 2,
+        read_u64_at(&share.ask(14, node, &[0], "").unwrap(), 8) & 2,
         0,
         "KEEP_CACHE"
     );
@@ -452,7 +452,7 @@ fn directory_lock_excludes_the_host_also_after_a_restore() {
     let mut share = Share::new(false);
     let host = File::open(&share.path).unwrap();
     let take = || flock(&host, FlockOperation::NonBlockingLockShared);
-    let handle = word(&share.ask(27, ROOT, &[0], "").unwrap(), 0);
+    let handle = read_u64_at(&share.ask(27, ROOT, &[0], "").unwrap(), 0);
     let lock = |is_late| [handle, 0x76f0 << 32, 2 | u64::from(is_late) << 8];
     share.ask(39, ROOT, &lock(false), "").unwrap();
     let state = share.server.state().unwrap();
@@ -503,7 +503,9 @@ fn host_change_in_a_static_tree_delays_all_replies_once() {
     let look_up = |server: &mut dyn Server, node, name: &[u8], seconds: u64| {
         let (mut request, mut reply) = (Request::new(1, node, name), Vec::new());
         request.now = seconds * 1_000_000_000;
-        server.handle(request, &mut reply).map(|()| word(&reply, 0))
+        server
+            .handle(request, &mut reply)
+            .map(|()| read_u64_at(&reply, 0))
     };
     let etc = look_up(&mut root, ROOT, b"etc\0", 0).unwrap();
     assert_eq!(
@@ -533,7 +535,7 @@ fn static_tree_detects_writes_without_inotify_modify_event() {
     let mut look_up = |node, name: &[u8]| {
         let mut reply = Vec::new();
         let result = root.handle(Request::new(1, node, name), &mut reply);
-        result.map(|()| (word(&reply, 0), reply[24]))
+        result.map(|()| (read_u64_at(&reply, 0), reply[24]))
     };
     let (etc, _) = look_up(ROOT, b"etc\0").unwrap();
     assert_eq!(look_up(etc, b"linked\0").unwrap().1, 0);
@@ -598,7 +600,8 @@ fn parent_getattr_is_postponed_while_a_leased_name_is_outdated() {
     for is_restored in [false, true] {
         let mut share = Share::new(false);
         share.server = share.server.with_refresh_agent();
-        let timeout = |share: &mut Share, name| word(&share.ask(1, ROOT, &[], name).unwrap(), 32);
+        let timeout =
+            |share: &mut Share, name| read_u64_at(&share.ask(1, ROOT, &[], name).unwrap(), 32);
         let search = |share: &mut Share| share.ask(3, ROOT, &[0, 0], "").map(drop);
         for name in ["d", "removed"] {
             fs::create_dir(share.path.join(name)).unwrap();
@@ -626,7 +629,7 @@ fn parent_getattr_is_postponed_while_a_leased_name_is_outdated() {
 }
 
 #[test]
-fn streams_bypass_the_cache_only_if_the_driver_can_map_them() {
+fn streamed_files_use_direct_io_only_if_the_driver_can_mmap_them() {
     for (minor, high_flags, has_streams) in [(37, 0, false), (41, 0, false), (41, 1 << 4, true)] {
         let mut share = Share::new(false);
         share
@@ -645,7 +648,7 @@ fn streams_bypass_the_cache_only_if_the_driver_can_map_them() {
         ] {
             fs::write(share.path.join(name), vec![0; size]).unwrap();
             let node = share.find(name);
-            let flags = word(&share.ask(14, node, &[access], "").unwrap(), 8);
+            let flags = read_u64_at(&share.ask(14, node, &[access], "").unwrap(), 8);
             assert_eq!(flags & 1 != 0, is_stream && has_streams, "{name}");
         }
     }

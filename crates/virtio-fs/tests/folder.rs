@@ -19,7 +19,7 @@ struct Share {
     _outside: TempDir,
 }
 
-fn word(bytes: &[u8], at: usize) -> u64 {
+fn read_u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().unwrap())
 }
 
@@ -47,7 +47,7 @@ impl Share {
     fn find(&mut self, path: &str) -> Result<u64, u16> {
         let mut names = path.split(' ');
         names.try_fold(ROOT, |node, name| {
-            Ok(word(&self.ask(1, node, &[], name)?, 0))
+            Ok(read_u64_at(&self.ask(1, node, &[], name)?, 0))
         })
     }
 
@@ -62,9 +62,9 @@ fn file_can_be_looked_up_and_read_without_open_request() {
     let (folder, node) = (share.find("d").unwrap(), share.find("d a").unwrap());
     let entry = share.ask(1, folder, &[], "a").unwrap();
     let real = fs::metadata(share.path.join("d/a")).unwrap();
-    assert_eq!((entry.len(), word(&entry, 0)), (128, node));
-    assert_eq!([40, 48].map(|at| word(&entry, at)), [real.ino(), 8]);
-    assert_eq!(word(&entry, 100), 1 << 32 | u64::from(real.mode()));
+    assert_eq!((entry.len(), read_u64_at(&entry, 0)), (128, node));
+    assert_eq!([40, 48].map(|at| read_u64_at(&entry, at)), [real.ino(), 8]);
+    assert_eq!(read_u64_at(&entry, 100), 1 << 32 | u64::from(real.mode()));
     assert_eq!(share.ask(3, node, &[0, 0], "").unwrap()[16..], entry[40..]);
     assert_eq!(share.ask(14, node, &[0], ""), Err(38), "OPEN");
     assert_eq!(share.read(node, 3, 99).unwrap(), b"tents");
@@ -76,7 +76,7 @@ fn file_can_be_looked_up_and_read_without_open_request() {
 fn a_missing_name_may_be_cached_for_five_seconds() {
     let entry = Share::new().ask(1, ROOT, &[], "none").unwrap();
     assert_eq!(
-        (entry.len(), word(&entry, 0), word(&entry, 16)),
+        (entry.len(), read_u64_at(&entry, 0), read_u64_at(&entry, 16)),
         (128, 0, 5)
     );
 }
@@ -134,7 +134,7 @@ fn node_is_dropped_after_last_forget_or_end_of_session() {
     assert_eq!(share.read(node, 0, 1), Err(ESTALE));
     let node = share.find("d a").unwrap();
     let agreed = share.ask(26, 0, &[7 | 38 << 32, u64::MAX], "").unwrap();
-    assert_eq!((agreed.len(), word(&agreed, 0)), (64, 7 | 31 << 32));
+    assert_eq!((agreed.len(), read_u64_at(&agreed, 0)), (64, 7 | 31 << 32));
     assert_eq!(share.read(node, 0, 1), Err(ESTALE));
 }
 
@@ -157,7 +157,7 @@ fn large_directory_is_listed_and_read() {
         }
         // Each entry takes 32 bytes, because no name is longer than eight bytes.
         for entry in part.chunks(32) {
-            offset = word(entry, 8);
+            offset = read_u64_at(entry, 8);
             names.push(String::from_utf8(entry[24..][..entry[16].into()].into()).unwrap());
         }
     }
@@ -174,7 +174,10 @@ fn only_user_xattrs_are_visible() {
     let probe = setxattr(share.path.join("d/a"), "user.x", b"abc", XattrFlags::CREATE);
     test_support::require!("xattr", probe);
     assert_eq!(share.ask(22, node, &[99], "user.x").unwrap(), b"abc");
-    assert_eq!(word(&share.ask(22, node, &[0], "user.x").unwrap(), 0), 3);
+    assert_eq!(
+        read_u64_at(&share.ask(22, node, &[0], "user.x").unwrap(), 0),
+        3
+    );
     assert_eq!(share.ask(22, node, &[2], "user.x"), Err(34), "ERANGE");
     assert_eq!(share.ask(23, node, &[99], "").unwrap(), b"user.x\0");
 }

@@ -59,7 +59,7 @@ impl Card {
     /// The picture on the screen, without the pointer.
     pub(crate) fn picture(&self) -> Option<Picture> {
         let (id, area) = self.shown?;
-        Some(Picture::of(self.resources.get(&id)?, area))
+        Some(Picture::copy_from_resource(self.resources.get(&id)?, area))
     }
 
     pub(crate) fn pointer(&self) -> Option<&Pointer> {
@@ -79,7 +79,7 @@ impl Card {
                 let [scanout, _] = request.fields()?;
                 check_scanout(scanout)?;
                 let (width, height) = self.monitor;
-                return Ok(Response::edid(edid::answer(width, height)));
+                return Ok(Response::edid(edid::edid_response(width, height)));
             }
             CREATE_2D => {
                 let [id, format, width, height] = request.fields()?;
@@ -111,7 +111,7 @@ impl Card {
                 let offset = u64::from(high) << 32 | u64::from(low);
                 let area = area([x, y, width, height]);
                 let resource = self.resource(id)?;
-                check(resource, area)?;
+                check_area_in_resource(resource, area)?;
                 if !resource.has_backing() {
                     return Err(RequestError::Unspecified);
                 }
@@ -120,9 +120,9 @@ impl Card {
             FLUSH => {
                 let [x, y, width, height, id, _] = request.fields()?;
                 let area = area([x, y, width, height]);
-                check(self.resource(id)?, area)?;
+                check_area_in_resource(self.resource(id)?, area)?;
                 if let Some((_, on_screen)) = self.shown.filter(|(shown, _)| *shown == id) {
-                    self.add_damage(on_screen.within(area));
+                    self.add_damage(on_screen.relative_intersection(area));
                 }
             }
             UPDATE_CURSOR => {
@@ -193,7 +193,7 @@ impl Card {
             self.turn_off();
             return Ok(());
         }
-        check(self.resource(id)?, area)?;
+        check_area_in_resource(self.resource(id)?, area)?;
         self.shown = Some((id, area));
         self.damage = None;
         self.add_damage(Some(Area { x: 0, y: 0, ..area }));
@@ -213,7 +213,7 @@ impl Card {
 
     fn add_damage(&mut self, area: Option<Area>) {
         self.damage = match (self.damage, area) {
-            (Some(damage), Some(area)) => Some(damage.and(area)),
+            (Some(damage), Some(area)) => Some(damage.bounding_union(area)),
             (damage, area) => damage.or(area),
         };
     }
@@ -224,7 +224,7 @@ impl Card {
             self.pointer = None;
             return Ok(());
         }
-        let pointer = Pointer::of(self.resource(id)?).ok_or(RequestError::Parameter)?;
+        let pointer = Pointer::from_resource(self.resource(id)?).ok_or(RequestError::Parameter)?;
         self.pointer = Some(Pointer {
             hot_spot,
             ..pointer
@@ -255,7 +255,7 @@ impl Card {
         let (width, height) = self.monitor;
         let shown = self.shown.is_none_or(|(id, area)| {
             let resource = self.resources.get(&id);
-            resource.is_some_and(|resource| check(resource, area).is_ok())
+            resource.is_some_and(|resource| check_area_in_resource(resource, area).is_ok())
         });
         let pointer = self.pointer.as_ref();
         let resources = self.resources.iter();
@@ -294,7 +294,7 @@ fn area([x, y, width, height]: [u32; 4]) -> Area {
     }
 }
 
-fn check(resource: &Resource, area: Area) -> Result<(), RequestError> {
+fn check_area_in_resource(resource: &Resource, area: Area) -> Result<(), RequestError> {
     let (width, height) = resource.size();
     let fits = area.is_in(width, height);
     fits.then_some(()).ok_or(RequestError::Parameter)

@@ -20,7 +20,7 @@ impl Pointer {
     pub(crate) const BYTES: usize = 4 * (Self::SIDE * Self::SIDE) as usize;
 
     /// Returns `None` if the resource does not have the size of a pointer.
-    pub(crate) fn of(resource: &Resource) -> Option<Self> {
+    pub(crate) fn from_resource(resource: &Resource) -> Option<Self> {
         let format = resource.format();
         // Read alpha from the fourth byte in every format, because Linux declares a format without
         // alpha but stores alpha in the padding.

@@ -2,7 +2,7 @@
 
 /// The response to an EDID request: its length, and the block padded to the size in the
 /// specification.
-pub(crate) fn answer(width: u16, height: u16) -> Vec<u8> {
+pub(crate) fn edid_response(width: u16, height: u16) -> Vec<u8> {
     let block = block(width, height);
     let mut answer = vec![0; 8 + 1024];
     answer[0] = 128;

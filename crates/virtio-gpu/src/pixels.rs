@@ -42,7 +42,7 @@ impl Area {
     }
 
     /// Returns the smallest area that contains both. Neither may extend beyond `u32::MAX`.
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn bounding_union(self, other: Self) -> Self {
         let (x, y) = (self.x.min(other.x), self.y.min(other.y));
         let right = (self.x + self.width).max(other.x + other.width);
         let bottom = (self.y + self.height).max(other.y + other.height);
@@ -55,7 +55,7 @@ impl Area {
     }
 
     /// Returns the intersection, relative to the corner of `self`.
-    pub(crate) fn within(self, other: Self) -> Option<Self> {
+    pub(crate) fn relative_intersection(self, other: Self) -> Option<Self> {
         let (x, y) = (self.x.max(other.x), self.y.max(other.y));
         let right = (self.x + self.width).min(other.x + other.width);
         let bottom = (self.y + self.height).min(other.y + other.height);
@@ -70,7 +70,7 @@ impl Area {
 
 impl Format {
     /// Decodes a pixel format number (5.7.6.8), whose name lists the channels in byte order.
-    pub(crate) fn of(number: u32) -> Option<Self> {
+    pub(crate) fn from_number(number: u32) -> Option<Self> {
         let colours = match number {
             1 | 2 => [2, 1, 0],
             3 | 4 => [1, 2, 3],
@@ -89,7 +89,7 @@ impl Format {
 
 impl Picture {
     /// Copies an area of a resource, which must be inside it.
-    pub(crate) fn of(resource: &Resource, area: Area) -> Self {
+    pub(crate) fn copy_from_resource(resource: &Resource, area: Area) -> Self {
         let format = resource.format();
         let rows = (area.y..area.y + area.height).map(|y| resource.row(y, area.x, area.width));
         let points = rows.flat_map(|row| row.as_chunks::<4>().0);

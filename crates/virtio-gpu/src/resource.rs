@@ -45,7 +45,7 @@ impl Resource {
 
     /// Creates a black resource. The caller has checked the size.
     pub(crate) fn new(format: u32, width: u32, height: u32) -> Result<Self, RequestError> {
-        Format::of(format).ok_or(RequestError::Parameter)?;
+        Format::from_number(format).ok_or(RequestError::Parameter)?;
         let bytes = Self::bytes(width, height).ok_or(RequestError::Parameter)?;
         let bytes = usize::try_from(bytes).map_err(|_| RequestError::OutOfMemory)?;
         Ok(Self {
@@ -66,11 +66,13 @@ impl Resource {
             next += u64::from(piece.length);
             is_next && piece.address.checked_add(piece.length.into()).is_some()
         });
-        Format::of(self.format).is_some() && bytes == Some(self.pixels.len() as u64) && is_in_order
+        Format::from_number(self.format).is_some()
+            && bytes == Some(self.pixels.len() as u64)
+            && is_in_order
     }
 
     pub(crate) fn format(&self) -> Format {
-        Format::of(self.format).expect("checked when it was made")
+        Format::from_number(self.format).expect("checked when it was made")
     }
 
     pub(crate) fn size(&self) -> (u32, u32) {

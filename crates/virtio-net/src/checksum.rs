@@ -1,6 +1,6 @@
 //! Verification of a frame's checksums.
 
-use crate::offload::{folded, ones_complement_sum};
+use crate::offload::{fold_checksum, ones_complement_sum};
 
 /// Returns whether the frame contains unfragmented TCP or UDP over IPv4 or IPv6, with all checksums
 /// correct.
@@ -59,7 +59,7 @@ fn is_payload_valid(protocol: u8, addresses: &[u8], payload: &[u8]) -> bool {
         length,
         ones_complement_sum(payload),
     ];
-    has_checksum && folded(parts.map(u32::from).iter().sum()) == 0xffff
+    has_checksum && fold_checksum(parts.map(u32::from).iter().sum()) == 0xffff
 }
 
 pub(crate) const IPV4: [u8; 2] = [0x08, 0x00];

@@ -5,7 +5,7 @@ use std::ops::Range;
 use crate::checksum::{IPV4, is_valid, payload};
 use crate::features::NetFeatures;
 use crate::header::{DATA_VALID, GSO_TCPV4, GSO_TCPV6, Header, LENGTH, NEEDS_CSUM, TCP_CHECKSUM};
-use crate::offload::{folded, ones_complement_sum, segments};
+use crate::offload::{fold_checksum, ones_complement_sum, segments};
 
 /// The offloads still to be applied to a packet: computing its checksum, and splitting it into
 /// segments.
@@ -280,7 +280,7 @@ impl<'a> Run<'a> {
             TCP.into(),
             transport,
         ];
-        let sum = folded(parts.map(u32::from).iter().sum());
+        let sum = fold_checksum(parts.map(u32::from).iter().sum());
         put_u16(packet, tcp + usize::from(TCP_CHECKSUM), sum);
         let place = |at| u16::try_from(at).unwrap_or(u16::MAX);
         Offload(Header {

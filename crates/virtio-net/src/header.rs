@@ -87,7 +87,7 @@ impl Header {
     }
 
     /// Returns whether the packet matches the header, which a driver relies on.
-    pub(crate) fn fits(self, packet: &[u8]) -> bool {
+    pub(crate) fn matches_packet(self, packet: &[u8]) -> bool {
         let sum = usize::from(self.checksum_start) + usize::from(self.checksum_offset);
         let has_sum = !self.needs_checksum() || sum + 2 <= packet.len();
         let is_segmented = match self.segmentation {

@@ -98,8 +98,8 @@ fn send_segments(
         // of this segment.
         let at = tcp + usize::from(TCP_CHECKSUM);
         let sum = u32::from(u16_at(frame, at));
-        let less = !low(whole);
-        let sum = folded(sum + u32::from(less) + u32::from(low(frame.len() - tcp)));
+        let less = !low_16_bits(whole);
+        let sum = fold_checksum(sum + u32::from(less) + u32::from(low_16_bits(frame.len() - tcp)));
         put_u16(frame, at, sum);
         fill_checksum(header, frame);
         send(frame);
@@ -111,8 +111,8 @@ fn send_segments(
 fn update_ip_header(ip: Ip, packet: &mut [u8], index: usize) {
     match ip {
         Ip::V4 => {
-            put_u16(packet, 2, low(packet.len()));
-            let identification = u16_at(packet, 4).wrapping_add(low(index));
+            put_u16(packet, 2, low_16_bits(packet.len()));
+            let identification = u16_at(packet, 4).wrapping_add(low_16_bits(index));
             put_u16(packet, 4, identification);
             let length = usize::from(packet[0] & 0xf) * 4;
             let end = packet.len().min(length.max(20));
@@ -120,7 +120,7 @@ fn update_ip_header(ip: Ip, packet: &mut [u8], index: usize) {
             let sum = !ones_complement_sum(&packet[..end]);
             put_u16(packet, 10, sum);
         }
-        Ip::V6 => put_u16(packet, 4, low(packet.len() - 40)),
+        Ip::V6 => put_u16(packet, 4, low_16_bits(packet.len() - 40)),
     }
 }
 
@@ -134,17 +134,17 @@ pub(crate) fn ones_complement_sum(bytes: &[u8]) -> u16 {
     let sum = words.iter().map(value).sum::<u64>() + value(&tail);
     let sum = (sum >> 32) + (sum & 0xffff_ffff);
     let sum = (sum >> 16) + (sum & 0xffff);
-    folded(u32::try_from(sum).unwrap_or(u32::MAX)).swap_bytes()
+    fold_checksum(u32::try_from(sum).unwrap_or(u32::MAX)).swap_bytes()
 }
 
-pub(crate) fn folded(sum: u32) -> u16 {
+pub(crate) fn fold_checksum(sum: u32) -> u16 {
     let sum = (sum >> 16) + (sum & 0xffff);
     let sum = (sum >> 16) + (sum & 0xffff);
     u16::try_from(sum).unwrap_or(u16::MAX)
 }
 
 /// Returns the low 16 bits, as used in header fields.
-fn low(value: usize) -> u16 {
+fn low_16_bits(value: usize) -> u16 {
     u16::try_from(value & 0xffff).unwrap_or(0)
 }
 

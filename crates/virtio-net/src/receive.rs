@@ -79,7 +79,7 @@ impl VirtioNet {
             return Ok(RxOutcome::Filtered);
         }
         let header = offload.0;
-        if !self.takes(offload) || !header.fits(frame) {
+        if !self.takes(offload) || !header.matches_packet(frame) {
             self.counts.rx_dropped += 1;
             return Ok(RxOutcome::Dropped);
         }

@@ -90,7 +90,7 @@ fn coalescing_reverses_segmentation() {
 }
 
 /// Changes a byte of a segment and corrects its checksums.
-fn changed(segment: &[u8], at: usize, value: u8) -> Vec<u8> {
+fn segment_with_changed_byte(segment: &[u8], at: usize, value: u8) -> Vec<u8> {
     let mut segment = segment.to_vec();
     segment[at] = value;
     for (at, covered) in [(24, 14..34), (50, 34..segment.len())] {
@@ -128,7 +128,7 @@ fn unrelated_segments_are_not_coalesced() {
     for at in others {
         let mut cut = cut.clone();
         let value = cut[2][at] ^ 1;
-        cut[2] = changed(&cut[2], at, value);
+        cut[2] = segment_with_changed_byte(&cut[2], at, value);
         assert_eq!(count(&cut, features()), 2, "byte {at}");
     }
     for (flags, joined) in [
@@ -140,7 +140,7 @@ fn unrelated_segments_are_not_coalesced() {
         (0x50, 2),
     ] {
         let mut cut = cut.clone();
-        cut[2] = changed(&cut[2], 47, flags);
+        cut[2] = segment_with_changed_byte(&cut[2], 47, flags);
         assert_eq!(count(&cut, features()), joined, "flags {flags:#x}");
     }
     let mut spoilt = cut.clone();
@@ -163,10 +163,10 @@ fn unrelated_segments_are_not_coalesced() {
 #[test]
 fn coalescing_respects_ip_length_limit() {
     let cut = segments(&tcp4(65_480), 1460);
-    let mut next = changed(&cut[0], 0, 0xff);
+    let mut next = segment_with_changed_byte(&cut[0], 0, 0xff);
     let sequence = 0xffff_ff00_u32.wrapping_add(44 * 1460);
     for (at, byte) in (38..).zip(sequence.to_be_bytes()) {
-        next = changed(&next, at, byte);
+        next = segment_with_changed_byte(&next, at, byte);
     }
     let frames = [&cut[..44], &[next]].concat();
     let mut joiner = Joiner::default();
@@ -222,7 +222,8 @@ fn tap_offload_header_is_honoured() {
     assert_eq!(received(&[], &packet, large).0, RxOutcome::Dropped);
     assert_eq!(received(&LARGE[..1], &packet, partial), as_it_was);
     // For a driver that does not complete checksums, the device does so.
-    let (outcome, flags, finished) = received(&[], &changed(&packet, 0, 0xff), partial);
+    let (outcome, flags, finished) =
+        received(&[], &segment_with_changed_byte(&packet, 0, 0xff), partial);
     assert_eq!(
         (outcome, flags, finished.len()),
         (RxOutcome::Delivered, 0, packet.len())

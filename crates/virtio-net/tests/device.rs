@@ -304,7 +304,7 @@ fn feature_dependencies_are_enforced() {
 }
 
 #[test]
-fn the_configuration_has_address_and_link() {
+fn config_space_reports_mac_address_and_link_status() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[NetFeatures::STATUS]);
     let mut config = [0xff; 16];
@@ -322,7 +322,7 @@ fn the_configuration_has_address_and_link() {
 }
 
 /// A TCP segment with complete checksums.
-fn finished(payload: usize) -> Vec<u8> {
+fn checksummed_tcp_segment(payload: usize) -> Vec<u8> {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[NetFeatures::CSUM]);
     let mut frames = machine.send(header(1, 0, 0, 34, 16), &tcp4(payload));
@@ -334,7 +334,7 @@ fn finished(payload: usize) -> Vec<u8> {
 }
 
 /// The flags in the header that the driver receives with `frame`.
-fn flags_of(frame: &[u8], features: &[NetFeatures]) -> u8 {
+fn received_header_flags(frame: &[u8], features: &[NetFeatures]) -> u8 {
     let memory = memory();
     let mut machine = Machine::new(&memory, features);
     machine.add_receive_buffers(&[2048]);
@@ -347,33 +347,41 @@ fn valid_checksum_sets_data_valid() {
     const DATA_VALID: u8 = 2;
     let guest_csum = [NetFeatures::GUEST_CSUM];
     for payload in [0, 1, 99, 1460] {
-        let frame = finished(payload);
-        assert_eq!(flags_of(&frame, &guest_csum), DATA_VALID, "{payload}");
-        assert_eq!(flags_of(&frame, &[]), 0, "not negotiated");
+        let frame = checksummed_tcp_segment(payload);
+        assert_eq!(
+            received_header_flags(&frame, &guest_csum),
+            DATA_VALID,
+            "{payload}"
+        );
+        assert_eq!(received_header_flags(&frame, &[]), 0, "not negotiated");
         // Flipping any bit from the IP header onwards must invalidate a checksum.
         for at in 14..frame.len() {
             let mut spoilt = frame.clone();
             spoilt[at] ^= 0x10;
-            assert_eq!(flags_of(&spoilt, &guest_csum), 0, "byte {at}");
+            assert_eq!(received_header_flags(&spoilt, &guest_csum), 0, "byte {at}");
         }
         for length in 14..frame.len() {
-            assert_eq!(flags_of(&frame[..length], &guest_csum), 0, "{length} bytes");
+            assert_eq!(
+                received_header_flags(&frame[..length], &guest_csum),
+                0,
+                "{length} bytes"
+            );
         }
     }
 }
 
 #[test]
-fn fragments_and_icmp_lack_data_valid() {
+fn data_valid_flag_is_not_set_for_ip_fragments_or_icmp() {
     let guest_csum = [NetFeatures::GUEST_CSUM];
     let refit = |at: usize, value: u8| {
-        let mut frame = finished(64);
+        let mut frame = checksummed_tcp_segment(64);
         frame[at] = value;
         frame[24..26].fill(0);
         let sum = !ones_complement_sum(&frame[14..34]);
         frame[24..26].copy_from_slice(&sum.to_be_bytes());
-        flags_of(&frame, &guest_csum)
+        received_header_flags(&frame, &guest_csum)
     };
-    assert_eq!(refit(14, finished(64)[14]), 2, "as it was");
+    assert_eq!(refit(14, checksummed_tcp_segment(64)[14]), 2, "as it was");
     assert_eq!(refit(20, 0x20), 0, "more fragments");
     assert_eq!(refit(21, 1), 0, "a later fragment");
     assert_eq!(refit(23, 1), 0, "ICMP");
@@ -420,7 +428,7 @@ fn a_forged_state_is_refused() {
 }
 
 #[test]
-fn held_chains_cannot_be_saved() {
+fn saving_state_fails_while_receive_chains_are_held() {
     let memory = memory();
     let mut machine = Machine::new(&memory, &[NetFeatures::MRG_RXBUF]);
     machine.add_receive_buffers(&[64]);

@@ -171,7 +171,7 @@ fn flows_are_steered_to_transmitting_pair() {
 }
 
 #[test]
-fn pairs_receive_independently() {
+fn queue_pairs_receive_frames_independently() {
     let memory = memory();
     let mut machine = Machine::new(&memory, 2);
     assert_eq!(machine.use_pairs(2), 0);
@@ -208,7 +208,7 @@ fn pairs_receive_independently() {
 }
 
 #[test]
-fn all_pairs_are_saved() {
+fn state_of_every_queue_pair_is_saved() {
     let memory = memory();
     let mut machine = Machine::new(&memory, 3);
     assert_eq!(machine.use_pairs(3), 0);
@@ -247,6 +247,6 @@ fn all_pairs_are_saved() {
 
 #[test]
 #[should_panic(expected = "pairs")]
-fn zero_pairs_panics() {
+fn creating_device_with_zero_queue_pairs_panics() {
     let _ = VirtioNet::with_pairs(MAC, NetFeatures::ALL, 0);
 }

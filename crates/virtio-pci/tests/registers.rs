@@ -67,10 +67,10 @@ struct Machine {
 impl Machine {
     fn new() -> Self {
         let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 1 << 20)]);
-        Self::over(Arc::new(memory.unwrap()))
+        Self::with_memory(Arc::new(memory.unwrap()))
     }
 
-    fn over(memory: Memory) -> Self {
+    fn with_memory(memory: Memory) -> Self {
         let identity = Identity {
             device_type: 42,
             class: [0xff, 0, 0],
@@ -219,7 +219,7 @@ fn restore_keeps_queues_running() {
     let text = serde_json::to_string(&saved).unwrap();
     let saved: VirtioPciState = serde_json::from_str(&text).unwrap();
 
-    let mut twin = Machine::over(machine.memory.clone());
+    let mut twin = Machine::with_memory(machine.memory.clone());
     twin.transport.restore(&saved).unwrap();
     assert_eq!(twin.transport.state().unwrap(), saved);
     assert_eq!(twin.serve(), 1, "the request that waited");

@@ -53,7 +53,7 @@ impl<'m> Machine<'m> {
             .unwrap()
     }
 
-    fn used(&mut self) -> Vec<u32> {
+    fn take_used_lengths(&mut self) -> Vec<u32> {
         let used = std::iter::from_fn(|| self.driver.take_used().unwrap());
         used.map(|used| used.written).collect()
     }
@@ -72,7 +72,7 @@ fn buffers_are_filled_in_order() {
         machine.add(0x8000, 3);
         machine.add(0x9000, 5);
         assert_eq!(machine.serve(), Notify::Send);
-        assert_eq!(machine.used(), [3, 5]);
+        assert_eq!(machine.take_used_lengths(), [3, 5]);
         let mut bytes = [0; 4];
         memory.read_slice(&mut bytes, GuestAddress(0x8000)).unwrap();
         assert_eq!(bytes, [1, 2, 3, 0]);
@@ -90,11 +90,17 @@ fn bytes_per_call_are_bounded() {
         machine.add(0x8000, 0x8_0000);
     }
     let _ = machine.serve();
-    assert_eq!(machine.used(), [u32::try_from(CHAIN_MAX).unwrap(); 16]);
+    assert_eq!(
+        machine.take_used_lengths(),
+        [u32::try_from(CHAIN_MAX).unwrap(); 16]
+    );
     assert_eq!(machine.rng.counts().bytes, CALL_MAX as u64);
     assert!(machine.rng.is_pending());
     let _ = machine.serve();
-    assert_eq!((machine.used().len(), machine.rng.is_pending()), (4, false));
+    assert_eq!(
+        (machine.take_used_lengths().len(), machine.rng.is_pending()),
+        (4, false)
+    );
 }
 
 #[test]
@@ -109,7 +115,7 @@ fn unwritable_buffers_are_returned_empty() {
         .unwrap();
     machine.add(0x8000, 8);
     let _ = machine.serve();
-    assert_eq!(machine.used(), [0, 0, 8]);
+    assert_eq!(machine.take_used_lengths(), [0, 0, 8]);
     assert_eq!(machine.rng.counts().malformed, 2);
 }
 

@@ -141,21 +141,23 @@ impl Command {
                 return as_query(Query::ReportLuns { well_known }, word(6));
             }
             0x08 => Self::Read(BlockRange::decode(bytes)),
-            0x28 | 0xa8 | 0x88 => Self::Read(BlockRange::unprotected(bytes)?),
+            0x28 | 0xa8 | 0x88 => Self::Read(BlockRange::decode_without_protection(bytes)?),
             0x0a => Self::Write {
                 blocks: BlockRange::decode(bytes),
                 fua: false,
             },
             0x2a | 0xaa | 0x8a => Self::Write {
-                blocks: BlockRange::unprotected(bytes)?,
+                blocks: BlockRange::decode_without_protection(bytes)?,
                 fua,
             },
             // VERIFY, without data to compare with.
-            0x2f | 0xaf | 0x8f if flags & 6 == 0 => Self::Verify(BlockRange::unprotected(bytes)?),
+            0x2f | 0xaf | 0x8f if flags & 6 == 0 => {
+                Self::Verify(BlockRange::decode_without_protection(bytes)?)
+            }
             0x35 | 0x91 => Self::Flush,
             0x42 => Self::Unmap(half(7)),
             0x41 | 0x93 => Self::WriteSame {
-                blocks: BlockRange::unprotected(bytes)?,
+                blocks: BlockRange::decode_without_protection(bytes)?,
                 may_unmap: flags & 8 != 0,
                 is_zero: operation == 0x93 && flags & 1 != 0,
             },
@@ -207,7 +209,7 @@ impl BlockRange {
     }
 
     /// Like `decode`, but rejects requests for protection information.
-    fn unprotected(bytes: &[u8; COMMAND_LENGTH]) -> Result<Self, Sense> {
+    fn decode_without_protection(bytes: &[u8; COMMAND_LENGTH]) -> Result<Self, Sense> {
         if bytes[1] >> 5 != 0 {
             return Err(Sense::INVALID_FIELD);
         }

@@ -62,7 +62,7 @@ impl ScsiDisk {
     #[must_use]
     pub fn with_serial(self, serial: &str) -> Self {
         Self {
-            serial: printable(serial, SERIAL_LENGTH).collect(),
+            serial: to_printable_ascii(serial, SERIAL_LENGTH).collect(),
             ..self
         }
     }
@@ -72,7 +72,7 @@ impl ScsiDisk {
     pub fn with_names(mut self, vendor: &str, product: &str, revision: &str) -> Self {
         self.names = [b' '; 28];
         for (from, length, name) in [(0, 8, vendor), (8, 16, product), (24, 4, revision)] {
-            let letters = printable(name, length).map(|letter| letter as u8);
+            let letters = to_printable_ascii(name, length).map(|letter| letter as u8);
             for (place, letter) in self.names[from..].iter_mut().zip(letters) {
                 *place = letter;
             }
@@ -84,7 +84,7 @@ impl ScsiDisk {
     /// vendor, `DISK` and the serial number.
     #[must_use]
     pub fn with_id(self, id: &str) -> Self {
-        let id = printable(id, ID_LENGTH).collect();
+        let id = to_printable_ascii(id, ID_LENGTH).collect();
         Self {
             id: Some(id),
             ..self
@@ -93,7 +93,7 @@ impl ScsiDisk {
 }
 
 /// Truncates `text`, and replaces bytes other than printable ASCII with spaces.
-fn printable(text: &str, length: usize) -> impl Iterator<Item = char> {
+fn to_printable_ascii(text: &str, length: usize) -> impl Iterator<Item = char> {
     let letters = text.bytes().take(length);
     letters.map(|letter| match letter {
         b' '..=b'~' => char::from(letter),

@@ -81,7 +81,7 @@ impl<'c, M: GuestMemory + ?Sized> CommandBuffers<'c, M> {
     }
 
     /// The number of data-in bytes written.
-    pub(crate) fn filled(&self) -> u64 {
+    pub(crate) fn data_in_length(&self) -> u64 {
         self.filled.get()
     }
 

@@ -6,7 +6,7 @@ use crate::sense::Sense;
 /// INQUIRY: the standard data, or a page of the vital product data.
 pub(crate) fn inquiry(disk: &ScsiDisk, page: Option<u8>) -> Result<Vec<u8>, Sense> {
     let Some(page) = page else {
-        let mut data = standard(kind(disk), &disk.names);
+        let mut data = standard_inquiry_data(peripheral_device_type(disk), &disk.names);
         if disk.is_cdrom {
             data[1] = REMOVABLE;
         }
@@ -20,7 +20,7 @@ pub(crate) fn inquiry(disk: &ScsiDisk, page: Option<u8>) -> Result<Vec<u8>, Sens
         }
         0x80 => disk.serial.clone().into_bytes(),
         0x83 => identification(disk),
-        0xb0 if !disk.is_cdrom => limits(disk),
+        0xb0 if !disk.is_cdrom => block_limits_page(disk),
         // Block device characteristics: a non-rotating medium.
         0xb1 if !disk.is_cdrom => [&[0, 1][..], &[0; 58]].concat(),
         // Thin provisioning, through UNMAP and WRITE SAME (10) and (16).
@@ -29,19 +29,23 @@ pub(crate) fn inquiry(disk: &ScsiDisk, page: Option<u8>) -> Result<Vec<u8>, Sens
     };
     let length = u16::try_from(content.len()).unwrap_or(u16::MAX);
     let [high, low] = length.to_be_bytes();
-    Ok([&[kind(disk), page, high, low][..], &content].concat())
+    Ok([
+        &[peripheral_device_type(disk), page, high, low][..],
+        &content,
+    ]
+    .concat())
 }
 
-fn kind(disk: &ScsiDisk) -> u8 {
+fn peripheral_device_type(disk: &ScsiDisk) -> u8 {
     if disk.is_cdrom { CD_ROM } else { DIRECT_ACCESS }
 }
 
 /// The INQUIRY data for a nonexistent LUN.
 pub(crate) fn no_unit() -> Vec<u8> {
-    standard(NO_UNIT, &NAMES)
+    standard_inquiry_data(NO_UNIT, &NAMES)
 }
 
-fn standard(kind: u8, names: &[u8]) -> Vec<u8> {
+fn standard_inquiry_data(kind: u8, names: &[u8]) -> Vec<u8> {
     let mut data = vec![kind, 0, SPC_3, RESPONSE_FORMAT, 31, 0, 0, COMMAND_QUEUES];
     data.extend(names);
     data
@@ -62,7 +66,7 @@ fn identification(disk: &ScsiDisk) -> Vec<u8> {
 }
 
 /// The block limits VPD page.
-fn limits(disk: &ScsiDisk) -> Vec<u8> {
+fn block_limits_page(disk: &ScsiDisk) -> Vec<u8> {
     let mut data = vec![0; 60];
     if disk.is_read_only {
         return data;

@@ -17,7 +17,7 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> 
         }
         if mode.changeable {
             for (at, byte) in content.iter_mut().enumerate() {
-                *byte = changeable(code, at);
+                *byte = changeable_bits(code, at);
             }
         }
         requested.extend([code, length_byte(content.len())]);
@@ -70,24 +70,24 @@ pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<
         return Ok(());
     }
     let header = if is_long { 8 } else { 4 };
-    let (header, rest) = cut(list, header)?;
+    let (header, rest) = split_parameter_list(list, header)?;
     let blocks = match *header {
         [_, _, _, length] => length.into(),
         [.., high, low] => u16::from_be_bytes([high, low]).into(),
         _ => 0,
     };
-    let (blocks, mut rest) = cut(rest, blocks)?;
+    let (blocks, mut rest) = split_parameter_list(rest, blocks)?;
     let block = SECTOR as u64 * disk.block_sectors();
     match *blocks {
         [] => {}
         // The block size cannot be changed.
-        [_, _, _, _, _, a, b, c] if [0, block].contains(&number([a, b, c])) => {}
+        [_, _, _, _, _, a, b, c] if [0, block].contains(&read_be_u24([a, b, c])) => {}
         _ => return Err(Sense::INVALID_PARAMETER),
     }
     let mut is_cached = disk.is_cached;
     while !rest.is_empty() {
-        let (start, content) = cut(rest, 2)?;
-        let (content, next) = cut(content, start[1].into())?;
+        let (start, content) = split_parameter_list(rest, 2)?;
+        let (content, next) = split_parameter_list(content, start[1].into())?;
         // Ignore the PS bit, which only MODE SENSE defines.
         let code = start[0] & 0x7f;
         let mut own = pages(disk).into_iter();
@@ -95,7 +95,8 @@ pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<
             .find(|(own, _)| *own == code)
             .ok_or(Sense::INVALID_PARAMETER)?;
         let mut bytes = content.iter().zip(&now).enumerate();
-        let is_possible = bytes.all(|(at, (new, now))| (new ^ now) & !changeable(code, at) == 0);
+        let is_possible =
+            bytes.all(|(at, (new, now))| (new ^ now) & !changeable_bits(code, at) == 0);
         if content.len() != now.len() || !is_possible {
             return Err(Sense::INVALID_PARAMETER);
         }
@@ -108,11 +109,11 @@ pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<
     Ok(())
 }
 
-fn cut(list: &[u8], at: usize) -> Result<(&[u8], &[u8]), Sense> {
+fn split_parameter_list(list: &[u8], at: usize) -> Result<(&[u8], &[u8]), Sense> {
     list.split_at_checked(at).ok_or(Sense::LIST_LENGTH)
 }
 
-fn number(bytes: [u8; 3]) -> u64 {
+fn read_be_u24(bytes: [u8; 3]) -> u64 {
     let bytes = bytes.iter();
     bytes.fold(0, |number, &byte| number << 8 | u64::from(byte))
 }
@@ -146,7 +147,7 @@ fn pages(disk: &ScsiDisk) -> Vec<(u8, Vec<u8>)> {
 }
 
 /// Which bits of a page's byte can be changed.
-fn changeable(page: u8, at: usize) -> u8 {
+fn changeable_bits(page: u8, at: usize) -> u8 {
     if (page, at) == (CACHING, 0) {
         WRITE_CACHE
     } else {

@@ -28,7 +28,7 @@ impl VirtioScsi {
             let residual = (data.data_out_len + data.data_in_len).saturating_sub(moved);
             let response = self.response(done, residual);
             data.respond(&response).ok()?;
-            u32::try_from(response.len() as u64 + data.filled()).ok()
+            u32::try_from(response.len() as u64 + data.data_in_length()).ok()
         });
         if written.is_none() {
             self.counts.malformed += 1;

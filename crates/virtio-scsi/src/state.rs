@@ -59,7 +59,7 @@ impl VirtioScsi {
             command_length: self.lengths.command,
             sense_length: self.lengths.sense,
             sectors: self.sectors(),
-            uncached: self.uncached(),
+            uncached: self.targets_without_write_cache(),
         }
     }
 
@@ -93,7 +93,7 @@ impl VirtioScsi {
         Ok(())
     }
 
-    fn uncached(&self) -> Vec<u8> {
+    fn targets_without_write_cache(&self) -> Vec<u8> {
         let disks = (0..=u8::MAX).zip(&self.disks);
         let uncached = disks.filter(|(_, disk)| !disk.is_cached);
         uncached.map(|(target, _)| target).collect()

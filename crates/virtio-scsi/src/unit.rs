@@ -37,7 +37,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
             Command::Read(blocks) => return self.read(self.sectors(blocks)?, data),
             Command::Write { blocks, fua } => return self.write(blocks, fua, data),
             Command::Verify(blocks) => {
-                self.check(self.sectors(blocks)?)?;
+                self.check_block_range(self.sectors(blocks)?)?;
                 0
             }
             Command::Flush => {
@@ -67,7 +67,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
         blocks: BlockRange,
         data: &CommandBuffers<'_, M>,
     ) -> Result<u64, CommandError> {
-        let length = self.check(blocks)?;
+        let length = self.check_block_range(blocks)?;
         data.check_data_in(length)?;
         for (sector, at, count) in split_chunks(blocks) {
             let chunk = chunk(self.buffer, count);
@@ -200,7 +200,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
         if self.config.is_read_only {
             return Err(Sense::READ_ONLY);
         }
-        self.check(blocks)
+        self.check_block_range(blocks)
     }
 
     /// Converts logical blocks to sectors. They differ only on CD-ROMs, which are never written.
@@ -216,7 +216,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
     }
 
     /// Checks that the range is within the disk, and returns its size in bytes.
-    fn check(&self, blocks: BlockRange) -> Result<u64, Sense> {
+    fn check_block_range(&self, blocks: BlockRange) -> Result<u64, Sense> {
         let end = blocks.first.checked_add(blocks.count);
         // The backing disk may be smaller than advertised.
         let sectors = self.config.sectors.min(self.disk.sectors());

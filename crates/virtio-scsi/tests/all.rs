@@ -335,7 +335,7 @@ fn unmap_and_write_same_work() {
 }
 
 #[test]
-fn queries_describe_disk() {
+fn inquiry_and_capacity_commands_describe_the_disk() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let data = |host: &mut Host<'_>, disk, command: &[u8]| {

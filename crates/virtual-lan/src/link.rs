@@ -21,7 +21,7 @@ impl Link {
     #[must_use]
     pub fn new(delay: Duration) -> Self {
         Self {
-            delay: nanoseconds(delay).max(1),
+            delay: saturating_nanos(delay).max(1),
             jitter: 0,
             bytes_per_second: None,
             loss: 0,
@@ -35,7 +35,7 @@ impl Link {
     /// [`reordering`](Self::reordering) is set.
     #[must_use]
     pub fn jitter(mut self, max: Duration) -> Self {
-        self.jitter = nanoseconds(max);
+        self.jitter = saturating_nanos(max);
         self
     }
 
@@ -83,6 +83,6 @@ impl Default for Link {
     }
 }
 
-pub(crate) fn nanoseconds(time: Duration) -> u64 {
+pub(crate) fn saturating_nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }

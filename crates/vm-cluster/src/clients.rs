@@ -125,7 +125,7 @@ impl ClientHistory {
     pub(crate) fn last_responses(&self) -> BTreeMap<usize, Option<u64>> {
         let mut last = BTreeMap::new();
         for RecordedOperation { operation, .. } in &self.operations {
-            let node = node_of(operation.process);
+            let node = process_node_index(operation.process);
             let last = last.entry(node).or_default();
             *last = operation.returned().max(*last);
         }
@@ -144,7 +144,7 @@ impl ClientHistory {
             .iter()
             .filter(|request| !request.had_no_effect);
         requests
-            .map(|request| ClientOperation::of(&request.key, &request.operation))
+            .map(|request| ClientOperation::from_operation(&request.key, &request.operation))
             .collect()
     }
 
@@ -167,7 +167,7 @@ impl ClientHistory {
                 Outcome::Linearizable(_) => {}
                 Outcome::NotLinearizable(found) => {
                     let all = history.operations();
-                    let of = |index: usize| ClientOperation::of(&key, &all[index]);
+                    let of = |index: usize| ClientOperation::from_operation(&key, &all[index]);
                     let indices = found.answered.iter().copied();
                     let mut operations: Vec<_> = indices.map(of).collect();
                     operations.sort_by_key(|answer| (answer.to, answer.from));
@@ -184,7 +184,7 @@ impl ClientHistory {
     }
 }
 
-fn node_of(process: u64) -> usize {
+fn process_node_index(process: u64) -> usize {
     usize::try_from(process & 0xff).expect("a machine's number")
 }
 
@@ -219,7 +219,7 @@ fn parse_response(input: &Input, words: &[String]) -> Result<Output, ParseError>
 }
 
 impl ClientOperation {
-    fn of(key: &str, operation: &Operation<Input, Output>) -> Self {
+    fn from_operation(key: &str, operation: &Operation<Input, Output>) -> Self {
         let request = match &operation.input {
             RegisterInput::Read => format!("read {key}"),
             RegisterInput::Write(value) => format!("wrote {value} to {key}"),
@@ -235,7 +235,7 @@ impl ClientOperation {
             None => "no answer",
         };
         Self {
-            node: node_of(operation.process),
+            node: process_node_index(operation.process),
             from: operation.invoked,
             to: operation.returned().unwrap_or(operation.invoked),
             text: format!("{request}: {answer}"),
@@ -277,7 +277,7 @@ impl fmt::Display for ClientOperation {
 mod tests {
     use super::*;
 
-    fn verdict_of(lines: &[(usize, u64, &str)]) -> Option<Verdict> {
+    fn check_client_lines(lines: &[(usize, u64, &str)]) -> Option<Verdict> {
         let mut clients = ClientHistory::default();
         for &(node, at, line) in lines {
             assert!(clients.parse_line(node, at, line).unwrap(), "{line}");
@@ -296,11 +296,11 @@ mod tests {
             (0, 5, "3 :info"),
         ];
         assert_eq!(
-            verdict_of(&lines),
+            check_client_lines(&lines),
             Some(Verdict::Linearizable { operations: 3 })
         );
         lines.extend([(1, 5, ":invoke read x"), (1, 6, ":ok nil")]);
-        let Some(Verdict::NotLinearizable { operations, why }) = verdict_of(&lines) else {
+        let Some(Verdict::NotLinearizable { operations, why }) = check_client_lines(&lines) else {
             panic!("a stale read");
         };
         let operations: Vec<_> = operations.iter().map(ClientOperation::to_string).collect();
@@ -310,7 +310,7 @@ mod tests {
             "{operations:?}"
         );
         assert!(why.is_some_and(|why| why.contains("read what was replaced by")));
-        assert_eq!(verdict_of(&[]), None);
+        assert_eq!(check_client_lines(&[]), None);
     }
 
     #[test]
@@ -322,7 +322,7 @@ mod tests {
             (0, 4, ":ok false"),
         ];
         assert_eq!(
-            verdict_of(&lines),
+            check_client_lines(&lines),
             Some(Verdict::Linearizable { operations: 1 })
         );
         let mut clients = ClientHistory::default();

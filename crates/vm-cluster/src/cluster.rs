@@ -12,7 +12,7 @@ use crate::disks::LossyDisk;
 use crate::error::{Error, Result};
 use crate::gdb::{self, GdbStop};
 use crate::guests::{Guests, READY_MARKER};
-use crate::run::{LogLine, NodeProgress, Run, unresponsive};
+use crate::run::{LogLine, NodeProgress, Run, find_unresponsive_nodes};
 use crate::schedule::{NodeFault, Schedule, ScheduledFault};
 
 /// VMs on a simulated network, ready to run clients under faults.
@@ -110,7 +110,7 @@ impl Cluster {
         lan.set_seed(seed);
         for scheduled in &schedule.0 {
             if let ScheduledFault::Network(fault) = scheduled {
-                let added = lan.add_fault(shifted(fault, self.start_ns));
+                let added = lan.add_fault(delay_fault(fault, self.start_ns));
                 added.expect("the schedule was checked against this network");
             }
         }
@@ -216,7 +216,7 @@ impl Cluster {
     ) -> Result<Run> {
         let operations = clients.operations();
         let length = self.machines.now() - self.start_ns;
-        let mut unresponsive = unresponsive(&clients, schedule, length);
+        let mut unresponsive = find_unresponsive_nodes(&clients, schedule, length);
         unresponsive.retain(|(node, _)| progress[*node].code.is_none());
         let unresponsive = unresponsive.into_iter().map(|(_, text)| text);
         let verdict = clients.evaluate()?;
@@ -282,7 +282,7 @@ impl fmt::Debug for Cluster {
     }
 }
 
-fn shifted(fault: &Fault, by: u64) -> Fault {
+fn delay_fault(fault: &Fault, by: u64) -> Fault {
     let mut fault = fault.clone();
     let during = &fault.during;
     fault.during = during.start.saturating_add(by)..during.end.saturating_add(by);

@@ -103,7 +103,7 @@ impl NodeProgress {
 
 /// The liveness check: returns the nodes whose clients got no response in the last fifth of the
 /// run, each with a message. It applies only if the last third was free of faults.
-pub(crate) fn unresponsive(
+pub(crate) fn find_unresponsive_nodes(
     clients: &ClientHistory,
     schedule: &Schedule,
     length: u64,
@@ -141,7 +141,8 @@ mod tests {
             clients.parse_line(node, at * 100 + 50, ":ok nil").unwrap();
         }
         clients.parse_line(1, 950, ":invoke read x").unwrap();
-        let unresponsive = |faults| unresponsive(&clients, &Schedule::parse(faults).unwrap(), 1000);
+        let unresponsive =
+            |faults| find_unresponsive_nodes(&clients, &Schedule::parse(faults).unwrap(), 1000);
         assert_eq!(
             unresponsive(""),
             [(

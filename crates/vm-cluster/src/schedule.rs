@@ -134,7 +134,7 @@ impl ScheduledFault {
     }
 
     /// Returns the fault with half its duration, unless that is below 0.1 s.
-    pub(crate) fn halved(&self) -> Option<Self> {
+    pub(crate) fn with_half_duration(&self) -> Option<Self> {
         let mut half = self.clone();
         let during = &mut half.scope_mut().during;
         let length = (during.end - during.start) / 2 / TENTH_SECOND * TENTH_SECOND;
@@ -217,7 +217,7 @@ mod tests {
 
     /// This seed must keep producing the schedule that the README of `examples/cluster` shows.
     #[test]
-    fn published_seed_keeps_its_schedule() {
+    fn seed_shown_in_readme_still_gives_the_same_fault_schedule() {
         let schedule = Schedule::random(7, 3, 15_000_000_000, false);
         assert_eq!(schedule.to_string(), "cut n0 @1.1+5.7");
     }

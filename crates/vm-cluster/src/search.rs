@@ -65,7 +65,7 @@ fn shrink(
         }
     }
     for index in 0..schedule.0.len() {
-        while let Some(half) = schedule.0[index].halved() {
+        while let Some(half) = schedule.0[index].with_half_duration() {
             let mut shorter = schedule.clone();
             shorter.0[index] = half;
             if !fails(&shorter)? {

@@ -36,7 +36,7 @@ impl Arbiter {
     }
 
     /// Disables arbitration, so that tests can provoke split brain.
-    pub(crate) fn disabled(self) -> Self {
+    pub(crate) fn without_arbitration(self) -> Self {
         let is_disabled = true;
         Self {
             is_disabled,
@@ -46,7 +46,7 @@ impl Arbiter {
 
     /// Writes a marker file for `epoch`, so that the other host can check that both hosts use the
     /// same directory.
-    pub(crate) fn mark(&self, epoch: u64) -> io::Result<()> {
+    pub(crate) fn write_epoch_marker(&self, epoch: u64) -> io::Result<()> {
         fs::write(self.directory.join(format!("mark-{epoch}")), &self.host_id)
     }
 
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn single_winner_is_stable() {
+    fn arbiter_picks_one_winner_per_epoch_and_never_changes_it() {
         let directory = tempfile::tempdir().unwrap();
         let [a, b] = hosts(directory.path());
         assert!(a.test_and_set(1).unwrap());
@@ -114,10 +114,10 @@ mod tests {
     fn unshared_directory_is_detected() {
         let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let [a, b] = hosts(directory.path());
-        a.mark(7).unwrap();
+        a.write_epoch_marker(7).unwrap();
         assert!(b.is_shared(7));
         let [elsewhere, _] = hosts(other.path());
-        a.mark(8).unwrap();
+        a.write_epoch_marker(8).unwrap();
         assert!(!elsewhere.is_shared(8));
     }
 

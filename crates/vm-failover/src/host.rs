@@ -154,7 +154,7 @@ impl Host {
     /// Fails if the guest cannot be loaded or shuts down, if an address, the arbiter directory or
     /// the disk is unusable, or if the primary is lost before this backup is in sync.
     pub fn run_pair(&self, pair: &Pair) -> Result<(), HostError> {
-        Ok(self.pair(pair)?)
+        Ok(self.run_as_pair(pair)?)
     }
 
     /// Runs this host as a member of a cluster. Returns only on failure.
@@ -167,7 +167,7 @@ impl Host {
         Ok(Member::new(self, cluster)?.run()?)
     }
 
-    fn pair(&self, pair: &Pair) -> Result<()> {
+    fn run_as_pair(&self, pair: &Pair) -> Result<()> {
         let join_requests = self.listen(&pair.listen)?;
         let (guest, gate) = match &pair.join {
             None => {
@@ -224,7 +224,7 @@ impl Pair {
     fn arbiter(&self) -> Result<Arbiter> {
         let arbiter = Arbiter::new(self.arbiter.clone(), &self.name)?;
         Ok(match self.faults.split_brain {
-            true => arbiter.disabled(),
+            true => arbiter.without_arbitration(),
             false => arbiter,
         })
     }

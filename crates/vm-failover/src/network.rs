@@ -215,12 +215,12 @@ fn forward_frames(socket: &UdpSocket, is_split: &AtomicBool) {
         let is_split = is_split.load(Ordering::Relaxed);
         let from = sender
             .filter(|_| is_split)
-            .and_then(|port| partition_of(port, frame));
+            .and_then(|port| frame_partition(port, frame));
         for (number, port) in ports.iter().enumerate() {
             // An empty datagram only registers its sender.
             let is_other = Some(number) != sender && length > 0;
             let is_reachable =
-                from.is_none_or(|from| partition_of(number, frame).is_none_or(|to| to == from));
+                from.is_none_or(|from| frame_partition(number, frame).is_none_or(|to| to == from));
             if is_other && is_reachable {
                 // Ignore errors: the receiver may have exited.
                 let _ = socket.send_to(frame, port);
@@ -231,7 +231,7 @@ fn forward_frames(socket: &UdpSocket, is_split: &AtomicBool) {
 
 /// Returns the partition of a frame at a hub port; `None` for non-TCP frames at port 0, which are
 /// in both partitions.
-fn partition_of(port: usize, frame: &[u8]) -> Option<usize> {
+fn frame_partition(port: usize, frame: &[u8]) -> Option<usize> {
     if port > 0 {
         return Some(port % 2);
     }

@@ -18,7 +18,7 @@ impl Observer for NullObserver {
     fn console(&self, _: &[u8]) {}
 }
 
-fn pair(arbiter: PathBuf) -> Pair {
+fn pair_config(arbiter: PathBuf) -> Pair {
     Pair {
         name: "a".to_owned(),
         arbiter,
@@ -64,7 +64,10 @@ fn missing_arbiter_directory_fails_startup() {
     let host = Host::new(load, connect(&hub), NullObserver);
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("missing");
-    let error = host.run_pair(&pair(missing)).unwrap_err().to_string();
+    let error = host
+        .run_pair(&pair_config(missing))
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("cannot write to the arbiter"), "{error}");
 }
 
@@ -72,6 +75,6 @@ fn missing_arbiter_directory_fails_startup() {
 fn guest_load_error_is_returned() {
     let hub = Hub::new().unwrap();
     let host = Host::new(|| Err("no kernel".into()), connect(&hub), NullObserver);
-    let error = host.run_pair(&pair(PathBuf::new())).unwrap_err();
+    let error = host.run_pair(&pair_config(PathBuf::new())).unwrap_err();
     assert_eq!(error.to_string(), "no kernel");
 }

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digest_includes_part_boundaries() {
+    fn digest_depends_on_how_input_is_split_into_parts() {
         let of = |parts: &[&[u8]]| {
             let mut digest = Digest::new();
             parts.iter().for_each(|part| digest.add(part));

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::pos::Pos;
-use crate::varint::{put, take, take_bytes, zigzag_decode, zigzag_encode};
+use crate::varint::{read_varint, take_bytes, write_varint, zigzag_decode, zigzag_encode};
 use crate::wires::Deadline;
 
 /// An input of the machine, or a value for comparison.
@@ -67,7 +67,7 @@ impl<'a> Frames<'a> {
     ) -> Self {
         let mut count = 0;
         for frame in frames {
-            put(bytes, frame.len() as u64);
+            write_varint(bytes, frame.len() as u64);
             bytes.extend(frame);
             count += 1;
         }
@@ -121,7 +121,7 @@ const HAS_TIME: u8 = 0x20;
 
 impl PreviousEvent {
     /// Returns the predicted position `ticks` instructions later, assuming no faults or idle time.
-    fn expected(&self, ticks: u64, ns_per_tick: u64) -> Pos {
+    fn predicted_position(&self, ticks: u64, ns_per_tick: u64) -> Pos {
         let passed = ticks.wrapping_mul(ns_per_tick);
         Pos {
             ticks: self.pos.ticks.wrapping_add(ticks),
@@ -135,8 +135,8 @@ impl PreviousEvent {
         self.put_pos(out, ns_per_tick, pos, event.kind());
         match *event {
             Event::Input { port, bytes } => {
-                put(out, port.into());
-                put(out, bytes.len() as u64);
+                write_varint(out, port.into());
+                write_varint(out, bytes.len() as u64);
                 out.extend(bytes);
             }
             Event::Look {
@@ -146,10 +146,10 @@ impl PreviousEvent {
                 frames,
             } => {
                 self.put_look(out, wire, nth, deadline);
-                put(out, frames.count as u64);
+                write_varint(out, frames.count as u64);
                 out.extend(frames.bytes);
             }
-            Event::Idle { until } => put(out, zigzag_encode(until.wrapping_sub(pos.ns))),
+            Event::Idle { until } => write_varint(out, zigzag_encode(until.wrapping_sub(pos.ns))),
             Event::Output { hash } | Event::Digest(hash) | Event::Check(hash) => {
                 out.extend(hash.to_le_bytes());
             }
@@ -159,7 +159,7 @@ impl PreviousEvent {
 
     fn put_pos(&mut self, out: &mut Vec<u8>, ns_per_tick: u64, pos: Pos, kind: u8) {
         let ticks = pos.ticks.wrapping_sub(self.pos.ticks);
-        let expected = self.expected(ticks, ns_per_tick);
+        let expected = self.predicted_position(ticks, ns_per_tick);
         let mut first = kind;
         if pos.faults != expected.faults {
             first |= HAS_FAULTS;
@@ -168,19 +168,19 @@ impl PreviousEvent {
             first |= HAS_TIME;
         }
         out.push(first);
-        put(out, ticks);
+        write_varint(out, ticks);
         if first & HAS_FAULTS != 0 {
-            put(out, pos.faults.into());
+            write_varint(out, pos.faults.into());
         }
         if first & HAS_TIME != 0 {
-            put(out, zigzag_encode(pos.ns.wrapping_sub(expected.ns)));
+            write_varint(out, zigzag_encode(pos.ns.wrapping_sub(expected.ns)));
         }
         self.pos = pos;
     }
 
     fn put_look(&mut self, out: &mut Vec<u8>, wire: u32, nth: u64, deadline: Deadline) {
-        put(out, wire.into());
-        put(out, nth.wrapping_sub(self.nth));
+        write_varint(out, wire.into());
+        write_varint(out, nth.wrapping_sub(self.nth));
         self.nth = nth;
         let (kind, ns) = match deadline {
             Deadline::Never => (0, None),
@@ -189,7 +189,7 @@ impl PreviousEvent {
         };
         out.push(kind);
         if let Some(ns) = ns {
-            put(out, ns);
+            write_varint(out, ns);
         }
     }
 
@@ -213,7 +213,7 @@ impl PreviousEvent {
             LOOK => self.take_look(bytes)?,
             BUTTON => Event::Button,
             IDLE => Event::Idle {
-                until: pos.ns.wrapping_add(zigzag_decode(take(bytes)?)),
+                until: pos.ns.wrapping_add(zigzag_decode(read_varint(bytes)?)),
             },
             OUTPUT => Event::Output {
                 hash: take_hash(bytes)?,
@@ -228,13 +228,13 @@ impl PreviousEvent {
     }
 
     fn take_pos(&mut self, bytes: &mut &[u8], ns_per_tick: u64, first: u8) -> Option<Pos> {
-        let ticks = take(bytes)?;
-        let mut pos = self.expected(ticks, ns_per_tick);
+        let ticks = read_varint(bytes)?;
+        let mut pos = self.predicted_position(ticks, ns_per_tick);
         if first & HAS_FAULTS != 0 {
             pos.faults = take_u32(bytes)?;
         }
         if first & HAS_TIME != 0 {
-            pos.ns = pos.ns.wrapping_add(zigzag_decode(take(bytes)?));
+            pos.ns = pos.ns.wrapping_add(zigzag_decode(read_varint(bytes)?));
         }
         self.pos = pos;
         Some(pos)
@@ -242,17 +242,17 @@ impl PreviousEvent {
 
     fn take_look<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<Event<'a>> {
         let wire = take_u32(bytes)?;
-        let nth = self.nth.checked_add(take(bytes)?)?;
+        let nth = self.nth.checked_add(read_varint(bytes)?)?;
         self.nth = nth;
         let (&kind, rest) = bytes.split_first()?;
         *bytes = rest;
         let deadline = match kind {
             0 => Deadline::Never,
-            1 => Deadline::At(take(bytes)?),
-            2 => Deadline::After(take(bytes)?),
+            1 => Deadline::At(read_varint(bytes)?),
+            2 => Deadline::After(read_varint(bytes)?),
             _ => return None,
         };
-        let count = usize::try_from(take(bytes)?).ok()?;
+        let count = usize::try_from(read_varint(bytes)?).ok()?;
         let all = *bytes;
         for _ in 0..count {
             take_bytes(bytes)?;
@@ -287,7 +287,7 @@ impl Event<'_> {
 }
 
 fn take_u32(bytes: &mut &[u8]) -> Option<u32> {
-    u32::try_from(take(bytes)?).ok()
+    u32::try_from(read_varint(bytes)?).ok()
 }
 
 fn take_hash(bytes: &mut &[u8]) -> Option<u64> {

@@ -94,11 +94,11 @@ fn checksum(index: u64, covered: &[u8]) -> u64 {
 impl Head {
     /// The position before the first event of a complete log.
     pub(crate) fn start() -> Self {
-        Self::joining(0)
+        Self::at_join_index(0)
     }
 
     /// The position before the first event of a log whose first `index` events are missing.
-    pub(crate) fn joining(index: u64) -> Self {
+    pub(crate) fn at_join_index(index: u64) -> Self {
         Self {
             index,
             at: header::LENGTH,
@@ -122,7 +122,7 @@ impl Head {
     }
 
     /// Returns the position after `events` events. Earlier blocks are skipped without decoding.
-    pub(crate) fn after(
+    pub(crate) fn after_events(
         start: Self,
         log: &[u8],
         ns_per_tick: u64,

@@ -127,7 +127,7 @@ impl Recorder {
         self.mark.calls = nth.wrapping_add(1);
         let answer = deadline.map(|ns| ns.max(now));
         let state = self.mark.wires.entry(wire).or_default();
-        let changed = state.changed(now, answer);
+        let changed = state.deadline_if_changed(now, answer);
         state.answered = answer;
         state.deadline = changed.unwrap_or(state.deadline);
         if changed.is_some() || frames.len() > 0 {

@@ -155,7 +155,7 @@ impl<L: AsRef<[u8]>> Replayer<L> {
     /// The position is then unchanged.
     pub fn go_to(&mut self, mark: &Mark) -> Result<(), Ending> {
         let (log, ns_per_tick) = (self.log.as_ref(), self.header.ns_per_tick);
-        let head = Head::after(self.start, log, ns_per_tick, mark.events)?;
+        let head = Head::after_events(self.start, log, ns_per_tick, mark.events)?;
         (self.stops, self.looks) = (head, head);
         self.mark = mark.clone();
         self.diverged = None;
@@ -223,7 +223,7 @@ impl Replayer<Vec<u8>> {
     /// output of the recorder must be passed to [`push`](Self::push).
     #[must_use]
     pub fn joining(header: &Header, mark: &Mark) -> Self {
-        let head = Head::joining(mark.events);
+        let head = Head::at_join_index(mark.events);
         Self {
             log: header.to_bytes(),
             header: header.clone(),

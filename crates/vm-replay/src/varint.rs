@@ -1,17 +1,17 @@
 //! Variable-length numbers: seven bits per byte, lowest first (LEB128).
 
-pub(crate) fn put(out: &mut Vec<u8>, value: u64) {
+pub(crate) fn write_varint(out: &mut Vec<u8>, value: u64) {
     leb128::write::unsigned(out, value).expect("writing to a vector cannot fail");
 }
 
 /// Decodes a number from the front; `None` if it is truncated or has more than 64 bits.
-pub(crate) fn take(bytes: &mut &[u8]) -> Option<u64> {
+pub(crate) fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     leb128::read::unsigned(bytes).ok()
 }
 
 /// Decodes a length and that many bytes.
 pub(crate) fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = usize::try_from(take(bytes)?).ok()?;
+    let length = usize::try_from(read_varint(bytes)?).ok()?;
     let (taken, rest) = bytes.split_at_checked(length)?;
     *bytes = rest;
     Some(taken)
@@ -37,11 +37,11 @@ mod tests {
     fn varints_round_trip() {
         for value in [0, 1, 127, 128, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {
             let mut bytes = Vec::new();
-            put(&mut bytes, value);
+            write_varint(&mut bytes, value);
             let needed = (64 - value.leading_zeros()).div_ceil(7).max(1);
             assert_eq!(bytes.len(), needed as usize);
-            assert_eq!(take(&mut &bytes[..]), Some(value));
-            assert_eq!(take(&mut &bytes[..bytes.len() - 1]), None);
+            assert_eq!(read_varint(&mut &bytes[..]), Some(value));
+            assert_eq!(read_varint(&mut &bytes[..bytes.len() - 1]), None);
             assert_eq!(zigzag_decode(zigzag_encode(value)), value);
         }
         assert_eq!(
@@ -51,6 +51,6 @@ mod tests {
         // A number of 65 bits.
         let mut long = [0xff; 10];
         long[9] = 2;
-        assert_eq!(take(&mut &long[..]), None);
+        assert_eq!(read_varint(&mut &long[..]), None);
     }
 }

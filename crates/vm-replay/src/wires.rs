@@ -39,7 +39,7 @@ pub struct WireState {
 
 impl WireState {
     /// Returns the deadline to record for an answer, if it has changed.
-    pub(crate) fn changed(&self, now: u64, answer: Option<u64>) -> Option<Deadline> {
+    pub(crate) fn deadline_if_changed(&self, now: u64, answer: Option<u64>) -> Option<Deadline> {
         if self.deadline.from(now) == answer {
             return None;
         }

@@ -33,7 +33,7 @@ struct World {
     careless: bool,
 }
 
-fn at(event: u64) -> Pos {
+fn event_position(event: u64) -> Pos {
     Pos::at(event, event)
 }
 
@@ -86,7 +86,7 @@ impl World {
             return None;
         }
         self.recorded += 1;
-        primary.sent(at(self.recorded));
+        primary.sent(event_position(self.recorded));
         if !self.cut {
             self.to_backup.push_back((self.recorded, self.released));
         }
@@ -96,7 +96,7 @@ impl World {
     fn deliver_to_backup(&mut self) -> Option<()> {
         let (events, left) = self.to_backup.pop_front()?;
         let backup = self.backup.as_mut()?;
-        let pos = at(events);
+        let pos = event_position(events);
         let ack = backup.received(Progress { events, pos });
         backup.left(left);
         if let Some(ack) = ack {

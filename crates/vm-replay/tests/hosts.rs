@@ -93,7 +93,7 @@ fn progress(events: usize) -> Progress {
 }
 
 impl Leader {
-    fn alone(outbox: Outbox<Answer>, counted: Vec<u8>) -> Self {
+    fn without_backup(outbox: Outbox<Answer>, counted: Vec<u8>) -> Self {
         let mut primary = Primary::alone();
         primary.sent(progress(counted.len()).pos);
         Self {
@@ -111,7 +111,7 @@ impl Leader {
 impl World {
     fn new(scope: Scope) -> Self {
         let mut hosts = vec![Host::Spare; scope.hosts];
-        hosts[0] = Host::Leads(Leader::alone(Outbox::default(), Vec::new()));
+        hosts[0] = Host::Leads(Leader::without_backup(Outbox::default(), Vec::new()));
         Self {
             hosts,
             asked: 0,
@@ -139,7 +139,7 @@ impl World {
                 can(&|world| world.count(host, question));
             }
             can(&|world| world.join(host));
-            can(&|world| world.pair(host));
+            can(&|world| world.pair_with_backup(host));
             can(&|world| world.deliver(host));
             can(&|world| world.answer(host));
             can(&|world| world.play(host));
@@ -147,7 +147,7 @@ impl World {
             can(&|world| world.arbitrate(host));
             if self.accidents < scope.accidents {
                 can(&|world| world.crash(host));
-                can(&|world| world.cut(host));
+                can(&|world| world.cut_backup_link(host));
             }
         }
         all
@@ -238,7 +238,7 @@ impl World {
         Some(())
     }
 
-    fn pair(&mut self, host: usize) -> Option<()> {
+    fn pair_with_backup(&mut self, host: usize) -> Option<()> {
         let epoch = u8::try_from(self.winners.len()).unwrap();
         let leader = self.leader(host)?;
         let ack = leader.ack?;
@@ -310,7 +310,7 @@ impl World {
             && follower.backup.role() == BackupRole::Live
         {
             let (outbox, counted) = (follower.outbox.clone(), follower.counted.clone());
-            self.hosts[host] = Host::Leads(Leader::alone(outbox, counted));
+            self.hosts[host] = Host::Leads(Leader::without_backup(outbox, counted));
         }
     }
 
@@ -377,7 +377,7 @@ impl World {
     }
 
     /// Cuts the connection between a host and its backup, and drops all messages in transit.
-    fn cut(&mut self, host: usize) -> Option<()> {
+    fn cut_backup_link(&mut self, host: usize) -> Option<()> {
         let leader = self.leader(host)?;
         let backup = leader.backup.filter(|_| leader.line)?;
         leader.line = false;

@@ -171,7 +171,7 @@ fn output_is_held_then_released_once() {
 }
 
 #[test]
-fn forged_join_position_is_harmless() {
+fn replayer_tolerates_out_of_range_join_position() {
     let mut recorder = Recorder::new(&HEADER);
     let mut mark = recorder.mark().clone();
     mark.events = u64::MAX;

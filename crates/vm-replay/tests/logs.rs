@@ -89,7 +89,7 @@ fn unchanged_network_deadline_is_not_relogged() {
 
 #[cfg(feature = "serde")]
 #[test]
-fn marks_round_trip() {
+fn log_position_mark_round_trips_through_json() {
     let mut recorder = Recorder::new(&HEADER);
     recorder.look(3, 10, Some(20), iter::empty());
     let saved = serde_json::to_string(recorder.mark()).unwrap();
@@ -195,7 +195,9 @@ proptest! {
     /// Replay must return each event at its recorded position, and each poll's recorded result. The
     /// same holds when starting from a mark in the middle, and after going live there.
     #[test]
-    fn replay_matches_run(steps in prop::collection::vec(step(), 0..60), middle in 0_usize..60) {
+    fn replay_returns_each_event_at_its_recorded_position(
+        steps in prop::collection::vec(step(), 0..60), middle in 0_usize..60
+    ) {
         let mut recorder = Recorder::new(&HEADER);
         let (mut log, mut pos, mut answers, mut marks) = (Vec::new(), Pos::default(), Vec::new(), Vec::new());
         for (ticks, faults, idle, step) in &steps {

@@ -66,7 +66,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn any_point_of_run_is_reproducible(
+    fn any_point_of_a_run_is_reproduced_from_snapshots_and_log(
         keys in prop::collection::hash_map(0..LENGTH, any::<[u8; 3]>(), 0..40),
         frames in prop::collection::hash_map(0..LENGTH, any::<[u8; 5]>(), 0..40),
         visits in prop::collection::vec(0..LENGTH, 1..12),

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use vm_replay::{Pos, Spacing, Timeline};
 
-fn at(ticks: u64) -> Pos {
+fn position_at_ticks(ticks: u64) -> Pos {
     Pos::at(ticks, 0)
 }
 
@@ -18,7 +18,7 @@ fn older_snapshots_are_thinned() {
     let mut timeline = Timeline::new(Spacing::every(DISTANCE));
     for number in 0..45_000 {
         let now = number * DISTANCE;
-        let dropped = timeline.add(at(now), number);
+        let dropped = timeline.add(position_at_ticks(now), number);
         assert_eq!(dropped.is_some(), number >= 40);
         let kept = positions(&timeline);
         assert!(kept.len() <= 40 && kept[0] == 0);
@@ -38,19 +38,25 @@ fn seek_starts_at_preceding_snapshot() {
         step: 10,
         ..Spacing::every(1_000)
     });
-    assert_eq!(timeline.go(at(5)), None);
+    assert_eq!(timeline.go(position_at_ticks(5)), None);
     for number in 0..5 {
-        assert_eq!(timeline.next_at(at(number * 1_000)), (number + 1) * 1_000);
-        assert_eq!(timeline.add(at(number * 1_000), number), None);
+        assert_eq!(
+            timeline.next_at(position_at_ticks(number * 1_000)),
+            (number + 1) * 1_000
+        );
+        assert_eq!(
+            timeline.add(position_at_ticks(number * 1_000), number),
+            None
+        );
     }
-    let plan = timeline.go(at(2_999)).unwrap();
+    let plan = timeline.go(position_at_ticks(2_999)).unwrap();
     assert_eq!(
         (plan.restore, plan.from, plan.run_to),
-        (2, at(2_000), at(2_999))
+        (2, position_at_ticks(2_000), position_at_ticks(2_999))
     );
     assert_eq!(plan.keep_at, [2_359, 2_839, 2_959, 2_989]);
     // A snapshot at exactly this position.
-    let plan = timeline.go(at(3_000)).unwrap();
+    let plan = timeline.go(position_at_ticks(3_000)).unwrap();
     assert_eq!((plan.restore, plan.keep_at), (3, vec![]));
     // A position with a fault or idle time comes after the snapshot at the same instruction count,
     // so that snapshot is used.
@@ -62,8 +68,8 @@ fn seek_starts_at_preceding_snapshot() {
         })
         .unwrap();
     assert_eq!(plan.restore, 3);
-    assert_eq!(timeline.add(at(3_000), 9), Some(3));
-    assert_eq!(timeline.forget_after(at(3_000)), [4]);
+    assert_eq!(timeline.add(position_at_ticks(3_000), 9), Some(3));
+    assert_eq!(timeline.forget_after(position_at_ticks(3_000)), [4]);
     assert_eq!(positions(&timeline), [0, 1_000, 2_000, 3_000]);
 }
 
@@ -89,11 +95,13 @@ proptest! {
     /// Checks the timeline against a model, which is a plain list of all snapshots that were not
     /// dropped.
     #[test]
-    fn step_back_after_seek_is_cheap(steps in steps(), limit in 16_usize..50) {
+    fn timeline_keeps_a_nearby_snapshot_for_stepping_back_after_a_seek(
+        steps in steps(), limit in 16_usize..50
+    ) {
         let spacing = Spacing { limit, ticks: 1_000, dense: 8, step: 10 };
         let mut timeline = Timeline::new(spacing);
         let mut model = vec![(0, 0)];
-        prop_assert_eq!(timeline.add(at(0), 0), None);
+        prop_assert_eq!(timeline.add(position_at_ticks(0), 0), None);
         let (mut next, mut end) = (1, 0);
         for step in steps {
             let mut points = Vec::new();
@@ -102,7 +110,7 @@ proptest! {
                 Step::Forwards(count) => points.extend((1..=count).map(|number| end + number * 1_000)),
                 Step::Go(to) => {
                     let to = to % (end + 1);
-                    let plan = timeline.go(at(to)).unwrap();
+                    let plan = timeline.go(position_at_ticks(to)).unwrap();
                     let from = model.iter().filter(|(ticks, _)| *ticks <= to).max().unwrap();
                     prop_assert_eq!((plan.from.ticks, plan.restore), *from);
                     prop_assert!(plan.keep_at.is_sorted() && plan.keep_at.len() < 64);
@@ -112,7 +120,7 @@ proptest! {
                 }
                 Step::ForgetAfter(after) => {
                     end = after % (end + 1);
-                    let forgotten = timeline.forget_after(at(end));
+                    let forgotten = timeline.forget_after(position_at_ticks(end));
                     let gone = model.extract_if(.., |(ticks, _)| *ticks > end).count();
                     prop_assert_eq!(forgotten.len(), gone);
                 }
@@ -120,7 +128,7 @@ proptest! {
             for point in points {
                 end = end.max(point);
                 model.push((point, next));
-                if let Some(dropped) = timeline.add(at(point), next) {
+                if let Some(dropped) = timeline.add(position_at_ticks(point), next) {
                     model.retain(|(_, id)| *id != dropped);
                 }
                 next += 1;
@@ -132,7 +140,7 @@ proptest! {
             // The next step back is short, though slightly longer if there is room for only a few
             // snapshots.
             if let Some(to) = target {
-                let again = timeline.go(at(to - 1)).unwrap();
+                let again = timeline.go(position_at_ticks(to - 1)).unwrap();
                 let longest = if limit < 20 { 20 } else { 10 };
                 prop_assert!(to - again.from.ticks <= longest, "{} from {}", to, again.from.ticks);
             }

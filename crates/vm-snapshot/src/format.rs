@@ -82,7 +82,7 @@ impl Header {
             return Err(OpenError::Damaged("header"));
         }
         let features = u64::from_le_bytes(array(bytes, 16));
-        if let Some(missing) = missing(features) {
+        if let Some(unsupported_feature_names) = unsupported_feature_names(features) {
             return Err(OpenError::Feature(missing));
         }
         let parent = array(bytes, 40);
@@ -95,7 +95,7 @@ impl Header {
 }
 
 /// Returns the names of the features that this program does not support.
-fn missing(features: u64) -> Option<String> {
+fn unsupported_feature_names(features: u64) -> Option<String> {
     match features & !FEATURES {
         0 => None,
         FEATURE_LZ4 => Some("pages compressed with LZ4 (the crate's feature \"lz4\")".to_owned()),
@@ -117,7 +117,7 @@ impl Trailer {
         bytes[..8].copy_from_slice(&self.index.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.runs.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.sections.to_le_bytes());
-        let id = id_of(header, index, &bytes);
+        let id = compute_snapshot_id(header, index, &bytes);
         bytes[COVERED..40].copy_from_slice(&id.0);
         bytes[40..].copy_from_slice(&END_MAGIC);
         bytes
@@ -142,7 +142,11 @@ pub(crate) fn stated_id(trailer: &[u8; TRAILER]) -> SnapshotId {
 
 /// Computes the id of a file. It also covers sections and pages, as their checksums are in the
 /// index.
-pub(crate) fn id_of(header: &[u8; HEADER], index: &[u8], trailer: &[u8; TRAILER]) -> SnapshotId {
+pub(crate) fn compute_snapshot_id(
+    header: &[u8; HEADER],
+    index: &[u8],
+    trailer: &[u8; TRAILER],
+) -> SnapshotId {
     let mut hash = XxHash3_128::new();
     hash.write(header);
     hash.write(index);
@@ -170,7 +174,7 @@ pub fn seal(file: &mut [u8]) {
     let index = usize::try_from(u64::from_le_bytes(array(trailer, 0))).ok();
     let index = index.and_then(|index| rest.get(index.checked_sub(HEADER)?..));
     if let Some(index) = index {
-        let id = id_of(header, index, trailer);
+        let id = compute_snapshot_id(header, index, trailer);
         trailer[COVERED..40].copy_from_slice(&id.0);
     }
 }

@@ -141,7 +141,7 @@ impl<S: ReadAt> Memory<S> {
     fn locate(&self, page: u64) -> Option<PageLocation> {
         let mut end = u64::MAX;
         for (level, snapshot) in self.snapshots.iter().enumerate() {
-            let run = *snapshot.run_of(page)?;
+            let run = *snapshot.run_containing_page(page)?;
             end = end.min(run.end());
             if run.pages != Pages::Parent {
                 return Some(PageLocation { level, run, end });

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use twox_hash::XxHash3_64;
 
 use crate::error::{OpenError, ReadError, RefusedSection};
-use crate::format::{HEADER, Header, SnapshotId, TRAILER, Trailer, id_of, stated_id};
+use crate::format::{HEADER, Header, SnapshotId, TRAILER, Trailer, compute_snapshot_id, stated_id};
 use crate::run::{Pages, Run};
 use crate::section::{SECTIONS_MAX, StoredSection};
 use crate::source::ReadAt;
@@ -83,7 +83,7 @@ impl<S: ReadAt> Snapshot<S> {
         let fits = usize::try_from(length).ok().filter(|&fits| fits <= limit);
         let mut index = vec![0; fits.ok_or(OpenError::TooLarge { length, limit })?];
         source.read_at(trailer.index, &mut index)?;
-        let id = id_of(&header_bytes, &index, &trailer_bytes);
+        let id = compute_snapshot_id(&header_bytes, &index, &trailer_bytes);
         if id != stated_id(&trailer_bytes) {
             return Err(OpenError::Damaged("index"));
         }
@@ -204,7 +204,7 @@ impl<S: ReadAt> Snapshot<S> {
     }
 
     /// Returns the run that contains a page.
-    pub(crate) fn run_of(&self, page: u64) -> Option<&Run> {
+    pub(crate) fn run_containing_page(&self, page: u64) -> Option<&Run> {
         let after = self.runs.partition_point(|run| run.first <= page);
         let run = self.runs.get(after.checked_sub(1)?)?;
         (page < run.end()).then_some(run)
@@ -215,7 +215,7 @@ impl<S: ReadAt> Snapshot<S> {
     pub fn covers(&self, first: u64, end: u64) -> bool {
         let mut at = first;
         while at < end {
-            match self.run_of(at) {
+            match self.run_containing_page(at) {
                 Some(run) => at = run.end(),
                 None => return false,
             }

@@ -8,7 +8,7 @@ use vm_snapshot::{
     Fill, Limits, Memory, PAGE, PARENTS_MAX, ParentError, Section, Snapshot, SnapshotId, Writer,
 };
 
-use crate::common::{CONFIGURATION, length, page};
+use crate::common::{CONFIGURATION, page, pages_to_bytes};
 
 const PAGES: u64 = 24;
 
@@ -48,14 +48,14 @@ proptest! {
     #[test]
     fn each_chained_snapshot_restores_its_memory(steps in steps(), reads in prop::collection::vec((0..PAGES, 1..PAGES), 8)) {
         let mut files = Files::new();
-        let mut model = vec![0; length(PAGES)];
+        let mut model = vec![0; pages_to_bytes(PAGES)];
         let mut times = Vec::new();
         let mut parent = None;
         for step in steps {
             let bytes = |value| if value == 0 { [0; PAGE] } else { page(value) };
             let pages: Vec<_> = step.into_iter().map(|(number, value)| (number, bytes(value))).collect();
             for (number, bytes) in &pages {
-                model[length(*number)..][..PAGE].copy_from_slice(bytes);
+                model[pages_to_bytes(*number)..][..PAGE].copy_from_slice(bytes);
             }
             let (id, file) = save(parent, &pages);
             files.insert(id, file);
@@ -67,16 +67,16 @@ proptest! {
             let mut memory = Memory::open(snapshot, find(&files)).unwrap();
             for &(first, count) in &reads {
                 let count = count.min(PAGES - first);
-                let mut read = vec![1; length(count)];
+                let mut read = vec![1; pages_to_bytes(count)];
                 memory.read(first, &mut read).unwrap();
-                prop_assert!(read == model[length(first)..][..read.len()]);
+                prop_assert!(read == model[pages_to_bytes(first)..][..read.len()]);
             }
             // Skipped pages are zero, and the others are complete.
             let mut restored = vec![0; model.len()];
             let mut at = 0;
             while let Some(pages) = memory.next_data(at) {
                 prop_assert!(pages.start >= at && pages.end > pages.start);
-                let bytes = &mut restored[length(pages.start)..length(pages.end)];
+                let bytes = &mut restored[pages_to_bytes(pages.start)..pages_to_bytes(pages.end)];
                 memory.read(pages.start, bytes).unwrap();
                 at = pages.end;
             }

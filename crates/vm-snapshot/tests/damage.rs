@@ -2,11 +2,11 @@
 
 use vm_snapshot::{OpenError, Snapshot};
 
-use crate::common::{contents, small};
+use crate::common::{contents, small_snapshot};
 
 #[test]
 fn truncated_file_is_rejected() {
-    let file = small();
+    let file = small_snapshot();
     for length in 0..file.len() {
         let error = Snapshot::open(&file[..length]).unwrap_err();
         match error {
@@ -19,7 +19,7 @@ fn truncated_file_is_rejected() {
 
 #[test]
 fn corruption_is_detected_or_harmless() {
-    let mut file = small();
+    let mut file = small_snapshot();
     let sound = contents(&file).unwrap();
     let mut unnoticed = 0;
     for at in 0..file.len() {
@@ -37,7 +37,7 @@ fn corruption_is_detected_or_harmless() {
 
 #[test]
 fn trailing_bytes_are_rejected() {
-    let mut file = small();
+    let mut file = small_snapshot();
     file.push(0);
     assert!(matches!(
         Snapshot::open(&file[..]),
@@ -48,7 +48,7 @@ fn trailing_bytes_are_rejected() {
 #[test]
 fn unknown_versions_and_features_are_reported() {
     let open = |at: usize, value: u8| {
-        let mut file = small();
+        let mut file = small_snapshot();
         file[at] = value;
         vm_snapshot::seal(&mut file);
         Snapshot::open(&file[..])

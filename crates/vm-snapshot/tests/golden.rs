@@ -12,7 +12,7 @@ use crate::common::{CONFIGURATION, page};
 const WHOLE: &[u8] = include_bytes!("data/v1.snapshot");
 const CHILD: &[u8] = include_bytes!("data/v1-child.snapshot");
 
-fn make() -> (Vec<u8>, Vec<u8>) {
+fn write_golden_snapshots() -> (Vec<u8>, Vec<u8>) {
     let mut writer = Writer::new(Vec::new(), CONFIGURATION, None).unwrap();
     let cpu = Section::new("cpu", 2).readable_since(1);
     writer.section(cpu.clone(), b"first").unwrap();
@@ -37,7 +37,7 @@ fn make() -> (Vec<u8>, Vec<u8>) {
 /// This test may be changed together with the writer.
 #[test]
 fn writer_output_matches_golden_files() {
-    let (whole, child) = make();
+    let (whole, child) = write_golden_snapshots();
     assert!(whole == WHOLE && child == CHILD);
 }
 
@@ -52,7 +52,7 @@ fn files_of_the_first_release_open() {
     assert_eq!(snapshot.section("cpu", 1).unwrap(), b"second");
     assert_eq!(snapshot.section("notes", 0).unwrap(), b"");
     let expected = [page(16), [0; PAGE], page(18)];
-    assert_eq!(middle(snapshot), expected.concat());
+    assert_eq!(read_middle_pages(snapshot), expected.concat());
 }
 
 #[test]
@@ -61,11 +61,11 @@ fn incremental_snapshots_of_the_first_release_open() {
     assert_eq!(snapshot.parent(), Some(Snapshot::open(WHOLE).unwrap().id()));
     assert_eq!(snapshot.section("cpu", 0).unwrap(), b"later");
     let expected = [page(16), page(17), [0; PAGE]];
-    assert_eq!(middle(snapshot), expected.concat());
+    assert_eq!(read_middle_pages(snapshot), expected.concat());
 }
 
 /// Three pages of 32; the others are zero.
-fn middle(snapshot: Snapshot<&[u8]>) -> Vec<u8> {
+fn read_middle_pages(snapshot: Snapshot<&[u8]>) -> Vec<u8> {
     let find = |_: SnapshotId| -> io::Result<&[u8]> { Ok(WHOLE) };
     let mut memory = Memory::open(snapshot, find).unwrap();
     let mut bytes = vec![1; 32 * PAGE];

@@ -3,11 +3,11 @@
 use proptest::prelude::*;
 use vm_snapshot::{OpenError, Snapshot, seal};
 
-use crate::common::{contents, small};
+use crate::common::{contents, small_snapshot};
 
 /// Opens the small machine with `value` at `before_end` bytes before its end.
-fn forged(before_end: usize, value: &[u8]) -> OpenError {
-    let mut file = small();
+fn open_forged_snapshot(before_end: usize, value: &[u8]) -> OpenError {
+    let mut file = small_snapshot();
     let at = file.len() - before_end;
     file[at..at + value.len()].copy_from_slice(value);
     seal(&mut file);
@@ -40,7 +40,7 @@ fn out_of_range_values_are_reported() {
         (LAST_RUN + 8, 1, "pages are left to no parent"),
     ];
     for (before_end, value, expected) in cases {
-        let error = forged(before_end, &value.to_le_bytes()).to_string();
+        let error = open_forged_snapshot(before_end, &value.to_le_bytes()).to_string();
         assert!(error.ends_with(expected), "{before_end}: {error}");
     }
 }
@@ -52,7 +52,7 @@ proptest! {
     /// than the file's size.
     #[test]
     fn forged_indexes_are_handled_safely(changes in prop::collection::vec((1_usize..300, any::<u8>()), 1..8)) {
-        let mut file = small();
+        let mut file = small_snapshot();
         for (before_end, value) in changes {
             let at = file.len() - before_end;
             file[at] = value;

@@ -2,11 +2,11 @@
 
 use vm_snapshot::{Limits, OpenError, ReadError, RefusedSection, Section, Snapshot, Writer};
 
-use crate::common::small;
+use crate::common::small_snapshot;
 
 #[test]
 fn sections_are_read_by_name_and_number() {
-    let file = small();
+    let file = small_snapshot();
     let snapshot = Snapshot::open(&file[..]).unwrap();
     assert_eq!(snapshot.section("cpu", 1).unwrap(), b"registers");
     assert_eq!(snapshot.section("notes", 0).unwrap(), "größer".as_bytes());
@@ -21,7 +21,7 @@ fn sections_are_read_by_name_and_number() {
 
 #[test]
 fn unknown_sections_fail_if_required_and_are_listed_if_optional() {
-    let file = small();
+    let file = small_snapshot();
     let snapshot = Snapshot::open(&file[..]).unwrap();
     let left_out = snapshot.accept(&[("cpu", 2)]).unwrap();
     let names: Vec<_> = left_out

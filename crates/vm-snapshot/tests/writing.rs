@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use vm_snapshot::{Fill, Memory, PAGE, Pages, Section, Snapshot, WriteError, Writer};
 
-use crate::common::{CONFIGURATION, orphan, page};
+use crate::common::{CONFIGURATION, no_parent_snapshot, page};
 
 fn writer() -> Writer<Vec<u8>> {
     Writer::new(Vec::new(), CONFIGURATION, None).unwrap()
@@ -44,7 +44,7 @@ fn page_runs_are_split_at_2_mib() {
     let snapshot = Snapshot::open(&file[..]).unwrap();
     let ranges: Vec<_> = snapshot.runs().iter().map(|run| run.range()).collect();
     assert_eq!(ranges, [7..519, 519..1031, 1031..1032]);
-    let mut memory = Memory::open(snapshot, orphan).unwrap();
+    let mut memory = Memory::open(snapshot, no_parent_snapshot).unwrap();
     assert_eq!(memory.next_data(0), Some(7..519));
     assert_eq!(memory.next_data(600), Some(600..1031));
     assert_eq!(memory.next_data(1032), None);
@@ -124,7 +124,7 @@ fn files_are_read_in_place() {
     writer.finish().unwrap();
     let snapshot: Snapshot<File> = Snapshot::open(file).unwrap();
     assert_eq!(snapshot.section("cpu", 0).unwrap(), b"registers");
-    let mut memory = Memory::open(snapshot, orphan).unwrap();
+    let mut memory = Memory::open(snapshot, no_parent_snapshot).unwrap();
     let mut read = [0; PAGE];
     memory.read(1, &mut read).unwrap();
     assert_eq!(read, page(1));
@@ -147,7 +147,7 @@ fn compressed_pages_round_trip() {
     let snapshot = Snapshot::open(&file[..]).unwrap();
     assert!(matches!(snapshot.runs()[0].pages, Pages::Lz4 { .. }));
     let mut read = vec![1; 4 * PAGE];
-    let mut from_file = Memory::open(snapshot, orphan).unwrap();
+    let mut from_file = Memory::open(snapshot, no_parent_snapshot).unwrap();
     from_file.read(0, &mut read).unwrap();
     assert_eq!(read, [&memory[..], &noise].concat());
 }

@@ -5,7 +5,7 @@ use std::io;
 
 use libc::{BPF_ABS, BPF_ALU, BPF_AND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, sock_filter};
 
-use crate::checked;
+use crate::check_libc_result;
 
 /// Compares the masked bits of one word of `seccomp_data`.
 #[derive(Clone, Copy, Debug)]
@@ -31,15 +31,15 @@ pub fn equal(argument: u32, value: i32) -> Condition {
 
 /// Tests all 64 bits of an argument: first the lower half, then the upper.
 pub fn equal64(argument: u32, value: u64) -> [Condition; 2] {
-    halves(16 + 8 * argument, value)
+    u64_equals_conditions(16 + 8 * argument, value)
 }
 
 /// Tests the address that follows the system call instruction.
 pub fn called_from(address: u64) -> [Condition; 2] {
-    halves(8, address)
+    u64_equals_conditions(8, address)
 }
 
-fn halves(offset: u32, value: u64) -> [Condition; 2] {
+fn u64_equals_conditions(offset: u32, value: u64) -> [Condition; 2] {
     [0, 1].map(|half| Condition {
         offset: offset + 4 * half,
         mask: u32::MAX,
@@ -119,7 +119,9 @@ impl Filter {
         let install = || {
             let mode = libc::SECCOMP_SET_MODE_FILTER;
             // SAFETY: the kernel copies the program.
-            checked(unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) })
+            check_libc_result(unsafe {
+                libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program)
+            })
         };
         match install() {
             Err(error) if error.raw_os_error() == Some(libc::EACCES) => {

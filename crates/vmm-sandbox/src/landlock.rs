@@ -8,7 +8,7 @@ use std::{io, mem};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::{checked, signals};
+use crate::{check_libc_result, signals};
 
 const WRITE_FILE: u64 = 1 << 1;
 const READ_FILE: u64 = 1 << 2;
@@ -91,7 +91,7 @@ impl Landlock {
         // SAFETY: this query accesses no memory.
         let version =
             unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, 0_u64, 0_u64, VERSION) };
-        checked(version).map_or(Self::NONE, Self)
+        check_libc_result(version).map_or(Self::NONE, Self)
     }
 
     pub(crate) fn restrict(self, paths: &[(PathBuf, Access)], all_threads: bool) -> io::Result<()> {
@@ -104,7 +104,7 @@ impl Landlock {
         let handled = (REFER - 1) | since(Self::RENAMES, REFER) | since(Self::TRUNCATION, TRUNCATE);
         let attributes = [handled, 0, since(Self::SIGNALS, SCOPE_SIGNAL)];
         // SAFETY: the kernel reads the given size.
-        let ruleset = checked(unsafe {
+        let ruleset = check_libc_result(unsafe {
             libc::syscall(
                 libc::SYS_landlock_create_ruleset,
                 &raw const attributes,
@@ -143,7 +143,7 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
     };
     let rule = PathBeneath(rights, file.as_raw_fd());
     // SAFETY: the kernel reads a rule of this type.
-    let added = checked(unsafe {
+    let added = check_libc_result(unsafe {
         libc::syscall(
             libc::SYS_landlock_add_rule,
             ruleset.as_raw_fd(),
@@ -171,5 +171,6 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
 /// Applies the ruleset to the calling thread. This is async-signal-safe.
 pub(crate) fn restrict_self(ruleset: RawFd, flags: u32) -> io::Result<()> {
     // SAFETY: the call accesses no memory.
-    checked(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset, flags) }).map(drop)
+    check_libc_result(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset, flags) })
+        .map(drop)
 }

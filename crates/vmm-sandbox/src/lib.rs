@@ -118,6 +118,6 @@ impl Sandbox {
 }
 
 /// Converts the result of a libc function.
-fn checked(result: impl Into<c_long>) -> io::Result<u64> {
+fn check_libc_result(result: impl Into<c_long>) -> io::Result<u64> {
     u64::try_from(result.into()).map_err(|_| io::Error::last_os_error())
 }

@@ -10,7 +10,7 @@ use std::{fs, io, mem, process, ptr, thread};
 
 use rustix::thread::{gettid, set_no_new_privs};
 
-use crate::{checked, landlock};
+use crate::{check_libc_result, landlock};
 
 type Handler = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
 
@@ -62,7 +62,7 @@ fn threads() -> io::Result<BTreeSet<i32>> {
 /// Returns whether the thread exists.
 fn signal_thread(id: i32, signal: c_int) -> io::Result<bool> {
     // SAFETY: the call accesses no memory.
-    match checked(unsafe { libc::syscall(libc::SYS_tgkill, process::id(), id, signal) }) {
+    match check_libc_result(unsafe { libc::syscall(libc::SYS_tgkill, process::id(), id, signal) }) {
         Err(error) if error.raw_os_error() == Some(libc::ESRCH) => Ok(false),
         result => result.map(|_| true),
     }
@@ -91,5 +91,6 @@ fn set_handler(signal: c_int, handler: Handler) -> io::Result<()> {
     action.sa_sigaction = handler as usize;
     action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART;
     // SAFETY: both handlers of this module are async-signal-safe.
-    checked(unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) }).map(drop)
+    check_libc_result(unsafe { libc::sigaction(signal, &raw const action, ptr::null_mut()) })
+        .map(drop)
 }

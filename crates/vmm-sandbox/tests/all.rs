@@ -15,7 +15,7 @@ const VERSION: &str = "VMM_SANDBOX_TEST_LANDLOCK";
 const PASSED: i32 = 42;
 
 #[test]
-fn all_threads_get_only_the_allowed_access() {
+fn sandbox_restricts_every_thread_to_the_allowed_access() {
     if let Ok(version) = env::var(VERSION) {
         try_access(Landlock::new(version.parse().unwrap()));
     }

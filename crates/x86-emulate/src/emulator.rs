@@ -74,7 +74,7 @@ impl Emulator {
         Err(match (incomplete, accesses.failed) {
             (Incomplete::Refused { writes }, Some((address, error))) => {
                 // Hardware reports a fault on a read-modify-write operand as a write fault.
-                refused(address, error, if writes { WRITE } else { 0 })
+                convert_memory_error(address, error, if writes { WRITE } else { 0 })
             }
             (Incomplete::Truncated, _) => return Ok(None),
             (Incomplete::Raises(exception), _) => Error::Exception(Exception {
@@ -103,7 +103,7 @@ impl Emulator {
             let end = LENGTH_MAX.min(len + in_page(at));
             memory
                 .fetch(at, &mut bytes[len..end])
-                .map_err(|error| refused(at, error, 0))?;
+                .map_err(|error| convert_memory_error(at, error, 0))?;
             len = end;
             if let Some(progress) = self.execute_bytes(state, &bytes[..len], memory)? {
                 return Ok(progress);
@@ -114,7 +114,7 @@ impl Emulator {
     }
 }
 
-fn refused<E>(address: u64, error: MemoryError<E>, more: u32) -> Error<E> {
+fn convert_memory_error<E>(address: u64, error: MemoryError<E>, more: u32) -> Error<E> {
     match error {
         MemoryError::PageFault {
             address,

@@ -15,7 +15,7 @@ fn fault(vector: Vector, error_code: u32, address: Option<u64>) -> Error<Broken>
 }
 
 /// Executes an instruction that must fail, and change nothing.
-fn failure(values: &[(usize, u64)], bytes: &[u8]) -> Error<Broken> {
+fn execute_expecting_error(values: &[(usize, u64)], bytes: &[u8]) -> Error<Broken> {
     let (mut memory, mut state) = (TwoPages::new(), state(values));
     let before = state.clone();
     let error = execute(&mut state, bytes, &mut memory).expect_err("it cannot be executed");
@@ -26,16 +26,16 @@ fn failure(values: &[(usize, u64)], bytes: &[u8]) -> Error<Broken> {
 
 #[test]
 fn page_faults_are_reported_to_guest() {
-    let load = failure(&[(RBX, 0x5008)], b"\x8b\x03");
+    let load = execute_expecting_error(&[(RBX, 0x5008)], b"\x8b\x03");
     assert_eq!(load, fault(Vector::PageFault, 0, Some(0x5008)));
-    let store = failure(&[(RBX, 0x5008)], b"\x89\x03");
+    let store = execute_expecting_error(&[(RBX, 0x5008)], b"\x89\x03");
     assert_eq!(store, fault(Vector::PageFault, 2, Some(0x5008)));
 }
 
 #[test]
 fn an_operand_that_will_be_written_faults_as_a_write() {
     // add [rbx], eax reads first.
-    let error = failure(&[(RBX, 0x5008)], b"\x01\x03");
+    let error = execute_expecting_error(&[(RBX, 0x5008)], b"\x01\x03");
     assert_eq!(error, fault(Vector::PageFault, 2, Some(0x5008)));
 }
 
@@ -49,15 +49,15 @@ fn fxrstor_faults_on_the_part_of_its_operand_that_it_ignores() {
 
 #[test]
 fn non_canonical_addresses_raise_gp() {
-    let error = failure(&[(RBX, 1 << 47)], b"\x8b\x03");
+    let error = execute_expecting_error(&[(RBX, 1 << 47)], b"\x8b\x03");
     assert_eq!(error, fault(Vector::GeneralProtection, 0, None));
-    let error = failure(&[(RSP, 1 << 47)], b"\x8b\x04\x24"); // mov eax, [rsp]
+    let error = execute_expecting_error(&[(RSP, 1 << 47)], b"\x8b\x04\x24"); // mov eax, [rsp]
     assert_eq!(error, fault(Vector::StackFault, 0, None));
 }
 
 #[test]
 fn vmm_error_is_propagated() {
-    let error = failure(&[(RBX, BROKEN)], b"\x8b\x03");
+    let error = execute_expecting_error(&[(RBX, BROKEN)], b"\x8b\x03");
     let expected = Error::Memory {
         address: BROKEN,
         source: Broken,
@@ -78,7 +78,7 @@ fn instructions_that_need_more_state_are_not_supported() {
     ];
     for code in codes {
         assert_eq!(
-            failure(&[(RAX, 0x1000)], code),
+            execute_expecting_error(&[(RAX, 0x1000)], code),
             Error::Unsupported,
             "{code:x?}"
         );
@@ -92,8 +92,8 @@ fn invalid_code_raises_an_exception() {
         error_code: None,
         address: None,
     });
-    assert_eq!(failure(&[], b"\x0f\x0b"), expected); // ud2
-    let too_long = failure(&[], &[0x66; 16]);
+    assert_eq!(execute_expecting_error(&[], b"\x0f\x0b"), expected); // ud2
+    let too_long = execute_expecting_error(&[], &[0x66; 16]);
     assert_eq!(too_long, fault(Vector::GeneralProtection, 0, None));
 }
 

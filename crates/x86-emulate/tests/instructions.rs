@@ -9,7 +9,7 @@ const SF: u64 = 1 << 7;
 
 #[test]
 fn or_instruction_sets_flags() {
-    let mut memory = TwoPages::with(0x1010, &[0x80]);
+    let mut memory = TwoPages::with_bytes_at(0x1010, &[0x80]);
     // or [rbx], al
     let after = registers(&[(RAX, 1), (RBX, 0x1010)], b"\x08\x03", &mut memory);
     assert_eq!(memory.word(0x1010), 0x81);
@@ -18,7 +18,7 @@ fn or_instruction_sets_flags() {
 
 #[test]
 fn an_immediate_is_extended_to_the_operand() {
-    let mut memory = TwoPages::with(0x1010, &[0x55; 8]);
+    let mut memory = TwoPages::with_bytes_at(0x1010, &[0x55; 8]);
     // mov qword ptr [rbx], -2
     registers(
         &[(RBX, 0x1010)],
@@ -30,7 +30,7 @@ fn an_immediate_is_extended_to_the_operand() {
 
 #[test]
 fn rip_relative_operand_is_relative_to_next_instruction() {
-    let mut memory = TwoPages::with(0x2816, &[0x34, 0x12]);
+    let mut memory = TwoPages::with_bytes_at(0x2816, &[0x34, 0x12]);
     // mov eax, [rip + 0x10]
     let after = registers(&[], b"\x8b\x05\x10\x00\x00\x00", &mut memory);
     assert_eq!(after.gpr[RAX], 0x1234);
@@ -48,7 +48,7 @@ fn rex_prefix_selects_spl_and_bpl() {
 
 #[test]
 fn operands_may_cross_pages() {
-    let mut memory = TwoPages::with(0x1ffd, &[1, 2, 3, 4, 5, 6, 7, 8]);
+    let mut memory = TwoPages::with_bytes_at(0x1ffd, &[1, 2, 3, 4, 5, 6, 7, 8]);
     // xchg [rbx], rax
     let after = registers(
         &[(RAX, u64::MAX), (RBX, 0x1ffd)],
@@ -64,7 +64,7 @@ fn missing_bytes_are_fetched() {
     // mov rax, 0x1122334455667788 at 0x1ffa lies on two pages.
     let code = b"\x48\xb8\x88\x77\x66\x55\x44\x33\x22\x11";
     for given in 0..=code.len() {
-        let mut memory = TwoPages::with(0x1ffa, code);
+        let mut memory = TwoPages::with_bytes_at(0x1ffa, code);
         let mut state = state(&[]);
         state.registers.rip = 0x1ffa;
         let done = execute(&mut state, &code[..given], &mut memory);
@@ -86,7 +86,7 @@ fn real_mode_applies_segment_bases_to_code_and_data() {
     segments[3] = Segment::real(0x101);
     let mut state = State::new(registers, segments, 0, 0);
     // mov ax, [0x20], with no instruction bytes supplied
-    let mut memory = TwoPages::with(0x2010, b"\xa1\x20\x00");
+    let mut memory = TwoPages::with_bytes_at(0x2010, b"\xa1\x20\x00");
     memory.0[0x30..0x32].copy_from_slice(&[0xcd, 0xab]);
     assert_eq!(
         execute(&mut state, &[], &mut memory),

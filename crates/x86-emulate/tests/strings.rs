@@ -13,7 +13,7 @@ fn stos_advances_its_pointer() {
 
 #[test]
 fn address_size_prefix_truncates_pointers() {
-    let mut memory = TwoPages::with(0x1010, &[9]);
+    let mut memory = TwoPages::with_bytes_at(0x1010, &[9]);
     let high = 7 << 32;
     // movsb with 32-bit addresses
     let values = [(RSI, high | 0x1010), (RDI, high | 0x1020)];
@@ -23,8 +23,8 @@ fn address_size_prefix_truncates_pointers() {
 }
 
 #[test]
-fn repeated_copies_complete() {
-    let mut memory = TwoPages::with(0x1ff0, &[3; 32]);
+fn rep_movsq_copies_all_elements_and_advances_pointers() {
+    let mut memory = TwoPages::with_bytes_at(0x1ff0, &[3; 32]);
     let values = [(RCX, 4), (RSI, 0x1ff0), (RDI, 0x2100)];
     let after = registers(&values, b"\xf3\x48\xa5", &mut memory); // rep movsq
     assert_eq!(memory.word(0x2118), 0x0303_0303_0303_0303);
@@ -41,7 +41,7 @@ fn rep_with_zero_count_does_nothing() {
 }
 
 #[test]
-fn large_rep_count_yields() {
+fn rep_with_large_count_returns_to_caller_before_completing() {
     let mut memory = TwoPages::new();
     let mut emulator = Emulator::new().unwrap();
     let mut state = state(&[(RAX, 0xee), (RCX, 5000), (RDI, 0x1000)]);

@@ -29,12 +29,16 @@ impl Assembler {
     }
 
     /// Adds an instruction without operands.
-    pub(super) fn plain(&mut self, code: Code) -> Result<(), IcedError> {
+    pub(super) fn add_without_operands(&mut self, code: Code) -> Result<(), IcedError> {
         self.add(&Instruction::with(code))
     }
 
     /// Adds an instruction whose only operand is in memory.
-    pub(super) fn at(&mut self, code: Code, place: MemoryLocation) -> Result<(), IcedError> {
+    pub(super) fn add_with_memory_operand(
+        &mut self,
+        code: Code,
+        place: MemoryLocation,
+    ) -> Result<(), IcedError> {
         self.add(&Instruction::with1(code, MemoryOperand::from(place))?)
     }
 
@@ -65,14 +69,18 @@ impl Assembler {
     }
 
     /// Adds an `and` of a word in memory with a sign-extended mask.
-    pub(super) fn and(&mut self, place: MemoryLocation, mask: i32) -> Result<(), IcedError> {
+    pub(super) fn and_memory_with_mask(
+        &mut self,
+        place: MemoryLocation,
+        mask: i32,
+    ) -> Result<(), IcedError> {
         let place = MemoryOperand::from(place);
         self.add(&Instruction::with2(Code::And_rm64_imm32, place, mask)?)
     }
 
     /// Returns the code, which ends with a return to its caller.
     pub(super) fn finish(mut self) -> Result<Vec<u8>, IcedError> {
-        self.plain(Code::Retnq)?;
+        self.add_without_operands(Code::Retnq)?;
         Ok(self.0.take_buffer())
     }
 }

@@ -74,15 +74,15 @@ enum Violation {
 }
 
 impl Violation {
-    fn unless(self, holds: bool) -> Result<(), Self> {
+    fn fail_unless(self, holds: bool) -> Result<(), Self> {
         if holds { Ok(()) } else { Err(self) }
     }
 }
 
 impl NativeUnit {
     /// Checks `code` and makes it executable; `None` if it is rejected.
-    pub(super) fn place<C: Convention>(&mut self, code: &[u8]) -> Option<Stub<C>> {
-        if let Err(violation) = check::<C>(code, &mut self.factory) {
+    pub(super) fn check_and_install_stub<C: Convention>(&mut self, code: &[u8]) -> Option<Stub<C>> {
+        if let Err(violation) = validate_stub_code::<C>(code, &mut self.factory) {
             self.rejected += 1;
             // Log only when the count is a power of two, so that a guest cannot flood the host's
             // log with rejections.
@@ -107,7 +107,7 @@ impl NativeUnit {
     }
 }
 
-fn check<C: Convention>(
+fn validate_stub_code<C: Convention>(
     code: &[u8],
     factory: &mut InstructionInfoFactory,
 ) -> Result<(), Violation> {
@@ -119,7 +119,7 @@ fn check<C: Convention>(
         host.write_registers(&i, factory.info(&i))?;
     }
     let is_changed = [host.mxcsr, host.fcw].contains(&ControlWord::Changed);
-    Violation::HostState.unless(!is_changed && !host.uses_x87 && !host.has_pushed)
+    Violation::HostState.fail_unless(!is_changed && !host.uses_x87 && !host.has_pushed)
 }
 
 /// The target of a memory operand.
@@ -179,7 +179,7 @@ impl HostState {
             Mnemonic::Bt | Mnemonic::Bts | Mnemonic::Btr | Mnemonic::Btc
         );
         Violation::Memory
-            .unless(is_plain && !has_bit_offset && self.written >> base.number() & 1 == 0)?;
+            .fail_unless(is_plain && !has_bit_offset && self.written >> base.number() & 1 == 0)?;
         if base == Register::RDI {
             let field = FIELDS
                 .iter()
@@ -187,7 +187,7 @@ impl HostState {
             return field.map(|field| field.2).ok_or(Violation::Memory);
         }
         let is_inside = C::OFFSETS.iter().copied().any(is_at) && size == C::SIZE;
-        Violation::Memory.unless(C::POINTERS.contains(&base) && is_inside)?;
+        Violation::Memory.fail_unless(C::POINTERS.contains(&base) && is_inside)?;
         Ok(if size == FxArgs::SIZE {
             Operand::Image
         } else {
@@ -198,7 +198,7 @@ impl HostState {
     fn step(&mut self, i: &Instruction, operand: Operand) -> Result<(), Violation> {
         use ControlWord::{Changed, Saved, Unsaved};
         use std::mem::replace;
-        Violation::HostState.unless(match (i.code(), operand) {
+        Violation::HostState.fail_unless(match (i.code(), operand) {
             (Code::Stmxcsr_m32, Operand::HostMxcsr) => replace(&mut self.mxcsr, Saved) != Changed,
             (Code::Ldmxcsr_m32, Operand::HostMxcsr) => replace(&mut self.mxcsr, Saved) != Unsaved,
             (Code::Ldmxcsr_m32, Operand::Mxcsr) => replace(&mut self.mxcsr, Changed) != Unsaved,
@@ -241,7 +241,8 @@ impl HostState {
             if !register.is_gpr() || register == RSP && i.is_stack_instruction() {
                 continue;
             }
-            Violation::HostState.unless(register < R12 && !matches!(register, RBX | RBP | RSP))?;
+            Violation::HostState
+                .fail_unless(register < R12 && !matches!(register, RBX | RBP | RSP))?;
             if !matches!(used.access(), OpAccess::Read | OpAccess::CondRead) {
                 self.written |= 1 << register.number();
             }
@@ -255,8 +256,8 @@ mod tests {
     use super::*;
     use crate::{describe, stub};
 
-    fn verdict<C: Convention>(code: &[u8]) -> Result<(), Violation> {
-        check::<C>(code, &mut InstructionInfoFactory::new())
+    fn validation_result<C: Convention>(code: &[u8]) -> Result<(), Violation> {
+        validate_stub_code::<C>(code, &mut InstructionInfoFactory::new())
     }
 
     fn plan(guest: &[u8]) -> stub::Plan {
@@ -266,9 +267,9 @@ mod tests {
     }
 
     #[test]
-    fn inserted_instructions_are_rejected() {
+    fn stub_with_an_inserted_forbidden_instruction_is_rejected() {
         let addps = stub::xmm_stub(&plan(b"\x0f\x58\xc1")).unwrap();
-        assert_eq!(verdict::<XmmArgs>(&addps), Ok(()));
+        assert_eq!(validation_result::<XmmArgs>(&addps), Ok(()));
         for (inserted, expected) in [
             (&b"\x0f\x05"[..], Violation::Instruction),    // syscall
             (b"\xeb\x00", Violation::Instruction),         // jmp
@@ -286,21 +287,25 @@ mod tests {
             (b"\xd9\xe8", Violation::HostState),           // fld1
         ] {
             let code = [inserted, &addps].concat();
-            assert_eq!(verdict::<XmmArgs>(&code), Err(expected), "{inserted:x?}");
+            assert_eq!(
+                validation_result::<XmmArgs>(&code),
+                Err(expected),
+                "{inserted:x?}"
+            );
         }
     }
 
     #[test]
     fn x87_stub_is_rejected_with_a_wrong_convention_or_a_missing_restore() {
         let fcomi = stub::fx_stub(&plan(b"\xdb\xf1")).unwrap();
-        assert_eq!(verdict::<FxArgs>(&fcomi), Ok(()));
-        assert_eq!(verdict::<XmmArgs>(&fcomi), Err(Violation::Memory));
+        assert_eq!(validation_result::<FxArgs>(&fcomi), Ok(()));
+        assert_eq!(validation_result::<XmmArgs>(&fcomi), Err(Violation::Memory));
         let mut at = 0;
         for i in Decoder::new(64, &fcomi, DecoderOptions::NONE) {
             let without = [&fcomi[..at], &fcomi[at + i.len()..]].concat();
             let is_harmless = matches!(i.mnemonic(), Mnemonic::Fcomi | Mnemonic::Fxsave64);
             assert_eq!(
-                verdict::<FxArgs>(&without).is_ok(),
+                validation_result::<FxArgs>(&without).is_ok(),
                 is_harmless,
                 "{:?}",
                 i.code()

@@ -61,7 +61,7 @@ pub(super) fn move_operands(instruction: &Instruction) -> (Instruction, Operands
         }
         let register = instruction.op_register(op);
         if register.is_xmm() && !whole_state {
-            operands.xmm[xmm_count] = number(register);
+            operands.xmm[xmm_count] = register_number(register);
             moved.set_op_register(op, [Register::XMM1, Register::XMM2][xmm_count]);
             xmm_count += 1;
         } else if register.is_gpr() {
@@ -264,7 +264,7 @@ fn accumulator(register: Register) -> Register {
     }
 }
 
-pub(super) fn number(register: Register) -> u8 {
+pub(super) fn register_number(register: Register) -> u8 {
     u8::try_from(register.number()).expect("register numbers are below 32")
 }
 
@@ -392,7 +392,7 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    pub(super) fn of(moved: &Instruction) -> Self {
+    pub(super) fn from_instruction(moved: &Instruction) -> Self {
         let register = |op| {
             if op < moved.op_count() && moved.op_kind(op) == OpKind::Register {
                 moved.op_register(op)

@@ -21,7 +21,7 @@ impl FxFormat {
         Self { wide, xmm_count }
     }
 
-    pub(super) fn of(instruction: &Instruction) -> Self {
+    pub(super) fn from_instruction(instruction: &Instruction) -> Self {
         let wide = matches!(
             instruction.code(),
             Code::Fxsave64_m512byte | Code::Fxrstor64_m512byte
@@ -55,7 +55,7 @@ impl FxFormat {
     pub fn load_x87(self, state: &mut FxState, image: &[u8; 512]) {
         let word = |at: usize| u16::from_le_bytes([image[at], image[at + 1]]);
         let pointer = |at: usize| {
-            let all = u64::from_le_bytes(bytes(image, at));
+            let all = u64::from_le_bytes(read_array_at(image, at));
             match self {
                 Self { wide: true, .. } => all,
                 Self { xmm_count: 16, .. } => all & 0xffff_ffff,
@@ -67,19 +67,19 @@ impl FxFormat {
         state.set_ftw_abridged(image[FTW]);
         state.set_pointers(word(FOP), pointer(FIP), pointer(FDP));
         for i in 0..8 {
-            state.set_st(i, bytes(image, ST + 16 * i));
+            state.set_st(i, read_array_at(image, ST + 16 * i));
         }
     }
 
     /// Loads the XMM registers from an image.
     pub fn load_xmm(self, state: &mut FxState, image: &[u8; 512]) {
         for i in 0..self.xmm_count {
-            state.set_xmm(i, u128::from_le_bytes(bytes(image, XMM + 16 * i)));
+            state.set_xmm(i, u128::from_le_bytes(read_array_at(image, XMM + 16 * i)));
         }
     }
 }
 
-fn bytes<const N: usize>(image: &[u8; 512], at: usize) -> [u8; N] {
+fn read_array_at<const N: usize>(image: &[u8; 512], at: usize) -> [u8; N] {
     let mut bytes = [0; N];
     bytes.copy_from_slice(&image[at..at + N]);
     bytes

@@ -113,14 +113,14 @@ impl NativeUnit {
     ///
     /// [`NotNative`] if the interpreter must emulate the instruction itself, or raise #UD.
     pub fn prepare(&mut self, instruction: &Instruction) -> Result<NativeOp, NotNative> {
-        if let Some(soft) = Soft::of(instruction) {
+        if let Some(soft) = Soft::from_instruction(instruction) {
             return Ok(soft_op(soft, instruction));
         }
         if !describe::is_native(instruction) {
             return Err(NotNative::OtherFamily);
         }
         let (moved, operands) = describe::move_operands(instruction);
-        let shape = Shape::of(&moved);
+        let shape = Shape::from_instruction(&moved);
         if let Some(op) = self.prepared.get(&shape) {
             return Ok(with_operands(*op, operands));
         }
@@ -187,7 +187,7 @@ impl NativeUnit {
         if mxcsr {
             self.execute_simd(op, call, state, io)
         } else {
-            done(self.arena.call(call, io, state), op, io)
+            merge_flags_unless_stale(self.arena.call(call, io, state), op, io)
         }
     }
 
@@ -246,11 +246,11 @@ impl NativeUnit {
             vex: None,
             run: match d.fx {
                 Some(kind) => Run::Fx {
-                    stub: self.place(&code)?,
+                    stub: self.check_and_install_stub(&code)?,
                     kind,
                 },
                 None => Run::Xmm {
-                    stub: self.place(&code)?,
+                    stub: self.check_and_install_stub(&code)?,
                     first: 0,
                     second: 0,
                     mxcsr: d.plan.mxcsr,
@@ -283,7 +283,7 @@ fn soft_op(soft: Soft, instruction: &Instruction) -> NativeOp {
         gpr_out: (soft == Soft::FnstswAx).then_some(iced_x86::Register::AX),
         reads_flags: false,
         writes_flags: false,
-        waits: soft.waits(instruction),
+        waits: soft.is_waiting_instruction(instruction),
         features: instruction.cpuid_features(),
         second_out: None,
         vex: None,
@@ -305,7 +305,7 @@ fn with_operands(mut op: NativeOp, operands: Operands) -> NativeOp {
 }
 
 #[inline]
-fn done(ran: bool, op: &NativeOp, io: &mut NativeIo) -> NativeOutcome {
+fn merge_flags_unless_stale(ran: bool, op: &NativeOp, io: &mut NativeIo) -> NativeOutcome {
     if !ran {
         return NativeOutcome::Stale;
     }

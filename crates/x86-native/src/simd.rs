@@ -8,7 +8,7 @@ mod unmasked;
 use super::call::Call;
 use super::fx_state::{FxState, MXCSR_FLAGS};
 use super::io::{NativeIo, NativeOp, NativeOutcome};
-use super::{NativeUnit, done, merge_flags};
+use super::{NativeUnit, merge_flags, merge_flags_unless_stale};
 use crate::check::{FxArgs, Stub};
 
 impl NativeUnit {
@@ -25,7 +25,7 @@ impl NativeUnit {
         if mxcsr & MASKS == MASKS {
             let ran = self.arena.call(call, io, state);
             add_flags(state, io.mxcsr);
-            return done(ran, op, io);
+            return merge_flags_unless_stale(ran, op, io);
         }
         let before = state.clone();
         let Some(flags) = self.flags_when_unmasked(call, state, io) else {
@@ -52,7 +52,7 @@ impl NativeUnit {
             *state = before;
             return NativeOutcome::Stale;
         }
-        let flags = reported(state.mxcsr(), !(before.mxcsr() >> MASK_SHIFT));
+        let flags = reported_exception_flags(state.mxcsr(), !(before.mxcsr() >> MASK_SHIFT));
         state.adopt_host_image(before.fop(), before.fip(), before.fdp());
         let accepted = state.set_mxcsr(before.mxcsr());
         debug_assert!(accepted, "it was the state's own");
@@ -106,7 +106,7 @@ fn commit_or_raise(
 
 /// Returns the exception flags to report. An unmasked pre-computation exception aborts the
 /// instruction before rounding, and so hides the post-computation flags.
-fn reported(flags: u32, unmasked: u32) -> u32 {
+fn reported_exception_flags(flags: u32, unmasked: u32) -> u32 {
     if flags & unmasked & PRE_COMPUTATION == 0 {
         flags
     } else {

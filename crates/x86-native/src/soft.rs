@@ -7,7 +7,7 @@ use std::sync::atomic::{Ordering, fence};
 
 use iced_x86::{Code, CodeSize, Instruction, Mnemonic, OpKind};
 
-use super::describe::number;
+use super::describe::register_number;
 use super::fx_image::FxFormat;
 use super::fx_state::{FxState, MXCSR, X87_EXCEPTIONS};
 use super::io::{NativeClass, NativeIo, NativeMemory, NativeOutcome};
@@ -54,7 +54,7 @@ pub(super) struct Environment {
 }
 
 impl Environment {
-    fn of(instruction: &Instruction) -> Self {
+    fn from_instruction(instruction: &Instruction) -> Self {
         let wide = matches!(
             instruction.code(),
             Code::Fldenv_m28byte
@@ -102,7 +102,7 @@ impl Pointer {
 
 impl Soft {
     /// The operation of `instruction`; `None` if it is not a control instruction.
-    pub(super) fn of(instruction: &Instruction) -> Option<Self> {
+    pub(super) fn from_instruction(instruction: &Instruction) -> Option<Self> {
         Some(match instruction.code() {
             Code::Wait | Code::Fneni | Code::Fndisi | Code::Fnsetpm => Self::Nothing,
             Code::Fninit => Self::Fninit,
@@ -112,22 +112,22 @@ impl Soft {
             Code::Fnstsw_m2byte => Self::Fnstsw,
             Code::Fnstsw_AX => Self::FnstswAx,
             Code::Fldenv_m14byte | Code::Fldenv_m28byte => {
-                Self::Fldenv(Environment::of(instruction))
+                Self::Fldenv(Environment::from_instruction(instruction))
             }
             Code::Fnstenv_m14byte | Code::Fnstenv_m28byte => {
-                Self::Fnstenv(Environment::of(instruction))
+                Self::Fnstenv(Environment::from_instruction(instruction))
             }
             Code::Frstor_m94byte | Code::Frstor_m108byte => {
-                Self::Frstor(Environment::of(instruction))
+                Self::Frstor(Environment::from_instruction(instruction))
             }
             Code::Fnsave_m94byte | Code::Fnsave_m108byte => {
-                Self::Fnsave(Environment::of(instruction))
+                Self::Fnsave(Environment::from_instruction(instruction))
             }
             Code::Fxsave_m512byte | Code::Fxsave64_m512byte => {
-                Self::Fxsave(FxFormat::of(instruction))
+                Self::Fxsave(FxFormat::from_instruction(instruction))
             }
             Code::Fxrstor_m512byte | Code::Fxrstor64_m512byte => {
-                Self::Fxrstor(FxFormat::of(instruction))
+                Self::Fxrstor(FxFormat::from_instruction(instruction))
             }
             Code::Ldmxcsr_m32 => Self::Ldmxcsr,
             Code::Stmxcsr_m32 => Self::Stmxcsr,
@@ -145,7 +145,7 @@ impl Soft {
         })
     }
 
-    /// Like [`of`](Self::of), for a VEX-encoded instruction.
+    /// Like [`from_instruction`](Self::from_instruction), for a VEX-encoded instruction.
     pub(super) fn of_vex(instruction: &Instruction) -> Option<Self> {
         let count = if instruction.code_size() == CodeSize::Code64 {
             16
@@ -206,7 +206,7 @@ impl Soft {
         }
     }
 
-    pub(super) fn waits(self, instruction: &Instruction) -> bool {
+    pub(super) fn is_waiting_instruction(self, instruction: &Instruction) -> bool {
         match self {
             Self::Nothing => instruction.code() == Code::Wait,
             Self::Fldcw | Self::Fldenv(_) | Self::Frstor(_) | Self::Maskmovq(..) => true,
@@ -330,7 +330,7 @@ fn load_environment(state: &mut FxState, io: &NativeIo, environment: Environment
     state.set_top(state_top(fsw));
     state.set_fcw(fcw);
     state.set_fsw(fsw);
-    state.set_ftw_abridged(abridge(ftw));
+    state.set_ftw_abridged(abridge_tag_word(ftw));
     state.set_pointers(fop, kept(fip), kept(fdp));
 }
 
@@ -376,7 +376,7 @@ fn fxrstor(state: &mut FxState, io: &NativeIo, format: FxFormat) -> NativeOutcom
 }
 
 /// Converts the full tag word: bit `i` is set if register `i` is not empty.
-fn abridge(ftw: u16) -> u8 {
+fn abridge_tag_word(ftw: u16) -> u8 {
     (0..8)
         .filter(|i| ftw >> (2 * i) & 3 != 3)
         .fold(0, |valid, i| valid | 1 << i)
@@ -392,7 +392,7 @@ fn sign_bits(bytes: &[u8]) -> u16 {
 fn register_numbers(instruction: &Instruction) -> (u8, u8) {
     let mut registers = (0..instruction.op_count())
         .filter(|&op| instruction.op_kind(op) == OpKind::Register)
-        .map(|op| number(instruction.op_register(op)));
+        .map(|op| register_number(instruction.op_register(op)));
     (registers.next().unwrap_or(0), registers.next().unwrap_or(0))
 }
 

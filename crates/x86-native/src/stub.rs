@@ -42,18 +42,18 @@ pub(super) fn xmm_stub(plan: &Plan) -> Result<Vec<u8>, IcedError> {
     use Code::{Movups_xmm_xmmm128 as LOAD, Movups_xmmm128_xmm as STORE};
     let mut a = Assembler::new();
     if plan.xmm_count > 0 {
-        a.load(LOAD, Register::XMM1, at(Register::RSI))?;
+        a.load(LOAD, Register::XMM1, memory_at_register(Register::RSI))?;
     }
     if plan.xmm_count > 1 {
-        a.load(LOAD, Register::XMM2, at(Register::RDX))?;
+        a.load(LOAD, Register::XMM2, memory_at_register(Register::RDX))?;
     }
     if plan.implicit_xmm0 == Some(Access::Read) {
-        a.load(LOAD, Register::XMM0, at(Register::RCX))?;
+        a.load(LOAD, Register::XMM0, memory_at_register(Register::RCX))?;
     }
     load_gprs(&mut a, plan)?;
     let (guest, host) = (
-        field(offset_of!(NativeIo, mxcsr)),
-        field(offset_of!(NativeIo, host_mxcsr)),
+        native_io_field(offset_of!(NativeIo, mxcsr)),
+        native_io_field(offset_of!(NativeIo, host_mxcsr)),
     );
     if plan.mxcsr {
         swap_mxcsr(&mut a, host, guest)?;
@@ -65,35 +65,38 @@ pub(super) fn xmm_stub(plan: &Plan) -> Result<Vec<u8>, IcedError> {
     store_flags(&mut a, plan)?;
     store_gpr(&mut a, plan)?;
     if plan.implicit_xmm0 == Some(Access::Write) {
-        a.store(STORE, at(Register::RCX), Register::XMM0)?;
+        a.store(STORE, memory_at_register(Register::RCX), Register::XMM0)?;
     }
     if plan.writes_first {
-        a.store(STORE, at(Register::RSI), Register::XMM1)?;
+        a.store(STORE, memory_at_register(Register::RSI), Register::XMM1)?;
     }
     a.finish()
 }
 
 /// Assembles a stub that runs the instruction on the guest's whole x87, MMX and SSE state.
 pub(super) fn fx_stub(plan: &Plan) -> Result<Vec<u8>, IcedError> {
-    let host_fcw = field(offset_of!(NativeIo, host_fcw));
-    let host_mxcsr = field(offset_of!(NativeIo, host_mxcsr));
+    let host_fcw = native_io_field(offset_of!(NativeIo, host_fcw));
+    let host_mxcsr = native_io_field(offset_of!(NativeIo, host_mxcsr));
     let mut a = Assembler::new();
-    a.at(Code::Fnstcw_m2byte, host_fcw)?;
-    a.at(Code::Stmxcsr_m32, host_mxcsr)?;
+    a.add_with_memory_operand(Code::Fnstcw_m2byte, host_fcw)?;
+    a.add_with_memory_operand(Code::Stmxcsr_m32, host_mxcsr)?;
     load_gprs(&mut a, plan)?;
-    a.at(Code::Fxrstor64_m512byte, at(Register::RSI))?;
+    a.add_with_memory_operand(Code::Fxrstor64_m512byte, memory_at_register(Register::RSI))?;
     if plan.reads_flags || plan.writes_flags {
-        a.at(Code::Push_rm64, field(offset_of!(NativeIo, flags)))?;
-        a.plain(Code::Popfq)?;
+        a.add_with_memory_operand(
+            Code::Push_rm64,
+            native_io_field(offset_of!(NativeIo, flags)),
+        )?;
+        a.add_without_operands(Code::Popfq)?;
     }
     a.add(&plan.moved)?;
     store_flags(&mut a, plan)?;
-    a.at(Code::Fxsave64_m512byte, at(Register::RSI))?;
+    a.add_with_memory_operand(Code::Fxsave64_m512byte, memory_at_register(Register::RSI))?;
     store_gpr(&mut a, plan)?;
     // FNINIT first: it clears a pending exception, which FLDCW would otherwise raise on the host.
-    a.plain(Code::Fninit)?;
-    a.at(Code::Fldcw_m2byte, host_fcw)?;
-    a.at(Code::Ldmxcsr_m32, host_mxcsr)?;
+    a.add_without_operands(Code::Fninit)?;
+    a.add_with_memory_operand(Code::Fldcw_m2byte, host_fcw)?;
+    a.add_with_memory_operand(Code::Ldmxcsr_m32, host_mxcsr)?;
     a.finish()
 }
 
@@ -116,7 +119,7 @@ fn load_gprs(a: &mut Assembler, plan: &Plan) -> Result<(), IcedError> {
     let first = offset_of!(NativeIo, gpr);
     for (n, register) in [Register::RAX, Register::RDX].into_iter().enumerate() {
         if n < plan.gpr_in {
-            a.load(Code::Mov_r64_rm64, register, field(first + 8 * n))?;
+            a.load(Code::Mov_r64_rm64, register, native_io_field(first + 8 * n))?;
         }
     }
     Ok(())
@@ -128,14 +131,14 @@ fn store_gpr(a: &mut Assembler, plan: &Plan) -> Result<(), IcedError> {
         Some(_) => Register::RAX,
         None => return Ok(()),
     };
-    let out = field(offset_of!(NativeIo, gpr_out));
+    let out = native_io_field(offset_of!(NativeIo, gpr_out));
     a.store(Code::Mov_rm64_r64, out, register)
 }
 
 fn store_flags(a: &mut Assembler, plan: &Plan) -> Result<(), IcedError> {
     if plan.writes_flags {
-        a.plain(Code::Pushfq)?;
-        a.at(Code::Pop_rm64, field(offset_of!(NativeIo, flags)))?;
+        a.add_without_operands(Code::Pushfq)?;
+        a.add_with_memory_operand(Code::Pop_rm64, native_io_field(offset_of!(NativeIo, flags)))?;
     }
     Ok(())
 }
@@ -146,18 +149,18 @@ pub(super) fn swap_mxcsr(
     kept: MemoryLocation,
     taken: MemoryLocation,
 ) -> Result<(), IcedError> {
-    a.at(Code::Stmxcsr_m32, kept)?;
-    a.at(Code::Ldmxcsr_m32, taken)
+    a.add_with_memory_operand(Code::Stmxcsr_m32, kept)?;
+    a.add_with_memory_operand(Code::Ldmxcsr_m32, taken)
 }
 
 /// A field of the [`NativeIo`].
-pub(super) fn field(offset: usize) -> MemoryLocation {
+pub(super) fn native_io_field(offset: usize) -> MemoryLocation {
     MemoryLocation {
         base: Register::RDI,
         offset,
     }
 }
 
-pub(super) fn at(base: Register) -> MemoryLocation {
+pub(super) fn memory_at_register(base: Register) -> MemoryLocation {
     MemoryLocation { base, offset: 0 }
 }

@@ -14,11 +14,11 @@ use iced_x86::{
 };
 
 use super::assembler::{Assembler, MemoryLocation};
-use super::describe::{Shape, number};
+use super::describe::{Shape, register_number};
 use super::fx_state::FxState;
 use super::io::{NativeClass, NativeIo, NativeMemory, NativeOp, Run};
 use super::soft::Soft;
-use super::stub::{at, field, move_memory, swap_mxcsr};
+use super::stub::{memory_at_register, move_memory, native_io_field, swap_mxcsr};
 use super::{NativeUnit, host_supports, soft_op, undefined_flags};
 
 /// The kind of registers that a VEX-encoded instruction uses, which determines its rules (#UD,
@@ -50,8 +50,8 @@ impl NativeUnit {
             let op = soft_op(soft, instruction);
             return Some(NativeOp { vex, ..op });
         }
-        let plan = Plan::of(&mut self.factory, instruction);
-        let shape = Shape::of(&plan.moved);
+        let plan = Plan::from_instruction(&mut self.factory, instruction);
+        let shape = Shape::from_instruction(&plan.moved);
         let known = self.prepared.get(&shape).copied();
         let op = known.or_else(|| self.assemble_vex(instruction, &plan, shape))?;
         Some(plan.with_operands(op))
@@ -66,7 +66,7 @@ impl NativeUnit {
         let code = plan
             .stub()
             .expect("a decoded instruction with moved operands can be encoded");
-        let stub = self.place(&code)?;
+        let stub = self.check_and_install_stub(&code)?;
         let op = NativeOp {
             class: NativeClass::Plain,
             code: (instruction.code(), instruction.immediate8()),
@@ -112,7 +112,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(factory: &mut InstructionInfoFactory, instruction: &Instruction) -> Self {
+    fn from_instruction(factory: &mut InstructionInfoFactory, instruction: &Instruction) -> Self {
         let mut moved = *instruction;
         move_memory(&mut moved);
         let info = factory.info(instruction);
@@ -184,7 +184,7 @@ impl Plan {
             };
             let place = u32::try_from(self.vectors.len()).expect("four at most");
             self.moved.set_op_register(op, first + place);
-            self.vectors.push(number(register));
+            self.vectors.push(register_number(register));
         }
     }
 
@@ -231,13 +231,13 @@ impl Plan {
             offset_of!(NativeIo, mxcsr),
             offset_of!(NativeIo, host_mxcsr),
         ]
-        .map(field);
+        .map(native_io_field);
         let mut a = Assembler::new();
         for (n, place) in (1..).zip(PLACES).take(self.vectors.len()) {
             load_ymm(&mut a, n, place)?;
         }
         for (n, &(_, host)) in self.reads.iter().enumerate() {
-            let from = field(offset_of!(NativeIo, gpr) + 8 * n);
+            let from = native_io_field(offset_of!(NativeIo, gpr) + 8 * n);
             a.load(Code::Mov_r64_rm64, host, from)?;
         }
         if self.mxcsr {
@@ -248,19 +248,19 @@ impl Plan {
             swap_mxcsr(&mut a, mxcsr, host_mxcsr)?;
         }
         if self.writes_flags {
-            a.plain(Code::Pushfq)?;
-            a.at(Code::Pop_rm64, flags)?;
+            a.add_without_operands(Code::Pushfq)?;
+            a.add_with_memory_operand(Code::Pop_rm64, flags)?;
         }
         if self.undefined != 0 {
             let undefined = i32::try_from(self.undefined).expect("status flags");
-            a.and(flags, !undefined)?;
+            a.and_memory_with_mask(flags, !undefined)?;
         }
         let outs = [
             offset_of!(NativeIo, gpr_out),
             offset_of!(NativeIo, second_out),
         ];
         for (&(_, host), out) in self.writes.iter().zip(outs) {
-            a.store(Code::Mov_rm64_r64, field(out), host)?;
+            a.store(Code::Mov_rm64_r64, native_io_field(out), host)?;
         }
         if self.writes_xmm0 {
             store_ymm(&mut a, Register::R8, 0)?;
@@ -270,7 +270,7 @@ impl Plan {
         }
         if !self.vectors.is_empty() {
             // Without VZEROUPPER, the host's SSE code would be slow from here on.
-            a.plain(Code::VEX_Vzeroupper)?;
+            a.add_without_operands(Code::VEX_Vzeroupper)?;
         }
         a.finish()
     }
@@ -279,21 +279,21 @@ impl Plan {
 /// Loads YMM`n` from the two halves of a register, which are stored separately.
 fn load_ymm(a: &mut Assembler, n: u32, base: Register) -> Result<(), IcedError> {
     let (xmm, ymm) = (Register::XMM0 + n, Register::YMM0 + n);
-    a.load(Code::VEX_Vmovups_xmm_xmmm128, xmm, at(base))?;
-    let upper = MemoryOperand::from(upper(base));
+    a.load(Code::VEX_Vmovups_xmm_xmmm128, xmm, memory_at_register(base))?;
+    let upper = MemoryOperand::from(upper_half_location(base));
     let insert = Code::VEX_Vinsertf128_ymm_ymm_xmmm128_imm8;
     a.add(&Instruction::with4(insert, ymm, ymm, upper, 1)?)
 }
 
 fn store_ymm(a: &mut Assembler, base: Register, n: u32) -> Result<(), IcedError> {
     let (xmm, ymm) = (Register::XMM0 + n, Register::YMM0 + n);
-    a.store(Code::VEX_Vmovups_xmmm128_xmm, at(base), xmm)?;
-    let upper = MemoryOperand::from(upper(base));
+    a.store(Code::VEX_Vmovups_xmmm128_xmm, memory_at_register(base), xmm)?;
+    let upper = MemoryOperand::from(upper_half_location(base));
     let extract = Code::VEX_Vextractf128_xmmm128_ymm_imm8;
     a.add(&Instruction::with3(extract, upper, ymm, 1)?)
 }
 
-fn upper(base: Register) -> MemoryLocation {
+fn upper_half_location(base: Register) -> MemoryLocation {
     MemoryLocation {
         base,
         offset: UPPER,
@@ -335,7 +335,7 @@ fn alignment(instruction: &Instruction, memory: NativeMemory) -> u8 {
 
 /// The low part of the 64-bit `register` with `size` bytes, 4 or 8.
 fn of_size(register: Register, size: usize) -> Register {
-    let number = u32::from(number(register));
+    let number = u32::from(register_number(register));
     match size {
         4 => Register::EAX + number,
         _ => Register::RAX + number,

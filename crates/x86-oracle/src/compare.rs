@@ -25,8 +25,8 @@ pub fn decode(state: &State) -> Instruction {
 /// agree.
 pub fn differences(state: &State, host: &Outcome, subject: &Outcome) -> Vec<String> {
     let instruction = decode(state);
-    let host = normalised(state, &instruction, host);
-    let subject = normalised(state, &instruction, subject);
+    let host = without_tolerated_differences(state, &instruction, host);
+    let subject = without_tolerated_differences(state, &instruction, subject);
     let mut found = Vec::new();
     if host.event != subject.event {
         found.push(format!(
@@ -48,8 +48,8 @@ pub fn differences(state: &State, host: &Outcome, subject: &Outcome) -> Vec<Stri
             ));
         }
     }
-    bytes("data", &host.data, &subject.data, &mut found);
-    bytes("stack", &host.stack, &subject.stack, &mut found);
+    report_page_difference("data", &host.data, &subject.data, &mut found);
+    report_page_difference("stack", &host.stack, &subject.stack, &mut found);
     found
 }
 
@@ -209,7 +209,12 @@ fn hex(bytes: &[u8]) -> String {
         .fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}"))
 }
 
-fn bytes(name: &str, host: &[u8; PAGE], subject: &[u8; PAGE], found: &mut Vec<String>) {
+fn report_page_difference(
+    name: &str,
+    host: &[u8; PAGE],
+    subject: &[u8; PAGE],
+    found: &mut Vec<String>,
+) {
     if host == subject {
         return;
     }
@@ -223,7 +228,11 @@ fn bytes(name: &str, host: &[u8; PAGE], subject: &[u8; PAGE], found: &mut Vec<St
 }
 
 /// The outcome with the tolerated differences removed.
-fn normalised(state: &State, instruction: &Instruction, outcome: &Outcome) -> Outcome {
+fn without_tolerated_differences(
+    state: &State,
+    instruction: &Instruction,
+    outcome: &Outcome,
+) -> Outcome {
     let mut outcome = outcome.clone();
     match outcome.event {
         Event::Retired => {

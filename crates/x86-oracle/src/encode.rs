@@ -81,7 +81,7 @@ pub(crate) fn encode(
     let mut decoder = Decoder::with_ip(form.mode.bitness(), &bytes, rip, DecoderOptions::NONE);
     let instruction = decoder.decode();
     let accepted = !instruction.is_invalid()
-        && Form::of(form.mode, &instruction) == form
+        && Form::from_instruction(form.mode, &instruction) == form
         && is_comparable(form.mode, &instruction, &bytes);
     accepted.then(|| Encoded {
         bytes: padded,

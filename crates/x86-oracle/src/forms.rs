@@ -71,7 +71,7 @@ impl Catalogue {
                 if instruction.is_invalid() || reason_left_out(instruction.code()).is_some() {
                     continue;
                 }
-                let form = Form::of(mode, &instruction);
+                let form = Form::from_instruction(mode, &instruction);
                 let known = forms.entry(form).or_default();
                 if known.len() < TEMPLATES_MAX {
                     known.push(template);
@@ -86,7 +86,7 @@ impl Catalogue {
 }
 
 impl Form {
-    pub(crate) fn of(mode: Mode, instruction: &Instruction) -> Self {
+    pub(crate) fn from_instruction(mode: Mode, instruction: &Instruction) -> Self {
         let memory = instruction.op_kinds().any(|kind| kind == OpKind::Memory);
         Self {
             mode,

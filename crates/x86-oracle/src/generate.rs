@@ -50,7 +50,7 @@ impl Generator {
         let vary = attempt < ATTEMPTS_MAX * 3 / 4;
         let mut state = Box::new(random_state(form.mode, self.ldt, rng));
         let mut encoded = encode(form, &template, vary, state.rip, rng)?;
-        self.place(&mut encoded, &mut state, rng);
+        self.aim_addresses_at_mapped_pages(&mut encoded, &mut state, rng);
         special_operands(&encoded.instruction, &mut state, rng);
         state.code = encoded.bytes;
         state.len = encoded.instruction.len();
@@ -67,7 +67,12 @@ impl Generator {
     }
 
     /// Chooses register values and displacements so that addresses are in or near the mapped pages.
-    fn place(&mut self, encoded: &mut Encoded, state: &mut State, rng: &mut Rng) {
+    fn aim_addresses_at_mapped_pages(
+        &mut self,
+        encoded: &mut Encoded,
+        state: &mut State,
+        rng: &mut Rng,
+    ) {
         let instruction = encoded.instruction;
         if is_repeated(&instruction) {
             let high = if rng.chance(50) {

@@ -159,7 +159,7 @@ fn memory_operand(instruction: &Instruction, address: u64, state: &mut State, rn
             state.poke(address, &target[..instruction.memory_size().size()]);
         }
         MemorySize::Float80 | MemorySize::Bcd => {
-            let value = values::extended(rng);
+            let value = values::random_f80(rng);
             state.poke(address, &value);
         }
         MemorySize::FpuEnv14
@@ -198,7 +198,7 @@ fn environment(instruction: &Instruction, address: u64, state: &mut State, rng: 
         MemorySize::FpuState94 | MemorySize::FpuState108
     ) {
         for i in 0..8 {
-            let value = values::extended(rng);
+            let value = values::random_f80(rng);
             state.poke(address.wrapping_add(length + 10 * i), &value);
         }
     }

@@ -52,7 +52,7 @@ pub(crate) fn vector(rng: &mut Rng) -> [u8; 16] {
 
 /// An 80-bit x87 value: numbers, infinities, NaNs, denormals, and sometimes an unsupported
 /// encoding.
-pub(crate) fn extended(rng: &mut Rng) -> [u8; 10] {
+pub(crate) fn random_f80(rng: &mut Rng) -> [u8; 10] {
     let integer_bit = 1u64 << 63;
     let sign = (rng.next() as u16) & 0x8000;
     let (exponent, significand) = match rng.below(16) {
@@ -107,7 +107,7 @@ pub(crate) fn fx(rng: &mut Rng) -> [u8; 512] {
     image[24..28].copy_from_slice(&mxcsr(rng).to_le_bytes());
     image[28..32].copy_from_slice(&0xffffu32.to_le_bytes());
     for i in 0..8 {
-        image[32 + 16 * i..][..10].copy_from_slice(&extended(rng));
+        image[32 + 16 * i..][..10].copy_from_slice(&random_f80(rng));
     }
     for i in 0..16 {
         image[160 + 16 * i..][..16].copy_from_slice(&vector(rng));

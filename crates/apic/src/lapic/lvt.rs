@@ -18,7 +18,7 @@ impl LocalApic {
         self.s.lvt[index] = entry;
         match index {
             TIMER => {
-                let (was, is) = (timer::mode_of(old), timer::mode_of(entry));
+                let (was, is) = (timer::lvt_timer_mode(old), timer::lvt_timer_mode(entry));
                 self.s.timer.mode_changed(was, is);
             }
             LINT0 | LINT1 if entry & LVT_LEVEL != 0 => self.lint_level(index - LINT0),
@@ -42,7 +42,7 @@ impl LocalApic {
         if entry & LVT_MASKED != 0 {
             return;
         }
-        match delivery_of(entry) {
+        match lvt_delivery_mode(entry) {
             Some(DeliveryMode::Fixed) if is_level(pin, entry) => self.lint_level(pin),
             Some(DeliveryMode::Fixed) => {
                 self.accept_vector(entry.to_le_bytes()[0], Trigger::Edge);
@@ -62,7 +62,7 @@ impl LocalApic {
     /// handled already.
     fn lint_level(&mut self, pin: usize) {
         let entry = self.s.lvt[LINT0 + pin];
-        let fixed = delivery_of(entry) == Some(DeliveryMode::Fixed);
+        let fixed = lvt_delivery_mode(entry) == Some(DeliveryMode::Fixed);
         let free = entry & (LVT_MASKED | LVT_REMOTE_IRR) == 0;
         if self.s.lint[pin] && is_level(pin, entry) && fixed && free {
             self.s.lvt[LINT0 + pin] |= LVT_REMOTE_IRR;
@@ -82,7 +82,7 @@ impl LocalApic {
 }
 
 pub(super) fn is_external(entry: u32) -> bool {
-    entry & LVT_MASKED == 0 && delivery_of(entry) == Some(DeliveryMode::ExtInt)
+    entry & LVT_MASKED == 0 && lvt_delivery_mode(entry) == Some(DeliveryMode::ExtInt)
 }
 
 pub(super) fn is_legal(s: &LapicState) -> bool {
@@ -104,6 +104,6 @@ fn is_level(pin: usize, entry: u32) -> bool {
     pin == 0 && entry & LVT_LEVEL != 0
 }
 
-fn delivery_of(entry: u32) -> Option<DeliveryMode> {
+fn lvt_delivery_mode(entry: u32) -> Option<DeliveryMode> {
     DeliveryMode::from_bits(((entry & LVT_DELIVERY) >> 8).to_le_bytes()[0])
 }

@@ -106,7 +106,7 @@ impl LocalApic {
             SVR => self.write_svr(value),
             LVT..=LVT_LAST => self.write_lvt(usize::from(register - LVT), value),
             INITIAL_COUNT => {
-                let (mode, at) = (timer::mode_of(self.s.lvt[TIMER]), self.timebase());
+                let (mode, at) = (timer::lvt_timer_mode(self.s.lvt[TIMER]), self.timebase());
                 self.s.timer.set_initial_count(mode, value, at);
             }
             DIVIDE => {

@@ -1,7 +1,9 @@
 //! `IA32_APIC_BASE`, `IA32_TSC_DEADLINE` and the x2APIC registers (SDM 11.4.4, 11.5.4.1, 11.12).
 
 use super::registers::*;
-use super::{GeneralProtection, LapicMode, LocalApic, Output, mode_of, reset_registers, timer};
+use super::{
+    GeneralProtection, LapicMode, LocalApic, Output, decode_lapic_mode, reset_registers, timer,
+};
 use crate::message::{Destination, Trigger};
 
 impl LocalApic {
@@ -74,7 +76,7 @@ impl LocalApic {
     }
 
     fn write_base(&mut self, value: u64) -> Result<(), GeneralProtection> {
-        let (was, is) = (self.mode(), mode_of(value));
+        let (was, is) = (self.mode(), decode_lapic_mode(value));
         let forbidden = matches!(
             (was, is),
             (LapicMode::Disabled, LapicMode::X2Apic) | (LapicMode::X2Apic, LapicMode::XApic)
@@ -96,7 +98,7 @@ impl LocalApic {
     /// "In other timer modes (LVT bit 18 = 0), the `IA32_TSC_DEADLINE` MSR reads zero and writes
     /// are ignored" (SDM 11.5.4.1).
     fn write_tsc_deadline(&mut self, value: u64) {
-        if timer::mode_of(self.s.lvt[TIMER]) != timer::Mode::TscDeadline {
+        if timer::lvt_timer_mode(self.s.lvt[TIMER]) != timer::Mode::TscDeadline {
             return;
         }
         self.s.timer.tsc_deadline = value;

@@ -13,7 +13,7 @@ const CONFIG: LocalApicConfig = LocalApicConfig {
 
 fn enabled() -> LocalApic {
     let mut lapic = LocalApic::new(CONFIG);
-    out(&mut lapic, 0xf0, 0x1ff);
+    write_register(&mut lapic, 0xf0, 0x1ff);
     lapic
 }
 
@@ -23,7 +23,7 @@ fn x2apic() -> LocalApic {
     lapic
 }
 
-fn out(lapic: &mut LocalApic, offset: u64, value: u32) -> Option<Output> {
+fn write_register(lapic: &mut LocalApic, offset: u64, value: u32) -> Option<Output> {
     lapic.write(offset, &value.to_le_bytes())
 }
 
@@ -33,7 +33,7 @@ fn get(lapic: &mut LocalApic, offset: u64) -> u32 {
     u32::from_le_bytes(data)
 }
 
-fn fixed(vector: u8, trigger: Trigger) -> Message {
+fn fixed_interrupt(vector: u8, trigger: Trigger) -> Message {
     Message {
         vector,
         delivery: DeliveryMode::Fixed,
@@ -80,7 +80,7 @@ fn virtual_wire_mode_delivers_8259_interrupts() {
     lapic.set_lint(0, false);
     assert_eq!(lapic.pending(), None);
     lapic.set_lint(0, true);
-    out(&mut lapic, 0x350, 0x1_0700);
+    write_register(&mut lapic, 0x350, 0x1_0700);
     assert_eq!(lapic.pending(), None, "masked");
     lapic.set_lint(1, true);
     assert!(lapic.take_nmi());
@@ -102,25 +102,25 @@ fn disabled_apic_forwards_lint_pins() {
 fn highest_vector_is_delivered_first_and_blocks_its_priority_class() {
     let mut lapic = enabled();
     for vector in [0x31, 0x45, 0x42] {
-        lapic.accept(&fixed(vector, Trigger::Edge));
+        lapic.accept(&fixed_interrupt(vector, Trigger::Edge));
     }
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0x45)));
     assert_eq!(get(&mut lapic, 0xa0), 0x40);
     assert_eq!(lapic.acknowledge(), None, "0x42 is of the same class");
-    lapic.accept(&fixed(0x50, Trigger::Edge));
+    lapic.accept(&fixed_interrupt(0x50, Trigger::Edge));
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0x50)));
-    assert_eq!(out(&mut lapic, 0xb0, 0), None);
-    assert_eq!(out(&mut lapic, 0xb0, 0), None);
+    assert_eq!(write_register(&mut lapic, 0xb0, 0), None);
+    assert_eq!(write_register(&mut lapic, 0xb0, 0), None);
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0x42)));
 }
 
 #[test]
 fn tpr_masks_its_class_and_below() {
     let mut lapic = enabled();
-    lapic.accept(&fixed(0x45, Trigger::Edge));
+    lapic.accept(&fixed_interrupt(0x45, Trigger::Edge));
     lapic.set_task_priority(4);
     assert_eq!(lapic.pending(), None);
-    out(&mut lapic, 0x80, 0x3f);
+    write_register(&mut lapic, 0x80, 0x3f);
     assert_eq!(lapic.task_priority(), 3);
     assert_eq!(lapic.pending(), Some(Pending::Vector(0x45)));
     assert_eq!(get(&mut lapic, 0xa0), 0x3f);
@@ -129,50 +129,57 @@ fn tpr_masks_its_class_and_below() {
 #[test]
 fn eoi_of_a_level_interrupt_is_broadcast_unless_suppressed() {
     let mut lapic = enabled();
-    lapic.accept(&fixed(0x61, Trigger::Level));
+    lapic.accept(&fixed_interrupt(0x61, Trigger::Level));
     lapic.acknowledge();
-    assert_eq!(out(&mut lapic, 0xb0, 0), Some(Output::EndOfInterrupt(0x61)));
-    out(&mut lapic, 0xf0, 0x11ff);
-    lapic.accept(&fixed(0x61, Trigger::Level));
+    assert_eq!(
+        write_register(&mut lapic, 0xb0, 0),
+        Some(Output::EndOfInterrupt(0x61))
+    );
+    write_register(&mut lapic, 0xf0, 0x11ff);
+    lapic.accept(&fixed_interrupt(0x61, Trigger::Level));
     lapic.acknowledge();
-    assert_eq!(out(&mut lapic, 0xb0, 0), None);
-    assert_eq!(out(&mut lapic, 0xb0, 0), None, "nothing in service");
+    assert_eq!(write_register(&mut lapic, 0xb0, 0), None);
+    assert_eq!(
+        write_register(&mut lapic, 0xb0, 0),
+        None,
+        "nothing in service"
+    );
 }
 
 #[test]
 fn illegal_vector_error_appears_in_esr_after_esr_write() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x370, 0xfe);
-    lapic.accept(&fixed(15, Trigger::Edge));
+    write_register(&mut lapic, 0x370, 0xfe);
+    lapic.accept(&fixed_interrupt(15, Trigger::Edge));
     assert_eq!(get(&mut lapic, 0x280), 0);
-    out(&mut lapic, 0x280, 0);
+    write_register(&mut lapic, 0x280, 0);
     assert_eq!(get(&mut lapic, 0x280), 1 << 6);
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0xfe)));
-    assert_eq!(out(&mut lapic, 0x300, 0x0f), None);
+    assert_eq!(write_register(&mut lapic, 0x300, 0x0f), None);
     assert_eq!(get(&mut lapic, 0x3f0), 0);
-    out(&mut lapic, 0x280, 0);
+    write_register(&mut lapic, 0x280, 0);
     assert_eq!(get(&mut lapic, 0x280), 1 << 5 | 1 << 7);
-    out(&mut lapic, 0x280, 0);
+    write_register(&mut lapic, 0x280, 0);
     assert_eq!(get(&mut lapic, 0x280), 0);
 }
 
 #[test]
 fn an_illegal_error_vector_does_not_recurse() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x370, 0x05);
-    lapic.accept(&fixed(3, Trigger::Edge));
+    write_register(&mut lapic, 0x370, 0x05);
+    lapic.accept(&fixed_interrupt(3, Trigger::Edge));
     assert_eq!(lapic.state().esr_pending, 1 << 6);
 }
 
 #[test]
 fn software_disable_rejects_vectors_and_masks_lvt() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x320, 0x40);
-    out(&mut lapic, 0xf0, 0xff);
-    lapic.accept(&fixed(0x55, Trigger::Edge));
+    write_register(&mut lapic, 0x320, 0x40);
+    write_register(&mut lapic, 0xf0, 0xff);
+    lapic.accept(&fixed_interrupt(0x55, Trigger::Edge));
     assert_eq!(lapic.pending(), None);
     assert_eq!(get(&mut lapic, 0x320), 0x1_0040);
-    out(&mut lapic, 0x320, 0x40);
+    write_register(&mut lapic, 0x320, 0x40);
     assert_eq!(
         get(&mut lapic, 0x320),
         0x1_0040,
@@ -180,7 +187,7 @@ fn software_disable_rejects_vectors_and_masks_lvt() {
     );
     lapic.accept(&Message {
         delivery: DeliveryMode::Nmi,
-        ..fixed(0, Trigger::Edge)
+        ..fixed_interrupt(0, Trigger::Edge)
     });
     assert!(lapic.take_nmi());
 }
@@ -188,9 +195,9 @@ fn software_disable_rejects_vectors_and_masks_lvt() {
 #[test]
 fn one_shot_timer_fires_once() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x3e0, 0b1011);
-    out(&mut lapic, 0x320, 0x40);
-    out(&mut lapic, 0x380, 1000);
+    write_register(&mut lapic, 0x3e0, 0b1011);
+    write_register(&mut lapic, 0x320, 0x40);
+    write_register(&mut lapic, 0x380, 1000);
     assert_eq!(lapic.next_deadline(), Some(10_000), "1000 ticks of 10 ns");
     lapic.advance(4_000);
     assert_eq!(get(&mut lapic, 0x390), 600);
@@ -212,9 +219,9 @@ fn timer_honours_every_divider() {
         (11, 1),
     ] {
         let mut lapic = enabled();
-        out(&mut lapic, 0x3e0, code);
-        out(&mut lapic, 0x320, 0x40);
-        out(&mut lapic, 0x380, 10);
+        write_register(&mut lapic, 0x3e0, code);
+        write_register(&mut lapic, 0x320, 0x40);
+        write_register(&mut lapic, 0x380, 10);
         assert_eq!(lapic.next_deadline(), Some(100 * divisor));
     }
 }
@@ -222,11 +229,11 @@ fn timer_honours_every_divider() {
 #[test]
 fn changing_the_divider_keeps_the_count() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x320, 0x40);
-    out(&mut lapic, 0x3e0, 0b1011);
-    out(&mut lapic, 0x380, 100);
+    write_register(&mut lapic, 0x320, 0x40);
+    write_register(&mut lapic, 0x3e0, 0b1011);
+    write_register(&mut lapic, 0x380, 100);
     lapic.advance(500);
-    out(&mut lapic, 0x3e0, 0b0000);
+    write_register(&mut lapic, 0x3e0, 0b0000);
     assert_eq!(get(&mut lapic, 0x390), 50);
     assert_eq!(lapic.next_deadline(), Some(1500));
 }
@@ -234,9 +241,9 @@ fn changing_the_divider_keeps_the_count() {
 #[test]
 fn periodic_timer_stays_in_phase_and_merges_missed_periods() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x3e0, 0b1011);
-    out(&mut lapic, 0x320, 0x2_0040);
-    out(&mut lapic, 0x380, 100);
+    write_register(&mut lapic, 0x3e0, 0b1011);
+    write_register(&mut lapic, 0x320, 0x2_0040);
+    write_register(&mut lapic, 0x380, 100);
     lapic.advance(1_000);
     assert_eq!(lapic.next_deadline(), Some(2_000));
     lapic.advance(4_321);
@@ -250,8 +257,8 @@ fn tsc_deadline_fires_once_at_its_count() {
     let mut lapic = enabled();
     lapic.write_msr(0x6e0, 500).unwrap();
     assert_eq!(lapic.read_msr(0x6e0), Ok(0), "ignored in another mode");
-    out(&mut lapic, 0x320, 0x4_0040);
-    out(&mut lapic, 0x380, 7);
+    write_register(&mut lapic, 0x320, 0x4_0040);
+    write_register(&mut lapic, 0x380, 7);
     assert_eq!(get(&mut lapic, 0x380), 0, "ignored in this mode");
     lapic.set_tsc_offset(1000);
     lapic.write_msr(0x6e0, 1500).unwrap();
@@ -259,7 +266,7 @@ fn tsc_deadline_fires_once_at_its_count() {
     lapic.advance(500);
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0x40)));
     assert_eq!(lapic.read_msr(0x6e0), Ok(0));
-    out(&mut lapic, 0xb0, 0);
+    write_register(&mut lapic, 0xb0, 0);
     lapic.write_msr(0x6e0, 3).unwrap();
     assert_eq!(
         lapic.acknowledge(),
@@ -271,7 +278,7 @@ fn tsc_deadline_fires_once_at_its_count() {
 #[test]
 fn tsc_offset_change_expires_deadline() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x320, 0x4_0040);
+    write_register(&mut lapic, 0x320, 0x4_0040);
     lapic.write_msr(0x6e0, 1500).unwrap();
     lapic.advance(100);
     lapic.set_tsc_offset(2000);
@@ -284,7 +291,7 @@ fn tsc_offset_change_expires_deadline() {
 #[test]
 fn a_masked_timer_has_no_deadline() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x380, 100);
+    write_register(&mut lapic, 0x380, 100);
     assert_eq!(lapic.next_deadline(), None);
     lapic.advance(u64::MAX);
     assert_eq!(lapic.pending(), None);
@@ -293,8 +300,8 @@ fn a_masked_timer_has_no_deadline() {
 #[test]
 fn icr_write_sends_ipi() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x310, 0x0300_0000);
-    let Some(Output::Message(message)) = out(&mut lapic, 0x300, 0x0000_0841) else {
+    write_register(&mut lapic, 0x310, 0x0300_0000);
+    let Some(Output::Message(message)) = write_register(&mut lapic, 0x300, 0x0000_0841) else {
         panic!()
     };
     assert_eq!(message.destination, Destination::Logical(3));
@@ -303,23 +310,23 @@ fn icr_write_sends_ipi() {
         (0x41, DeliveryMode::Fixed)
     );
     // INIT assert is sent as a message, deassert is not.
-    assert!(out(&mut lapic, 0x300, 0x000c_c500).is_some());
-    assert!(out(&mut lapic, 0x300, 0x000c_8500).is_none());
+    assert!(write_register(&mut lapic, 0x300, 0x000c_c500).is_some());
+    assert!(write_register(&mut lapic, 0x300, 0x000c_8500).is_none());
     assert_eq!(get(&mut lapic, 0x300), 0x000c_8500);
 }
 
 #[test]
 fn level_lint0_is_sent_again_after_eoi() {
     let mut lapic = enabled();
-    out(&mut lapic, 0x350, 0x8051);
+    write_register(&mut lapic, 0x350, 0x8051);
     lapic.set_lint(0, true);
     assert_eq!(get(&mut lapic, 0x350), 0xc051);
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0x51)));
     assert!(lapic.pending().is_none());
-    out(&mut lapic, 0xb0, 0);
+    write_register(&mut lapic, 0xb0, 0);
     assert_eq!(lapic.acknowledge(), Some(Pending::Vector(0x51)));
     lapic.set_lint(0, false);
-    out(&mut lapic, 0xb0, 0);
+    write_register(&mut lapic, 0xb0, 0);
     assert_eq!((lapic.pending(), get(&mut lapic, 0x350)), (None, 0x8051));
 }
 
@@ -402,14 +409,14 @@ fn x2apic_validates_register_writes() {
 #[test]
 fn init_resets_registers_but_keeps_apic_base() {
     let mut lapic = enabled();
-    lapic.accept(&fixed(0x55, Trigger::Edge));
+    lapic.accept(&fixed_interrupt(0x55, Trigger::Edge));
     lapic.accept(&Message {
         delivery: DeliveryMode::Init,
-        ..fixed(0, Trigger::Edge)
+        ..fixed_interrupt(0, Trigger::Edge)
     });
     lapic.accept(&Message {
         delivery: DeliveryMode::StartUp,
-        ..fixed(0x9a, Trigger::Edge)
+        ..fixed_interrupt(0x9a, Trigger::Edge)
     });
     assert!(lapic.take_init() && !lapic.take_init());
     assert_eq!(lapic.take_start_up(), Some(0x9a));
@@ -427,13 +434,13 @@ fn init_discards_pending_nmi_and_sipi() {
     ] {
         lapic.accept(&Message {
             delivery,
-            ..fixed(vector, Trigger::Edge)
+            ..fixed_interrupt(vector, Trigger::Edge)
         });
     }
     assert!(lapic.has_init() && !lapic.has_nmi() && !lapic.has_start_up());
     lapic.accept(&Message {
         delivery: DeliveryMode::StartUp,
-        ..fixed(0x9a, Trigger::Edge)
+        ..fixed_interrupt(0x9a, Trigger::Edge)
     });
     assert!(lapic.has_start_up());
     assert_eq!(lapic.take_start_up(), Some(0x9a));
@@ -447,7 +454,7 @@ fn apic_id_is_writable_without_x2apic() {
             x2apic,
             ..CONFIG
         });
-        out(&mut lapic, 0x20, 0x0700_0000);
+        write_register(&mut lapic, 0x20, 0x0700_0000);
         lapic
     };
     let mut lapic = with(true);
@@ -524,7 +531,7 @@ proptest! {
     /// Compares delivery with a sorted-list model of SDM 11.8.3: the APIC delivers the highest
     /// pending vector whose priority class exceeds that of the TPR and of every vector in service.
     #[test]
-    fn delivery_follows_the_priority_rule(
+    fn highest_pending_vector_above_processor_priority_is_delivered(
         steps in prop::collection::vec((0u8..4, any::<u8>()), 1..200),
     ) {
         let mut lapic = enabled();
@@ -533,15 +540,15 @@ proptest! {
         for (kind, value) in steps {
             match kind {
                 0 | 1 => {
-                    lapic.accept(&fixed(value, Trigger::Edge));
+                    lapic.accept(&fixed_interrupt(value, Trigger::Edge));
                     if value >= 16 { requested.insert(value); }
                 }
                 2 => {
                     tpr = value;
-                    out(&mut lapic, 0x80, value.into());
+                    write_register(&mut lapic, 0x80, value.into());
                 }
                 _ => {
-                    out(&mut lapic, 0xb0, 0);
+                    write_register(&mut lapic, 0xb0, 0);
                     serving.pop();
                 }
             }

@@ -34,7 +34,7 @@ pub(super) struct Timebase {
     pub(super) tsc_offset: u64,
 }
 
-pub(super) fn mode_of(entry: u32) -> Mode {
+pub(super) fn lvt_timer_mode(entry: u32) -> Mode {
     match entry >> 17 & 3 {
         0 => Mode::OneShot,
         1 => Mode::Periodic,
@@ -75,7 +75,7 @@ impl TimerState {
             return;
         }
         self.initial_count = count;
-        self.expiry = (count != 0).then(|| at.tick().saturating_add(self.ticks_of(count)));
+        self.expiry = (count != 0).then(|| at.tick().saturating_add(self.count_to_ticks(count)));
     }
 
     pub(super) fn current_count(&self, at: Timebase) -> u32 {
@@ -88,7 +88,7 @@ impl TimerState {
         let count = self.current_count(at);
         self.divide = value & DIVIDE_WRITABLE;
         if self.expiry.is_some() {
-            self.expiry = Some(at.tick().saturating_add(self.ticks_of(count)));
+            self.expiry = Some(at.tick().saturating_add(self.count_to_ticks(count)));
         }
     }
 
@@ -122,13 +122,13 @@ impl TimerState {
         let Some(expiry) = self.expiry.filter(|&expiry| tick >= expiry) else {
             return false;
         };
-        let period = self.ticks_of(self.initial_count);
+        let period = self.count_to_ticks(self.initial_count);
         let periods = (tick - expiry) / period + 1;
         self.expiry = Some(expiry.saturating_add(periods.saturating_mul(period)));
         true
     }
 
-    fn ticks_of(&self, count: u32) -> u64 {
+    fn count_to_ticks(&self, count: u32) -> u64 {
         u64::from(count) * self.divisor()
     }
 
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tick_count_starts_at_time_zero() {
+    fn ticks_are_counted_from_time_zero_at_any_frequency() {
         let hz = [SECOND, 100_000_000, 3, 2_399_999_999];
         let ticks = [7_000_000_001, 700_000_000, 21, 16_799_999_995];
         assert_eq!(hz.map(|hz| ticks_at(7_000_000_001, hz)), ticks);

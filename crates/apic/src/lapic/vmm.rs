@@ -1,7 +1,7 @@
 //! Access for a hypervisor that emulates the local APIC on behalf of a VMM, as KVM does.
 
 use super::registers::*;
-use super::{LapicMode, LapicState, LocalApic, contains, highest, lvt};
+use super::{LapicMode, LapicState, LocalApic, contains, highest_set_vector, lvt};
 
 impl LocalApic {
     /// Replaces the state as `KVM_SET_LAPIC` does. Unlike [`restore`](Self::restore), this drops
@@ -34,7 +34,7 @@ impl LocalApic {
     /// The vector that the next EOI ends.
     #[must_use]
     pub fn in_service(&self) -> Option<u8> {
-        highest(&self.s.isr)
+        highest_set_vector(&self.s.isr)
     }
 
     /// Returns whether `vector` is set in IRR.

@@ -63,7 +63,7 @@ impl Oracle {
         let request = kvm_regs {
             rdi: address,
             rsi: value.into(),
-            ..at(WRITE)
+            ..registers_at_rip(WRITE)
         };
         assert!(self.execute(request).is_some(), "#GP at {address:#x}");
     }
@@ -72,10 +72,10 @@ impl Oracle {
     pub(crate) fn read(&mut self, address: u64) -> u32 {
         let request = kvm_regs {
             rdi: address,
-            ..at(READ)
+            ..registers_at_rip(READ)
         };
         let answer = self.execute(request).expect("no #GP");
-        low(answer.rax)
+        low_dword(answer.rax)
     }
 
     /// WRMSR; `false` is #GP.
@@ -84,7 +84,7 @@ impl Oracle {
             rcx: index.into(),
             rax: value & 0xffff_ffff,
             rdx: value >> 32,
-            ..at(WRMSR)
+            ..registers_at_rip(WRMSR)
         };
         self.execute(request).is_some()
     }
@@ -93,7 +93,7 @@ impl Oracle {
     pub(crate) fn read_msr(&mut self, index: u32) -> Option<u64> {
         let request = kvm_regs {
             rcx: index.into(),
-            ..at(RDMSR)
+            ..registers_at_rip(RDMSR)
         };
         let answer = self.execute(request)?;
         Some(answer.rdx << 32 | answer.rax)
@@ -142,7 +142,7 @@ impl Oracle {
     }
 
     fn accept_by_guest(&mut self) {
-        self.execute(at(ACCEPT)).expect("no #GP");
+        self.execute(registers_at_rip(ACCEPT)).expect("no #GP");
         self.resume();
     }
 
@@ -151,9 +151,9 @@ impl Oracle {
     fn accept_by_hand(&mut self) {
         let mut page = self.page();
         let highest = |page: &[u8; 1024], base: usize| {
-            (0..256)
-                .rev()
-                .find(|vector| word(page, base + vector / 32 * 16) & 1 << (vector % 32) != 0)
+            (0..256).rev().find(|vector| {
+                read_apic_register(page, base + vector / 32 * 16) & 1 << (vector % 32) != 0
+            })
         };
         loop {
             let serving = highest(&page, 0x100).unwrap_or(0);
@@ -226,12 +226,12 @@ impl Host {
         oracle.write(LAPIC + 0xf0, 0x1ff);
         oracle.signal(LAPIC, 0x41);
         oracle.accept();
-        word(&oracle.page(), 0x120) == 1 << 1
+        read_apic_register(&oracle.page(), 0x120) == 1 << 1
     }
 }
 
 /// The initial registers for the guest routine at `rip`.
-fn at(rip: u64) -> kvm_regs {
+fn registers_at_rip(rip: u64) -> kvm_regs {
     kvm_regs {
         rip,
         rsp: 0x8000,
@@ -240,12 +240,12 @@ fn at(rip: u64) -> kvm_regs {
     }
 }
 
-fn low(value: u64) -> u32 {
+fn low_dword(value: u64) -> u32 {
     let [a, b, c, d, ..] = value.to_le_bytes();
     u32::from_le_bytes([a, b, c, d])
 }
 
-pub(crate) fn word(page: &[u8; 1024], at: usize) -> u32 {
+pub(crate) fn read_apic_register(page: &[u8; 1024], at: usize) -> u32 {
     u32::from_le_bytes(page[at..at + 4].try_into().unwrap())
 }
 

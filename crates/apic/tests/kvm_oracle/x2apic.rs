@@ -8,7 +8,7 @@
 use apic::{LocalApic, Output, Pending, deliver, msi_message};
 use proptest::prelude::*;
 
-use super::machine::{Host, LAPIC, Oracle, word};
+use super::machine::{Host, LAPIC, Oracle, read_apic_register};
 use super::{CONFIG, run};
 
 #[derive(Clone, Debug)]
@@ -138,7 +138,9 @@ fn compared_registers(page: &[u8; 1024]) -> Vec<(usize, u32)> {
         .into_iter()
         .chain((0x100..0x280).step_by(16))
         .chain((0x320..0x380).step_by(16));
-    compared.map(|at| (at, word(page, at))).collect()
+    compared
+        .map(|at| (at, read_apic_register(page, at)))
+        .collect()
 }
 
 #[test]

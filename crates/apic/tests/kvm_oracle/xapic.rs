@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use apic::{IoApic, IoApicVersion, LocalApic, Output, Pending, deliver, msi_message};
 use proptest::prelude::*;
 
-use super::machine::{Host, IOAPIC, LAPIC, Oracle, word};
+use super::machine::{Host, IOAPIC, LAPIC, Oracle, read_apic_register};
 use super::{CONFIG, run};
 
 #[derive(Clone, Debug)]
@@ -163,7 +163,7 @@ impl Model {
     fn compared_state(&self) -> ComparedState {
         let page = self.lapics[0].register_page();
         let entries = self.ioapic.state().redirection;
-        ComparedState::of(&page, self.lapics[0].processor_priority().into(), |pin| {
+        ComparedState::from_apic_page(&page, self.lapics[0].processor_priority().into(), |pin| {
             entries[pin]
         })
     }
@@ -179,21 +179,23 @@ struct ComparedState {
 }
 
 impl ComparedState {
-    fn of(page: &[u8; 1024], ppr: u32, entry: impl Fn(usize) -> u64) -> Self {
+    fn from_apic_page(page: &[u8; 1024], ppr: u32, entry: impl Fn(usize) -> u64) -> Self {
         let compared = [0x80, 0xd0, 0xe0, 0xf0, 0x300, 0x310, 0x3e0]
             .into_iter()
             .chain((0x100..0x280).step_by(16))
             .chain((0x320..0x380).step_by(16));
 
         Self {
-            registers: compared.map(|at| (at, word(page, at))).collect(),
+            registers: compared
+                .map(|at| (at, read_apic_register(page, at)))
+                .collect(),
             ppr,
             entries: (16..24).map(entry).collect(),
         }
     }
 }
 
-fn take(oracle: &mut Oracle, step: &Step) {
+fn apply_step(oracle: &mut Oracle, step: &Step) {
     match *step {
         Step::Lapic(offset, value) => oracle.write(LAPIC + offset, value),
         Step::Entry(pin, high, value) => {
@@ -209,7 +211,7 @@ fn take(oracle: &mut Oracle, step: &Step) {
 fn compared_state(oracle: &mut Oracle) -> ComparedState {
     let ppr = oracle.read(LAPIC + 0xa0);
     let entries = oracle.redirection();
-    ComparedState::of(&oracle.page(), ppr, |pin| entries[pin])
+    ComparedState::from_apic_page(&oracle.page(), ppr, |pin| entries[pin])
 }
 
 #[test]
@@ -220,7 +222,7 @@ fn kvm_and_the_model_agree_after_every_request() {
         let enable = Step::Lapic(0xf0, 0x1ff);
         for (index, step) in std::iter::once(&enable).chain(steps).enumerate() {
             model.take(step);
-            take(&mut oracle, step);
+            apply_step(&mut oracle, step);
             prop_assert_eq!(
                 model.compared_state(),
                 compared_state(&mut oracle),

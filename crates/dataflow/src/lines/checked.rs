@@ -84,7 +84,7 @@ impl CheckedReader {
         self.changed
     }
 
-    pub(super) fn before(&self) -> &[u8] {
+    pub(super) fn preceding_bytes(&self) -> &[u8] {
         &self.before
     }
 

@@ -10,7 +10,9 @@ use plain_lines::Format;
 
 use super::checked::{CheckedReader, append_to_tail, fingerprint};
 use super::diagnostics::{LogTruncated, WarningHandler};
-use super::rotated::{RotatedFile, Successor, is_same_inode, rotated, siblings, successor};
+use super::rotated::{
+    RotatedFile, Successor, is_same_inode, list_rotated_files, siblings, successor,
+};
 use super::{LINE_MAX, line_too_long};
 use crate::TaskError;
 
@@ -119,7 +121,7 @@ impl Log {
         self.format
     }
 
-    pub(super) fn until(&self) -> ReadLimit {
+    pub(super) fn read_limit(&self) -> ReadLimit {
         self.until
     }
 
@@ -293,7 +295,7 @@ impl Log {
         };
         let mut compressed = Vec::new();
         if found.is_none() && self.until != ReadLimit::End {
-            for old in rotated(&self.path)? {
+            for old in list_rotated_files(&self.path)? {
                 match old.decompressor() {
                     Some(_) => compressed.push(old),
                     None => found = found.or_else(|| self.try_open(&old.path)),
@@ -325,7 +327,7 @@ impl Log {
             let unread = compressed.iter().rev().find(|old| !old.can_decompress());
             self.truncation_error(unread)
         })?;
-        self.tail = file.before().to_vec();
+        self.tail = file.preceding_bytes().to_vec();
         Ok(BufReader::with_capacity(BUFFER_BYTES, file))
     }
 
@@ -378,7 +380,7 @@ impl Log {
                 if self.adjacent_inodes == Some(files) {
                     return Ok(false);
                 }
-                let all = rotated(&self.path)?;
+                let all = list_rotated_files(&self.path)?;
                 let is_listed = all.iter().any(|old| is_same_inode(&old.metadata, &current));
                 let has_next =
                     is_listed && matches!(successor(all, &current)?, Successor::RotatedFile(_));
@@ -403,7 +405,7 @@ impl Log {
 
     /// Opens the file that follows the open file in rotation order.
     fn successor(&mut self) -> io::Result<BufReader<CheckedReader>> {
-        let all = rotated(&self.path)?;
+        let all = list_rotated_files(&self.path)?;
         let next = match &self.reader {
             Some(reader) => {
                 let current = reader.get_ref().metadata()?;

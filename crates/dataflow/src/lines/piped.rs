@@ -7,7 +7,7 @@ use std::{fmt, thread};
 use plain_lines::{Format, HEAD_BYTES};
 use serde::{Deserialize, Serialize};
 
-use super::{LINE_MAX, line_too_long, text};
+use super::{LINE_MAX, decode_text_line, line_too_long};
 use crate::message::{from_bytes, to_bytes};
 use crate::{Poll, Source, TaskError};
 
@@ -189,7 +189,7 @@ impl PipedLines {
             } else {
                 0
             };
-            let line = text(
+            let line = decode_text_line(
                 format,
                 &remaining[begin..length],
                 self.cursor.position,

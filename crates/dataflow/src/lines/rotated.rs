@@ -46,7 +46,7 @@ impl RotatedFile {
 
 /// Returns the rotated files of the log at `path`, oldest first. A rotated file's name is the log's
 /// name plus a number or date, and optionally a compression extension.
-pub(super) fn rotated(path: &Path) -> io::Result<Vec<RotatedFile>> {
+pub(super) fn list_rotated_files(path: &Path) -> io::Result<Vec<RotatedFile>> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let mut all = Vec::new();
     for (path, metadata) in siblings(path)? {
@@ -129,7 +129,7 @@ pub(super) fn siblings(path: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
 pub(super) fn find_active_log(old: &Path) -> io::Result<PathBuf> {
     let mut logs = Vec::new();
     for (path, _) in siblings(old)? {
-        if rotated(&path)?
+        if list_rotated_files(&path)?
             .iter()
             .any(|other| other.path.file_name() == old.file_name())
         {
@@ -237,7 +237,7 @@ mod tests {
             fs::write(directory.path().join(other), "").unwrap();
         }
         std::os::unix::fs::symlink("nowhere", directory.path().join("app.log.77")).unwrap();
-        let found = rotated(&directory.path().join("app.log"))?;
+        let found = list_rotated_files(&directory.path().join("app.log"))?;
         let names = found.iter().map(RotatedFile::name).collect();
         let first = found.first().map(|first| first.metadata.clone());
         if let Some(first) = first {

@@ -27,7 +27,7 @@ impl LoadBalancer {
 
     /// Returns `(task, new worker)` migrations that significantly reduce the load of the busiest
     /// worker. The list is empty if no migration is worthwhile.
-    pub(super) fn moves(&mut self, loads: &[Load]) -> Vec<(usize, usize)> {
+    pub(super) fn plan_migrations(&mut self, loads: &[Load]) -> Vec<(usize, usize)> {
         let baseline: Vec<f64> = loads
             .iter()
             .map(|load| expected_nanos(loads, load))
@@ -137,7 +137,7 @@ mod tests {
 
     /// Returns equal loads for tasks placed on `owners`, except that worker 0 takes `slower` times
     /// as long.
-    fn loads(owners: &[usize], slower: u64) -> Vec<Load> {
+    fn loads_with_slow_worker(owners: &[usize], slower: u64) -> Vec<Load> {
         let load = |&worker: &usize| Load {
             operator: 1,
             worker,
@@ -160,23 +160,32 @@ mod tests {
     fn tasks_migrate_from_slow_worker_and_back() {
         let mut owners: Vec<usize> = (0..64).map(|task| task % 8).collect();
         let mut balance = LoadBalancer::new(8);
-        assert_eq!(balance.moves(&loads(&owners, 1)), []);
-        for (task, to) in balance.moves(&loads(&owners, 10)) {
+        assert_eq!(
+            balance.plan_migrations(&loads_with_slow_worker(&owners, 1)),
+            []
+        );
+        for (task, to) in balance.plan_migrations(&loads_with_slow_worker(&owners, 10)) {
             owners[task] = to;
         }
-        assert!(max_load(&loads(&owners, 10)) <= 10_000_000, "{owners:?}");
+        assert!(
+            max_load(&loads_with_slow_worker(&owners, 10)) <= 10_000_000,
+            "{owners:?}"
+        );
         // The first worker is as fast as the others again.
         for _ in 0..40 {
-            for (task, to) in balance.moves(&loads(&owners, 1)) {
+            for (task, to) in balance.plan_migrations(&loads_with_slow_worker(&owners, 1)) {
                 owners[task] = to;
             }
         }
         assert!(owners.contains(&0), "{owners:?}");
-        assert!(max_load(&loads(&owners, 1)) <= 10_000_000, "{owners:?}");
+        assert!(
+            max_load(&loads_with_slow_worker(&owners, 1)) <= 10_000_000,
+            "{owners:?}"
+        );
     }
 
     #[test]
-    fn single_task_is_not_moved() {
+    fn balancer_does_not_move_a_workers_only_task() {
         let mut balance = LoadBalancer::new(2);
         let load = |worker, nanos| Load {
             operator: 1,
@@ -184,9 +193,12 @@ mod tests {
             steps: nanos / 1_000,
             nanos,
         };
-        assert_eq!(balance.moves(&[load(0, 9_000_000), load(1, 1_000_000)]), []);
-        assert_eq!(balance.moves(&[]), []);
+        assert_eq!(
+            balance.plan_migrations(&[load(0, 9_000_000), load(1, 1_000_000)]),
+            []
+        );
+        assert_eq!(balance.plan_migrations(&[]), []);
         let heavy = [load(0, 5_000_000), load(0, 5_000_000), load(1, 1_000_000)];
-        assert_eq!(balance.moves(&heavy).len(), 1);
+        assert_eq!(balance.plan_migrations(&heavy).len(), 1);
     }
 }

@@ -169,7 +169,7 @@ impl Continuous {
         Ok(RecoveryPoint {
             started_at,
             recovered,
-            notes: JobMetadata::of(job),
+            notes: JobMetadata::from_job(job),
         })
     }
 

@@ -144,7 +144,7 @@ impl ControlLink {
 }
 
 impl LeaderMessage {
-    pub(super) fn of(command: Command) -> Self {
+    pub(super) fn from_command(command: Command) -> Self {
         match command {
             Command::Initiate(id) => Self::Initiate(id.0),
             Command::Abort(id) => Self::Abort(id.0),
@@ -178,7 +178,7 @@ impl LeaderMessage {
 impl FollowerMessage {
     /// Converts a worker event to a message for the leader. Returns `None` for events that the
     /// follower handles itself.
-    pub(super) fn of(event: WorkerEvent) -> Option<Self> {
+    pub(super) fn from_worker_event(event: WorkerEvent) -> Option<Self> {
         Some(match event {
             WorkerEvent::Captured(_) => return None,
             WorkerEvent::Declined(id) => Self::Declined(id.0),

@@ -180,7 +180,7 @@ impl<'a> Driver<'a> {
                         .send_to_writer(WriterCommand::Manifest { id, name, bytes });
                 }
                 Action::Completed(id) => {
-                    ended |= self.completed(id);
+                    ended |= self.on_snapshot_completed(id);
                 }
                 Action::Rebase(task) => self.pool.broadcast(Command::Rebase(task)),
                 Action::Delete(name) => self.pool.send_to_writer(WriterCommand::Delete(name)),
@@ -189,7 +189,7 @@ impl<'a> Driver<'a> {
         ended
     }
 
-    fn completed(&mut self, id: SnapshotId) -> bool {
+    fn on_snapshot_completed(&mut self, id: SnapshotId) -> bool {
         let requested = self.requested.iter().find(|(other, _)| *other == id);
         self.report
             .snapshots

@@ -86,7 +86,7 @@ impl Durable {
         let _lock = storage.lock_for_job().map_err(recovery::storage_error)?;
         let (found, unneeded) = steps::find(job, &storage)?;
         let restored = found.iter().any(|steps| !steps.is_empty());
-        let links = Link::all(job, &found)?;
+        let links = Link::rebuild_all(job, &found)?;
         let tasks = found.iter().enumerate();
         let tasks: Vec<_> = tasks
             .map(|(task, steps)| Ok(Mutex::new(DurableTask::new(job, task, steps)?)))
@@ -137,7 +137,7 @@ impl Durable {
             }
         }
         for durable_task in &run.tasks {
-            let written = lock(durable_task).written();
+            let written = lock(durable_task).written_steps_and_bytes();
             report.steps += written.0;
             report.bytes += written.1;
         }

@@ -29,7 +29,7 @@ pub(super) struct Link {
 
 impl Link {
     /// Rebuilds all channels from the persisted steps.
-    pub(super) fn all(
+    pub(super) fn rebuild_all(
         job: &Job,
         found: &[Vec<(u64, Step)>],
     ) -> Result<Vec<Mutex<Self>>, TaskError> {
@@ -143,7 +143,7 @@ impl<'a> DurableTask<'a> {
     }
 
     /// Returns the number of steps written, and their size in bytes.
-    pub(super) fn written(&self) -> (u64, u64) {
+    pub(super) fn written_steps_and_bytes(&self) -> (u64, u64) {
         self.written
     }
 
@@ -265,7 +265,9 @@ impl<'a> DurableTask<'a> {
             Ok((first, messages.collect::<Result<_, _>>()?))
         });
         let step = Step {
-            base: base.is_none().then(|| JobMetadata::of(self.job).to_bytes()),
+            base: base
+                .is_none()
+                .then(|| JobMetadata::from_job(self.job).to_bytes()),
             received: self.received.clone(),
             cursor: captured.position(self.job.is_source(self.task)),
             transactions: captured.transactions,

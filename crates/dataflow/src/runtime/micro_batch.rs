@@ -144,7 +144,7 @@ where
         let schedule = Schedule::every(1);
         let recovered = recovery::find(job, storage, &schedule)?;
         let mut stored = vec![TaskState::default(); job.tasks()];
-        let (mut names, mut notes) = (Vec::new(), JobMetadata::of(job));
+        let (mut names, mut notes) = (Vec::new(), JobMetadata::from_job(job));
         if let Some(manifest) = &recovered.manifest {
             names.push(Manifest::name(SnapshotId(manifest.id)));
             names.extend(manifest.files().map(|file| file.name.clone()));

@@ -374,7 +374,9 @@ impl Follower<'_> {
                 Ok(Command::Stop(ended)) => return Ok(ended),
                 Ok(Command::Count(round)) => {
                     let counts = self.pool.counts_if_idle();
-                    self.send(FollowerMessage::of(WorkerEvent::CountReply(round, counts)))?;
+                    self.send(FollowerMessage::from_worker_event(WorkerEvent::CountReply(
+                        round, counts,
+                    )))?;
                 }
                 Ok(command) => self.pool.broadcast(command),
                 Err(TryRecvError::Empty) => {}
@@ -385,7 +387,7 @@ impl Follower<'_> {
                 Ok(WorkerEvent::Captured(capture)) => {
                     self.pool.send_to_writer(WriterCommand::Capture(capture));
                 }
-                Ok(other) => self.send(FollowerMessage::of(other))?,
+                Ok(other) => self.send(FollowerMessage::from_worker_event(other))?,
                 Err(RecvTimeoutError::Timeout) if self.last_sent.elapsed() > HEARTBEAT_INTERVAL => {
                     self.send(Some(FollowerMessage::Heartbeat))?;
                 }
@@ -407,7 +409,7 @@ impl Follower<'_> {
 fn forward_to_follower(mut control: ControlLink, commands: &Receiver<Command>) {
     loop {
         let message = match commands.recv_timeout(HEARTBEAT_INTERVAL) {
-            Ok(command) => LeaderMessage::of(command),
+            Ok(command) => LeaderMessage::from_command(command),
             Err(RecvTimeoutError::Timeout) => LeaderMessage::Heartbeat,
             Err(RecvTimeoutError::Disconnected) => return,
         };

@@ -132,7 +132,7 @@ pub(super) fn find(
 /// Checks that the job graph is unchanged. This is required because steps contain in-flight
 /// records.
 fn check_unchanged(job: &Job, stored: &JobMetadata) -> Result<(), RestoreError> {
-    let current = JobMetadata::of(job);
+    let current = JobMetadata::from_job(job);
     let is_rescaled = !stored.parallelism.is_empty() && stored.parallelism != current.parallelism;
     let is_reconnected = !stored.inputs.is_empty() && stored.inputs != current.inputs;
     if is_rescaled || is_reconnected || stored.operators != current.operators {

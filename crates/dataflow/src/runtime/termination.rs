@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn busy_and_stale_replies_do_not_terminate() {
+    fn termination_is_not_detected_from_busy_or_stale_replies() {
         let mut termination = Termination::default();
         let mut round = |counts: [Option<MessageCounts>; 2]| {
             let round = termination.begin(2).expect("the last one is over");

@@ -139,7 +139,7 @@ impl ThreadPool {
                 nanos: nanos - before.1,
             });
         }
-        for (index, to) in self.balance.moves(&loads) {
+        for (index, to) in self.balance.plan_migrations(&loads) {
             let task = tasks[index];
             self.broadcast(Command::Migrate { task, to });
         }

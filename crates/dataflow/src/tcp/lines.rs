@@ -153,7 +153,7 @@ impl Receiver {
             return Ok(());
         };
         let checked = if self.text {
-            check(sender, end, self.lossy)
+            validate_buffered_text(sender, end, self.lossy)
         } else {
             Ok(0..end)
         };
@@ -252,7 +252,7 @@ source!(TcpByteLines, Vec<u8>);
 /// Validates the first `end` buffered bytes as text, and returns their range without any byte-order
 /// mark. On failure, returns the error together with the range of the lines before the first
 /// invalid line.
-fn check(
+fn validate_buffered_text(
     sender: &Sender,
     end: usize,
     lossy: bool,

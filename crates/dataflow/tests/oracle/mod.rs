@@ -12,7 +12,7 @@ pub(crate) fn lines(outputs: &[MemoryOutput]) -> Vec<String> {
     lines
 }
 
-pub(crate) fn line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
+pub(crate) fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record:?}\n").into_bytes());
 }
 

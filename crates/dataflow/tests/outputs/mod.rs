@@ -80,7 +80,7 @@ pub(crate) fn sorted(lines: impl Iterator<Item = String>) -> Vec<String> {
 }
 
 impl StopTrigger {
-    fn written(&mut self, task: u32, end: u64) {
+    fn record_write(&mut self, task: u32, end: u64) {
         // Count only new bytes, because a restore repeats earlier writes.
         let length = self.lengths.entry(task).or_default();
         let more = end.saturating_sub(*length);
@@ -98,7 +98,7 @@ impl<O: Output> Output for Watched<O> {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.output.write_at(offset, bytes)?;
         let end = offset + bytes.len() as u64;
-        self.trigger.lock().unwrap().written(self.task, end);
+        self.trigger.lock().unwrap().record_write(self.task, end);
         Ok(())
     }
 

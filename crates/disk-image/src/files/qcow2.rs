@@ -44,7 +44,7 @@ impl Qcow2Image {
         let error = |source| OpenError::file(path, source);
         let header = Header::read(file).map_err(error)?;
         if write {
-            refcounts::check(file, &header).map_err(error)?;
+            refcounts::check_metadata_refcounts(file, &header).map_err(error)?;
             // Opening for writing clears the autoclear features, which invalidates dirty bitmaps.
             // Try a read-only open first, so that a rejected image stays unchanged.
             if header.autoclear != 0 {

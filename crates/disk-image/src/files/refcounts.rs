@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use super::header::{Header, read_be};
 
 /// Checks that the clusters of the header and of all tables have nonzero reference counts.
-pub(crate) fn check(file: &File, header: &Header) -> io::Result<()> {
+pub(crate) fn check_metadata_refcounts(file: &File, header: &Header) -> io::Result<()> {
     match metadata_has_refcounts(file, header) {
         Ok(true) => Ok(()),
         Ok(false) => Err(corrupt_refcounts()),

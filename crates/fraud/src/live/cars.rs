@@ -2,15 +2,15 @@
 
 use dataflow::{Stream, Time, Windows};
 
-use crate::text::field;
+use crate::text::split_first_field;
 use crate::time::{clock, time};
 
 /// A car on a junction: `2026-12-21T10:00:00Z A7/B12 car-5120`. It may be reported again while it
 /// is there.
 pub(crate) fn report(line: &str) -> Option<(Time, (String, String))> {
     let (time, rest) = time(line)?;
-    let (junction, rest) = field(rest)?;
-    let (car, rest) = field(rest)?;
+    let (junction, rest) = split_first_field(rest)?;
+    let (car, rest) = split_first_field(rest)?;
     // Reject a line with extra words, because they could belong to the junction, the car or another
     // column.
     rest.is_empty()
@@ -18,7 +18,7 @@ pub(crate) fn report(line: &str) -> Option<(Time, (String, String))> {
 }
 
 /// Counts per minute: each car counts once on each junction where it was.
-pub(crate) fn answers(reports: Stream<(Time, (String, String))>) -> Stream<String> {
+pub(crate) fn count_cars_per_junction(reports: Stream<(Time, (String, String))>) -> Stream<String> {
     let cars = reports.key_by(|(_, place)| place.clone()).window(
         "car",
         1,

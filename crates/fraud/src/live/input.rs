@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::arguments::Lines;
 use crate::counts::Counts;
-use crate::text::clean;
+use crate::text::normalize_line;
 use crate::time::now;
 use crate::topic::Topic;
 
@@ -118,7 +118,7 @@ impl Clock {
     /// The latest plausible time when lines have been read up to `watermark`. A watermark ahead of
     /// this machine's clock means that all sources' clocks are ahead, for example because of
     /// another time zone.
-    pub(crate) fn latest(self, watermark: Time) -> Time {
+    pub(crate) fn latest_plausible_time(self, watermark: Time) -> Time {
         let now = now().saturating_add(self.late);
         if self.is_of_now && watermark <= now {
             now
@@ -193,7 +193,7 @@ impl Input {
         };
         let counts = self.counts.clone();
         let events = lines.flat_map(move |line, events| {
-            let line = clean(&line);
+            let line = normalize_line(&line);
             let event = parse(&line);
             if !line.is_empty() {
                 counts.add(&line, event.is_some());
@@ -271,7 +271,7 @@ fn is_ahead<T>(path: &Path, parse: Parse<'_, T>, allowed: Time) -> Result<bool> 
     let read = FileLines::of(path).lossy().read(&mut lines, SAMPLE);
     read.with_context(|| path.display().to_string())?;
     let last = now().saturating_add(allowed);
-    let times = lines.iter().filter_map(|line| parse(&clean(line)));
+    let times = lines.iter().filter_map(|line| parse(&normalize_line(line)));
     let (ahead, others): (Vec<_>, Vec<_>) = times.partition(|(time, _)| *time > last);
     Ok(ahead.len() > others.len())
 }

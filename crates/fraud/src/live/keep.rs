@@ -34,7 +34,7 @@ impl Pauses {
     }
 
     /// Records that the run has ended normally.
-    pub(crate) fn ended(self) -> Result<()> {
+    pub(crate) fn record_normal_end(self) -> Result<()> {
         if let Some(marker) = self.0 {
             File::create(&marker).with_context(|| marker.display().to_string())?;
         }

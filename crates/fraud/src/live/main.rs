@@ -56,12 +56,13 @@ fn run(mut question: Question) -> Result<()> {
     let (lines, input, answers) = match question {
         Question::Visitors(lines) => {
             let input = Input::new(&lines)?;
-            let answers = visitors::answers(input.events(&program, visitors::hit)?);
+            let answers =
+                visitors::count_visitors(input.events(&program, visitors::parse_access_log_line)?);
             (lines, input, answers)
         }
         Question::Cars(lines) => {
             let input = Input::new(&lines)?;
-            let answers = cars::answers(input.events(&program, cars::report)?);
+            let answers = cars::count_cars_per_junction(input.events(&program, cars::report)?);
             (lines, input, answers)
         }
         Question::Trending {
@@ -71,7 +72,7 @@ fn run(mut question: Question) -> Result<()> {
         } => {
             let input = Input::new(&lines)?;
             let posts = input.events(&program, trending::post)?;
-            (lines, input, trending::answers(posts, minutes, top))
+            (lines, input, trending::rank_topics(posts, minutes, top))
         }
         Question::Monitor {
             lines,
@@ -85,7 +86,7 @@ fn run(mut question: Question) -> Result<()> {
             let parse = move |line: &str| report::parse(line, &limited);
             let reports = input.events(&program, parse.clone())?;
             let clock = input.clock(&parse)?;
-            let answers = monitor::answers(reports, above, silent * 1_000, clock);
+            let answers = monitor::detect_alerts(reports, above, silent * 1_000, clock);
             (lines, input, answers)
         }
     };
@@ -108,7 +109,7 @@ fn run(mut question: Question) -> Result<()> {
     watch.end();
     done.map_err(|error| explain(error, &lines))?;
     printed.check()?;
-    pauses.ended()?;
+    pauses.record_normal_end()?;
     input.counts.check(&lines)
 }
 

@@ -6,8 +6,8 @@ use dataflow::{Joined, Stream, Time, Windows};
 use serde::{Deserialize, Serialize};
 
 use crate::input::Clock;
-use crate::report::{Report, number};
-use crate::text::clean;
+use crate::report::{Report, parse_number};
+use crate::text::normalize_line;
 use crate::time::clock;
 
 /// An alert.
@@ -22,22 +22,23 @@ pub(crate) fn limit(text: &str) -> Result<(String, f64)> {
     let (name, value) = text
         .split_once('=')
         .context("expected NAME=VALUE, such as cpu=90")?;
-    let value = number(value).with_context(|| format!("{value} is not a number"))?;
-    Ok((clean(name).into_owned(), value))
+    let value = parse_number(value).with_context(|| format!("{value} is not a number"))?;
+    Ok((normalize_line(name).into_owned(), value))
 }
 
-pub(crate) fn answers(
+pub(crate) fn detect_alerts(
     reports: Stream<(Time, Report)>,
     limits: Vec<(String, f64)>,
     silent: Time,
     clock: Clock,
 ) -> Stream<String> {
     let (reports, for_silence) = reports.fork("silence");
-    let (values, changes) =
-        reports.split("changes", |(time, report)| match number(&report.value) {
+    let (values, changes) = reports.split("changes", |(time, report)| {
+        match parse_number(&report.value) {
             Some(value) => Ok((time, report, value)),
             None => Err((time, report)),
-        });
+        }
+    });
     let limit = move |name: &str| limits.iter().find(|(of, _)| of == name).map(|of| of.1);
     let averages = values
         .key_by(|(_, report, _)| (report.machine.clone(), report.name.clone()))
@@ -64,7 +65,7 @@ pub(crate) fn answers(
             });
         }
     });
-    let alerts = high.union(silences(for_silence, silent, clock));
+    let alerts = high.union(detect_silent_machines(for_silence, silent, clock));
     // Join each alert with the changes that were made to its machine in the preceding ten minutes.
     let explained = alerts.key_by(|alert| alert.machine.clone()).outer_join(
         "explain",
@@ -80,15 +81,22 @@ pub(crate) fn answers(
         Joined::Both(alert, (time, change)) => {
             let seconds = (alert.time + 1 - time) / 1_000;
             let change = format!("{} {}", change.name, change.value);
-            answers.push(format!("{}, {seconds} s after {change}", line(&alert)));
+            answers.push(format!(
+                "{}, {seconds} s after {change}",
+                format_alert(&alert)
+            ));
         }
-        Joined::Left(alert) => answers.push(line(&alert)),
+        Joined::Left(alert) => answers.push(format_alert(&alert)),
         Joined::Right(_) => {}
     })
 }
 
 /// Emits an alert when a machine has been silent for this long, and another when it is back.
-fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stream<Alert> {
+fn detect_silent_machines(
+    reports: Stream<(Time, Report)>,
+    silent: Time,
+    clock: Clock,
+) -> Stream<Alert> {
     let alert = |machine: &String, time, text: String| Alert {
         time,
         machine: machine.clone(),
@@ -101,7 +109,7 @@ fn silences(reports: Stream<(Time, Report)>, silent: Time, clock: Clock) -> Stre
             1,
             || (0, false),
             move |machine, (latest, gone), (time, _), context| {
-                let last = clock.latest(context.watermark());
+                let last = clock.latest_plausible_time(context.watermark());
                 if time > last && (1..=last).contains(latest) {
                     // Ignore a report with a future timestamp, which would suspend monitoring of
                     // the machine until that time.
@@ -162,7 +170,7 @@ fn silence_message(latest: Time) -> String {
     format!("is silent since {}", clock(latest))
 }
 
-fn line(alert: &Alert) -> String {
+fn format_alert(alert: &Alert) -> String {
     let Alert {
         time,
         machine,

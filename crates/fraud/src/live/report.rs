@@ -3,7 +3,7 @@
 use dataflow::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::text::field;
+use crate::text::split_first_field;
 use crate::time::time;
 
 /// A report of a machine.
@@ -19,8 +19,8 @@ pub(crate) struct Report {
 /// contain such a measurement in another form is refused, because it could hide an alert.
 pub(crate) fn parse(line: &str, limited: &[String]) -> Option<(Time, Report)> {
     let (time, text) = time(line)?;
-    let (machine, rest) = field(text)?;
-    let (name, value) = field(rest)?;
+    let (machine, rest) = split_first_field(text)?;
+    let (name, value) = split_first_field(rest)?;
     let value = value.trim_matches('"');
     let known = limited.iter().find(|known| *known == name);
     let known = known.or_else(|| {
@@ -29,7 +29,7 @@ pub(crate) fn parse(line: &str, limited: &[String]) -> Option<(Time, Report)> {
             .find(|known| lowercase(known).eq(lowercase(name)))
     });
     let is_clear = match known {
-        Some(_) => number(value).is_some(),
+        Some(_) => parse_number(value).is_some(),
         None => !value.is_empty() && !limited.iter().any(|known| has_measurement(text, known)),
     };
     let report = Report {
@@ -54,13 +54,13 @@ fn has_measurement(text: &str, name: &str) -> bool {
     });
     rests.next().is_some_and(|rest| {
         rest.split(|c| !in_word(c))
-            .any(|word| number(word).is_some())
+            .any(|word| parse_number(word).is_some())
     })
 }
 
 /// Parses a number in common formats: `93.5`, `93,5` from locales with a decimal comma, `1,234.5`
 /// and `93.5 %`.
-pub(crate) fn number(text: &str) -> Option<f64> {
+pub(crate) fn parse_number(text: &str) -> Option<f64> {
     let text = without_percent(text);
     let decimal = match (text.rfind(','), text.rfind('.')) {
         (Some(comma), None) if text.find(',') == Some(comma) => text.replace(',', "."),

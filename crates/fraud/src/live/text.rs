@@ -6,7 +6,7 @@ use unicode_normalization::UnicodeNormalization;
 
 /// A line in Unicode's composed form, without invisible marks, and without the zeros that
 /// `copytruncate` can leave before it.
-pub(crate) fn clean(line: &str) -> Cow<'_, str> {
+pub(crate) fn normalize_line(line: &str) -> Cow<'_, str> {
     let line = line.trim_start_matches('\0').trim();
     if line.is_ascii() {
         return line.into();
@@ -26,7 +26,7 @@ fn is_invisible(c: char) -> bool {
 /// Splits off the first field, which is a word or a double-quoted string, and returns it with the
 /// remaining text. Returns `None` for a separator such as `|`. Also returns `None` for a name with
 /// invalid bytes, because different invalid names would look equal.
-pub(crate) fn field(text: &str) -> Option<(&str, &str)> {
+pub(crate) fn split_first_field(text: &str) -> Option<(&str, &str)> {
     let (field, rest) = match text.strip_prefix('"') {
         Some(quoted) => quoted.split_once('"')?,
         None => text.split_once(char::is_whitespace).unwrap_or((text, "")),

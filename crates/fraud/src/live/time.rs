@@ -18,26 +18,26 @@ pub(crate) fn now() -> Time {
 /// of the line. Formats: `2026-12-21T10:00:00Z`, with or without time zone and fractions of a
 /// second; the same with spaces between its parts; or a number since 1970.
 pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
-    let (first, rest) = word(line)?;
+    let (first, rest) = split_first_word(line)?;
     if let Some(time) = parse_unix_time(first) {
         // Reject a short number that precedes a timestamp, because it is a line number or an
         // identifier.
-        let next = word(rest).map_or("", |(next, _)| next);
+        let next = split_first_word(rest).map_or("", |(next, _)| next);
         let is_prefix = first.len() < 9 && next.len() >= 8 && next.starts_with(char::is_numeric);
         return (!is_prefix && !is_compact_date(first)).then_some((time, rest));
     }
     let (text, rest) = if first.contains(':') {
         (Cow::Borrowed(first), rest)
     } else {
-        let (second, rest) = word(rest)?;
+        let (second, rest) = split_first_word(rest)?;
         (format!("{first}T{second}").into(), rest)
     };
-    let (next, after) = word(rest).unwrap_or_default();
-    if let Some(zone) = zone_of(next)
+    let (next, after) = split_first_word(rest).unwrap_or_default();
+    if let Some(zone) = parse_time_zone(next)
         && let Some(time) = date_time(&format!("{text}{zone}"))
     {
         // Skip the name of the time zone, which Go prints after the offset.
-        let name = word(after).filter(|(name, _)| zone != "Z" && changes_time(name));
+        let name = split_first_word(after).filter(|(name, _)| zone != "Z" && changes_time(name));
         return Some((time, name.map_or(after, |(_, rest)| rest)));
     }
     let lacks_zone = || date_time(&format!("{text}Z")).is_some();
@@ -48,7 +48,7 @@ pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
 }
 
 /// The first word, and the rest.
-fn word(text: &str) -> Option<(&str, &str)> {
+fn split_first_word(text: &str) -> Option<(&str, &str)> {
     let (word, rest) = text.split_once(char::is_whitespace)?;
     Some((word, rest.trim_start()))
 }
@@ -80,7 +80,7 @@ fn is_compact_date(number: &str) -> bool {
 }
 
 /// A separate time zone: `+0100`, `+01:00` or `UTC`.
-fn zone_of(word: &str) -> Option<&str> {
+fn parse_time_zone(word: &str) -> Option<&str> {
     if ["UTC", "GMT", "Z"].contains(&word) {
         return Some("Z");
     }

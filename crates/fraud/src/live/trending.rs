@@ -73,7 +73,7 @@ fn rank(best: &mut Ranking, topic: &str, count: u64, top: usize) -> bool {
     is_ranked
 }
 
-pub(crate) fn answers(
+pub(crate) fn rank_topics(
     posts: Stream<(Time, BTreeSet<String>)>,
     minutes: u64,
     top: usize,

@@ -19,7 +19,7 @@ enum Seen {
 
 /// Parses a request in the access log of a web server: the visitor and the time.
 /// `192.0.2.1 - - [21/Dec/2026:10:00:00 +0000] "GET / HTTP/1.1" 200 512`
-pub(crate) fn hit(line: &str) -> Option<(Time, String)> {
+pub(crate) fn parse_access_log_line(line: &str) -> Option<(Time, String)> {
     // Try each opening bracket, because an IPv6 address or a process ID may also be in brackets.
     let (before, time) = line.match_indices('[').find_map(|(start, _)| {
         let parsed = DateTime::parse_and_remainder(&line[start..], "[%d/%b/%Y:%H:%M:%S %z]");
@@ -41,7 +41,7 @@ fn visitor(before: &str) -> Option<String> {
         is_proxy = word.ends_with(',');
     }
     let is_site = |first, second| {
-        host_of(first).is_some() && (address(first).is_none() || address(second).is_some())
+        strip_port(first).is_some() && (address(first).is_none() || address(second).is_some())
     };
     let client = match fields[..] {
         [first, second, _, _] if is_site(first, second) => second,
@@ -56,7 +56,7 @@ fn visitor(before: &str) -> Option<String> {
     if let Some(address) = address(client) {
         return Some(address.to_canonical().to_string());
     }
-    let name = host_of(client).unwrap_or(client);
+    let name = strip_port(client).unwrap_or(client);
     let is_name =
         name.contains(char::is_alphanumeric) && !name.contains([':', char::REPLACEMENT_CHARACTER]);
     is_name.then(|| name.trim_end_matches('.').to_lowercase())
@@ -69,12 +69,12 @@ fn address(field: &str) -> Option<IpAddr> {
 }
 
 /// The host of `host:port`.
-fn host_of(field: &str) -> Option<&str> {
+fn strip_port(field: &str) -> Option<&str> {
     let (host, port) = field.rsplit_once(':')?;
     (port.parse::<u16>().is_ok() && field.parse::<IpAddr>().is_err()).then_some(host)
 }
 
-pub(crate) fn answers(hits: Stream<(Time, String)>) -> Stream<String> {
+pub(crate) fn count_visitors(hits: Stream<(Time, String)>) -> Stream<String> {
     let (hits, again) = hits.fork("visits");
     let active = hits.key_by(|(_, visitor)| visitor.clone()).window(
         "active",

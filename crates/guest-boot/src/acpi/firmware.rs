@@ -20,18 +20,18 @@ impl AcpiTables {
         let mut script = TableLoader::default();
         script.allocate(TABLES, 64, HIGH_MEMORY);
         script.allocate(RSDP, 16, LOW_MEMORY);
-        let xsdt = relative(&mut image, 24, 8);
+        let xsdt = make_address_relative(&mut image, 24, 8);
         let tables: Vec<usize> = (xsdt + HEADER..xsdt + length_at(&image, xsdt + 4))
             .step_by(8)
             .map(|entry| {
                 script.add_pointer(TABLES, entry, 8);
-                relative(&mut image, entry, 8)
+                make_address_relative(&mut image, entry, 8)
             })
             .collect();
         for table in tables.into_iter().chain([xsdt]) {
             if image[table..].starts_with(b"FACP") {
                 for (field, size) in FADT_POINTERS {
-                    if relative(&mut image, table + field, size) != 0 {
+                    if make_address_relative(&mut image, table + field, size) != 0 {
                         script.add_pointer(TABLES, table + field, size);
                     }
                 }
@@ -49,7 +49,7 @@ impl AcpiTables {
 
 /// Converts an address in the tables to an offset in their file, and returns it; 0 is left
 /// unchanged.
-fn relative(image: &mut [u8], at: usize, size: u8) -> usize {
+fn make_address_relative(image: &mut [u8], at: usize, size: u8) -> usize {
     let field = &mut image[at..at + usize::from(size)];
     let mut bytes = [0; 8];
     bytes[..field.len()].copy_from_slice(field);
@@ -74,13 +74,13 @@ impl TableLoader {
 
     /// Adds the tables' address to a field.
     fn add_pointer(&mut self, file: &str, at: usize, size: u8) {
-        self.add(2, &[file, TABLES], &word(at), &[size]);
+        self.add(2, &[file, TABLES], &to_u32_le_bytes(at), &[size]);
     }
 
     /// Sets the checksum at `at` so that the bytes add up to 0.
     fn add_checksum(&mut self, file: &str, at: usize, start: usize, length: usize) {
-        let range = [word(start), word(length)].concat();
-        self.add(3, &[file], &word(at), &range);
+        let range = [to_u32_le_bytes(start), to_u32_le_bytes(length)].concat();
+        self.add(3, &[file], &to_u32_le_bytes(at), &range);
     }
 
     fn add(&mut self, command: u32, files: &[&str], number: &[u8], rest: &[u8]) {
@@ -97,7 +97,7 @@ impl TableLoader {
     }
 }
 
-fn word(number: usize) -> [u8; 4] {
+fn to_u32_le_bytes(number: usize) -> [u8; 4] {
     u32::try_from(number)
         .expect("tables are small")
         .to_le_bytes()

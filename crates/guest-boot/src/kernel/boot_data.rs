@@ -9,7 +9,7 @@ use vm_memory::{
     ByteValued, Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryRegion,
 };
 
-use super::{LoadError, Loader, Ram, bios, length};
+use super::{LoadError, Loader, Ram, bios, len_u64};
 use crate::layout::{
     ACPI_TABLES, BOOT_GDT, BOOT_PAGE_TABLES, COMMAND_LINE, COMMAND_LINE_MAX, CONVENTIONAL_END,
     HIGH_MEMORY, LOW_RAM_END, MODULE_TEXTS, MapEntry, PVH_START_INFO, SETUP_DATA, ZERO_PAGE,
@@ -42,7 +42,7 @@ impl BootData {
         loader: &Loader<'_>,
         kernel_end: u64,
     ) -> Result<Self, LoadError> {
-        let sizes = loader.modules().iter().map(|module| length(module.bytes));
+        let sizes = loader.modules().iter().map(|module| len_u64(module.bytes));
         let size: u64 = sizes.map(|length| length.next_multiple_of(PAGE)).sum();
         let needed = kernel_end
             .max(HIGH_MEMORY)
@@ -58,15 +58,15 @@ impl BootData {
         let place = |module: &super::loader::Module<'_>| {
             let placed = PlacedModule {
                 address,
-                length: length(module.bytes),
+                length: len_u64(module.bytes),
                 text,
             };
             address += placed.length.next_multiple_of(PAGE);
-            text += length(module.text.as_bytes()) + 1;
+            text += len_u64(module.text.as_bytes()) + 1;
             placed
         };
         let plan = Self {
-            ram: total(ram),
+            ram: total_ram_bytes(ram),
             needed,
             modules: loader.modules().iter().map(place).collect(),
         };
@@ -219,7 +219,7 @@ pub(super) fn write_text(
     text: &str,
 ) -> Result<(), GuestMemoryError> {
     ram.write_slice(text.as_bytes(), GuestAddress(at))?;
-    ram.write_obj(0u8, GuestAddress(at + length(text.as_bytes())))
+    ram.write_obj(0u8, GuestAddress(at + len_u64(text.as_bytes())))
 }
 
 /// Writes the initial descriptor table of the processor.
@@ -272,11 +272,11 @@ pub(super) fn e820_type(entry: MapEntry) -> u32 {
 
 /// Size of the contiguous RAM from address zero on in bytes.
 pub(super) fn low_ram(ram: &impl GuestMemoryBackend) -> u64 {
-    total(ram).min(LOW_RAM_END)
+    total_ram_bytes(ram).min(LOW_RAM_END)
 }
 
 /// Total size of RAM in bytes.
-pub(super) fn total(ram: &impl GuestMemoryBackend) -> u64 {
+pub(super) fn total_ram_bytes(ram: &impl GuestMemoryBackend) -> u64 {
     ram.iter().map(GuestMemoryRegion::len).sum()
 }
 

@@ -7,7 +7,7 @@ use linux_loader::loader::{BzImage, KernelLoader};
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 
 use super::boot_data::{BootData, low_ram};
-use super::{LoadError, Loader, check_command_line, length, u16_at, u32_at, u64_at};
+use super::{LoadError, Loader, check_command_line, len_u64, u16_at, u32_at, u64_at};
 use pc_platform::start::StartState;
 
 pub(super) fn is_bzimage(bytes: &[u8]) -> bool {
@@ -24,12 +24,12 @@ pub(super) fn load(
     let header = Header::read(bytes).ok_or_else(|| LoadError::Truncated {
         name: name(),
         needed: HEADER_END,
-        found: length(bytes),
+        found: len_u64(bytes),
     })?;
     if header.version < VERSION_2_12 || header.xloadflags & XLF_KERNEL_64 == 0 {
         return Err(LoadError::No64BitEntry { name: name() });
     }
-    let (needed, found) = (header.image_length(), length(bytes));
+    let (needed, found) = (header.image_length(), len_u64(bytes));
     // Round up to a 16-byte paragraph, because the last one may be incomplete, as in memtest86+.
     if found.next_multiple_of(16) < needed {
         return Err(LoadError::Truncated {

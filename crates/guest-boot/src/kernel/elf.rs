@@ -11,7 +11,7 @@ use super::boot_data::{BootData, COMMAND_LINE_CAPACITY, low_ram};
 use super::bzimage::synthetic_header;
 use super::image::Image;
 use super::loader::Protocol;
-use super::{LoadError, Loader, check_command_line, length, u16_at, u32_at, u64_at};
+use super::{LoadError, Loader, check_command_line, len_u64, u16_at, u32_at, u64_at};
 use pc_platform::start::StartState;
 
 pub(super) fn is_elf_kernel(bytes: &[u8]) -> bool {
@@ -31,9 +31,9 @@ pub(super) fn load(
     let bytes = &guest.kernel.bytes;
     // Linux's COMMAND_LINE_SIZE includes the terminating zero.
     check_command_line(guest.command_line, COMMAND_LINE_CAPACITY.min(2047))?;
-    let extent = Extent::of(bytes).ok_or_else(|| LoadError::NotAKernel { name: name() })?;
-    if extent.file_end > length(bytes) {
-        let (needed, found) = (extent.file_end, length(bytes));
+    let extent = Extent::from_elf(bytes).ok_or_else(|| LoadError::NotAKernel { name: name() })?;
+    if extent.file_end > len_u64(bytes) {
+        let (needed, found) = (extent.file_end, len_u64(bytes));
         return Err(LoadError::Truncated {
             name: name(),
             needed,
@@ -63,13 +63,13 @@ pub(super) fn load(
 }
 
 /// Returns the address ranges of the kernel and its modules. `None` if they do not fit.
-pub(super) fn places(
+pub(super) fn load_ranges(
     ram: &impl GuestMemoryBackend,
     loader: &Loader<'_>,
 ) -> Option<Vec<Range<u64>>> {
     let bytes = &loader.guest.kernel.bytes;
-    let is_complete = |extent: &Extent| is_elf_kernel(bytes) && extent.file_end <= length(bytes);
-    let extent = Extent::of(bytes).filter(is_complete)?;
+    let is_complete = |extent: &Extent| is_elf_kernel(bytes) && extent.file_end <= len_u64(bytes);
+    let extent = Extent::from_elf(bytes).filter(is_complete)?;
     let boot_data = BootData::plan(ram, loader, extent.memory.end).ok()?;
     let modules = boot_data.modules().iter();
     let modules = modules.map(|module| module.address..module.address + module.length);
@@ -85,7 +85,7 @@ struct Extent {
 impl Extent {
     /// Returns `None` if there are no loadable segments. For a truncated table, the specified
     /// length is used.
-    fn of(bytes: &[u8]) -> Option<Self> {
+    fn from_elf(bytes: &[u8]) -> Option<Self> {
         let table = u64_at(bytes, 32)?;
         let entries = u64::from(u16_at(bytes, 56)?);
         let mut extent = Self {
@@ -95,7 +95,7 @@ impl Extent {
                 end: 0,
             },
         };
-        if extent.file_end > length(bytes) {
+        if extent.file_end > len_u64(bytes) {
             return Some(extent);
         }
         for index in 0..entries {

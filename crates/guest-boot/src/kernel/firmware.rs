@@ -6,7 +6,7 @@
 
 use vm_memory::{Bytes, GuestAddress};
 
-use super::{Format, KernelImage, LoadError, Ram, length, ram_ranges};
+use super::{Format, KernelImage, LoadError, Ram, len_u64, ram_ranges};
 use crate::layout::{HIGH_MEMORY, HIGH_RAM};
 use pc_platform::start::StartState;
 
@@ -38,7 +38,7 @@ pub fn load_firmware(size: u64, firmware: &KernelImage) -> Result<(Ram, StartSta
     if is_other {
         return Err(refused());
     }
-    let start = HIGH_RAM - length(rom);
+    let start = HIGH_RAM - len_u64(rom);
     let mut ranges = ram_ranges(size);
     ranges.push((GuestAddress(start), rom.len()));
     ranges.sort_by_key(|range| range.0);
@@ -46,7 +46,7 @@ pub fn load_firmware(size: u64, firmware: &KernelImage) -> Result<(Ram, StartSta
     let low = &rom[rom.len().saturating_sub(LOW_WINDOW)..];
     ram.write_slice(rom, GuestAddress(start))
         .map_err(LoadError::BootData)?;
-    ram.write_slice(low, GuestAddress(HIGH_MEMORY - length(low)))
+    ram.write_slice(low, GuestAddress(HIGH_MEMORY - len_u64(low)))
         .map_err(LoadError::BootData)?;
     Ok((ram, StartState::reset()))
 }

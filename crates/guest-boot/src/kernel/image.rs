@@ -22,7 +22,7 @@ impl LoadSegment {
         self.address.saturating_add(self.memory.max(self.size))
     }
 
-    pub(super) fn of<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
+    pub(super) fn file_bytes<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let start = usize::try_from(self.offset).ok()?;
         bytes.get(start..usize::try_from(self.file_end()).ok()?)
     }
@@ -84,7 +84,7 @@ pub(super) struct Notes {
 }
 
 impl Notes {
-    pub(super) fn of(bytes: &[u8]) -> Self {
+    pub(super) fn from_elf(bytes: &[u8]) -> Self {
         let mut found = Self::default();
         let Ok(header) = elf::FileHeader64::<LittleEndian>::parse(bytes) else {
             return found;

@@ -108,8 +108,8 @@ impl<'a> Loader<'a> {
             }
         }
         let is_linux = self.seed.is_some() || self.screen.is_some();
-        let protocol = Protocol::of(&self.guest, is_linux);
-        let protocol = protocol.ok_or_else(|| refusal(kernel))?;
+        let protocol = Protocol::detect_from_headers(&self.guest, is_linux);
+        let protocol = protocol.ok_or_else(|| not_a_kernel_error(kernel))?;
         let limit = match protocol {
             Protocol::BzImage | Protocol::Linux => 1,
             Protocol::Pvh | Protocol::Multiboot => Self::MAX_MODULES,
@@ -125,7 +125,7 @@ impl<'a> Loader<'a> {
             Protocol::Multiboot => multiboot::load(ram, self),
         };
         started.map_err(|error| match error {
-            LoadError::NotAKernel { .. } => refusal(kernel),
+            LoadError::NotAKernel { .. } => not_a_kernel_error(kernel),
             error => error.into(),
         })
     }
@@ -135,7 +135,7 @@ impl<'a> Loader<'a> {
     /// fit.
     #[must_use]
     pub fn places(&self, ram: &Ram) -> Vec<Range<u64>> {
-        elf::places(ram, self).unwrap_or_default()
+        elf::load_ranges(ram, self).unwrap_or_default()
     }
 
     pub(super) fn modules(&self) -> &[Module<'a>] {
@@ -158,7 +158,7 @@ impl Protocol {
     ///
     /// The headers are checked before the ELF class, since images with a 32-bit entry point may
     /// also be 64-bit files.
-    fn of(guest: &Guest<'_>, is_linux: bool) -> Option<Self> {
+    fn detect_from_headers(guest: &Guest<'_>, is_linux: bool) -> Option<Self> {
         let bytes = &guest.kernel.bytes;
         if bzimage::is_bzimage(bytes) {
             return Some(Self::BzImage);
@@ -167,7 +167,7 @@ impl Protocol {
         if is_elf_64 && guest.entry == super::ElfEntry::Linux64 {
             return Some(Self::Linux);
         }
-        let notes = Notes::of(bytes);
+        let notes = Notes::from_elf(bytes);
         if is_elf_64 && notes.pvh {
             // Prefer the Linux boot protocol if a Linux kernel is given an RNG seed or a
             // framebuffer, because PVH cannot pass either.
@@ -182,7 +182,7 @@ impl Protocol {
 }
 
 /// Returns the error for a file that is not a kernel, with its format if known.
-fn refusal(kernel: &KernelImage) -> GuestError {
+fn not_a_kernel_error(kernel: &KernelImage) -> GuestError {
     let name = kernel.name.clone();
     match Format::of(&kernel.bytes) {
         Some(format) => GuestError::Format { name, format },
@@ -198,7 +198,7 @@ pub enum GuestError {
     #[error(transparent)]
     Load(#[from] LoadError),
     /// The file is neither a kernel nor firmware.
-    #[error("{name} is {format}{}", advice(*format))]
+    #[error("{name} is {format}{}", advice_for_format(*format))]
     Format {
         /// The name of the rejected image.
         name: String,
@@ -219,7 +219,7 @@ pub enum GuestError {
     },
 }
 
-fn advice(format: Format) -> &'static str {
+fn advice_for_format(format: Format) -> &'static str {
     match format {
         Format::Gzip | Format::Xz | Format::Zstd | Format::Bzip2 => ": unpack it first",
         Format::Multiboot2 => ": build it for Multiboot 1 or PVH, or let GRUB start it",

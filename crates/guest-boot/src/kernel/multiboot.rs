@@ -7,10 +7,11 @@
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
 
 use super::boot_data::{
-    BootData, COMMAND_LINE_CAPACITY, e820_type, low_ram, total, write_descriptors, write_text,
+    BootData, COMMAND_LINE_CAPACITY, e820_type, low_ram, total_ram_bytes, write_descriptors,
+    write_text,
 };
 use super::image::{Image, LoadSegment};
-use super::{LoadError, Loader, check_command_line, length, u32_at};
+use super::{LoadError, Loader, check_command_line, len_u64, u32_at};
 use crate::layout::{CONVENTIONAL_END, HIGH_MEMORY, MULTIBOOT_INFO, memory_map};
 use pc_platform::start::{MULTIBOOT_DESCRIPTORS, StartState};
 
@@ -33,8 +34,8 @@ pub(super) fn load(
     let end = image.pieces.iter().map(LoadSegment::memory_end).max();
     let boot_data = BootData::plan(ram, loader, end.unwrap_or(0))?;
     for piece in &image.pieces {
-        let (needed, found) = (piece.file_end(), length(bytes));
-        let Some(data) = piece.of(bytes) else {
+        let (needed, found) = (piece.file_end(), len_u64(bytes));
+        let Some(data) = piece.file_bytes(bytes) else {
             return Err(LoadError::Truncated {
                 name: name(),
                 needed,
@@ -64,7 +65,7 @@ fn write_information(
     command_line: &str,
 ) -> Result<(), GuestMemoryError> {
     let low = |address: u64| u32::try_from(address).expect("planned below 2 GiB");
-    let map = memory_map(total(ram));
+    let map = memory_map(total_ram_bytes(ram));
     let mut information = [0u32; 30];
     information[0] = HAS_MEMORY | HAS_COMMAND_LINE | HAS_MEMORY_MAP | HAS_LOADER_NAME;
     // Size of conventional memory in KiB, and of the memory from 1 MiB to the first hole.
@@ -138,12 +139,12 @@ impl Header {
     fn image(&self, bytes: &[u8]) -> Option<Image> {
         // "If bit 16 is set, the fields at offsets 12-28 are valid."
         if self.flags & HAS_ADDRESSES != 0 {
-            return self.addressed(bytes);
+            return self.image_from_address_fields(bytes);
         }
         Image::of_elf(bytes)
     }
 
-    fn addressed(&self, bytes: &[u8]) -> Option<Image> {
+    fn image_from_address_fields(&self, bytes: &[u8]) -> Option<Image> {
         let field = |index: usize| u32_at(bytes, self.at + 12 + 4 * index).map(u64::from);
         let (header, load) = (field(0)?, field(1)?);
         let (load_end, bss_end) = (field(2)?, field(3)?);
@@ -151,7 +152,7 @@ impl Header {
             .ok()?
             .checked_sub(header.checked_sub(load)?)?;
         let size = match load_end {
-            0 => length(bytes).checked_sub(offset)?,
+            0 => len_u64(bytes).checked_sub(offset)?,
             end => end.checked_sub(load)?,
         };
         let piece = LoadSegment {

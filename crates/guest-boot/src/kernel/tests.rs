@@ -59,7 +59,7 @@ fn guest(kernel: &KernelImage) -> Guest<'_> {
     }
 }
 
-fn refusal(ram: u64, bytes: Vec<u8>) -> String {
+fn load_error_message(ram: u64, bytes: Vec<u8>) -> String {
     let ram = allocate_ram(ram).unwrap();
     load(&ram, &guest(&image(bytes))).unwrap_err().to_string()
 }
@@ -205,11 +205,11 @@ fn pvh_start_info_points_to_command_line_module_and_memory_map() {
 #[test]
 fn non_kernel_file_is_rejected() {
     let text = "image is neither a Linux bzImage nor a 64-bit x86 ELF kernel nor a Multiboot image";
-    assert_eq!(refusal(64 << 20, vec![]), text);
-    assert_eq!(refusal(64 << 20, vec![0xcc; 5000]), text);
+    assert_eq!(load_error_message(64 << 20, vec![]), text);
+    assert_eq!(load_error_message(64 << 20, vec![0xcc; 5000]), text);
     let mut elf_32 = elf(&[]);
     elf_32[4] = 1;
-    assert_eq!(refusal(64 << 20, elf_32), text);
+    assert_eq!(load_error_message(64 << 20, elf_32), text);
 }
 
 /// A Multiboot header with `flags` and `addresses`, followed by 32 bytes of code.
@@ -258,16 +258,16 @@ fn multiboot_loads_at_header_address() {
 fn inconsistent_multiboot_header_is_rejected() {
     let past_its_end = [0x10_0000, 0x10_0000, 0x20_0000, 0, 0x10_0000];
     assert_eq!(
-        refusal(64 << 20, multiboot(1 << 16, &past_its_end)),
+        load_error_message(64 << 20, multiboot(1 << 16, &past_its_end)),
         "image is truncated: 1048576 bytes are needed, 64 are there"
     );
     let header_before_the_load = [0x10_0000, 0x20_0000, 0, 0, 0];
-    let text = refusal(64 << 20, multiboot(1 << 16, &header_before_the_load));
+    let text = load_error_message(64 << 20, multiboot(1 << 16, &header_before_the_load));
     assert!(text.contains("nor a Multiboot image"), "{text}");
     let beyond_ram = [0x800_0000, 0x800_0000, 0, 0, 0x800_0000];
-    let text = refusal(64 << 20, multiboot(1 << 16, &beyond_ram));
+    let text = load_error_message(64 << 20, multiboot(1 << 16, &beyond_ram));
     assert!(text.contains("too little"), "{text}");
-    let neither_elf_nor_addressed = refusal(64 << 20, multiboot(0, &[]));
+    let neither_elf_nor_addressed = load_error_message(64 << 20, multiboot(0, &[]));
     assert!(neither_elf_nor_addressed.contains("nor a Multiboot"));
 }
 
@@ -276,21 +276,21 @@ fn truncated_image_error_reports_the_missing_length() {
     let mut bytes = bzimage(&[0; 4096]);
     bytes.truncate(3000);
     assert_eq!(
-        refusal(64 << 20, bytes),
+        load_error_message(64 << 20, bytes),
         "image is truncated: 5120 bytes are needed, 3000 are there"
     );
     let mut bytes = elf(&[0; 100]);
     bytes.truncate(150);
     assert_eq!(
-        refusal(64 << 20, bytes),
+        load_error_message(64 << 20, bytes),
         "image is truncated: 220 bytes are needed, 150 are there"
     );
     let mut bytes = elf(&[]);
     bytes.truncate(100);
-    assert!(refusal(64 << 20, bytes).contains("truncated"));
+    assert!(load_error_message(64 << 20, bytes).contains("truncated"));
     let mut bytes = bzimage(&[]);
     bytes.truncate(0x210);
-    assert!(refusal(64 << 20, bytes).contains("truncated"));
+    assert!(load_error_message(64 << 20, bytes).contains("truncated"));
 }
 
 #[test]
@@ -306,13 +306,13 @@ fn truncated_images_never_panic() {
 #[test]
 fn out_of_memory_error_reports_the_required_size() {
     assert_eq!(
-        refusal(1 << 20, bzimage(&[])),
+        load_error_message(1 << 20, bzimage(&[])),
         "1048576 bytes of memory are too little: kernel and RAM disk need 18878464"
     );
-    assert!(refusal(1 << 20, elf(&[0; 10])).contains("too little"));
+    assert!(load_error_message(1 << 20, elf(&[0; 10])).contains("too little"));
     let mut far = elf(&[0; 10]);
     far[88..96].copy_from_slice(&u64::MAX.to_le_bytes());
-    assert!(refusal(1 << 20, far).contains("too little"));
+    assert!(load_error_message(1 << 20, far).contains("too little"));
 }
 
 #[test]
@@ -352,7 +352,10 @@ fn invalid_command_lines_are_rejected() {
 fn old_kernels_without_a_64_bit_entry_are_refused() {
     let mut bytes = bzimage(&[]);
     bytes[0x236] = 0;
-    assert_eq!(refusal(64 << 20, bytes), "image has no 64-bit entry point");
+    assert_eq!(
+        load_error_message(64 << 20, bytes),
+        "image has no 64-bit entry point"
+    );
 }
 
 #[test]
@@ -362,11 +365,11 @@ fn missing_file_error_names_the_path() {
 }
 
 /// Reads a 64-bit word of the guest's memory.
-fn word(ram: &Ram, at: u64) -> u64 {
+fn read_guest_u64(ram: &Ram, at: u64) -> u64 {
     ram.read_obj(GuestAddress(at)).unwrap()
 }
 
-fn text(ram: &Ram, at: u64, length: usize) -> String {
+fn read_guest_string(ram: &Ram, at: u64, length: usize) -> String {
     let mut bytes = vec![0; length];
     ram.read_slice(&mut bytes, GuestAddress(at)).unwrap();
     String::from_utf8(bytes).unwrap()
@@ -379,13 +382,16 @@ fn linux_receives_rng_seed_in_setup_data() {
     let seed = std::array::from_fn(|at| u8::try_from(at).unwrap());
     let loader = Loader::new(guest(&kernel)).with_seed(seed);
     loader.load(&ram).unwrap();
-    let data = word(&ram, layout::ZERO_PAGE + 0x250);
+    let data = read_guest_u64(&ram, layout::ZERO_PAGE + 0x250);
     // No next entry; type 9, 32 bytes.
-    assert_eq!([word(&ram, data), word(&ram, data + 8)], [0, 32 << 32 | 9]);
-    assert_eq!(word(&ram, data + 16).to_le_bytes(), seed[..8]);
+    assert_eq!(
+        [read_guest_u64(&ram, data), read_guest_u64(&ram, data + 8)],
+        [0, 32 << 32 | 9]
+    );
+    assert_eq!(read_guest_u64(&ram, data + 16).to_le_bytes(), seed[..8]);
     load(&ram, &guest(&kernel)).unwrap();
     assert_eq!(
-        word(&ram, layout::ZERO_PAGE + 0x250),
+        read_guest_u64(&ram, layout::ZERO_PAGE + 0x250),
         0,
         "unless there is none"
     );
@@ -406,10 +412,13 @@ fn multiboot_modules_keep_command_lines() {
     let list = half(start.rbx + 24);
     let [first, second] = [list, list + 16].map(|at| [half(at), half(at + 4), half(at + 8)]);
     assert_eq!(first[1] - first[0], 5000);
-    assert_eq!(text(&ram, first[2], 1), "\0");
+    assert_eq!(read_guest_string(&ram, first[2], 1), "\0");
     assert_eq!(second[0], (first[1]).next_multiple_of(4096));
-    assert_eq!(text(&ram, second[0], 6), "second");
-    assert_eq!(text(&ram, second[2], 21), "vmlinuz console=hvc0\0");
+    assert_eq!(read_guest_string(&ram, second[0], 6), "second");
+    assert_eq!(
+        read_guest_string(&ram, second[2], 21),
+        "vmlinuz console=hvc0\0"
+    );
 }
 
 #[test]
@@ -472,7 +481,7 @@ fn uefi_firmware_is_refused_regardless_of_its_reset_vector() {
 }
 
 #[test]
-fn firmware_may_start_with_any_instruction() {
+fn firmware_loads_with_any_instruction_at_its_reset_vector() {
     let loads = |first: &[u8], fill: u8, reset_vector: &[u8]| {
         let mut rom = vec![fill; 1 << 16];
         rom[..first.len()].copy_from_slice(first);

@@ -45,7 +45,7 @@ fn to_kvm(channel: &ChannelState) -> kvm_pit_channel_state {
             ..kvm_pit_channel_state::default()
         };
     }
-    let mode = mode_of(channel);
+    let mode = pit_channel_mode(channel);
     let is_periodic = matches!(mode, 2 | 3);
     let (count, latched) = (channel.count_register, channel.latched_count);
     let high_next = channel.read_high_next;
@@ -138,7 +138,7 @@ fn from_kvm(index: u8, kvm: &kvm_pit_channel_state, clock: i64) -> ChannelState 
 }
 
 /// Modes 2 and 3 are decoded without the top bit.
-fn mode_of(channel: &ChannelState) -> u8 {
+fn pit_channel_mode(channel: &ChannelState) -> u8 {
     match channel.control >> 1 & 7 {
         mode @ (6 | 7) => mode - 4,
         mode => mode,

@@ -31,7 +31,7 @@ fn lapic(timer: u32, count: u32) -> LocalApic {
     lapic
 }
 
-fn around(lapic: &LapicState) -> LapicSurroundings {
+fn lapic_surroundings(lapic: &LapicState) -> LapicSurroundings {
     LapicSurroundings {
         base: lapic.apic_base,
         now: lapic.now,
@@ -51,7 +51,7 @@ fn lapic_round_trips() {
     let kvm = lapic_to_kvm(&state, THEN).unwrap();
     assert_eq!((kvm.page[0x27], kvm.page[0x12]), (1 << 12, 1 << 3));
     assert_eq!((kvm.page[0x38], kvm.page[0x39]), (1_000, 1_000));
-    let back = lapic_from_kvm(&kvm, &around(&state));
+    let back = lapic_from_kvm(&kvm, &lapic_surroundings(&state));
     assert_eq!(back, state);
     let mut back = LocalApic::restore(config(), back).unwrap();
     assert_eq!(back.acknowledge(), Some(Pending::External));
@@ -68,7 +68,7 @@ fn lapic_timer_keeps_remaining_count() {
     let now = THEN + 50_000;
     let later = LapicSurroundings {
         now,
-        ..around(&state)
+        ..lapic_surroundings(&state)
     };
     let back = LocalApic::restore(config(), lapic_from_kvm(&kvm, &later)).unwrap();
     assert_eq!(back.next_deadline(), Some(now + 6_000));
@@ -82,7 +82,7 @@ fn expired_timer_refires_only_when_converted_from_kvm() {
     assert_eq!((kvm.page[0x38], kvm.page[0x39]), (0, 0));
     let mut ended = kvm;
     ended.page[0x38] = 1_000;
-    let around = around(&lapic.state());
+    let around = lapic_surroundings(&lapic.state());
     let back = LocalApic::restore(config(), lapic_from_kvm(&ended, &around)).unwrap();
     assert_eq!(back.next_deadline(), Some(around.now));
 }
@@ -96,7 +96,7 @@ fn tsc_deadline_is_preserved() {
     // The guest's TSC offset is 1,000.
     let around = LapicSurroundings {
         tsc_offset: 1_000,
-        ..around(&lapic.state())
+        ..lapic_surroundings(&lapic.state())
     };
     let back = LocalApic::restore(config(), lapic_from_kvm(&kvm, &around)).unwrap();
     assert_eq!(back.next_deadline(), Some(THEN + 69_000));

@@ -46,7 +46,7 @@ impl Guest {
         let (commands, taken) = mpsc::channel();
         let saved = PathBuf::from(saved);
         let thread = limits::spawn(move || {
-            let machine = resumed(system, &saved, network);
+            let machine = restore_machine(system, &saved, network);
             let machine = machine.doing(|| format!("resume {}", saved.display()));
             let result = machine.and_then(|machine| drive(machine, &taken));
             ended();
@@ -119,7 +119,7 @@ pub(super) fn output(ports: &Ports, action: &str, script: &str) -> Result<String
     }
 }
 
-fn resumed(
+fn restore_machine(
     system: System,
     saved: &Path,
     network: Outside,

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_about_missing_sources_get_advice() {
+    fn advice_is_added_only_to_missing_bind_source_errors() {
         let advised = |status, message| with_advice(response(status, message).as_bytes());
         let missing = "bind source path does not exist: /data";
         assert_eq!(

@@ -181,7 +181,7 @@ impl PublishedPorts {
             let proxy = match self.forward(binding) {
                 Ok(proxy) => proxy,
                 Err(error) if binding.is_optional && error.kind() != ErrorKind::AddrInUse => None,
-                Err(error) => return Err(refusal(binding.address, &error)),
+                Err(error) => return Err(format_bind_error(binding.address, &error)),
             };
             open.insert(binding, proxy);
         }
@@ -222,7 +222,7 @@ impl PublishedPorts {
 }
 
 /// Formats a bind failure in Docker's wording, which some clients match.
-fn refusal(address: SocketAddr, error: &io::Error) -> String {
+fn format_bind_error(address: SocketAddr, error: &io::Error) -> String {
     let reason = match error.kind() {
         ErrorKind::AddrInUse => "port is already allocated on the host".to_owned(),
         ErrorKind::PermissionDenied => "it needs root on the host; use one above 1023".to_owned(),

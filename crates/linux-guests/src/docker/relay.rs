@@ -87,7 +87,7 @@ impl Relay {
                 let _ = io::copy(&mut &*client, &mut io::sink());
                 return None;
             }
-            let Some(change) = change_of(bytes) else {
+            let Some(change) = detect_port_change(bytes) else {
                 return Some(bytes.into());
             };
             if let PortChange::Start(name) = &change {
@@ -145,7 +145,7 @@ fn copy(
 /// Detects a request that starts or stops a container. Clients send the request line in one write
 /// after the previous response, so it starts the buffer. The event stream catches any request
 /// missed here.
-fn change_of(bytes: &[u8]) -> Option<PortChange> {
+fn detect_port_change(bytes: &[u8]) -> Option<PortChange> {
     let target = bytes.strip_prefix(b"POST /");
     let target = target.or_else(|| bytes.strip_prefix(b"DELETE /"))?;
     let path = target.split(|byte| b" ?".contains(byte)).next()?;
@@ -177,7 +177,9 @@ mod tests {
 
     #[test]
     fn requests_that_change_ports_are_recognized() {
-        let of = |line: &str| change_of(format!("{line} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes());
+        let of = |line: &str| {
+            detect_port_change(format!("{line} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes())
+        };
         let start = Some(PortChange::Start("web".to_owned()));
         assert_eq!(of("POST /v1.41/containers/web/start"), start);
         assert_eq!(of("POST /containers/web/restart?t=1"), start);
@@ -189,6 +191,6 @@ mod tests {
         assert_eq!(of("POST /v1.41/containers/create?name=a/start"), None);
         assert_eq!(of("POST /v1.41/exec/0f/start"), None);
         assert_eq!(of("GET /containers/web/start"), None);
-        assert_eq!(change_of(b"POST /\xff"), None);
+        assert_eq!(detect_port_change(b"POST /\xff"), None);
     }
 }

@@ -153,7 +153,7 @@ fn ram_disk(files: &debian::Files) -> Result<Vec<u8>> {
 }
 
 /// Whether a mount at this path would hide files that the guest needs.
-pub(super) fn needs(path: &Path) -> bool {
+pub(super) fn mount_hides_guest_files(path: &Path) -> bool {
     let mut folders = SYSTEM.split(' ').map(Path::new);
     folders.any(|folder| folder.starts_with(path) || path.starts_with(folder))
 }

@@ -22,11 +22,14 @@ fn read(etc: &Path) -> (String, Vec<u8>) {
         Some(target.to_str()?.split_once("zoneinfo/")?.1.to_owned())
     });
     let name = name.as_deref().map_or("Etc/UTC", str::trim).to_owned();
-    (name, fs::read(localtime).unwrap_or_else(|_| utc()))
+    (
+        name,
+        fs::read(localtime).unwrap_or_else(|_| utc_tzif_file()),
+    )
 }
 
 /// A file of RFC 8536 with one time type, four bytes of names and no transitions.
-fn utc() -> Vec<u8> {
+fn utc_tzif_file() -> Vec<u8> {
     let counts = [0, 0, 0, 0, 1, 4].map(u32::to_be_bytes);
     [
         b"TZif",
@@ -46,7 +49,7 @@ mod tests {
     fn time_zone_falls_back_to_localtime_link_and_then_utc() {
         let etc = tempfile::tempdir().unwrap();
         let etc = etc.path();
-        assert_eq!(read(etc), ("Etc/UTC".into(), utc()));
+        assert_eq!(read(etc), ("Etc/UTC".into(), utc_tzif_file()));
         fs::create_dir_all(etc.join("zoneinfo/Asia")).unwrap();
         fs::write(etc.join("zoneinfo/Asia/Tokyo"), "rules").unwrap();
         std::os::unix::fs::symlink("zoneinfo/Asia/Tokyo", etc.join("localtime")).unwrap();

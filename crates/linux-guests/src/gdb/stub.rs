@@ -19,7 +19,7 @@ use gdbstub_arch::x86::X86_64_SSE;
 use gdbstub_arch::x86::reg::X86_64CoreRegs;
 
 use super::floating_point;
-use super::target::{DebugTarget, Failure, Resume, number, tid};
+use super::target::{DebugTarget, Failure, Resume, tid, tid_to_vcpu_index};
 
 impl Target for DebugTarget<'_> {
     type Arch = X86_64_SSE;
@@ -145,14 +145,14 @@ impl MultiThreadSchedulerLocking for DebugTarget<'_> {
 
 impl MultiThreadSingleStep for DebugTarget<'_> {
     fn set_resume_action_step(&mut self, thread: Tid, _: Option<Signal>) -> Result<(), Failure> {
-        self.resume = Resume::Step(number(thread));
+        self.resume = Resume::Step(tid_to_vcpu_index(thread));
         Ok(())
     }
 }
 
 impl ReverseStep<Tid> for DebugTarget<'_> {
     fn reverse_step(&mut self, thread: Tid) -> Result<(), Failure> {
-        self.resume = Resume::StepBack(number(thread));
+        self.resume = Resume::StepBack(tid_to_vcpu_index(thread));
         Ok(())
     }
 }

@@ -103,7 +103,7 @@ impl<'s> DebugTarget<'s> {
     }
 
     /// How the guest has ended, if it has.
-    pub(super) fn ended(&self) -> Option<Stop> {
+    pub(super) fn exit_reason(&self) -> Option<Stop> {
         self.ended
     }
 
@@ -133,7 +133,7 @@ impl<'s> DebugTarget<'s> {
             }
             Resume::Back => {
                 Ok(match self.back_to_stop()? {
-                    ReverseOutcome::Stop(reason) => Some(self.stopped(reason)),
+                    ReverseOutcome::Stop(reason) => Some(self.to_gdb_stop_reason(reason)),
                     ReverseOutcome::Begin => Some(BEGIN),
                     // The event loop handles the input that interrupted the search.
                     ReverseOutcome::Enough => None,
@@ -175,7 +175,7 @@ impl<'s> DebugTarget<'s> {
         Ok(match (played?, stepping) {
             (None, _) | (Some(ReplayOutcome::Paused), None) => None,
             (Some(ReplayOutcome::Paused), Some(processor)) => Some(stepped_by(processor)),
-            (Some(ReplayOutcome::Break(reason)), _) => Some(self.stopped(reason)),
+            (Some(ReplayOutcome::Break(reason)), _) => Some(self.to_gdb_stop_reason(reason)),
             (Some(ReplayOutcome::Stopped(stop)), _) => {
                 self.ended = Some(stop);
                 Some(Stopped::Exited(match stop {
@@ -207,7 +207,8 @@ impl<'s> DebugTarget<'s> {
 
     pub(super) fn processor(&mut self, tid: Tid) -> &mut Cpu {
         let mut all = self.engine.all_processors();
-        all.nth(number(tid)).expect("gdb was told of this thread")
+        all.nth(tid_to_vcpu_index(tid))
+            .expect("gdb was told of this thread")
     }
 
     /// Applies a change from gdb and discards the execution history, which no longer leads to this
@@ -292,7 +293,7 @@ impl<'s> DebugTarget<'s> {
         Stopped::SignalWithThread { tid, signal }
     }
 
-    fn stopped(&self, reason: StopReason) -> Stopped {
+    fn to_gdb_stop_reason(&self, reason: StopReason) -> Stopped {
         let tid = tid(self.engine.stopped_processor());
         match reason {
             StopReason::Address(_) => Stopped::SwBreak(tid),
@@ -332,7 +333,7 @@ pub(super) fn tid(processor: usize) -> Tid {
     NonZeroUsize::MIN.saturating_add(processor)
 }
 
-pub(super) fn number(tid: Tid) -> usize {
+pub(super) fn tid_to_vcpu_index(tid: Tid) -> usize {
     tid.get() - 1
 }
 
@@ -383,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wide_access_is_reported_inside_its_watchpoint() {
+    fn access_wider_than_watchpoint_reports_an_address_inside_it() {
         let watchpoints = [
             watchpoint(0x100, 2, WatchKind::Read),
             watchpoint(0x104, 4, WatchKind::Write),

@@ -114,7 +114,7 @@ impl Links {
                 continue;
             };
             let state = match link.connect(id, nat) {
-                LinkState::Active if link.is_open => link.pass(id, nat, &mut self.buffer),
+                LinkState::Active if link.is_open => link.relay_data(id, nat, &mut self.buffer),
                 state => state,
             };
             match state {
@@ -138,7 +138,7 @@ impl Links {
             self.all.retain(|&id, link| {
                 let was_blocked = !std::mem::replace(&mut link.can_write, true);
                 let is_active =
-                    link.is_open && link.pass(id, nat, &mut self.buffer) == LinkState::Active;
+                    link.is_open && link.relay_data(id, nat, &mut self.buffer) == LinkState::Active;
                 let is_blocked = is_active && !link.can_write;
                 // Reset the connection if the peer was slow. The guest may have had more data to
                 // send, so a clean EOF would hide the truncation.
@@ -169,7 +169,7 @@ impl Link {
         LinkState::Active
     }
 
-    fn pass(&mut self, id: ConnectionId, nat: &mut Nat, buffer: &mut [u8]) -> LinkState {
+    fn relay_data(&mut self, id: ConnectionId, nat: &mut Nat, buffer: &mut [u8]) -> LinkState {
         loop {
             let mut is_broken = false;
             let taken = nat.take(id, |bytes| match self.can_write {

@@ -68,16 +68,18 @@ impl Ports {
         let (ours, socket) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
         let sent = self.0.send(PortRequest::Connect { socket, to });
-        sent.map(|()| ours).map_err(|_| gone())
+        sent.map(|()| ours).map_err(|_| machine_ended_error())
     }
 
     fn call<T>(&self, request: impl FnOnce(Sender<T>) -> PortRequest) -> io::Result<T> {
         let (reply, replies) = mpsc::channel();
-        self.0.send(request(reply)).map_err(|_| gone())?;
-        replies.recv().map_err(|_| gone())
+        self.0
+            .send(request(reply))
+            .map_err(|_| machine_ended_error())?;
+        replies.recv().map_err(|_| machine_ended_error())
     }
 }
 
-fn gone() -> io::Error {
+fn machine_ended_error() -> io::Error {
     io::Error::new(ErrorKind::NotConnected, "the machine has ended")
 }

@@ -28,7 +28,7 @@ pub(super) fn list(dir: &Path, place: &str, files: &mut Vec<String>) {
 }
 
 /// Reads the given files and their transitive shared libraries, keyed by guest path.
-pub(super) fn closure(
+pub(super) fn read_with_dependencies(
     dirs: &[PathBuf],
     mut missing: Vec<(String, PathBuf)>,
 ) -> Result<BTreeMap<String, Vec<u8>>> {
@@ -36,7 +36,8 @@ pub(super) fn closure(
     while let Some((path, file)) = missing.pop() {
         let bytes = fs::read(&file).at(&file)?;
         let needed = match bytes.starts_with(b"\x7fELF") {
-            true => needed(&bytes).map_err(|error| Error::invalid(&path, error.to_string()))?,
+            true => needed_libraries(&bytes)
+                .map_err(|error| Error::invalid(&path, error.to_string()))?,
             false => Vec::new(),
         };
         for name in needed {
@@ -76,7 +77,7 @@ pub(super) fn find(dirs: &[PathBuf], path: &str) -> Option<PathBuf> {
 }
 
 /// The dynamic linker and the libraries that a program names.
-fn needed(program: &[u8]) -> Result<Vec<String>, object::Error> {
+fn needed_libraries(program: &[u8]) -> Result<Vec<String>, object::Error> {
     let header = FileHeader64::<Endianness>::parse(program)?;
     let endian = header.endian()?;
     let mut needed = Vec::new();

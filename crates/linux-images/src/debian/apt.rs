@@ -45,7 +45,7 @@ impl Apt {
     }
 
     /// Opens apt for another architecture, with a separate index and cache.
-    pub(super) fn foreign(cache: &Path, architecture: &'static str) -> Result<Self> {
+    pub(super) fn open_for_architecture(cache: &Path, architecture: &'static str) -> Result<Self> {
         let cache = cache.join(architecture);
         fs::create_dir_all(&cache).at(&cache)?;
         let mut apt = Self::new(cache)?;
@@ -94,7 +94,7 @@ impl Apt {
     /// The URL of Debian's main archive among the sources.
     pub(super) fn debian_mirror(&self) -> Option<String> {
         let arguments = ["indextargets", "--format", "$(LABEL)=$(REPO_URI)"];
-        let sources = self.query_of("apt-get", &arguments).ok()?;
+        let sources = self.run_cached_query("apt-get", &arguments).ok()?;
         let mirror = sources
             .lines()
             .find_map(|line| line.strip_prefix("Debian="));
@@ -126,12 +126,16 @@ impl Apt {
             if packages.is_empty() {
                 return Err(no_package(&named.join(" or ")));
             }
-            self.unpacked(&packages)
+            self.unpack_together(&packages)
         })
     }
 
     /// The directory with the newest kernel of a version and its modules, if there is one.
-    pub(super) fn kernel_of(&self, version: &str, flavour: Flavour) -> Result<Option<PathBuf>> {
+    pub(super) fn newest_kernel_dir(
+        &self,
+        version: &str,
+        flavour: Flavour,
+    ) -> Result<Option<PathBuf>> {
         self.with_index(|| {
             let names = self.kernel_names()?;
             let image = kernel_packages::of_version(version, flavour == Flavour::Cloud, &names);
@@ -144,13 +148,13 @@ impl Apt {
                 &[image],
                 &self.query(&query_args)?,
             ));
-            self.unpacked(&packages).map(Some)
+            self.unpack_together(&packages).map(Some)
         })
     }
 
     /// The directory that a package is unpacked in.
     pub(super) fn package(&self, name: &str) -> Result<PathBuf> {
-        self.with_index(|| self.unpacked(&[name.to_owned()]))
+        self.with_index(|| self.unpack_together(&[name.to_owned()]))
     }
 
     /// Unpacks `names` and their dependencies, except base system tools, into one directory each.
@@ -158,11 +162,11 @@ impl Apt {
         self.with_index(|| {
             let mut simulation = vec!["--simulate", "--no-install-recommends", "install"];
             simulation.extend(names);
-            let chosen = self.query_of("apt-get", &simulation)?;
+            let chosen = self.run_cached_query("apt-get", &simulation)?;
             let mut query_args = vec!["show", "--no-all-versions"];
             query_args.extend(dependencies::packages_to_install(&chosen));
             let output = self.query(&query_args)?;
-            let needed = dependencies::needed(names, &output)?;
+            let needed = dependencies::transitive_dependencies(names, &output)?;
             let record = |name| Ok(vec![Record::find(name, &output)?]);
             let groups: Result<Vec<_>> = needed.into_iter().map(record).collect();
             self.unpack_groups(&groups?)
@@ -182,7 +186,7 @@ impl Apt {
     }
 
     /// Unpacks related packages into one directory, named after the first.
-    fn unpacked(&self, names: &[String]) -> Result<PathBuf> {
+    fn unpack_together(&self, names: &[String]) -> Result<PathBuf> {
         let mut query_args = vec!["show", "--no-all-versions"];
         query_args.extend(names.iter().map(String::as_str));
         let output = self.query(&query_args)?;
@@ -197,10 +201,10 @@ impl Apt {
     /// Queries the package index and caches the result. A query takes a second if apt's own cache
     /// is disabled, as in container images.
     fn query(&self, arguments: &[&str]) -> Result<String> {
-        self.query_of("apt-cache", arguments)
+        self.run_cached_query("apt-cache", arguments)
     }
 
-    fn query_of(&self, program: &str, arguments: &[&str]) -> Result<String> {
+    fn run_cached_query(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let cached = self.cache.join("answers").join(file_name(arguments));
         let state = self.index_state();
         if let (Some(state), Ok(text)) = (&state, fs::read_to_string(&cached))

@@ -21,11 +21,11 @@ pub(super) fn run_with_stderr(command: &mut Command) -> Result<(String, String)>
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
         return Ok((output, stderr));
     }
-    Err(Error::program(name, reason(&stderr)))
+    Err(Error::program(name, failure_cause(&stderr)))
 }
 
 /// Extracts the cause of a failure from stderr: a full disk if mentioned, otherwise the last line.
-fn reason(stderr: &str) -> String {
+fn failure_cause(stderr: &str) -> String {
     let mut lines = stderr.lines().map(str::trim);
     full_disk(stderr).unwrap_or_else(|| {
         let last = lines.rfind(|line| !line.is_empty());
@@ -65,7 +65,7 @@ mod tests {
     fn full_disk_is_diagnosed() {
         let stderr = "W: Failed to fetch http://x/InRelease  Error writing to file - write (28: No space left on device)\n\
                          W: Some index files failed to download. They have been ignored, or old ones used instead.\n";
-        for reason in [reason(stderr), update_failure(stderr)] {
+        for failure_cause in [failure_cause(stderr), update_failure(stderr)] {
             assert!(reason.contains("No space left on device"), "{reason}");
             assert!(!reason.contains("network"), "{reason}");
         }

@@ -16,12 +16,12 @@ pub(super) fn packages_to_install(simulated: &str) -> impl Iterator<Item = &str>
 
 /// Returns `names` and their transitive dependencies among the records in `output`. Skips base
 /// system tools and dependencies that only they need.
-pub(super) fn needed<'a>(names: &[&str], output: &'a str) -> Result<Vec<&'a str>> {
+pub(super) fn transitive_dependencies<'a>(names: &[&str], output: &'a str) -> Result<Vec<&'a str>> {
     let records = output.split("\n\n");
-    let records = records.filter_map(|record| Some((field(record, "Package:")?, record)));
+    let records = records.filter_map(|record| Some((record_field(record, "Package:")?, record)));
     // Among several versions, prefer the first that can be downloaded.
     let (with_file, others): (Vec<_>, Vec<_>) =
-        records.partition(|(_, record)| field(record, "Filename:").is_some());
+        records.partition(|(_, record)| record_field(record, "Filename:").is_some());
     let records = others.into_iter().chain(with_file.into_iter().rev());
     let records: BTreeMap<&str, &str> = records.collect();
     let mut needed = Vec::new();
@@ -38,7 +38,7 @@ pub(super) fn needed<'a>(names: &[&str], output: &'a str) -> Result<Vec<&'a str>
         }
         needed.push(name);
         let fields = ["Pre-Depends:", "Depends:"];
-        let fields = fields.map(|key| field(records[name], key).unwrap_or_default());
+        let fields = fields.map(|key| record_field(records[name], key).unwrap_or_default());
         for alternatives in fields.iter().flat_map(|field| field.split(',')) {
             let mut alternatives = alternatives.split('|').map(first_name);
             let found = alternatives.find_map(|name| provider(name, &records));
@@ -49,7 +49,7 @@ pub(super) fn needed<'a>(names: &[&str], output: &'a str) -> Result<Vec<&'a str>
     Ok(needed)
 }
 
-fn field<'a>(record: &'a str, key: &str) -> Option<&'a str> {
+fn record_field<'a>(record: &'a str, key: &str) -> Option<&'a str> {
     let mut lines = record.lines();
     lines.find_map(|line| line.strip_prefix(key).map(str::trim))
 }
@@ -66,7 +66,7 @@ fn provider<'a>(name: &str, records: &BTreeMap<&'a str, &'a str>) -> Option<&'a 
         return Some(name);
     }
     let provides = |record| {
-        let provided = field(record, "Provides:").unwrap_or_default();
+        let provided = record_field(record, "Provides:").unwrap_or_default();
         provided.split(',').any(|other| first_name(other) == name)
     };
     let mut records = records.iter();
@@ -74,8 +74,8 @@ fn provider<'a>(name: &str, records: &BTreeMap<&'a str, &'a str>) -> Option<&'a 
 }
 
 fn is_base_system(record: &str) -> bool {
-    let priority = field(record, "Priority:").unwrap_or_default();
-    let section = field(record, "Section:").unwrap_or_default();
+    let priority = record_field(record, "Priority:").unwrap_or_default();
+    let section = record_field(record, "Section:").unwrap_or_default();
     ["required", "important"].contains(&priority) && ["admin", "utils"].contains(&section)
 }
 
@@ -107,9 +107,11 @@ mod tests {
             record("other", "optional", "libs", ""),
         ];
         let output = output.concat();
-        let found = needed(&["server=1"], &output).unwrap();
+        let found = transitive_dependencies(&["server=1"], &output).unwrap();
         assert_eq!(found, ["libc6", "real", "server", "tools"]);
-        let error = needed(&["missing"], &output).unwrap_err().to_string();
+        let error = transitive_dependencies(&["missing"], &output)
+            .unwrap_err()
+            .to_string();
         assert_eq!(error, "the package index has no missing");
     }
 }

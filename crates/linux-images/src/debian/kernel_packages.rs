@@ -59,7 +59,7 @@ pub(super) fn of_version<'a>(
     cloud_flavour: bool,
     names: &'a str,
 ) -> Option<&'a str> {
-    let wanted = numbers(version);
+    let wanted = version_components(version);
     let images = names.lines().filter(|name| {
         let clouds = name.contains("-cloud-") || name.ends_with("-virtual");
         let begins = image_version(name).is_some_and(|own| own.starts_with(&wanted));
@@ -93,10 +93,10 @@ fn image_version(name: &str) -> Option<Vec<u32>> {
         .all(|byte| byte.is_ascii_alphanumeric() || b".-+".contains(&byte));
     let starts = version.starts_with(|first: char| first.is_ascii_digit());
     let ordinary = kind.is_empty() && plain && !version.ends_with("-rt");
-    (ordinary && starts).then(|| numbers(version))
+    (ordinary && starts).then(|| version_components(version))
 }
 
-fn numbers(version: &str) -> Vec<u32> {
+fn version_components(version: &str) -> Vec<u32> {
     let parts = version.split(|sign: char| !sign.is_ascii_digit());
     parts.filter_map(|part| part.parse().ok()).collect()
 }

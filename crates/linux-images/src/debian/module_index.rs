@@ -65,7 +65,7 @@ impl Files {
         };
         let name = cache::short_hash(tree.as_os_str().as_encoded_bytes());
         let directory = cache::directory()?.join("modules").join(name);
-        let modules = Modules::of(&tree)?;
+        let modules = Modules::scan_tree(&tree)?;
         let times = [&self.kernel, &tree.join("modules.order")];
         let times = times.map(|file| file.metadata().and_then(|file| file.modified()).ok());
         let stamp = format!("{FORMAT} {} {times:?}", modules.files.len());
@@ -212,7 +212,7 @@ fn read_module(name: &str, file: &Path, tree: &Path, directory: &Path) -> io::Re
     Ok(Module {
         path,
         dependencies: modules::dependencies(&information),
-        aliases: modules::information(&information, "alias"),
+        aliases: modules::modinfo_values(&information, "alias"),
     })
 }
 

@@ -21,13 +21,13 @@ pub(super) struct Modules {
 impl Modules {
     /// Scans a module tree. The result is cached, since a distribution kernel has thousands of
     /// modules.
-    pub(super) fn of(tree: &Path) -> Result<Arc<Self>> {
+    pub(super) fn scan_tree(tree: &Path) -> Result<Arc<Self>> {
         static KNOWN: Mutex<BTreeMap<PathBuf, Arc<Modules>>> = Mutex::new(BTreeMap::new());
         let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(modules) = known.get(tree) {
             return Ok(Arc::clone(modules));
         }
-        let listing = cache::derived(tree, || list(tree))?;
+        let listing = cache::cached_or_derive(tree, || list(tree))?;
         let paths = listing.split_terminator('\0').map(Path::new);
         let files = paths
             .filter_map(|path| Some((name(path)?, tree.join(path))))
@@ -41,7 +41,7 @@ impl Modules {
     }
 
     /// Returns a copy in which the files in `own` add or override modules.
-    pub(super) fn with(&self, own: &[PathBuf]) -> Self {
+    pub(super) fn with_extra_modules(&self, own: &[PathBuf]) -> Self {
         let mut files = self.files.clone();
         files.extend(
             own.iter()
@@ -74,14 +74,15 @@ impl Modules {
                 true => Ok(()),
                 false => Err(Error::missing(
                     format!("this kernel has no module {name}"),
-                    remedy(&name),
+                    missing_module_advice(&name),
                 )),
             };
         };
         if ordered.contains(path) {
             return Ok(());
         }
-        let list = cache::derived(path, || Ok(dependencies(&read(path).at(path)?).join(",")))?;
+        let list =
+            cache::cached_or_derive(path, || Ok(dependencies(&read(path).at(path)?).join(",")))?;
         for needed in list.split_terminator(',') {
             self.add(needed, ordered)?;
         }
@@ -144,14 +145,14 @@ pub(crate) fn read(file: &Path) -> io::Result<Vec<u8>> {
 
 /// The modules that a module needs.
 pub(crate) fn dependencies(module: &[u8]) -> Vec<String> {
-    let needed = information(module, "depends").into_iter().next();
+    let needed = modinfo_values(module, "depends").into_iter().next();
     let needed = needed.unwrap_or_default();
     let names = needed.split(',').filter(|name| !name.is_empty());
     names.map(key).collect()
 }
 
 /// All values of `field` in the module's modinfo.
-pub(crate) fn information(module: &[u8], field: &str) -> Vec<String> {
+pub(crate) fn modinfo_values(module: &[u8], field: &str) -> Vec<String> {
     let prefix = format!("{field}=");
     let values = memchr::memmem::find_iter(module, &prefix)
         .filter(|&at| at == 0 || module[at - 1] == 0)
@@ -162,7 +163,7 @@ pub(crate) fn information(module: &[u8], field: &str) -> Vec<String> {
 }
 
 /// Advice for a missing module.
-fn remedy(module: &str) -> String {
+fn missing_module_advice(module: &str) -> String {
     let option = OPTIONS.iter().find(|(name, _)| *name == module);
     option.map_or_else(String::new, |(_, option)| {
         format!("build it with CONFIG_{option}")
@@ -209,7 +210,7 @@ mod tests {
         let tree = tempfile::tempdir().unwrap();
         let list = tree.path().join(BUILT_IN);
         fs::write(list, "kernel/fs/ext4/ext4.ko\nkernel/lib/a-b.ko\n").unwrap();
-        let modules = Modules::of(tree.path()).unwrap();
+        let modules = Modules::scan_tree(tree.path()).unwrap();
         assert!(modules.has("ext4") && modules.has("a_b") && !modules.has("xfs"));
         assert!(
             modules
@@ -241,7 +242,7 @@ mod tests {
         let packed = packed.finish().unwrap();
         fs::write(tree.path().join("right_hand.ko.gz"), packed).unwrap();
         fs::write(dir.join("base.ko"), module("base", "")).unwrap();
-        let modules = Modules::of(tree.path()).unwrap();
+        let modules = Modules::scan_tree(tree.path()).unwrap();
         let found = modules.with_dependencies(&["top", "base"]).unwrap();
         let names: Vec<_> = found.iter().filter_map(|path| name(path)).collect();
         assert_eq!(names, ["base", "left", "right_hand", "top"]);

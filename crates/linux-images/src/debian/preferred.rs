@@ -27,7 +27,7 @@ pub fn obtain_preferred(version: &str, flavour: Flavour, net: Option<Net>) -> Re
     let directory = prefer(
         version,
         &note,
-        || apt.kernel_of(version, flavour),
+        || apt.newest_kernel_dir(version, flavour),
         || apt.kernel(flavour),
     )?;
     Files::new(kernel_in(&directory)?, busybox(&apt)?, net)
@@ -70,7 +70,7 @@ mod tests {
     use crate::Error;
 
     #[test]
-    fn fallback_lasts_for_a_day() {
+    fn fallback_kernel_choice_is_cached_for_a_day() {
         let dir = tempfile::tempdir().unwrap();
         let note = dir.path().join("note");
         let offline = || Error::missing("offline", "");

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_package_has_its_own_record() {
+    fn package_record_is_found_by_exact_name() {
         let output =
             "Package: a\nVersion: 1\nSHA256: 0a\n\nPackage: ab\nVersion: 1:2\nSHA256: 0b\n";
         let record = Record::find("ab", output).unwrap();
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn installed_only_version_is_skipped() {
+    fn package_version_that_is_installed_but_not_in_index_is_skipped() {
         // `apt-cache show`, where a package is installed that the index does not know yet.
         let output = "Package: libpcre2-8-0\nStatus: install ok installed\nVersion: 10.42-1+deb12u2\n\n\
                       Package: libpcre2-8-0\nVersion: 10.42-1\nFilename: pool/l.deb\nSHA256: 0c\n\n";

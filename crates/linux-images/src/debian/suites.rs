@@ -49,32 +49,32 @@ pub fn kernel_sources() -> Result<Vec<KernelSource>> {
     }];
     sources.extend(SUITES.map(|suite| KernelSource {
         suite: Some(suite),
-        versions: updated(&host, suite).and_then(|apt| versions(&apt)),
+        versions: open_and_update_suite(&host, suite).and_then(|apt| versions(&apt)),
     }));
     Ok(sources)
 }
 
 /// Returns the directory with the newest kernel of a version and its modules.
-pub(super) fn kernel_of(host: &Apt, version: &str, flavour: Flavour) -> Result<PathBuf> {
+pub(super) fn newest_kernel_dir(host: &Apt, version: &str, flavour: Flavour) -> Result<PathBuf> {
     if version == LATEST {
-        return updated(host, "unstable")?.kernel(flavour);
+        return open_and_update_suite(host, "unstable")?.kernel(flavour);
     }
-    if let Some(directory) = host.kernel_of(version, flavour)? {
+    if let Some(directory) = host.newest_kernel_dir(version, flavour)? {
         return Ok(directory);
     }
     // Search the cached indexes first, so that a previously found version needs no network.
     for suite in SUITES {
         if let Ok(apt) = open(host, suite)
             && apt.has_private_index()
-            && let Some(directory) = apt.kernel_of(version, flavour)?
+            && let Some(directory) = apt.newest_kernel_dir(version, flavour)?
         {
             return Ok(directory);
         }
     }
     let (mut names, mut failure) = (host.kernel_names()?, None);
     for suite in SUITES {
-        match updated(host, suite) {
-            Ok(apt) => match apt.kernel_of(version, flavour)? {
+        match open_and_update_suite(host, suite) {
+            Ok(apt) => match apt.newest_kernel_dir(version, flavour)? {
                 Some(directory) => return Ok(directory),
                 None => names += &apt.kernel_names()?,
             },
@@ -95,7 +95,7 @@ fn versions(apt: &Apt) -> Result<Vec<String>> {
     Ok(kernel_packages::versions(&apt.kernel_names()?))
 }
 
-fn updated(host: &Apt, suite: &str) -> Result<Apt> {
+fn open_and_update_suite(host: &Apt, suite: &str) -> Result<Apt> {
     let apt = open(host, suite)?;
     apt.update_daily(suite)?;
     Ok(apt)
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsigned_suite_is_refused() {
+    fn apt_suite_without_signature_is_refused() {
         test_support::require!(program "apt-get");
         let (mirror, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let suite = mirror.path().join("dists/unstable");

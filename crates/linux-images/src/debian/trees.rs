@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::{Error, Result};
 
 /// The directory with the modules of a kernel.
-pub(super) fn of(kernel: &Path) -> Option<PathBuf> {
+pub(super) fn find_module_tree(kernel: &Path) -> Option<PathBuf> {
     let kernel = fs::canonicalize(kernel).unwrap_or_else(|_| kernel.to_path_buf());
     let installed = |release: String| {
         let roots = kernel.ancestors().skip(1);
@@ -100,12 +100,12 @@ mod tests {
         setup[0x20e] = 0x10;
         setup[0x210..0x221].copy_from_slice(b"6.9.1-mine (me@x)");
         fs::write(&image, &setup).unwrap();
-        assert_eq!(of(&image), None);
+        assert_eq!(find_module_tree(&image), None);
         let installed = root.join("lib/modules/6.9.1-mine");
         fs::create_dir_all(&installed).unwrap();
-        assert_eq!(of(&image), Some(installed));
+        assert_eq!(find_module_tree(&image), Some(installed));
         fs::write(build.join(RELEASE), "6.9.1-mine\n").unwrap();
-        assert_eq!(of(&image), Some(build.clone()));
+        assert_eq!(find_module_tree(&image), Some(build.clone()));
         assert_eq!(release_of_build(&build).as_deref(), Some("6.9.1-mine"));
     }
 }

@@ -108,7 +108,7 @@ impl RamDisk<'_> {
     /// The inittab and the scripts that it runs.
     pub(super) fn init(&self) -> Vec<(&'static str, u32, String)> {
         let mut files = match self.streams {
-            _ if self.later => return streams::waiting().into(),
+            _ if self.later => return streams::init_files_for_deferred_commands().into(),
             Some(streams) if self.reports() => vec![
                 ("etc/inittab", FILE, streams.inittab()),
                 ("etc/streams", EXECUTABLE, self.streams_script(streams)),
@@ -152,7 +152,7 @@ impl RamDisk<'_> {
     /// mount points of shared directories.
     #[must_use]
     pub fn start(&self) -> String {
-        let mut script = scripts::cannot();
+        let mut script = scripts::setup_failure_shell_function();
         if self.virtio_fs {
             script += &self.mount_tools();
         }

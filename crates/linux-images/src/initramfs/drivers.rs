@@ -35,7 +35,7 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
         before.reverse();
         let files: String = before.iter().map(|name| format!(" {name}.ko")).collect();
         let _ = writeln!(needs, "{name}.ko:{files}");
-        for alias in modules::information(&module, "alias") {
+        for alias in modules::modinfo_values(&module, "alias") {
             // Skip hardware aliases, which are for udev.
             if !alias.contains(':') {
                 let _ = writeln!(aliases, "alias {alias} {name}");

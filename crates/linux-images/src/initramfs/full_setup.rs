@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn detects_mounts_at_standard_paths_only() {
+    fn mount_commands_are_detected_only_for_standard_mount_points() {
         let found = |commands| mounted_by(commands).collect::<Vec<_>>();
         assert_eq!(
             found("exec '/bin/mount' '-t' 'debugfs' 'x' '/sys/kernel/debug/'"),

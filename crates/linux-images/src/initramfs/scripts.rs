@@ -8,12 +8,16 @@ pub(super) fn rc(setup: &str) -> String {
     let script = script.replace("@NAME@", NAME);
     let inserts = setup.lines().any(|line| line.starts_with("insert "));
     let can_fail = inserts || setup.contains("|| cannot ");
-    let cannot = if can_fail { cannot() } else { String::new() };
+    let cannot = if can_fail {
+        setup_failure_shell_function()
+    } else {
+        String::new()
+    };
     script.replace("@CANNOT@", &(cannot + if inserts { INSERT } else { "" }))
 }
 
 /// Defines the shell function `cannot`, which reports a setup failure and powers off.
-pub(super) fn cannot() -> String {
+pub(super) fn setup_failure_shell_function() -> String {
     format!("cannot() {{\n    echo \"{CANNOT}$1\"\n    /bin/busybox poweroff -f\n}}\n")
 }
 
@@ -285,7 +289,7 @@ exec /bin/busybox poweroff -f
 #[cfg(test)]
 mod tests {
     #[test]
-    fn resolv_conf_is_bound_at_end_of_links() {
+    fn resolv_conf_is_bind_mounted_at_final_symlink_target() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name| dir.path().canonicalize().unwrap().join(name);
         std::fs::write(path("file"), "").unwrap();

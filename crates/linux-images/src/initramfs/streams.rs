@@ -179,7 +179,7 @@ fn anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
 const CLOSE_PIPES: &str = "3<&- 4>&- 5>&-";
 
 /// The init files of a guest that receives its commands later, through the input protocol.
-pub(super) fn waiting() -> [(&'static str, u32, String); 2] {
+pub(super) fn init_files_for_deferred_commands() -> [(&'static str, u32, String); 2] {
     let script = format!(
         "#!/bin/sh\nmodes=$(stty -g < /dev/ttyS0)\n{INPUT} > /run/start\n\
          stty \"$modes\" < /dev/ttyS0\nexec /bin/sh /run/start\n"

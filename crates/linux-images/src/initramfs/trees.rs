@@ -36,7 +36,7 @@ pub fn of_dirs_excluding(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> 
     archive.finish().doing(|| "build the initramfs".into())
 }
 
-fn named(path: &Path) -> String {
+fn path_to_string(path: &Path) -> String {
     path.display().to_string()
 }
 
@@ -68,7 +68,7 @@ fn add(
                 Ok(())
             }
             Ok(metadata) if metadata.is_symlink() || metadata.is_file() => {
-                add_file(archive, &path, &named(inside), &metadata)
+                add_file(archive, &path, &path_to_string(inside), &metadata)
             }
             Ok(metadata) => {
                 skipped.add_special(&path, &metadata);
@@ -85,7 +85,7 @@ fn add(
 fn add_file(archive: &mut Archive, path: &Path, name: &str, metadata: &Metadata) -> io::Result<()> {
     if metadata.is_symlink() {
         let to = fs::read_link(path)?;
-        return archive.add_with_parents(name, LINK, named(&to).as_bytes());
+        return archive.add_with_parents(name, LINK, path_to_string(&to).as_bytes());
     }
     let bytes = fs::read(path)?;
     let mut mode = FILE & !0o777 | metadata.permissions().mode() & 0o7777;

@@ -160,7 +160,7 @@ impl PageEncoder {
         self.end_records(batch.number);
         sum.write(&self.records);
         length += self.records.len();
-        let header = writer.header_of(Kind::Pages, length, sum.finish());
+        let header = writer.build_header(Kind::Pages, length, sum.finish());
         (header, raw, &self.records)
     }
 

@@ -44,7 +44,7 @@ impl Destination {
         missing
     }
 
-    pub(super) fn written(&mut self, batch: u32, out: &mut Vec<DestinationAction>) {
+    pub(super) fn on_batch_written(&mut self, batch: u32, out: &mut Vec<DestinationAction>) {
         let Some(Writing { pages, bytes }) = self.writing.remove(&batch) else {
             return;
         };

@@ -64,7 +64,7 @@ impl Destination {
         Ok(())
     }
 
-    pub(super) fn loaded(&mut self, fine: bool, out: &mut Vec<DestinationAction>) {
+    pub(super) fn on_state_loaded(&mut self, fine: bool, out: &mut Vec<DestinationAction>) {
         self.loading = false;
         if self.phase == DestinationPhase::Loading {
             if fine {
@@ -80,7 +80,7 @@ impl Destination {
     }
 
     /// Handles the source's commit, which hands the guest over to this side.
-    pub(super) fn committed(&mut self, out: &mut Vec<DestinationAction>) -> Result<(), LinkError> {
+    pub(super) fn on_commit(&mut self, out: &mut Vec<DestinationAction>) -> Result<(), LinkError> {
         match self.phase {
             DestinationPhase::Prepared if self.fence || self.takes_over => {
                 self.phase = DestinationPhase::Fencing;
@@ -95,7 +95,7 @@ impl Destination {
         Ok(())
     }
 
-    pub(super) fn fenced(&mut self, won: bool, out: &mut Vec<DestinationAction>) {
+    pub(super) fn on_fence_result(&mut self, won: bool, out: &mut Vec<DestinationAction>) {
         match self.phase {
             DestinationPhase::Fencing | DestinationPhase::Prepared if won => self.run(out),
             DestinationPhase::Fencing => {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use twox_hash::XxHash3_64;
 
 use super::connection::{invalid, lock};
-use super::sys::{Faults, populated};
+use super::sys::{Faults, populated_pages};
 use super::{GuestRam, socket};
 use crate::{Body, PageBatch, PageRange, PageSet};
 
@@ -29,7 +29,7 @@ impl Memory {
         Self {
             ram: ram.clone(),
             page_size: ram.layout(0).page_size as usize,
-            touched: Mutex::new(populated(ram)),
+            touched: Mutex::new(populated_pages(ram)),
             faults: Mutex::default(),
             due: Mutex::new((PageSet::full(ram.layout(0).pages), 0)),
         }
@@ -66,7 +66,7 @@ impl Memory {
 
     /// After a misprediction, returns the bytes that were received into these pages, so that they
     /// can be written to the right place.
-    pub(super) fn misplaced(&self, pages: PageRange) -> Vec<u8> {
+    pub(super) fn copy_misplaced_bytes(&self, pages: PageRange) -> Vec<u8> {
         let mut bytes = vec![0; self.page_size * pages.count as usize];
         let places = pages.pages().zip(bytes.chunks_mut(self.page_size));
         places.for_each(|(page, bytes)| self.ram.read(page, bytes));
@@ -170,7 +170,7 @@ impl Memory {
             }
             (Body::Raw(bytes), Some(faults)) => {
                 lock(&self.touched).insert_range(pages);
-                self.place(pages.first, bytes, replace, faults)?;
+                self.fill_pages(pages.first, bytes, replace, faults)?;
             }
             (body, faults) => {
                 let page = pages.first;
@@ -180,7 +180,7 @@ impl Memory {
                 lock(&self.touched).insert(page);
                 match faults {
                     None => self.ram.write(page, content),
-                    Some(faults) => self.place(page, content, replace, faults)?,
+                    Some(faults) => self.fill_pages(page, content, replace, faults)?,
                 }
             }
         }
@@ -199,7 +199,7 @@ impl Memory {
     }
 
     /// Fills pages, some of which may already be present.
-    fn place(
+    fn fill_pages(
         &self,
         mut page: u64,
         mut bytes: &[u8],
@@ -207,7 +207,7 @@ impl Memory {
         faults: &Faults,
     ) -> io::Result<()> {
         while !bytes.is_empty() {
-            let placed = faults.place(page, bytes)?;
+            let placed = faults.fill_missing_pages(page, bytes)?;
             bytes = &bytes[placed * self.page_size..];
             page += placed as u64;
             // The next page is already present.

@@ -218,7 +218,7 @@ fn read_hello(mut channel: Channel) -> io::Result<(Hello, AcceptedStream)> {
     let frame = read_frame(&mut channel.reader, &mut frames);
     let message = frame.map(|frame| frame.map(|frame| Message::decode(frame.payload)));
     if message.is_err()
-        && let Some(rest) = frames.sealed()
+        && let Some(rest) = frames.encrypted_handshake_remainder()
     {
         // Read the rest of the handshake before replying. Closing a stream with unread data could
         // discard our reply.
@@ -454,7 +454,7 @@ impl<V: DestinationVmm> Shared<V> {
                 Ok(())
             }
             _ => {
-                let mut payload = self.memory.misplaced(place);
+                let mut payload = self.memory.copy_misplaced_bytes(place);
                 payload.append(&mut records);
                 self.take_pages(epoch, &payload)
             }

@@ -21,11 +21,12 @@ impl Channel {
         let (handshake, first) = Handshake::new(secret);
         self.writer.write_all(&first)?;
         self.writer.flush()?;
-        let length = Handshake::answered(read_length(&mut self.reader)?).map_err(denied)?;
+        let length =
+            Handshake::answered(read_length(&mut self.reader)?).map_err(permission_denied_error)?;
         let mut body = vec![0; length];
         self.reader.read_exact(&mut body)?;
-        let (sealer, opener) = handshake.finish(&body).map_err(denied)?;
-        self.with(sealer, opener)
+        let (sealer, opener) = handshake.finish(&body).map_err(permission_denied_error)?;
+        self.with_encryption(sealer, opener)
     }
 
     /// Encrypts a new stream from a source. If the source has a different secret or none, it is
@@ -48,7 +49,7 @@ impl Channel {
             Ok((out, sealer, opener)) => {
                 self.writer.write_all(&out)?;
                 self.writer.flush()?;
-                self.with(sealer, opener)
+                self.with_encryption(sealer, opener)
             }
             Err(_) => {
                 self.writer.write_all(&refusal())?;
@@ -76,7 +77,7 @@ impl Channel {
         self.writer.flush()
     }
 
-    fn with(self, sealer: Sealer, opener: Opener) -> io::Result<Self> {
+    fn with_encryption(self, sealer: Sealer, opener: Opener) -> io::Result<Self> {
         self.set_read_timeout(None)?;
         let (reader, writer) = (self.reader, self.writer);
         Ok(Self {
@@ -92,7 +93,7 @@ impl Channel {
     }
 }
 
-fn denied(error: SealError) -> io::Error {
+fn permission_denied_error(error: SealError) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, error)
 }
 

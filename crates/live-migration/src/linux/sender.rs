@@ -207,7 +207,7 @@ impl<V: SourceVmm> Sender<V> {
     /// most `most`, plus up to one second.
     #[must_use]
     pub fn with_preparation(mut self, most: Duration) -> Self {
-        self.shared.preparation = nanoseconds(most);
+        self.shared.preparation = saturating_nanos(most);
         self
     }
 
@@ -255,7 +255,7 @@ impl<V: SourceVmm> Sender<V> {
         });
         let encoder = || PageEncoder::of(&self.config, &self.layout, count);
         let first = Mutex::new((writers.next().expect("one at least"), encoder()));
-        let ahead = shared.ahead();
+        let ahead = shared.collect_preparation_data();
         std::thread::scope(|scope| {
             let mut others = Vec::new();
             for (writer, channel) in writers.zip(1..) {
@@ -295,8 +295,12 @@ impl<V: SourceVmm> Sender<V> {
     /// Waits between connections, and ends the migration if it times out. Call this repeatedly
     /// until a new connection can be opened.
     pub fn wait(&mut self, time: Duration) -> End {
-        let link = Link::none(&self.layout);
-        let until = self.shared.clock.now().saturating_add(nanoseconds(time));
+        let link = Link::disconnected(&self.layout);
+        let until = self
+            .shared
+            .clock
+            .now()
+            .saturating_add(saturating_nanos(time));
         loop {
             let now = self.shared.clock.now();
             if self.end() != End::LinkLost || now >= until {
@@ -320,13 +324,13 @@ impl<V: SourceVmm> Sender<V> {
 /// deadlines are checked.
 const GRACE: u64 = 1_000_000_000;
 
-fn nanoseconds(time: Duration) -> u64 {
+fn saturating_nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
 impl Link<'static> {
     /// A link that drops all messages.
-    fn none(layout: &Layout) -> Self {
+    fn disconnected(layout: &Layout) -> Self {
         let writer = Writer {
             stream: Box::new(io::sink()),
             socket: None,
@@ -475,7 +479,7 @@ impl<V: SourceVmm> Shared<V> {
 
     /// Collects the preparation data if there is a pre-copy phase, and prioritizes the pages it
     /// needs.
-    fn ahead(&self) -> Vec<u8> {
+    fn collect_preparation_data(&self) -> Vec<u8> {
         if !self.copies_live || lock(&self.source).phase() != SourcePhase::Live {
             return Vec::new();
         }

@@ -9,7 +9,7 @@ mod write_log;
 
 pub(super) use faults::Faults;
 pub use ram::GuestRam;
-pub(super) use scan::populated;
+pub(super) use scan::populated_pages;
 pub use soft_dirty::{DirtyLog, SoftDirty};
 pub use write_log::WriteLog;
 

@@ -34,7 +34,7 @@ impl Source {
             }
             return;
         }
-        if self.preparation.until().is_some() {
+        if self.preparation.switchover_deadline().is_some() {
             return;
         }
         self.fill_window(out);
@@ -139,7 +139,7 @@ impl Source {
     }
 
     /// Handles a request for `page`, which is sent immediately even if the window is full.
-    pub(super) fn requested(&mut self, page: u64, out: &mut Vec<SourceAction>) {
+    pub(super) fn on_page_request(&mut self, page: u64, out: &mut Vec<SourceAction>) {
         let paused = SourcePhase::Switching { post_copy: true };
         let serves = self.phase == paused
             || matches!(self.phase, SourcePhase::Committed | SourcePhase::Serving);
@@ -173,7 +173,11 @@ impl Source {
         out.push(SourceAction::SendPages { channel, batch });
     }
 
-    pub(super) fn acknowledged(&mut self, batch: u32, bytes: u32) -> Result<(), LinkError> {
+    pub(super) fn on_batch_acknowledged(
+        &mut self,
+        batch: u32,
+        bytes: u32,
+    ) -> Result<(), LinkError> {
         let pages = self
             .in_flight
             .remove(&batch)

@@ -54,7 +54,7 @@ impl Source {
 
     /// Handles the destination's reply to the handshake, which reports how much of the guest it
     /// holds.
-    pub(super) fn accepted(
+    pub(super) fn on_handshake_accepted(
         &mut self,
         holds: Holds,
         now: u64,
@@ -145,7 +145,7 @@ impl Source {
         if self.next_deadline().is_none_or(|deadline| now < deadline) {
             return;
         }
-        if self.preparation.until().is_some() {
+        if self.preparation.switchover_deadline().is_some() {
             self.deadline = now.saturating_add(self.config.patience);
             self.prepared_ahead(now, out);
         } else if self.link != Link::Down {

@@ -32,7 +32,7 @@ impl Preparation {
     }
 
     /// The deadline of the delayed switchover, if it is being delayed.
-    pub(super) fn until(&self) -> Option<u64> {
+    pub(super) fn switchover_deadline(&self) -> Option<u64> {
         self.until
     }
 

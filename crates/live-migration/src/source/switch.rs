@@ -15,7 +15,7 @@ impl Source {
     }
 
     /// Sends the remaining memory and the device state once the guest is paused.
-    pub(super) fn paused(
+    pub(super) fn on_guest_paused(
         &mut self,
         dirty: &PageSet,
         state: &[Section],
@@ -50,7 +50,10 @@ impl Source {
 
     /// Commits the hand-over once the destination is ready to run the guest. From then on the
     /// destination owns it, even if the connection is lost.
-    pub(super) fn prepared(&mut self, out: &mut Vec<SourceAction>) -> Result<(), LinkError> {
+    pub(super) fn on_destination_prepared(
+        &mut self,
+        out: &mut Vec<SourceAction>,
+    ) -> Result<(), LinkError> {
         let SourcePhase::Switching { post_copy } = self.phase else {
             return Err(LinkError::Unexpected("that the guest can run"));
         };
@@ -64,7 +67,7 @@ impl Source {
         Ok(())
     }
 
-    pub(super) fn running(
+    pub(super) fn on_destination_running(
         &mut self,
         now: u64,
         out: &mut Vec<SourceAction>,
@@ -85,7 +88,7 @@ impl Source {
     }
 
     /// Applies the decision of the fence or an operator on which side owns the guest.
-    pub(super) fn fenced(&mut self, won: bool, out: &mut Vec<SourceAction>) {
+    pub(super) fn on_fence_result(&mut self, won: bool, out: &mut Vec<SourceAction>) {
         match self.phase {
             SourcePhase::Committed if won => self.keep_guest(Failure::LinkLost, out),
             SourcePhase::Committed => self.phase = SourcePhase::Serving,

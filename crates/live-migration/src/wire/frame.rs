@@ -108,11 +108,11 @@ impl FrameWriter {
     ///
     /// If `payload` is longer than [`PAYLOAD_MAX`].
     pub fn header(&mut self, kind: Kind, payload: &[u8]) -> [u8; HEADER_LEN] {
-        self.header_of(kind, payload.len(), XxHash3_64::oneshot(payload))
+        self.build_header(kind, payload.len(), XxHash3_64::oneshot(payload))
     }
 
     /// Builds the header for a scattered payload from its total length and checksum.
-    pub(crate) fn header_of(&mut self, kind: Kind, length: usize, sum: u64) -> [u8; HEADER_LEN] {
+    pub(crate) fn build_header(&mut self, kind: Kind, length: usize, sum: u64) -> [u8; HEADER_LEN] {
         assert!(length <= PAYLOAD_MAX, "a payload too long for a frame");
         let length = u32::try_from(length).expect("shorter than PAYLOAD_MAX");
         let mut header = [0; HEADER_LEN];
@@ -188,12 +188,12 @@ impl FrameReader {
             return Ok(false);
         }
         let payload = self.frame().map_or(&[][..], |frame| frame.payload);
-        self.check(XxHash3_64::oneshot(payload))?;
+        self.verify_checksum_and_advance(XxHash3_64::oneshot(payload))?;
         Ok(true)
     }
 
     /// Verifies `sum` against the payload's checksum, and advances to the next frame.
-    fn check(&mut self, sum: u64) -> Result<(), FrameError> {
+    fn verify_checksum_and_advance(&mut self, sum: u64) -> Result<(), FrameError> {
         let sequence = self.sequence;
         if sum != u64_at(&self.header, PAYLOAD_SUM) {
             return Err(FrameError::Payload { sequence });
@@ -214,7 +214,7 @@ impl FrameReader {
     /// If the peer sent an encrypted handshake instead of a frame, returns the number of unread
     /// bytes of its first record.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
-    pub(crate) fn sealed(&self) -> Option<usize> {
+    pub(crate) fn encrypted_handshake_remainder(&self) -> Option<usize> {
         let rest = self.header.strip_prefix(&super::SEAL)?;
         let length = usize::from(u16::from_le_bytes([rest[0], rest[1]]));
         Some((length + 2).saturating_sub(rest.len()))
@@ -224,7 +224,7 @@ impl FrameReader {
     /// the frame's connection epoch.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
     pub(crate) fn read_elsewhere(&mut self, sum: u64) -> Result<u32, FrameError> {
-        self.check(sum)?;
+        self.verify_checksum_and_advance(sum)?;
         self.have = 0;
         self.announced = None;
         Ok(self.epoch.unwrap_or_default())

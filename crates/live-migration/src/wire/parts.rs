@@ -33,7 +33,7 @@ pub enum PartError {
     Malformed,
 }
 
-fn kind(word: u64) -> u64 {
+fn classify_bitmap_word(word: u64) -> u64 {
     match word {
         0 => ZEROS,
         u64::MAX => ONES,
@@ -93,9 +93,12 @@ impl SetPart {
 
 fn encode(words: &[u64]) -> Vec<u8> {
     let mut out = Vec::new();
-    for run in words.chunk_by(|&a, &b| kind(a) == kind(b)) {
-        put_varint(&mut out, (run.len() as u64) << 2 | kind(run[0]));
-        if kind(run[0]) == LITERAL {
+    for run in words.chunk_by(|&a, &b| classify_bitmap_word(a) == classify_bitmap_word(b)) {
+        put_varint(
+            &mut out,
+            (run.len() as u64) << 2 | classify_bitmap_word(run[0]),
+        );
+        if classify_bitmap_word(run[0]) == LITERAL {
             run.iter()
                 .for_each(|word| out.extend_from_slice(&word.to_le_bytes()));
         }

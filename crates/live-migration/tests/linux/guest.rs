@@ -87,7 +87,7 @@ impl Processor {
             50
         };
         let page = (self.random >> 20) % limit;
-        self.check(memory, page);
+        self.assert_page_contents(memory, page);
         let index = usize::try_from(page).unwrap();
         self.versions[index] += 1;
         for offset in [0, 2048, 4088] {
@@ -98,7 +98,7 @@ impl Processor {
         }
     }
 
-    fn check(&self, memory: &GuestMemoryMmap, page: u64) {
+    fn assert_page_contents(&self, memory: &GuestMemoryMmap, page: u64) {
         let (found, expected) = self.sample_page(memory, page);
         assert_eq!(found, [expected; 3], "page {page}");
     }
@@ -150,10 +150,10 @@ impl Guest {
         for _ in 0..5000 {
             processor.step(memory);
         }
-        Self::with(memory, processor)
+        Self::start_with_processor(memory, processor)
     }
 
-    fn with(memory: &GuestMemoryMmap, processor: Processor) -> Self {
+    fn start_with_processor(memory: &GuestMemoryMmap, processor: Processor) -> Self {
         let mut guest = Self {
             memory: memory.clone(),
             processor: Some(processor),
@@ -188,7 +188,7 @@ impl Guest {
     /// Stops the guest, and checks all its memory.
     pub(crate) fn check(&mut self) {
         let processor = self.pause().clone();
-        (0..PAGES).for_each(|page| processor.check(&self.memory, page));
+        (0..PAGES).for_each(|page| processor.assert_page_contents(&self.memory, page));
     }
 }
 
@@ -298,6 +298,6 @@ impl DestinationVmm for DestinationHost {
 
     fn run(&self) {
         let processor = self.loaded.lock().unwrap().take().unwrap();
-        *self.guest.lock().unwrap() = Some(Guest::with(&self.memory, processor));
+        *self.guest.lock().unwrap() = Some(Guest::start_with_processor(&self.memory, processor));
     }
 }

@@ -10,14 +10,14 @@ use live_migration::wire::{Refusal, SEALED_VERSION};
 use live_migration::{Accepts, Config, Failure};
 
 use super::guest::{self, Guest};
-use super::{can_post_copy, migrate, short, unix_pair};
+use super::{can_post_copy, connection_failing_after, migrate, unix_pair};
 
 fn secret(text: &str) -> Secret {
     Secret::new(text.as_bytes()).unwrap()
 }
 
 #[test]
-fn secret_ignores_file_encoding() {
+fn secret_ignores_byte_order_mark_and_line_ending() {
     let text = "correct horse battery staple";
     assert_eq!(secret(text), secret(&format!("\u{feff}{text}\r\n")));
     assert_ne!(secret(text), secret("Correct horse battery staple"));
@@ -66,7 +66,11 @@ fn encrypted_migration_survives_repeated_disconnects() {
     let mut left = 30_000;
     let connect = || {
         left = left * 3 / 2;
-        vec![short(&path, left).sealed_by_source(&known).unwrap()]
+        vec![
+            connection_failing_after(&path, left)
+                .sealed_by_source(&known)
+                .unwrap(),
+        ]
     };
     migrate(Config::HYBRID, guest::memory, connect, || {
         Channel::unix(listener.accept()?.0)?.sealed_by_destination(&known)

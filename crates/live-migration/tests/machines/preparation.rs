@@ -10,7 +10,7 @@ use super::{LAYOUT, MS, from_destination, from_source, hello, pages, send_pages}
 
 /// Runs the pre-copy round, in which the guest dirties pages 5 and 6, and returns the source's
 /// actions. The source then waits up to 10 ms for its destination.
-fn waiting(epoch: u32, source: &mut Source, now: u64) -> Vec<SourceAction> {
+fn run_pre_copy_round(epoch: u32, source: &mut Source, now: u64) -> Vec<SourceAction> {
     source.step(
         from_destination(epoch, Message::Accept(Holds::Nothing)),
         now,
@@ -44,7 +44,7 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
     };
     for comes in [true, false] {
         let mut source = source_with_preparation();
-        let actions = waiting(1, &mut source, MS);
+        let actions = run_pre_copy_round(1, &mut source, MS);
         assert!(
             matches!(actions[..], [SourceAction::Report(_)]),
             "{actions:?}"
@@ -69,7 +69,10 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
 fn ready_destination_migrates_immediately() {
     let mut source = source_with_preparation();
     source.step(from_destination(1, HAS_PREPARED), 0);
-    assert_eq!(waiting(1, &mut source, MS)[1..], [SourceAction::Pause]);
+    assert_eq!(
+        run_pre_copy_round(1, &mut source, MS)[1..],
+        [SourceAction::Pause]
+    );
     // The destination prepares again for each connection.
     source.step(SourceEvent::LinkDown, MS);
     let empty = PageSet::new(100);
@@ -79,12 +82,12 @@ fn ready_destination_migrates_immediately() {
     };
     assert_eq!(source.step(paused, MS), [SourceAction::Resume]);
     source.step(SourceEvent::LinkUp { channels: 1 }, MS);
-    assert_eq!(waiting(2, &mut source, MS).len(), 1);
+    assert_eq!(run_pre_copy_round(2, &mut source, MS).len(), 1);
     // If the guest must move immediately, it does not wait.
     let mut source = Source::new(Config::AUTOMATIC, LAYOUT, 5).unwrap();
     source.wait_for_preparation(10 * MS);
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);
-    waiting(1, &mut source, MS);
+    run_pre_copy_round(1, &mut source, MS);
     let actions = source.step(SourceEvent::PostCopyNow, MS);
     assert_eq!(actions, [SourceAction::Pause]);
 }
@@ -101,7 +104,10 @@ fn source_does_not_wait_without_prepare_support() {
     source.wait_for_preparation(10 * MS);
     source.step(SourceEvent::LinkUp { channels: 1 }, MS);
     assert!(!source.hello(0).features.has(Features::PREPARED_AHEAD));
-    assert_eq!(waiting(2, &mut source, MS)[1..], [SourceAction::Pause]);
+    assert_eq!(
+        run_pre_copy_round(2, &mut source, MS)[1..],
+        [SourceAction::Pause]
+    );
 
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     destination.step(from_source(1, hello(1, 1, Features::default())), 0);

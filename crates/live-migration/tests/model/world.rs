@@ -80,7 +80,7 @@ fn ranges(pages: &[PageRange]) -> impl Iterator<Item = u64> + '_ {
     pages.iter().flat_map(|range| range.pages())
 }
 
-fn at(page: u64) -> usize {
+fn page_index(page: u64) -> usize {
     usize::try_from(page).unwrap()
 }
 
@@ -130,7 +130,7 @@ impl World {
     }
 
     /// Makes the source wait until the destination has prepared.
-    pub(crate) fn preparing(mut self) -> Self {
+    pub(crate) fn with_preparation(mut self) -> Self {
         self.source.as_mut().unwrap().wait_for_preparation(1);
         self
     }
@@ -147,7 +147,9 @@ impl World {
         if (0..2).any(|side| self.runs[side] && !self.disks[side]) {
             return Err("the guest runs without its disks");
         }
-        let same = |side: usize, page: &u64| self.memory[side][at(*page)] == self.truth[at(*page)];
+        let same = |side: usize, page: &u64| {
+            self.memory[side][page_index(*page)] == self.truth[page_index(*page)]
+        };
         let pages = 0..self.truth.len() as u64;
         if self.runs[0] && !pages.clone().all(|page| same(0, &page)) {
             return Err("the guest runs at the source with old memory");
@@ -307,20 +309,20 @@ impl World {
         if self.budget.cuts > 0 && self.link {
             add(format_args!("CUT"), &|world| {
                 world.budget.cuts -= 1;
-                world.cut();
+                world.cut_link();
             });
         }
         if self.budget.kills > 0 && self.source.is_some() && self.destination.is_some() {
             add(format_args!("KILL SOURCE"), &|world| {
                 world.budget.kills -= 1;
-                world.cut();
+                world.cut_link();
                 (world.source, world.runs[0], world.told[0]) = (None, false, false);
                 world.disks[0] = false;
                 world.source_jobs.clear();
             });
             add(format_args!("KILL DESTINATION"), &|world| {
                 world.budget.kills -= 1;
-                world.cut();
+                world.cut_link();
                 (world.destination, world.runs[1], world.told[1]) = (None, false, false);
                 world.disks[1] = false;
                 world.killed = true;
@@ -368,7 +370,7 @@ impl World {
         self.jobs.iter().any(|job| matches!(job, Job::Write(..)))
     }
 
-    fn cut(&mut self) {
+    fn cut_link(&mut self) {
         self.link = false;
         self.to_destination.iter_mut().for_each(VecDeque::clear);
         self.to_source.clear();
@@ -382,8 +384,8 @@ impl World {
             return self.destination(DestinationEvent::Fault(page));
         }
         self.writes += 1;
-        self.truth[at(page)] = self.writes;
-        self.memory[side][at(page)] = self.writes;
+        self.truth[page_index(page)] = self.writes;
+        self.memory[side][page_index(page)] = self.writes;
         self.dirty.insert(page);
     }
 
@@ -406,7 +408,7 @@ impl World {
                 }
                 SourceAction::SendPages { channel, batch } => {
                     let epoch = self.source.as_ref().unwrap().hello(0).epoch;
-                    let content = ranges(&batch.pages).map(|page| self.memory[0][at(page)]);
+                    let content = ranges(&batch.pages).map(|page| self.memory[0][page_index(page)]);
                     let content = content.collect();
                     self.send(channel.into(), Frame::Pages(epoch, batch, content));
                 }
@@ -428,7 +430,7 @@ impl World {
                 SourceAction::Resume => (self.runs[0], self.disks[0]) = (true, true),
                 SourceAction::AskFence => self.source_jobs.push_back(None),
                 SourceAction::Close(_) => {
-                    self.cut();
+                    self.cut_link();
                     self.told[0] = false;
                 }
                 SourceAction::TrackDirty
@@ -524,7 +526,7 @@ impl World {
                         .collect();
                     for page in missing {
                         self.present.remove(page);
-                        self.memory[1][at(page)] = 0;
+                        self.memory[1][page_index(page)] = 0;
                     }
                 }
                 DestinationAction::Load(sections) => {
@@ -539,7 +541,7 @@ impl World {
                     (self.runs[1], self.ran_there) = (true, true);
                 }
                 DestinationAction::Close(_) => {
-                    self.cut();
+                    self.cut_link();
                     self.told[1] = false;
                 }
                 DestinationAction::Send(_)
@@ -563,7 +565,7 @@ impl World {
             Job::Write(epoch, batch, content, replace) => {
                 for (page, version) in content {
                     if self.present.insert(page) || replace {
-                        self.memory[1][at(page)] = version;
+                        self.memory[1][page_index(page)] = version;
                     }
                 }
                 self.destination(DestinationEvent::Written { epoch, batch });

@@ -63,7 +63,7 @@ impl Pipe {
     }
 }
 
-fn place(page: u64) -> std::ops::Range<usize> {
+fn page_byte_range(page: u64) -> std::ops::Range<usize> {
     let start = usize::try_from(page).unwrap() * SIZE;
     start..start + SIZE
 }
@@ -134,9 +134,9 @@ impl Simulation {
             machine: 0,
         };
         let config = strategy(&mut random, seed);
-        let mut memory = vec![0; place(pages).start];
+        let mut memory = vec![0; page_byte_range(pages).start];
         for page in (0..pages).filter(|page| page % 3 > 0) {
-            memory[place(page)]
+            memory[page_byte_range(page)]
                 .iter_mut()
                 .for_each(|byte| *byte = random.below(256).to_le_bytes()[0]);
         }
@@ -170,8 +170,8 @@ impl Simulation {
             self.now += 1000;
             assert_ne!(self.runs, [true; 2], "the guest runs twice");
             match self.source.phase() {
-                SourcePhase::Done if self.runs[1] => return self.over(1),
-                SourcePhase::Failed(_) if self.runs[0] => return self.over(0),
+                SourcePhase::Done if self.runs[1] => return self.assert_finished_at(1),
+                SourcePhase::Failed(_) if self.runs[0] => return self.assert_finished_at(0),
                 _ => {}
             }
             if self.source.wants_link() {
@@ -185,7 +185,7 @@ impl Simulation {
         panic!("{:?} {:?}", self.source, self.destination);
     }
 
-    fn over(&self, side: usize) -> Outcome {
+    fn assert_finished_at(&self, side: usize) -> Outcome {
         assert_eq!(self.memory[side], self.truth, "memory at {side}");
         assert_eq!(
             side == 1,
@@ -219,11 +219,11 @@ impl Simulation {
             return self.at_destination(DestinationEvent::Fault(page));
         }
         assert_eq!(
-            self.memory[side][place(page)],
-            self.truth[place(page)],
+            self.memory[side][page_byte_range(page)],
+            self.truth[page_byte_range(page)],
             "page {page} at {side}"
         );
-        let byte = place(page).start + usize::try_from(self.random.below(64)).unwrap();
+        let byte = page_byte_range(page).start + usize::try_from(self.random.below(64)).unwrap();
         self.writes += 1;
         self.truth[byte] = self.writes.to_le_bytes()[0];
         self.memory[side][byte] = self.truth[byte];
@@ -245,7 +245,7 @@ impl Simulation {
         }
     }
 
-    fn cut(&mut self) {
+    fn cut_link(&mut self) {
         self.up.clear();
         self.down = None;
         self.at_source(SourceEvent::LinkDown);
@@ -265,11 +265,11 @@ impl Simulation {
         self.carried = here.end;
         self.now += 100 * count as u64;
         match self.accident {
-            LinkFault::Cut(byte) if here.contains(&byte) => return self.cut(),
+            LinkFault::Cut(byte) if here.contains(&byte) => return self.cut_link(),
             LinkFault::Flip(byte) if here.contains(&byte) => {
                 bytes[usize::try_from(byte - here.start).unwrap()] ^= 1 << (byte % 8);
             }
-            LinkFault::Random if self.random.one_in(3000) => return self.cut(),
+            LinkFault::Random if self.random.one_in(3000) => return self.cut_link(),
             _ => {}
         }
         self.read(channel, &bytes);
@@ -282,7 +282,7 @@ impl Simulation {
             match pipe.reader.take(&mut bytes) {
                 Ok(true) => {}
                 Ok(false) => return,
-                Err(_) => return self.cut(),
+                Err(_) => return self.cut_link(),
             }
             let frame = pipe.reader.frame().unwrap();
             let (kind, epoch, payload) = (frame.kind, frame.epoch, frame.payload.to_vec());
@@ -321,7 +321,7 @@ impl Simulation {
             let wanted = |page| pages.iter().any(|range| range.pages().contains(&page));
             for record in batch.records().filter(|record| wanted(record.page)) {
                 assert!(self.present.insert(record.page) || replace);
-                let here = &mut self.memory[1][place(record.page)];
+                let here = &mut self.memory[1][page_byte_range(record.page)];
                 let mut scratch = [0; SIZE];
                 let content = record.content(&mut scratch, |old| old.copy_from_slice(here));
                 here.copy_from_slice(content.unwrap());
@@ -346,7 +346,9 @@ impl Simulation {
                         continue;
                     };
                     let memory = &self.memory[0];
-                    let read = |page, bytes: &mut [u8]| bytes.copy_from_slice(&memory[place(page)]);
+                    let read = |page, bytes: &mut [u8]| {
+                        bytes.copy_from_slice(&memory[page_byte_range(page)])
+                    };
                     pipe.bytes
                         .extend(self.encoder.encode(&mut pipe.writer, &batch, read));
                 }
@@ -391,7 +393,7 @@ impl Simulation {
                 DestinationAction::Discard => {
                     for page in self.destination.missing().iter() {
                         self.present.remove(page);
-                        self.memory[1][place(page)].fill(0xdd);
+                        self.memory[1][page_byte_range(page)].fill(0xdd);
                     }
                 }
                 DestinationAction::Load(sections) => {

@@ -95,7 +95,7 @@ impl DbtEngine {
 
     /// The host clock, in nanoseconds since guest time zero.
     fn host_time(&self) -> u64 {
-        nanoseconds(self.started.elapsed())
+        saturating_nanos(self.started.elapsed())
     }
 
     /// How far the guest clock lags behind the host clock.
@@ -111,8 +111,8 @@ impl DbtEngine {
     /// Call between runs with [`IdleTime::CatchUp`], once the kernel has selected its clock source.
     pub fn track_host_clock(&mut self, board: &mut Board, now: Duration) {
         board.set_ns_per_instruction(NonZeroU16::MIN);
-        board.skip_idle_to(nanoseconds(now));
-        self.set_clock(nanoseconds(now));
+        board.skip_idle_to(saturating_nanos(now));
+        self.set_clock(saturating_nanos(now));
         self.tracks_host = true;
     }
 
@@ -154,7 +154,7 @@ impl DbtEngine {
             );
             if self.idling == IdleTime::CatchUp {
                 let passed = self.late(board).min(INPUT_POLL_INTERVAL + CATCH_UP);
-                board.skip_idle_to(board.now().saturating_add(nanoseconds(passed)));
+                board.skip_idle_to(board.now().saturating_add(saturating_nanos(passed)));
             }
             return;
         };
@@ -163,13 +163,13 @@ impl DbtEngine {
             let late = self.late(board);
             // Kernels mix the time into their RNG. Jitter makes machines restored from the same
             // snapshot diverge.
-            let jitter = nanoseconds(late) % JITTER_NS;
+            let jitter = saturating_nanos(late) % JITTER_NS;
             self.update_boot_phase(board);
             let passed = match board.now() <= CALIBRATION_NS || self.boot_phase.is_calibrating() {
                 // Skip no extra time during boot, when the kernel counts timer ticks to calibrate
                 // its clocks.
                 true => 0,
-                false => nanoseconds(idle_clock_step(late, requested)).saturating_sub(jitter),
+                false => saturating_nanos(idle_clock_step(late, requested)).saturating_sub(jitter),
             };
             let to = board.now().saturating_add(passed);
             return board.skip_idle_to(to.max(deadline));
@@ -194,10 +194,10 @@ impl DbtEngine {
 /// Devices process every timer that expires during the jump. If that is slower than real time,
 /// completing each jump would only increase the lag and starve the guest.
 fn advance_busy_clock(board: &mut Board, step: Duration) {
-    let target = board.now().saturating_add(nanoseconds(step));
+    let target = board.now().saturating_add(saturating_nanos(step));
     let began = Instant::now();
     while board.now() < target {
-        let least = board.now().saturating_add(nanoseconds(BUSY_STEP));
+        let least = board.now().saturating_add(saturating_nanos(BUSY_STEP));
         let deadline = board.next_deadline().unwrap_or(target);
         board.skip_idle_to(deadline.max(least).min(target));
         if began.elapsed() > JUMP_HOST_TIME_MAX {
@@ -234,7 +234,7 @@ fn idle_clock_step(late: Duration, requested: Duration) -> Duration {
     }
 }
 
-fn nanoseconds(time: Duration) -> u64 {
+fn saturating_nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn calibration_begins_when_firmware_ends() {
+    fn calibration_phase_begins_when_guest_enables_paging() {
         const SECOND: u64 = 1_000_000_000;
         let mut phase = BootPhase::default();
         for (now, has_paging, is_calibrating) in [
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn partial_sleep_is_prorated() {
+    fn interrupted_sleep_advances_guest_time_proportionally() {
         let [requested, wait] = [4, 8].map(Duration::from_secs);
         assert_eq!(prorate_ns(requested, wait, wait), 4_000_000_000);
         assert_eq!(prorate_ns(requested, wait / 4, wait), 1_000_000_000);

@@ -29,7 +29,7 @@ impl DbtEngine {
 
 impl NativeConfig {
     /// Sets up native execution for one vCPU. The result must stay on the calling thread.
-    pub(crate) fn make(&self, is_first: bool) -> Result<NativePrograms, DirectError> {
+    pub(crate) fn create_for_vcpu(&self, is_first: bool) -> Result<NativePrograms, DirectError> {
         NativePrograms::over(&self.memory, self.has_v3, self.after, is_first)
     }
 }

@@ -39,7 +39,7 @@ impl DbtEngine {
             while self.processors.has_stopped()
                 && let Some(reason) = self.processors.take_stop()
             {
-                handle(self, self.processors.stopped(), reason);
+                handle(self, self.processors.last_stopped_vcpu(), reason);
             }
             if let Some(stop) = self.stop_or_skip_idle(board, exit) {
                 return Some(stop);

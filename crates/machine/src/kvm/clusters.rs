@@ -11,7 +11,7 @@ use x86_dbt::InterruptSource;
 use x86_dbt::vmm::ClusterPolicy;
 
 use super::error::KvmStateError;
-use super::{Controllers, ExitOutcome, KvmEngine, RFLAGS_IF, board_has_nmi, failed};
+use super::{Controllers, ExitOutcome, KvmEngine, RFLAGS_IF, board_has_nmi, kvm_error_for_step};
 use crate::stop::EngineError;
 pub(super) use interpreter::Clusters;
 use kvm_state::processor::is_delivering;
@@ -45,7 +45,7 @@ impl KvmEngine {
         policy: ClusterPolicy,
     ) -> Result<Self, KvmStateError> {
         let mut engine = Self::new(ram, start, chipset, Controllers::Board)?;
-        let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
+        let kvm = Kvm::new().map_err(kvm_error_for_step("open /dev/kvm"))?;
         if !kvm.check_extension(Cap::SyncRegs) {
             return Err(KvmStateError::NoSyncRegs);
         }
@@ -74,13 +74,15 @@ impl KvmEngine {
     /// Hides PKU and PKS, because the registers synced at an exit lack the keys' access rights.
     fn hide_protection_keys(&self) -> Result<(), EngineError> {
         let cpuid = self.vcpu.get_cpuid2(kvm_bindings::KVM_MAX_CPUID_ENTRIES);
-        let mut cpuid = cpuid.map_err(failed("read CPUID"))?;
+        let mut cpuid = cpuid.map_err(kvm_error_for_step("read CPUID"))?;
         for entry in cpuid.as_mut_slice() {
             if (entry.function, entry.index) == (7, 0) {
                 entry.ecx &= !(ECX_PKU | ECX_PKS);
             }
         }
-        self.vcpu.set_cpuid2(&cpuid).map_err(failed("set CPUID"))
+        self.vcpu
+            .set_cpuid2(&cpuid)
+            .map_err(kvm_error_for_step("set CPUID"))
     }
 
     /// Interprets the instructions after a device access if another access follows closely.
@@ -102,7 +104,11 @@ impl KvmEngine {
         self.complete_pending_io(board)?;
         let now = self.vcpu.sync_regs();
         let debug = self.vcpu.get_debug_regs();
-        let has_breakpoints = debug.map_err(failed("read debug registers"))?.dr7 & 0xff != 0;
+        let has_breakpoints = debug
+            .map_err(kvm_error_for_step("read debug registers"))?
+            .dr7
+            & 0xff
+            != 0;
         if has_breakpoints || is_delivering(&now.events) || now.events.smi.smm != 0 {
             return Ok(ExitOutcome::Handled);
         }

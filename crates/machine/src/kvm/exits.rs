@@ -6,7 +6,7 @@ use kvm_ioctls::VcpuExit;
 use pc_board::Board;
 use x86_dbt::{Mmio, PortIo};
 
-use super::{ExitOutcome, KvmEngine, failed, time_since};
+use super::{ExitOutcome, KvmEngine, kvm_error_for_step, time_since};
 use crate::stop::{EngineError, Stop};
 
 impl KvmEngine {
@@ -17,7 +17,7 @@ impl KvmEngine {
             Err(error) if matches!(error.errno(), libc::EINTR | libc::EAGAIN) => {
                 return Ok(ExitOutcome::Interrupted);
             }
-            Err(error) => return Err(failed("run the vCPU")(error)),
+            Err(error) => return Err(kvm_error_for_step("run the vCPU")(error)),
         };
         // Any exit means that a queued PIC vector has been delivered, since vectors are queued only
         // between instructions. The exception is an EOI exit, which KVM can report without entering
@@ -50,7 +50,11 @@ impl KvmEngine {
             VcpuExit::IrqWindowOpen | VcpuExit::SetTpr | VcpuExit::Intr => {}
             other => {
                 let exit = format!("{other:?}");
-                let rip = self.vcpu.get_regs().map_err(failed("read registers"))?.rip;
+                let rip = self
+                    .vcpu
+                    .get_regs()
+                    .map_err(kvm_error_for_step("read registers"))?
+                    .rip;
                 return Err(EngineError::Exit { exit, rip });
             }
         }

@@ -13,7 +13,7 @@ use kvm_bindings::{
 use kvm_ioctls::{Cap, VcpuFd, VmFd};
 use pc_board::layout::IOAPIC;
 
-use super::failed;
+use super::kvm_error_for_step;
 use crate::stop::EngineError;
 use kvm_state::controllers::IoApicRegisters;
 
@@ -71,7 +71,7 @@ fn controller(vm: &VmFd, chip_id: u32) -> Result<kvm_irqchip, EngineError> {
         ..kvm_irqchip::default()
     };
     vm.get_irqchip(&mut chip)
-        .map_err(failed("read an interrupt controller"))?;
+        .map_err(kvm_error_for_step("read an interrupt controller"))?;
     Ok(chip)
 }
 
@@ -86,7 +86,7 @@ fn set_controller(
         chip,
     };
     vm.set_irqchip(&chip)
-        .map_err(failed("set an interrupt controller"))
+        .map_err(kvm_error_for_step("set an interrupt controller"))
 }
 
 /// Routes IRQs to the PIC and I/O APIC as the board and MADT do: IRQ 0 is I/O APIC pin 2.
@@ -115,7 +115,7 @@ pub(super) fn set_gsi_routing(vm: &VmFd) -> Result<(), EngineError> {
     let entries: Vec<_> = entries.collect();
     let routing = KvmIrqRouting::from_entries(&entries).expect("some forty entries fit");
     vm.set_gsi_routing(&routing)
-        .map_err(failed("set the GSI routing"))
+        .map_err(kvm_error_for_step("set the GSI routing"))
 }
 
 /// Loads an XSAVE area in the standard (non-compacted) format.
@@ -123,11 +123,11 @@ pub(super) fn set_xsave(vm: &VmFd, vcpu: &VcpuFd, area: &kvm_xsave) -> Result<()
     let wanted = vm.check_extension_int(Cap::Xsave2);
     if usize::try_from(wanted).is_ok_and(|wanted| wanted > size_of::<kvm_xsave>()) {
         // This process enabled dynamic XSAVE features, so KVM would read past `area`.
-        return Err(failed("accept a 4 KiB XSAVE area")(kvm_ioctls::Error::new(
-            libc::E2BIG,
-        )));
+        return Err(kvm_error_for_step("accept a 4 KiB XSAVE area")(
+            kvm_ioctls::Error::new(libc::E2BIG),
+        ));
     }
     // SAFETY: KVM reads the size checked above, or `size_of::<kvm_xsave>()` if it lacks
     // `KVM_CAP_XSAVE2`.
-    unsafe { vcpu.set_xsave(area) }.map_err(failed("set the x87, SSE and AVX state"))
+    unsafe { vcpu.set_xsave(area) }.map_err(kvm_error_for_step("set the x87, SSE and AVX state"))
 }

@@ -5,7 +5,7 @@ use kvm_host::routing::{MsiMessage, enable_split_irqchip, set_msi_routes, signal
 use kvm_ioctls::VmFd;
 use pc_board::Board;
 
-use super::{failed, ioctls};
+use super::{ioctls, kvm_error_for_step};
 use crate::stop::EngineError;
 
 /// The kind of in-kernel irqchip, and the state last forwarded to it.
@@ -25,7 +25,7 @@ impl Irqchip {
     /// Returns `false` if KVM has no irqchip.
     pub(super) fn create(&self, vm: &VmFd) -> Result<bool, EngineError> {
         if self.is_split() {
-            enable_split_irqchip(vm).map_err(failed("create a split irqchip"))?;
+            enable_split_irqchip(vm).map_err(kvm_error_for_step("create a split irqchip"))?;
             return Ok(true);
         }
         if vm.create_irq_chip().is_err() {
@@ -36,7 +36,8 @@ impl Irqchip {
             flags: KVM_PIT_SPEAKER_DUMMY,
             ..kvm_pit_config::default()
         };
-        vm.create_pit2(pit).map_err(failed("create the PIT"))?;
+        vm.create_pit2(pit)
+            .map_err(kvm_error_for_step("create the PIT"))?;
         ioctls::set_gsi_routing(vm)?;
         Ok(true)
     }
@@ -57,18 +58,21 @@ impl Irqchip {
         match self {
             Self::Full { .. } if board.remaps_interrupts() => {
                 let step = "remap its own I/O APIC's interrupts: use KvmEngine::with_split_irqchip";
-                return Err(failed(step)(kvm_ioctls::Error::new(libc::EOPNOTSUPP)));
+                return Err(kvm_error_for_step(step)(kvm_ioctls::Error::new(
+                    libc::EOPNOTSUPP,
+                )));
             }
             Self::Full { lines } => update_irq_lines(vm, lines, board.lines())?,
             Self::Split { routes } => {
                 if !board.ioapic_routes().eq(routes.iter().copied()) {
                     *routes = board.ioapic_routes().collect();
-                    set_msi_routes(vm, routes).map_err(failed("set the GSI routing"))?;
+                    set_msi_routes(vm, routes)
+                        .map_err(kvm_error_for_step("set the GSI routing"))?;
                 }
             }
         }
         for message in board.take_messages() {
-            signal_msi(vm, message).map_err(failed("signal an MSI"))?;
+            signal_msi(vm, message).map_err(kvm_error_for_step("signal an MSI"))?;
         }
         Ok(())
     }
@@ -83,7 +87,7 @@ fn update_irq_lines(vm: &VmFd, known: &mut u32, lines: u32) -> Result<(), Engine
     for irq in (0..24u32).filter(|irq| changed & 1 << irq != 0) {
         let level = lines & 1 << irq != 0;
         let driven = vm.set_irq_line(irq, level);
-        driven.map_err(failed("set an IRQ line"))?;
+        driven.map_err(kvm_error_for_step("set an IRQ line"))?;
     }
     *known = lines;
     Ok(())

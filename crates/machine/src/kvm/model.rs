@@ -8,7 +8,7 @@ use pc_board::Chipset;
 use x86_dbt::Cpuid;
 use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC};
 
-use super::{Controllers, failed};
+use super::{Controllers, kvm_error_for_step};
 use crate::stop::EngineError;
 
 /// Converts the emulator's CPUID to a KVM table. KVM maintains the bits that depend on CR4 and
@@ -49,7 +49,7 @@ pub(super) fn cpuid(
 ) -> Result<CpuId, EngineError> {
     let mut cpuid = kvm
         .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
-        .map_err(failed("read CPUID"))?;
+        .map_err(kvm_error_for_step("read CPUID"))?;
     for entry in cpuid.as_mut_slice() {
         match entry.function {
             1 => {
@@ -72,7 +72,11 @@ pub(super) fn cpuid(
 
 /// Names the features of `wanted` that `supported` lacks. KVM reports `has_tsc_deadline` as a
 /// separate capability.
-pub(super) fn missing(wanted: &CpuId, supported: &CpuId, has_tsc_deadline: bool) -> Vec<String> {
+pub(super) fn missing_cpu_features(
+    wanted: &CpuId,
+    supported: &CpuId,
+    has_tsc_deadline: bool,
+) -> Vec<String> {
     let word = |table: &CpuId, word: &FeatureWord| {
         let mut entries = table.as_slice().iter();
         let entry = entries.find(|entry| entry.function == word.leaf && entry.index == 0);

@@ -18,7 +18,9 @@ use apic::{IoApic, IoApicVersion};
 
 use super::error::KvmStateError;
 use super::ticker::Ticker;
-use super::{Controllers, ExitOutcome, Irqchip, KvmEngine, TICK, failed, ioctls, model, vcpu};
+use super::{
+    Controllers, ExitOutcome, Irqchip, KvmEngine, TICK, ioctls, kvm_error_for_step, model, vcpu,
+};
 use crate::dbt::V3Error;
 use crate::dbt::{CpuModel, DbtEngine};
 use crate::snapshot::{MachineStateError, SavedState};
@@ -146,18 +148,18 @@ impl KvmEngine {
 
     /// Sets the guest's CPUID after checking that the host supports every feature.
     fn set_cpuid(&self, processor: &Cpuid) -> Result<(), KvmStateError> {
-        let kvm = Kvm::new().map_err(failed("open /dev/kvm"))?;
+        let kvm = Kvm::new().map_err(kvm_error_for_step("open /dev/kvm"))?;
         let supported = kvm
             .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
-            .map_err(failed("read CPUID"))?;
+            .map_err(kvm_error_for_step("read CPUID"))?;
         let wanted = model::table(processor);
         let has_tsc_deadline = kvm.check_extension(Cap::TscDeadlineTimer);
-        let features = model::missing(&wanted, &supported, has_tsc_deadline);
+        let features = model::missing_cpu_features(&wanted, &supported, has_tsc_deadline);
         if !features.is_empty() {
             return Err(KvmStateError::Features { features });
         }
         let told = self.vcpu.set_cpuid2(&wanted);
-        Ok(told.map_err(failed("set CPUID"))?)
+        Ok(told.map_err(kvm_error_for_step("set CPUID"))?)
     }
 
     fn set_tsc_frequency(&self) -> Result<(), KvmStateError> {
@@ -258,7 +260,10 @@ impl KvmEngine {
         saved: &mut SavedBoard,
         board: &Board,
     ) -> Result<(), KvmStateError> {
-        let pit = self.vm.get_pit2().map_err(failed("read the PIT"))?;
+        let pit = self
+            .vm
+            .get_pit2()
+            .map_err(kvm_error_for_step("read the PIT"))?;
         let timer = pit_from_kvm(&pit, host_clock(), board.now());
         let lines = board.lines() & !1 | u32::from(timer.channels[0].out);
         let pic = pic_from_kvm(&ioctls::pics(&self.vm)?, lines)?;
@@ -308,7 +313,9 @@ impl KvmEngine {
             self.halted = false;
         } else {
             let own = self.vcpu.get_sregs();
-            state.sregs.apic_base = own.map_err(failed("read system registers"))?.apic_base;
+            state.sregs.apic_base = own
+                .map_err(kvm_error_for_step("read system registers"))?
+                .apic_base;
             vcpu::write(&self.vm, &self.vcpu, &state, None)?;
             self.halted = state.halted;
         }
@@ -342,7 +349,9 @@ impl KvmEngine {
         let timer = pit_to_kvm(&timer.get(1)?)?;
         ioctls::set_pics(&self.vm, pic_to_kvm(pic)?)?;
         ioctls::set_ioapic(&self.vm, &ioapic_to_kvm(&apics.ioapic))?;
-        self.vm.set_pit2(&timer).map_err(failed("set the PIT"))?;
+        self.vm
+            .set_pit2(&timer)
+            .map_err(kvm_error_for_step("set the PIT"))?;
         if let Some(portable) = &mut self.portable {
             portable.ioapic = apics.ioapic.version;
         }
@@ -355,7 +364,7 @@ impl KvmEngine {
             self.complete_pending_io(board)?;
             let events = self.vcpu.get_vcpu_events();
             if !self.holds_extint()
-                && !is_delivering(&events.map_err(failed("read pending events"))?)
+                && !is_delivering(&events.map_err(kvm_error_for_step("read pending events"))?)
             {
                 return Ok(());
             }

@@ -8,7 +8,7 @@ use kvm_ioctls::{Cap, VcpuFd, VmFd};
 use x86_dbt::VectorState;
 
 use super::error::KvmStateError;
-use super::{failed, ioctls};
+use super::{ioctls, kvm_error_for_step};
 use crate::stop::EngineError;
 use kvm_state::controllers::LapicRegisters;
 use kvm_state::processor::{MSRS, VcpuState, reset_value};
@@ -18,12 +18,12 @@ use kvm_state::vectors;
 pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
     let area = vcpu
         .get_xsave()
-        .map_err(failed("read the x87, SSE and AVX state"))?;
+        .map_err(kvm_error_for_step("read the x87, SSE and AVX state"))?;
     let mut words = area.region.iter().flat_map(|word| word.to_le_bytes());
     let area = std::array::from_fn(|_| words.next().expect("4096 bytes"));
     let mut vectors = VectorState::default();
     if vm.check_extension(Cap::Xcrs) {
-        let xcrs = vcpu.get_xcrs().map_err(failed("read XCR0"))?;
+        let xcrs = vcpu.get_xcrs().map_err(kvm_error_for_step("read XCR0"))?;
         vectors.xcr0 = vectors::xcr0(&xcrs).unwrap_or(vectors.xcr0);
     }
     let msr =
@@ -32,19 +32,25 @@ pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
     for (value, index) in msrs.iter_mut().zip(MSRS) {
         *value = msr(index)?;
     }
-    let halted = vcpu.get_mp_state().map_err(failed("read the MP state"))?;
+    let halted = vcpu
+        .get_mp_state()
+        .map_err(kvm_error_for_step("read the MP state"))?;
     let mut state = VcpuState {
-        regs: vcpu.get_regs().map_err(failed("read registers"))?,
-        sregs: vcpu.get_sregs().map_err(failed("read system registers"))?,
+        regs: vcpu
+            .get_regs()
+            .map_err(kvm_error_for_step("read registers"))?,
+        sregs: vcpu
+            .get_sregs()
+            .map_err(kvm_error_for_step("read system registers"))?,
         fx: [0; 512],
         vectors,
         debug: vcpu
             .get_debug_regs()
-            .map_err(failed("read debug registers"))?,
+            .map_err(kvm_error_for_step("read debug registers"))?,
         msrs,
         events: vcpu
             .get_vcpu_events()
-            .map_err(failed("read pending events"))?,
+            .map_err(kvm_error_for_step("read pending events"))?,
         halted: halted.mp_state == KVM_MP_STATE_HALTED,
         // Read the TSC last, because it keeps advancing.
         tsc: msr(TSC)?,
@@ -61,12 +67,12 @@ pub(super) fn write(
     lapic: Option<&LapicRegisters>,
 ) -> Result<(), KvmStateError> {
     vcpu.set_sregs(&state.sregs)
-        .map_err(failed("set system registers"))?;
+        .map_err(kvm_error_for_step("set system registers"))?;
     vcpu.set_regs(&state.regs)
-        .map_err(failed("set registers"))?;
+        .map_err(kvm_error_for_step("set registers"))?;
     if vm.check_extension(Cap::Xcrs) {
         vcpu.set_xcrs(&vectors::xcrs(state.vectors.xcr0))
-            .map_err(failed("set XCR0"))?;
+            .map_err(kvm_error_for_step("set XCR0"))?;
     }
     let mut area = kvm_xsave::default();
     let bytes = vectors::area(state);
@@ -75,7 +81,7 @@ pub(super) fn write(
     }
     ioctls::set_xsave(vm, vcpu, &area)?;
     vcpu.set_debug_regs(&state.debug)
-        .map_err(failed("set debug registers"))?;
+        .map_err(kvm_error_for_step("set debug registers"))?;
     for (index, value) in MSRS.into_iter().zip(state.msrs) {
         if !write_msr(vcpu, index, value)? && value != reset_value(index) {
             return Err(KvmStateError::Msr { index, value });
@@ -86,7 +92,7 @@ pub(super) fn write(
         set_lapic(vcpu, lapic)?;
     }
     vcpu.set_vcpu_events(&state.events)
-        .map_err(failed("set pending events"))?;
+        .map_err(kvm_error_for_step("set pending events"))?;
     if lapic.is_some() {
         let mp_state = if state.halted {
             KVM_MP_STATE_HALTED
@@ -94,7 +100,7 @@ pub(super) fn write(
             KVM_MP_STATE_RUNNABLE
         };
         vcpu.set_mp_state(kvm_mp_state { mp_state })
-            .map_err(failed("set the MP state"))?;
+            .map_err(kvm_error_for_step("set the MP state"))?;
     }
     Ok(())
 }
@@ -111,7 +117,9 @@ fn set_tsc(vcpu: &VcpuFd, tsc: u64) -> Result<(), KvmStateError> {
 }
 
 pub(super) fn lapic(vcpu: &VcpuFd) -> Result<LapicRegisters, EngineError> {
-    let state = vcpu.get_lapic().map_err(failed("read the local APIC"))?;
+    let state = vcpu
+        .get_lapic()
+        .map_err(kvm_error_for_step("read the local APIC"))?;
     let byte = |at: usize| state.regs[at].cast_unsigned();
     Ok(LapicRegisters {
         page: std::array::from_fn(|register| {
@@ -130,7 +138,7 @@ pub(super) fn set_lapic(vcpu: &VcpuFd, lapic: &LapicRegisters) -> Result<(), Kvm
         }
     }
     vcpu.set_lapic(&state)
-        .map_err(failed("set the local APIC"))?;
+        .map_err(kvm_error_for_step("set the local APIC"))?;
     // The deadline MSR takes effect only once the LVT selects TSC-deadline mode.
     let value = lapic.tsc_deadline;
     if value != 0 && !write_msr(vcpu, TSC_DEADLINE, value)? {
@@ -143,14 +151,16 @@ pub(super) fn set_lapic(vcpu: &VcpuFd, lapic: &LapicRegisters) -> Result<(), Kvm
 /// Returns `None` if KVM does not support the MSR.
 fn read_msr(vcpu: &VcpuFd, index: u32) -> Result<Option<u64>, EngineError> {
     let mut msrs = single_msr(index, 0);
-    let read = vcpu.get_msrs(&mut msrs).map_err(failed("read an MSR"))?;
+    let read = vcpu
+        .get_msrs(&mut msrs)
+        .map_err(kvm_error_for_step("read an MSR"))?;
     Ok((read == 1).then(|| msrs.as_slice()[0].data))
 }
 
 /// Returns whether KVM accepted the value.
 fn write_msr(vcpu: &VcpuFd, index: u32, value: u64) -> Result<bool, EngineError> {
     let written = vcpu.set_msrs(&single_msr(index, value));
-    Ok(written.map_err(failed("set an MSR"))? == 1)
+    Ok(written.map_err(kvm_error_for_step("set an MSR"))? == 1)
 }
 
 fn single_msr(index: u32, data: u64) -> Msrs {

@@ -15,7 +15,7 @@ use pc_board::Board;
 use vmm_sys_util::signal::{Killable, SIGRTMIN};
 
 use super::ticker::{SignalTarget, install_kick_handler};
-use super::{KvmEngine, TICK, failed, time_since};
+use super::{KvmEngine, TICK, kvm_error_for_step, time_since};
 use crate::stop::{EngineError, Stop};
 use x86_dbt::{Mmio, PortIo};
 
@@ -322,7 +322,7 @@ impl VcpuChannel {
                     let rip = vcpu.get_regs().map_or(0, |registers| registers.rip);
                     self.end(Err(EngineError::Exit { exit, rip }))
                 }
-                Err(error) => self.end(Err(failed("run a vCPU")(error))),
+                Err(error) => self.end(Err(kvm_error_for_step("run a vCPU")(error))),
             };
             if !is_handled {
                 return;
@@ -336,7 +336,7 @@ impl VcpuChannel {
         let acknowledge = || self.request(ExitRequest::AcknowledgePic)?.pop();
         match inject_extint(vcpu, is_pending, acknowledge) {
             Ok(_) => true,
-            Err(error) => self.end(Err(failed("inject an interrupt")(error))),
+            Err(error) => self.end(Err(kvm_error_for_step("inject an interrupt")(error))),
         }
     }
 

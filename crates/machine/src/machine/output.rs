@@ -97,14 +97,14 @@ impl ConsoleLog {
     }
 
     /// Returns the retained part of `range`.
-    pub(super) fn part(&self, range: Range<usize>) -> String {
+    pub(super) fn retained_text(&self, range: Range<usize>) -> String {
         let printed = self.lock();
         let [start, end] = [range.start, range.end].map(|at| at.saturating_sub(printed.dropped));
         String::from_utf8_lossy(printed.kept.get(start..end).unwrap_or_default()).into_owned()
     }
 
     /// Returns the retained bytes, and offset `at` relative to them.
-    pub(super) fn since(&self, at: usize) -> (Vec<u8>, usize) {
+    pub(super) fn retained_bytes_and_offset(&self, at: usize) -> (Vec<u8>, usize) {
         let printed = self.lock();
         (printed.kept.clone(), at.saturating_sub(printed.dropped))
     }
@@ -221,8 +221,8 @@ mod tests {
         let find = |text, from| output.find(&mut TextSearch::new(text, from));
         assert_eq!(find("first", 0), None);
         assert_eq!(find("last", 3), Some(length));
-        assert_eq!(output.part(length - 4..length), "last");
-        let (kept, at) = output.since(length - 4);
+        assert_eq!(output.retained_text(length - 4..length), "last");
+        let (kept, at) = output.retained_bytes_and_offset(length - 4);
         assert_eq!(kept[at..], *b"last");
         output.truncate(length - 4);
         assert_eq!(find("last", 0), None);

@@ -23,7 +23,7 @@ impl Machine {
     ///
     /// As [`save`](Self::save).
     pub fn digest(&mut self) -> Result<u64, MachineStateError> {
-        SavedMachine::digest_of(&mut self.engine, &mut self.board)
+        SavedMachine::digest_live_machine(&mut self.engine, &mut self.board)
     }
 }
 
@@ -150,7 +150,7 @@ impl<E: MachineEngine> Machine<E> {
 
     /// Adds the console output, search offset and stop reason to a snapshot.
     pub(super) fn add_run_state<M>(&self, saved: &mut Snapshot<M>) {
-        let (output, read) = self.output.since(self.read);
+        let (output, read) = self.output.retained_bytes_and_offset(self.read);
         (saved.output, saved.read) = (ByteBuf::from(output), read);
         saved.ended = self.ended;
     }

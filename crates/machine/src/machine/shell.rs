@@ -14,7 +14,7 @@ impl<E: MachineEngine> Machine<E> {
         let from = self.read;
         self.run_until(text)?;
         let end = self.read.saturating_sub(text.len());
-        Ok(self.output.part(from..end))
+        Ok(self.output.retained_text(from..end))
     }
 
     /// Runs `command` (at most 900 bytes) in the shell on the serial console, and returns its

@@ -143,7 +143,7 @@ fn suspend_freezes_guest_clock() {
 }
 
 #[test]
-fn look_back_preserves_state() {
+fn inspecting_past_execution_leaves_machine_state_unchanged() {
     let mut machines = machines(2, 2);
     let limit = Duration::from_millis(1);
     machines.run_until(1, "one", limit).unwrap();

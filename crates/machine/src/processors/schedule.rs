@@ -43,7 +43,7 @@ impl Schedule {
         ticks
             + match self {
                 Self::Even => even,
-                Self::Seeded(seed) => seeded(*seed, number, ticks),
+                Self::Seeded(seed) => seeded_slice_length(*seed, number, ticks),
                 Self::Until(points) => {
                     let is_next =
                         |point: &&(u8, u64)| usize::from(point.0) == number && point.1 > ticks;
@@ -55,14 +55,14 @@ impl Schedule {
 }
 
 /// A pseudorandom slice length. It is stateless, so a rollback reproduces the schedule.
-fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
-    let point = mix(ticks ^ (number as u64) << 56);
-    let random = mix(seed ^ point);
-    match mix(seed) % 8 {
+fn seeded_slice_length(seed: u64, number: usize, ticks: u64) -> u64 {
+    let point = hash_seed(ticks ^ (number as u64) << 56);
+    let random = hash_seed(seed ^ point);
+    match hash_seed(seed) % 8 {
         0..=2 => 1 + random % MAX_UNIFORM_SLICE,
         3..=5 => 1 << (random % (MAX_SLICE_LOG2 + 1)),
         _ => {
-            let is_slow = mix(seed ^ (ticks / PHASE_TICKS) ^ (number as u64) << 56) & 1 == 0;
+            let is_slow = hash_seed(seed ^ (ticks / PHASE_TICKS) ^ (number as u64) << 56) & 1 == 0;
             if is_slow {
                 1 + random % MAX_SLOW_SLICE
             } else {
@@ -73,7 +73,7 @@ fn seeded(seed: u64, number: usize, ticks: u64) -> u64 {
 }
 
 /// Returns the first pseudorandom number generated from `seed`.
-fn mix(mut seed: u64) -> u64 {
+fn hash_seed(mut seed: u64) -> u64 {
     seeded_rng::splitmix64(&mut seed)
 }
 

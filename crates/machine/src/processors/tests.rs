@@ -75,7 +75,7 @@ impl Machine {
     }
 
     /// Builds a time-sliced and a multithreaded version of a machine.
-    fn both(make: impl Fn() -> Self) -> [Self; 2] {
+    fn in_both_scheduling_modes(make: impl Fn() -> Self) -> [Self; 2] {
         let Self { engine, board, ram } = make();
         let engine = engine.with_threads().unwrap();
         [make(), Self { engine, board, ram }]
@@ -85,7 +85,7 @@ impl Machine {
         self.engine.run(&mut self.board, Duration::from_secs(60))
     }
 
-    fn word(&self, number: u64) -> u64 {
+    fn read_shared_word(&self, number: u64) -> u64 {
         self.ram.read_obj(GuestAddress(WORDS + 8 * number)).unwrap()
     }
 
@@ -94,7 +94,7 @@ impl Machine {
     }
 }
 
-fn assembled(bits: u32, at: u64, assemble: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
+fn assemble_code(bits: u32, at: u64, assemble: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     let mut a = CodeAssembler::new(bits).unwrap();
     assemble(&mut a);
     a.assemble(at).unwrap()
@@ -114,24 +114,24 @@ mod stops;
 /// jumps to [`AP_ENTRY`].
 fn to_64_bit() -> Vec<u8> {
     const TABLE: u64 = START_UP + 0xf0;
-    let mut code = assembled(16, START_UP, |a| {
+    let mut code = assemble_code(16, START_UP, |a| {
         asm!(a;
             mov(eax, cr4); or(eax, 0x20); mov(cr4, eax);
-            mov(eax, low(BOOT_PAGE_TABLES)); mov(cr3, eax);
+            mov(eax, address_to_u32(BOOT_PAGE_TABLES)); mov(cr3, eax);
             mov(ecx, 0xc000_0080_u32); rdmsr(); or(eax, 0x100); wrmsr();
             // LGDT of a 16-bit address.
             db(&[0x0f, 0x01, 0x16]); dw(&[u16::try_from(TABLE).unwrap()]);
             mov(eax, cr0); or(eax, 0x8000_0001_u32.cast_signed()); mov(cr0, eax);
             // JMP FAR with a 32-bit offset.
-            db(&[0x66, 0xea]); dd(&[low(AP_ENTRY)]); dw(&[0x10]));
+            db(&[0x66, 0xea]); dd(&[address_to_u32(AP_ENTRY)]); dw(&[0x10]));
     });
     code.resize(0xf0, 0xcc);
     code.extend(31u16.to_le_bytes());
-    code.extend(low(BOOT_GDT).to_le_bytes());
+    code.extend(address_to_u32(BOOT_GDT).to_le_bytes());
     code
 }
 
-fn low(address: u64) -> u32 {
+fn address_to_u32(address: u64) -> u32 {
     u32::try_from(address).unwrap()
 }
 
@@ -186,7 +186,7 @@ fn send(a: &mut CodeAssembler, id: i32, low: i32) {
 fn install_handlers(ram: &Ram, vectors: &[u8]) {
     for (place, &vector) in (0u64..).zip(vectors) {
         let at = HANDLERS + 64 * place;
-        let code = assembled(64, at, |a| {
+        let code = assemble_code(64, at, |a| {
             a.lock().inc(qword_ptr(WORDS + 64 + 8 * place)).unwrap();
             asm!(a; push(rdi); mov(rdi, LAPIC));
             if vector != 2 {
@@ -205,7 +205,7 @@ fn install_handlers(ram: &Ram, vectors: &[u8]) {
 
 #[test]
 fn aps_start_on_first_sipi_only() {
-    let first = assembled(64, BSP_ENTRY, |a| {
+    let first = assemble_code(64, BSP_ENTRY, |a| {
         start_aps(a);
         await_word(a, 0, 2);
         // A second SIPI, to a page without code.
@@ -216,7 +216,7 @@ fn aps_start_on_first_sipi_only() {
         end(a);
     });
     // Real-mode AP code: stores CS, increments a counter and halts.
-    let real = assembled(16, 0, |a| {
+    let real = assemble_code(16, 0, |a| {
         a.mov(bx, 0x1300).unwrap();
         a.mov(ds, bx).unwrap();
         a.xor(bx, bx).unwrap();
@@ -224,11 +224,14 @@ fn aps_start_on_first_sipi_only() {
         a.lock().inc(dword_ptr(bx)).unwrap();
         asm!(a; cli(); hlt());
     });
-    for mut machine in Machine::both(|| Machine::new(3, &first, &[])) {
+    for mut machine in Machine::in_both_scheduling_modes(|| Machine::new(3, &first, &[])) {
         let start = GuestAddress(START_UP);
         machine.ram.write_slice(&real, start).unwrap();
         assert_eq!(machine.run(), Stop::Halted);
-        assert_eq!((machine.word(0), machine.word(1)), (2, 0x800));
+        assert_eq!(
+            (machine.read_shared_word(0), machine.read_shared_word(1)),
+            (2, 0x800)
+        );
         for state in &machine.states()[1..] {
             assert_eq!((state.halted, state.cr0 & 1), (true, 0));
             assert_eq!(state.registers.rip, real.len() as u64);
@@ -238,7 +241,7 @@ fn aps_start_on_first_sipi_only() {
 
 #[test]
 fn running_ap_ignores_sipi_but_obeys_init() {
-    let first = assembled(64, BSP_ENTRY, |a| {
+    let first = assemble_code(64, BSP_ENTRY, |a| {
         start_aps(a);
         await_word(a, 0, 1);
         // The AP spins forever; only INIT stops it.
@@ -252,14 +255,14 @@ fn running_ap_ignores_sipi_but_obeys_init() {
         }
         end(a);
     });
-    let others = assembled(64, AP_ENTRY, |a| {
+    let others = assemble_code(64, AP_ENTRY, |a| {
         let mut forever = a.create_label();
         a.lock().inc(qword_ptr(WORDS)).unwrap();
         asm!(a; set_label(&mut forever); jmp(forever));
     });
     let mut machine = Machine::new(2, &first, &others);
     assert_eq!(machine.run(), Stop::Halted);
-    assert_eq!(machine.word(0), 1);
+    assert_eq!(machine.read_shared_word(0), 1);
     let state = &machine.states()[1];
     assert_eq!(
         (state.registers.rip, state.cr0, state.efer),
@@ -271,7 +274,7 @@ fn running_ap_ignores_sipi_but_obeys_init() {
 #[test]
 fn ipis_wake_halted_vcpus() {
     const ROUNDS: i32 = 100;
-    let first = assembled(64, BSP_ENTRY, |a| {
+    let first = assemble_code(64, BSP_ENTRY, |a| {
         set_up(a);
         start_aps(a);
         await_word(a, 0, 1);
@@ -287,21 +290,22 @@ fn ipis_wake_halted_vcpus() {
         await_word(a, 10, 1);
         end(a);
     });
-    let others = assembled(64, AP_ENTRY, |a| {
+    let others = assemble_code(64, AP_ENTRY, |a| {
         set_up(a);
         let mut round = a.create_label();
         asm!(a; mov(qword_ptr(WORDS), 1); set_label(&mut round); sti(); hlt(); cli());
         send(a, 0, 0x4042);
         asm!(a; jmp(round));
     });
-    for mut machine in Machine::both(|| Machine::new(2, &first, &others)) {
+    for mut machine in Machine::in_both_scheduling_modes(|| Machine::new(2, &first, &others)) {
         install_handlers(&machine.ram, &[0x41, 0x42, 2, 0x43]);
         // The AP ends up halted with interrupts enabled, so the run never stops by itself.
         let limit = Duration::from_millis(5);
-        while machine.word(10) == 0 {
+        while machine.read_shared_word(10) == 0 {
             machine.engine.run(&mut machine.board, limit);
         }
-        let [taken, answers, nmis, own] = [8, 9, 10, 11].map(|number| machine.word(number));
+        let [taken, answers, nmis, own] =
+            [8, 9, 10, 11].map(|number| machine.read_shared_word(number));
         assert_eq!((taken, nmis, own), (100, 1, 1));
         // The AP replies once more after the NMI. The BSP can receive that only if both run in
         // parallel.
@@ -312,7 +316,7 @@ fn ipis_wake_halted_vcpus() {
 
 #[test]
 fn spinning_vcpu_does_not_starve_others() {
-    let first = assembled(64, BSP_ENTRY, |a| {
+    let first = assemble_code(64, BSP_ENTRY, |a| {
         start_aps(a);
         let mut again = a.create_label();
         asm!(a;
@@ -321,16 +325,16 @@ fn spinning_vcpu_does_not_starve_others() {
             jne(again));
         end(a);
     });
-    let others = assembled(64, AP_ENTRY, |a| {
+    let others = assemble_code(64, AP_ENTRY, |a| {
         let mut again = a.create_label();
         asm!(a; mov(ecx, 100_000); set_label(&mut again));
         a.lock().inc(qword_ptr(WORDS)).unwrap();
         asm!(a; dec(ecx); jnz(again));
         end(a);
     });
-    for mut machine in Machine::both(|| Machine::new(4, &first, &others)) {
+    for mut machine in Machine::in_both_scheduling_modes(|| Machine::new(4, &first, &others)) {
         assert_eq!(machine.run(), Stop::Halted);
-        assert_eq!(machine.word(0), 300_000);
+        assert_eq!(machine.read_shared_word(0), 300_000);
     }
 }
 
@@ -340,7 +344,7 @@ fn spinning_vcpu_does_not_starve_others() {
 fn cross_modifying_code_takes_effect() {
     const ROUNDS: i32 = 40;
     for after in [None, Some(1), Some(16)] {
-        let first = assembled(64, BSP_ENTRY, |a| {
+        let first = assemble_code(64, BSP_ENTRY, |a| {
             start_aps(a);
             let (mut round, mut call) = (a.create_label(), a.create_label());
             asm!(a; xor(r12d, r12d); mov(r14d, 1); set_label(&mut round); nop());
@@ -357,7 +361,7 @@ fn cross_modifying_code_takes_effect() {
             asm!(a; mov(qword_ptr(WORDS + 16), r12));
             end(a);
         });
-        let others = assembled(64, AP_ENTRY, |a| {
+        let others = assemble_code(64, AP_ENTRY, |a| {
             let mut round = a.create_label();
             let (mut wait, mut go) = (a.create_label(), a.create_label());
             asm!(a;
@@ -369,22 +373,26 @@ fn cross_modifying_code_takes_effect() {
                 inc(r14d); cmp(r14d, ROUNDS); jle(round));
             end(a);
         });
-        for mut machine in Machine::both(|| Machine::new(2, &first, &others)) {
+        for mut machine in Machine::in_both_scheduling_modes(|| Machine::new(2, &first, &others)) {
             machine.engine.set_translation(after);
             assert_eq!(machine.run(), Stop::Halted);
             let sum = 1000 * 40 * 41 / 2;
-            assert_eq!(machine.word(2), sum, "translated after {after:?}");
+            assert_eq!(
+                machine.read_shared_word(2),
+                sum,
+                "translated after {after:?}"
+            );
         }
     }
 }
 
 /// Three vCPUs increment a counter under a spinlock while their APIC timers interrupt them.
-fn contenders(after: Option<u32>, timer_mode: i32) -> Machine {
-    let first = assembled(64, BSP_ENTRY, |a| {
+fn spinlock_contention_machine(after: Option<u32>, timer_mode: i32) -> Machine {
+    let first = assemble_code(64, BSP_ENTRY, |a| {
         start_aps(a);
         asm!(a; jmp(AP_ENTRY));
     });
-    let others = assembled(64, AP_ENTRY, |a| {
+    let others = assemble_code(64, AP_ENTRY, |a| {
         set_up(a);
         // Timer divisor 1, vector 0x41, and a period of a few microseconds that differs per vCPU.
         asm!(a;
@@ -416,24 +424,25 @@ fn contenders(after: Option<u32>, timer_mode: i32) -> Machine {
 fn spinlock_holds_across_scheduling_modes() {
     for after in [Some(16), Some(1), None] {
         // Threads follow the host's clock, so a periodic timer would starve them on a slow host.
-        let [_, mut machine] = Machine::both(|| contenders(after, ONE_SHOT));
+        let [_, mut machine] =
+            Machine::in_both_scheduling_modes(|| spinlock_contention_machine(after, ONE_SHOT));
         let limit = Duration::from_micros(300);
         while machine.engine.run(&mut machine.board, limit) == Stop::TimeLimit {
             // Interleave time-sliced runs with the parallel ones.
             machine.engine.run_for(&mut machine.board, 1_000);
         }
-        assert_eq!(machine.word(1), 3 * 3000);
-        assert!(machine.word(8) > 10, "timers interrupt");
+        assert_eq!(machine.read_shared_word(1), 3 * 3000);
+        assert!(machine.read_shared_word(8) > 10, "timers interrupt");
     }
 }
 
 #[test]
 fn round_robin_is_deterministic() {
     let ends = [Some(16), Some(16), Some(1), None].map(|after| {
-        let mut machine = contenders(after, PERIODIC);
+        let mut machine = spinlock_contention_machine(after, PERIODIC);
         assert_eq!(machine.run(), Stop::Halted);
-        assert_eq!(machine.word(1), 3 * 3000, "the lock holds");
-        assert!(machine.word(8) > 10, "timers interrupt");
+        assert_eq!(machine.read_shared_word(1), 3 * 3000, "the lock holds");
+        assert!(machine.read_shared_word(8) > 10, "timers interrupt");
         let instructions = machine.engine.cost().instructions;
         (
             instructions,

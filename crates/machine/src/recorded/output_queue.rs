@@ -30,18 +30,18 @@ pub(super) struct OutputQueue(Arc<Mutex<Vec<Output>>>);
 
 impl OutputQueue {
     pub(super) fn put(&self, output: Output) {
-        self.with(|given| given.push(output));
+        self.with_locked_queue(|given| given.push(output));
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.with(|given| given.is_empty())
+        self.with_locked_queue(|given| given.is_empty())
     }
 
     pub(super) fn take(&self) -> Vec<Output> {
-        self.with(mem::take)
+        self.with_locked_queue(mem::take)
     }
 
-    fn with<T>(&self, action: impl FnOnce(&mut Vec<Output>) -> T) -> T {
+    fn with_locked_queue<T>(&self, action: impl FnOnce(&mut Vec<Output>) -> T) -> T {
         action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -49,7 +49,7 @@ impl OutputQueue {
 /// The serial console's backend.
 impl Write for OutputQueue {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.with(|given| match given.last_mut() {
+        self.with_locked_queue(|given| match given.last_mut() {
             // Coalesce the UART's single-byte writes.
             Some(Output::Text(text)) => text.extend(bytes),
             _ => given.push(Output::Text(bytes.to_vec())),

@@ -198,9 +198,9 @@ impl Replay {
     ) -> Result<Option<bool>, MachineStateError> {
         match play_next(&self.source, board) {
             Some(Hash::Digest(digest)) => {
-                let mut is_same = SavedMachine::digest_of(engine, board)? == digest;
+                let mut is_same = SavedMachine::digest_live_machine(engine, board)? == digest;
                 if !is_same && triple_faults_next(engine, board) {
-                    is_same = SavedMachine::digest_of(engine, board)? == digest;
+                    is_same = SavedMachine::digest_live_machine(engine, board)? == digest;
                 }
                 Ok(Some(is_same))
             }

@@ -127,7 +127,7 @@ impl Replicated {
     #[must_use]
     pub fn wire(&self, network: Box<dyn Wire>) -> Box<dyn Wire> {
         let source = Rc::clone(&self.recording.source);
-        Box::new(RecordedWire::held(
+        Box::new(RecordedWire::with_held_output(
             source,
             network,
             self.output_queue.clone(),
@@ -189,7 +189,7 @@ impl Replicated {
             self.recording.record(engine, board, &event);
         }
         if board.now() >= self.point.check_at {
-            let parts = StateHashes::of(engine, board, self.point.checks)?;
+            let parts = StateHashes::from_machine(engine, board, self.point.checks)?;
             let event = Event::Check(parts.hash());
             self.recording.record(engine, board, &event);
             self.compared.push_back((self.point.checks, parts));
@@ -340,7 +340,7 @@ impl Replicated {
         expected: u64,
     ) -> Result<(), Divergence> {
         let check = self.point.checks;
-        let parts = StateHashes::of(engine, board, check);
+        let parts = StateHashes::from_machine(engine, board, check);
         let parts = parts.map_err(|error| Divergence::Unknown(error.to_string()))?;
         self.point.count_check(board.now());
         if parts.hash() != expected {

@@ -130,7 +130,7 @@ impl Travel {
         processor: usize,
         ticks: u64,
     ) -> Result<Option<ReplayOutcome>, MachineStateError> {
-        let goal = ticks_of(engine, processor) + 1;
+        let goal = vcpu_ticks(engine, processor) + 1;
         engine.processors.set_step_target(Some((processor, goal)));
         let played = self.run_to(engine, board, ticks);
         let has_stepped = engine.processors.has_reached_step_target();
@@ -150,7 +150,7 @@ impl Travel {
         board: &mut Board,
         processor: usize,
     ) -> Result<bool, MachineStateError> {
-        let last = ticks_of(engine, processor);
+        let last = vcpu_ticks(engine, processor);
         let before = |number: &usize| {
             let checkpoint = self.checkpoints[*number].as_ref();
             checkpoint.is_some_and(|(checkpoint, _)| checkpoint.ticks(processor) < last)
@@ -256,14 +256,14 @@ impl Travel {
                 match reason {
                     StopReason::Address(_) if ticks >= end => break,
                     StopReason::Address(_) => {
-                        found = Some((ticks, reason, engine.processors.stopped()));
+                        found = Some((ticks, reason, engine.processors.last_stopped_vcpu()));
                     }
                     // Ignore a watchpoint hit past the end of the search range. Watchpoints trigger
                     // after the access.
                     _ if ticks > end => break,
                     _ => {
                         let before = ticks.saturating_sub(1).max(from.ticks);
-                        found = Some((before, reason, engine.processors.stopped()));
+                        found = Some((before, reason, engine.processors.last_stopped_vcpu()));
                     }
                 }
             }
@@ -337,7 +337,7 @@ impl Travel {
     }
 }
 
-fn ticks_of(engine: &DbtEngine, processor: usize) -> u64 {
+fn vcpu_ticks(engine: &DbtEngine, processor: usize) -> u64 {
     engine
         .processors
         .cpus()

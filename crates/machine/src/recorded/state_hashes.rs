@@ -16,7 +16,7 @@ pub(super) struct StateHashes(Vec<(String, u32)>);
 impl StateHashes {
     /// Hashes registers, devices and one window of memory. The window rotates with `number`, so
     /// successive checks cover all memory.
-    pub(super) fn of(
+    pub(super) fn from_machine(
         engine: &DbtEngine,
         board: &mut Board,
         number: u64,

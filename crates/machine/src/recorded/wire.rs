@@ -57,7 +57,7 @@ impl RecordedWire {
     }
 
     /// Creates a backend that holds outgoing frames in `output_queue`.
-    pub(super) fn held(
+    pub(super) fn with_held_output(
         source: Rc<RefCell<EventLog>>,
         inner: Box<dyn Wire>,
         output_queue: OutputQueue,

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use vm_snapshot::{Limits, Memory, PAGE, ReadAt, Snapshot as File, SnapshotId, WriteError, Writer};
 
 use super::memory::{CopiedMemory, KeptMemory, compare_regions};
-use super::pages::{fill, pages_of, read_all, whole_pages, write_changes, write_chunk};
+use super::pages::{fill, pages_in_byte_range, read_all, whole_pages, write_changes, write_chunk};
 use super::{FileError, MachineStateError, MadeBy, Origin, SavedMachine, SavedState, Snapshot};
 use crate::memory::{self, for_each_chunk};
 
@@ -182,26 +182,26 @@ impl SavedMachine {
         };
         let file = File::open_with(file, limits)?;
         file.accept(&[(PROGRAM, u32::MAX), (PROCESSORS, 1), (BOARD, 1), (RUN, 1)])?;
-        let program = stored(&file, PROGRAM)?;
+        let program = read_stored_section(&file, PROGRAM)?;
         let state = SavedState {
-            processors: part(&file, PROCESSORS)?,
-            board: part(&file, BOARD)?,
+            processors: deserialize_section(&file, PROCESSORS)?,
+            board: deserialize_section(&file, BOARD)?,
         };
         let (regions, output, read, ended): (Vec<(u64, u64)>, ByteBuf, usize, _) =
-            part(&file, RUN)?;
+            deserialize_section(&file, RUN)?;
         let is_there = |&(start, length): &(u64, u64)| {
-            let pages = pages_of(start, length);
+            let pages = pages_in_byte_range(start, length);
             file.covers(pages.start, pages.end)
         };
         if !are_sorted_and_disjoint(&regions) || !regions.iter().all(is_there) {
             return Err(FileError::Memory);
         }
         let made_by = match file.find(ENGINE, 0) {
-            Some(_) => MadeBy::named(&file.section(ENGINE, 0)?),
+            Some(_) => MadeBy::from_engine_name(&file.section(ENGINE, 0)?),
             None => MadeBy::default(),
         };
         let origin = match file.find(ORIGIN, 0) {
-            Some(found) if found.section.version == 1 => part(&file, ORIGIN)?,
+            Some(found) if found.section.version == 1 => deserialize_section(&file, ORIGIN)?,
             _ => Origin::default(),
         };
         let pages = RefCell::new(Memory::open(file, find)?);
@@ -308,7 +308,7 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
         let mut storage = Vec::new();
         let bytes = run_buffer(&mut storage);
         for &(start, length) in &self.regions {
-            let all = pages_of(start, length);
+            let all = pages_in_byte_range(start, length);
             // The last page may be partial.
             let address = |page: u64| start + ((page - all.start) * PAGE as u64).min(length);
             let mut at = all.start;
@@ -368,17 +368,20 @@ fn section<W: Write>(
     writer.section(named, section.bytes())
 }
 
-fn stored<S: ReadAt>(file: &File<S>, name: &'static str) -> Result<Section, FileError> {
+fn read_stored_section<S: ReadAt>(
+    file: &File<S>,
+    name: &'static str,
+) -> Result<Section, FileError> {
     let version = file.find(name, 0).map_or(0, |found| found.section.version);
     let bytes = file.section(name, 0)?;
     Ok(Section::stored(u16::try_from(version).unwrap_or(0), bytes))
 }
 
-fn part<S: ReadAt, T: DeserializeOwned>(
+fn deserialize_section<S: ReadAt, T: DeserializeOwned>(
     file: &File<S>,
     name: &'static str,
 ) -> Result<T, FileError> {
-    let read = stored(file, name)?.get_long(1);
+    let read = read_stored_section(file, name)?.get_long(1);
     read.map_err(|source| FileError::State { part: name, source })
 }
 

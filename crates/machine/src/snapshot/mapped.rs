@@ -7,7 +7,7 @@ use pc_board::Section;
 use vm_memory::GuestAddress;
 use vm_snapshot::{PAGE, Pages, Run};
 
-use super::pages::pages_of;
+use super::pages::pages_in_byte_range;
 use super::{FileError, ForkPoint, SavedMachine, SharedMemory, SharedRegion, Snapshot};
 use crate::memory::is_zero;
 
@@ -52,7 +52,7 @@ impl ForkPoint {
 
 /// The file offset of a guest memory range, if it is stored raw and contiguously.
 fn contiguous_offset(runs: &[Run], start: u64, length: u64) -> Option<u64> {
-    let pages = pages_of(start, length);
+    let pages = pages_in_byte_range(start, length);
     let from = runs.partition_point(|run| run.range().end <= pages.start);
     let mut runs = runs[from..].iter().take_while(|run| run.first < pages.end);
     let place = |run: &Run| match run.pages {

@@ -21,7 +21,7 @@ impl PartialEq for Origin {
 }
 
 impl Origin {
-    pub(super) fn of(board: &mut Board) -> Self {
+    pub(super) fn from_board(board: &mut Board) -> Self {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).ok();
         Self {
             saved_at: since.and_then(|since| u64::try_from(since.as_nanos()).ok()),

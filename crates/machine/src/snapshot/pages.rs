@@ -13,7 +13,7 @@ use super::memory::CopiedMemory;
 use crate::memory::{CHUNK, is_zero};
 
 /// The page numbers that a byte range touches.
-pub(super) fn pages_of(start: u64, length: u64) -> Range<u64> {
+pub(super) fn pages_in_byte_range(start: u64, length: u64) -> Range<u64> {
     let page = PAGE as u64;
     start / page..(start + length).div_ceil(page)
 }
@@ -36,7 +36,9 @@ pub(super) fn fill<W: Write>(
     regions: &[(u64, u64)],
 ) -> Result<(), WriteError> {
     let mut regions = regions.iter();
-    regions.try_for_each(|&(start, length)| writer.fill(pages_of(start, length), Fill::Zero))
+    regions.try_for_each(|&(start, length)| {
+        writer.fill(pages_in_byte_range(start, length), Fill::Zero)
+    })
 }
 
 /// Writes the pages that differ from `before`.
@@ -50,7 +52,9 @@ pub(super) fn write_changes<W: Write>(
     for &(start, length) in &memory.regions {
         for at in (start..start + length).step_by(CHUNK) {
             match (own.get(&at), old.get(&at)) {
-                (None, Some(old)) => writer.fill(pages_of(at, old.len() as u64), Fill::Zero)?,
+                (None, Some(old)) => {
+                    writer.fill(pages_in_byte_range(at, old.len() as u64), Fill::Zero)?
+                }
                 (Some(own), old) => {
                     let (own, old) = (whole_pages(own), old.map(|old| whole_pages(old)));
                     let old = old.as_deref().unwrap_or_default();
@@ -59,7 +63,7 @@ pub(super) fn write_changes<W: Write>(
                 (None, None) => {}
             }
         }
-        writer.fill(pages_of(start, length), Fill::Parent)?;
+        writer.fill(pages_in_byte_range(start, length), Fill::Parent)?;
     }
     Ok(())
 }
@@ -111,7 +115,7 @@ pub(super) fn read_all<S: ReadAt>(
         let mut at = start;
         while at < end {
             let length = (end - at).min(CHUNK as u64);
-            let pages = pages_of(at, length);
+            let pages = pages_in_byte_range(at, length);
             match memory.next_data(pages.start) {
                 None => break,
                 Some(data) if data.start >= pages.end => {

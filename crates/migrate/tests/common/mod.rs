@@ -46,7 +46,7 @@ impl End {
     }
 
     /// The text after `words` in the next line that contains them.
-    pub(crate) fn says(&mut self, words: &str) -> String {
+    pub(crate) fn read_text_after(&mut self, words: &str) -> String {
         for line in self.lines.by_ref().map(Result::unwrap) {
             let rest = line.split_once(words).map(|(_, rest)| rest.to_owned());
             self.seen.push(line);
@@ -63,7 +63,7 @@ impl End {
     }
 
     /// The answers that the guest's client has printed so far.
-    pub(crate) fn answers(&self) -> Vec<u64> {
+    pub(crate) fn client_replies(&self) -> Vec<u64> {
         let lines = self.seen.iter();
         let numbers = lines.filter_map(|line| line.trim().strip_prefix("tick ")?.parse().ok());
         numbers.collect()

@@ -16,7 +16,7 @@ fn page(at: usize, code: &[u8]) -> CodePage {
 }
 
 #[test]
-fn cached_scan_depends_on_bytes_use_and_traps() {
+fn scan_cache_is_keyed_by_page_contents_page_use_and_traps() {
     let mut scans = Scans::default();
     let (running, none) = (PageUse::Running(None), Traps::default());
     let cpuid = page(MIDDLE, b"\x0f\xa2");
@@ -120,7 +120,7 @@ fn masked_page_executes_only_hlt_or_safe_original_instructions() {
         code[60..62].copy_from_slice(b"\x0f\xa2");
         let original = page(MIDDLE, &code);
         let mask = original.mask(&[]).unwrap();
-        let masked = page(MARGIN, &original.masked(&mask));
+        let masked = page(MARGIN, &original.masked_bytes(&mask));
         for at in (MIDDLE - 20..MIDDLE + 100).filter(|&at| masked.0[at] != HLT) {
             let instruction = masked.decoder(at).decode();
             let bytes = at..at + instruction.len();

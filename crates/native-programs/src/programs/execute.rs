@@ -228,7 +228,7 @@ impl NativePrograms {
             return Ok(Some(NativeStop::Interrupted));
         }
         let exit = space.stub.enter(context, left);
-        space.cost.ran(entered.elapsed());
+        space.cost.record_run_time(entered.elapsed());
         kicker.ignore();
         context.rip = space.guest_rip(context.rip);
         let exit = exit?;

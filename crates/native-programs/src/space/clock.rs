@@ -58,7 +58,7 @@ impl AddressSpace {
         let Some(mask) = code.mask(&replaced) else {
             return Ok(());
         };
-        let mut copy = code.masked(&mask);
+        let mut copy = code.masked_bytes(&mask);
         let trampolines = patch.apply(&mut copy);
         let location = masked.replace(page, &copy, mask, &trampolines)?;
         let at = self.clock.insert(patch).trampolines;
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resuming_after_replaced_read_traps() {
+    fn resuming_inside_a_patched_clock_read_traps() {
         let page = 0x7000_0000_0000_u64;
         let ascending: Vec<_> = (0..READS_MAX).map(|number| number * 131).collect();
         for distance in DISTANCES {

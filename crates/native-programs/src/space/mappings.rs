@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_follow_changes() {
+    fn alias_lookup_reflects_mapping_changes() {
         let mut mappings = Mappings::default();
         mappings.set(0x10_000, PAGE | WRITE);
         mappings.set(0x20_000, PAGE | SEARCHED);

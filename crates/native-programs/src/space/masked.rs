@@ -87,7 +87,9 @@ impl MaskedPages {
             None if self.copies.len() < COPIES_MAX => ((self.copies.len() as u64 + 1) * PAGE, 0),
             _ => return None,
         };
-        self.file.write_all_at(&code.masked(&mask), offset).ok()?;
+        self.file
+            .write_all_at(&code.masked_bytes(&mask), offset)
+            .ok()?;
         self.copies.insert(
             linear,
             MaskedPage {

@@ -177,7 +177,7 @@ impl Region {
         let uses_sigbus = faults != Faults::Service;
         let view =
             Mapping::new(pages, options.parts.into(), uses_sigbus).map_err(JoinError::Memory)?;
-        let events = Events::new(view.faults(), uses_sigbus).map_err(JoinError::Memory)?;
+        let events = Events::new(view.userfault_fd(), uses_sigbus).map_err(JoinError::Memory)?;
         let shared = Arc::new(Shared {
             view,
             parts: options.parts,

@@ -53,7 +53,7 @@ fn install() -> io::Result<()> {
     }
     let mut previous = MaybeUninit::zeroed();
     // SAFETY: the new action is null, so the call only stores the current action in `previous`.
-    check(unsafe { libc::sigaction(libc::SIGBUS, null(), previous.as_mut_ptr()) })?;
+    check_libc_result(unsafe { libc::sigaction(libc::SIGBUS, null(), previous.as_mut_ptr()) })?;
     // SAFETY: a zeroed `sigaction` is valid, and the call above has filled it in.
     let previous = unsafe { previous.assume_init() };
     PREVIOUS_ACTION.get_or_init(|| previous);
@@ -63,10 +63,10 @@ fn install() -> io::Result<()> {
     // `SA_ONSTACK` is omitted, because an alternate signal stack is too small for this handler.
     action.sa_flags = libc::SA_SIGINFO | libc::SA_RESTART;
     // SAFETY: the handler has the type that SA_SIGINFO requires.
-    check(unsafe { libc::sigaction(libc::SIGBUS, &raw const action, null_mut()) })
+    check_libc_result(unsafe { libc::sigaction(libc::SIGBUS, &raw const action, null_mut()) })
 }
 
-fn check(result: c_int) -> io::Result<()> {
+fn check_libc_result(result: c_int) -> io::Result<()> {
     if result == 0 {
         Ok(())
     } else {

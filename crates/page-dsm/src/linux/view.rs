@@ -133,7 +133,7 @@ impl Mapping {
     }
 
     /// Returns the userfaultfd descriptor, which is readable while faults are pending.
-    pub(super) fn faults(&self) -> BorrowedFd<'_> {
+    pub(super) fn userfault_fd(&self) -> BorrowedFd<'_> {
         self.faults.as_fd()
     }
 

@@ -58,7 +58,7 @@ impl<P> Node<P> {
     #[must_use]
     pub fn has_left(&self) -> bool {
         let departure = &self.departure;
-        departure.is_announced && departure.acknowledged_by.includes(self.others())
+        departure.is_announced && departure.acknowledged_by.includes(self.other_live_nodes())
     }
 
     /// Returns whether `node` has announced a graceful departure.
@@ -71,8 +71,8 @@ impl<P> Node<P> {
         self.departure.is_leaving
     }
 
-    fn successors(&self) -> NodeSet {
-        self.others().minus(self.departure.leaving)
+    fn eligible_successors(&self) -> NodeSet {
+        self.other_live_nodes().minus(self.departure.leaving)
     }
 
     pub(super) fn offer_all(&mut self) {
@@ -85,7 +85,7 @@ impl<P> Node<P> {
         if !self.page_state(page).is_ok_and(needs_transfer) {
             return;
         }
-        let successors = self.successors();
+        let successors = self.eligible_successors();
         let index = usize::try_from(page.0).unwrap_or(0) % successors.len().max(1);
         if let Some(successor) = successors.iter().nth(index) {
             self.send(successor, Body::Offer { page });
@@ -142,12 +142,12 @@ impl<P> Node<P> {
             || !self.copies.is_idle()
             || !self.is_recovered()
             || self.departure.is_announced
-            || (self.pages.iter().any(is_busy) && !self.successors().is_empty())
+            || (self.pages.iter().any(is_busy) && !self.eligible_successors().is_empty())
         {
             return;
         }
         self.departure.is_announced = true;
-        for node in self.others().iter() {
+        for node in self.other_live_nodes().iter() {
             let pages = self.departure.sent.get(&node).copied().unwrap_or(0);
             self.send(node, Body::Farewell { pages });
         }

@@ -359,7 +359,7 @@ impl<P> Node<P> {
     }
 
     /// Returns all live nodes other than this node.
-    pub(super) fn others(&self) -> NodeSet {
+    pub(super) fn other_live_nodes(&self) -> NodeSet {
         NodeSet::first(self.config.nodes)
             .minus(self.failed)
             .without(self.me)

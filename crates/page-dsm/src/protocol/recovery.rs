@@ -55,7 +55,7 @@ impl<P> Node<P> {
 
     fn report(&mut self) {
         let mut reports: BTreeMap<NodeId, Vec<Report>> = BTreeMap::new();
-        for node in self.others().with(self.me).iter() {
+        for node in self.other_live_nodes().with(self.me).iter() {
             reports.insert(node, Vec::new());
         }
         let is_replicated = self.is_replicated();
@@ -108,7 +108,7 @@ impl<P> Node<P> {
             return Err(ProtocolError::Twice { from, page });
         }
         self.reports.insert(from, reports);
-        if self.reports.len() == self.others().len() + 1 {
+        if self.reports.len() == self.other_live_nodes().len() + 1 {
             self.rebuild();
         }
         Ok(())
@@ -122,7 +122,7 @@ impl<P> Node<P> {
                 found.entry(report.page).or_default().push((node, report));
             }
         }
-        self.unacknowledged = self.others().with(self.me);
+        self.unacknowledged = self.other_live_nodes().with(self.me);
         let mut lost = Vec::new();
         let mut restored: BTreeMap<NodeId, Vec<(PageId, u64)>> = BTreeMap::new();
         for (page, reports) in found {
@@ -134,7 +134,7 @@ impl<P> Node<P> {
                 RecoveredPage::Lost => lost.push(page),
             }
         }
-        for node in self.others().with(self.me).iter() {
+        for node in self.other_live_nodes().with(self.me).iter() {
             let verdict = Body::Verdict {
                 lost: lost.clone(),
                 restored: restored.remove(&node).unwrap_or_default(),
@@ -306,6 +306,6 @@ impl<P> Node<P> {
         self.failed.is_empty()
             || self
                 .recovered_managers
-                .includes(self.others().with(self.me))
+                .includes(self.other_live_nodes().with(self.me))
     }
 }

@@ -152,7 +152,7 @@ impl<P> Node<P> {
 
     /// Returns the next `copies - 1` live nodes in ring order.
     fn replica_nodes(&self) -> NodeSet {
-        let others = self.others();
+        let others = self.other_live_nodes();
         let after = others.iter().filter(|&node| node > self.me);
         let before = others.iter().filter(|&node| node < self.me);
         after

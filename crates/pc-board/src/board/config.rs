@@ -103,7 +103,7 @@ impl Board {
         // Keep the order in which devices are added, because snapshots identify devices by
         // position.
         if let Some(network) = config.network {
-            let (place, kind) = (place(NETWORK_SLOT, 0), Some(DeviceKind::Network));
+            let (place, kind) = (bdf_on_bus_0(NETWORK_SLOT, 0), Some(DeviceKind::Network));
             let make = |socket: &Socket| Network::new(network, socket);
             // The slot is free on a new board, so this fails only if the board has no PCI.
             let added = board.0.put_at(place, NETWORK_IRQ, kind, make);
@@ -128,7 +128,7 @@ impl Board {
             self.device::<AtaDisk>().is_none(),
             "the controller has its disks already"
         );
-        let [bridge, ide] = [0, 1].map(|function| place(SOUTH_BRIDGE_SLOT, function));
+        let [bridge, ide] = [0, 1].map(|function| bdf_on_bus_0(SOUTH_BRIDGE_SLOT, function));
         let kind = Some(DeviceKind::Disk);
         self.0
             .put_at(bridge, 0, None, |_| SouthBridge.with_claims())
@@ -149,7 +149,7 @@ impl Board {
     }
 }
 
-fn place(device: u8, function: u8) -> Bdf {
+fn bdf_on_bus_0(device: u8, function: u8) -> Bdf {
     Bdf::new(0, device, function).expect("a place on bus 0")
 }
 

@@ -38,7 +38,7 @@ impl Board {
                     0 => SriovRole::Physical(functions.into()),
                     _ => SriovRole::Virtual,
                 };
-                Network::shared(config, features, socket, role)
+                Network::new_sriov_function(config, features, socket, role)
             })
     }
 }

@@ -59,7 +59,7 @@ fn nics_get_disjoint_bars() {
 }
 
 #[test]
-fn nic_needs_pci() {
+fn nic_is_rejected_on_chipset_without_pci() {
     let ram = guest_boot::kernel::allocate_ram(1 << 20).unwrap();
     let mut config = BoardConfig::new(1 << 20, Box::new(io::sink()));
     config.chipset = Chipset::Legacy;

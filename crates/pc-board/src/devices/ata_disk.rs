@@ -73,7 +73,7 @@ impl AtaDisk {
         self.disks
             .push(if is_second { disk.second() } else { disk });
         if number == 2 {
-            self.timing = IdeTiming::both();
+            self.timing = IdeTiming::both_channels_enabled();
         }
         self
     }

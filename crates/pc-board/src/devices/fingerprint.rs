@@ -65,7 +65,7 @@ mod tests {
 
     use super::*;
 
-    fn of(image: &[u8], written: Range<u64>) -> Option<u64> {
+    fn fingerprint_image(image: &[u8], written: Range<u64>) -> Option<u64> {
         let read = |sector: u64, into: &mut [u8]| {
             let start = usize::try_from(sector).unwrap() * 512;
             into.copy_from_slice(&image[start..start + into.len()]);
@@ -81,29 +81,38 @@ mod tests {
     #[test]
     fn small_image_is_hashed_fully() {
         let image = vec![7; 3 * BLOCK + 512];
-        let before = of(&image, 0..0).unwrap();
+        let before = fingerprint_image(&image, 0..0).unwrap();
         for at in [0, 5000, image.len() - 1] {
             let mut other = image.clone();
             other[at] = 8;
-            assert_ne!(of(&other, 0..0), Some(before), "{at}");
+            assert_ne!(fingerprint_image(&other, 0..0), Some(before), "{at}");
         }
-        assert_ne!(of(&image[512..], 0..0), Some(before));
+        assert_ne!(fingerprint_image(&image[512..], 0..0), Some(before));
         // The base image may differ in overwritten sectors.
         let mut other = image.clone();
         other[BLOCK] = 8;
-        assert_eq!(of(&other, 8..16), of(&image, 8..16));
-        assert_eq!(of(&other, 8..9), of(&image, 8..9));
-        assert_ne!(of(&other, 9..16), of(&image, 9..16));
+        assert_eq!(
+            fingerprint_image(&other, 8..16),
+            fingerprint_image(&image, 8..16)
+        );
+        assert_eq!(
+            fingerprint_image(&other, 8..9),
+            fingerprint_image(&image, 8..9)
+        );
+        assert_ne!(
+            fingerprint_image(&other, 9..16),
+            fingerprint_image(&image, 9..16)
+        );
     }
 
     #[test]
     fn large_image_hash_covers_superblocks() {
         let image = vec![7; 20 << 20];
-        let before = of(&image, 0..0).unwrap();
+        let before = fingerprint_image(&image, 0..0).unwrap();
         for at in [1024, 64 << 10, (1 << 20) + 1024, image.len() - 1] {
             let mut other = image.clone();
             other[at] = 8;
-            assert_ne!(of(&other, 0..0), Some(before), "{at}");
+            assert_ne!(fingerprint_image(&other, 0..0), Some(before), "{at}");
         }
     }
 }

@@ -17,7 +17,7 @@ impl Default for IdeTiming {
 
 impl IdeTiming {
     /// Enables both channels.
-    pub(super) fn both() -> Self {
+    pub(super) fn both_channels_enabled() -> Self {
         Self([0, ENABLED, 0, ENABLED, 0])
     }
 

@@ -131,7 +131,7 @@ impl Network {
         let adapter = Self {
             service_ns: config.service_ns,
             planted_dma: config.planted_dma,
-            ..Self::of(card, memory, config.wire)
+            ..Self::from_nic_model(card, memory, config.wire)
         };
         (adapter, Claims::function(function))
     }
@@ -139,7 +139,7 @@ impl Network {
     /// Creates one function of an SR-IOV virtio NIC. Its backend is a port of the embedded
     /// [`Switch`].
     #[cfg(feature = "network")]
-    pub(crate) fn shared(
+    pub(crate) fn new_sriov_function(
         config: NetworkConfig,
         features: NetFeatures,
         socket: &Socket,
@@ -147,16 +147,17 @@ impl Network {
     ) -> (Self, Claims) {
         let memory = socket.memory(&config.ram);
         let processors = socket.processors();
-        let (card, claims) = NicModel::shared((config.mac, features), &memory, processors, role);
+        let (card, claims) =
+            NicModel::new_sriov_function((config.mac, features), &memory, processors, role);
         let adapter = Self {
             service_ns: config.service_ns,
             planted_dma: config.planted_dma,
-            ..Self::of(card, memory, config.wire)
+            ..Self::from_nic_model(card, memory, config.wire)
         };
         (adapter, claims)
     }
 
-    fn of(card: NicModel, memory: Arc<BusMemory>, wire: Box<dyn Wire>) -> Self {
+    fn from_nic_model(card: NicModel, memory: Arc<BusMemory>, wire: Box<dyn Wire>) -> Self {
         Self {
             card,
             memory,

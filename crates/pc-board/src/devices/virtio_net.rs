@@ -58,11 +58,11 @@ impl VirtioPci {
         let net = VirtioNet::with_pairs(mac, offered, pairs);
         let identity = Serve::<C>::identity(&net);
         let (transport, function) = VirtioTransport::new(identity, Arc::clone(memory), messages);
-        (Self::behind(transport, net), function)
+        (Self::with_transport(transport, net), function)
     }
 
     /// Creates one function of an SR-IOV virtio NIC, with its claims.
-    pub(super) fn shared<C: Cable>(
+    pub(super) fn new_sriov_function<C: Cable>(
         mac: [u8; 6],
         offered: NetFeatures,
         pairs: u16,
@@ -82,10 +82,10 @@ impl VirtioPci {
                 Claims::default(),
             ),
         };
-        (Self::behind(transport, net), claims)
+        (Self::with_transport(transport, net), claims)
     }
 
-    fn behind(transport: VirtioTransport, net: VirtioNet) -> Self {
+    fn with_transport(transport: VirtioTransport, net: VirtioNet) -> Self {
         let exits = VirtioExits::default();
         Self {
             net,

@@ -59,7 +59,7 @@ impl UserAddresses {
             guest: at(0x020f),
             names: at(0x0203),
         };
-        own.checked()
+        own.validated()
     }
 
     /// Sets the router's address, which also represents the host.
@@ -68,7 +68,7 @@ impl UserAddresses {
     ///
     /// If the address is outside the subnet or already in use.
     pub fn with_router(self, router: Ipv4Addr) -> Result<Self, AddressError> {
-        Self { router, ..self }.checked()
+        Self { router, ..self }.validated()
     }
 
     /// Sets the guest's address.
@@ -77,7 +77,7 @@ impl UserAddresses {
     ///
     /// Fails for the same reasons as [`with_router`](Self::with_router).
     pub fn with_guest(self, guest: Ipv4Addr) -> Result<Self, AddressError> {
-        Self { guest, ..self }.checked()
+        Self { guest, ..self }.validated()
     }
 
     /// Sets the DNS server's address.
@@ -86,7 +86,7 @@ impl UserAddresses {
     ///
     /// Fails for the same reasons as [`with_router`](Self::with_router).
     pub fn with_names(self, names: Ipv4Addr) -> Result<Self, AddressError> {
-        Self { names, ..self }.checked()
+        Self { names, ..self }.validated()
     }
 
     /// The router, which stands for the host.
@@ -117,7 +117,7 @@ impl UserAddresses {
         Ipv4Addr::from(!(u32::MAX >> self.prefix))
     }
 
-    fn checked(self) -> Result<Self, AddressError> {
+    fn validated(self) -> Result<Self, AddressError> {
         let hosts = u32::MAX >> self.prefix;
         let network = u32::from(self.router) & !hosts;
         for address in [self.router, self.guest, self.names] {

@@ -6,7 +6,10 @@ use smoltcp::wire::{DhcpMessageType, DhcpPacket, DhcpRepr, IpAddress, IpEndpoint
 use super::addresses::UserAddresses;
 
 /// Handles one pending request, if any. Returns whether a lease was acknowledged.
-pub(super) fn answer(socket: &mut udp::Socket<'_>, addresses: &UserAddresses) -> Option<bool> {
+pub(super) fn serve_dhcp_request(
+    socket: &mut udp::Socket<'_>,
+    addresses: &UserAddresses,
+) -> Option<bool> {
     let request = socket.recv().ok()?.0.to_vec();
     let packet = DhcpPacket::new_checked(&request[..]).ok();
     let parsed = packet

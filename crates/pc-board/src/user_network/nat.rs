@@ -72,7 +72,7 @@ pub struct Nat {
     sockets: SocketSet<'static>,
     queues: FrameQueues,
     dhcp: SocketHandle,
-    /// The TCP stacks, keyed by [`stack_of`].
+    /// The TCP stacks, keyed by [`stack_index_for_ports`].
     stacks: BTreeMap<u64, Stack>,
     next: u64,
     requests: VecDeque<NatRequest>,
@@ -248,7 +248,7 @@ impl Nat {
 
     /// Selects the stack for a new connection, and allocates an ID that encodes the stack's index.
     fn stack_for(&mut self, one: u16, other: u16) -> (ConnectionId, &mut Stack) {
-        let number = stack_of(one, other);
+        let number = stack_index_for_ports(one, other);
         let id = ConnectionId(self.next * STACKS + number);
         self.next += 1;
         let stack = self
@@ -327,7 +327,7 @@ impl Nat {
                 self.requests.push_back(NatRequest::Connect { id, to });
             }
         }
-        let number = stack_of(to.port(), from);
+        let number = stack_index_for_ports(to.port(), from);
         let Some(stack) = self.stacks.get_mut(&number) else {
             return false;
         };
@@ -355,7 +355,7 @@ impl Nat {
             self.interface
                 .poll(time, &mut self.queues, &mut self.sockets);
             let dhcp = self.sockets.get_mut::<udp::Socket<'_>>(self.dhcp);
-            if dhcp::answer(dhcp, &self.addresses).is_some() {
+            if dhcp::serve_dhcp_request(dhcp, &self.addresses).is_some() {
                 self.interface
                     .poll(time, &mut self.queues, &mut self.sockets);
             }
@@ -374,7 +374,7 @@ impl Nat {
 }
 
 /// The stack index for a pair of ports, in either order.
-fn stack_of(one: u16, other: u16) -> u64 {
+fn stack_index_for_ports(one: u16, other: u16) -> u64 {
     (u64::from(one) + u64::from(other)) % STACKS
 }
 

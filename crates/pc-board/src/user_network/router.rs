@@ -110,7 +110,7 @@ impl Router {
 
     fn dhcp(&mut self) -> bool {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.services.dhcp);
-        let answered = dhcp::answer(socket, &UserAddresses::default());
+        let answered = dhcp::serve_dhcp_request(socket, &UserAddresses::default());
         self.counts.leases += u64::from(answered == Some(true));
         answered.is_some()
     }
@@ -150,7 +150,7 @@ impl Router {
     }
 
     fn tcp_echo(&mut self) -> bool {
-        let socket = listening(&mut self.sockets, self.services.echo, 7);
+        let socket = listening_socket(&mut self.sockets, self.services.echo, 7);
         let room = socket.send_capacity() - socket.send_queue();
         if room == 0 || !socket.can_recv() {
             return finish(socket);
@@ -166,7 +166,7 @@ impl Router {
     }
 
     fn tcp_discard(&mut self) -> bool {
-        let socket = listening(&mut self.sockets, self.services.discard, 9);
+        let socket = listening_socket(&mut self.sockets, self.services.discard, 9);
         if !socket.can_recv() {
             return finish(socket);
         }
@@ -176,7 +176,7 @@ impl Router {
     }
 
     fn tcp_generator(&mut self) -> bool {
-        let socket = listening(&mut self.sockets, self.services.generator, 19);
+        let socket = listening_socket(&mut self.sockets, self.services.generator, 19);
         if !socket.may_send() || !socket.can_send() {
             if !socket.is_active() {
                 self.services.generated = 0;
@@ -206,7 +206,7 @@ impl Router {
 }
 
 /// Returns a service's socket, and makes it listen again if its connection has ended.
-fn listening<'s>(
+fn listening_socket<'s>(
     sockets: &'s mut SocketSet<'static>,
     handle: SocketHandle,
     port: u16,

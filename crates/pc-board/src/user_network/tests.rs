@@ -26,12 +26,12 @@ pub(super) struct Guest<N = UserNetwork> {
 
 impl Guest {
     fn new() -> Self {
-        Self::on(UserNetwork::new())
+        Self::attached_to(UserNetwork::new())
     }
 }
 
 impl<N: Wire> Guest<N> {
-    pub(super) fn on(network: N) -> Self {
+    pub(super) fn attached_to(network: N) -> Self {
         let mut queues = FrameQueues::default();
         let config = Config::new(HardwareAddress::Ethernet(GUEST_MAC));
         let mut interface = Interface::new(config, &mut queues, Instant::ZERO);
@@ -193,7 +193,7 @@ fn datagram(from: Ipv4Address, to: Ipv4Address, ports: [u16; 2], payload: &[u8])
 }
 
 /// Sends `frame`, and returns the payload of the single datagram that the network replies with.
-fn answer(network: &mut UserNetwork, frame: &[u8], now: u64) -> Option<Vec<u8>> {
+fn exchange_datagram(network: &mut UserNetwork, frame: &[u8], now: u64) -> Option<Vec<u8>> {
     network.send(frame, now);
     let mut frames = VecDeque::new();
     network.advance(now, &mut frames);
@@ -217,7 +217,7 @@ fn dns_queries_are_refused() {
         0x12, 0x34, 0x01, 0x00, 0, 1, 0, 0, 0, 0, 0, 0, 1, b'a', 0, 0, 1, 0, 1,
     ];
     let frame = datagram(GUEST, ROUTER, [4000, 53], &question);
-    let bytes = answer(&mut guest.network, &frame, 20_000_000).expect("an answer");
+    let bytes = exchange_datagram(&mut guest.network, &frame, 20_000_000).expect("an answer");
     assert_eq!(bytes[..4], [0x12, 0x34, 0x81, 0x05]);
     assert_eq!(guest.network.counts().refused_names, 1);
 }

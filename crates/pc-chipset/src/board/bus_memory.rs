@@ -123,7 +123,7 @@ impl BusMemory {
     }
 
     /// Access to `physical` through the IOMMU.
-    pub(super) fn translated(translated: TranslatedRam, physical: LoggedRam) -> Self {
+    pub(super) fn through_iommu(translated: TranslatedRam, physical: LoggedRam) -> Self {
         Self {
             physical,
             translated: Some(translated),
@@ -132,7 +132,7 @@ impl BusMemory {
 
     /// The underlying RAM, unless an IOMMU translates accesses.
     #[cfg(feature = "virtio")]
-    pub(crate) fn plain(&self) -> Option<&Ram> {
+    pub(crate) fn untranslated_ram(&self) -> Option<&Ram> {
         self.translated.is_none().then_some(&self.physical.ram)
     }
 
@@ -257,7 +257,7 @@ mod tests {
     use vm_memory::Bytes;
 
     #[test]
-    fn only_writes_are_logged() {
+    fn dma_log_records_writes_but_not_reads() {
         let written = DmaWriteLog::default();
         let memory = BusMemory::new(allocate_ram(1 << 20).unwrap(), written.clone());
         let _: u32 = memory.read_obj(GuestAddress(0x100)).unwrap();

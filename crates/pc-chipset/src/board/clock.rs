@@ -27,7 +27,7 @@ impl InstructionClock {
     }
 
     /// Validates a restored clock: it must advance and be far from overflow.
-    pub(super) fn checked(self) -> Result<Self, &'static str> {
+    pub(super) fn validated(self) -> Result<Self, &'static str> {
         if self.ns_per_instruction == 0 || self.sharers == 0 {
             return Err("it does not advance");
         }
@@ -97,7 +97,7 @@ impl InstructionClock {
     }
 
     /// Charges `ns` of stall time to the current vCPU.
-    pub(super) fn pass(&mut self, ns: u64) {
+    pub(super) fn charge_stall_time(&mut self, ns: u64) {
         self.base_ns = self.base_ns.saturating_add(ns / self.sharers);
     }
 
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn restored_clock_cannot_overflow() {
         let clock = InstructionClock::new(10);
-        assert!(clock.checked().is_ok());
+        assert!(clock.validated().is_ok());
         let forged = [
             InstructionClock {
                 base_ns: u64::MAX,
@@ -143,20 +143,20 @@ mod tests {
             },
         ];
         for forged in forged {
-            assert!(forged.checked().is_err(), "{forged:?}");
+            assert!(forged.validated().is_err(), "{forged:?}");
         }
         let mut last = InstructionClock {
             base_ns: MAX_CLOCK_NS,
             ..clock
         };
         last.skip_to(u64::MAX);
-        last.pass(1_000);
+        last.charge_stall_time(1_000);
         last.set_retired(u64::MAX);
         assert_eq!(last.now(), u64::MAX);
     }
 
     #[test]
-    fn instructions_and_skips_add_up() {
+    fn clock_time_is_instruction_time_plus_skipped_time() {
         let mut clock = InstructionClock::new(10);
         clock.set_retired(5);
         assert_eq!((clock.now(), clock.instruction_at(101)), (50, 11));

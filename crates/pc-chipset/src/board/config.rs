@@ -129,7 +129,7 @@ impl Board {
     /// If the instruction time, vCPU count or an `fw_cfg` file name is invalid, or if an IOMMU or
     /// SMP is requested without [`Chipset::Acpi`].
     pub fn try_new(config: BoardConfig) -> Result<Self, BoardError> {
-        let mut board = Self::bare(&config)?;
+        let mut board = Self::without_devices(&config)?;
         let fw_cfg = fw_cfg(config.ram, config.processors, config.firmware_files)?;
         let mut rtc = Mc146818::new(config.unix_seconds);
         rtc.set_memory_size(MemorySize {
@@ -154,7 +154,7 @@ impl Board {
     }
 
     /// A board without devices.
-    fn bare(config: &BoardConfig) -> Result<Self, BoardError> {
+    fn without_devices(config: &BoardConfig) -> Result<Self, BoardError> {
         let (chipset, processors) = (config.chipset, config.processors);
         if config.ns_per_instruction == 0 {
             return Err(BoardError::NoTime);

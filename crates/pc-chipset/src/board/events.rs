@@ -15,7 +15,7 @@ impl Board {
 
     /// Charges the latency of a completed port access.
     pub(super) fn charge_port_latency(&mut self, ns: u64) {
-        self.clock.pass(ns);
+        self.clock.charge_stall_time(ns);
         if self.now() >= self.deadline_ns {
             self.run_timers();
         }

@@ -43,7 +43,7 @@ impl Functions {
         if !self.is_free(place) {
             return self.all.function_mut(place).map(BoardFunction::space_mut);
         }
-        let (own, number) = self.number_of(place)?;
+        let (own, number) = self.parent_pf_and_vf_index(place)?;
         self.physical_mut(own)?.virtual_function_mut(number)
     }
 
@@ -63,21 +63,21 @@ impl Functions {
 
     /// The function's reset count and number of enabled VFs. If a configuration write changes
     /// either, devices must be reset.
-    pub(super) fn resets(&self, place: Bdf) -> (u64, usize) {
+    pub(super) fn reset_and_vf_counts(&self, place: Bdf) -> (u64, usize) {
         let resets = self.space(place).map_or(0, ConfigSpace::resets);
-        let physical = self.physical(place);
+        let physical = self.physical_function(place);
         (resets, physical.map_or(0, PhysicalFunction::enabled))
     }
 
     /// The function at `place`, if it is an SR-IOV PF.
-    pub(super) fn physical(&self, place: Bdf) -> Option<&PhysicalFunction> {
+    pub(super) fn physical_function(&self, place: Bdf) -> Option<&PhysicalFunction> {
         match self.all.function(place)? {
             BoardFunction::Physical(function) => Some(function),
             BoardFunction::Single(_) => None,
         }
     }
 
-    /// Mutable version of [`physical`](Self::physical).
+    /// Mutable version of [`physical_function`](Self::physical_function).
     pub(super) fn physical_mut(&mut self, place: Bdf) -> Option<&mut PhysicalFunction> {
         match self.all.function_mut(place)? {
             BoardFunction::Physical(function) => Some(function),
@@ -86,14 +86,14 @@ impl Functions {
     }
 
     fn virtual_function(&self, place: Bdf) -> Option<(&PhysicalFunction, usize)> {
-        let (own, number) = self.number_of(place)?;
-        Some((self.physical(own)?, number))
+        let (own, number) = self.parent_pf_and_vf_index(place)?;
+        Some((self.physical_function(own)?, number))
     }
 
     /// The parent PF and index of the VF at `place`.
-    fn number_of(&self, place: Bdf) -> Option<(Bdf, usize)> {
+    fn parent_pf_and_vf_index(&self, place: Bdf) -> Option<(Bdf, usize)> {
         let mut places = self.all.iter().map(|(own, _)| own);
-        places.find_map(|own| Some((own, self.physical(own)?.number_at(own, place)?)))
+        places.find_map(|own| Some((own, self.physical_function(own)?.number_at(own, place)?)))
     }
 }
 

@@ -80,7 +80,7 @@ impl Interrupts {
                 self.pic.set_line(irq, level);
             }
             if let Some(apics) = &mut self.apics {
-                apics.ioapic.set_line(pin_of(irq), level);
+                apics.ioapic.set_line(isa_irq_to_ioapic_pin(irq), level);
             }
         }
         self.propagate();
@@ -366,7 +366,7 @@ impl Apics {
 }
 
 /// The I/O APIC pin of an ISA interrupt, as the MADT tells the guest.
-fn pin_of(irq: u8) -> u8 {
+fn isa_irq_to_ioapic_pin(irq: u8) -> u8 {
     if irq == 0 { 2 } else { irq }
 }
 

@@ -151,7 +151,7 @@ impl Board {
         data: &[u8],
         write: impl FnOnce(&mut Pci),
     ) {
-        let before = found.map(|(place, _)| self.pci.bus.resets(place));
+        let before = found.map(|(place, _)| self.pci.bus.reset_and_vf_counts(place));
         write(&mut self.pci);
         let Some((place, register)) = found else {
             return;
@@ -173,7 +173,7 @@ impl Board {
 
     /// Resets the devices affected by a function-level reset or VF count change at `place`.
     fn reset_devices(&mut self, place: Bdf, before: (u64, usize)) {
-        let now = self.pci.bus.resets(place);
+        let now = self.pci.bus.reset_and_vf_counts(place);
         for index in 0..self.slots.len() {
             let slot = self.slots.slot(index);
             let is_own = slot.function.is_some_and(|(own, _)| own == place);

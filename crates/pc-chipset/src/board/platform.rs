@@ -169,7 +169,7 @@ impl InterruptSource for Board {
         }
         self.count(DeviceKind::LocalApic, false);
         self.advance_lapic();
-        if let Some(register) = register_of(index) {
+        if let Some(register) = x2apic_msr_to_register(index) {
             self.trace(ApicEvent::Read { register });
         }
         let value = self.interrupts.read_msr(index);
@@ -183,7 +183,7 @@ impl InterruptSource for Board {
         }
         self.count(DeviceKind::LocalApic, true);
         self.advance_lapic();
-        if let Some(register) = register_of(index) {
+        if let Some(register) = x2apic_msr_to_register(index) {
             self.trace(ApicEvent::Write { register, value });
         }
         let taken = self.interrupts.write_msr(index, value);
@@ -286,7 +286,7 @@ impl Board {
     }
 
     fn controller_read(&mut self, window: ApicRegion, offset: u64, data: &mut [u8]) {
-        self.count(device_of(window), false);
+        self.count(apic_device_kind(window), false);
         if window == ApicRegion::LocalApic {
             self.advance_lapic();
             self.trace(ApicEvent::Read {
@@ -302,7 +302,7 @@ impl Board {
     }
 
     fn controller_write(&mut self, window: ApicRegion, offset: u64, data: &[u8]) {
-        self.count(device_of(window), true);
+        self.count(apic_device_kind(window), true);
         if window == ApicRegion::LocalApic {
             self.advance_lapic();
             let mut bytes = [0; 8];
@@ -335,12 +335,12 @@ fn register_at(offset: u64) -> u8 {
 }
 
 /// The register behind an x2APIC MSR.
-fn register_of(index: u32) -> Option<u8> {
+fn x2apic_msr_to_register(index: u32) -> Option<u8> {
     let number = index.checked_sub(0x800)?;
     u8::try_from(number).ok().filter(|&number| number < 64)
 }
 
-fn device_of(window: ApicRegion) -> DeviceKind {
+fn apic_device_kind(window: ApicRegion) -> DeviceKind {
     match window {
         ApicRegion::LocalApic => DeviceKind::LocalApic,
         ApicRegion::IoApic => DeviceKind::IoApic,

@@ -46,7 +46,7 @@ impl Remapping {
     /// Memory as the function at `place` sees it.
     pub(crate) fn memory_of(&self, place: Bdf) -> BusMemory {
         let physical = self.unit.with_unit(|_, memory| memory.clone());
-        BusMemory::translated(
+        BusMemory::through_iommu(
             self.unit.dma_memory(SourceId(place.requester_id())),
             physical,
         )

@@ -22,8 +22,8 @@ pub(crate) enum RingMemory {
 
 impl RingMemory {
     /// Rings in the memory that a device sees.
-    pub(crate) fn of(memory: &Arc<BusMemory>) -> Self {
-        match memory.plain() {
+    pub(crate) fn from_bus_memory(memory: &Arc<BusMemory>) -> Self {
+        match memory.untranslated_ram() {
             Some(ram) => Self::Plain(Arc::new(ram.clone())),
             None => Self::Translated(Arc::clone(memory)),
         }

@@ -185,7 +185,9 @@ impl Board {
                 let space = bus.space(place)?;
                 Some((place.requester_id(), space.state()))
             });
-            let physical = slot.function.and_then(|(place, _)| bus.physical(place));
+            let physical = slot
+                .function
+                .and_then(|(place, _)| bus.physical_function(place));
             match state {
                 Ok(state) => {
                     let saved = SavedSlot {
@@ -231,7 +233,7 @@ impl Board {
         if self.pci.has_ecam != saved.has_ecam {
             return Err(SaveError::Other("whether ECAM is enabled"));
         }
-        let clock = saved.clock.checked();
+        let clock = saved.clock.validated();
         self.clock = clock.map_err(|reason| SaveError::invalid("clock", reason))?;
         if saved.port_ns > MAX_LATENCY_NS {
             return Err(SaveError::invalid("port latency", "it is too long"));

@@ -168,7 +168,7 @@ impl Slots {
     /// Rebuilds the dispatch table from the current BAR values.
     pub(super) fn refresh_bars(&mut self, bus: &Functions) {
         self.windows.retain(|window| window.bar.is_none());
-        for (slot, place) in self.places() {
+        for (slot, place) in self.slot_bdfs() {
             let enabled = bus.bars(place).filter(|(_, bar)| bar.enabled);
             self.windows.extend(enabled.map(|(index, bar)| Window {
                 start: bar.address,
@@ -180,7 +180,7 @@ impl Slots {
         }
     }
 
-    fn places(&self) -> Vec<(usize, Bdf)> {
+    fn slot_bdfs(&self) -> Vec<(usize, Bdf)> {
         let functions = self.all.iter().enumerate();
         functions
             .filter_map(|(slot, device)| Some((slot, device.function?.0)))

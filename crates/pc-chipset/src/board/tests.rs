@@ -35,7 +35,7 @@ fn board(chipset: Chipset) -> (Board, Shared) {
     (board, output)
 }
 
-fn out(board: &mut Board, port: u16, value: u8) {
+fn write_port(board: &mut Board, port: u16, value: u8) {
     board.port_write(port, &[value]);
 }
 
@@ -47,17 +47,17 @@ fn inb(board: &mut Board, port: u16) -> u8 {
 
 fn init_pic(board: &mut Board) {
     for (port, value) in [(0x20, 0x11), (0x21, 0x30), (0x21, 4), (0x21, 1)] {
-        out(board, port, value);
+        write_port(board, port, value);
     }
     for (port, value) in [(0xa0, 0x11), (0xa1, 0x38), (0xa1, 2), (0xa1, 1)] {
-        out(board, port, value);
+        write_port(board, port, value);
     }
 }
 
 /// Channel 0 at 100 Hz, as Linux programs it.
 fn init_pit(board: &mut Board) {
     for (port, value) in [(0x43, 0x34), (0x40, 0x9c), (0x40, 0x2e)] {
-        out(board, port, value);
+        write_port(board, port, value);
     }
 }
 
@@ -85,7 +85,7 @@ fn pit_interrupts_at_deadline_in_both_chipsets() {
             board.set_retired(retired);
             if board.interrupt_pending() {
                 assert_eq!(board.acknowledge(), Some(0x30));
-                out(&mut board, 0x20, 0x20);
+                write_port(&mut board, 0x20, 0x20);
                 ticks += 1;
             }
         }
@@ -104,7 +104,7 @@ fn idle_time_is_skipped_to_the_next_interrupt() {
     init_pit(&mut board);
     while board.interrupt_pending() {
         board.acknowledge();
-        out(&mut board, 0x20, 0x20);
+        write_port(&mut board, 0x20, 0x20);
     }
     assert!(board.skip_idle());
     assert!(board.interrupt_pending());
@@ -114,8 +114,8 @@ fn idle_time_is_skipped_to_the_next_interrupt() {
 #[test]
 fn the_ioapic_routes_the_timer_through_pin_2() {
     let (mut board, _) = board(Chipset::Acpi);
-    out(&mut board, 0x21, 0xff);
-    out(&mut board, 0xa1, 0xff);
+    write_port(&mut board, 0x21, 0xff);
+    write_port(&mut board, 0xa1, 0xff);
     ioapic_route(&mut board, 2, 0x30);
     init_pit(&mut board);
     assert!(board.skip_idle());
@@ -157,9 +157,9 @@ fn serial_port_prints_output_and_raises_interrupt() {
     init_pic(&mut board);
     "hello"
         .bytes()
-        .for_each(|byte| out(&mut board, 0x3f8, byte));
+        .for_each(|byte| write_port(&mut board, 0x3f8, byte));
     assert_eq!(*output.0.lock().unwrap(), b"hello");
-    out(&mut board, 0x3f9, 1);
+    write_port(&mut board, 0x3f9, 1);
     board.push_input(b"a");
     assert_eq!(board.acknowledge(), Some(0x34));
     assert_eq!(inb(&mut board, 0x3f8), b'a');
@@ -177,7 +177,7 @@ fn acpi_power_off_requires_s5_sleep_type() {
 fn all_reset_ports_reset_vm() {
     for (port, value) in [(0x64, 0xfe), (0x92, 0x01), (0xcf9, 0x06)] {
         let (mut board, _) = board(Chipset::Acpi);
-        out(&mut board, port, value);
+        write_port(&mut board, port, value);
         assert_eq!(board.outcome(), Some(Outcome::Reset), "{port:#x}");
     }
 }
@@ -190,8 +190,8 @@ fn the_power_button_raises_the_sci() {
     board.press_power_button();
     assert_eq!(board.acknowledge(), Some(0x39));
     // The SCI is level-triggered, so it fires again after each EOI until the status bit is cleared.
-    out(&mut board, 0xa0, 0x20);
-    out(&mut board, 0x20, 0x20);
+    write_port(&mut board, 0xa0, 0x20);
+    write_port(&mut board, 0x20, 0x20);
     assert!(board.interrupt_pending());
     board.port_write(0x600, &0x0100u16.to_le_bytes());
     assert!(!board.interrupt_pending());
@@ -201,9 +201,9 @@ fn the_power_button_raises_the_sci() {
 fn debug_port_writes_are_reported() {
     let (mut board, _) = board(Chipset::Legacy);
     board.set_retired(7);
-    out(&mut board, 0x3f0, 123);
-    out(&mut board, 0x402, b'!');
-    out(&mut board, 0xf4, 3);
+    write_port(&mut board, 0x3f0, 123);
+    write_port(&mut board, 0x402, b'!');
+    write_port(&mut board, 0xf4, 3);
     assert_eq!(board.booted_at(), Some(70));
     assert_eq!(board.take_debug_output(), b"!");
     assert_eq!(board.outcome(), Some(Outcome::DebugExit(3)));
@@ -213,7 +213,7 @@ fn debug_port_writes_are_reported() {
 fn exits_are_counted_by_device() {
     let (mut board, _) = board(Chipset::Legacy);
     inb(&mut board, 0x71);
-    out(&mut board, 0x70, 0);
+    write_port(&mut board, 0x70, 0);
     inb(&mut board, 0x2f9);
     let exits: Vec<_> = board.exits().collect();
     assert_eq!(
@@ -246,7 +246,7 @@ fn clock_jump_takes_bounded_work() {
     init_pic(&mut board);
     // Use the shortest period, then skip an hour.
     for (port, value) in [(0x43, 0x34), (0x40, 2), (0x40, 0)] {
-        out(&mut board, port, value);
+        write_port(&mut board, port, value);
     }
     board.skip_idle_to(3_600_000_000_000);
     assert!(board.next_deadline().unwrap() > 3_600_000_000_000);
@@ -342,8 +342,8 @@ fn ioapic_interrupts_are_remapped() {
 
     let (mut board, ram) = board_with_iommu();
     lapic_write(&mut board, 0xf0, 0x1ff);
-    out(&mut board, 0x21, 0xff);
-    out(&mut board, 0xa1, 0xff);
+    write_port(&mut board, 0x21, 0xff);
+    write_port(&mut board, 0xa1, 0xff);
     init_pit(&mut board);
     // Entry 1: vector 0x52, for the I/O APIC's source id alone.
     let entry = [0x52_0001, 1 << 18 | u64::from(crate::layout::IOAPIC_SOURCE)];
@@ -367,7 +367,7 @@ fn ioapic_interrupts_are_remapped() {
 fn port_access_advances_clock() {
     let (mut board, _) = board(Chipset::Acpi);
     inb(&mut board, 0x80);
-    out(&mut board, 0x80, 0);
+    write_port(&mut board, 0x80, 0);
     assert_eq!(board.now(), 2_000);
     board.set_port_time(0);
     inb(&mut board, 0x80);

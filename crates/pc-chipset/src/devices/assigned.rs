@@ -203,7 +203,7 @@ impl Assigned {
                 device.write(CONFIGURATION, COMMAND as u64, &bytes, memory)
             });
         }
-        let irq_mode = self.signalling(space);
+        let irq_mode = self.interrupt_mode(space);
         if irq_mode != self.irq_mode {
             self.irq_mode = irq_mode;
             self.level = false;
@@ -211,7 +211,7 @@ impl Assigned {
         }
     }
 
-    fn signalling(&self, space: &ConfigSpace) -> Signalling {
+    fn interrupt_mode(&self, space: &ConfigSpace) -> Signalling {
         if let Some(table) = &self.table
             && table.is_enabled(space)
         {
@@ -256,7 +256,9 @@ impl Assigned {
         if self.failure.is_some() {
             return false;
         }
-        let memory = self.memory.gated(self.command & BUS_MASTER != 0);
+        let memory = self
+            .memory
+            .with_bus_master_enable(self.command & BUS_MASTER != 0);
         self.failure = action(&mut *self.device, &memory).err();
         self.failure.is_none()
     }

@@ -81,28 +81,28 @@ impl fmt::Debug for SerialPort {
 
 impl SerialPort {
     pub(crate) fn new(console: Console) -> Self {
-        Self::at(("COM1", COM1, 4), console)
+        Self::with_resources(("COM1", COM1, 4), console)
     }
 
     /// Creates COM2, which writes to `output`.
     #[must_use]
     pub fn com2(output: Console) -> Self {
-        Self::at(("COM2", 0x2f8, 3), output)
+        Self::with_resources(("COM2", 0x2f8, 3), output)
     }
 
     /// Creates COM3, which writes to `output`.
     #[must_use]
     pub fn com3(output: Console) -> Self {
-        Self::at(("COM3", 0x3e8, 4), output)
+        Self::with_resources(("COM3", 0x3e8, 4), output)
     }
 
     /// Creates COM4, which writes to `output`.
     #[must_use]
     pub fn com4(output: Console) -> Self {
-        Self::at(("COM4", 0x2e8, 3), output)
+        Self::with_resources(("COM4", 0x2e8, 3), output)
     }
 
-    fn at(resources: PortResources, console: Console) -> Self {
+    fn with_resources(resources: PortResources, console: Console) -> Self {
         Self {
             resources,
             serial: Serial::new(NoTrigger, BlockingConsole(console)),
@@ -114,7 +114,7 @@ impl SerialPort {
 
     pub(crate) fn read(&mut self, port: u16, data: &mut [u8]) {
         for (at, byte) in (port..).zip(data) {
-            *byte = match self.offset_of(at) {
+            *byte = match self.register_offset(at) {
                 Some(LINE_STATUS) => {
                     self.polls = self.polls.saturating_add(1);
                     self.fill_fifo();
@@ -136,7 +136,7 @@ impl SerialPort {
 
     pub(crate) fn write(&mut self, port: u16, data: &[u8]) {
         for (at, &byte) in (port..).zip(data) {
-            if let Some(offset) = self.offset_of(at) {
+            if let Some(offset) = self.register_offset(at) {
                 self.polls = 0;
                 // Ignore console write errors. The output is lost, but the guest continues.
                 let _ = self.serial.write(offset, byte);
@@ -163,7 +163,7 @@ impl SerialPort {
         self.level
     }
 
-    fn offset_of(&self, port: u16) -> Option<u8> {
+    fn register_offset(&self, port: u16) -> Option<u8> {
         port.checked_sub(self.resources.1)
             .and_then(|offset| u8::try_from(offset).ok())
             .filter(|&offset| offset < 8)
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn input_survives_driver_probe() {
+    fn pending_serial_input_survives_8250_driver_probe() {
         let mut com1 = Com1::new(Box::new(io::sink()));
         com1.push_input(b"uname");
         // Mimic the startup of Linux's 8250 driver: test interrupts, clear the FIFOs, then read the

@@ -208,7 +208,7 @@ mod tests {
     }
 
     /// Fills all pages, releases some, and checks the contents and resident size.
-    fn check(ram: &Ram, mut reclaimer: PageReclaimer) {
+    fn assert_pages_are_released(ram: &Ram, mut reclaimer: PageReclaimer) {
         for at in (0..SIZE).step_by(PAGE) {
             write(ram, at, &[1; PAGE]);
         }
@@ -227,15 +227,15 @@ mod tests {
 
     #[test]
     fn released_pages_are_zero_and_not_resident() {
-        check(&allocate_ram(SIZE).unwrap(), PageReclaimer::default());
-        check(
+        assert_pages_are_released(&allocate_ram(SIZE).unwrap(), PageReclaimer::default());
+        assert_pages_are_released(
             &allocate_shared_ram(SIZE).unwrap(),
             PageReclaimer::default(),
         );
     }
 
     #[test]
-    fn fork_releases_file_backed_pages() {
+    fn forked_vm_releases_file_backed_pages() {
         let mut file = tempfile::tempfile().unwrap();
         let mut contents = vec![0; 8 << 20];
         contents[0x40_0000..0x50_0000].fill(1);
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn anonymous_ranges_coalesce() {
+    fn adjacent_anonymous_memory_ranges_are_merged() {
         let mut reclaimer = PageReclaimer::default();
         let mapped = MIN_MAPPING_BYTES;
         reclaimer.record_anonymous(4 * mapped..5 * mapped).unwrap();

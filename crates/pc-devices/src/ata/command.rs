@@ -127,7 +127,7 @@ impl<D: Sectors> Ata<D> {
 
     fn read_sectors(&mut self, extended: bool, size: u8) {
         match self.extent(extended) {
-            Ok(extent) => self.fetch(Block::at(extent, size)),
+            Ok(extent) => self.fetch(Block::from_extent(extent, size)),
             Err(error) => self.finish(error),
         }
     }
@@ -148,7 +148,7 @@ impl<D: Sectors> Ata<D> {
     fn write_sectors(&mut self, extended: bool, size: u8) {
         match self.extent(extended) {
             Ok(extent) => {
-                let mut block = Block::at(extent, size);
+                let mut block = Block::from_extent(extent, size);
                 block.advance();
                 self.offer(Progress::Out(block));
                 // There is no interrupt before the first block.
@@ -274,7 +274,7 @@ impl<D: Sectors> Ata<D> {
 }
 
 impl Block {
-    fn at(extent: Extent, size: u8) -> Self {
+    fn from_extent(extent: Extent, size: u8) -> Self {
         Self {
             lba: extent.lba,
             left: extent.count,

@@ -2,7 +2,7 @@
 
 use super::command::{Block, Progress};
 use super::{Ata, AtaRegisters, SECTOR, Sectors};
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// Saved state of an [`Ata`] channel; the disk must be saved separately by the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl<D: Sectors> Ata<D> {
     /// Returns [`InvalidState`] if the saved data block is inconsistent or lies beyond the disk.
     /// The channel is then unchanged.
     pub fn set_state(&mut self, state: AtaState) -> Result<(), InvalidState> {
-        let valid = |valid, field| check(valid, "ATA", field);
+        let valid = |valid, field| ensure_valid_field(valid, "ATA", field);
         let most = Self::MAX_MULTIPLE;
         valid(
             state.multiple <= most && (state.multiple == 0 || state.multiple.is_power_of_two()),

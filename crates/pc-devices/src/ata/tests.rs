@@ -6,7 +6,7 @@ fn channel(sectors: usize) -> Ata<Vec<u8>> {
     Ata::new((0..sectors * SECTOR).map(byte).collect())
 }
 
-fn out(ata: &mut Ata<Vec<u8>>, register: u16, value: u8) {
+fn write_register(ata: &mut Ata<Vec<u8>>, register: u16, value: u8) {
     ata.write(COMMAND_BLOCK + register, &[value]);
 }
 
@@ -26,11 +26,11 @@ fn command(ata: &mut Ata<Vec<u8>>, code: u8, lba: u32, count: u8) {
         (6, 0xe0 | top),
         (7, code),
     ] {
-        out(ata, register, value);
+        write_register(ata, register, value);
     }
 }
 
-fn words(ata: &mut Ata<Vec<u8>>, count: usize) -> Vec<u8> {
+fn read_data_words(ata: &mut Ata<Vec<u8>>, count: usize) -> Vec<u8> {
     let mut bytes = vec![0; 2 * count];
     for word in bytes.chunks_mut(2) {
         ata.read(COMMAND_BLOCK, word);
@@ -41,11 +41,11 @@ fn words(ata: &mut Ata<Vec<u8>>, count: usize) -> Vec<u8> {
 #[test]
 fn identify_reports_capacity_and_model() {
     let mut ata = channel(3000);
-    out(&mut ata, 7, 0xec);
+    write_register(&mut ata, 7, 0xec);
     assert!(ata.irq());
     assert_eq!(inb(&mut ata, 7), 0x58);
     assert!(!ata.irq(), "reading the status takes the interrupt");
-    let identity = words(&mut ata, 256);
+    let identity = read_data_words(&mut ata, 256);
     assert_eq!(identity[120..124], 3000u32.to_le_bytes());
     assert_eq!(identity[200..208], 3000u64.to_le_bytes());
     assert_eq!(&identity[54..62], b"ostfemat");
@@ -56,16 +56,16 @@ fn identify_reports_capacity_and_model() {
 #[test]
 fn the_disk_has_a_write_cache_that_stays_on() {
     let mut ata = channel(1);
-    out(&mut ata, 7, 0xec);
-    let identity = words(&mut ata, 256);
+    write_register(&mut ata, 7, 0xec);
+    let identity = read_data_words(&mut ata, 256);
     assert_eq!(
         (identity[2 * 82] & 0x20, identity[2 * 85] & 0x20),
         (0x20, 0x20)
     );
     let mut set = |feature, count| {
-        out(&mut ata, 1, feature);
-        out(&mut ata, 2, count);
-        out(&mut ata, 7, 0xef);
+        write_register(&mut ata, 1, feature);
+        write_register(&mut ata, 2, count);
+        write_register(&mut ata, 7, 0xef);
         inb(&mut ata, 7)
     };
     // Enable the cache, PIO mode 4, disable the cache, DMA mode 2, read look-ahead.
@@ -81,7 +81,7 @@ fn pio_read_interrupts_before_each_sector_but_not_after_the_last() {
     for sector in 7..10 {
         assert!(ata.irq());
         assert_eq!(inb(&mut ata, 7), 0x58);
-        assert_eq!(words(&mut ata, 256), [sector; SECTOR]);
+        assert_eq!(read_data_words(&mut ata, 256), [sector; SECTOR]);
     }
     assert!(!ata.irq());
     assert_eq!(inb(&mut ata, 7), 0x50);
@@ -93,14 +93,14 @@ fn zero_sector_count_and_multiple_mode_transfer_expected_sectors() {
     let mut ata = channel(300);
     command(&mut ata, 0xc4, 0, 1);
     assert_eq!((inb(&mut ata, 7), inb(&mut ata, 1)), (0x51, 4), "not set");
-    out(&mut ata, 2, 16);
-    out(&mut ata, 7, 0xc6);
+    write_register(&mut ata, 2, 16);
+    write_register(&mut ata, 7, 0xc6);
     command(&mut ata, 0xc4, 40, 0);
     let mut interrupts = 0;
     for block in 0..16u8 {
         interrupts += u8::from(ata.irq());
         inb(&mut ata, 7);
-        let bytes = words(&mut ata, 16 * 256);
+        let bytes = read_data_words(&mut ata, 16 * 256);
         let sector = |n: u16| u8::try_from(n % 251).unwrap();
         let first = 40 + 16 * u16::from(block);
         assert_eq!((bytes[0], bytes[8191]), (sector(first), sector(first + 15)));
@@ -141,17 +141,17 @@ fn lba48_and_chs_address_same_sectors() {
         (5, 0),
         (5, 0),
     ] {
-        out(&mut ata, register, value);
+        write_register(&mut ata, register, value);
     }
-    out(&mut ata, 6, 0xe0);
-    out(&mut ata, 7, 0x24);
-    let by_lba = words(&mut ata, 256);
+    write_register(&mut ata, 6, 0xe0);
+    write_register(&mut ata, 7, 0x24);
+    let by_lba = read_data_words(&mut ata, 256);
     assert_eq!(by_lba[0], u8::try_from(1000 % 251).unwrap());
     // 1000 = 15 * 63 + 55.
     for (register, value) in [(2, 1), (3, 56), (4, 0), (5, 0), (6, 0xaf), (7, 0x20)] {
-        out(&mut ata, register, value);
+        write_register(&mut ata, register, value);
     }
-    assert_eq!(words(&mut ata, 256), by_lba);
+    assert_eq!(read_data_words(&mut ata, 256), by_lba);
     ata.write(CONTROL, &[0x80]);
     assert_eq!(inb(&mut ata, 3), 0xe8, "the earlier value shows under HOB");
 }
@@ -168,12 +168,12 @@ fn out_of_range_sectors_fail() {
 }
 
 #[test]
-fn the_second_device_is_absent() {
+fn absent_second_ata_device_ignores_commands() {
     let mut ata = channel(20);
-    out(&mut ata, 6, 0xb0);
-    out(&mut ata, 7, 0xec);
+    write_register(&mut ata, 6, 0xb0);
+    write_register(&mut ata, 7, 0xec);
     assert_eq!((inb(&mut ata, 7), ata.irq()), (0, false));
-    out(&mut ata, 6, 0xa0);
+    write_register(&mut ata, 6, 0xa0);
     assert_eq!(inb(&mut ata, 7), 0x50);
 }
 
@@ -183,14 +183,18 @@ fn two_disks_share_a_channel() {
         channel(20),
         channel(30).second().with_identity("disk", "root\u{e9}"),
     ];
-    let mut write = |register, value| disks.each_mut().map(|disk| out(disk, register, value));
+    let mut write = |register, value| {
+        disks
+            .each_mut()
+            .map(|disk| write_register(disk, register, value))
+    };
     write(6, 0xb0);
     write(7, 0xec);
     let [first, second] = &mut disks;
     assert_eq!((first.is_selected(), second.is_selected()), (false, true));
     assert_eq!((first.irq(), second.irq()), (false, true));
     assert_eq!((inb(first, 7), inb(second, 7)), (0, 0x58));
-    let identity = words(second, 256);
+    let identity = read_data_words(second, 256);
     assert_eq!(identity[120..124], 30u32.to_le_bytes());
     assert_eq!(
         (&identity[20..26], &identity[54..58]),
@@ -199,13 +203,13 @@ fn two_disks_share_a_channel() {
     // Data goes to the disk that is waiting for it, and a reset selects the first disk.
     for disk in &mut disks {
         command(disk, 0x30, 5, 1);
-        out(disk, 6, 0xb0);
+        write_register(disk, 6, 0xb0);
         disk.write(COMMAND_BLOCK, &[9; SECTOR]);
     }
     assert_eq!(disks.each_ref().map(|disk| disk.disk()[5 * SECTOR]), [5, 5]);
     for disk in &mut disks {
-        out(disk, 6, 0xb0);
-        out(disk, 7, 0x90);
+        write_register(disk, 6, 0xb0);
+        write_register(disk, 7, 0x90);
     }
     assert_eq!(disks.each_ref().map(Ata::irq), [true, false]);
 }
@@ -230,10 +234,13 @@ fn reset_aborts_command() {
 fn restore_resumes_and_rejects_forged_state() {
     let mut ata = channel(20);
     command(&mut ata, 0x20, 5, 2);
-    words(&mut ata, 100);
+    read_data_words(&mut ata, 100);
     let state = ata.state();
     let mut restored = Ata::restore(ata.disk().clone(), state.clone()).unwrap();
-    assert_eq!(words(&mut restored, 156 + 256), words(&mut ata, 156 + 256));
+    assert_eq!(
+        read_data_words(&mut restored, 156 + 256),
+        read_data_words(&mut ata, 156 + 256)
+    );
     let forge = |change: fn(&mut command::Block)| {
         let mut state = state.clone();
         if let Progress::In(block) = &mut state.progress {

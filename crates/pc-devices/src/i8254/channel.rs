@@ -4,7 +4,7 @@
 //! pulse only decrements, so [`Channel::advance`] jumps from event to event, and [`Channel::pulse`]
 //! handles each event according to the mode definitions in the data sheet.
 
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// A latched count. Reads of the counter return this value until all of its bytes have been read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,11 +79,11 @@ impl Channel {
     }
 
     pub(crate) fn restore(s: ChannelState) -> Result<Self, InvalidState> {
-        check(s.control < 0x40, "8254", "control")?;
+        ensure_valid_field(s.control < 0x40, "8254", "control")?;
         let channel = Self { s };
         let largest = channel.modulus();
-        check((1..=largest).contains(&s.initial.into()), "8254", "initial")?;
-        check(
+        ensure_valid_field((1..=largest).contains(&s.initial.into()), "8254", "initial")?;
+        ensure_valid_field(
             u64::from(s.counting_element) <= largest,
             "8254",
             "counting_element",
@@ -239,7 +239,7 @@ impl Channel {
         if strobe_ends {
             self.s.out = true;
         }
-        if !self.counts() {
+        if !self.is_counting() {
             return;
         }
         match self.mode() {
@@ -316,7 +316,7 @@ impl Channel {
         if s.load_pending || strobe {
             return Some(1);
         }
-        if !self.counts() {
+        if !self.is_counting() {
             return None;
         }
         match self.mode() {
@@ -331,7 +331,7 @@ impl Channel {
 
     /// Counts down by `pulses` CLK pulses, during which no event may occur.
     fn count_down(&mut self, pulses: u64) {
-        if !self.counts() {
+        if !self.is_counting() {
             return;
         }
         self.decrement(match self.mode() {
@@ -370,7 +370,7 @@ impl Channel {
         (u64::from(self.s.counting_element) / 2 + extra).max(1)
     }
 
-    fn counts(&self) -> bool {
+    fn is_counting(&self) -> bool {
         let s = &self.s;
         let enabled = match self.mode() {
             0 => s.gate && s.low_byte.is_none(),

@@ -1,7 +1,7 @@
 use super::*;
 use proptest::prelude::*;
 
-fn out(pit: &mut I8254, port: u16, value: u8) {
+fn write_port(pit: &mut I8254, port: u16, value: u8) {
     pit.write(port, &[value]);
 }
 
@@ -159,10 +159,10 @@ fn advancing_to_the_reload_of_the_maximum_count_keeps_the_period() {
 fn bcd_counts_in_decimal() {
     let mut pit = I8254::new();
     for (port, value) in [(0x43, 0x31), (0x40, 0x00), (0x40, 0x10)] {
-        out(&mut pit, port, value);
+        write_port(&mut pit, port, value);
     }
-    pit.advance(ns_of(2));
-    out(&mut pit, 0x43, 0x00);
+    pit.advance(tick_to_ns(2));
+    write_port(&mut pit, 0x43, 0x00);
     assert_eq!((inb(&mut pit, 0x40), inb(&mut pit, 0x40)), (0x99, 0x09));
 }
 
@@ -170,12 +170,12 @@ fn bcd_counts_in_decimal() {
 fn a_latched_count_is_unchanged_until_read() {
     let mut pit = I8254::new();
     for (port, value) in [(0x43, 0x34), (0x40, 0x00), (0x40, 0x80)] {
-        out(&mut pit, port, value);
+        write_port(&mut pit, port, value);
     }
-    pit.advance(ns_of(1 + 0x10));
-    out(&mut pit, 0x43, 0x00);
-    pit.advance(ns_of(0x200));
-    out(&mut pit, 0x43, 0x00);
+    pit.advance(tick_to_ns(1 + 0x10));
+    write_port(&mut pit, 0x43, 0x00);
+    pit.advance(tick_to_ns(0x200));
+    write_port(&mut pit, 0x43, 0x00);
     assert_eq!(inb(&mut pit, 0x40), 0xf0);
     assert_eq!(inb(&mut pit, 0x40), 0x7f);
     assert_eq!(
@@ -188,17 +188,17 @@ fn a_latched_count_is_unchanged_until_read() {
 #[test]
 fn read_back_latches_status_before_count() {
     let mut pit = I8254::new();
-    out(&mut pit, 0x43, 0x34);
-    out(&mut pit, 0x43, 0xe2);
+    write_port(&mut pit, 0x43, 0x34);
+    write_port(&mut pit, 0x43, 0xe2);
     assert_eq!(
         inb(&mut pit, 0x40),
         0x80 | 0x40 | 0x34,
         "OUT high, null count"
     );
-    out(&mut pit, 0x40, 0x00);
-    out(&mut pit, 0x40, 0x10);
-    pit.advance(ns_of(1));
-    out(&mut pit, 0x43, 0xc2);
+    write_port(&mut pit, 0x40, 0x00);
+    write_port(&mut pit, 0x40, 0x10);
+    pit.advance(tick_to_ns(1));
+    write_port(&mut pit, 0x43, 0xc2);
     assert_eq!(inb(&mut pit, 0x40), 0xb4);
     assert_eq!((inb(&mut pit, 0x40), inb(&mut pit, 0x40)), (0x00, 0x10));
 }
@@ -206,15 +206,15 @@ fn read_back_latches_status_before_count() {
 #[test]
 fn single_byte_modes_read_and_write_one_byte() {
     let mut pit = I8254::new();
-    out(&mut pit, 0x43, 0x64);
-    out(&mut pit, 0x41, 0x12);
-    pit.advance(ns_of(1));
+    write_port(&mut pit, 0x43, 0x64);
+    write_port(&mut pit, 0x41, 0x12);
+    pit.advance(tick_to_ns(1));
     assert_eq!(inb(&mut pit, 0x41), 0x12, "the high byte alone");
-    pit.advance(ns_of(2));
+    pit.advance(tick_to_ns(2));
     assert_eq!(inb(&mut pit, 0x41), 0x11);
-    out(&mut pit, 0x43, 0x54);
-    out(&mut pit, 0x41, 0x12);
-    pit.advance(ns_of(3));
+    write_port(&mut pit, 0x43, 0x54);
+    write_port(&mut pit, 0x41, 0x12);
+    pit.advance(tick_to_ns(3));
     assert_eq!((inb(&mut pit, 0x41), inb(&mut pit, 0x41)), (0x12, 0x12));
 }
 
@@ -222,17 +222,17 @@ fn single_byte_modes_read_and_write_one_byte() {
 fn port_61_gates_channel_2_and_shows_its_output() {
     let mut pit = I8254::new();
     // Linux's calibration: gate on, speaker off, mode 0, wait for OUT2.
-    out(&mut pit, 0x61, 0x01);
+    write_port(&mut pit, 0x61, 0x01);
     for (port, value) in [(0x43, 0xb0), (0x42, 0xff), (0x42, 0xff)] {
-        out(&mut pit, port, value);
+        write_port(&mut pit, port, value);
     }
     assert_eq!(inb(&mut pit, 0x61) & 0x2f, 0x01);
-    pit.advance(ns_of(0xffff));
+    pit.advance(tick_to_ns(0xffff));
     assert_eq!(inb(&mut pit, 0x61) & 0x20, 0);
-    pit.advance(ns_of(0x1_0000));
+    pit.advance(tick_to_ns(0x1_0000));
     assert_eq!(inb(&mut pit, 0x61) & 0x20, 0x20);
     assert!(!pit.speaker());
-    out(&mut pit, 0x61, 0x03);
+    write_port(&mut pit, 0x61, 0x03);
     assert!(pit.speaker());
 }
 
@@ -242,7 +242,7 @@ fn speaker_tones_are_recorded() {
     let beep = |pit: &mut I8254, count: u16| {
         let [low, high] = count.to_le_bytes();
         for (port, value) in [(0x43, 0xb6), (0x42, low), (0x42, high), (0x61, 3)] {
-            out(pit, port, value);
+            write_port(pit, port, value);
         }
     };
     beep(&mut pit, 1193);
@@ -251,7 +251,7 @@ fn speaker_tones_are_recorded() {
     // Use the divisor that programs commonly use for 440 Hz.
     beep(&mut pit, 2712);
     pit.advance(5_000_000);
-    out(&mut pit, 0x61, 0);
+    write_port(&mut pit, 0x61, 0);
     let tones: Vec<_> = pit
         .take_tones()
         .iter()
@@ -281,7 +281,7 @@ fn every_edge_of_irq_0_has_a_deadline() {
     let mut pit = I8254::new();
     // 100 Hz, as Linux programs it for HZ=100: 11932.
     for (port, value) in [(0x43, 0x34), (0x40, 0x9c), (0x40, 0x2e)] {
-        out(&mut pit, port, value);
+        write_port(&mut pit, port, value);
     }
     let mut edges = 0;
     while let Some(deadline) = pit.next_deadline().filter(|&at| at <= 1_000_000_000) {
@@ -298,7 +298,7 @@ fn every_edge_of_irq_0_has_a_deadline() {
 fn time_is_monotonic_and_never_overflows() {
     let mut pit = I8254::new();
     for (port, value) in [(0x43, 0x36), (0x40, 0x01), (0x40, 0x00)] {
-        out(&mut pit, port, value);
+        write_port(&mut pit, port, value);
     }
     pit.advance(u64::MAX);
     pit.advance(5);

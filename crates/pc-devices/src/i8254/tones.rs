@@ -1,6 +1,6 @@
 //! Recording of the speaker's output.
 
-use super::{GATE_2, I8254, SPEAKER_DATA, ns_of};
+use super::{GATE_2, I8254, SPEAKER_DATA, tick_to_ns};
 
 /// A tone, with its start time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl I8254 {
     /// Records the current tone, if it has changed.
     pub(super) fn record_tone(&mut self) {
         let hertz = self.hertz();
-        let at = ns_of(self.tick);
+        let at = tick_to_ns(self.tick);
         if let Some(tones) = &mut self.tones
             && tones.last().map_or(0, |tone| tone.hertz) != hertz
             && tones.len() < TONES_MAX

@@ -1,6 +1,6 @@
 //! One 8259A.
 
-use crate::state_error::{InvalidState, check};
+use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// The initialization command word that the chip waits for (data sheet, figure 6).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,9 +75,9 @@ impl Chip {
     }
 
     pub(crate) fn restore(state: ChipState, elcr_mask: u8) -> Result<Self, InvalidState> {
-        check(state.lowest_priority < 8, "8259A", "lowest_priority")?;
-        check(state.vector_base.is_multiple_of(8), "8259A", "vector_base")?;
-        check(state.elcr & !elcr_mask == 0, "8259A", "elcr")?;
+        ensure_valid_field(state.lowest_priority < 8, "8259A", "lowest_priority")?;
+        ensure_valid_field(state.vector_base.is_multiple_of(8), "8259A", "vector_base")?;
+        ensure_valid_field(state.elcr & !elcr_mask == 0, "8259A", "elcr")?;
         Ok(Self { state, elcr_mask })
     }
 

@@ -18,11 +18,11 @@ fn init(pic: &mut I8259Pair, icw4_master: u8, icw4_slave: u8) {
         (0xa1, 0x02),
         (0xa1, icw4_slave),
     ] {
-        out(pic, port, value);
+        write_port(pic, port, value);
     }
 }
 
-fn out(pic: &mut I8259Pair, port: u16, value: u8) {
+fn write_port(pic: &mut I8259Pair, port: u16, value: u8) {
     pic.write(port, &[value]);
 }
 
@@ -50,7 +50,7 @@ fn edge_triggered_irq_is_delivered_once() {
     pic.set_line(0, true);
     assert!(pic.intr());
     assert_eq!(pic.acknowledge(), 0x30);
-    out(&mut pic, 0x20, 0x20);
+    write_port(&mut pic, 0x20, 0x20);
     assert!(!pic.intr(), "the line is still high but made no new edge");
     pulse(&mut pic, 0);
     assert!(pic.intr());
@@ -59,11 +59,11 @@ fn edge_triggered_irq_is_delivered_once() {
 #[test]
 fn level_triggered_irq_is_delivered_again_after_eoi() {
     let mut pic = linux_pair();
-    out(&mut pic, 0x4d0, 1 << 5);
+    write_port(&mut pic, 0x4d0, 1 << 5);
     pic.set_line(5, true);
     assert_eq!(pic.acknowledge(), 0x35);
     assert!(!pic.intr(), "in service");
-    out(&mut pic, 0x20, 0x65);
+    write_port(&mut pic, 0x20, 0x65);
     assert!(pic.intr());
     pic.set_line(5, false);
     assert!(!pic.intr());
@@ -87,15 +87,15 @@ fn only_higher_priority_irq_nests() {
     assert!(!pic.intr());
     pic.set_line(1, true);
     assert_eq!(pic.acknowledge(), 0x31);
-    out(&mut pic, 0x20, 0x0b);
+    write_port(&mut pic, 0x20, 0x0b);
     assert_eq!(inb(&mut pic, 0x20), 0b1_0010, "ISR");
-    out(&mut pic, 0x20, 0x20);
+    write_port(&mut pic, 0x20, 0x20);
     assert_eq!(
         inb(&mut pic, 0x20),
         0b1_0000,
         "the non-specific EOI ended line 1"
     );
-    out(&mut pic, 0x20, 0x20);
+    write_port(&mut pic, 0x20, 0x20);
     assert_eq!(pic.acknowledge(), 0x36);
 }
 
@@ -104,15 +104,15 @@ fn slave_interrupts_cascade_through_irq_2() {
     let mut pic = linux_pair();
     pic.set_line(8, true);
     assert_eq!(pic.acknowledge(), 0x38);
-    out(&mut pic, 0x20, 0x0b);
-    out(&mut pic, 0xa0, 0x0b);
+    write_port(&mut pic, 0x20, 0x0b);
+    write_port(&mut pic, 0xa0, 0x0b);
     assert_eq!((inb(&mut pic, 0x20), inb(&mut pic, 0xa0)), (1 << 2, 1 << 0));
     // A slave line with lower priority waits for both EOIs.
     pic.set_line(12, true);
     assert!(!pic.intr());
-    out(&mut pic, 0xa0, 0x20);
+    write_port(&mut pic, 0xa0, 0x20);
     assert!(!pic.intr());
-    out(&mut pic, 0x20, 0x20);
+    write_port(&mut pic, 0x20, 0x20);
     assert_eq!(pic.acknowledge(), 0x3c);
 }
 
@@ -150,7 +150,7 @@ fn level_irq_deasserted_before_acknowledge_is_spurious() {
     pic.set_line(3, false);
     assert!(!pic.intr());
     assert_eq!(pic.acknowledge(), 0x37);
-    out(&mut pic, 0x20, 0x0b);
+    write_port(&mut pic, 0x20, 0x0b);
     assert_eq!(
         inb(&mut pic, 0x20),
         0,
@@ -170,18 +170,18 @@ fn a_spurious_slave_request_sets_only_the_masters_bit() {
     pic.slave.write(true, 2);
     pic.slave.write(true, 1);
     assert_eq!(pic.acknowledge(), 0x3f);
-    out(&mut pic, 0x20, 0x0b);
+    write_port(&mut pic, 0x20, 0x0b);
     assert_eq!(inb(&mut pic, 0x20), 1 << 2);
 }
 
 #[test]
 fn masked_irq_stays_pending_until_unmasked() {
     let mut pic = linux_pair();
-    out(&mut pic, 0x21, 0xff);
+    write_port(&mut pic, 0x21, 0xff);
     pic.set_line(4, true);
     assert!(!pic.intr());
     assert_eq!(inb(&mut pic, 0x20), 1 << 4, "IRR shows it");
-    out(&mut pic, 0x21, 0xef);
+    write_port(&mut pic, 0x21, 0xef);
     assert!(pic.intr());
     assert_eq!(inb(&mut pic, 0x21), 0xef);
 }
@@ -210,7 +210,7 @@ fn two_slave_lines_in_automatic_eoi_are_both_delivered() {
 fn auto_eoi_rotates_when_enabled() {
     let mut pic = I8259Pair::new();
     init(&mut pic, 0x03, 0x01);
-    out(&mut pic, 0x20, 0x80);
+    write_port(&mut pic, 0x20, 0x80);
     pulse(&mut pic, 0);
     pulse(&mut pic, 1);
     assert_eq!(pic.acknowledge(), 0x30);
@@ -225,7 +225,7 @@ fn rotate_on_eoi_gives_lowest_priority() {
         pulse(&mut pic, irq);
     }
     assert_eq!(pic.acknowledge(), 0x33);
-    out(&mut pic, 0x20, 0xa0);
+    write_port(&mut pic, 0x20, 0xa0);
     pulse(&mut pic, 3);
     assert_eq!(pic.acknowledge(), 0x34);
 }
@@ -233,11 +233,11 @@ fn rotate_on_eoi_gives_lowest_priority() {
 #[test]
 fn set_priority_and_specific_rotate_change_lowest_irq() {
     let mut pic = linux_pair();
-    out(&mut pic, 0x20, 0xc5);
+    write_port(&mut pic, 0x20, 0xc5);
     pulse(&mut pic, 0);
     pulse(&mut pic, 6);
     assert_eq!(pic.acknowledge(), 0x36, "6 follows the bottom 5");
-    out(&mut pic, 0x20, 0xe6);
+    write_port(&mut pic, 0x20, 0xe6);
     pulse(&mut pic, 7);
     assert_eq!(pic.acknowledge(), 0x37);
 }
@@ -249,14 +249,14 @@ fn special_mask_mode_lets_lower_levels_through() {
     pic.acknowledge();
     pulse(&mut pic, 5);
     assert!(!pic.intr());
-    out(&mut pic, 0x21, 1 << 1);
-    out(&mut pic, 0x20, 0x68);
+    write_port(&mut pic, 0x21, 1 << 1);
+    write_port(&mut pic, 0x20, 0x68);
     assert_eq!(pic.acknowledge(), 0x35);
     // A non-specific EOI does not affect the masked level.
-    out(&mut pic, 0x20, 0x20);
-    out(&mut pic, 0x20, 0x0b);
+    write_port(&mut pic, 0x20, 0x20);
+    write_port(&mut pic, 0x20, 0x0b);
     assert_eq!(inb(&mut pic, 0x20), 1 << 1);
-    out(&mut pic, 0x20, 0x48);
+    write_port(&mut pic, 0x20, 0x48);
     pulse(&mut pic, 5);
     assert!(!pic.intr());
 }
@@ -265,11 +265,11 @@ fn special_mask_mode_lets_lower_levels_through() {
 fn poll_acknowledges_without_a_vector() {
     let mut pic = linux_pair();
     pulse(&mut pic, 6);
-    out(&mut pic, 0x20, 0x0c);
+    write_port(&mut pic, 0x20, 0x0c);
     assert_eq!(inb(&mut pic, 0x20), 0x86);
-    out(&mut pic, 0x20, 0x0b);
+    write_port(&mut pic, 0x20, 0x0b);
     assert_eq!(inb(&mut pic, 0x20), 1 << 6);
-    out(&mut pic, 0x20, 0x0c);
+    write_port(&mut pic, 0x20, 0x0c);
     assert_eq!(inb(&mut pic, 0x20), 0);
 }
 
@@ -286,9 +286,9 @@ fn icw1_discards_latched_edges() {
 #[test]
 fn single_mode_without_icw4_ends_initialization_after_icw2() {
     let mut pic = I8259Pair::new();
-    out(&mut pic, 0x20, 0x12);
-    out(&mut pic, 0x21, 0x48);
-    out(&mut pic, 0x21, 0xfe);
+    write_port(&mut pic, 0x20, 0x12);
+    write_port(&mut pic, 0x21, 0x48);
+    write_port(&mut pic, 0x21, 0xfe);
     assert_eq!(inb(&mut pic, 0x21), 0xfe, "the second write is the mask");
     pulse(&mut pic, 0);
     assert_eq!(pic.acknowledge(), 0x48);

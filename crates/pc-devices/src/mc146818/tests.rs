@@ -12,7 +12,7 @@ fn get(rtc: &mut Mc146818, index: u8) -> u8 {
     data[0]
 }
 
-fn put(rtc: &mut Mc146818, index: u8, value: u8) {
+fn write_cmos(rtc: &mut Mc146818, index: u8, value: u8) {
     rtc.write(0x70, &[index, value]);
 }
 
@@ -21,10 +21,10 @@ fn time(rtc: &mut Mc146818) -> [u8; 8] {
 }
 
 #[test]
-fn shows_the_time_in_bcd_and_binary() {
+fn rtc_reports_time_in_bcd_and_binary_modes() {
     let mut rtc = Mc146818::new(LEAP);
     assert_eq!(time(&mut rtc), [0x56, 0x34, 0x12, 3, 0x29, 2, 0, 0x20]);
-    put(&mut rtc, 0x0b, 0x06);
+    write_cmos(&mut rtc, 0x0b, 0x06);
     assert_eq!(time(&mut rtc), [56, 34, 12, 3, 29, 2, 0, 20]);
 }
 
@@ -43,7 +43,7 @@ fn time_has_subsecond_precision() {
 #[test]
 fn twelve_hour_mode_sets_pm_bit() {
     let mut rtc = Mc146818::new(LEAP);
-    put(&mut rtc, 0x0b, 0x00);
+    write_cmos(&mut rtc, 0x0b, 0x00);
     assert_eq!(get(&mut rtc, 4), 0x92, "12 PM is noon");
     rtc.advance(12 * 3600 * S);
     assert_eq!(get(&mut rtc, 4), 0x12, "12 AM is midnight");
@@ -61,7 +61,7 @@ fn time_passes_and_rolls_over_into_march() {
 #[test]
 fn set_bit_lets_guest_write_time() {
     let mut rtc = Mc146818::new(LEAP);
-    put(&mut rtc, 0x0b, 0x86);
+    write_cmos(&mut rtc, 0x0b, 0x86);
     for (index, value) in [
         (0, 1),
         (2, 2),
@@ -72,11 +72,11 @@ fn set_bit_lets_guest_write_time() {
         (9, 26),
         (0x32, 20),
     ] {
-        put(&mut rtc, index, value);
+        write_cmos(&mut rtc, index, value);
     }
     rtc.advance(10 * S);
     assert_eq!(get(&mut rtc, 0), 1, "held");
-    put(&mut rtc, 0x0b, 0x06);
+    write_cmos(&mut rtc, 0x0b, 0x06);
     assert_eq!(time(&mut rtc), [1, 2, 3, 7, 4, 5, 26, 20]);
     rtc.advance(12 * S);
     assert_eq!(get(&mut rtc, 0), 3);
@@ -97,7 +97,7 @@ fn uip_is_set_before_the_update() {
 #[test]
 fn update_interrupt_stays_high_until_register_c_is_read() {
     let mut rtc = Mc146818::new(LEAP);
-    put(&mut rtc, 0x0b, 0x12);
+    write_cmos(&mut rtc, 0x0b, 0x12);
     assert_eq!(rtc.next_deadline(), Some(S));
     rtc.advance(S);
     assert!(rtc.irq());
@@ -111,7 +111,7 @@ fn update_interrupt_stays_high_until_register_c_is_read() {
 #[test]
 fn the_periodic_interrupt_has_the_rate_of_register_a() {
     let mut rtc = Mc146818::new(LEAP);
-    put(&mut rtc, 0x0b, 0x42);
+    write_cmos(&mut rtc, 0x0b, 0x42);
     // Rate 6 is 1024 Hz.
     let mut count = 0;
     while let Some(at) = rtc.next_deadline().filter(|&at| at <= S) {
@@ -121,7 +121,7 @@ fn the_periodic_interrupt_has_the_rate_of_register_a() {
         count += 1;
     }
     assert_eq!(count, 1024);
-    put(&mut rtc, 0x0a, 0x21);
+    write_cmos(&mut rtc, 0x0a, 0x21);
     let at = rtc.next_deadline().unwrap();
     assert_eq!(at, S + 3_906_250, "rate 1 is 256 Hz with this crystal");
 }
@@ -130,7 +130,7 @@ fn the_periodic_interrupt_has_the_rate_of_register_a() {
 fn alarm_fires_at_its_time_and_honours_dont_care_bytes() {
     let mut rtc = Mc146818::new(LEAP);
     for (index, value) in [(1, 0x00), (3, 0x36), (5, 0x12), (0x0b, 0x22)] {
-        put(&mut rtc, index, value);
+        write_cmos(&mut rtc, index, value);
     }
     assert_eq!(rtc.next_deadline(), Some(64 * S), "12:36:00");
     rtc.advance(64 * S);
@@ -140,20 +140,20 @@ fn alarm_fires_at_its_time_and_honours_dont_care_bytes() {
         "UF and PF are set whether enabled or not"
     );
     for index in [3, 5] {
-        put(&mut rtc, index, 0xff);
+        write_cmos(&mut rtc, index, 0xff);
     }
     assert_eq!(rtc.next_deadline(), Some(124 * S), "every minute");
-    put(&mut rtc, 5, 0x99);
+    write_cmos(&mut rtc, 5, 0x99);
     assert_eq!(rtc.next_deadline(), None, "no such hour");
 }
 
 #[test]
 fn a_stopped_divider_stops_the_clock() {
     let mut rtc = Mc146818::new(LEAP);
-    put(&mut rtc, 0x0a, 0x76);
+    write_cmos(&mut rtc, 0x0a, 0x76);
     rtc.advance(100 * S);
     assert_eq!(get(&mut rtc, 0), 0x56);
-    put(&mut rtc, 0x0a, 0x26);
+    write_cmos(&mut rtc, 0x0a, 0x26);
     rtc.advance(100 * S + 499 * MS);
     assert_eq!(get(&mut rtc, 0), 0x56);
     rtc.advance(100 * S + 500 * MS);
@@ -183,7 +183,7 @@ fn cmos_reports_memory_size() {
 #[test]
 fn advance_to_maximum_time_is_safe() {
     let mut rtc = Mc146818::new(i64::MAX);
-    put(&mut rtc, 0x0b, 0x72);
+    write_cmos(&mut rtc, 0x0b, 0x72);
     rtc.advance(u64::MAX);
     rtc.advance(3);
     let _ = rtc.next_deadline();

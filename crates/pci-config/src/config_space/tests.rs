@@ -21,7 +21,7 @@ fn dword(space: &mut ConfigSpace, offset: u16) -> u32 {
     u32::from_le_bytes(data)
 }
 
-fn put(space: &mut ConfigSpace, offset: u16, value: u32) {
+fn write_dword(space: &mut ConfigSpace, offset: u16, value: u32) {
     space.write(offset, &value.to_le_bytes());
 }
 
@@ -31,7 +31,7 @@ fn header_layout_matches_spec() {
     assert_eq!(dword(&mut space, 0x00), 0x100e_8086);
     assert_eq!(dword(&mut space, 0x08), 0x0200_0003);
     assert_eq!(dword(&mut space, 0x2c), 0x1100_1af4);
-    put(&mut space, 0x00, u32::MAX);
+    write_dword(&mut space, 0x00, u32::MAX);
     assert_eq!(dword(&mut space, 0x00), 0x100e_8086, "read only");
 }
 
@@ -47,10 +47,10 @@ fn memory_bar_reports_size_when_probed() {
             0x2_0000,
         )
         .unwrap();
-    put(&mut space, 0x10, u32::MAX);
+    write_dword(&mut space, 0x10, u32::MAX);
     assert_eq!(dword(&mut space, 0x10), 0xfffe_0000);
-    put(&mut space, 0x10, 0xfebc_0000);
-    put(&mut space, 0x04, 0x2);
+    write_dword(&mut space, 0x10, 0xfebc_0000);
+    write_dword(&mut space, 0x04, 0x2);
     assert_eq!(
         space.bar(0),
         Some(Bar {
@@ -69,9 +69,9 @@ fn bar_is_disabled_during_size_probe() {
     let mut space = function();
     let kind = BarKind::Memory64 { prefetchable: true };
     space.add_bar(2, kind, 0x8_0000).unwrap();
-    put(&mut space, 4, 2);
+    write_dword(&mut space, 4, 2);
     let mut set = |register, value| {
-        put(&mut space, register, value);
+        write_dword(&mut space, register, value);
         let bar = space.bar(2).unwrap();
         assert_eq!(bar.enabled, !space.is_size_probe(2));
         bar.enabled.then_some(bar.address)
@@ -92,7 +92,7 @@ fn restore_distinguishes_size_probe_from_address_above_4_gib() {
     let mut space = function();
     let kind = BarKind::Memory64 { prefetchable: true };
     space.add_bar(2, kind, 0x8_0000).unwrap();
-    put(&mut space, 4, 2);
+    write_dword(&mut space, 4, 2);
     // VMMs that allocate downwards give their first device the highest address, which resembles a
     // size probe.
     for (low, high, enabled) in [
@@ -101,8 +101,8 @@ fn restore_distinguishes_size_probe_from_address_above_4_gib() {
         (0, u32::MAX, false),
         (u32::MAX, u32::MAX, false),
     ] {
-        put(&mut space, 0x18, low);
-        put(&mut space, 0x1c, high);
+        write_dword(&mut space, 0x18, low);
+        write_dword(&mut space, 0x1c, high);
         space.restore(&space.state()).unwrap();
         assert_eq!(space.bar(2).unwrap().enabled, enabled, "{high:x} {low:x}");
     }
@@ -112,9 +112,9 @@ fn restore_distinguishes_size_probe_from_address_above_4_gib() {
 fn io_bar_reports_size_when_probed() {
     let mut space = function();
     space.add_bar(1, BarKind::Io, 64).unwrap();
-    put(&mut space, 0x14, u32::MAX);
+    write_dword(&mut space, 0x14, u32::MAX);
     assert_eq!(dword(&mut space, 0x14), 0xffff_ffc1);
-    put(&mut space, 0x14, 0xc001);
+    write_dword(&mut space, 0x14, 0xc001);
     let bar = space.bar(1).unwrap();
     assert_eq!((bar.address, bar.enabled), (0xc000, false));
 }
@@ -124,13 +124,13 @@ fn a_64_bit_bar_takes_two_registers() {
     let mut space = function();
     let kind = BarKind::Memory64 { prefetchable: true };
     space.add_bar(4, kind, 1 << 33).unwrap();
-    put(&mut space, 0x20, u32::MAX);
-    put(&mut space, 0x24, u32::MAX);
+    write_dword(&mut space, 0x20, u32::MAX);
+    write_dword(&mut space, 0x24, u32::MAX);
     assert_eq!(
         (dword(&mut space, 0x20), dword(&mut space, 0x24)),
         (0xc, 0xffff_fffe)
     );
-    put(&mut space, 0x24, 0x10);
+    write_dword(&mut space, 0x24, 0x10);
     assert_eq!(space.bar(4).unwrap().address, 0x10_0000_0000);
     assert_eq!(
         space.add_bar(5, BarKind::Io, 16),
@@ -184,7 +184,7 @@ fn capabilities_form_a_list() {
     assert_eq!(dword(&mut space, 0x34) & 0xff, 0x40);
     assert_eq!(dword(&mut space, 0x40), 0x0022_4801);
     assert_eq!(dword(&mut space, 0x48) & 0xffff, 0x0009);
-    put(&mut space, 0x4c, u32::MAX);
+    write_dword(&mut space, 0x4c, u32::MAX);
     assert_eq!(dword(&mut space, 0x4c), 0x00ff_0302, "one byte is writable");
 }
 
@@ -208,9 +208,9 @@ fn intx_follows_status_and_disable_bits() {
     space.set_interrupt_line(11);
     space.set_interrupt_status(true);
     assert!(space.intx());
-    put(&mut space, 0x04, 1 << 10 | 1 << 2);
+    write_dword(&mut space, 0x04, 1 << 10 | 1 << 2);
     assert!(!space.intx() && space.is_bus_master());
-    put(&mut space, 0x3c, 5);
+    write_dword(&mut space, 0x3c, 5);
     assert_eq!(
         (space.interrupt_line(), dword(&mut space, 0x3c)),
         (5, 0x0105)
@@ -241,7 +241,7 @@ fn restore_rejects_state_of_different_function() {
             0x2_0000,
         )
         .unwrap();
-    put(&mut space, 0x10, 0xfebc_0000);
+    write_dword(&mut space, 0x10, 0xfebc_0000);
     let state = space.state();
     let mut other = function();
     assert_eq!(other.restore(&state), Err(InvalidState { offset: 0x12 }));
@@ -269,7 +269,7 @@ proptest! {
         let mut space = function();
         let size = 1u64 << shift;
         space.add_bar(0, BarKind::Memory32 { prefetchable: true }, size).unwrap();
-        put(&mut space, 0x10, value);
+        write_dword(&mut space, 0x10, value);
         for (offset, data, length) in cuts {
             space.write(0xe + offset, &data[..length]);
         }

@@ -13,7 +13,7 @@ pub(super) fn list(option: &str) -> Option<String> {
 }
 
 /// The error text that follows an unsupported option's name.
-pub(super) fn remedy(option: &str) -> String {
+pub(super) fn unsupported_option_advice(option: &str) -> String {
     let known = REMEDIES.iter().find(|(names, _)| {
         let mut names = names.split(' ');
         names.any(|name| name == option)
@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn unsupported_option_has_remedy() {
-        assert!(remedy("daemonize").contains("background"));
-        assert!(remedy("fdb").contains("-hda"));
-        assert!(remedy("xyz").contains("-help"));
+        assert!(unsupported_option_advice("daemonize").contains("background"));
+        assert!(unsupported_option_advice("fdb").contains("-hda"));
+        assert!(unsupported_option_advice("xyz").contains("-help"));
     }
 }

@@ -43,10 +43,10 @@ impl Parser {
     }
 
     fn user_network(&mut self, properties: &Properties) -> Result<()> {
-        for rule in properties.all("hostfwd") {
+        for rule in properties.text_values("hostfwd") {
             self.network.forwards.push(parse_hostfwd(rule)?);
         }
-        for rule in properties.all("guestfwd") {
+        for rule in properties.text_values("guestfwd") {
             match parse_guestfwd(rule) {
                 Some(service) => self.vm.qemu.services.push(service),
                 None => self.vm.notes.push(format!(

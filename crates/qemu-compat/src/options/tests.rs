@@ -119,7 +119,7 @@ fn errors_name_unsupported_option() {
 }
 
 #[test]
-fn firmware_needs_no_disk() {
+fn bios_option_is_accepted_without_a_disk() {
     assert_eq!(vm("-nographic -bios B").unwrap().bios, Some("B".into()));
 }
 
@@ -188,7 +188,7 @@ fn parses_port_and_monitor_backends() {
     };
     assert_eq!(
         qemu.monitors,
-        [(MonitorMode::Qmp, ChardevConfig::to(socket("Q")))]
+        [(MonitorMode::Qmp, ChardevConfig::for_backend(socket("Q")))]
     );
     let ports = qemu.ports.iter().flat_map(|device| &device.lines);
     let ports: Vec<_> = ports

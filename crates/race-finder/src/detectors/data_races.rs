@@ -87,7 +87,7 @@ impl RaceRegion {
     ) -> Option<(usize, bool, bool)> {
         cpus.iter().enumerate().find_map(|(at, cpu)| {
             let registers = cpu.registers();
-            let operand = instructions.at(registers.rip)?;
+            let operand = instructions.operand_at(registers.rip)?;
             let (start, length) = operand.address_range(&registers)?;
             let overlaps = self.overlaps(start, length);
             overlaps.then_some((at, operand.reads, operand.writes))
@@ -120,7 +120,8 @@ impl RaceRegion {
 impl Detectors {
     /// Records the memory access that the module instruction at `rip` is about to make.
     pub(super) fn record_access(&mut self, engine: &mut DbtEngine, vcpu: usize, rip: u64) {
-        let (Some(accesses), Some(operand)) = (&mut self.accesses, self.instructions.at(rip))
+        let (Some(accesses), Some(operand)) =
+            (&mut self.accesses, self.instructions.operand_at(rip))
         else {
             return;
         };

@@ -2,7 +2,7 @@
 
 use machine::x86_dbt::{Cpu, Registers};
 
-use crate::instructions::successors;
+use crate::instructions::next_instruction_addresses;
 
 /// A suspected spin loop: it writes no memory, and each iteration ends with the same registers.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl SpinLoop {
     }
 
     fn break_at_successors(&mut self, cpu: &mut Cpu, address: u64) -> bool {
-        let Some(next) = successors(cpu, address) else {
+        let Some(next) = next_instruction_addresses(cpu, address) else {
             return false;
         };
         let new = next

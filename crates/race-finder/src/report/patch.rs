@@ -56,7 +56,7 @@ pub(super) fn write(insertions: &[Insertion], missing: &mut Vec<PatchProblem>) -
 /// Adds a delay to `gaps`, which is keyed by the number of the preceding line.
 fn add(insertion: &Insertion, gaps: &mut BTreeMap<usize, InsertedLines>) -> Option<()> {
     let text = &insertion.file.text;
-    let statement = statements::at(text, insertion.line)?;
+    let statement = statements::statement_at_line(text, insertion.line)?;
     let line = text.lines().nth(statement.first - 1)?;
     let indentation = &line[..line.len() - line.trim_start().len()];
     // Insert the delay before a jump statement, because a delay after it would never run.

@@ -27,7 +27,7 @@ type Token<'a> = (&'a str, usize);
 /// Returns the innermost statement that contains `line`. If the line is in no statement (a
 /// function's signature, for example), returns the function's next statement, or its last statement
 /// if none follows.
-pub(super) fn at(text: &str, line: usize) -> Option<Statement> {
+pub(super) fn statement_at_line(text: &str, line: usize) -> Option<Statement> {
     let tokens = tokens(text);
     let mut parser = Parser {
         tokens: &tokens,
@@ -293,18 +293,28 @@ out:
                 kind,
                 is_unbraced,
             };
-            assert_eq!(at(TEXT, line), Some(expected), "line {line}");
+            assert_eq!(statement_at_line(TEXT, line), Some(expected), "line {line}");
             let windows = format!("\u{feff}{}", TEXT.replace('\n', "\r\n"));
-            assert_eq!(at(&windows, line), Some(expected), "line {line}");
+            assert_eq!(
+                statement_at_line(&windows, line),
+                Some(expected),
+                "line {line}"
+            );
         }
-        assert_eq!([0, 1, 3, 24].map(|line| at(TEXT, line)), [None; 4]);
+        assert_eq!(
+            [0, 1, 3, 24].map(|line| statement_at_line(TEXT, line)),
+            [None; 4]
+        );
     }
 
     #[test]
     fn parser_terminates_on_malformed_source() {
         for end in 0..TEXT.len() {
-            assert_eq!(at(&TEXT[..end], 30), None);
+            assert_eq!(statement_at_line(&TEXT[..end], 30), None);
         }
-        assert_eq!(at(&format!("f() {}", "{".repeat(100_000)), 1), None);
+        assert_eq!(
+            statement_at_line(&format!("f() {}", "{".repeat(100_000)), 1),
+            None
+        );
     }
 }

@@ -39,26 +39,27 @@ impl Report {
              Subject: {area}race: {fault}{function}\n\n"
         );
         let location = victim.map_or_else(String::new, |victim| format!(" in {victim}"));
-        text += &wrapped(&format!(
+        text += &wrap_paragraph(&format!(
             "The program below provokes a race. The result is: {fault}{location}. It was found on \
              an emulated x86-64 machine, by varying how its processors take turns."
         ));
-        text += &wrapped(SENDER_INSTRUCTIONS);
+        text += &wrap_paragraph(SENDER_INSTRUCTIONS);
 
         heading(&mut text, "Kernel");
-        text += &wrapped(
+        text += &wrap_paragraph(
             environment
                 .version
                 .unwrap_or("[The output of cat /proc/version.]"),
         );
-        text += &wrapped(&match environment.own_modules {
+        text += &wrap_paragraph(&match environment.own_modules {
             [] => "No module was replaced.".to_owned(),
             own => format!(
                 "These modules were not the kernel's own: {}. [How they differ.]",
                 own.join(", ")
             ),
         });
-        text += &wrapped("[Whether the latest mainline kernel is affected; the last good one.]");
+        text +=
+            &wrap_paragraph("[Whether the latest mainline kernel is affected; the last good one.]");
 
         heading(&mut text, "What happens");
         let _ = writeln!(text, "{}\n", with_frame_lines(environment.finding));
@@ -71,15 +72,15 @@ impl Report {
         }
 
         heading(&mut text, "How to reproduce it");
-        text += &wrapped(match self.patch {
+        text += &wrap_paragraph(match self.patch {
             Some(_) => PATCH_INSTRUCTIONS,
             None => "There is no delay patch, so the race may take very long to occur.",
         });
         for missing in &self.missing {
-            text += &wrapped(&format!("[A delay is missing: {missing}.]"));
+            text += &wrap_paragraph(&format!("[A delay is missing: {missing}.]"));
         }
         let options = format!("slub_debug=FZP {}", environment.options);
-        text += &wrapped(&format!(
+        text += &wrap_paragraph(&format!(
             "Boot a test machine with two or more processors and the options \"{}\". {} As root, in \
              a folder with the compiled program, run:",
             options.trim_end(),
@@ -137,7 +138,7 @@ fn with_frame_lines(finding: &str) -> String {
 }
 
 /// Wraps a paragraph to the width of an email, and appends an empty line.
-fn wrapped(paragraph: &str) -> String {
+fn wrap_paragraph(paragraph: &str) -> String {
     let (mut text, mut column) = (String::new(), 0);
     for word in paragraph.split_whitespace() {
         if column > 0 {

@@ -91,7 +91,7 @@ impl Trial<'_> {
         let registers = engine.all_processors().nth(vcpu)?.registers();
         self.try_sleep_injection(engine, SLEEP_MS)?;
         detectors.set_extra_breakpoints(engine, &[]);
-        let operand = detectors.instructions.at(at);
+        let operand = detectors.instructions.operand_at(at);
         let range = operand.and_then(|operand| operand.address_range(&registers));
         self.counts_any_free |= range.is_none();
         if let Some((start, length)) = range {

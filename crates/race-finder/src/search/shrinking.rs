@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forced_switch_is_paired_with_next() {
+    fn forced_vcpu_switch_is_paired_with_the_following_switch() {
         let switch = |processor, ticks, is_forced| Switch {
             processor,
             ticks,

@@ -90,7 +90,7 @@ struct LoadClient {
 
 impl LoadClient {
     fn step(&mut self) {
-        let key = format!("key-{}", self.below(KEYS));
+        let key = format!("key-{}", self.random_below(KEYS));
         let kind = self.choose();
         let invoked = self.now();
         let answer = self.request(&key, &kind);
@@ -115,7 +115,7 @@ impl LoadClient {
     fn choose(&mut self) -> OperationKind {
         self.count += 1;
         let value = format!("{}.{}", self.process, self.count);
-        match self.below(10) {
+        match self.random_below(10) {
             0..=3 => OperationKind::Get,
             4..=6 => OperationKind::Put(value),
             7 => OperationKind::Append(format!("+{value}")),
@@ -129,13 +129,13 @@ impl LoadClient {
         let operation = match kind {
             OperationKind::Get => {
                 // Lease reads are linearizable here, because all servers share the host's clock.
-                let lease = self.below(2) == 0;
+                let lease = self.random_below(2) == 0;
                 let consistency = if lease {
                     ReadConsistency::Lease
                 } else {
                     ReadConsistency::Linearizable
                 };
-                let any = self.below(u64::try_from(self.readers.len()).unwrap_or(0).max(1));
+                let any = self.random_below(u64::try_from(self.readers.len()).unwrap_or(0).max(1));
                 let any = usize::try_from(any).unwrap_or(0);
                 let value = match self.readers.get_mut(any) {
                     Some(reader) => reader.get(key, ReadConsistency::Stale)?,
@@ -169,7 +169,7 @@ impl LoadClient {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    fn below(&mut self, limit: u64) -> u64 {
+    fn random_below(&mut self, limit: u64) -> u64 {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005);
         self.random = self.random.wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) % limit

@@ -94,7 +94,7 @@ impl Processes {
         self.net.is_some()
     }
 
-    pub(crate) fn running(&self) -> Vec<u64> {
+    pub(crate) fn running_ids(&self) -> Vec<u64> {
         self.running.keys().copied().collect()
     }
 
@@ -149,7 +149,7 @@ impl Processes {
     }
 
     /// The servers that have exited unexpectedly.
-    pub(crate) fn stopped(&mut self) -> Vec<u64> {
+    pub(crate) fn exited_ids(&mut self) -> Vec<u64> {
         let running = self.running.iter_mut();
         let stopped = running.filter_map(|(id, child)| match child.try_wait() {
             Ok(None) => None,
@@ -193,7 +193,7 @@ fn certify<'a>(directory: &Path, addresses: impl Iterator<Item = &'a String>) ->
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        for id in self.running() {
+        for id in self.running_ids() {
             // The server may have exited already.
             let _stopped = self.kill(id).is_err();
         }

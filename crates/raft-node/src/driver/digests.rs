@@ -48,14 +48,14 @@ impl Digests {
         }
     }
 
-    pub(crate) fn at(&self, index: Index) -> BTreeMap<NodeId, Digest> {
+    pub(crate) fn digests_at_index(&self, index: Index) -> BTreeMap<NodeId, Digest> {
         self.by_index.get(&index).cloned().unwrap_or_default()
     }
 
     /// Whether a quorum has reported the same hashes as `own`. Digests that are not comparable with
     /// `own` are not counted.
     pub(crate) fn confirm(&self, own: &Digest, members: &Membership) -> bool {
-        let all = self.at(own.index);
+        let all = self.digests_at_index(own.index);
         members.has_quorum(|id| {
             all.get(&id)
                 .is_some_and(|it| (it.values, it.memory) == (own.values, own.memory))
@@ -66,7 +66,7 @@ impl Digests {
     /// decided yet. The digest that a quorum shares counts as correct. If there is no such digest,
     /// the digest of `leader` counts as correct, so that clients are never served two different
     /// states.
-    pub(crate) fn differs(
+    pub(crate) fn state_differs_at(
         &mut self,
         node: NodeId,
         index: Index,
@@ -130,7 +130,7 @@ mod tests {
                     },
                 );
             }
-            let found = [1, 2].map(|node| digests.differs(node, 5, &members, Some(1)));
+            let found = [1, 2].map(|node| digests.state_differs_at(node, 5, &members, Some(1)));
             assert_eq!(found, expected, "{reports:?}");
         }
     }

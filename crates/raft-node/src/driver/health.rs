@@ -183,7 +183,7 @@ impl<P, R> Driver<P, R> {
                     return;
                 };
                 health.digests.record(from, digest);
-                let all = health.digests.at(digest.index);
+                let all = health.digests.digests_at_index(digest.index);
                 health.is_digest_requested |= !all.contains_key(&id);
                 self.compare_digests(digest.index, None);
                 let reply = Body::Digests {
@@ -215,13 +215,13 @@ impl<P, R> Driver<P, R> {
 
     fn compare_digests(&mut self, index: Index, leader: Option<NodeId>) {
         let (members, health) = (self.raft.log().membership(), &mut self.health);
-        let all = health.digests.at(index);
+        let all = health.digests.digests_at_index(index);
         let Some(own) = all.get(&self.raft.id()) else {
             return;
         };
         let Some(differs) = health
             .digests
-            .differs(self.raft.id(), index, members, leader)
+            .state_differs_at(self.raft.id(), index, members, leader)
         else {
             if health.verified <= Some(index) && all.values().any(|other| other.contradicts(own)) {
                 health.is_disputed = !members.voters.iter().all(|id| all.contains_key(id));

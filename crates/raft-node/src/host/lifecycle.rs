@@ -13,7 +13,7 @@ use super::{Host, Output};
 use crate::backup::Imported;
 use crate::config::ADDRESS_MAX;
 use crate::disk::Storage;
-use crate::replica::file_of;
+use crate::replica::manifest_snapshot_file;
 use crate::shared_log::{GroupMeta, Removal};
 use crate::{Error, GroupId, NodeId, codec};
 
@@ -29,7 +29,7 @@ impl Host {
     ) {
         let created = self.try_create(id, members, backup.as_ref());
         if created != Ok(true)
-            && let Some(file) = backup.and_then(|backup| file_of(&backup.data))
+            && let Some(file) = backup.and_then(|backup| manifest_snapshot_file(&backup.data))
         {
             let _already_removed = self.shared.snapshot_store(id).files().remove(&file.name());
         }

@@ -159,7 +159,7 @@ impl Peers {
             },
             node,
             incarnation: incarnation | 1,
-            timeout: crate::config::micros(config.election_timeout),
+            timeout: crate::config::capped_micros(config.election_timeout),
             progress,
             peers: peers.collect(),
             has_changed: false,
@@ -374,7 +374,12 @@ impl Peers {
             }
             if !self.admit(from, packet.incarnation, hello) {
                 if refused.is_none() {
-                    outputs.push(self.refusal(now, from, packet.incarnation, &hello.address));
+                    outputs.push(self.refuse_incarnation(
+                        now,
+                        from,
+                        packet.incarnation,
+                        &hello.address,
+                    ));
                 }
                 return Ok(());
             }
@@ -434,7 +439,13 @@ impl Peers {
         true
     }
 
-    fn refusal(&mut self, now: Time, to: NodeId, incarnation: u64, address: &str) -> Output {
+    fn refuse_incarnation(
+        &mut self,
+        now: Time,
+        to: NodeId,
+        incarnation: u64,
+        address: &str,
+    ) -> Output {
         self.warn(format!(
             "refused node {to} at {}: its data directory was wiped, cloned or restored from a copy",
             address.escape_debug()

@@ -51,7 +51,7 @@ impl<T> Batcher<T> {
         self.number
     }
 
-    pub(super) fn answered(&mut self, now: Instant, batch: u64) {
+    pub(super) fn record_reply(&mut self, now: Instant, batch: u64) {
         if batch + 1 == self.number {
             (self.unanswered, self.answered_at) = (self.unanswered - 1, now);
         }
@@ -87,7 +87,7 @@ fn client_cohorts_merge_and_a_stuck_cohort_delays_only_once() {
     let (now, delay) = (Instant::now(), Duration::from_millis(5));
     let mut batcher = Batcher::new(delay, now);
     let mut step = |answers, commands, now| {
-        (0..answers).for_each(|_| batcher.answered(now, 0));
+        (0..answers).for_each(|_| batcher.record_reply(now, 0));
         (0..commands).for_each(|_| _ = batcher.hold(now, ()));
         batcher.release(now).count()
     };

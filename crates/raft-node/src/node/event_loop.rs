@@ -64,7 +64,9 @@ impl Handle {
     }
 
     pub(super) fn send(&self, input: Input) -> Result<(), Error> {
-        self.inputs.send(input).map_err(|_| self.stopped())
+        self.inputs
+            .send(input)
+            .map_err(|_| self.node_stopped_error())
     }
 
     pub(super) async fn request(
@@ -73,7 +75,9 @@ impl Handle {
     ) -> Result<Response, Error> {
         let (sender, result) = oneshot::channel();
         self.send(input(Responder::Local(sender)))?;
-        result.await.map_err(|_| self.stopped().into_unknown())?
+        result
+            .await
+            .map_err(|_| self.node_stopped_error().into_unknown())?
     }
 
     pub(super) async fn call<T: Send + 'static>(
@@ -82,10 +86,10 @@ impl Handle {
     ) -> Result<T, Error> {
         let (sender, result) = oneshot::channel();
         self.send(Input::Call(Box::new(|it| drop(sender.send(call(it))))))?;
-        result.await.map_err(|_| self.stopped())
+        result.await.map_err(|_| self.node_stopped_error())
     }
 
-    fn stopped(&self) -> Error {
+    fn node_stopped_error(&self) -> Error {
         let cause = self
             .failure
             .get()
@@ -281,7 +285,7 @@ impl EventLoop {
                 let (responder, batch) =
                     self.responders[token].take().expect("a request ends once");
                 if let Some(batch) = batch {
-                    self.commands.answered(now, batch);
+                    self.commands.record_reply(now, batch);
                 }
                 responder.respond(result);
             }

@@ -10,7 +10,9 @@ use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
 use super::sessions::Sessions;
-use super::{Failure, Replica, Replicated, Results, Save, Saved, catch_panic, file_of};
+use super::{
+    Failure, Replica, Replicated, Results, Save, Saved, catch_panic, manifest_snapshot_file,
+};
 use crate::driver::Digest;
 use crate::snapshot::out_of_order;
 use crate::{SnapshotReader, SnapshotWriter, StateMachine, codec, frame};
@@ -37,7 +39,7 @@ impl Checkpoint {
     /// Whether the state of `machine` matches the checkpoint's digest. Returns `true` for a
     /// checkpoint from another version, whose digest cannot be compared.
     fn matches<M: StateMachine>(&self, machine: &M) -> io::Result<bool> {
-        Ok(self.version != M::VERSION || digest_of(machine)?.0 == self.digest)
+        Ok(self.version != M::VERSION || state_digest_and_size(machine)?.0 == self.digest)
     }
 }
 
@@ -86,7 +88,7 @@ impl<M: StateMachine> Replica<M> {
             return Ok(machine.clear()?);
         };
         let (file, files) = (
-            file_of(snapshot.data()).ok_or(Failure::Damaged)?,
+            manifest_snapshot_file(snapshot.data()).ok_or(Failure::Damaged)?,
             self.store.files(),
         );
         if (0..file.blocks()).any(|block| file.read_block(&files, block).is_err()) {
@@ -151,7 +153,7 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the state's digest. Fails if the state has changed without a command, so that a
     /// snapshot does not make the corruption permanent.
     pub(super) fn checked_digest(&mut self, machine: &M) -> Result<(u64, Option<u64>), Failure> {
-        let (hash, bytes) = digest_of(machine)?;
+        let (hash, bytes) = state_digest_and_size(machine)?;
         match self
             .digest
             .replace(hash)
@@ -220,11 +222,11 @@ impl<M: StateMachine> Replica<M> {
 }
 
 /// Returns the digest, and the size of the state if that is known.
-fn digest_of(machine: &impl StateMachine) -> io::Result<(u64, Option<u64>)> {
+fn state_digest_and_size(machine: &impl StateMachine) -> io::Result<(u64, Option<u64>)> {
     if let Some(digest) = machine.digest()? {
         return Ok((digest, None));
     }
-    let mut writer = SnapshotWriter::hashing();
+    let mut writer = SnapshotWriter::digest_only();
     machine.save(&mut writer)?;
     Ok((writer.digest, Some(writer.bytes)))
 }

@@ -53,7 +53,7 @@ impl SnapshotStore {
 
 /// Returns the file that a snapshot's manifest names, or `None` if the snapshot is an engine's
 /// checkpoint.
-pub(crate) fn file_of(data: &[u8]) -> Option<SnapshotFile> {
+pub(crate) fn manifest_snapshot_file(data: &[u8]) -> Option<SnapshotFile> {
     Manifest::decode(data).ok()??.files.pop()
 }
 

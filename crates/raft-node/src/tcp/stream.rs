@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use crate::error::concerning;
+use crate::error::prefix_error_with;
 use crate::frame;
 use crate::tls::{Tls, describe_error, server_name};
 
@@ -55,7 +55,7 @@ impl Connection {
             let verdict: Result<(), String> = connection.reader.decode().await?;
             verdict.map(|()| connection).map_err(io::Error::other)
         };
-        handshake(open).await.map_err(concerning(address))
+        handshake(open).await.map_err(prefix_error_with(address))
     }
 
     /// Receives the handshake of an incoming connection. The remote side then waits to be accepted

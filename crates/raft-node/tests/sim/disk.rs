@@ -28,7 +28,7 @@ impl Contents {
             .sum()
     }
 
-    pub(crate) fn used(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.bytes(LOG) + self.bytes(SNAPSHOTS)
     }
 }
@@ -53,8 +53,9 @@ impl Disk for SimDisk {
 
     fn free_bytes(&self) -> u64 {
         let disk = self.lock();
-        disk.capacity
-            .map_or(u64::MAX, |capacity| capacity.saturating_sub(disk.used()))
+        disk.capacity.map_or(u64::MAX, |capacity| {
+            capacity.saturating_sub(disk.used_bytes())
+        })
     }
 }
 

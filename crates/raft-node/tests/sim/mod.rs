@@ -398,7 +398,7 @@ pub(crate) fn propose(command: &Command) -> Request {
     Request::propose::<Machine<1>>(command).unwrap()
 }
 
-pub(crate) fn put(key: u8, bytes: usize) -> Request {
+pub(crate) fn put_request(key: u8, bytes: usize) -> Request {
     propose(&Command::Put(key, vec![key; bytes].into()))
 }
 

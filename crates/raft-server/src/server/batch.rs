@@ -42,7 +42,7 @@ pub(super) struct BatchResults {
 
 impl Batch {
     /// Whether the batch commits the database, which a view requires.
-    pub(super) fn commits(&self) -> bool {
+    pub(super) fn commits_database(&self) -> bool {
         self.work.reads.iter().any(|read| read.query == Query::View)
     }
 
@@ -80,7 +80,7 @@ impl Batch {
         if self.wants_digest && self.work.entries.is_empty() {
             results.digest = Some(store.digest());
         }
-        if self.commits() {
+        if self.commits_database() {
             store.commit()?;
         }
         results.commands = replies.len();

@@ -54,7 +54,7 @@ impl LogClock {
             .max(log_time.saturating_sub(millis(since_start)));
     }
 
-    pub(super) fn at(&self, since_start: Duration) -> u64 {
+    pub(super) fn log_time_after(&self, since_start: Duration) -> u64 {
         self.at_start.saturating_add(millis(since_start))
     }
 }
@@ -84,13 +84,13 @@ mod tests {
     fn log_clock_only_moves_forward() {
         let second = Duration::from_secs;
         let mut clock = LogClock::new(5_000);
-        assert_eq!(clock.at(second(1)), 6_000);
+        assert_eq!(clock.log_time_after(second(1)), 6_000);
         // Applying an entry with an older timestamp does not set the clock back.
         clock.observe(6_000, second(2));
-        assert_eq!(clock.at(second(2)), 7_000);
+        assert_eq!(clock.log_time_after(second(2)), 7_000);
         // Another leader's clock is ahead: this server continues from there.
         clock.observe(90_000, second(3));
-        assert_eq!(clock.at(second(4)), 91_000);
-        assert!(LogClock::new(0).at(second(0)) > 1_700_000_000_000);
+        assert_eq!(clock.log_time_after(second(4)), 91_000);
+        assert!(LogClock::new(0).log_time_after(second(0)) > 1_700_000_000_000);
     }
 }

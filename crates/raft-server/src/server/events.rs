@@ -202,7 +202,7 @@ impl<P: Program> Server<P> {
             work: driver.take_work(),
             wants_digest,
         };
-        if batch.commits() {
+        if batch.commits_database() {
             self.state.store.delta_start = self.snapshots.delta_start(self.log.raft())?;
         }
         self.state.run(batch, &self.snapshots.dir)

@@ -340,7 +340,7 @@ impl<P: Program> Server<P> {
     /// Durably marks the data directory as stale or cloned. Always returns an error, which restarts
     /// the server in the fenced state.
     pub(super) fn fence(&mut self, dir_state: DataDirState, reason: String) -> Result<()> {
-        self.peers.incarnations.mark(dir_state)?;
+        self.peers.incarnations.persist_dir_state(dir_state)?;
         bail!(RestartRequired(reason))
     }
 
@@ -366,7 +366,7 @@ impl<P: Program> Server<P> {
             return;
         }
         let local = self.handshake_info();
-        for node in self.peers.links.others() {
+        for node in self.peers.links.other_server_ids() {
             self.peers
                 .links
                 .connect(node, now, local, &mut self.sockets);

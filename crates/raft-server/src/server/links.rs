@@ -185,7 +185,7 @@ impl Links {
     }
 
     /// The other servers.
-    pub(super) fn others(&self) -> Vec<NodeId> {
+    pub(super) fn other_server_ids(&self) -> Vec<NodeId> {
         let by_node = self.by_node.keys().copied();
         by_node.filter(|node| *node != self.id).collect()
     }

@@ -16,7 +16,7 @@ use super::Settings;
 use super::clients::{PendingRead, ReplyHandle};
 use super::clock::Uptime;
 use super::resources::Disk;
-use super::snapshots::files_of;
+use super::snapshots::manifest_snapshot_files;
 use super::wal_writer::WalWriter;
 use crate::applied_index::AppliedIndexFile;
 use crate::data_dir;
@@ -187,7 +187,9 @@ impl Log {
 /// Retains compacted entries in the WAL for lagging followers, up to the size of the state.
 /// Beyond that, sending the snapshot is cheaper.
 fn keep_history(wal: &mut Wal<Files>, snapshot: &[u8]) -> Result<()> {
-    let base = files_of(snapshot)?.first().map(SnapshotFile::size);
+    let base = manifest_snapshot_files(snapshot)?
+        .first()
+        .map(SnapshotFile::size);
     let bytes = base.unwrap_or(snapshot.len() as u64);
     wal.keep_history(bytes).context("cannot trim the WAL")
 }

@@ -200,7 +200,7 @@ impl<P: Program> Server<P> {
         if !self.log.driver.is_leader() {
             return self.reply_not_leader(reply_to);
         }
-        let millis = || self.state.clock.at(self.started.elapsed());
+        let millis = || self.state.clock.log_time_after(self.started.elapsed());
         if self.clients.add(reply_to, command, millis) {
             self.propose();
         }

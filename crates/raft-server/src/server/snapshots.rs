@@ -110,7 +110,7 @@ impl Snapshots {
         // The snapshot is unusable if a file is missing, or if it is inline and larger than
         // followers accept. Earlier releases stored states of any size inline.
         let is_unusable = snapshot.id().size > SnapshotWriter::INLINE_MAX
-            || !files_of(snapshot.data())?
+            || !manifest_snapshot_files(snapshot.data())?
                 .iter()
                 .all(|file| file.is_in(&storage));
         Ok(Self {
@@ -170,7 +170,10 @@ impl Snapshots {
     pub(super) fn replace_commands(&mut self, raft: &Raft) -> Result<bool> {
         let snapshot = raft.log().snapshot();
         if self.inspected.0 != snapshot.last().index {
-            let found = has_command_deltas(&files_of(snapshot.data())?, self.files.storage());
+            let found = has_command_deltas(
+                &manifest_snapshot_files(snapshot.data())?,
+                self.files.storage(),
+            );
             self.inspected = (snapshot.last().index, found);
             if found {
                 self.replace_damaged();
@@ -182,7 +185,8 @@ impl Snapshots {
     /// The index after which changed keys must be stored, if a delta may follow.
     pub(super) fn delta_start(&self, raft: &Raft) -> Result<Option<Index>> {
         let snapshot = raft.log().snapshot();
-        let may_follow = self.is_building() || !files_of(snapshot.data())?.is_empty();
+        let may_follow =
+            self.is_building() || !manifest_snapshot_files(snapshot.data())?.is_empty();
         Ok(may_follow.then_some(snapshot.last().index))
     }
 
@@ -260,7 +264,7 @@ impl Snapshots {
         }
         self.applied_bytes = 0;
         let snapshot = raft.log().snapshot();
-        let previous = files_of(snapshot.data())?;
+        let previous = manifest_snapshot_files(snapshot.data())?;
         self.legacy_index.take_if(|index| *index == last.index);
         if plan == Plan::Legacy {
             (self.wants_legacy, self.legacy_index) = (false, Some(last.index));
@@ -349,7 +353,7 @@ impl Snapshots {
             (self.is_unusable, self.inspected, self.cleaned) = (false, (0, false), None);
             return Ok(Some((job.last, data)));
         }
-        files.extend(files_of(&data)?);
+        files.extend(manifest_snapshot_files(&data)?);
         if !self.is_transferring() || deltas_exceed(&files, TRANSFER_GRACE_FACTOR) {
             match take_finished(&mut self.rewrite) {
                 None => {}
@@ -357,7 +361,7 @@ impl Snapshots {
                 Some((_, Err(error))) if caused_by_exhaustion(&error) => {}
                 Some((rewrite, base)) => {
                     files.retain(|file| file.last().index > rewrite.last.index);
-                    files = [files_of(&base?)?, files].concat();
+                    files = [manifest_snapshot_files(&base?)?, files].concat();
                 }
             }
         }
@@ -413,7 +417,7 @@ fn take_finished(job: &mut Option<Job>) -> Option<(Job, Result<Arc<[u8]>>)> {
 }
 
 /// The files of a snapshot; none if it is inline.
-pub(super) fn files_of(data: &[u8]) -> Result<Vec<SnapshotFile>> {
+pub(super) fn manifest_snapshot_files(data: &[u8]) -> Result<Vec<SnapshotFile>> {
     Ok(Manifest::decode(data)?.unwrap_or_default().files)
 }
 

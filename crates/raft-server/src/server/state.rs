@@ -110,7 +110,7 @@ impl<P: Program> State<P> {
     ) -> Result<Option<BatchResults>> {
         let work = match batch.work.snapshot {
             Some(_) => Work::Install,
-            None if P::STATE_MACHINE.is_some() || batch.commits() => Work::Batch,
+            None if P::STATE_MACHINE.is_some() || batch.commits_database() => Work::Batch,
             None => {
                 return batch
                     .run(&mut self.store, snapshot_dir, &AtomicBool::new(false))

@@ -7,7 +7,7 @@ use raft_node::release::{Release, Support};
 
 use super::Server;
 use super::clients::ReplyHandle;
-use super::snapshots::files_of;
+use super::snapshots::manifest_snapshot_files;
 use crate::program::Program;
 use crate::protocol::{Command, Numbered, Reply, Request};
 use crate::release::{self, RECORD_NODE};
@@ -47,7 +47,7 @@ impl<P: Program> Server<P> {
         {
             return None;
         }
-        let variant = variant_of(request, P::STATE_MACHINE.is_some());
+        let variant = command_variant_index(request, P::STATE_MACHINE.is_some());
         let required = Release {
             version: P::required_version(operation),
             variants: variant.map_or(0, |variant| {
@@ -101,7 +101,8 @@ impl<P: Program> Server<P> {
         }
         let needs_legacy = release.is_none()
             && self.snapshots.legacy_index != Some(last.index)
-            && (P::STATE_MACHINE.is_some() || files_of(chunk).is_ok_and(|files| files.len() > 1));
+            && (P::STATE_MACHINE.is_some()
+                || manifest_snapshot_files(chunk).is_ok_and(|files| files.len() > 1));
         if !needs_legacy && !self.snapshots.replace_commands(self.log.raft())? {
             return Ok(true);
         }
@@ -121,7 +122,7 @@ impl<P: Program> Server<P> {
 /// Returns the first number in the command of an encoded write request. If the command is an enum,
 /// that is its variant index. Set `has_length` for a state machine's command, which has a length
 /// prefix.
-fn variant_of(request: &[u8], has_length: bool) -> Option<u16> {
+fn command_variant_index(request: &[u8], has_length: bool) -> Option<u16> {
     let (_, mut command) = postcard::take_from_bytes::<Numbered<Request<'_, ()>>>(request).ok()?;
     if has_length {
         command = postcard::from_bytes(command).ok()?;

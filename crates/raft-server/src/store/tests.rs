@@ -140,7 +140,7 @@ fn snapshot_restores_values_sessions_and_applied_index() {
 }
 
 #[test]
-fn released_deltas_of_commands_are_restored_and_recognized() {
+fn snapshot_deltas_in_released_command_format_are_restored() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::open(&dir.path().join("state")).unwrap();
     run(&mut store, entry(1, 1, &[Command::Open, append(1, 1)]));

@@ -38,14 +38,14 @@ impl Device for Recorder {
     }
 
     fn read(&mut self, sector: u64, into: &mut [u8]) -> Result<(), Infallible> {
-        into.copy_from_slice(&self.medium[place(sector)..][..into.len()]);
+        into.copy_from_slice(&self.medium[sector_byte_offset(sector)..][..into.len()]);
         Ok(())
     }
 
     fn write(&mut self, sector: u64, from: &[u8]) -> Result<(), Infallible> {
-        self.medium[place(sector)..][..from.len()].copy_from_slice(from);
+        self.medium[sector_byte_offset(sector)..][..from.len()].copy_from_slice(from);
         for (index, sector_bytes) in from.chunks(SECTOR).enumerate() {
-            let at = place(sector) + index * SECTOR;
+            let at = sector_byte_offset(sector) + index * SECTOR;
             self.events.push(Event::Write(at, sector_bytes.to_vec()));
         }
         Ok(())
@@ -57,6 +57,6 @@ impl Device for Recorder {
     }
 }
 
-fn place(sector: u64) -> usize {
+fn sector_byte_offset(sector: u64) -> usize {
     usize::try_from(sector).unwrap() * SECTOR
 }

@@ -57,22 +57,22 @@ mod tests {
         }
     }
 
-    fn taken(irqchip: &mut Irqchip) -> usize {
+    fn drain_nmis(irqchip: &mut Irqchip) -> usize {
         (0..9).take_while(|_| irqchip.take_nmi(0)).count()
     }
 
     #[test]
-    fn queues_two_nmis_or_one_when_blocked() {
+    fn at_most_two_nmis_are_queued_or_one_while_nmis_are_blocked() {
         let mut irqchip = Irqchip::new(false);
         irqchip.add_lapics(1);
         send(&mut irqchip, 3);
         assert!(irqchip.has_event(0, false));
-        assert_eq!(taken(&mut irqchip), 2);
+        assert_eq!(drain_nmis(&mut irqchip), 2);
 
         send(&mut irqchip, 1);
         assert!(irqchip.take_nmi(0));
         send(&mut irqchip, 2);
-        assert_eq!(taken(&mut irqchip), 1);
+        assert_eq!(drain_nmis(&mut irqchip), 1);
         assert!(!irqchip.has_event(0, false));
     }
 }

@@ -31,7 +31,7 @@ impl<'a> Argument<'a> {
         self.value
     }
 
-    fn at(self, offset: usize) -> Result<u64, c_int> {
+    fn address_at_offset(self, offset: usize) -> Result<u64, c_int> {
         self.value.checked_add(offset as u64).ok_or(libc::EFAULT)
     }
 
@@ -39,7 +39,7 @@ impl<'a> Argument<'a> {
         let mut value = MaybeUninit::<T>::zeroed();
         // SAFETY: the slice covers `value`, whose bytes are initialized.
         let bytes = unsafe { slice::from_raw_parts_mut(value.as_mut_ptr().cast(), size_of::<T>()) };
-        self.caller.read(self.at(offset)?, bytes)?;
+        self.caller.read(self.address_at_offset(offset)?, bytes)?;
         // SAFETY: any bit pattern is a valid `T`.
         Ok(unsafe { value.assume_init() })
     }
@@ -76,7 +76,7 @@ impl<'a> Argument<'a> {
     fn copy_to<T: Copy>(self, offset: usize, entries: &[T]) -> IoctlResult {
         // SAFETY: the slice covers `entries`, which have no implicit padding.
         let bytes = unsafe { slice::from_raw_parts(entries.as_ptr().cast(), size_of_val(entries)) };
-        self.caller.write(self.at(offset)?, bytes)?;
+        self.caller.write(self.address_at_offset(offset)?, bytes)?;
         Ok(0)
     }
 
@@ -123,7 +123,7 @@ impl CopiedArgument {
     }
 }
 
-fn part(bytes: &mut [u8], address: u64, length: usize) -> Result<&mut [u8], c_int> {
+fn slice_at_address(bytes: &mut [u8], address: u64, length: usize) -> Result<&mut [u8], c_int> {
     let offset = address.checked_sub(CopiedArgument::ADDRESS);
     offset
         .and_then(|offset| bytes.get_mut(offset as usize..)?.get_mut(..length))
@@ -132,12 +132,17 @@ fn part(bytes: &mut [u8], address: u64, length: usize) -> Result<&mut [u8], c_in
 
 impl Caller for CopiedArgument {
     fn read(&self, address: u64, bytes: &mut [u8]) -> Result<(), c_int> {
-        bytes.copy_from_slice(part(&mut self.bytes.borrow_mut(), address, bytes.len())?);
+        bytes.copy_from_slice(slice_at_address(
+            &mut self.bytes.borrow_mut(),
+            address,
+            bytes.len(),
+        )?);
         Ok(())
     }
 
     fn write(&self, address: u64, bytes: &[u8]) -> Result<(), c_int> {
-        part(&mut self.bytes.borrow_mut(), address, bytes.len())?.copy_from_slice(bytes);
+        slice_at_address(&mut self.bytes.borrow_mut(), address, bytes.len())?
+            .copy_from_slice(bytes);
         Ok(())
     }
 

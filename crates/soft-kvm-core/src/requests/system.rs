@@ -21,7 +21,7 @@ use crate::{IoctlResult, VCPU_IDS_MAX, VCPUS_MAX};
 pub fn ioctl(number: u32, argument: Argument) -> IoctlResult {
     match number {
         codes::GET_API_VERSION => Ok(KVM_API_VERSION.cast_signed()),
-        codes::GET_MSR_INDEX_LIST => argument.fill(4, &msrs::saved()),
+        codes::GET_MSR_INDEX_LIST => argument.fill(4, &msrs::msr_index_list()),
         codes::GET_MSR_FEATURE_INDEX_LIST => argument.fill(4, &msrs::FEATURES),
         codes::GET_MSRS => {
             let entries = argument.list::<kvm_msr_entry>()?.into_iter();
@@ -34,7 +34,7 @@ pub fn ioctl(number: u32, argument: Argument) -> IoctlResult {
         }
         codes::CHECK_EXTENSION => Ok(extension(argument.number() as u32)),
         codes::GET_VCPU_MMAP_SIZE => Ok((RUN_BYTES as u32).cast_signed()),
-        codes::GET_SUPPORTED_CPUID => argument.fill(8, &cpuid::supported()),
+        codes::GET_SUPPORTED_CPUID => argument.fill(8, &cpuid::supported_cpuid_entries()),
         codes::GET_EMULATED_CPUID => {
             let movbe = kvm_cpuid_entry2 {
                 function: 1,

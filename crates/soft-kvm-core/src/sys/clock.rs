@@ -9,12 +9,12 @@ pub(crate) const HZ: u32 = 1_000_000_000;
 /// Nanoseconds since this library was first used.
 pub(crate) fn now() -> u64 {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    nanoseconds(START.elapsed())
+    saturating_nanos(START.elapsed())
 }
 
 /// Nanoseconds since 1970.
 pub(crate) fn wall() -> u64 {
-    nanoseconds(unix_time())
+    saturating_nanos(unix_time())
 }
 
 pub(crate) fn unix_time() -> Duration {
@@ -23,7 +23,7 @@ pub(crate) fn unix_time() -> Duration {
         .unwrap_or_default()
 }
 
-fn nanoseconds(time: Duration) -> u64 {
+fn saturating_nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 

@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_plain_private_anonymous_memory_can_move() {
+    fn only_plain_private_anonymous_mappings_can_move_to_a_memfd() {
         let can_move = |header: &str, flags: &str| {
             let text = format!("1000-3000 {header}\nRss: 4 kB\nVmFlags: rd wr {flags}");
             parse(&mut text.as_bytes(), u64::MAX).unwrap()[0].can_move()

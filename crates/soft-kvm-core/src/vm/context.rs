@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn read_exits_once_then_completes() {
+    fn port_read_exits_to_vmm_once_and_completes_on_reentry() {
         let mut context = VcpuContext::default();
         let mut data = [0xee; 2];
         context.begin(10, 100);

@@ -71,7 +71,8 @@ fn vendor(ebx: u32) -> Vendor {
 }
 
 /// The model for `KVM_SET_CPUID2`. As in KVM, CPUID returns the VMM's values even if they advertise
-/// a feature that is not [`supported`]. Only a copy of our own [`TSC_LEAF`] depends on `rate`.
+/// a feature that is not [`supported_cpuid_entries`]. Only a copy of our own [`TSC_LEAF`] depends
+/// on `rate`.
 pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2], rate: TscRate) -> Result<Cpuid, c_int> {
     if entries.len() > ENTRIES_MAX {
         return Err(libc::E2BIG);
@@ -143,7 +144,7 @@ fn with_avx2(cpuid: Cpuid) -> Cpuid {
 }
 
 /// The entries for `KVM_GET_SUPPORTED_CPUID`.
-pub(crate) fn supported() -> Vec<kvm_cpuid_entry2> {
+pub(crate) fn supported_cpuid_entries() -> Vec<kvm_cpuid_entry2> {
     let processor = default_model(0, TscRate::default());
     let indexes = |leaf: u32| match leaf {
         4 | 0xb | 0xd => vec![Some(0), Some(1), Some(2)],

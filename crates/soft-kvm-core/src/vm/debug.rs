@@ -148,7 +148,7 @@ impl GuestDebug {
     }
 
     /// The exit for a completed single step.
-    pub(crate) fn stepped(&self, cpu: &Cpu) -> DebugExit {
+    pub(crate) fn single_step_exit(&self, cpu: &Cpu) -> DebugExit {
         self.exit(cpu, Vector::Debug, DR6_STEP)
     }
 }

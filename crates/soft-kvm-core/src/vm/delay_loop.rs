@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_read_enables_pause_exits() {
+    fn clock_read_enables_delay_loop_detection_for_a_limited_number_of_runs() {
         let mut delay = DelayLoopDetector::default();
         assert!(!delay.is_possible());
         delay.read(0);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn only_long_rdtsc_pause_loop_sleeps() {
+    fn vcpu_sleeps_only_in_a_long_rdtsc_and_pause_loop() {
         assert_eq!(first_sleep(|_| (10, true, true)), Some(300));
         assert_eq!(first_sleep(|_| (10, false, true)), None, "a spin lock");
         assert_eq!(first_sleep(|_| (10, true, false)), None, "a benchmark");

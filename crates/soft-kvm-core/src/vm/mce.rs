@@ -54,7 +54,7 @@ impl Default for MachineCheck {
 }
 
 impl MachineCheck {
-    pub(crate) fn owns(index: u32) -> bool {
+    pub(crate) fn handles_msr(index: u32) -> bool {
         matches!(index, MCG_CAP..=MCG_CTL | MC0_CTL..0x480)
     }
 

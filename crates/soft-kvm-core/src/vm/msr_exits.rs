@@ -154,7 +154,10 @@ mod tests {
     use super::*;
     use crate::CopiedArgument;
 
-    fn rules(flags: u32, ranges: &[(u32, u32, u32, &mut [u8])]) -> Result<MsrRules, c_int> {
+    fn build_msr_rules(
+        flags: u32,
+        ranges: &[(u32, u32, u32, &mut [u8])],
+    ) -> Result<MsrRules, c_int> {
         let none = kvm_msr_filter_range {
             flags: 0,
             nmsrs: 0,
@@ -184,7 +187,7 @@ mod tests {
     #[test]
     fn filter_separates_reads_and_writes() {
         let range = (KVM_MSR_FILTER_READ, 0x100, 9, &mut [0b10, 0][..]);
-        let rules = rules(KVM_MSR_FILTER_DEFAULT_ALLOW, &[range]).unwrap();
+        let rules = build_msr_rules(KVM_MSR_FILTER_DEFAULT_ALLOW, &[range]).unwrap();
         let readable = [0xff, 0x100, 0x101, 0x108, 0x109].map(|at| rules.allows(at, false));
         assert_eq!(readable, [true, false, true, false, true]);
         assert!(rules.allows(0x100, true));
@@ -194,7 +197,7 @@ mod tests {
     fn default_deny_exempts_x2apic_msrs() {
         let mut none = [0; 1];
         let range = (KVM_MSR_FILTER_WRITE, 0x800, 8, &mut none[..]);
-        let rules = rules(KVM_MSR_FILTER_DEFAULT_DENY, &[range]).unwrap();
+        let rules = build_msr_rules(KVM_MSR_FILTER_DEFAULT_DENY, &[range]).unwrap();
         assert!(!rules.allows(0x10, false) && !rules.allows(0x10, true));
         assert!(rules.allows(0x800, true), "a register of the APIC");
     }
@@ -202,11 +205,18 @@ mod tests {
     #[test]
     fn invalid_filters_are_rejected() {
         let mut bits = [0; 1];
-        assert_eq!(rules(KVM_MSR_FILTER_DEFAULT_DENY, &[]), Err(libc::EINVAL));
-        assert_eq!(rules(2, &[]), Err(libc::EINVAL));
+        assert_eq!(
+            build_msr_rules(KVM_MSR_FILTER_DEFAULT_DENY, &[]),
+            Err(libc::EINVAL)
+        );
+        assert_eq!(build_msr_rules(2, &[]), Err(libc::EINVAL));
         for (flags, count) in [(0, 1), (4, 1), (1, 0x3001)] {
             let range = (flags, 0, count, &mut bits[..]);
-            assert_eq!(rules(0, &[range]), Err(libc::EINVAL), "{flags} {count}");
+            assert_eq!(
+                build_msr_rules(0, &[range]),
+                Err(libc::EINVAL),
+                "{flags} {count}"
+            );
         }
     }
 }

@@ -26,7 +26,7 @@ const MC_STATUS_WRITABLE: u64 = 1 << 18;
 pub(crate) const FEATURES: [u32; 4] = [ARCH_CAPABILITIES, PERF_CAPABILITIES, UCODE_REV, DE_CFG];
 
 /// Returns the MSRs that `KVM_GET_MSR_INDEX_LIST` reports, which VMMs save.
-pub(crate) fn saved() -> Vec<u32> {
+pub(crate) fn msr_index_list() -> Vec<u32> {
     let own = [
         TSC,
         TSC_ADJUST,
@@ -49,8 +49,8 @@ pub(crate) fn is_known(index: u32) -> bool {
     matches!(
         index,
         APIC_BASE | 0xfe | 0x800..0x900 | 0xc000_0100 | 0xc000_0101
-    ) || EmulatedMsrs::owns(index)
-        || saved().contains(&index)
+    ) || EmulatedMsrs::handles_msr(index)
+        || msr_index_list().contains(&index)
 }
 
 /// The behaviour of an MSR that has no side effects.
@@ -68,7 +68,7 @@ enum Rule {
 }
 
 /// The rule for an MSR. Guests access many of these based on the CPU model, without a feature bit.
-fn rule(index: u32) -> Option<Rule> {
+fn msr_access_rule(index: u32) -> Option<Rule> {
     Some(match index {
         // P5_MC_ADDR, P5_MC_TYPE, PLATFORM_ID, EBL_CR_POWERON; last branches; RAPL.
         0 | 1 | 0x17 | 0x2a | 0x1db..=0x1de | 0x606 | 0x611 | 0x619 | 0x639 | 0x641 => {
@@ -116,8 +116,10 @@ pub(crate) struct EmulatedMsrs {
 }
 
 impl EmulatedMsrs {
-    pub(crate) fn owns(index: u32) -> bool {
-        rule(index).is_some() || MachineCheck::owns(index) || paravirt::MSRS.contains(&index)
+    pub(crate) fn handles_msr(index: u32) -> bool {
+        msr_access_rule(index).is_some()
+            || MachineCheck::handles_msr(index)
+            || paravirt::MSRS.contains(&index)
     }
 
     fn value(&self, index: u32) -> u64 {
@@ -128,11 +130,11 @@ impl EmulatedMsrs {
     }
 
     pub(crate) fn read(&self, index: u32, is_vmm: bool) -> Option<u64> {
-        match rule(index) {
+        match msr_access_rule(index) {
             Some(Rule::Constant(value)) => Some(value),
             Some(Rule::Absent) => is_vmm.then_some(0),
             Some(_) => Some(self.value(index)),
-            None if MachineCheck::owns(index) => self.machine_check.read(index, is_vmm),
+            None if MachineCheck::handles_msr(index) => self.machine_check.read(index, is_vmm),
             None => self.paravirt.read(index),
         }
     }
@@ -140,7 +142,7 @@ impl EmulatedMsrs {
     pub(crate) fn write(&mut self, index: u32, value: u64, is_vmm: bool) -> bool {
         // Like KVM, ignore the HWCR bits that control caches and the IGNNE pin.
         let value = if index == HWCR { value & !0x148 } else { value };
-        match rule(index) {
+        match msr_access_rule(index) {
             Some(Rule::Constant(_)) => false,
             Some(Rule::Dummy) => true,
             Some(Rule::Absent) => is_vmm && value == 0,
@@ -150,7 +152,7 @@ impl EmulatedMsrs {
                 self.values.insert(index, value);
                 true
             }
-            None if MachineCheck::owns(index) => {
+            None if MachineCheck::handles_msr(index) => {
                 let may_set_status = self.value(HWCR) & MC_STATUS_WRITABLE != 0;
                 self.machine_check
                     .write(index, value, is_vmm, may_set_status)

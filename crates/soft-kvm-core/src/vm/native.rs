@@ -52,7 +52,7 @@ fn threshold() -> Option<u64> {
 
 /// Whether the guest's memory should be in a file, for programs that run natively.
 pub fn needs_files() -> bool {
-    threshold().is_some() && obstacle().is_none()
+    threshold().is_some() && native_execution_blocker().is_none()
 }
 
 static DISABLED: OnceLock<&str> = OnceLock::new();
@@ -67,7 +67,7 @@ pub fn probe_host() {
     let _ = native_programs::user_stubs::hides_cpuid();
 }
 
-fn obstacle() -> Option<&'static str> {
+fn native_execution_blocker() -> Option<&'static str> {
     let filter = "the VMM uses a seccomp filter; set SOFT_KVM_TRANSPORT=server";
     has_seccomp()
         .then_some(filter)
@@ -140,7 +140,7 @@ impl NativeExecution {
         threshold: u64,
         memory: &dyn Fn() -> Result<GuestMemoryMmap, &'static str>,
     ) -> Result<&mut NativePrograms, String> {
-        if let Some(reason) = obstacle() {
+        if let Some(reason) = native_execution_blocker() {
             // Leak the stubs: terminating them needs system calls that a filter may forbid.
             std::mem::forget(self.running.take());
             return Err(reason.into());

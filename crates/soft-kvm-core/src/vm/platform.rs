@@ -51,7 +51,7 @@ impl<'a> VcpuPlatform<'a> {
             emulated.paravirt.clock_changed();
             self.context.exit_requested = true;
         }
-        if !EmulatedMsrs::owns(index) {
+        if !EmulatedMsrs::handles_msr(index) {
             return None;
         }
         let result = match written {

@@ -88,7 +88,7 @@ impl RunPage {
         assert!(offset.saturating_add(bytes.len()) <= RUN_BYTES);
         // SAFETY: the range is inside the mapping.
         unsafe {
-            self.field::<u8>(offset)
+            self.field_pointer::<u8>(offset)
                 .copy_to(bytes.as_mut_ptr(), bytes.len());
         };
     }
@@ -98,29 +98,29 @@ impl RunPage {
         assert!(offset.saturating_add(bytes.len()) <= RUN_BYTES);
         // SAFETY: the range is inside the mapping.
         unsafe {
-            self.field::<u8>(offset)
+            self.field_pointer::<u8>(offset)
                 .copy_from(bytes.as_ptr(), bytes.len());
         };
     }
 
     /// A pointer to the field at `offset`.
-    fn field<T>(&self, offset: usize) -> *mut T {
+    fn field_pointer<T>(&self, offset: usize) -> *mut T {
         self.0.cast::<u8>().wrapping_add(offset).cast()
     }
 
     fn read<T: Copy>(&self, offset: usize) -> T {
         // SAFETY: all offsets are of fields in the mapping, each aligned for its type.
-        unsafe { self.field::<T>(offset).read_volatile() }
+        unsafe { self.field_pointer::<T>(offset).read_volatile() }
     }
 
     fn write<T>(&self, offset: usize, value: T) {
         // SAFETY: all offsets are of fields in the writable mapping, each aligned for its type.
-        unsafe { self.field::<T>(offset).write_volatile(value) };
+        unsafe { self.field_pointer::<T>(offset).write_volatile(value) };
     }
 
     pub(crate) fn futex(&self) -> HaltFutex {
         // SAFETY: the pages stay mapped for the lifetime of the vCPU.
-        unsafe { HaltFutex::new(self.field(0)) }
+        unsafe { HaltFutex::new(self.field_pointer(0)) }
     }
 
     /// Whether the VMM has set `immediate_exit`.
@@ -159,7 +159,7 @@ impl RunPage {
         self.write(std::mem::offset_of!(kvm_run, s), *registers);
     }
 
-    pub(crate) fn reason(&self) -> u32 {
+    pub(crate) fn exit_reason(&self) -> u32 {
         self.read(std::mem::offset_of!(kvm_run, exit_reason))
     }
 
@@ -269,7 +269,7 @@ impl RunPage {
     }
 
     pub(crate) fn ring(&self) -> CoalescedRing {
-        CoalescedRing(self.field(RING_OFFSET))
+        CoalescedRing(self.field_pointer(RING_OFFSET))
     }
 }
 

@@ -56,7 +56,7 @@ impl Slot {
         ptr::with_exposed_provenance_mut((self.host + (gpa - self.gpa)) as usize)
     }
 
-    fn parts(&self, wanted: &Backing) -> impl Iterator<Item = Range<u64>> {
+    fn ranges_with_backing(&self, wanted: &Backing) -> impl Iterator<Item = Range<u64>> {
         let parts = self
             .special
             .iter()
@@ -65,7 +65,7 @@ impl Slot {
     }
 
     fn readable_parts(&self) -> Vec<Range<u64>> {
-        let holes: RangeSet<_> = self.parts(&Backing::Inaccessible).collect();
+        let holes: RangeSet<_> = self.ranges_with_backing(&Backing::Inaccessible).collect();
         holes.gaps(&self.range()).collect()
     }
 
@@ -126,7 +126,7 @@ impl Slots {
         let protected = self
             .slots
             .values()
-            .flat_map(|slot| slot.parts(&Backing::ReadOnly));
+            .flat_map(|slot| slot.ranges_with_backing(&Backing::ReadOnly));
         // The VMM's devices write to guest memory without going through the emulator.
         let mut ram = ram
             .map_err(|_| libc::EINVAL)?
@@ -372,7 +372,7 @@ impl Slots {
         let slot = self.slot_for(gpa, is_write)?;
         let range = gpa..gpa + length as u64;
         let touches = |backing| {
-            slot.parts(backing)
+            slot.ranges_with_backing(backing)
                 .any(|part| !intersection(&part, &range).is_empty())
         };
         let is_forbidden =

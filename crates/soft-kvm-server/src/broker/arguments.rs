@@ -24,7 +24,7 @@ const OUTPUT: u32 = 2 << 30;
 const ENTRIES_MAX: u32 = 4096;
 
 /// Reads a field from bytes whose length the broker has chosen or checked.
-pub(super) fn field<T: FromBytes>(bytes: &[u8], offset: usize) -> T {
+pub(super) fn read_field_at<T: FromBytes>(bytes: &[u8], offset: usize) -> T {
     T::read_from_prefix(&bytes[offset..])
         .expect("the field is inside the structure")
         .0
@@ -96,7 +96,7 @@ impl Marshalled {
     ) -> Result<()> {
         let index = self.eventfds.len() as u32;
         self.eventfds
-            .push(eventfds.get(call, field(&self.bytes, offset))?);
+            .push(eventfds.get(call, read_field_at(&self.bytes, offset))?);
         self.bytes[offset..][..4].copy_from_slice(&index.to_le_bytes());
         Ok(())
     }
@@ -109,7 +109,7 @@ impl Marshalled {
             }
             codes::IRQFD => {
                 self.attach_eventfd(offset_of!(kvm_irqfd, fd), call, eventfds)?;
-                if field::<u32>(&self.bytes, offset_of!(kvm_irqfd, flags))
+                if read_field_at::<u32>(&self.bytes, offset_of!(kvm_irqfd, flags))
                     == KVM_IRQFD_FLAG_RESAMPLE
                 {
                     self.attach_eventfd(offset_of!(kvm_irqfd, resamplefd), call, eventfds)?;
@@ -117,8 +117,8 @@ impl Marshalled {
             }
             codes::GET_DIRTY_LOG => {
                 let pointer = offset_of!(kvm_dirty_log, __bindgen_anon_1);
-                let address = field(&self.bytes, pointer);
-                let slot = vm.slots.get(&field(&self.bytes, 0));
+                let address = read_field_at(&self.bytes, pointer);
+                let slot = vm.slots.get(&read_field_at(&self.bytes, 0));
                 self.pages = slot.map_or(0, |slot| (slot.end - slot.start) / PAGE);
                 let bitmap = vec![0; 8 * self.pages.div_ceil(64) as usize];
                 self.output = Some((self.append(pointer, &bitmap), address));
@@ -127,14 +127,15 @@ impl Marshalled {
                 let ranges = offset_of!(kvm_msr_filter, ranges)..size_of::<kvm_msr_filter>();
                 for range in ranges.step_by(size_of::<kvm_msr_filter_range>()) {
                     let count: u32 =
-                        field(&self.bytes, range + offset_of!(kvm_msr_filter_range, nmsrs));
+                        read_field_at(&self.bytes, range + offset_of!(kvm_msr_filter_range, nmsrs));
                     let pointer = range + offset_of!(kvm_msr_filter_range, bitmap);
                     if count > 8 * KVM_MSR_FILTER_MAX_BITMAP_SIZE {
                         return Err(libc::EINVAL.into());
                     }
-                    let bitmap = call
-                        .thread
-                        .read_vec(field(&self.bytes, pointer), count.div_ceil(8) as usize)?;
+                    let bitmap = call.thread.read_vec(
+                        read_field_at(&self.bytes, pointer),
+                        count.div_ceil(8) as usize,
+                    )?;
                     self.append(pointer, &bitmap);
                 }
             }
@@ -145,7 +146,7 @@ impl Marshalled {
 
     /// Checks each value of a successful reply that a VMM uses as a length, index or descriptor.
     fn accepts(&self, code: u32, result: u64, reply: &[u8]) -> bool {
-        let count = |bytes| u64::from(field::<u32>(bytes, 0));
+        let count = |bytes| u64::from(read_field_at::<u32>(bytes, 0));
         reply.len() == self.bytes.len()
             && match code {
                 codes::GET_MSRS | codes::SET_MSRS => {
@@ -159,11 +160,12 @@ impl Marshalled {
                 | codes::GET_EMULATED_CPUID => false,
                 codes::GET_XCRS => count(reply) <= KVM_MAX_XCRS.into(),
                 codes::GET_NESTED_STATE => {
-                    field::<u32>(reply, offset_of!(kvm_nested_state, size)) as usize == reply.len()
+                    read_field_at::<u32>(reply, offset_of!(kvm_nested_state, size)) as usize
+                        == reply.len()
                 }
                 codes::GET_DIRTY_LOG => {
                     self.pages.is_multiple_of(64)
-                        || field::<u64>(reply, reply.len() - 8) >> (self.pages % 64) == 0
+                        || read_field_at::<u64>(reply, reply.len() - 8) >> (self.pages % 64) == 0
                 }
                 _ if entry_size(code).is_some() => count(reply) <= count(&self.bytes),
                 _ => codes::name(code).is_some(),
@@ -195,11 +197,13 @@ impl Vm {
             code,
             value,
         };
-        let (result, reply) =
-            match (target == THE_VM).then(|| self.low_lines.repeated(code, &argument.bytes)) {
-                Some(Some(reply)) => (0, reply),
-                _ => self.process.request(request, &argument.bytes, &files)?,
-            };
+        let (result, reply) = match (target == THE_VM).then(|| {
+            self.low_lines
+                .cached_reply_if_repeated(code, &argument.bytes)
+        }) {
+            Some(Some(reply)) => (0, reply),
+            _ => self.process.request(request, &argument.bytes, &files)?,
+        };
         if !argument.accepts(code, result, &reply) {
             return Err(Error::invalid_reply());
         }

@@ -47,7 +47,7 @@ impl<'a> Call<'a> {
     }
 
     /// The `fork` or `clone` from which a new process is about to return.
-    pub(super) fn returning(tracer: &'a mut Tracer, process: Thread) -> Result<Self> {
+    pub(super) fn at_fork_return(tracer: &'a mut Tracer, process: Thread) -> Result<Self> {
         let user_regs_struct {
             orig_rax,
             rdi,
@@ -84,7 +84,7 @@ impl<'a> Call<'a> {
         let result = self.thread.registers()?.rax;
         // A seccomp filter that traps or kills leaves the call's number in the result register.
         if result == number.cast_unsigned() {
-            return Err(forbidden());
+            return Err(seccomp_forbids_call_error());
         }
         from_register(result)
     }
@@ -101,7 +101,7 @@ impl<'a> Call<'a> {
                 Ok(0) if number == Err(libc::EMFILE.into()) => return number,
                 // `SIGSTOP` and io_uring interrupt the wait despite the signal mask.
                 Err(Error::Errno(ERESTARTSYS)) => {}
-                _ => return Err(forbidden()),
+                _ => return Err(seccomp_forbids_call_error()),
             }
         }
     }
@@ -163,7 +163,7 @@ impl<'a> Call<'a> {
     }
 }
 
-fn forbidden() -> Error {
+fn seccomp_forbids_call_error() -> Error {
     Error::Refused(
         "the VMM's seccomp filter forbids a system call that the server needs: allow close, \
          madvise, and mmap with MAP_SHARED | MAP_FIXED"

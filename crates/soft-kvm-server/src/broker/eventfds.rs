@@ -23,7 +23,7 @@ pub(super) struct Eventfds {
 
 /// Returns the kernel's ID of an eventfd. Fails with `EINVAL` for another kind of file.
 fn id(thread: Thread, fd: i32) -> Result<u64> {
-    thread.field(&format!("fdinfo/{fd}"), "eventfd-id", 0, 10)
+    thread.read_proc_number(&format!("fdinfo/{fd}"), "eventfd-id", 0, 10)
 }
 
 fn own_id(file: &OwnedFd) -> Result<u64> {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use kvm_bindings::*;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use super::arguments::field;
+use super::arguments::read_field_at;
 use crate::error::{Error, Result};
 use crate::protocol::{PIO, RUN_STATE};
 
@@ -46,9 +46,9 @@ pub(super) struct DeviceWrite {
 /// Validates the exit in a run message of at least `RUN_STATE` bytes.
 pub(super) fn validate(message: &[u8]) -> Result<Option<DeviceWrite>> {
     let pio = &message[RUN_STATE..];
-    let (is_valid, write) = match field(message, REASON) {
+    let (is_valid, write) = match read_field_at(message, REASON) {
         KVM_EXIT_IO => {
-            let io: Io = field(message, DETAILS.start);
+            let io: Io = read_field_at(message, DETAILS.start);
             let is_valid = io.is_write <= 1
                 && matches!(io.size, 1 | 2 | 4)
                 && io.data_offset == PIO as u64
@@ -72,7 +72,7 @@ pub(super) fn validate(message: &[u8]) -> Result<Option<DeviceWrite>> {
                 data,
                 length,
                 is_write,
-            } = field(message, DETAILS.start);
+            } = read_field_at(message, DETAILS.start);
             let write = DeviceWrite {
                 is_port: false,
                 address,
@@ -85,7 +85,7 @@ pub(super) fn validate(message: &[u8]) -> Result<Option<DeviceWrite>> {
             )
         }
         // The second word is the number of data words.
-        KVM_EXIT_INTERNAL_ERROR => (field::<u32>(message, DETAILS.start + 4) == 0, None),
+        KVM_EXIT_INTERNAL_ERROR => (read_field_at::<u32>(message, DETAILS.start + 4) == 0, None),
         KVM_EXIT_HLT
         | KVM_EXIT_INTR
         | KVM_EXIT_DEBUG

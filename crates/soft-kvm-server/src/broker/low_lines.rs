@@ -3,7 +3,7 @@
 
 use soft_kvm_core::codes;
 
-use super::arguments::field;
+use super::arguments::read_field_at;
 
 /// A cache of the last request that lowered an interrupt line: its code, argument and reply. It is
 /// valid until the next VM ioctl.
@@ -12,7 +12,11 @@ pub(super) struct LowLines(Option<(u32, Vec<u8>, Vec<u8>)>);
 
 impl LowLines {
     /// Returns the reply if the request repeats the last one. Call it for each VM ioctl.
-    pub(super) fn repeated(&mut self, code: u32, argument: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn cached_reply_if_repeated(
+        &mut self,
+        code: u32,
+        argument: &[u8],
+    ) -> Option<Vec<u8>> {
         self.0
             .take_if(|(last_code, last, _)| (*last_code, &last[..]) != (code, argument));
         self.0.as_ref().map(|(_, _, reply)| reply.clone())
@@ -22,7 +26,7 @@ impl LowLines {
     pub(super) fn record(&mut self, code: u32, argument: &[u8], reply: &[u8]) {
         const LEVEL: usize = 4;
         if matches!(code, codes::IRQ_LINE | codes::IRQ_LINE_STATUS)
-            && field::<u32>(argument, LEVEL) == 0
+            && read_field_at::<u32>(argument, LEVEL) == 0
         {
             self.0 = Some((code, argument.into(), reply.into()));
         }
@@ -39,7 +43,7 @@ mod tests {
     fn only_a_repeated_line_lowering_is_answered_from_the_cache() {
         let mut lines = LowLines::default();
         let answered = [[4_u32, 0], [4, 0], [4, 1], [4, 1], [4, 0], [5, 0]].map(|line| {
-            let reply = lines.repeated(codes::IRQ_LINE, line.as_bytes());
+            let reply = lines.cached_reply_if_repeated(codes::IRQ_LINE, line.as_bytes());
             lines.record(codes::IRQ_LINE, line.as_bytes(), &[]);
             reply.is_some()
         });

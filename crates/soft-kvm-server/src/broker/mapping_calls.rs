@@ -65,7 +65,7 @@ impl Vmm {
             }
             libc::SYS_mmap | libc::SYS_munmap => {
                 let result = call.execute()?;
-                self.replaced(call, &range)?;
+                self.on_mappings_replaced(call, &range)?;
                 Ok(Outcome::Return(result))
             }
             _ => {
@@ -159,7 +159,7 @@ impl Vmm {
         Ok(old.is_some_and(|old| {
             old.range == *range
                 && old.protection == READ_WRITE
-                && self.moved.file_of(&old).is_some()
+                && self.moved.backing_file(&old).is_some()
         }))
     }
 
@@ -175,7 +175,7 @@ impl Vmm {
         }
         if flags as i32 & !libc::MREMAP_MAYMOVE == 0 && new_length <= length {
             call.execute()?;
-            self.replaced(call, &(new.end..old.end))?;
+            self.on_mappings_replaced(call, &(new.end..old.end))?;
             return Ok(Outcome::Return(start));
         }
         if old.is_empty() || self.moved.has_origin(&old, Origin::SharedAnonymous) {
@@ -191,12 +191,12 @@ impl Vmm {
         changed.extend(result.as_ref().map(|&start| pages(start, new_length)));
         changed
             .iter()
-            .try_for_each(|range| self.replaced(call, range))?;
+            .try_for_each(|range| self.on_mappings_replaced(call, range))?;
         result.map(Outcome::Return)
     }
 
     /// Handles the removal or replacement of the mappings in `range`.
-    fn replaced(&mut self, call: &mut Call<'_>, range: &Range<u64>) -> Result<()> {
+    fn on_mappings_replaced(&mut self, call: &mut Call<'_>, range: &Range<u64>) -> Result<()> {
         if range.is_empty() {
             return Ok(());
         }

@@ -137,7 +137,7 @@ impl Vm {
 
 /// Returns the file behind `mapping`, after moving the memory to one if necessary.
 fn share(call: &mut Call<'_>, moved: &mut MovedMemory, mapping: &Mapping) -> Result<MappedFile> {
-    if let Some(file) = moved.file_of(mapping) {
+    if let Some(file) = moved.backing_file(mapping) {
         return Ok(file);
     }
     let is_anonymous = ["/dev/zero (deleted)", "/anon_hugepage (deleted)"]

@@ -57,7 +57,7 @@ impl MovedMemory {
     }
 
     /// The file of `mapping`, if that is moved memory.
-    pub(super) fn file_of(&self, mapping: &Mapping) -> Option<MappedFile> {
+    pub(super) fn backing_file(&self, mapping: &Mapping) -> Option<MappedFile> {
         let (file, _) = self.0.get(&mapping.range.start)?;
         mapping.is_of(file.file()).then(|| file.clone())
     }
@@ -122,7 +122,7 @@ impl MovedMemory {
         }
         for mapping in maps::read(&call.thread.path("smaps"), range)? {
             let Some(file) = self
-                .file_of(&mapping)
+                .backing_file(&mapping)
                 .filter(|_| !self.has_origin(&mapping.range, Origin::SharedAnonymous))
             else {
                 continue;

@@ -7,7 +7,7 @@ use soft_kvm_core::Caller;
 
 use super::call::{Call, Outcome};
 use super::vm::{SYSTEM_LENGTH, sealed_file};
-use crate::error::{Result, checked};
+use crate::error::{Result, check_libc_result};
 
 /// Calls whose first argument is a path.
 pub(super) const CALLS: [i64; 4] = [
@@ -43,13 +43,13 @@ pub(super) fn serve(call: &mut Call<'_>) -> Result<Outcome> {
         libc::SYS_stat | libc::SYS_lstat | libc::SYS_newfstatat => {
             let mut status = [0; size_of::<libc::stat>()];
             // SAFETY: the buffer has the size of the call's structure.
-            checked(unsafe { libc::syscall(libc::SYS_stat, null, &raw mut status) })?;
+            check_libc_result(unsafe { libc::syscall(libc::SYS_stat, null, &raw mut status) })?;
             call.thread.write(next, &status)?;
         }
         libc::SYS_statx => {
             let (mut status, mask) = ([0; size_of::<libc::statx>()], call.arguments[3]);
             // SAFETY: the buffer has the size of the call's structure.
-            checked(unsafe {
+            check_libc_result(unsafe {
                 libc::syscall(
                     libc::SYS_statx,
                     libc::AT_FDCWD,

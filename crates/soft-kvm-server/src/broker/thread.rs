@@ -9,7 +9,7 @@ use libc::user_regs_struct;
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use soft_kvm_core::Caller;
 
-use crate::error::{Result, checked, to_register};
+use crate::error::{Result, check_libc_result, to_register};
 
 /// A thread ID. The kernel cannot reuse it before the broker has seen the thread's exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +30,7 @@ impl Thread {
     /// Makes a ptrace request whose arguments are integers.
     fn control(self, request: c_uint, address: usize, data: u64) -> Result<()> {
         // SAFETY: these requests access no memory of this process.
-        checked(unsafe { libc::ptrace(request, self.0, address, data) }).map(drop)
+        check_libc_result(unsafe { libc::ptrace(request, self.0, address, data) }).map(drop)
     }
 
     /// # Safety
@@ -38,7 +38,7 @@ impl Thread {
     /// `request` must read or write one `T`.
     unsafe fn transfer<T>(self, request: c_uint, mut data: T) -> Result<T> {
         // SAFETY: the caller upholds this function's contract.
-        checked(unsafe { libc::ptrace(request, self.0, size_of::<T>(), &raw mut data) })?;
+        check_libc_result(unsafe { libc::ptrace(request, self.0, size_of::<T>(), &raw mut data) })?;
         Ok(data)
     }
 
@@ -124,7 +124,13 @@ impl Thread {
     }
 
     /// Reads a number from the line `key:` of a file in `/proc`; `EINVAL` if there is none.
-    pub(super) fn field(self, file: &str, key: &str, column: usize, radix: u32) -> Result<u64> {
+    pub(super) fn read_proc_number(
+        self,
+        file: &str,
+        key: &str,
+        column: usize,
+        radix: u32,
+    ) -> Result<u64> {
         let bytes = fs::read(self.path(file))?;
         let text = String::from_utf8_lossy(&bytes);
         let line = text
@@ -137,11 +143,12 @@ impl Thread {
     }
 
     pub(crate) fn status(self, key: &str, column: usize) -> Result<u64> {
-        self.field("status", key, column, 10)
+        self.read_proc_number("status", key, column, 10)
     }
 
     pub(super) fn pending_signals(self) -> Result<u64> {
-        Ok(self.field("status", "SigPnd", 0, 16)? | self.field("status", "ShdPnd", 0, 16)?)
+        Ok(self.read_proc_number("status", "SigPnd", 0, 16)?
+            | self.read_proc_number("status", "ShdPnd", 0, 16)?)
     }
 
     /// Duplicates a descriptor of the process whose main thread this is.

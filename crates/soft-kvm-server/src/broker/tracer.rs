@@ -9,7 +9,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 
 use super::thread::Thread;
-use crate::error::{Result, checked};
+use crate::error::{Result, check_libc_result};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
@@ -66,7 +66,7 @@ impl Tracer {
         let mask = 1_u64 << (libc::SIGCHLD - 1);
         let (mask, flags) = (&raw const mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK);
         // SAFETY: the kernel reads eight bytes.
-        checked(unsafe {
+        check_libc_result(unsafe {
             libc::syscall(
                 libc::SYS_rt_sigprocmask,
                 libc::SIG_SETMASK,
@@ -76,8 +76,9 @@ impl Tracer {
             )
         })?;
         // SAFETY: the kernel reads eight bytes.
-        let signals =
-            checked(unsafe { libc::syscall(libc::SYS_signalfd4, -1, mask, 8_u64, flags) })?;
+        let signals = check_libc_result(unsafe {
+            libc::syscall(libc::SYS_signalfd4, -1, mask, 8_u64, flags)
+        })?;
         // SAFETY: the descriptor was just created, and has no other owner.
         let signals = unsafe { OwnedFd::from_raw_fd(signals as c_int) };
         let mut tracer = Self {
@@ -110,7 +111,7 @@ impl Tracer {
         let mut status = 0;
         // SAFETY: the call writes to `status`.
         let id = unsafe { libc::waitpid(pid, &raw mut status, flags | libc::__WALL) };
-        if checked(id).inspect_err(|_| self.has_children &= pid != -1)? != 0 {
+        if check_libc_result(id).inspect_err(|_| self.has_children &= pid != -1)? != 0 {
             self.events
                 .push_back((Thread(id), Event::from_status(status)));
         }
@@ -216,7 +217,7 @@ pub(super) fn add_descriptor(
         },
     };
     // SAFETY: the request reads this structure.
-    checked(unsafe {
+    check_libc_result(unsafe {
         libc::ioctl(
             listener.as_raw_fd(),
             libc::SECCOMP_IOCTL_NOTIF_ADDFD,

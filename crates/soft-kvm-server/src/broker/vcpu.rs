@@ -14,7 +14,7 @@ use std::sync::Arc;
 use kvm_bindings::{KVM_EXIT_INTR, KVM_EXIT_UNKNOWN, kvm_run};
 use soft_kvm_core::{CoalescedZones, RunPage};
 
-use super::arguments::field;
+use super::arguments::read_field_at;
 use super::call::Call;
 use super::exits::{self, DETAILS, REASON};
 use super::filter::NOTIFY;
@@ -199,7 +199,10 @@ impl Vcpu {
             // A failed run produces no exit, so preserve the exit details that are already in the
             // VMM's `kvm_run`.
             self.page.read_bytes(DETAILS.start, &mut message[DETAILS]);
-            if !matches!(field(&message, REASON), KVM_EXIT_INTR | KVM_EXIT_UNKNOWN) {
+            if !matches!(
+                read_field_at(&message, REASON),
+                KVM_EXIT_INTR | KVM_EXIT_UNKNOWN
+            ) {
                 self.page.read_bytes(REASON, &mut message[REASON..][..4]);
             }
         }

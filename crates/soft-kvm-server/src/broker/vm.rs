@@ -14,7 +14,7 @@ use rustix::fs::{
 };
 use soft_kvm_core::CoalescedZones;
 
-use super::arguments::field;
+use super::arguments::read_field_at;
 use super::call::Call;
 use super::low_lines::LowLines;
 use super::vcpu::Vcpu;
@@ -118,10 +118,10 @@ impl Vm {
             .thread
             .read_vec(call.arguments[2], size_of::<kvm_coalesced_mmio_zone>())?;
         let zone = kvm_coalesced_mmio_zone {
-            addr: field(&bytes, 0),
-            size: field(&bytes, 8),
+            addr: read_field_at(&bytes, 0),
+            size: read_field_at(&bytes, 8),
             __bindgen_anon_1: kvm_coalesced_mmio_zone__bindgen_ty_1 {
-                pio: field(&bytes, 12),
+                pio: read_field_at(&bytes, 12),
             },
         };
         self.zones.change(&zone, register)?;

@@ -16,7 +16,7 @@ use soft_kvm_core::maps::READ_WRITE;
 use soft_kvm_core::{Backing, Layout, MappedFile, Vm, intersection};
 
 use crate::HUGE_PAGE;
-use crate::error::{Result, checked};
+use crate::error::{Result, check_libc_result};
 
 /// The file at each of the VMM's addresses, and whether it is writable.
 type Files = RangeMap<u64, (MappedFile, bool)>;
@@ -52,7 +52,7 @@ unsafe fn mmap(
 ) -> Result<u64> {
     let [protection, flags, fd] = [protection, flags, fd].map(i64::from);
     // SAFETY: the caller upholds this function's contract.
-    checked(unsafe {
+    check_libc_result(unsafe {
         libc::syscall(
             libc::SYS_mmap,
             range.start,
@@ -159,7 +159,7 @@ impl Memory {
         if length != 0 {
             region.userspace_addr = match self.slots.get(&region.slot) {
                 Some(&(_, local)) => local,
-                None => self.place(address..address + length)?,
+                None => self.local_address_for(address..address + length)?,
             };
         }
         // SAFETY: the slot is in a window, which the layout describes and only `map` changes.
@@ -174,7 +174,7 @@ impl Memory {
     }
 
     /// Returns the local address of `range`, in a new window if necessary.
-    fn place(&mut self, range: Range<u64>) -> Result<u64> {
+    fn local_address_for(&mut self, range: Range<u64>) -> Result<u64> {
         if let Some(window) = self
             .windows
             .iter()

@@ -16,7 +16,7 @@ use vmm_sandbox::Landlock;
 
 use super::confine;
 use crate::broker::vm_process::relay_signals;
-use crate::error::checked;
+use crate::error::check_libc_result;
 
 /// The environment variable that makes the test act as the child. Its value is the Landlock
 /// version.
@@ -92,8 +92,9 @@ fn try_access(landlock: u64) -> ! {
         (libc::SYS_unshare, 0, 0),
     ] {
         // SAFETY: all pointers are null.
-        let result =
-            checked(unsafe { libc::syscall(number, first, second, 0_u64, 0_u64, 0_u64, 0_u64) });
+        let result = check_libc_result(unsafe {
+            libc::syscall(number, first, second, 0_u64, 0_u64, 0_u64, 0_u64)
+        });
         assert_eq!(result, Err(libc::EPERM.into()), "system call {number}");
     }
     // Try to kill the parent. A relayed `kill` always reports success, so the real check is that

@@ -55,7 +55,7 @@ pub(super) fn publish(in_slots: Vec<Range<u64>>, moved: Vec<Range<u64>>) {
     drop(filter);
 }
 
-fn length(range: &Range<u64>) -> u64 {
+fn range_length(range: &Range<u64>) -> u64 {
     range.end.saturating_sub(range.start)
 }
 
@@ -81,9 +81,12 @@ impl Filter {
     }
 
     pub(super) fn add_movable(&mut self, range: Range<u64>) {
-        if length(&range) >= MOVED_MIN
-            && let Some(smallest) = self.movable.iter_mut().min_by_key(|known| length(known))
-            && length(smallest) <= length(&range)
+        if range_length(&range) >= MOVED_MIN
+            && let Some(smallest) = self
+                .movable
+                .iter_mut()
+                .min_by_key(|known| range_length(known))
+            && range_length(smallest) <= range_length(&range)
         {
             *smallest = range;
         }
@@ -109,7 +112,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn take(filter: &mut Filter, mebibytes: Range<u64>) -> Vec<(u64, u64)> {
+    fn take_movable_mebibytes(filter: &mut Filter, mebibytes: Range<u64>) -> Vec<(u64, u64)> {
         let mut parts = Vec::new();
         let range = mebibytes.start * MIB..mebibytes.end * MIB;
         filter.take_movable(&range, |part| {
@@ -120,19 +123,19 @@ mod tests {
     }
 
     #[test]
-    fn each_part_of_mapping_is_movable_once() {
+    fn each_part_of_a_movable_mapping_is_taken_only_once() {
         let mut filter = Filter::EMPTY;
         filter.add_movable(MIB..9 * MIB);
-        assert_eq!(take(&mut filter, 3..4), [(3, 4)]);
-        assert_eq!(take(&mut filter, 0..20), [(1, 3), (4, 9)]);
-        assert_eq!(take(&mut filter, 0..20), []);
+        assert_eq!(take_movable_mebibytes(&mut filter, 3..4), [(3, 4)]);
+        assert_eq!(take_movable_mebibytes(&mut filter, 0..20), [(1, 3), (4, 9)]);
+        assert_eq!(take_movable_mebibytes(&mut filter, 0..20), []);
     }
 
     #[test]
-    fn small_mappings_do_not_displace_large_one() {
+    fn many_small_mappings_do_not_evict_a_large_one_from_the_filter() {
         let mut filter = Filter::EMPTY;
         filter.add_movable(0..8 * MIB);
         (10..200).for_each(|start| filter.add_movable(start * MIB..(start + 1) * MIB));
-        assert_eq!(take(&mut filter, 0..8), [(0, 8)]);
+        assert_eq!(take_movable_mebibytes(&mut filter, 0..8), [(0, 8)]);
     }
 }

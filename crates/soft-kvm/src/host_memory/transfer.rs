@@ -27,11 +27,11 @@ fn pointer(address: u64) -> *mut c_void {
     ptr::with_exposed_provenance_mut(address as usize)
 }
 
-fn length(range: &Range<u64>) -> usize {
+fn range_length(range: &Range<u64>) -> usize {
     (range.end - range.start) as usize
 }
 
-fn mapped(result: *mut c_void) -> Result<*mut c_void, c_int> {
+fn check_mmap_result(result: *mut c_void) -> Result<*mut c_void, c_int> {
     if result == libc::MAP_FAILED {
         Err(errno())
     } else {
@@ -41,7 +41,7 @@ fn mapped(result: *mut c_void) -> Result<*mut c_void, c_int> {
 
 /// Applies the `madvise` and `mlock` settings of `old` to the mapping that replaced it.
 fn restore_properties(old: &Mapping) {
-    let (start, length) = (pointer(old.range.start), length(&old.range));
+    let (start, length) = (pointer(old.range.start), range_length(&old.range));
     for advice in old.advice() {
         // SAFETY: none of this advice changes the content.
         unsafe { libc::madvise(start, length, advice) };
@@ -88,13 +88,15 @@ impl MemoryFile {
         let (flags, fd) = (libc::MAP_SHARED | libc::MAP_FIXED, self.0.as_raw_fd());
         let (start, offset) = (pointer(range.start), range.start.cast_signed());
         // SAFETY: the VMM's mapping is replaced by one with the same content and protection.
-        mapped(unsafe { libc::mmap(start, length(range), READ_WRITE, flags, fd, offset) })?;
+        check_mmap_result(unsafe {
+            libc::mmap(start, range_length(range), READ_WRITE, flags, fd, offset)
+        })?;
         restore_properties(mapping);
         Ok(())
     }
 
     fn copy_used_pages(&self, mapping: &Mapping) -> Result<(), c_int> {
-        let (mut at, length) = (mapping.range.start, length(&mapping.range));
+        let (mut at, length) = (mapping.range.start, range_length(&mapping.range));
         let mut used = vec![1_u8; length / PAGE];
         // Skip `mincore` if any page is swapped out, because it would report that page as unused.
         if !mapping.is_swapped {
@@ -124,12 +126,19 @@ impl MemoryFile {
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         // SAFETY: this creates a new mapping, which affects no existing memory. Its chunks merge
         // again at their destination.
-        let mut new = mapped(unsafe {
-            libc::mmap(ptr::null_mut(), length(range), READ_WRITE, flags, -1, 0)
+        let mut new = check_mmap_result(unsafe {
+            libc::mmap(
+                ptr::null_mut(),
+                range_length(range),
+                READ_WRITE,
+                flags,
+                -1,
+                0,
+            )
         })?;
         // SAFETY: this function owns the mapping. Huge pages are disabled because they would
         // populate holes.
-        unsafe { libc::madvise(new, length(range), libc::MADV_NOHUGEPAGE) };
+        unsafe { libc::madvise(new, range_length(range), libc::MADV_NOHUGEPAGE) };
         for start in range.clone().step_by(CHUNK as usize) {
             let chunk = start..range.end.min(start + CHUNK);
             if let Err(errno) = self.move_chunk(&chunk, new, &mut done) {
@@ -137,13 +146,13 @@ impl MemoryFile {
                 // chunk.
                 unsafe {
                     libc::munmap(
-                        new.wrapping_byte_add(length(&chunk)),
-                        length(&(chunk.end..range.end)),
+                        new.wrapping_byte_add(range_length(&chunk)),
+                        range_length(&(chunk.end..range.end)),
                     )
                 };
                 return Err(errno);
             }
-            new = new.wrapping_byte_add(length(&chunk));
+            new = new.wrapping_byte_add(range_length(&chunk));
         }
         restore_properties(mapping);
         Ok(())
@@ -162,9 +171,14 @@ impl MemoryFile {
             // SAFETY: `new` has the length of the chunk.
             unsafe { to.cast::<[u8; PAGE]>().write(*page) };
         }
-        let (flags, length) = (libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED, length(chunk));
+        let (flags, length) = (
+            libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED,
+            range_length(chunk),
+        );
         // SAFETY: the VMM's mapping is replaced by one with the same content and protection.
-        mapped(unsafe { libc::mremap(new, length, length, flags, pointer(chunk.start)) })?;
+        check_mmap_result(unsafe {
+            libc::mremap(new, length, length, flags, pointer(chunk.start))
+        })?;
         done(chunk.clone());
         // The vCPUs are stopped, but other threads of the VMM may have written during the copy.
         for (address, page) in &self.pages(chunk)? {

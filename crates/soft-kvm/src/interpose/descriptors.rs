@@ -6,9 +6,9 @@ use super::{replace, to_int};
 use crate::objects;
 
 /// Records the `result` of a system call that duplicates `fd`.
-fn duplicated(fd: c_int, result: c_long) -> c_int {
+fn record_dup_result(fd: c_int, result: c_long) -> c_int {
     if result >= 0 {
-        objects::duplicated(fd, to_int(result));
+        objects::record_duplicate(fd, to_int(result));
     }
     to_int(result)
 }
@@ -20,7 +20,7 @@ unsafe fn handle_fcntl(fd: c_int, command: c_int, argument: c_ulong) -> c_int {
     // SAFETY: the caller upholds this function's contract.
     let result = unsafe { libc::syscall(libc::SYS_fcntl, fd, command, argument) };
     match command {
-        libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => duplicated(fd, result),
+        libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => record_dup_result(fd, result),
         _ => to_int(result),
     }
 }
@@ -47,10 +47,10 @@ unsafe fn close_many(first: c_uint, last: c_uint, flags: c_uint) -> c_int {
 }
 
 replace! {
-    [dup](fd: c_int) => duplicated(fd, libc::syscall(libc::SYS_dup, fd));
-    [dup2](fd: c_int, to: c_int) => duplicated(fd, libc::syscall(libc::SYS_dup2, fd, to));
+    [dup](fd: c_int) => record_dup_result(fd, libc::syscall(libc::SYS_dup, fd));
+    [dup2](fd: c_int, to: c_int) => record_dup_result(fd, libc::syscall(libc::SYS_dup2, fd, to));
     [dup3](fd: c_int, to: c_int, flags: c_int)
-        => duplicated(fd, libc::syscall(libc::SYS_dup3, fd, to, flags));
+        => record_dup_result(fd, libc::syscall(libc::SYS_dup3, fd, to, flags));
     [fcntl, fcntl64](fd: c_int, command: c_int, argument: c_ulong)
         => handle_fcntl(fd, command, argument);
     [close](fd: c_int) => close_one(fd);

@@ -9,7 +9,10 @@ use std::ptr;
 use soft_kvm_core::RING_OFFSET;
 
 use super::{replace, set_errno};
-use crate::host_memory::{self, change, is_moved, is_watched, locked, untrack_anonymous};
+use crate::host_memory::{
+    self, change_mappings_with_vcpus_stopped, is_moved, is_watched, untrack_anonymous,
+    with_host_memory_locked,
+};
 use crate::{errno, objects};
 
 const PAGE: u64 = 4096;
@@ -23,7 +26,7 @@ fn pages(start: u64, length: usize) -> Range<u64> {
     start..end.filter(|_| start.is_multiple_of(PAGE)).unwrap_or(start)
 }
 
-fn checked(result: c_long) -> Result<u64, c_int> {
+fn check_syscall_result(result: c_long) -> Result<u64, c_int> {
     if result == -1 {
         Err(errno())
     } else {
@@ -50,10 +53,10 @@ fn replace_mapping(
 ) -> Result<u64, c_int> {
     untrack_anonymous(range);
     if !is_watched(range) {
-        return checked(call());
+        return check_syscall_result(call());
     }
-    change(&[range], |memory| {
-        checked(call()).inspect(|_| memory.replaced(range, protection))
+    change_mappings_with_vcpus_stopped(&[range], |memory| {
+        check_syscall_result(call()).inspect(|_| memory.record_remap(range, protection))
     })
 }
 
@@ -90,7 +93,7 @@ unsafe extern "C" fn mmap(
     } else {
         // Record the new mapping even without `MAP_FIXED`, because the kernel may place it in an
         // unmapped part of a slot.
-        checked(call())
+        check_syscall_result(call())
             .and_then(|at| replace_mapping(&pages(at, length), protection, || at.cast_signed()))
     };
     if let Ok(start) = result
@@ -117,7 +120,7 @@ unsafe extern "C" fn mmap(
                 RING_OFFSET,
             )
         };
-        return to_pointer(checked(shared).map(|_| start));
+        return to_pointer(check_syscall_result(shared).map(|_| start));
     }
     to_pointer(result)
 }
@@ -167,18 +170,21 @@ unsafe extern "C" fn mremap(
     let target = pages(if is_fixed { to } else { old.start }, new_length);
     untrack_anonymous(&old);
     if !is_watched(&old) && !is_watched(&target) {
-        return to_pointer(checked(call()));
+        return to_pointer(check_syscall_result(call()));
     }
-    to_pointer(change(&[&old, &target], |memory| {
-        memory.make_private(&old)?;
-        let new = pages(checked(call())?, new_length);
-        if !keeps_old {
-            memory.replaced(&old, libc::PROT_NONE);
-        }
-        memory.replaced(&new, libc::PROT_WRITE);
-        memory.inspect(&new);
-        Ok(new.start)
-    }))
+    to_pointer(change_mappings_with_vcpus_stopped(
+        &[&old, &target],
+        |memory| {
+            memory.make_private(&old)?;
+            let new = pages(check_syscall_result(call())?, new_length);
+            if !keeps_old {
+                memory.record_remap(&old, libc::PROT_NONE);
+            }
+            memory.record_remap(&new, libc::PROT_WRITE);
+            memory.inspect(&new);
+            Ok(new.start)
+        },
+    ))
 }
 
 /// # Safety
@@ -208,13 +214,13 @@ unsafe fn protect(
     let call = || unsafe { libc::syscall(number, start, length, c_long::from(protection), key) };
     let range = pages(start as u64, length);
     if !is_watched(&range) {
-        return checked(call());
+        return check_syscall_result(call());
     }
-    change(&[&range], |memory| {
+    change_mappings_with_vcpus_stopped(&[&range], |memory| {
         if (protection, key) != (libc::PROT_READ | libc::PROT_WRITE, -1) {
             memory.make_private(&range)?;
         }
-        let result = checked(call());
+        let result = check_syscall_result(call());
         match result {
             Ok(_) => memory.set_protection(&range, protection),
             // Reread the protection, because a failed call may have changed part of the range.
@@ -229,8 +235,9 @@ unsafe fn protect(
 /// Same safety contract as `madvise`.
 unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64, c_int> {
     // SAFETY: the caller upholds this function's contract.
-    let call =
-        |advice: c_int| checked(unsafe { libc::syscall(libc::SYS_madvise, start, length, advice) });
+    let call = |advice: c_int| {
+        check_syscall_result(unsafe { libc::syscall(libc::SYS_madvise, start, length, advice) })
+    };
     let range = pages(start as u64, length);
     match advice {
         libc::MADV_DONTNEED | libc::MADV_DONTNEED_LOCKED | libc::MADV_FREE if is_moved(&range) => {
@@ -240,7 +247,7 @@ unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64
             } else {
                 advice
             };
-            locked(|memory| {
+            with_host_memory_locked(|memory| {
                 let result = call(advice);
                 // ENOMEM means that only the mapped parts were discarded.
                 if matches!(result, Ok(_) | Err(libc::ENOMEM)) {
@@ -257,7 +264,7 @@ unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64
         }
         // Populate without taking the lock, which would serialize QEMU's preallocation threads.
         libc::MADV_POPULATE_READ | libc::MADV_POPULATE_WRITE => call(advice),
-        _ if is_moved(&range) => locked(|_| call(advice)),
+        _ if is_moved(&range) => with_host_memory_locked(|_| call(advice)),
         _ => call(advice),
     }
 }

@@ -11,7 +11,7 @@ use super::{is_our_kvm, replace, to_int};
 /// # Safety
 ///
 /// `path` is a C string, or null.
-unsafe fn redirected(path: *const c_char) -> *const c_char {
+unsafe fn redirect_path(path: *const c_char) -> *const c_char {
     // SAFETY: the caller upholds this function's contract.
     match unsafe { is_our_kvm(path) } {
         true => c"/dev/null".as_ptr(),
@@ -24,7 +24,7 @@ unsafe fn redirected(path: *const c_char) -> *const c_char {
 /// Same safety contract as `fstatat`.
 unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c_int) -> c_int {
     // SAFETY: the caller upholds this function's contract.
-    let path = unsafe { redirected(path) };
+    let path = unsafe { redirect_path(path) };
     // SAFETY: `path` is the caller's C string or a static one, and the caller provides a writable
     // `stat` at `to`. On x86-64 the C library's structure is the kernel's.
     to_int(unsafe { libc::syscall(libc::SYS_newfstatat, dirfd, path, to, flags) })
@@ -35,7 +35,7 @@ unsafe fn status_at(dirfd: c_int, path: *const c_char, to: *mut c_void, flags: c
 /// Same safety contract as `faccessat`.
 unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int) -> c_int {
     // SAFETY: the caller upholds this function's contract.
-    let path = unsafe { redirected(path) };
+    let path = unsafe { redirect_path(path) };
     if flags != 0 {
         // SAFETY: `path` is the caller's C string or a static one, and is only read.
         let result =
@@ -78,7 +78,7 @@ unsafe extern "C" fn statx(
     to: *mut c_void,
 ) -> c_int {
     // SAFETY: the caller upholds this function's contract.
-    let path = unsafe { redirected(path) };
+    let path = unsafe { redirect_path(path) };
     // SAFETY: `path` is the caller's C string or a static one, and the caller provides a writable
     // `statx` at `to`.
     to_int(unsafe { libc::syscall(libc::SYS_statx, dirfd, path, flags, mask, to) })

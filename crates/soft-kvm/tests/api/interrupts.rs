@@ -24,7 +24,7 @@ fn set_entry(vm: &Vm, pin: usize, entry: u64) {
 }
 
 #[test]
-fn asserted_level_survives_snapshot() {
+fn asserted_level_triggered_irq_survives_snapshot() {
     let source = Vm::with_irqchip(&[]);
     set_entry(&source, 17, LEVEL | 1 << 16);
     source.fd.set_irq_line(17, true).unwrap();

@@ -14,7 +14,10 @@ fn reader() -> (Vm, Vcpu) {
 
 fn discard(memory: Memory, offset: usize) {
     // SAFETY: the test owns this mapping.
-    checked(unsafe { libc::madvise(memory.at(offset), 4096, libc::MADV_DONTNEED) }).unwrap();
+    check_libc_result(unsafe {
+        libc::madvise(memory.pointer_at(offset), 4096, libc::MADV_DONTNEED)
+    })
+    .unwrap();
 }
 
 #[test]
@@ -34,7 +37,9 @@ fn discard_is_not_lost_while_another_thread_changes_mapping() {
         // Call `mprotect` concurrently. Like `fork`, it makes soft-kvm copy the guest memory.
         let protector = thread::spawn(move || {
             // SAFETY: the test owns this mapping.
-            checked(unsafe { libc::mprotect(ram.at(0), ram.length, READ_WRITE | libc::PROT_EXEC) })
+            check_libc_result(unsafe {
+                libc::mprotect(ram.pointer_at(0), ram.length, READ_WRITE | libc::PROT_EXEC)
+            })
         });
         while !protector.is_finished() {
             ram.set(DATA, 77);
@@ -63,7 +68,7 @@ fn fork_copies_memory_but_not_vm() {
 }
 
 #[test]
-fn compute_bound_program_sees_new_mapping() {
+fn compute_bound_guest_program_sees_memory_remapped_by_vmm() {
     let vm = Vm::new(code!(
         "3: mov ecx, 70000000; 2: dec ecx; jnz 2b",
         "mov rax, [0x200000]; mov [0x200008], rax; out 1, al; jmp 3b"
@@ -84,7 +89,7 @@ fn compute_bound_program_sees_new_mapping() {
     for value in [1, 2] {
         vm.ram.set(DATA, value);
         assert_eq!((vcpu.result(), vm.ram.get(DATA + 8)), (value, value));
-        Memory::map(vm.ram.at(DATA), MIB, libc::MAP_FIXED);
+        Memory::map(vm.ram.pointer_at(DATA), MIB, libc::MAP_FIXED);
     }
 }
 
@@ -94,7 +99,15 @@ fn mremap_moves_content_between_guest_addresses() {
     vm.ram.set(MIB, 9);
     let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED | libc::MREMAP_DONTUNMAP;
     // SAFETY: the test owns this mapping.
-    unsafe { libc::mremap(vm.ram.at(MIB), 4096, 4096, flags, vm.ram.at::<u8>(DATA)) };
+    unsafe {
+        libc::mremap(
+            vm.ram.pointer_at(MIB),
+            4096,
+            4096,
+            flags,
+            vm.ram.pointer_at::<u8>(DATA),
+        )
+    };
     assert_eq!((vcpu.result(), vm.ram.get(MIB)), (9, 0));
 }
 
@@ -108,7 +121,7 @@ fn unmapped_memory_is_freed() {
     vm.set_slot(1, 64 * MIB, Memory { length: 0, ..more }, 0)
         .unwrap();
     // SAFETY: the test owns this mapping.
-    unsafe { libc::munmap(more.at(0), more.length) };
+    unsafe { libc::munmap(more.pointer_at(0), more.length) };
     let files = std::fs::read_dir("/proc/self/fd")
         .unwrap()
         .flat_map(|entry| entry?.path().metadata());
@@ -127,7 +140,8 @@ fn protected_memory_is_efault_until_it_is_accessible() {
         let mut vcpu = vm.vcpu(0);
         vm.ram.set(DATA, 40);
         // SAFETY: the test owns this mapping.
-        let protect = |protection| unsafe { libc::mprotect(vm.ram.at(DATA), 4096, protection) };
+        let protect =
+            |protection| unsafe { libc::mprotect(vm.ram.pointer_at(DATA), 4096, protection) };
         protect(protection);
         assert_eq!([vcpu.run(), vcpu.run()], [Err(libc::EFAULT); 2]);
         protect(READ_WRITE);
@@ -142,10 +156,10 @@ fn userfaultfd_fills_discarded_page() {
     // SAFETY: the call has no preconditions.
     let fd = unsafe { libc::syscall(libc::SYS_userfaultfd, libc::O_CLOEXEC | USER_MODE_ONLY) };
     test_support::require!("userfaultfd", fd >= 0);
-    let file = owned(fd.try_into().unwrap());
+    let file = file_from_new_fd(fd.try_into().unwrap());
     let control = |code, words: &mut [usize]| {
         // SAFETY: each request gets its structure.
-        checked(unsafe { libc::ioctl(file.as_raw_fd(), code, words.as_mut_ptr()) })
+        check_libc_result(unsafe { libc::ioctl(file.as_raw_fd(), code, words.as_mut_ptr()) })
     };
     let page = Memory::new(4096);
     page.set(0, 123);

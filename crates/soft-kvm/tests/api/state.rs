@@ -18,7 +18,7 @@ fn capabilities_that_current_qemu_requires_exist() {
 }
 
 #[test]
-fn mp_state_gets_and_sets_halt() {
+fn mp_state_reports_halt_and_setting_it_resumes_the_vcpu() {
     let mut vcpu = Vm::with_irqchip(code!("hlt; out 1, al; out 1, al")).vcpu(0);
     while vcpu.regs().rip == CODE as u64 {
         assert_eq!(vcpu.run_with_signals(), Err(libc::EINTR));
@@ -83,7 +83,8 @@ fn unmasked_signal_interrupts_run_and_stays_pending() {
     let mut vcpu = Vm::with_irqchip(code!("hlt")).vcpu(0);
     let empty_mask = [8_u32, 0, 0];
     // SAFETY: `KVM_SET_SIGNAL_MASK` reads a length and so many bytes.
-    checked(unsafe { libc::ioctl(vcpu.0.as_raw_fd(), 0x4004_ae8b, empty_mask.as_ptr()) }).unwrap();
+    check_libc_result(unsafe { libc::ioctl(vcpu.0.as_raw_fd(), 0x4004_ae8b, empty_mask.as_ptr()) })
+        .unwrap();
     // Run on a separate thread, so that the pending signal is discarded when the thread exits.
     let runs = thread::spawn(move || {
         let blocked = 1_u64 << (libc::SIGUSR2 - 1);

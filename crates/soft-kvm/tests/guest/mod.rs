@@ -19,17 +19,17 @@ pub(crate) struct Memory(pub(crate) [u8; BYTES]);
 
 impl Guest {
     pub(crate) fn new(code: &[u8]) -> Self {
-        Self::on(Kvm::new().unwrap().create_vm().unwrap(), code)
+        Self::from_vm_fd(Kvm::new().unwrap().create_vm().unwrap(), code)
     }
 
     /// Like [`Self::new`], with `KVM_CREATE_IRQCHIP`.
     pub(crate) fn with_irqchip(code: &[u8]) -> Self {
         let vm = Kvm::new().unwrap().create_vm().unwrap();
         vm.create_irq_chip().unwrap();
-        Self::on(vm, code)
+        Self::from_vm_fd(vm, code)
     }
 
-    fn on(vm: VmFd, code: &[u8]) -> Self {
+    fn from_vm_fd(vm: VmFd, code: &[u8]) -> Self {
         let mut memory = Box::new(Memory([0; BYTES]));
         memory.0[..code.len()].copy_from_slice(code);
         set_slot(&vm, 0, CODE, &memory, 0);

@@ -60,7 +60,7 @@ fn daemon_is_served_after_the_launcher_has_exited() {
 }
 
 #[test]
-fn death_of_any_process_is_reported() {
+fn death_of_vm_process_broker_or_vmm_is_reported() {
     const VICTIM: &str = "SOFT_KVM_TEST_VICTIM";
     if let Ok(victim) = env::var(VICTIM) {
         let mut guest = Guest::with_irqchip(&[0xf4]);

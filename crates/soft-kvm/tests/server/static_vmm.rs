@@ -12,7 +12,7 @@ unsafe extern "C" {
 }
 
 #[test]
-fn static_vmm_runs_under_its_own_filter() {
+fn statically_linked_vmm_runs_under_its_own_seccomp_filter() {
     test_support::require!("kvm-server", probe());
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     // Write the file from a subprocess. Otherwise another test's child could inherit the writable

@@ -46,7 +46,7 @@ impl StreamsArg {
     }
 
     /// The corresponding setting of the initramfs.
-    pub(crate) fn on(self, console: ConsoleArg) -> Streams {
+    pub(crate) fn to_initramfs_streams(self, console: ConsoleArg) -> Streams {
         match self {
             Self::Terminal => Streams::Terminal,
             _ => Streams::Apart {

@@ -11,7 +11,7 @@ use linux_guests::initramfs::{Overlay, Program, quoted};
 use linux_guests::share;
 
 use super::dirs::SharedDir;
-use super::environment::{exec_with, is_shell_name, words};
+use super::environment::{exec_with, is_shell_name, quote_arguments};
 use super::exports::{self, GUEST_DIRECTORIES};
 use super::{Config, ConsoleArg, project};
 use crate::invocation::warn;
@@ -47,7 +47,7 @@ impl Config {
             self.devices.console = ConsoleArg::Virtio;
         }
         let here = env::current_dir().context("cannot read the current directory")?;
-        let exec = format!("exec{}", words(&self.program.command));
+        let exec = format!("exec{}", quote_arguments(&self.program.command));
         if self.storage.root.is_some() {
             let named = self.named_variables()?.into_iter();
             let exports = named
@@ -67,7 +67,7 @@ impl Config {
         // directory.
         let (mut script, mut directory) = (String::new(), self.shared_dirs()?.swap_remove(0).at);
         if self.is_shared(&here)? {
-            text(&here)?.clone_into(&mut directory);
+            path_as_utf8(&here)?.clone_into(&mut directory);
             script = format!("cd {} || exit\n", quoted(&directory));
         }
         let variables = self.variables()?;
@@ -184,7 +184,7 @@ impl Config {
         if !self.is_shared(dir)? {
             self.storage
                 .share
-                .push(format!("{}{how}", text(dir)?).into());
+                .push(format!("{}{how}", path_as_utf8(dir)?).into());
         }
         Ok(())
     }
@@ -256,7 +256,7 @@ fn export_user_paths(variable: impl Fn(&str) -> Option<String>) -> String {
     script
 }
 
-pub(crate) fn text(path: &Path) -> Result<&str> {
+pub(crate) fn path_as_utf8(path: &Path) -> Result<&str> {
     match path.to_str() {
         Some(text) => Ok(text),
         None => bail!("{} must be UTF-8 to reach the guest", path.display()),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn exports_user_paths() {
+    fn script_exports_the_users_path_and_toolchain_directories() {
         let home = tempfile::tempdir().unwrap();
         std::fs::create_dir(home.path().join(".rustup")).unwrap();
         let home = home.path().to_str().unwrap();

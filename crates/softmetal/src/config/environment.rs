@@ -63,7 +63,7 @@ pub(super) fn exec_with(
     let mut script = format!("unset {}\n", Program::SET_BY_GUEST);
     let (mut exports, mut by_env) = (String::new(), String::new());
     for (name, value) in variables {
-        let value = word(&value);
+        let value = quote_shell_word(&value);
         let _ = match name.to_str().filter(|name| is_shell_name(name)) {
             Some("_" | "PWD") => continue,
             Some(name) if Program::DIRECTORIES.contains(&name) => writeln!(
@@ -71,7 +71,7 @@ pub(super) fn exec_with(
                 "mkdir -p -m 700 {value} 2> /dev/null && [ -w {value} ] && export {name}={value}"
             ),
             Some(name) => writeln!(exports, "export {name}={value}"),
-            None => write!(by_env, " {}={value}", word(&name)),
+            None => write!(by_env, " {}={value}", quote_shell_word(&name)),
         };
     }
     if !by_env.is_empty() {
@@ -81,14 +81,14 @@ pub(super) fn exec_with(
             by_env += " nice -n 0";
         }
     }
-    format!("{script}{exports}exec{by_env}{}", words(command))
+    format!("{script}{exports}exec{by_env}{}", quote_arguments(command))
 }
 
 /// Quotes each argument, with a space before it.
-pub(super) fn words(command: &[OsString]) -> String {
+pub(super) fn quote_arguments(command: &[OsString]) -> String {
     command
         .iter()
-        .flat_map(|text| [" ".to_owned(), word(text)])
+        .flat_map(|text| [" ".to_owned(), quote_shell_word(text)])
         .collect()
 }
 
@@ -100,7 +100,7 @@ pub(super) fn is_shell_name(name: &str) -> bool {
 }
 
 /// Quotes arbitrary bytes as a single shell word that is valid UTF-8.
-fn word(text: &OsStr) -> String {
+fn quote_shell_word(text: &OsStr) -> String {
     if let Some(text) = text.to_str() {
         return quoted(text);
     }

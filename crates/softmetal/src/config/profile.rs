@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn guest_depends_only_on_the_profile() {
+    fn guest_configuration_depends_on_profile_and_not_on_other_options() {
         let guest = |options: &str| {
             let config = Config::from_line(&format!("boot --run x {options}"));
             let config = config.with_setup().unwrap().with_profile();

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn side_effects_keep_vm_running() {
+    fn vm_with_host_side_effects_is_not_console_only() {
         assert!(config("boot --kernel k").is_console_only());
         assert!(config("boot --kernel k --disk d").is_console_only());
         for line in [

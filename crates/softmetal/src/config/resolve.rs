@@ -38,13 +38,13 @@ impl Config {
                 .with_rdrand_seed()?
                 .with_implied_devices(),
         };
-        shares::check(&config)?;
+        shares::check_share_protocol(&config)?;
         warn_of_memory(&config);
         Ok(config)
     }
 
     fn with_native_execution(mut self) -> Result<Self> {
-        self.processor.direct_choice = native::requested(&self)?;
+        self.processor.direct_choice = native::requested_direct_mode(&self)?;
         self.processor.direct = native::threshold_ms(&self)?;
         Ok(self)
     }

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_is_renamed_only_with_races() {
+    fn check_option_becomes_check_race_only_with_races_option() {
         let renamed = |line: &str| {
             let words = with_check_race(line.split(' ').map(OsString::from))?;
             words.join(" ".as_ref()).into_string().ok()

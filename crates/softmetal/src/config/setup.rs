@@ -118,7 +118,7 @@ fn uid_on_host(user: &str) -> Option<u32> {
 mod tests {
     use super::*;
 
-    fn chosen(line: &str) -> Result<(bool, u64)> {
+    fn full_setup_and_memory_for(line: &str) -> Result<(bool, u64)> {
         let config = Config::from_line(line).with_setup()?;
         Ok((config.has_full_setup(), config.processor.memory))
     }
@@ -131,10 +131,20 @@ mod tests {
             "boot --races -- x",
             "boot --write-initrd x",
         ] {
-            assert_eq!(chosen(line).unwrap(), (false, 512), "{line}");
+            assert_eq!(
+                full_setup_and_memory_for(line).unwrap(),
+                (false, 512),
+                "{line}"
+            );
         }
-        assert_eq!(chosen("boot --icount --setup full").unwrap(), (true, 512));
-        assert_eq!(chosen("boot --memory 512 -- x").unwrap(), (true, 512));
+        assert_eq!(
+            full_setup_and_memory_for("boot --icount --setup full").unwrap(),
+            (true, 512)
+        );
+        assert_eq!(
+            full_setup_and_memory_for("boot --memory 512 -- x").unwrap(),
+            (true, 512)
+        );
     }
 
     #[test]
@@ -149,7 +159,12 @@ mod tests {
             ("boot --firmware x --setup full", "leave it out"),
             ("boot --icount --user 7", "--setup full"),
         ] {
-            assert!(chosen(line).unwrap_err().to_string().contains(remedy));
+            assert!(
+                full_setup_and_memory_for(line)
+                    .unwrap_err()
+                    .to_string()
+                    .contains(remedy)
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn finds_text_across_writes() {
+fn console_finds_text_split_across_writes() {
     let mut console = Console::new();
     console.write_all(b"softmetal: user sp").unwrap();
     assert!(!console.has_printed("user space"));

@@ -69,7 +69,7 @@ impl Allocator {
     /// Returns the index of the allocator function at `address`, where `cpu` has stopped. If the
     /// code page is not mapped yet, the vCPU will stop at the same address again after the page
     /// fault.
-    pub(super) fn called(&self, cpu: &Cpu, address: u64) -> Option<usize> {
+    pub(super) fn allocator_function_at(&self, cpu: &Cpu, address: u64) -> Option<usize> {
         let index = self
             .mapped
             .binary_search_by_key(&address, |mapped| mapped.0);

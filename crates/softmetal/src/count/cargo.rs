@@ -13,7 +13,7 @@ use linux_guests::initramfs::quoted;
 
 use super::results::{Results, Setting};
 use super::{Counted, guest};
-use crate::config::{Config, text};
+use crate::config::{Config, path_as_utf8};
 use crate::{invocation, kernels};
 
 pub(super) fn is_command(config: &Config) -> bool {
@@ -23,11 +23,11 @@ pub(super) fn is_command(config: &Config) -> bool {
 
 /// Runs cargo, and joins the results of its programs.
 pub(super) fn run(config: &Config) -> Result<Counted> {
-    let words = guest::words(config)?;
+    let words = guest::command_arguments(config)?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let (script, parts) = (dir.path().join("runner"), dir.path().join("parts"));
     // Cargo splits the variable at white space.
-    if text(&script)?.contains(char::is_whitespace) {
+    if path_as_utf8(&script)?.contains(char::is_whitespace) {
         bail!("cargo cannot start {script:?}: set TMPDIR to a directory without spaces");
     }
     fs::write(&script, runner(config, &parts)?).with_context(|| script.display().to_string())?;
@@ -39,7 +39,7 @@ pub(super) fn run(config: &Config) -> Result<Counted> {
         .status()
         .with_context(|| format!("cannot start {}", words[0]))?;
     if !status.success() {
-        return Ok(Err(ExitCode::from(kernels::code(status))));
+        return Ok(Err(ExitCode::from(kernels::shell_exit_code(status))));
     }
     let mut all = Results::new(Setting::new(), Vec::new());
     for line in fs::read_to_string(&parts)?.lines() {
@@ -56,10 +56,12 @@ fn runner(config: &Config, parts: &Path) -> Result<String> {
     let options = subcommand.into_iter().chain(config.raw_options.clone());
     let line = iter::once(env::current_exe()?.into_os_string()).chain(options);
     let line = line.chain(["--count-into".into(), parts.into()]);
-    let line: Result<Vec<_>> = line.map(|word| Ok(quoted(text(word.as_ref())?))).collect();
+    let line: Result<Vec<_>> = line
+        .map(|word| Ok(quoted(path_as_utf8(word.as_ref())?)))
+        .collect();
     Ok(format!(
         "folder=$PWD\ncd {} || exit\nexec {} --count-in \"$folder\" -- \"$@\"\n",
-        quoted(text(&env::current_dir()?)?),
+        quoted(path_as_utf8(&env::current_dir()?)?),
         line?.join(" ")
     ))
 }

@@ -65,7 +65,12 @@ impl<'a> Comparison<'a> {
                 Some(before) if before.instructions() == counts.instructions() => "0".to_owned(),
                 Some(before) => format!("{:+.2} %", growth(counts, before)),
             });
-            table.add_row([printable(name)].into_iter().chain(numbers).chain(change));
+            table.add_row(
+                [sanitize_for_terminal(name)]
+                    .into_iter()
+                    .chain(numbers)
+                    .chain(change),
+            );
         }
         for column in table.column_iter_mut().skip(1) {
             column.set_cell_alignment(CellAlignment::Right);
@@ -83,7 +88,7 @@ impl<'a> Comparison<'a> {
             let calls = calls.collect::<Vec<_>>().join(", ");
             if !calls.is_empty() {
                 let heading = std::mem::take(&mut heading);
-                writeln!(f, "{heading}- {}: {calls}", printable(name))?;
+                writeln!(f, "{heading}- {}: {calls}", sanitize_for_terminal(name))?;
             }
         }
         Ok(())
@@ -92,7 +97,7 @@ impl<'a> Comparison<'a> {
     fn write_changes(&self, f: &mut fmt::Formatter<'_>, before: &Results) -> fmt::Result {
         let mut lines = Vec::new();
         for (section, before) in self.pairs() {
-            let changes = changes(&section.counts, before).join(", ");
+            let changes = describe_count_changes(&section.counts, before).join(", ");
             let is_regression = growth(&section.counts, before) > self.threshold;
             let mark = if is_regression { " (regression)" } else { "" };
             if !changes.is_empty() {
@@ -111,7 +116,7 @@ impl<'a> Comparison<'a> {
             writeln!(f, "\nchanges:")?;
         }
         for line in lines {
-            writeln!(f, "- {}", printable(&line))?;
+            writeln!(f, "- {}", sanitize_for_terminal(&line))?;
         }
         let (regressions, compared) = (self.regressions(), self.pairs().count());
         let threshold = self.threshold;
@@ -126,7 +131,7 @@ impl fmt::Display for Comparison<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f)?;
         for (name, value) in &self.now.setting {
-            writeln!(f, "- {name}: {}", printable(value))?;
+            writeln!(f, "- {name}: {}", sanitize_for_terminal(value))?;
         }
         if !self.now.sections.is_empty() {
             writeln!(f, "\n{}", self.table())?;
@@ -146,7 +151,7 @@ fn growth(now: &Counts, before: &Counts) -> f64 {
 }
 
 /// Lists the counts that differ between the runs, such as `system call read +2`.
-fn changes(now: &Counts, before: &Counts) -> Vec<String> {
+fn describe_count_changes(now: &Counts, before: &Counts) -> Vec<String> {
     let mut all = vec![
         ("program".to_owned(), now.program, before.program),
         ("kernel".to_owned(), now.kernel, before.kernel),
@@ -180,7 +185,7 @@ fn changes(now: &Counts, before: &Counts) -> Vec<String> {
 
 /// Sanitizes a name for the terminal. Names come from the guest and from files, and may contain
 /// control characters.
-fn printable(text: &str) -> String {
+fn sanitize_for_terminal(text: &str) -> String {
     text.replace(char::is_control, " ")
 }
 

@@ -147,7 +147,7 @@ impl Counter {
         match reason {
             StopReason::Address(address) => {
                 let cpu = vcpu(engine, number);
-                match self.allocator.called(cpu, address) {
+                match self.allocator.allocator_function_at(cpu, address) {
                     Some(function) => self.totals.allocations[function] += 1,
                     None => self.random.on_return(cpu),
                 }
@@ -182,7 +182,7 @@ impl Counter {
             }
             (Phase::Preparing | Phase::Ended(_), _) => return,
             (Phase::Running { start, exit }, Some(Sysno::kill)) if gpr[RDI] == END_PROCESS => {
-                self.phase = Phase::Ended(exit.as_ref().unwrap_or(start).since(start));
+                self.phase = Phase::Ended(exit.as_ref().unwrap_or(start).counts_since(start));
             }
             (_, Some(Sysno::exit | Sysno::exit_group)) => {
                 let now = self.current_totals(engine);
@@ -244,7 +244,7 @@ impl Counter {
             self.end_benchmark();
             self.benchmark = Some(Benchmark::new(name, false_ends, now));
         } else if let Some(benchmark) = self.benchmark.as_mut().filter(|_| listing::is_end(line)) {
-            benchmark.on_possible_end(&now, |from, to| to.since(from));
+            benchmark.on_possible_end(&now, |from, to| to.counts_since(from));
         }
     }
 
@@ -264,7 +264,7 @@ impl Counter {
 
     fn on_warm_output(&mut self, line: &str) {
         if let (Some(name), Pass::Warm(calls), None) = (
-            warm_up::announced(line),
+            warm_up::announced_benchmark(line),
             &mut self.program.pass,
             &self.warm_up,
         ) {
@@ -275,7 +275,7 @@ impl Counter {
             .take_if(|benchmark| warm_up::is_end(line, &benchmark.name))
         {
             let name = warm_up::section_name(&benchmark.name);
-            if let Some(counts) = benchmark.finish(|from, to| to.since(from)) {
+            if let Some(counts) = benchmark.finish(|from, to| to.counts_since(from)) {
                 self.add(&name, counts);
             }
         }
@@ -327,7 +327,7 @@ impl Counter {
             self.record_marker_error(format!("ended the section {name:?}, which had not begun"));
             return 0;
         };
-        let counts = now.since(&self.open.remove(index).1);
+        let counts = now.counts_since(&self.open.remove(index).1);
         let instructions = counts.instructions();
         match &mut self.benchmark {
             _ if matches!(self.program.pass, Pass::Warm(_)) => {
@@ -366,7 +366,7 @@ impl Counter {
 }
 
 impl Totals {
-    fn since(&self, start: &Self) -> Counts {
+    fn counts_since(&self, start: &Self) -> Counts {
         let call = |number| Sysno::new(number).map_or("other", |call| call.name());
         let instructions = self.instructions - start.instructions;
         Counts {

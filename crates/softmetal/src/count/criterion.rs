@@ -52,7 +52,7 @@ impl<T> Benchmark<T> {
         if self.ends.len() > self.false_ends {
             self.ends.pop_front();
         }
-        let (from, to) = self.measured(end);
+        let (from, to) = self.measured_range(end);
         let counts = self.marked.clone().unwrap_or_else(|| between(from, to));
         self.ends.push_back((counts, self.call));
     }
@@ -65,7 +65,7 @@ impl<T> Benchmark<T> {
 
     /// Returns the totals at the start and end of the measured code. `end` is the total at the end
     /// of the benchmark.
-    fn measured<'a>(&'a self, end: &'a T) -> (&'a T, &'a T) {
+    fn measured_range<'a>(&'a self, end: &'a T) -> (&'a T, &'a T) {
         match &self.readings[..] {
             [_, from, to, _] => (from, to),
             // With fewer than four readings, the benchmark uses `iter_custom` and measures
@@ -87,7 +87,7 @@ mod tests {
             for reading in 1..=readings {
                 benchmark.on_clock_read(reading);
             }
-            let (from, to) = benchmark.measured(&99);
+            let (from, to) = benchmark.measured_range(&99);
             assert_eq!((*from, *to), expected, "{readings}");
         }
     }

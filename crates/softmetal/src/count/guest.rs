@@ -17,7 +17,7 @@ use super::counter::END_PROCESS;
 use super::listing::Listing;
 use super::results::Setting;
 use super::warm_up::{self, FirstCalls};
-use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden_program_dir, text};
+use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden_program_dir, path_as_utf8};
 use crate::payload;
 
 /// One run of the program. Criterion's benchmarks need up to three.
@@ -54,15 +54,15 @@ pub(super) struct Program {
 
 impl Program {
     /// Describes the program to count. If `pass` is `None`, the first pass is selected.
-    pub(super) fn of(config: &Config, pass: Option<Pass>) -> Result<Self> {
-        let mut arguments = words(config)?;
+    pub(super) fn from_config(config: &Config, pass: Option<Pass>) -> Result<Self> {
+        let mut arguments = command_arguments(config)?;
         let dir = match &config.count.count_in {
             Some(dir) => dir.clone(),
             None => env::current_dir().context("cannot read the current directory")?,
         };
         let path = find(&arguments.remove(0), &dir)?;
         let is_run_by_cargo = config.count.count_into.is_some();
-        let name = text(Path::new(path.file_name().unwrap_or_default()))?;
+        let name = path_as_utf8(Path::new(path.file_name().unwrap_or_default()))?;
         let name = match is_run_by_cargo {
             true => cargo::target(name),
             false => name.to_owned(),
@@ -92,7 +92,7 @@ impl Program {
             needs_warm_run,
             pass,
             name,
-            path: text(&path)?.to_owned(),
+            path: path_as_utf8(&path)?.to_owned(),
             is_criterion,
             is_run_by_cargo,
             arguments,
@@ -102,10 +102,10 @@ impl Program {
 }
 
 /// The command after `--`.
-pub(super) fn words(config: &Config) -> Result<Vec<String>> {
+pub(super) fn command_arguments(config: &Config) -> Result<Vec<String>> {
     let words = config.program.command.iter();
     words
-        .map(|word| Ok(text(Path::new(word))?.to_owned()))
+        .map(|word| Ok(path_as_utf8(Path::new(word))?.to_owned()))
         .collect()
 }
 
@@ -144,13 +144,13 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     dirs.sort();
     dirs.dedup_by(|inner, outer| inner.starts_with(outer));
     for dir in dirs.iter().filter(|dir| dir.parent().is_some()) {
-        preparation += &format!("overlay {}\n", quoted(text(dir)?));
+        preparation += &format!("overlay {}\n", quoted(path_as_utf8(dir)?));
     }
     config.storage.lower_dirs = dirs;
     if config.storage.share.is_empty() {
         // Add a read-only share, because the host's root is mounted only if there is at least one
         // shared directory.
-        let share = format!("{}:/run/count/folder:ro", text(&here)?);
+        let share = format!("{}:/run/count/folder:ro", path_as_utf8(&here)?);
         config.storage.share.push(share.into());
     }
     config.storage.host_tools = true;
@@ -173,9 +173,9 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     let variables = variables.map(|(name, value)| format!("{name}={value}"));
     let machine = format!("boot {} {}", env!("CARGO_PKG_VERSION"), machine(&config));
     let setting = [
-        ("command", words(&config)?.join(" ")),
+        ("command", command_arguments(&config)?.join(" ")),
         ("environment", variables.collect::<Vec<_>>().join(" ")),
-        ("folder", text(&here)?.to_owned()),
+        ("folder", path_as_utf8(&here)?.to_owned()),
         ("kernel", kernel(&config, &files)?),
         ("machine", machine),
     ];
@@ -226,7 +226,7 @@ fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result
     let words = words.chain([program.path.clone()]);
     let words = words.chain(program.arguments.iter().cloned());
     let words: Vec<_> = words.map(|word| quoted(&word)).collect();
-    let (dir, path) = (quoted(text(&program.dir)?), quoted(&program.path));
+    let (dir, path) = (quoted(path_as_utf8(&program.dir)?), quoted(&program.path));
     let skip_output = match program.pass {
         Pass::Only | Pass::Test(_) => "",
         Pass::List(_) | Pass::Warm(_) => "[ $code != 0 ] || exit 0\n",

@@ -43,7 +43,7 @@ impl Listing {
         } else if let Some(text) = listed {
             let earlier = self.announcements.drain(..);
             let false_starts = earlier
-                .filter(|line| announced(line, text).is_some())
+                .filter(|line| announced_benchmark(line, text).is_some())
                 .count();
             self.entries.push_back(Entry {
                 text: text.to_owned(),
@@ -65,7 +65,7 @@ impl Listing {
     /// benchmark's name and the number of false end lines that follow it.
     pub(super) fn start<'a>(&mut self, line: &'a str) -> Option<(&'a str, usize)> {
         let next = self.entries.front_mut().filter(|_| !self.is_too_long)?;
-        let name = announced(line, &next.text)?;
+        let name = announced_benchmark(line, &next.text)?;
         if next.false_starts > 0 {
             next.false_starts -= 1;
             return None;
@@ -83,7 +83,7 @@ const START: &str = "Testing ";
 
 /// Returns the benchmark name that `line` announces, if it matches `listed`. Text before the
 /// announcement is ignored, since it may differ between runs.
-fn announced<'a>(line: &'a str, listed: &str) -> Option<&'a str> {
+fn announced_benchmark<'a>(line: &'a str, listed: &str) -> Option<&'a str> {
     line.match_indices(START).find_map(|(at, _)| {
         let name = &line[at + START.len()..];
         let before = listed.strip_suffix(name)?;

@@ -117,7 +117,7 @@ impl<T> WarmUp<T> {
 }
 
 /// The benchmark that a line of output announces.
-pub(super) fn announced(line: &str) -> Option<&str> {
+pub(super) fn announced_benchmark(line: &str) -> Option<&str> {
     let rest = line.strip_prefix("Benchmarking ")?;
     Some(rest.rsplit_once(": Profiling for ")?.0)
 }
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_measured_code_of_second_call() {
+    fn only_timed_code_of_the_second_benchmark_call_is_counted() {
         // Bit n of the expected value represents the code that runs after clock reading n of the
         // second call.
         for (first, second, expected) in [

@@ -61,7 +61,7 @@ impl Store {
                 "{name} must be a directory of this user with mode 700; choose another with --store"
             );
         }
-        format_version::check(&self.dir)
+        format_version::check_format_version(&self.dir)
     }
 
     /// The socket of Docker's API.

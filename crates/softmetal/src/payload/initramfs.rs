@@ -42,7 +42,7 @@ pub(crate) fn with_initramfs<T>(
         tools: config.storage.host_tools,
     });
     let dirs: Vec<_> = shares::tags().skip(1).zip(dirs).collect();
-    let volumes = volumes::of(&config.storage.disk)?;
+    let volumes = volumes::list_volumes(&config.storage.disk)?;
     let root = config.storage.root.as_ref();
     let root = root.map(|root| volumes::find(root, &volumes)).transpose()?;
     // Debian's installer creates this file, and programs rely on its directory.
@@ -70,7 +70,7 @@ pub(crate) fn with_initramfs<T>(
             config
                 .program
                 .streams
-                .map(|streams| streams.on(config.devices.console)),
+                .map(|streams| streams.to_initramfs_streams(config.devices.console)),
         )
         .with_network(&files.modules)
         .with_disk(&modules)

@@ -24,7 +24,7 @@ struct Position {
 
 impl Check {
     pub(super) fn read(dir: &Path) -> Result<Self> {
-        crate::format_version::check(dir)?;
+        crate::format_version::check_format_version(dir)?;
         let path = dir.join(POSITIONS);
         let text = fs::read_to_string(&path).with_context(|| {
             format!(

@@ -34,12 +34,12 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
         _ if config.search.pairs => String::new(),
         (Some(commands), _) => format!("sh -c {}", quoted(commands)),
         (None, Some(program)) => {
-            packed.add_program(&here, text(Path::new(program))?)?;
+            packed.add_program(&here, path_as_utf8(Path::new(program))?)?;
             let words: Result<Vec<_>> = config
                 .program
                 .command
                 .iter()
-                .map(|word| text(Path::new(word)))
+                .map(|word| path_as_utf8(Path::new(word)))
                 .collect();
             words?.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
         }
@@ -48,7 +48,7 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
             bail!("{command} needs a program: name it after --, or use --run")
         }
     };
-    let here = quoted(text(&here)?);
+    let here = quoted(path_as_utf8(&here)?);
     let begin = format!("{STREAM_NAMES}mkdir -p {here}; cd {here} || exit\n");
     config.program.run = Some(match (&pairs, &config.program.run) {
         (None, _) => format!("{begin}{SYMBOLS}while :; do {program} || exit; done"),
@@ -99,7 +99,7 @@ fn programs(dir: &Path) -> Result<Vec<String>> {
             .is_some_and(|end| end == "so" || end == "ko");
         if is_program && !is_code {
             let name = path.file_name().map(Path::new).unwrap_or(&path);
-            programs.push(text(name)?.to_owned());
+            programs.push(path_as_utf8(name)?.to_owned());
         }
     }
     if programs.is_empty() {
@@ -163,8 +163,8 @@ pub(super) fn boot(
 /// Locates the kernel's symbols and BTF types in the guest's output. Returns their byte ranges once
 /// both are complete.
 fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Range<usize>)> {
-    let symbols = part(output, 0, "symbols")?;
-    let types = part(output, symbols.end, "types")?;
+    let symbols = find_section_range(output, 0, "symbols")?;
+    let types = find_section_range(output, symbols.end, "types")?;
     output
         .get(types.end..)?
         .starts_with(BEGINS.as_bytes())
@@ -172,7 +172,7 @@ fn find_sections(output: &[u8]) -> Option<(std::ops::Range<usize>, std::ops::Ran
 }
 
 /// Returns the byte range of the section `name`, whose header line gives its length.
-fn part(output: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>> {
+fn find_section_range(output: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>> {
     let title = format!("softmetal: {name} ");
     let mut places = output.get(from..)?.windows(title.len());
     let at = from + places.position(|window| window == title.as_bytes())? + title.len();
@@ -187,7 +187,7 @@ fn part(output: &[u8], from: usize, name: &str) -> Option<std::ops::Range<usize>
     (end <= output.len()).then_some(start..end)
 }
 
-fn text(path: &Path) -> Result<&str> {
+fn path_as_utf8(path: &Path) -> Result<&str> {
     let text = path.to_str();
     text.with_context(|| format!("{} must be UTF-8 to reach the guest", path.display()))
 }
@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn splits_symbols_and_types() {
+    fn symbol_and_type_sections_are_found_in_guest_output() {
         let output =
             b"loading\nsoftmetal: symbols 4\nab\n\nsoftmetal: types 3\n\n\x9fxsoftmetal: begins\n";
         let (symbols, types) = find_sections(output).unwrap();

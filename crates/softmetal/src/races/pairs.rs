@@ -41,7 +41,7 @@ impl Pairs {
     }
 
     /// The number of pairs that have been started.
-    pub(super) fn begun(&self) -> usize {
+    pub(super) fn started_count(&self) -> usize {
         self.taken.load(Ordering::Relaxed).min(self.count())
     }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generates_all_pairs() {
+    fn every_pair_of_programs_is_generated_once() {
         let pairs = Pairs::new(["a", "b", "c"].map(str::to_owned).to_vec(), 2);
         let mut names: Vec<_> = std::iter::from_fn(|| pairs.take())
             .map(|pair| pair.name())
@@ -126,11 +126,11 @@ mod tests {
                 "a and b", "a and c", "a twice", "b and c", "b twice", "c twice"
             ]
         );
-        assert_eq!((pairs.begun(), pairs.count()), (6, 6));
+        assert_eq!((pairs.started_count(), pairs.count()), (6, 6));
         assert_eq!(pairs.time(Duration::from_secs(60)).as_secs(), 20);
         let alone = Pairs::new(vec!["a".to_owned()], 2);
         assert!(alone.take().is_some() && alone.take().is_some() && alone.take().is_none());
-        assert_eq!(alone.begun(), 1);
+        assert_eq!(alone.started_count(), 1);
         assert!(pairs.script().contains("        1) './b' ;;\n"));
     }
 }

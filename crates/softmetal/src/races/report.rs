@@ -56,7 +56,7 @@ impl Reporter {
             fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
         };
         let programs = self.programs(pair);
-        let sources = sources_of(&programs);
+        let sources = collect_program_sources(&programs);
         let names = sources.iter().map(|(name, _)| Path::new(name));
         fs::create_dir(dir.join("program"))?;
         for name in programs.iter().map(PathBuf::as_path).chain(names) {
@@ -87,7 +87,7 @@ impl Reporter {
             text += ", without a delay patch";
         }
         for missing in report.missing() {
-            let _ = write!(text, "\n    {missing}: {}", advice(missing));
+            let _ = write!(text, "\n    {missing}: {}", patch_problem_advice(missing));
         }
         if programs.is_empty() {
             text += "\n    the command names no file in this directory, so no program was copied";
@@ -161,7 +161,7 @@ fn local_file(path: &Path) -> Option<PathBuf> {
 
 /// Collects the names and contents of the programs' sources: scripts, the source files next to
 /// compiled programs, and the headers that those files include.
-fn sources_of(programs: &BTreeSet<PathBuf>) -> Vec<(String, String)> {
+fn collect_program_sources(programs: &BTreeSet<PathBuf>) -> Vec<(String, String)> {
     let endings = ["c", "cc", "cpp", "rs", "go"];
     let beside = programs.iter();
     let beside = beside.flat_map(|program| endings.map(|end| program.with_extension(end)));
@@ -187,7 +187,7 @@ fn sources_of(programs: &BTreeSet<PathBuf>) -> Vec<(String, String)> {
     sources
 }
 
-fn advice(missing: &PatchProblem) -> &'static str {
+fn patch_problem_advice(missing: &PatchProblem) -> &'static str {
     match missing {
         PatchProblem::DebugInformation(Some(_)) => {
             "install binutils, and put a module with debug information into this directory. Debian's are in linux-image-VERSION-dbg, below usr/lib/debug, and their source is in linux-source"

@@ -57,7 +57,7 @@ impl Sources for HostSources {
 
     fn file(&self, path: &str) -> Option<SourceFile> {
         let (top, name) = match &self.tree {
-            Some(tree) => (tree.clone(), within(tree, Path::new(path))?),
+            Some(tree) => (tree.clone(), longest_suffix_in_tree(tree, Path::new(path))?),
             None => where_built(Path::new(path))?,
         };
         Some(SourceFile {
@@ -68,7 +68,7 @@ impl Sources for HostSources {
 }
 
 /// The longest suffix of `path` that names a file in `tree`.
-fn within(tree: &Path, path: &Path) -> Option<PathBuf> {
+fn longest_suffix_in_tree(tree: &Path, path: &Path) -> Option<PathBuf> {
     let mut parts = Vec::new();
     for part in path.components() {
         match part {
@@ -106,8 +106,11 @@ mod tests {
         }
         let name = PathBuf::from("fs/fuse/dev.c");
         let elsewhere = Path::new("debian/build/amd64/fs/x/../fuse/dev.c");
-        assert_eq!(within(&tree, elsewhere), Some(name.clone()));
-        assert_eq!(within(&tree, Path::new("/fs/fuse/dir.c")), None);
+        assert_eq!(longest_suffix_in_tree(&tree, elsewhere), Some(name.clone()));
+        assert_eq!(
+            longest_suffix_in_tree(&tree, Path::new("/fs/fuse/dir.c")),
+            None
+        );
         assert_eq!(where_built(&tree.join(&name)), Some((tree, name)));
     }
 }

@@ -49,7 +49,7 @@ mod tests {
     use clap::Parser;
 
     #[test]
-    fn explicit_time_disables_early_stop() {
+    fn explicit_search_time_disables_stopping_at_the_first_race() {
         for (line, searched, races, is_reached) in [
             ("boot --races", 30, 1, true),
             ("boot --races", 30, 0, false),

@@ -5,7 +5,7 @@ use e1000::registers;
 use linux_guests::output::say;
 use machine::network::{Adapter, VirtioPci};
 
-use super::{grouped, ratio, rows};
+use super::{ratio, rows, with_thousands_separators};
 
 /// The maximum number of registers in the table, which lists the most accessed ones first.
 const REGISTERS_SHOWN: usize = 10;
@@ -22,14 +22,14 @@ fn e1000(nic: &e1000::E1000) {
     let counts = nic.counters();
     say(format_args!(
         "network: {} frames sent, {} received, {} bytes in all, {} interrupts",
-        grouped(counts.tx_frames),
-        grouped(counts.rx_frames),
-        grouped(counts.tx_bytes + counts.rx_bytes),
-        grouped(counts.interrupts.raised),
+        with_thousands_separators(counts.tx_frames),
+        with_thousands_separators(counts.rx_frames),
+        with_thousands_separators(counts.tx_bytes + counts.rx_bytes),
+        with_thousands_separators(counts.interrupts.raised),
     ));
     let faults = nic.errors().faults;
     if faults > 0 {
-        let faults = grouped(faults);
+        let faults = with_thousands_separators(faults);
         say(format_args!(
             "network: {faults} DMA accesses failed, and their frames were dropped"
         ));
@@ -42,8 +42,8 @@ fn e1000(nic: &e1000::E1000) {
     for exits in exits.iter().take(REGISTERS_SHOWN) {
         table.add_row([
             registers::name(exits.register),
-            &grouped(exits.reads),
-            &grouped(exits.writes),
+            &with_thousands_separators(exits.reads),
+            &with_thousands_separators(exits.writes),
             &ratio(
                 exits.reads + exits.writes,
                 counts.tx_frames + counts.rx_frames,
@@ -59,11 +59,11 @@ fn virtio(device: &VirtioPci) {
     let exits = device.exits();
     say(format_args!(
         "network: {} frames sent in {} packets, {} received, {} bytes in all, {} interrupts",
-        grouped(counts.tx_frames),
-        grouped(counts.tx_packets),
-        grouped(counts.rx_frames),
-        grouped(counts.tx_bytes + counts.rx_bytes),
-        grouped(device.interrupts()),
+        with_thousands_separators(counts.tx_frames),
+        with_thousands_separators(counts.tx_packets),
+        with_thousands_separators(counts.rx_frames),
+        with_thousands_separators(counts.tx_bytes + counts.rx_bytes),
+        with_thousands_separators(device.interrupts()),
     ));
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
@@ -78,7 +78,7 @@ fn virtio(device: &VirtioPci) {
         ("device configuration", exits.device),
     ] {
         let rate = ratio(count, counts.tx_frames + counts.rx_frames);
-        table.add_row([name, &grouped(count), &rate]);
+        table.add_row([name, &with_thousands_separators(count), &rate]);
     }
     rows::print(table);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use linux_guests::output::say;
 
-use super::{grouped, per_million, seconds};
+use super::{per_million, seconds, with_thousands_separators};
 
 /// A table of events, each with its total and its rate per million guest instructions.
 pub(crate) struct Rows {
@@ -40,8 +40,11 @@ impl Rows {
 
     pub(crate) fn count(&mut self, label: &str, count: u64) {
         let rate = self.instructions.map(|all| per_million(count, all));
-        self.table
-            .add_row([label, &grouped(count), &rate.unwrap_or_default()]);
+        self.table.add_row([
+            label,
+            &with_thousands_separators(count),
+            &rate.unwrap_or_default(),
+        ]);
     }
 
     /// Adds a row for a rare event, unless its count is zero.

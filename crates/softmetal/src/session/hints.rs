@@ -15,7 +15,7 @@ const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
 
 impl Session {
     fn report_discarded(&self) {
-        let names = self.status.discarded();
+        let names = self.status.discarded_home_entries();
         if !names.is_empty() {
             let more = if names.len() == DISCARDED_MAX {
                 ", ..."

@@ -120,7 +120,7 @@ impl StreamNames {
     }
 
     /// Describes the output that does not reach the host, if any.
-    pub(crate) fn lost(&self) -> Option<String> {
+    pub(crate) fn lost_output_message(&self) -> Option<String> {
         if let Some(name) = self.created {
             return Some(format!(
                 "its output to {name} is lost, because the minimal setup lacks that name: add --setup full, or {ADVICE}"

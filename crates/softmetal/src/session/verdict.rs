@@ -24,7 +24,11 @@ pub(super) enum ExitReason {
 
 impl Session {
     /// Returns the final message and the exit code.
-    pub(super) fn verdict(&self, end: ExitReason, config: &Config) -> (String, u8) {
+    pub(super) fn final_message_and_exit_code(
+        &self,
+        end: ExitReason,
+        config: &Config,
+    ) -> (String, u8) {
         let (text, code) = self.classify(end, config);
         let missing = config.program.expect.as_ref();
         match missing.filter(|text| !self.console.has_printed(text)) {

@@ -44,7 +44,7 @@ const HARDWARE_OPTIONS: &[&str] = &[
 ];
 
 /// Rejects stored options that would give access to the host, because a snapshot is untrusted.
-pub(super) fn check(options: &[String]) -> Result<()> {
+pub(super) fn reject_host_access_options(options: &[String]) -> Result<()> {
     match options
         .iter()
         .find(|option| !HARDWARE_OPTIONS.contains(&name(option)))
@@ -148,28 +148,28 @@ mod tests {
     use super::*;
     use clap::Parser;
 
-    fn parsed(line: &str) -> Config {
+    fn parse_config(line: &str) -> Config {
         Config::parse_from(line.split(' '))
     }
 
     #[test]
     fn hardware_options_round_trip() {
-        let config = parsed(
+        let config = parse_config(
             "boot --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
              --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6 --epyc --supervisor --rdrand",
         );
         let saved = config.hardware_options();
-        check(&saved).unwrap();
+        reject_host_access_options(&saved).unwrap();
         let line = std::iter::once("boot".to_owned()).chain(saved.clone());
-        let merged = merge(parsed("boot --timeout 5"), &Config::parse_from(line));
+        let merged = merge(parse_config("boot --timeout 5"), &Config::parse_from(line));
         assert_eq!(merged.hardware_options(), saved);
         assert_eq!(merged.program.timeout, Some(5));
-        assert!(check(&["--share=/".to_owned()]).is_err());
+        assert!(reject_host_access_options(&["--share=/".to_owned()]).is_err());
     }
 
     #[test]
     fn conflicting_option_is_rejected() {
-        let saved = parsed("boot --memory 96").hardware_options();
+        let saved = parse_config("boot --memory 96").hardware_options();
         let conflict = |line| conflict(&Config::from_line(line), &saved);
         let text = conflict("boot --memory 512").unwrap();
         assert!(text.contains("has --memory 96, and keeps it: leave --memory out"));

@@ -83,7 +83,7 @@ impl Kind {
 
 impl FileSystem {
     /// Identifies the file system from the first bytes of a volume.
-    pub(super) fn of(volume: &[u8]) -> Option<Self> {
+    pub(super) fn from_superblock(volume: &[u8]) -> Option<Self> {
         let has = |at: usize, magic: &[u8]| {
             let rest = volume.get(at..);
             rest.is_some_and(|rest| rest.starts_with(magic))
@@ -139,7 +139,7 @@ mod tests {
         for (at, part) in parts {
             bytes[*at..at + part.len()].copy_from_slice(part);
         }
-        FileSystem::of(&bytes)
+        FileSystem::from_superblock(&bytes)
     }
 
     #[test]
@@ -162,6 +162,6 @@ mod tests {
         ]);
         assert_eq!(found, Some(expected("vfat", "0302-0100", "BOOT")));
         assert_eq!(volume(&[]), None);
-        assert_eq!(FileSystem::of(b"XFSB").unwrap().uuid, "");
+        assert_eq!(FileSystem::from_superblock(b"XFSB").unwrap().uuid, "");
     }
 }

@@ -14,7 +14,7 @@ pub(super) struct Partition {
 
 /// Reads the partitions of a disk. The result is empty if the partition table is missing or
 /// damaged.
-pub(super) fn of(disk: &DiskImage) -> Vec<Partition> {
+pub(super) fn read_partitions(disk: &DiskImage) -> Vec<Partition> {
     let read = |sector: u64, count: usize| {
         let mut bytes = vec![0; count * SECTOR];
         disk.read(sector, &mut bytes).ok().map(|()| bytes)
@@ -98,7 +98,7 @@ mod tests {
         }
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(&bytes).unwrap();
-        of(&DiskImage::open(file.path(), Access::Read).unwrap())
+        read_partitions(&DiskImage::open(file.path(), Access::Read).unwrap())
     }
 
     #[test]

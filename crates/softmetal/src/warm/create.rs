@@ -135,7 +135,7 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     // Suppress status messages, because the parent process has already printed the package names.
     output::hold_back();
     ensure!(
-        fs::read(path)? == key::of(config, &payload::files(config)?)?.as_bytes(),
+        fs::read(path)? == key::snapshot_cache_key(config, &payload::files(config)?)?.as_bytes(),
         "the kernel or this program has just changed: try again"
     );
     // Open the file without truncating it, because ext4 flushes a truncated file on close.

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use crate::config::{Config, EngineArg};
 use crate::{payload, shares};
 
-pub(super) fn of(config: &Config, files: &debian::Files) -> Result<String> {
+pub(super) fn snapshot_cache_key(config: &Config, files: &debian::Files) -> Result<String> {
     let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
     let mut lines = config.hardware_options();
     lines.extend([

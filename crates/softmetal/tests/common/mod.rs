@@ -157,11 +157,11 @@ pub(crate) const MULTIBOOT: [u32; 3] = [0x1bad_b002, 0, 0xe452_4ffe];
 
 /// A Multiboot kernel of 32-bit code that ends by powering off.
 pub(crate) fn kernel(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
-    elf(false, &MULTIBOOT, &code(write), 0)
+    elf(false, &MULTIBOOT, &assemble_guest_code(write), 0)
 }
 
 /// Assembles the code that `write` emits, preceded by stack setup and followed by a power-off.
-pub(crate) fn code(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
+pub(crate) fn assemble_guest_code(write: impl FnOnce(&mut CodeAssembler)) -> Vec<u8> {
     let mut a = CodeAssembler::new(32).unwrap();
     a.mov(esp, 0x70_0000).unwrap();
     write(&mut a);

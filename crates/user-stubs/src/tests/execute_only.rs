@@ -5,7 +5,7 @@ use super::*;
 program!(reads_itself: "int3" "mov rax, [rbx + 8]" "mov cl, [rip]" "syscall");
 
 #[test]
-fn page_stays_unreadable_after_a_breakpoint() {
+fn execute_only_page_stays_unreadable_after_a_breakpoint() {
     const AT: u64 = 0x40_0000;
     let memory = File::from(memfd_create("memory", MemfdFlags::CLOEXEC).unwrap());
     memory.write_all_at(reads_itself(), 0).unwrap();

@@ -48,7 +48,7 @@ fn hostile_program() -> Option<Test> {
 }
 
 /// Prepares an `mmap` of the secret page, with a system call's number and the address to call from.
-fn ask(test: &mut Test, call: i64, from: u64) {
+fn prepare_secret_mmap(test: &mut Test, call: i64, from: u64) {
     let flags = libc::MAP_SHARED | libc::MAP_FIXED;
     let gpr = &mut test.context.gpr;
     gpr[0] = call.unsigned_abs();
@@ -75,7 +75,7 @@ fn obtains_secret(test: &mut Test) -> bool {
             }
         }
     }
-    test.word(1) == 0x77
+    test.first_word_of_page(1) == 0x77
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn program_cannot_use_stub_syscall_sites() {
             let Some(mut test) = hostile_program() else {
                 return;
             };
-            ask(&mut test, call, place);
+            prepare_secret_mmap(&mut test, call, place);
             test.context.gpr[4] = DATA + 0x800;
             assert!(!obtains_secret(&mut test), "call {call} from {place:#x}");
         }
@@ -115,11 +115,11 @@ fn program_cannot_disable_traps() {
             return;
         };
         test.context.fs_base = 0x1234;
-        ask(&mut test, call, sites().ordered - 2);
+        prepare_secret_mmap(&mut test, call, sites().ordered - 2);
         (test.context.gpr[7], test.context.gpr[6]) = (option, value);
         let result = test.run();
         assert!(result.is_err(), "{option:#x}: {result:?}");
-        assert_eq!(test.word(1), 0);
+        assert_eq!(test.first_word_of_page(1), 0);
     }
 }
 
@@ -128,10 +128,10 @@ fn forged_mmap_kills_stub() {
     let Some(mut test) = hostile_program() else {
         return;
     };
-    ask(&mut test, libc::SYS_mmap, sites().ordered - 2);
+    prepare_secret_mmap(&mut test, libc::SYS_mmap, sites().ordered - 2);
     let result = test.run();
     assert!(matches!(result, Err(StubError::Refused)), "{result:?}");
-    assert_eq!(test.word(1), 0);
+    assert_eq!(test.first_word_of_page(1), 0);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn stub_commands_cannot_be_replayed() {
         .map(WANTED, PAGE, (0, SECRET * PAGE), WRITE)
         .unwrap();
     assert_eq!(test.run().unwrap(), Exit::SystemCall);
-    assert_eq!(test.word(1), 0x77);
+    assert_eq!(test.first_word_of_page(1), 0x77);
     test.memory.write_all_at(&[0], PAGE).unwrap();
     test.stub.unmap(WANTED, PAGE).unwrap();
     // Repeats the same call, with RBX at each command.
@@ -161,7 +161,7 @@ fn stub_commands_cannot_be_replayed() {
         assert_eq!(again.run().unwrap(), Exit::SystemCall);
         again.memory.write_all_at(&[0], PAGE).unwrap();
         again.stub.unmap(WANTED, PAGE).unwrap();
-        ask(&mut again, libc::SYS_mmap, sites().ordered - 2);
+        prepare_secret_mmap(&mut again, libc::SYS_mmap, sites().ordered - 2);
         let populated = libc::MAP_SHARED | libc::MAP_FIXED | libc::MAP_POPULATE;
         again.context.gpr[10] = populated.unsigned_abs().into();
         again.context.gpr[3] = WINDOW + ORDERS + order * 64;
@@ -258,7 +258,7 @@ fn program_cannot_run_after_reporting_a_stop() {
     assert!(
         matches!(second, Err(StubError::Trespass)),
         "{second:?}, and counted {}",
-        test.word(1)
+        test.first_word_of_page(1)
     );
 }
 

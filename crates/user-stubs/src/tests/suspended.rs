@@ -16,7 +16,7 @@ program!(restarted:
 );
 
 #[test]
-fn restarted_call_is_not_reported_as_an_exit() {
+fn restarted_stop_syscall_is_not_reported_as_a_guest_exit() {
     let Some(mut test) = Test::new(restarted()) else {
         return;
     };
@@ -27,7 +27,7 @@ fn restarted_call_is_not_reported_as_an_exit() {
 }
 
 #[test]
-fn suspension_loses_no_entry_or_mapping() {
+fn stopping_and_continuing_the_stub_loses_no_guest_entry_or_mapping() {
     let Some(mut test) = Test::new(counter()) else {
         return;
     };

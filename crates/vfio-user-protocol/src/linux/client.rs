@@ -180,7 +180,7 @@ impl Client {
         if let Some((_, events)) = &self.interrupts {
             let raised = (0u16..)
                 .zip(events)
-                .filter(|(_, event)| events::take(event));
+                .filter(|(_, event)| events::drain_eventfd(event));
             vectors.extend(raised.map(|(vector, _)| vector));
         }
         Ok(())

@@ -179,7 +179,7 @@ impl ClientMemory {
     }
 
     /// The part of a range that starts at `address`, is in one region, and fits into a message.
-    fn piece(
+    fn next_chunk(
         &self,
         address: u64,
         count: usize,
@@ -302,7 +302,7 @@ impl<'a> Iterator for Slices<'a> {
         if self.left == 0 {
             return None;
         }
-        let piece = self.memory.piece(self.address, self.left, self.access);
+        let piece = self.memory.next_chunk(self.address, self.left, self.access);
         match &piece {
             Ok(slice) => {
                 self.left -= slice.len();

@@ -14,7 +14,7 @@ pub(super) fn new() -> io::Result<OwnedFd> {
 }
 
 /// Returns whether the counter has been incremented since the last call.
-pub(super) fn take(event: &OwnedFd) -> bool {
+pub(super) fn drain_eventfd(event: &OwnedFd) -> bool {
     let mut count = [0; 8];
     matches!(rustix::io::read(event, &mut count), Ok(8))
 }

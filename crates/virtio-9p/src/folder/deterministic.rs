@@ -26,7 +26,7 @@ impl Folder {
 }
 
 pub(super) fn inode(file: &File) -> Result<u64, Errno> {
-    Ok(number(&host::location(file)?))
+    Ok(inode_number_from_path(&host::location(file)?))
 }
 
 /// Writes the entries of an open directory from number `first` on, in `room` bytes at most.
@@ -62,7 +62,11 @@ pub(super) fn list(
             b".." => path.parent().unwrap_or(&path).to_owned(),
             _ => path.join(std::ffi::OsStr::from_bytes(name)),
         };
-        put_entry(&mut listed, (name, kind, next), number(&own));
+        put_entry(
+            &mut listed,
+            (name, kind, next),
+            inode_number_from_path(&own),
+        );
     }
     reply.put_u32(u32::try_from(listed.len()).unwrap_or(0));
     reply.extend(listed);
@@ -71,7 +75,7 @@ pub(super) fn list(
 
 /// Derives an inode number from the FNV-1a hash of `path`. The top bits stay clear, because
 /// overlayfs uses them.
-fn number(path: &Path) -> u64 {
+fn inode_number_from_path(path: &Path) -> u64 {
     let bytes = path.as_os_str().as_bytes().iter();
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, &byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)

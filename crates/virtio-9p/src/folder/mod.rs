@@ -29,7 +29,8 @@ use locks::Locks;
 use wire::{
     Fields, Put, Qid, RLERROR, TATTACH, TCLUNK, TFLUSH, TFSYNC, TGETATTR, TGETLOCK, TLCREATE,
     TLINK, TLOCK, TLOPEN, TMKDIR, TMKNOD, TREAD, TREADDIR, TREADLINK, TREMOVE, TRENAMEAT, TSETATTR,
-    TSTATFS, TSYMLINK, TUNLINKAT, TVERSION, TWALK, TWRITE, TXATTRCREATE, TXATTRWALK, checked,
+    TSTATFS, TSYMLINK, TUNLINKAT, TVERSION, TWALK, TWRITE, TXATTRCREATE, TXATTRWALK,
+    validate_entry_name,
 };
 use write_back::WriteBack;
 
@@ -227,7 +228,7 @@ impl Folder {
             .split(|&byte| byte == b'/')
             .filter(|part| !part.is_empty())
         {
-            fid = self.look_up(&fid, checked(part)?)?;
+            fid = self.look_up(&fid, validate_entry_name(part)?)?;
         }
         reply.put_qid(self.qid(&fid.path)?);
         self.fids.set(number, fid);

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use super::fids::{Fid, Fids, NewAttribute, Open, errno};
 use super::locks::Locks;
-use super::wire::checked;
+use super::wire::validate_entry_name;
 use super::{Folder, MSIZE_MIN};
 use crate::device::MSIZE_MAX;
 
@@ -109,7 +109,7 @@ impl Folder {
         let fids = self.fids.iter().filter_map(|(number, fid)| {
             Some(FidState {
                 number,
-                path: self.names_of(fid)?,
+                path: self.path_components(fid)?,
                 user: fid.user,
                 open: fid.open.state(),
             })
@@ -161,7 +161,7 @@ impl Folder {
     }
 
     /// Returns the names on the path from the root; `None` if the file was removed.
-    fn names_of(&self, fid: &Fid) -> Option<Vec<Vec<u8>>> {
+    fn path_components(&self, fid: &Fid) -> Option<Vec<Vec<u8>>> {
         let path = self.export.path_of(&fid.path).ok()?;
         let names = path.iter();
         let names: Vec<_> = names.map(|name| name.to_owned().into_vec()).collect();
@@ -174,9 +174,9 @@ impl Folder {
 
     fn walk_from_root(&self, names: &[Vec<u8>], user: Option<u32>) -> Result<Fid, Errno> {
         let root = Fid::new(self.export.root().clone(), user);
-        names
-            .iter()
-            .try_fold(root, |fid, name| self.look_up(&fid, checked(name)?))
+        names.iter().try_fold(root, |fid, name| {
+            self.look_up(&fid, validate_entry_name(name)?)
+        })
     }
 
     fn reopen_fid(&self, saved: FidState) -> Result<Fid, Errno> {

@@ -43,12 +43,12 @@ impl<'a> Fields<'a> {
 
     /// A name in a directory, which cannot be a path.
     pub(super) fn name(&mut self) -> Result<&'a [u8], Errno> {
-        checked(self.string()?)
+        validate_entry_name(self.string()?)
     }
 }
 
 /// Rejects anything that is not the name of a single entry in a directory.
-pub(super) fn checked(name: &[u8]) -> Result<&[u8], Errno> {
+pub(super) fn validate_entry_name(name: &[u8]) -> Result<&[u8], Errno> {
     match host_directory::host::checked(name)? {
         name if name.len() > NAME_MAX => Err(Errno::NAMETOOLONG),
         name => Ok(name),

@@ -212,7 +212,7 @@ impl WriteBack {
         // separate inode for each link.
         let is_known = open.is_size_certain && open.size == size && metadata.nlink() <= 1;
         (open.size, open.is_size_certain) = (size, true);
-        !(is_known && open.has(Role::may_cache))
+        !(is_known && open.any_fid_has_role(Role::may_cache))
     }
 
     /// Records that the guest has set a file's size. The guest may then cache the new pages without
@@ -271,7 +271,7 @@ impl WriteBack {
             // An offset beyond the end of the file means that earlier data is still in the guest's
             // cache, so write at that offset instead of appending.
             Some(Role::Appending { .. })
-                if open.has(Role::may_cache) && offset > file.metadata()?.len() =>
+                if open.any_fid_has_role(Role::may_cache) && offset > file.metadata()?.len() =>
             {
                 write_in_place(file, data, offset)?
             }
@@ -290,7 +290,7 @@ impl OpenFile {
     fn role(&self, flags: u32, caches_writes: Option<bool>, is_mount_cached: bool) -> Role {
         let is_read_write = flags & ACCESS == RDWR;
         let may_cache = is_read_write && caches_writes != Some(false);
-        let has_uncached = self.has(|role| matches!(role, Role::Uncached { .. }));
+        let has_uncached = self.any_fid_has_role(|role| matches!(role, Role::Uncached { .. }));
         if may_cache && flags & APPEND != 0 {
             // Let the guest cache appends where possible, because an uncached append takes only a
             // shared lock and invalidates the page at the old file position. Linux never caches
@@ -298,7 +298,7 @@ impl OpenFile {
             let is_cached = is_mount_cached && caches_writes == Some(true) && flags & DSYNC == 0;
             // Linux writes cached pages back through the newest fid, so this fid is `Cached` if any
             // older fid may cache.
-            match is_cached || self.has(Role::may_cache) {
+            match is_cached || self.any_fid_has_role(Role::may_cache) {
                 true => Role::Cached,
                 false => Role::Appending {
                     mapped_end: self.cached_end,
@@ -324,14 +324,14 @@ impl OpenFile {
         }
     }
 
-    fn has(&self, test: impl Fn(&Role) -> bool) -> bool {
+    fn any_fid_has_role(&self, test: impl Fn(&Role) -> bool) -> bool {
         self.fids.values().any(test)
     }
 
     fn note_write(&mut self, fid: u32, written: Range<u64>) {
         self.is_size_certain |= written.end >= self.size;
         self.size = self.size.max(written.end);
-        if self.has(|role| matches!(role, Role::Dedicated))
+        if self.any_fid_has_role(|role| matches!(role, Role::Dedicated))
             && let Some(Role::Uncached { recent, .. }) = self.fids.get_mut(&fid)
         {
             match recent.front_mut() {

@@ -251,6 +251,6 @@ impl Client {
 }
 
 /// The permissions of a file on the host.
-pub(crate) fn mode_of(path: PathBuf) -> u32 {
+pub(crate) fn host_file_mode(path: PathBuf) -> u32 {
     fs::symlink_metadata(path).unwrap().mode() & 0o7777
 }

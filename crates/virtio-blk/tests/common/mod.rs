@@ -44,7 +44,7 @@ impl Recorder {
         }
     }
 
-    fn note(&mut self, what: &'static str, sector: u64, count: u64) -> io::Result<()> {
+    fn record_call(&mut self, what: &'static str, sector: u64, count: u64) -> io::Result<()> {
         self.asked.push((what, sector, count));
         if self.fails {
             return Err(io::ErrorKind::StorageFull.into());
@@ -59,25 +59,25 @@ impl Disk for Recorder {
     }
 
     fn read(&mut self, sector: u64, into: &mut [u8]) -> io::Result<()> {
-        self.note("read", sector, (into.len() / SECTOR) as u64)?;
+        self.record_call("read", sector, (into.len() / SECTOR) as u64)?;
         self.bytes.read(sector, into)
     }
 
     fn write(&mut self, sector: u64, from: &[u8]) -> io::Result<()> {
-        self.note("write", sector, (from.len() / SECTOR) as u64)?;
+        self.record_call("write", sector, (from.len() / SECTOR) as u64)?;
         self.bytes.write(sector, from)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.note("flush", 0, 0)
+        self.record_call("flush", 0, 0)
     }
 
     fn discard(&mut self, sector: u64, count: u64) -> io::Result<()> {
-        self.note("discard", sector, count)
+        self.record_call("discard", sector, count)
     }
 
     fn write_zeroes(&mut self, sector: u64, count: u64, may_unmap: bool) -> io::Result<()> {
-        self.note(if may_unmap { "unmap" } else { "zero" }, sector, count)?;
+        self.record_call(if may_unmap { "unmap" } else { "zero" }, sector, count)?;
         self.bytes.write_zeroes(sector, count, may_unmap)
     }
 }

@@ -109,7 +109,7 @@ impl VirtioSerial {
                 }
                 continue;
             };
-            if empty.skips(&chain) {
+            if empty.should_skip(&chain) {
                 self.counts.malformed += 1;
                 complete(queue, head, 0)?;
                 continue;

@@ -70,7 +70,8 @@ impl<P: Ports> Serve<P> for VirtioSerial {
             | u64::from(self.control_pending) << CONTROL_TRANSMIT;
         for (at, end) in self.ends.iter().enumerate() {
             let (terminal, [receive, transmit]) = (ports.at(at), end.queues());
-            let input = end.talk.is_open && end.receiver.room() > 0 && terminal.has_input();
+            let input =
+                end.talk.is_open && end.receiver.free_input_capacity() > 0 && terminal.has_input();
             let output = end.transmitter.is_pending && terminal.has_room();
             wanted |= u64::from(input) << receive | u64::from(output) << transmit;
         }

@@ -9,7 +9,7 @@ use rustix::io::{Errno, Result};
 
 use super::lookup::Caching;
 use super::page_cache::version;
-use super::wire::{Fields, put};
+use super::wire::{Fields, append_u64s_then_u32s};
 use super::{Activity, Directory};
 use crate::Request;
 
@@ -53,7 +53,7 @@ impl Directory {
             // xattrs, which is slow through `O_PATH`. On failure, keep using the `O_PATH`
             // descriptor.
             if host::is_racy(&status) && host::mode(&status) & 0o400 != 0 {
-                let _ = self.nodes.readable(id, FileType::Directory);
+                let _ = self.nodes.open_for_reading(id, FileType::Directory);
             }
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {
             self.note_activity(request.pid, Activity::Reading(handle));
@@ -67,7 +67,7 @@ impl Directory {
                 _ => {}
             }
         }
-        put(reply, &[seconds, 0], &[]);
+        append_u64s_then_u32s(reply, &[seconds, 0], &[]);
         self.put_attributes(id, &status, reply)
     }
 
@@ -112,14 +112,14 @@ impl Directory {
         let times = [status.stx_atime, status.stx_mtime, status.stx_ctime];
         let seconds = times.map(|time| time.tv_sec.cast_unsigned());
         let device = makedev(status.stx_rdev_major, status.stx_rdev_minor);
-        put(reply, &[inode, status.stx_size, blocks], &[]);
-        put(reply, &seconds, &times.map(|time| time.tv_nsec.into()));
-        put(
+        append_u64s_then_u32s(reply, &[inode, status.stx_size, blocks], &[]);
+        append_u64s_then_u32s(reply, &seconds, &times.map(|time| time.tv_nsec.into()));
+        append_u64s_then_u32s(
             reply,
             &[],
             &[mode, status.stx_nlink, uid, gid].map(u64::from),
         );
-        put(reply, &[], &[device, block_size.into(), 0]);
+        append_u64s_then_u32s(reply, &[], &[device, block_size.into(), 0]);
         Ok(())
     }
 
@@ -188,15 +188,15 @@ impl Directory {
             let is_explicit = has(MTIME) && !has(MTIME_NOW) && node.read_write_opens > 0;
             node.pages.explicit_mtime = is_explicit.then(|| host::time(status.stx_mtime));
         }
-        put(reply, &[0, 0], &[]);
+        append_u64s_then_u32s(reply, &[0, 0], &[]);
         self.put_attributes(id, &status, reply)
     }
 
     pub(super) fn statfs(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
         let of = fstatvfs(self.nodes.descriptor(id)?)?;
         let counts = [of.f_blocks, of.f_bfree, of.f_bavail, of.f_files, of.f_ffree];
-        put(reply, &counts, &[of.f_bsize, of.f_namemax, of.f_frsize]);
-        put(reply, &[], &[0; 7]);
+        append_u64s_then_u32s(reply, &counts, &[of.f_bsize, of.f_namemax, of.f_frsize]);
+        append_u64s_then_u32s(reply, &[], &[0; 7]);
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use host_directory::{Lock, LockClass, LockKind};
 use rustix::io::{Errno, Result};
 
 use super::nodes::ROOT;
-use super::wire::{Fields, put};
+use super::wire::{Fields, append_u64s_then_u32s};
 use super::{Directory, POSTPONE};
 use crate::Request;
 
@@ -54,7 +54,7 @@ impl Directory {
             self.fail(format!("the guest's lock on the directory {path:?} did not exclude another side; lock a file instead"));
         }
         // `struct fuse_ioctl_out`.
-        result.map(|()| put(reply, &[], &[0; 4]))
+        result.map(|()| append_u64s_then_u32s(reply, &[], &[0; 4]))
     }
 
     /// Warns if the agent was killed. Call this only when the guest uses the directory, because a

@@ -16,7 +16,7 @@ use super::lookup::Static;
 use super::open::{Handle, Purpose};
 use super::page_cache::PAGE;
 use super::refresh::{Barrier, Scope};
-use super::wire::{Fields, put};
+use super::wire::{Fields, append_u64s_then_u32s};
 use super::{Activity, Directory};
 use crate::Request;
 
@@ -39,7 +39,9 @@ impl Directory {
         let mut fields = Fields(request.arguments);
         let (number, offset, length) = fields.range()?;
         if self.static_part == Static::Everything {
-            let file = self.nodes.readable(request.node, FileType::RegularFile)?;
+            let file = self
+                .nodes
+                .open_for_reading(request.node, FileType::RegularFile)?;
             return read_at(&file, offset, length, reply);
         }
         read_at(&self.descriptor(number)?.file, offset, length, reply)?;
@@ -135,7 +137,7 @@ impl Directory {
         if bypasses_mapping && written == length {
             self.await_agent(request.unique, Barrier::Acquire, Scope::File(id))?;
         }
-        put(reply, &[], &[written as u64, 0]);
+        append_u64s_then_u32s(reply, &[], &[written as u64, 0]);
         Ok(())
     }
 
@@ -259,7 +261,7 @@ impl Directory {
         // Forget only the pages that were actually copied. Programs often request more than the
         // source contains, and the guest keeps its pages beyond the copied range.
         self.nodes.get(id)?.pages.forget(start, copied);
-        put(reply, &[], &[copied, 0]);
+        append_u64s_then_u32s(reply, &[], &[copied, 0]);
         Ok(())
     }
 

@@ -10,7 +10,7 @@ use rustc_hash::FxHashMap;
 use rustix::io::{Errno, Result};
 
 use super::refresh::{Barrier, Scope};
-use super::wire::{self, Fields, put};
+use super::wire::{self, Fields, append_u64s_then_u32s};
 use super::{Directory, POSTPONE};
 use crate::Request;
 
@@ -175,11 +175,11 @@ impl Directory {
         reply: &mut Vec<u8>,
     ) -> Result<()> {
         let unique = request.unique;
-        if scope_of(&lock) == Scope::Transaction {
+        if lock_barrier_scope(&lock) == Scope::Transaction {
             self.update_open_file(id, |file| file.is_sqlite = true);
         }
         if self.is_acquiring(unique) {
-            self.await_agent(unique, Barrier::Acquire, scope_of(&lock))?;
+            self.await_agent(unique, Barrier::Acquire, lock_barrier_scope(&lock))?;
             if !self.locks.is_reserved(id) {
                 return Ok(());
             }
@@ -194,7 +194,7 @@ impl Directory {
             let found = locks.guest_conflict(&lock).or(locks.host_conflict(&lock)?);
             let found = found.unwrap_or_else(|| Lock::new(lock.class, LockKind::Unlocked, 0));
             let kind = KINDS.iter().take_while(|&&kind| kind != found.kind).count();
-            put(
+            append_u64s_then_u32s(
                 reply,
                 &[found.start, found.end],
                 &[kind as u64, found.pid.into()],
@@ -227,7 +227,7 @@ impl Directory {
     /// Invalidates all cached pages after a lock was granted, because a lock may protect any file.
     fn after_grant(&mut self, unique: u64, lock: &Lock) -> Result<()> {
         self.guest.state().grants += 1;
-        self.await_agent(unique, Barrier::Acquire, scope_of(lock))
+        self.await_agent(unique, Barrier::Acquire, lock_barrier_scope(lock))
     }
 
     /// Waits until the guest has written back its mapped pages, before an exclusive lock is
@@ -246,7 +246,7 @@ impl Directory {
         let held = locks.into_iter().flat_map(FileLocks::held);
         let released = held.filter(|lock| lock.kind == LockKind::Exclusive && is_released(lock));
         let widest = released
-            .map(scope_of)
+            .map(lock_barrier_scope)
             .max_by_key(|scope| *scope == Scope::CachedFiles);
         // When a postponed request is retried, keep waiting: `await_agent` reuses the scope of the
         // first attempt.
@@ -309,7 +309,7 @@ impl Directory {
 
 /// Returns the files that a lock's barrier covers. `SQLite` changes a database only with `write`,
 /// so its transactions need not wait for the agent.
-fn scope_of(lock: &Lock) -> Scope {
+fn lock_barrier_scope(lock: &Lock) -> Scope {
     match SQLITE_LOCK_BYTES.contains(&lock.start) && SQLITE_LOCK_BYTES.contains(&lock.end) {
         true => Scope::Transaction,
         false => Scope::CachedFiles,

@@ -16,7 +16,7 @@ use rustix::io::{Errno, Result};
 use super::Directory;
 use super::nodes::{Name, ROOT};
 use super::open::{FOPEN_CACHE_DIR, FOPEN_KEEP_CACHE};
-use super::wire::{self, ENTRY_SIZE, Fields, put};
+use super::wire::{self, ENTRY_SIZE, Fields, append_u64s_then_u32s};
 use crate::Request;
 
 pub(super) const STATIC_SECONDS: u64 = 5;
@@ -68,7 +68,7 @@ impl Directory {
             Err(Errno::NOENT) if may_cache => {
                 // Reply with node ID 0 instead of `ENOENT`, so that the guest caches the negative
                 // lookup.
-                put(reply, &[0, 0, STATIC_SECONDS], &[]);
+                append_u64s_then_u32s(reply, &[0, 0, STATIC_SECONDS], &[]);
                 reply.resize(ENTRY_SIZE, 0);
                 Ok(())
             }
@@ -186,7 +186,7 @@ impl Directory {
             Caching::Program => (0, 1),
             Caching::MountPoint | Caching::Static => (UNLIMITED_SECONDS, 0),
         };
-        put(
+        append_u64s_then_u32s(
             reply,
             &[
                 id,
@@ -202,7 +202,7 @@ impl Directory {
     /// Handles OPENDIR. A directory's handle only identifies its lock: each READDIR carries its
     /// offset.
     pub(super) fn open_directory(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
-        self.nodes.readable(id, FileType::Directory)?;
+        self.nodes.open_for_reading(id, FileType::Directory)?;
         if self.static_part == Static::Everything {
             // Return ENOSYS, which makes Linux open directories without a request and cache their
             // entries.
@@ -212,7 +212,7 @@ impl Directory {
         self.nodes.check_not_removed(id)?;
         self.handles.latest += 1;
         let is_cached = id != ROOT && self.watch_node(id);
-        put(
+        append_u64s_then_u32s(
             reply,
             &[self.handles.latest],
             &[
@@ -237,7 +237,9 @@ impl Directory {
         } else {
             0
         };
-        let directory = self.nodes.readable(request.node, FileType::Directory)?;
+        let directory = self
+            .nodes
+            .open_for_reading(request.node, FileType::Directory)?;
         let device = self.nodes.get(request.node)?.device();
         let device_bits = self.device_bits(device);
         let listing = self.nodes.export.listing(&directory)?;
@@ -258,7 +260,7 @@ impl Directory {
             };
             reply.resize(start, 0);
             let position = [entry.ino() ^ device_bits, entry.next_entry_cookie()];
-            put(reply, &position, &[name.len() as u64, kind.into()]);
+            append_u64s_then_u32s(reply, &position, &[name.len() as u64, kind.into()]);
             reply.extend(name);
             reply.resize(end, 0);
         }

@@ -14,7 +14,7 @@ use crate::Request;
 
 impl Directory {
     /// Handles MKDIR, MKNOD and SYMLINK.
-    pub(super) fn make(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn make_node(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let (mut fields, directory) = (
             Fields(request.arguments),
             self.nodes.directory(request.node)?,

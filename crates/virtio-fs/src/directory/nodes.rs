@@ -268,7 +268,7 @@ impl Nodes {
         if node.kind.is_dir() {
             return self.directory(id);
         }
-        match node.open.first().cloned().or_else(|| self.held(id)) {
+        match node.open.first().cloned().or_else(|| self.held_file(id)) {
             Some(file) => Ok(file),
             None => Ok(self.open_by_name(id)?.0),
         }
@@ -324,7 +324,7 @@ impl Nodes {
         }
         let mut closed = Vec::new();
         let mut directory = loop {
-            if let Some(directory) = self.held(id) {
+            if let Some(directory) = self.held_file(id) {
                 break directory;
             }
             if closed.len() > self.known.len().min(DEPTH_MAX) {
@@ -352,7 +352,7 @@ impl Nodes {
     }
 
     /// The node opened for reading, if it is of this `kind`.
-    pub(super) fn readable(&mut self, id: u64, kind: FileType) -> Result<Arc<File>> {
+    pub(super) fn open_for_reading(&mut self, id: u64, kind: FileType) -> Result<Arc<File>> {
         if self.get(id)?.kind != kind {
             return Err(Errno::INVAL);
         }
@@ -367,7 +367,7 @@ impl Nodes {
         Ok(file)
     }
 
-    fn held(&mut self, id: u64) -> Option<Arc<File>> {
+    fn held_file(&mut self, id: u64) -> Option<Arc<File>> {
         if id == ROOT && !self.held.contains_key(&id) {
             return Some(Arc::clone(self.export.root()));
         }
@@ -379,7 +379,7 @@ impl Nodes {
 
     /// Keeps `file` as the descriptor of a known node, unless it has one.
     pub(super) fn hold(&mut self, id: u64, file: Arc<File>) {
-        if self.held(id).is_none() {
+        if self.held_file(id).is_none() {
             self.insert_held(id, file, false);
         }
     }

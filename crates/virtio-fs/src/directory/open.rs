@@ -15,7 +15,7 @@ use super::names::creator;
 use super::nodes::Node;
 use super::page_cache::version;
 use super::refresh::{Barrier, OpenFile, Scope};
-use super::wire::{self, Fields, put};
+use super::wire::{self, Fields, append_u64s_then_u32s};
 use crate::Request;
 
 const OPEN_KILL_SUIDGID: u32 = 1 << 0;
@@ -73,7 +73,7 @@ pub(super) struct Descriptor {
 }
 
 impl Purpose {
-    fn of(flags: OFlags, is_mapped: bool) -> Self {
+    fn from_open_flags(flags: OFlags, is_mapped: bool) -> Self {
         match flags & OFlags::RWMODE {
             OFlags::RDONLY => Self::Read,
             OFlags::WRONLY if flags.contains(OFlags::APPEND) && !is_mapped => Self::Append,
@@ -121,7 +121,7 @@ impl Directory {
             .take_if(|alias| *alias == (request.pid, id))
         {
             Some(_) => Purpose::Refresh,
-            None => Purpose::of(flags, node.pages.is_mapped),
+            None => Purpose::from_open_flags(flags, node.pages.is_mapped),
         };
         let found = self.find_current(id)?;
         let export = &self.nodes.export;
@@ -170,7 +170,7 @@ impl Directory {
             .transpose()?;
         let (directory, purpose) = (
             self.nodes.directory(request.node)?,
-            Purpose::of(flags, false),
+            Purpose::from_open_flags(flags, false),
         );
         let file = match self.nodes.export.create(
             &directory,
@@ -265,7 +265,7 @@ impl Directory {
         self.handles.latest += 1;
         self.add_handle(self.handles.latest, handle)?;
         self.add_descriptor(self.handles.latest, file)?;
-        put(reply, &[self.handles.latest], &[flags, 0]);
+        append_u64s_then_u32s(reply, &[self.handles.latest], &[flags, 0]);
         Ok(())
     }
 

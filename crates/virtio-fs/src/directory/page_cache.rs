@@ -130,7 +130,7 @@ impl PageCache {
     /// written. A concurrent write to other bytes is then preserved, as it would be with a local
     /// mapping.
     pub(super) fn write_back(&mut self, file: &File, offset: u64, data: &[u8]) -> io::Result<bool> {
-        let Some(changes) = self.changes(file, offset, data)? else {
+        let Some(changes) = self.guest_modified_ranges(file, offset, data)? else {
             return Ok(false);
         };
         host_directory::write_ranges(file, offset, data, &changes)?;
@@ -139,7 +139,12 @@ impl PageCache {
     }
 
     /// The ranges of `data` that the guest has changed, or `None` for a conflict.
-    fn changes(&self, file: &File, offset: u64, data: &[u8]) -> Result<Option<Vec<Range<usize>>>> {
+    fn guest_modified_ranges(
+        &self,
+        file: &File,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<Option<Vec<Range<usize>>>> {
         let (mut changes, mut position) = (Vec::<Range<usize>>::new(), 0);
         let mut add = |range: Range<usize>| match changes.last_mut() {
             Some(last) if last.end == range.start => last.end = range.end,
@@ -223,11 +228,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_between_check_and_write_back_is_kept() {
+    fn host_write_between_conflict_check_and_write_back_is_preserved() {
         let (file, mut pages) = (tempfile::tempfile().unwrap(), PageCache::default());
         file.write_all_at(b"abc", 0).unwrap();
         pages.note_read(0, b"abc", true);
-        let changes = pages.changes(&file, 0, b"AbC").unwrap().unwrap();
+        let changes = pages
+            .guest_modified_ranges(&file, 0, b"AbC")
+            .unwrap()
+            .unwrap();
         file.write_all_at(b"B", 1).unwrap();
         host_directory::write_ranges(&file, 0, b"AbC", &changes).unwrap();
         assert_eq!(io::read_to_string(file).unwrap(), "ABC");

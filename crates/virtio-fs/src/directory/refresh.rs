@@ -13,7 +13,7 @@ use super::guest::NodeKey;
 use super::lookup::Caching;
 use super::nodes::{Name, Node, ROOT};
 use super::page_cache::{Stamp, current_stamp};
-use super::wire::put;
+use super::wire::append_u64s_then_u32s;
 use super::{Directory, Guest, POSTPONE};
 
 /// The prefix of an alias: a hidden name in the root directory for an outdated file. A node ID and
@@ -234,7 +234,7 @@ impl Directory {
         node.lookups = node.lookups.saturating_add(1);
         self.agent.opening = Some((pid, id));
         self.agent.has_timed_out = false;
-        put(reply, &[id, 0, 0, 0, 0], &[]);
+        append_u64s_then_u32s(reply, &[id, 0, 0, 0, 0], &[]);
         Some(self.put_attributes(id, &status, reply))
     }
 

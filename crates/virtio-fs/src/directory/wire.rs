@@ -118,7 +118,7 @@ impl<'a> Fields<'a> {
 
 /// Appends 64-bit fields and then 32-bit ones, which is the order in every FUSE structure. Values
 /// that do not fit in 32 bits saturate.
-pub(super) fn put(reply: &mut Vec<u8>, wide: &[u64], narrow: &[u64]) {
+pub(super) fn append_u64s_then_u32s(reply: &mut Vec<u8>, wide: &[u64], narrow: &[u64]) {
     for field in wide {
         reply.extend_from_slice(&field.to_le_bytes());
     }

@@ -4,7 +4,7 @@ use rustix::fs::XattrFlags;
 use rustix::io::{Errno, Result};
 
 use super::Directory;
-use super::wire::{self, Fields, put};
+use super::wire::{self, Fields, append_u64s_then_u32s};
 use crate::Request;
 
 impl Directory {
@@ -18,7 +18,7 @@ impl Directory {
             _ => self.nodes.export.xattr_names(&file)?,
         };
         match room {
-            0 => put(reply, &[], &[value.len() as u64, 0]),
+            0 => append_u64s_then_u32s(reply, &[], &[value.len() as u64, 0]),
             _ if room < value.len() => return Err(Errno::RANGE),
             _ => reply.extend(value),
         }

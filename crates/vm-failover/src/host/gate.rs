@@ -151,7 +151,7 @@ impl OutputGate {
     }
 
     /// Returns the position that the backup's guest has reached.
-    pub(super) fn applied(&self) -> Pos {
+    pub(super) fn backup_applied_position(&self) -> Pos {
         self.lock().ack.ran_to
     }
 
@@ -183,7 +183,7 @@ impl OutputGate {
     /// Pairs with the backup if it is at most `lag` behind, and returns whether it did. Once
     /// paired, output waits for acknowledgements. Until then, [`wait`](Self::wait) throttles the
     /// primary so that the backup can catch up.
-    pub(super) fn pair(&self, lag: Duration) -> bool {
+    pub(super) fn try_pair_with_backup(&self, lag: Duration) -> bool {
         let mut state = self.lock();
         // Do not pair before the first acknowledgement, which the backup sends once it has received
         // the guest's memory.
@@ -318,7 +318,7 @@ mod tests {
             drop(state);
             let ran_to = at(backup_ms);
             gate.acknowledge(backup, Ack { events: 1, ran_to });
-            gate.pair(Duration::from_millis(60))
+            gate.try_pair_with_backup(Duration::from_millis(60))
         });
         // The primary runs at full speed for four seconds, and then at half speed until the backup
         // has gained 940 ms.

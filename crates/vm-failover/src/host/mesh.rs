@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restarted_host_is_rejected() {
+    fn hello_from_a_restarted_peer_is_rejected() {
         let hello = |node, incarnation, machine| Hello {
             node,
             incarnation,

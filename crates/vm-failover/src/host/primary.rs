@@ -92,7 +92,7 @@ impl PrimaryHost {
                 &mut self.guest,
                 segment,
                 released_up_to,
-                self.gate.applied(),
+                self.gate.backup_applied_position(),
             )?;
             self.meter.count_state(bytes);
         }
@@ -132,14 +132,14 @@ impl PrimaryHost {
                 if let Some(backup) = &mut self.backup {
                     backup.finish(&mut self.guest)?;
                 }
-            } else if self.gate.pair(lag) {
+            } else if self.gate.try_pair_with_backup(lag) {
                 // The epoch is random, because the arbiter directory may hold files of earlier
                 // pairs.
                 let epoch = getrandom::u64().context("the host provides no random numbers")?;
                 backup.is_paired = true;
                 self.epoch = epoch;
                 // Ignore errors. If the marker file is missing, the backup reports that and stops.
-                let _ = self.arbiter.mark(epoch);
+                let _ = self.arbiter.write_epoch_marker(epoch);
                 // Send the log up to this point before the backup may take over, because output has
                 // so far been released without acknowledgements.
                 backup.force_checkpoint();

@@ -17,12 +17,12 @@ pub(crate) fn page(number: u64) -> [u8; PAGE] {
 }
 
 /// Size of some pages in bytes.
-pub(crate) fn length(pages: u64) -> usize {
+pub(crate) fn pages_to_bytes(pages: u64) -> usize {
     usize::try_from(pages).unwrap() * PAGE
 }
 
 /// A small machine: two sections, and four pages, one of them with data.
-pub(crate) fn small() -> Vec<u8> {
+pub(crate) fn small_snapshot() -> Vec<u8> {
     let mut writer = Writer::new(Vec::new(), CONFIGURATION, None).unwrap();
     let cpu = Section::new("cpu", 3).with_instance(1).readable_since(2);
     writer.section(cpu, b"registers").unwrap();
@@ -34,7 +34,7 @@ pub(crate) fn small() -> Vec<u8> {
 }
 
 /// The `find` argument for snapshots without a parent.
-pub(crate) fn orphan<S>(_: SnapshotId) -> io::Result<S> {
+pub(crate) fn no_parent_snapshot<S>(_: SnapshotId) -> io::Result<S> {
     panic!("nobody asks for a parent that is not named");
 }
 

@@ -25,7 +25,7 @@ impl TwoPages {
         Self(vec![0; offset(END)])
     }
 
-    pub(crate) fn with(at: u64, bytes: &[u8]) -> Self {
+    pub(crate) fn with_bytes_at(at: u64, bytes: &[u8]) -> Self {
         let mut memory = Self::new();
         memory.write(at, bytes).expect("it is there");
         memory

@@ -27,7 +27,7 @@ impl Mapping {
         let reserved = len + HUGE_PAGE + 2 * PAGE;
         // SAFETY: no address is asked for, so the kernel picks a range that nothing else uses.
         let found = unsafe { libc::mmap(ptr::null_mut(), reserved, libc::PROT_NONE, flags, -1, 0) };
-        checked(found)?;
+        check_mmap_result(found)?;
         let before = (found.addr() + PAGE).next_multiple_of(HUGE_PAGE) - PAGE - found.addr();
         let base = found.wrapping_byte_add(before);
         let next = base.wrapping_byte_add(len + 2 * PAGE);
@@ -56,7 +56,9 @@ impl Mapping {
         let fd = memory.as_raw_fd();
         // SAFETY: MAP_FIXED replaces only pages inside the range that `reserve` obtained for this
         // value.
-        checked(unsafe { libc::mmap(self.inner().cast(), self.len, protection, flags, fd, 0) })
+        check_mmap_result(unsafe {
+            libc::mmap(self.inner().cast(), self.len, protection, flags, fd, 0)
+        })
     }
 
     /// Maps new shared memory for writing here, and for execution in `executable`.
@@ -66,10 +68,10 @@ impl Mapping {
         let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: MAP_FIXED replaces only the range that `reserve` obtained for this value.
-        checked(unsafe { libc::mmap(from, self.len, protection, flags, -1, 0) })?;
+        check_mmap_result(unsafe { libc::mmap(from, self.len, protection, flags, -1, 0) })?;
         let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED;
         // SAFETY: an old size of 0 duplicates the mapping, into the other reserved range.
-        checked(unsafe { libc::mremap(from, 0, self.len, flags, to) })?;
+        check_mmap_result(unsafe { libc::mremap(from, 0, self.len, flags, to) })?;
         // SAFETY: that range holds no Rust values.
         match unsafe { libc::mprotect(to, self.len, libc::PROT_READ | libc::PROT_EXEC) } {
             0 => Ok(()),
@@ -86,7 +88,7 @@ impl Mapping {
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: MAP_FIXED replaces only pages inside the range that `reserve` obtained for this
         // value.
-        checked(unsafe { libc::mmap(at.cast(), len, protection, flags, -1, 0) })
+        check_mmap_result(unsafe { libc::mmap(at.cast(), len, protection, flags, -1, 0) })
     }
 
     /// The first byte after the inaccessible page at the start.
@@ -104,7 +106,7 @@ impl Drop for Mapping {
     }
 }
 
-fn checked(mapped: *mut libc::c_void) -> io::Result<()> {
+fn check_mmap_result(mapped: *mut libc::c_void) -> io::Result<()> {
     if mapped == libc::MAP_FAILED {
         Err(io::Error::last_os_error())
     } else {

@@ -13,7 +13,10 @@ pub(super) fn flags(operands: &Operands, immediate: u8, unmasked: u32) -> u32 {
     let (group, steps) = if operands.is_double { (2, 2) } else { (4, 3) };
     let factors = |lane| match immediate >> (4 + lane % group) & 1 {
         0 => [0; 2],
-        _ => [operands.bits(1, lane), operands.bits(0, lane)],
+        _ => [
+            operands.operand_lane_bits(1, lane),
+            operands.operand_lane_bits(0, lane),
+        ],
     };
     let mut values: Vec<_> = (0..operands.lanes).flat_map(factors).collect();
     let flush = if unmasked & UNDERFLOW == 0 {
@@ -37,7 +40,7 @@ pub(super) fn flags(operands: &Operands, immediate: u8, unmasked: u32) -> u32 {
             result
         };
         values = values.chunks(2).map(compute).collect();
-        earlier |= super::reported(flags, unmasked);
+        earlier |= super::reported_exception_flags(flags, unmasked);
         if flags & unmasked != 0 {
             break;
         }

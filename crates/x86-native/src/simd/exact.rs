@@ -8,7 +8,7 @@ struct Dyadic {
 }
 
 impl Dyadic {
-    fn of(value: f64) -> Self {
+    fn from_f64(value: f64) -> Self {
         let bits = value.to_bits().cast_signed();
         let biased = bits >> 52 & 0x7ff;
         let magnitude = bits & ((1 << 52) - 1) | i64::from(biased != 0) << 52;
@@ -31,7 +31,7 @@ pub(super) fn is_exact_fma(operands: [f64; 3], precision: u32) -> bool {
     if !operands.iter().all(|value| value.is_finite()) {
         return true;
     }
-    let [a, b, c] = operands.map(Dyadic::of);
+    let [a, b, c] = operands.map(Dyadic::from_f64);
     let product = Dyadic {
         significand: a.significand * b.significand,
         exponent: a.exponent + b.exponent,
@@ -58,5 +58,5 @@ pub(super) fn is_exact_quotient(a: f64, b: f64) -> bool {
     !a.is_finite()
         || !b.is_finite()
         || b == 0.0
-        || Dyadic::of(a).significand % Dyadic::of(b).significand == 0
+        || Dyadic::from_f64(a).significand % Dyadic::from_f64(b).significand == 0
 }

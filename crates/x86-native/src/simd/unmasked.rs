@@ -69,7 +69,7 @@ impl Operands {
 
     /// Returns the bits of element `lane` of an operand. `from_last` selects the operand, counting
     /// backwards from the last one.
-    pub(super) fn bits(&self, from_last: usize, lane: usize) -> u64 {
+    pub(super) fn operand_lane_bits(&self, from_last: usize, lane: usize) -> u64 {
         let size = if self.is_double { 8 } else { 4 };
         let mut bytes = [0; 8];
         bytes[..size].copy_from_slice(
@@ -98,7 +98,7 @@ impl Operands {
 
     /// Whether the result in `lane` is exact, for the instructions that can overflow or underflow.
     fn is_exact(&self, table: Table, opcode: u32, lane: usize) -> bool {
-        let element = |from_last, lane| self.value(self.bits(from_last, lane));
+        let element = |from_last, lane| self.value(self.operand_lane_bits(from_last, lane));
         let source = |from_last| element(from_last, lane);
         let sign = |is_negative| if is_negative { -1.0 } else { 1.0 };
         let is_even = lane.is_multiple_of(2);
@@ -164,13 +164,13 @@ pub(super) fn correct_flags(
     }
     let is_exact = |lane| operands.is_exact(info.table(), info.op_code(), lane);
     let is_tiny = |lane| {
-        let magnitude = operands.value(operands.bits(0, lane)).abs();
+        let magnitude = operands.value(operands.operand_lane_bits(0, lane)).abs();
         magnitude > 0.0 && magnitude < HALF_MIN_NORMAL
     };
     if hides_underflow && (0..operands.lanes).any(|lane| is_tiny(lane) && is_exact(lane)) {
         flags |= UNDERFLOW;
     }
-    super::reported(
+    super::reported_exception_flags(
         with_precision(flags, unmasked, || (0..operands.lanes).all(is_exact)),
         unmasked,
     )

@@ -37,7 +37,7 @@ fn the_full_tag_word_classifies_values() {
 }
 
 #[test]
-fn fninit_moves_no_register() {
+fn fninit_leaves_physical_x87_registers_unchanged() {
     let mut fx = sample();
     let r7 = fx.st(0);
     fx.fninit();
@@ -46,7 +46,7 @@ fn fninit_moves_no_register() {
 
 #[test]
 #[should_panic(expected = "there is no XMM16")]
-fn there_are_sixteen_xmm_registers() {
+fn reading_xmm16_panics() {
     let _ = FxState::power_on().xmm(16);
 }
 
@@ -114,7 +114,7 @@ fn fnsave_stores_the_stack_and_resets() {
 }
 
 #[test]
-fn fldenv_moves_no_register() {
+fn fldenv_leaves_physical_x87_registers_unchanged() {
     let mut m = Machine::new();
     m.fx = sample();
     let r7 = m.fx.st(0);
@@ -205,7 +205,7 @@ proptest! {
     }
 
     #[test]
-    fn environments_round_trip(
+    fn fnstenv_and_fldenv_round_trip_the_x87_environment(
         fip in 0..0x10_0000u64,
         fdp in 0..0x10_0000u64,
         fop in 0..0x800u16,

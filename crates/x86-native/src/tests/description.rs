@@ -137,7 +137,7 @@ fn integer_and_vex_instructions_are_refused() {
 }
 
 #[test]
-fn descriptions_follow_the_manual() {
+fn operand_sizes_and_alignment_match_the_sdm() {
     let mut m = Machine::new();
     let op = m.prepare(|a| a.movaps(xmm1, xmmword_ptr(rax)));
     assert_eq!(

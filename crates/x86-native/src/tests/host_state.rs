@@ -31,7 +31,7 @@ fn stubs_restore_host_control_words() {
     set_control_words(ours);
     let after = kinds.map(|build| {
         fx.set_fsw(0);
-        let op = unit.prepare(&assembled(build)).unwrap();
+        let op = unit.prepare(&assemble_instruction(build)).unwrap();
         unit.execute(&op, &mut fx, &mut io);
         (control_words(), x87_tags())
     });
@@ -42,7 +42,9 @@ fn stubs_restore_host_control_words() {
     }
 }
 
-fn assembled(build: impl FnOnce(&mut CodeAssembler) -> Result<(), IcedError>) -> Instruction {
+fn assemble_instruction(
+    build: impl FnOnce(&mut CodeAssembler) -> Result<(), IcedError>,
+) -> Instruction {
     let mut a = CodeAssembler::new(64).unwrap();
     build(&mut a).unwrap();
     let bytes = a.assemble(0).unwrap();

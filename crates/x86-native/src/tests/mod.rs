@@ -16,7 +16,9 @@ fn decode(bytes: &[u8], bitness: u32) -> Instruction {
     Decoder::with_ip(bitness, bytes, 0x1000, DecoderOptions::NONE).decode()
 }
 
-fn assembled(build: impl FnOnce(&mut CodeAssembler) -> Result<(), IcedError>) -> Instruction {
+fn assemble_instruction(
+    build: impl FnOnce(&mut CodeAssembler) -> Result<(), IcedError>,
+) -> Instruction {
     let mut a = CodeAssembler::new(64).unwrap();
     build(&mut a).unwrap();
     decode(&a.assemble(0x1000).unwrap(), 64)
@@ -43,7 +45,7 @@ impl Machine {
         &mut self,
         build: impl FnOnce(&mut CodeAssembler) -> Result<(), IcedError>,
     ) -> NativeOp {
-        self.unit.prepare(&assembled(build)).unwrap()
+        self.unit.prepare(&assemble_instruction(build)).unwrap()
     }
 
     fn run(

@@ -52,7 +52,7 @@ fn gpr_operands_are_passed_both_ways() {
 }
 
 #[test]
-fn reused_stub_rebinds_registers() {
+fn cached_stub_is_reused_with_other_register_operands() {
     let mut m = Machine::new();
     m.prepare(|a| a.pextrw(esi, xmm2, 0));
     m.fx.set_xmm(9, 0x4321);

@@ -23,7 +23,7 @@ fn load(m: &mut Machine, value: f64) {
     assert_eq!(m.run(|a| a.fld(qword_ptr(rax))), DONE);
 }
 
-fn stored(m: &mut Machine) -> f64 {
+fn pop_st0_as_f64(m: &mut Machine) -> f64 {
     assert_eq!(m.run(|a| a.fstp(qword_ptr(rax))), DONE);
     f64::from_le_bytes(m.io.memory[..8].try_into().unwrap())
 }
@@ -167,10 +167,10 @@ fn conditional_moves_and_compares_use_the_guests_flags() {
     assert_eq!(m.io.eflags & 0x45, 0x01);
     assert_eq!(m.io.eflags >> 16, 0xfffc);
     m.run(|a| a.fcmovnb(st0, st1));
-    assert_eq!(stored(&mut m), 3.0);
+    assert_eq!(pop_st0_as_f64(&mut m), 3.0);
     load(&mut m, 3.0);
     m.run(|a| a.fcmovb(st0, st1));
-    assert_eq!(stored(&mut m), 5.0);
+    assert_eq!(pop_st0_as_f64(&mut m), 5.0);
 }
 
 #[test]
@@ -200,7 +200,7 @@ proptest! {
             load(&mut m, x);
             load(&mut m, y);
             assert_eq!(op(&mut m), DONE);
-            let value = stored(&mut m);
+            let value = pop_st0_as_f64(&mut m);
             assert_eq!(m.fx.ftw_abridged(), 0);
             value
         };
@@ -222,7 +222,9 @@ proptest! {
     }
 
     #[test]
-    fn error_summary_follows_flags_and_masks(fcw in any::<u16>(), fsw in any::<u16>()) {
+    fn x87_error_summary_bit_is_set_only_for_unmasked_exceptions(
+        fcw in any::<u16>(), fsw in any::<u16>()
+    ) {
         let mut m = Machine::new();
         m.fx.set_fsw(fsw);
         m.fx.set_fcw(fcw);

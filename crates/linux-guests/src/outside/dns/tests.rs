@@ -11,20 +11,20 @@ const QUERY: &[u8] = b"id\x01\0\0\x01\0\0\0\0\0\0\x04Host\x04test\0\0\x01\0\x01"
 const CLIENT: Client = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, PORT), 1234);
 const NXDOMAIN: u8 = 3;
 
-fn silent() -> UdpSocket {
+fn silent_server() -> UdpSocket {
     UdpSocket::bind("127.0.0.1:0").unwrap()
 }
 
 /// Returns a socket that keeps its port bound, but for which the kernel answers queries with "port
 /// unreachable".
-fn unreachable() -> UdpSocket {
-    let socket = silent();
+fn unreachable_server() -> UdpSocket {
+    let socket = silent_server();
     socket.connect(socket.local_addr().unwrap()).unwrap();
     socket
 }
 
-fn answering(code: u8) -> UdpSocket {
-    let socket = silent();
+fn server_replying_with(code: u8) -> UdpSocket {
+    let socket = silent_server();
     let server = socket.try_clone().unwrap();
     thread::spawn(move || {
         let mut query = [0; 512];
@@ -60,7 +60,7 @@ fn resolve(forwarder: &mut Forwarder, query: &[u8], now: u64) -> Vec<u8> {
 
 #[test]
 fn unreachable_servers_give_servfail_at_once() {
-    let servers = [unreachable(), unreachable()];
+    let servers = [unreachable_server(), unreachable_server()];
     let mut forwarder = forwarder(&servers);
     assert_eq!(
         resolve(&mut forwarder, QUERY, 0),
@@ -79,11 +79,11 @@ fn unreachable_servers_give_servfail_at_once() {
 #[test]
 fn next_dns_server_is_tried_after_error_or_timeout() {
     for (first, now) in [
-        (unreachable(), 0),
-        (answering(REFUSED), 0),
-        (silent(), NEXT_SERVER_NS),
+        (unreachable_server(), 0),
+        (server_replying_with(REFUSED), 0),
+        (silent_server(), NEXT_SERVER_NS),
     ] {
-        let servers = [first, answering(NXDOMAIN), silent()];
+        let servers = [first, server_replying_with(NXDOMAIN), silent_server()];
         let mut forwarder = forwarder(&servers);
         assert_eq!(
             resolve(&mut forwarder, QUERY, now),
@@ -95,7 +95,7 @@ fn next_dns_server_is_tried_after_error_or_timeout() {
 
 #[test]
 fn a_local_name_has_only_an_a_record() {
-    let servers = [unreachable()];
+    let servers = [unreachable_server()];
     let mut forwarder = forwarder(&servers);
     forwarder.add_name("host.test", Ipv4Addr::new(10, 0, 2, 2));
     let found = resolve(&mut forwarder, QUERY, 0);

@@ -22,7 +22,7 @@ impl Apt {
         // List checksums only for a single group: a package may have a hundred dependencies.
         let lists_checksums = groups.len() == 1;
         for group in groups {
-            let directory = self.directory_of(group)?;
+            let directory = self.unpack_dir_for(group)?;
             let cached = fs::read_to_string(directory.join(CHECKSUMS));
             if cached.is_ok_and(|cached| cached == checksums(group)) {
                 for record in group.iter().filter(|_| lists_checksums) {
@@ -45,7 +45,11 @@ impl Apt {
         for (group, directory) in missing {
             let _ = fs::remove_dir_all(&directory);
             for record in group {
-                unpack(record, archive_of(record.name, &archives)?, &directory)?;
+                unpack(
+                    record,
+                    find_package_archive(record.name, &archives)?,
+                    &directory,
+                )?;
                 if lists_checksums {
                     let Record { name, sha256, .. } = record;
                     say(format_args!(
@@ -63,7 +67,7 @@ impl Apt {
         Ok(directories)
     }
 
-    fn directory_of(&self, group: &[Record<'_>]) -> Result<PathBuf> {
+    fn unpack_dir_for(&self, group: &[Record<'_>]) -> Result<PathBuf> {
         let first = group
             .first()
             .ok_or_else(|| Error::missing("no package was named", ""))?;
@@ -103,7 +107,7 @@ fn checksums(group: &[Record<'_>]) -> String {
 }
 
 /// apt names each archive `PACKAGE_VERSION_ARCHITECTURE.deb`.
-fn archive_of<'a>(package: &str, archives: &'a [PathBuf]) -> Result<&'a PathBuf> {
+fn find_package_archive<'a>(package: &str, archives: &'a [PathBuf]) -> Result<&'a PathBuf> {
     let prefix = format!("{package}_");
     let found = archives.iter().find(|archive| {
         let name = archive.file_name().unwrap_or_default();
@@ -130,8 +134,13 @@ mod tests {
     #[test]
     fn archives_are_found_by_whole_package_name() {
         let archives = ["d/libc6-dev_2_amd64.deb", "d/libc6_1%3a2_amd64.deb"].map(PathBuf::from);
-        assert_eq!(archive_of("libc6", &archives).unwrap(), &archives[1]);
-        let error = archive_of("libc", &archives).unwrap_err().to_string();
+        assert_eq!(
+            find_package_archive("libc6", &archives).unwrap(),
+            &archives[1]
+        );
+        let error = find_package_archive("libc", &archives)
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("did not download libc"), "{error}");
     }
 }

@@ -68,7 +68,11 @@ impl Faults {
 
     /// Fills missing pages and wakes the threads that wait for them. Returns the number of pages
     /// filled. A short count means that the next page was already present.
-    pub(in crate::linux) fn place(&self, page: u64, bytes: &[u8]) -> io::Result<usize> {
+    pub(in crate::linux) fn fill_missing_pages(
+        &self,
+        page: u64,
+        bytes: &[u8],
+    ) -> io::Result<usize> {
         let page_size = self.ram.layout(0).page_size as usize;
         let count = u32::try_from(bytes.len() / page_size).expect("few");
         let mut done = 0;
@@ -85,7 +89,8 @@ impl Faults {
         Ok(done / page_size)
     }
 
-    /// Like [`place`](Self::place), with one page of zeros. Returns whether it was missing.
+    /// Like [`fill_missing_pages`](Self::fill_missing_pages), with one page of zeros. Returns
+    /// whether it was missing.
     pub(in crate::linux) fn place_zero(&self, page: u64) -> io::Result<bool> {
         // SAFETY: the range is one registered page. If it is missing, no thread has read it yet,
         // and if it is present, the call leaves it unchanged.
@@ -98,7 +103,7 @@ impl Faults {
     }
 
     fn host_range(&self, page: u64) -> Pages {
-        let (region, offset, _) = self.ram.place(page);
+        let (region, offset, _) = self.ram.locate_page(page);
         Pages {
             start: region.address(offset),
             len: self.ram.layout(0).page_size.into(),

@@ -59,7 +59,7 @@ impl Region {
         (self.start.as_ptr().addr() + offset) as u64
     }
 
-    fn at(&self, offset: usize, len: usize) -> *mut u8 {
+    fn pointer_at(&self, offset: usize, len: usize) -> *mut u8 {
         assert!(
             offset <= self.len && len <= self.len - offset,
             "outside of the region"
@@ -128,7 +128,7 @@ impl GuestRam {
 
     /// The region and offset of a page, and the number of bytes from there to the end of the
     /// region.
-    pub(super) fn place(&self, page: u64) -> (&Region, usize, usize) {
+    pub(super) fn locate_page(&self, page: u64) -> (&Region, usize, usize) {
         assert!(page < self.pages, "page {page} of {}", self.pages);
         let index = self.regions.partition_point(|region| region.first <= page) - 1;
         let region = &self.regions[index];
@@ -157,7 +157,7 @@ impl GuestRam {
             if left == 0 {
                 return None;
             }
-            let (region, offset, rest) = self.place(page);
+            let (region, offset, rest) = self.locate_page(page);
             let piece = (region, offset, left.min(rest), page);
             page += (piece.2 / self.page_size) as u64;
             Some(piece)
@@ -172,8 +172,8 @@ impl GuestRam {
     /// If the guest has no such page, or `bytes` does not have the length of a page.
     pub fn read(&self, page: u64, bytes: &mut [u8]) {
         assert_eq!(bytes.len(), self.page_size, "a page has another length");
-        let (region, offset, _) = self.place(page);
-        let from = region.at(offset, bytes.len());
+        let (region, offset, _) = self.locate_page(page);
+        let from = region.pointer_at(offset, bytes.len());
         // SAFETY: both have the same length, which was checked above, and `bytes` is not guest
         // memory, as that is never borrowed. A copy that races with the guest contains arbitrary
         // bytes, which are all valid.
@@ -182,8 +182,8 @@ impl GuestRam {
 
     /// Copies the bytes from `offset` in `page` on, like [`read`](Self::read).
     pub(in crate::linux) fn read_at(&self, page: u64, offset: usize, bytes: &mut [u8]) {
-        let (region, start, _) = self.place(page);
-        let from = region.at(start + offset, bytes.len());
+        let (region, start, _) = self.locate_page(page);
+        let from = region.pointer_at(start + offset, bytes.len());
         // SAFETY: as in `read`.
         unsafe { std::ptr::copy_nonoverlapping(from, bytes.as_mut_ptr(), bytes.len()) };
     }
@@ -197,7 +197,7 @@ impl GuestRam {
         self.pieces(range).map(|(region, offset, len, page)| {
             // SAFETY: `at` has checked that the mapping has this many bytes there, and it exists as
             // long as `self`. A volatile slice creates no reference to them.
-            let slice = unsafe { VolatileSlice::new(region.at(offset, len), len) };
+            let slice = unsafe { VolatileSlice::new(region.pointer_at(offset, len), len) };
             (page, slice)
         })
     }
@@ -214,7 +214,9 @@ impl GuestRam {
         for (region, offset, len, _) in self.pieces(PageRange { first: page, count }) {
             let (now, later) = rest.split_at(len);
             // SAFETY: both have the same length, and `now` is not guest memory.
-            unsafe { std::ptr::copy_nonoverlapping(now.as_ptr(), region.at(offset, len), len) };
+            unsafe {
+                std::ptr::copy_nonoverlapping(now.as_ptr(), region.pointer_at(offset, len), len)
+            };
             rest = later;
         }
     }
@@ -227,7 +229,7 @@ impl GuestRam {
             } else {
                 Advice::LinuxDontNeed
             };
-            let start = region.at(offset, len);
+            let start = region.pointer_at(offset, len);
             // SAFETY: whole pages of the mapping. No Rust reference points into guest memory.
             unsafe { madvise(start.cast(), len, advice) }?;
         }

@@ -44,7 +44,7 @@ pub(super) fn pagemap() -> io::Result<File> {
 /// Returns the pages that may contain nonzero data, that is, those with allocated memory. Returns
 /// all pages if the kernel does not support the scan, or if the memory may be shared with other
 /// processes.
-pub(in crate::linux) fn populated(ram: &GuestRam) -> PageSet {
+pub(in crate::linux) fn populated_pages(ram: &GuestRam) -> PageSet {
     let mut pages = PageSet::new(ram.layout(0).pages);
     let scanned = pagemap().is_ok_and(|pagemap| {
         let mut regions = ram.regions().iter();

@@ -87,13 +87,13 @@ impl SoftDirty {
             regions: regions.collect(),
             _ram: ram.clone(),
         };
-        log.check()?;
+        log.check_kernel_support()?;
         Ok(log)
     }
 
     /// Tests on a scratch page that the kernel supports soft-dirty bits. Without support they are
     /// never set.
-    fn check(&self) -> io::Result<()> {
+    fn check_kernel_support(&self) -> io::Result<()> {
         let length = usize::try_from(2 * self.page_size).map_err(io::Error::other)?;
         let mut memory = vec![1_u8; length];
         // Use the first page that lies entirely inside the buffer.

@@ -37,7 +37,7 @@ fn kvm_cpuid_table_matches_emulator() {
     }
 }
 
-fn reported(model: CpuModel) -> CpuId {
+fn emulator_cpuid_table(model: CpuModel) -> CpuId {
     let ram = allocate_ram(1 << 20).unwrap();
     let engine = DbtEngine::new(&ram, &StartState::reset(), Chipset::Acpi, model);
     table(engine.unwrap().cpuid())
@@ -45,9 +45,9 @@ fn reported(model: CpuModel) -> CpuId {
 
 #[test]
 fn missing_host_features_are_named() {
-    let wanted = reported(CpuModel::Default);
-    assert!(missing(&wanted, &wanted, false).is_empty());
-    let mut host = reported(CpuModel::Default);
+    let wanted = emulator_cpuid_table(CpuModel::Default);
+    assert!(missing_cpu_features(&wanted, &wanted, false).is_empty());
+    let mut host = emulator_cpuid_table(CpuModel::Default);
     for entry in host.as_mut_slice() {
         match entry.function {
             // KVM supports bits 31, 24 and 21 even if it does not list them.
@@ -56,10 +56,10 @@ fn missing_host_features_are_named() {
             _ => {}
         }
     }
-    assert_eq!(missing(&wanted, &host, true), ["PCID", "CLWB"]);
-    let all = reported(CpuModel::Max);
+    assert_eq!(missing_cpu_features(&wanted, &host, true), ["PCID", "CLWB"]);
+    let all = emulator_cpuid_table(CpuModel::Max);
     assert_eq!(
-        missing(&all, &wanted, true),
+        missing_cpu_features(&all, &wanted, true),
         ["MTRR", "SMAP", "SHA", "PKU", "LA57", "PKS"]
     );
 }

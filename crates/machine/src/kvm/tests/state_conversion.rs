@@ -25,7 +25,7 @@ fn engine(code: &[u8]) -> DbtEngine {
 }
 
 /// A vCPU state with distinct values in its registers.
-fn busy(cpu: &mut Cpu) -> SavedCpu {
+fn state_with_distinct_registers(cpu: &mut Cpu) -> SavedCpu {
     let mut saved = cpu.save();
     let state = &mut saved.state;
     for (gpr, value) in state.registers.gpr.iter_mut().zip(1..) {
@@ -56,7 +56,7 @@ fn busy(cpu: &mut Cpu) -> SavedCpu {
 fn vcpu_state_round_trips() {
     let mut engine = engine(&[]);
     let cpu = engine.processor();
-    let saved = busy(cpu);
+    let saved = state_with_distinct_registers(cpu);
     cpu.restore(&saved).unwrap();
     let saved = cpu.save();
     let kvm = to_kvm(&saved, THEN).unwrap();
@@ -72,7 +72,7 @@ fn vcpu_state_round_trips() {
 
 #[test]
 fn registers_map_to_kvm_fields() {
-    let mut saved = busy(engine(&[]).processor());
+    let mut saved = state_with_distinct_registers(engine(&[]).processor());
     saved.state.segments[4].base = 0x7f00_0000_1000;
     let kvm = to_kvm(&saved, 0).unwrap();
     let general = [
@@ -128,7 +128,7 @@ fn guest_resumes_from_converted_state() {
 
 #[test]
 fn sti_and_mov_ss_shadows_are_distinguished() {
-    let mut saved = busy(engine(&[]).processor());
+    let mut saved = state_with_distinct_registers(engine(&[]).processor());
     saved.debug_shadow = true;
     let mut kvm = to_kvm(&saved, 0).unwrap();
     assert_eq!(
@@ -143,7 +143,7 @@ fn sti_and_mov_ss_shadows_are_distinguished() {
 
 #[test]
 fn cpl_maps_to_ss_dpl() {
-    let mut saved = busy(engine(&[]).processor());
+    let mut saved = state_with_distinct_registers(engine(&[]).processor());
     // 64-bit code may have no stack segment at all.
     (saved.state.cpl, saved.state.segments[2]) = (3, Segment::default());
     let kvm = to_kvm(&saved, 0).unwrap();
@@ -153,8 +153,8 @@ fn cpl_maps_to_ss_dpl() {
 }
 
 #[test]
-fn to_kvm_names_unsupported_state() {
-    let plain = busy(engine(&[]).processor());
+fn conversion_to_kvm_error_names_the_unsupported_state() {
+    let plain = state_with_distinct_registers(engine(&[]).processor());
     type Change = fn(&mut SavedCpu);
     let changes: [(&str, Change); 5] = [
         ("A20 gate", |saved| saved.a20 = false),
@@ -172,8 +172,8 @@ fn to_kvm_names_unsupported_state() {
 }
 
 #[test]
-fn from_kvm_names_unsupported_state() {
-    let saved = busy(engine(&[]).processor());
+fn conversion_from_kvm_error_names_the_unsupported_state() {
+    let saved = state_with_distinct_registers(engine(&[]).processor());
     type Change = fn(&mut VcpuState);
     let changes: [(&str, Change); 4] = [
         ("exception", |kvm| kvm.events.exception.injected = 1),
@@ -191,7 +191,7 @@ fn from_kvm_names_unsupported_state() {
 
 #[test]
 fn ymm_upper_halves_round_trip() {
-    let mut saved = busy(engine(&[]).processor());
+    let mut saved = state_with_distinct_registers(engine(&[]).processor());
     let mut vectors = VectorState::default();
     (vectors.xcr0, vectors.ymm_upper[3]) = (7, [11, 12]);
     saved.vectors = Some(vectors);

@@ -138,7 +138,7 @@ impl Worker {
                     current_config.clone_from(&command.config);
                     direct = current_config
                         .as_ref()
-                        .and_then(|config| config.make(false).ok());
+                        .and_then(|config| config.create_for_vcpu(false).ok());
                 }
                 let result = catch_unwind(AssertUnwindSafe(|| command.execute(direct.as_mut())));
                 let result = result.map(|()| counters(direct.as_ref()));

@@ -15,7 +15,7 @@ fn run(turns: Schedule) -> (Vec<Switch>, Vec<State>, u64) {
             .run_for(&mut machine.board, 400_000)
             .is_none()
     );
-    let counted = machine.word(0);
+    let counted = machine.read_shared_word(0);
     (machine.engine.take_switches(), machine.states(), counted)
 }
 

@@ -4,7 +4,7 @@ use super::*;
 
 /// A guest that ends slices in every way: PAUSE, HLT, a timer and IPIs.
 pub(super) fn busy_machine() -> Machine {
-    let first = assembled(64, BSP_ENTRY, |a| {
+    let first = assemble_code(64, BSP_ENTRY, |a| {
         set_up(a);
         start_aps(a);
         // A periodic timer that fires every 5,000 bus ticks.
@@ -19,7 +19,7 @@ pub(super) fn busy_machine() -> Machine {
         asm!(a; mov(dword_ptr(rdi + 0x380), 0));
         end(a);
     });
-    let others = assembled(64, AP_ENTRY, |a| {
+    let others = assemble_code(64, AP_ENTRY, |a| {
         set_up(a);
         let (mut round, mut count) = (a.create_label(), a.create_label());
         asm!(a; set_label(&mut round); sti(); hlt(); mov(ecx, 777); set_label(&mut count));
@@ -32,11 +32,11 @@ pub(super) fn busy_machine() -> Machine {
 }
 
 #[test]
-fn mid_slice_stops_preserve_execution() {
+fn stopping_within_a_time_slice_does_not_change_execution() {
     let mut whole = busy_machine();
     assert!(whole.engine.run_for(&mut whole.board, 400_000).is_none());
     let end = (whole.engine.ticks(), whole.board.now());
-    assert!(whole.word(0) > 10_000 && whole.word(8) > 10);
+    assert!(whole.read_shared_word(0) > 10_000 && whole.read_shared_word(8) > 10);
 
     for seed in 1..=20_u64 {
         let mut sliced = busy_machine();
@@ -60,6 +60,6 @@ fn mid_slice_stops_preserve_execution() {
         assert_eq!(stop, None);
         assert_eq!(sliced.board.now(), end.1, "seed {seed}");
         assert!(sliced.states() == whole.states(), "seed {seed}");
-        assert_eq!(sliced.word(0), whole.word(0));
+        assert_eq!(sliced.read_shared_word(0), whole.read_shared_word(0));
     }
 }

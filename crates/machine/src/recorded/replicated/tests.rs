@@ -41,7 +41,7 @@ impl Replica {
 
     /// A guest that replies to each byte with its request count and its timing-dependent poll
     /// count.
-    fn counting() -> Self {
+    fn with_counting_guest() -> Self {
         let mut kernel = greeting("room for the code");
         let code = [
             0xff, 0xc1, // poll: inc ecx
@@ -72,7 +72,7 @@ impl Replica {
         saved.write(Vec::new(), &Section::new(1, &point)).unwrap()
     }
 
-    fn joining(copy: &[u8]) -> (Self, Progress) {
+    fn join_from_snapshot(copy: &[u8]) -> (Self, Progress) {
         let (stored, point) = SavedMachine::open(copy).unwrap();
         let ram = stored.allocate_ram().unwrap();
         let mut other = Self::new(&ram, &StartState::reset());
@@ -126,7 +126,7 @@ impl Client {
     }
 
     /// The request count in each reply. Poll counts are checked only on retransmission.
-    fn answers(&self) -> Vec<u8> {
+    fn reply_counts(&self) -> Vec<u8> {
         self.received.chunks(2).map(|answer| answer[0]).collect()
     }
 
@@ -154,9 +154,9 @@ enum Survivor {
 /// last `unheard` are lost.
 fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
     let mut client = Client::default();
-    let mut first = Replica::counting();
+    let mut first = Replica::with_counting_guest();
     first.run(PART);
-    let (mut second, at) = Replica::joining(&first.copy());
+    let (mut second, at) = Replica::join_from_snapshot(&first.copy());
     let (mut primary, mut sent) = (Primary::new(u64::MAX), Outbox::default());
     let (mut backup, mut kept) = (Backup::joining(at), Outbox::default());
     backup.paired();
@@ -213,7 +213,7 @@ fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
             client.receive(survivor.segment(&output));
         }
     }
-    client.answers()
+    client.reply_counts()
 }
 
 /// Answers in each session.
@@ -241,9 +241,9 @@ fn output_is_consistent_after_partition() {
 
 #[test]
 fn divergence_names_changed_register() {
-    let mut first = Replica::counting();
+    let mut first = Replica::with_counting_guest();
     first.run(PART);
-    let (mut second, _) = Replica::joining(&first.copy());
+    let (mut second, _) = Replica::join_from_snapshot(&first.copy());
     // RBP, which the guest never reads.
     let processor = second.engine.processor();
     let mut state = processor.state();
@@ -266,9 +266,9 @@ fn divergence_names_changed_register() {
 
 #[test]
 fn backup_rejects_corrupt_or_missing_segment() {
-    let mut first = Replica::counting();
+    let mut first = Replica::with_counting_guest();
     first.run(PART);
-    let (mut second, _) = Replica::joining(&first.copy());
+    let (mut second, _) = Replica::join_from_snapshot(&first.copy());
     first.type_in(b"?");
     let mut part = first.run(PART);
     let Some(last) = part.bytes.last_mut() else {
@@ -280,7 +280,7 @@ fn backup_rejects_corrupt_or_missing_segment() {
         panic!("{found:?}");
     };
     // A missing segment is detected too.
-    let (mut third, _) = Replica::joining(&first.copy());
+    let (mut third, _) = Replica::join_from_snapshot(&first.copy());
     first.type_in(b"?");
     first.run(PART);
     first.type_in(b"?");
@@ -290,9 +290,9 @@ fn backup_rejects_corrupt_or_missing_segment() {
 
 #[test]
 fn backup_detects_output_divergence() {
-    let mut first = Replica::counting();
+    let mut first = Replica::with_counting_guest();
     first.run(PART);
-    let (mut second, _) = Replica::joining(&first.copy());
+    let (mut second, _) = Replica::join_from_snapshot(&first.copy());
     let processor = second.engine.processor();
     let mut state = processor.state();
     state.registers.gpr[3] += 1;
@@ -309,7 +309,7 @@ fn backup_detects_output_divergence() {
 fn deprecated_copy_api_joins_backup() {
     use crate::{MachineCopy, StateCopy};
 
-    let mut first = Replica::counting();
+    let mut first = Replica::with_counting_guest();
     first.run(PART);
     let copy = first.replicated.copy(&mut first.engine, &mut first.board);
     let bytes = copy.unwrap().write(Vec::new()).unwrap();

@@ -55,7 +55,7 @@ impl Medium {
         }
         let writes = self.image.with(|image| {
             if image.is_in_memory() {
-                let mut bytes = vec![0; length(image.sectors())];
+                let mut bytes = vec![0; sectors_to_bytes(image.sectors())];
                 image.read(0, &mut bytes)?;
                 return Ok(Writes::Memory(bytes));
             }
@@ -74,7 +74,7 @@ impl Medium {
         let image = &self.image;
         match (writes, is_in_memory(&self.image)) {
             (Writes::Memory(mut saved), true) => {
-                let own = length(image.sectors());
+                let own = sectors_to_bytes(image.sectors());
                 // Earlier releases also saved a trailing partial sector.
                 if saved.len().abs_diff(own) < SECTOR {
                     saved.resize(own, 0);
@@ -148,6 +148,6 @@ fn write_over(image: &mut DiskImage, sectors: &[(u64, ByteBuf)]) -> io::Result<(
 }
 
 /// The size in bytes of an in-memory disk with this many sectors.
-fn length(sectors: u64) -> usize {
+fn sectors_to_bytes(sectors: u64) -> usize {
     usize::try_from(sectors).map_or(usize::MAX, |sectors| sectors * SECTOR)
 }

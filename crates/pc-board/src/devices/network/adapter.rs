@@ -68,22 +68,26 @@ impl NicModel {
             }
         };
         function.set_interrupt_pin(InterruptPin::A);
-        (Self::of(adapter, msi), function)
+        (Self::from_adapter(adapter, msi), function)
     }
 
     /// Creates one function of an SR-IOV virtio NIC, with its claims.
-    pub(super) fn shared(
+    pub(super) fn new_sriov_function(
         (mac, features): ([u8; 6], NetFeatures),
         memory: &Arc<BusMemory>,
         processors: u8,
         role: SriovRole,
     ) -> (Self, Claims) {
         let (features, pairs) = queues(features, processors);
-        let (device, claims) = VirtioPci::shared::<Cable>(mac, features, pairs, memory, role);
-        (Self::of(Adapter::Virtio(Box::new(device)), None), claims)
+        let (device, claims) =
+            VirtioPci::new_sriov_function::<Cable>(mac, features, pairs, memory, role);
+        (
+            Self::from_adapter(Adapter::Virtio(Box::new(device)), None),
+            claims,
+        )
     }
 
-    fn of(adapter: Adapter, msi: Option<Msi>) -> Self {
+    fn from_adapter(adapter: Adapter, msi: Option<Msi>) -> Self {
         Self {
             adapter,
             msi,

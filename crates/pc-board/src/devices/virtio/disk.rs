@@ -77,13 +77,13 @@ impl Backend<VirtioBlk> for MovableImage {
     fn restore(&mut self, device: &mut VirtioBlk, saved: &Section) -> Result<(), StateError> {
         let state: Saved = saved.get(1)?;
         let restored = device.restore(&state.device);
-        restored.map_err(|error| refusal(&state, self.access(), &error))?;
+        restored.map_err(|error| explain_restore_error(&state, self.access(), &error))?;
         image::restore(self, &state.written)
     }
 }
 
 /// Explains a restore failure, in particular a mismatch between read-only and writable images.
-fn refusal(state: &Saved, access: Access, error: &InvalidState) -> StateError {
+fn explain_restore_error(state: &Saved, access: Access, error: &InvalidState) -> StateError {
     let was_read_only = state.device.features.contains(BlkFeatures::RO);
     match (error, access) {
         (InvalidState::Features { .. }, Access::Read) if !was_read_only => StateError::invalid(
@@ -102,7 +102,7 @@ mod tests {
     use pc_chipset::VirtioFunction;
 
     #[test]
-    fn in_place_writes_are_not_saved() {
+    fn snapshot_omits_contents_of_disk_written_in_place() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("disk");
         std::fs::write(&path, [7; 4096]).unwrap();

@@ -28,16 +28,16 @@ impl VirtioEntropy {
     /// Uses the host's RNG.
     #[must_use]
     pub fn of_the_host() -> Self {
-        Self::of(Origin::Host)
+        Self::from_origin(Origin::Host)
     }
 
     /// Uses a deterministic RNG with the given seed.
     #[must_use]
     pub fn seeded(seed: [u8; 32]) -> Self {
-        Self::of(Origin::Seeded { seed, next: 0 })
+        Self::from_origin(Origin::Seeded { seed, next: 0 })
     }
 
-    fn of(origin: Origin) -> Self {
+    fn from_origin(origin: Origin) -> Self {
         let device = VirtioRng::new(RngFeatures::ALL);
         Self::over("entropy", device, RandomNumbers(origin))
     }

@@ -378,7 +378,7 @@ mod with_iommu {
             process(&mut self.device).len()
         }
 
-        fn used(&self, base: u64) -> u16 {
+        fn used_ring_index(&self, base: u64) -> u16 {
             self.ram.read_obj(GuestAddress(base + 0x4002)).unwrap()
         }
     }
@@ -390,25 +390,28 @@ mod with_iommu {
         machine.map_rings(old);
         let features = NetFeatures(NetFeatures::VERSION_1.0 | NetFeatures::ACCESS_PLATFORM.0);
         start(&mut machine.device, features);
-        assert_eq!((machine.send(old, 1), machine.used(old)), (1, 1));
+        assert_eq!((machine.send(old, 1), machine.used_ring_index(old)), (1, 1));
 
         // The driver remaps the rings. The stale translation is used until it invalidates the
         // IOTLB.
         machine.map_rings(new);
-        assert_eq!((machine.send(old, 2), machine.used(old)), (1, 2));
+        assert_eq!((machine.send(old, 2), machine.used_ring_index(old)), (1, 2));
         let mut rings = vec![0; 0x5000];
         let at = GuestAddress(old);
         machine.ram.read_slice(&mut rings, at).unwrap();
         machine.ram.write_slice(&rings, GuestAddress(new)).unwrap();
         machine.invalidate();
-        assert_eq!((machine.send(new, 3), machine.used(new)), (1, 3));
-        assert_eq!(machine.used(old), 2);
+        assert_eq!((machine.send(new, 3), machine.used_ring_index(new)), (1, 3));
+        assert_eq!(machine.used_ring_index(old), 2);
 
         // The driver unmaps the used ring: the device needs a reset, and memory is unchanged.
         machine.map_page(0x4000, 0);
         machine.invalidate();
         machine.send(new, 4);
-        assert_eq!((machine.used(old), machine.used(new)), (2, 3));
+        assert_eq!(
+            (machine.used_ring_index(old), machine.used_ring_index(new)),
+            (2, 3)
+        );
         assert_ne!(get(&mut machine.device, 0x14, 1) & 0x40, 0, "NEEDS_RESET");
         let faults = machine
             .board

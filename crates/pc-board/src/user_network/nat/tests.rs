@@ -9,13 +9,13 @@ use super::*;
 const OUTSIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 
 fn guest() -> Guest<Nat> {
-    let mut guest = Guest::on(Nat::new());
+    let mut guest = Guest::attached_to(Nat::new());
     guest.route_by_router();
     guest
 }
 
 /// The guest's next request for a connection.
-fn asked(guest: &mut Guest<Nat>) -> (ConnectionId, SocketAddrV4) {
+fn next_connection_request(guest: &mut Guest<Nat>) -> (ConnectionId, SocketAddrV4) {
     for _ in 0..10 {
         guest.step();
         if let Some(NatRequest::Connect { id, to }) = guest.network.requests().next() {
@@ -49,7 +49,10 @@ fn many_connections_do_not_overflow_small_thread_stack() {
         let mut guest = guest();
         for port in 80..110 {
             guest.connect_to(OUTSIDE, port, 50_000 + port);
-            assert_eq!(asked(&mut guest).1, SocketAddrV4::new(OUTSIDE, port));
+            assert_eq!(
+                next_connection_request(&mut guest).1,
+                SocketAddrV4::new(OUTSIDE, port)
+            );
         }
     };
     let thread = std::thread::Builder::new().stack_size(1 << 20);
@@ -60,7 +63,7 @@ fn many_connections_do_not_overflow_small_thread_stack() {
 fn tcp_relays_both_ways_with_half_close() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 80, 50_000);
-    let (id, to) = asked(&mut guest);
+    let (id, to) = next_connection_request(&mut guest);
     assert_eq!(to, SocketAddrV4::new(OUTSIDE, 80));
     // The handshake stays pending, and a retransmitted SYN creates no new request.
     for _ in 0..3_000 {
@@ -98,7 +101,7 @@ fn tcp_relays_both_ways_with_half_close() {
 fn unread_data_survives_time_wait_expiry() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 80, 50_000);
-    let (id, _) = asked(&mut guest);
+    let (id, _) = next_connection_request(&mut guest);
     guest.network.connected(id);
     while guest.network.room(id) == 0 {
         guest.step();
@@ -123,7 +126,7 @@ fn unread_data_survives_time_wait_expiry() {
 fn resets_propagate_both_ways() {
     let mut guest = guest();
     let handle = guest.connect_to(OUTSIDE, 81, 50_000);
-    let (id, _) = asked(&mut guest);
+    let (id, _) = next_connection_request(&mut guest);
     guest.network.reset(id);
     // Allow time for the router's ARP exchange.
     for _ in 0..4 {
@@ -133,7 +136,7 @@ fn resets_propagate_both_ways() {
     assert!(guest.network.is_quiet());
 
     let handle = guest.connect_to(OUTSIDE, 82, 50_001);
-    let (id, _) = asked(&mut guest);
+    let (id, _) = next_connection_request(&mut guest);
     guest.network.connected(id);
     while !guest.socket(handle).may_send() {
         guest.step();
@@ -166,12 +169,12 @@ fn host_can_connect_to_guest_ports() {
 }
 
 #[test]
-fn changed_reports_active_connection() {
+fn only_active_connections_are_reported_as_changed() {
     let mut guest = guest();
     let mut all = Vec::new();
     for port in 0..300 {
         let handle = guest.connect_to(OUTSIDE, 80, 20_000 + port);
-        let (id, _) = asked(&mut guest);
+        let (id, _) = next_connection_request(&mut guest);
         guest.network.connected(id);
         all.push((handle, id));
     }

@@ -30,7 +30,7 @@ fn dhcp(message_type: DhcpMessageType) -> DhcpRepr<'static> {
     }
 }
 
-fn bytes(request: &DhcpRepr<'_>) -> Vec<u8> {
+fn encode_dhcp_request(request: &DhcpRepr<'_>) -> Vec<u8> {
     let mut bytes = vec![0; request.buffer_len()];
     let packet = &mut DhcpPacket::new_unchecked(&mut bytes);
     request.emit(packet).unwrap();
@@ -46,9 +46,9 @@ fn dhcp_offers_and_acknowledges_the_address() {
     ];
     for (request, reply, leases) in asked {
         let to = Ipv4Address::BROADCAST;
-        let request = bytes(&dhcp(request));
+        let request = encode_dhcp_request(&dhcp(request));
         let frame = datagram(Ipv4Address::UNSPECIFIED, to, [68, 67], &request);
-        let bytes = answer(&mut network, &frame, 1_000_000).expect("an answer");
+        let bytes = exchange_datagram(&mut network, &frame, 1_000_000).expect("an answer");
         let packet = DhcpPacket::new_checked(&bytes[..]).unwrap();
         let answered = DhcpRepr::parse(&packet).unwrap();
         assert_eq!(answered.message_type, reply);
@@ -67,7 +67,7 @@ fn asked_by_guest(request: &DhcpRepr<'_>) -> Option<(DhcpMessageType, Ipv4Addres
     let to = IpEndpoint::new(IpAddress::Ipv4(ROUTER), 67);
     guest
         .datagrams(handle)
-        .send_slice(&bytes(request), to)
+        .send_slice(&encode_dhcp_request(request), to)
         .unwrap();
     for _ in 0..100 {
         guest.step();

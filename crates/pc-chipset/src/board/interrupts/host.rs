@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn device_sets_outcome_and_port_latency() {
+    fn device_can_power_off_the_vm_and_add_port_latency() {
         let mut board = board();
         let began = board.now();
         board.port_write(0x444, &[0]);

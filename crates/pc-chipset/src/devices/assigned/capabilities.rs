@@ -93,7 +93,7 @@ impl EmulatedMsix {
 
     /// Handles a read of the table or PBA. Returns `false` for other offsets.
     pub(super) fn read(&self, bar: usize, offset: u64, data: &mut [u8]) -> bool {
-        match self.part(bar, offset) {
+        match self.locate_in_table_or_pba(bar, offset) {
             Some(Part::Table(offset)) => self.table.read_table(offset, data),
             Some(Part::Pending(offset)) => self.table.read_pending(offset, data),
             None => return false,
@@ -103,7 +103,7 @@ impl EmulatedMsix {
 
     /// Handles a write to the table or the read-only PBA. Returns `false` for other offsets.
     pub(super) fn write(&mut self, bar: usize, offset: u64, data: &[u8]) -> bool {
-        match self.part(bar, offset) {
+        match self.locate_in_table_or_pba(bar, offset) {
             Some(Part::Table(offset)) => self.table.write_table(offset, data),
             Some(Part::Pending(_)) => {}
             None => return false,
@@ -111,7 +111,7 @@ impl EmulatedMsix {
         true
     }
 
-    fn part(&self, bar: usize, offset: u64) -> Option<Part> {
+    fn locate_in_table_or_pba(&self, bar: usize, offset: u64) -> Option<Part> {
         let MsixLayout {
             vectors,
             bar: own,

@@ -20,7 +20,7 @@ pub(super) struct BusMasterMemory<'a> {
 }
 
 impl BusMemory {
-    pub(super) fn gated(&self, open: bool) -> BusMasterMemory<'_> {
+    pub(super) fn with_bus_master_enable(&self, open: bool) -> BusMasterMemory<'_> {
         BusMasterMemory { memory: self, open }
     }
 }

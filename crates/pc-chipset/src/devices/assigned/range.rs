@@ -44,7 +44,7 @@ mod tests {
     use super::*;
     use vm_memory::GuestAddress;
 
-    fn found(address: u64, bytes: u64) -> Vec<(u64, u64, u64)> {
+    fn mapped_ranges(address: u64, bytes: u64) -> Vec<(u64, u64, u64)> {
         let regions = [(GuestAddress(0), 0x3000), (GuestAddress(0x10000), 0x1000)];
         let ram = Ram::from_ranges(&regions).unwrap();
         let mapping = Mapping {
@@ -62,13 +62,13 @@ mod tests {
     #[test]
     fn mapping_is_clipped_to_ram() {
         let all = [(0x5000, 0, 0x3000), (0x15000, 0x10000, 0x1000)];
-        assert_eq!(found(0, 1 << 46), all);
-        assert_eq!(found(0x2000, 0x2000), [(0x5000, 0x2000, 0x1000)]);
+        assert_eq!(mapped_ranges(0, 1 << 46), all);
+        assert_eq!(mapped_ranges(0x2000, 0x2000), [(0x5000, 0x2000, 0x1000)]);
     }
 
     #[test]
     fn mapping_outside_ram_is_empty() {
-        assert_eq!(found(0x4000, 0x1000), []);
-        assert_eq!(found(1 << 45, 0x1000), []);
+        assert_eq!(mapped_ranges(0x4000, 0x1000), []);
+        assert_eq!(mapped_ranges(1 << 45, 0x1000), []);
     }
 }

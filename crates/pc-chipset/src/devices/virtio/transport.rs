@@ -47,7 +47,7 @@ impl VirtioTransport {
         memory: Arc<BusMemory>,
         make: impl FnOnce(MakeRing<BusRing>) -> (VirtioPci<BusRing>, F),
     ) -> (Self, F) {
-        let rings = RingMemory::of(&memory);
+        let rings = RingMemory::from_bus_memory(&memory);
         let (mut registers, function) =
             make(Box::new(move |config: &ActiveConfig| rings.ring(config)));
         if memory.is_translated() {

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn accepted(line: &str) -> VmConfig {
+fn parse_valid_options(line: &str) -> VmConfig {
     vm(line).unwrap()
 }
 
@@ -12,7 +12,7 @@ fn netdev(vm: &VmConfig) -> &Socket {
 
 #[test]
 fn parses_gondolin_options() {
-    let vm = accepted(
+    let vm = parse_valid_options(
         "-nodefaults -no-reboot -m 1G -smp 2 -kernel K -initrd I -append a -nographic \
          -drive file=R,format=qcow2,if=none,id=d,snapshot=on -device virtio-blk-pci,drive=d \
          -machine q35 -accel tcg -cpu max -serial stdio -object rng-random,id=r \
@@ -28,7 +28,7 @@ fn parses_gondolin_options() {
 
 #[test]
 fn parses_exec_sandbox_options() {
-    let vm = accepted(
+    let vm = parse_valid_options(
         "-name guest=g -nodefaults -no-user-config -accel tcg,thread=single,tb-size=32 \
          -cpu SapphireRapids-v2 -M microvm,acpi=off,isa-serial=off -no-reboot -m 256M \
          -smp 1,maxcpus=1 -kernel K -initrd I -append a -object iothread,id=t \
@@ -61,7 +61,7 @@ fn parses_exec_sandbox_options() {
 
 #[test]
 fn parses_quicksand_options() {
-    let vm = accepted(
+    let vm = parse_valid_options(
         "-nodefaults -machine q35 -m 512M -smp 1 -L D -object iothread,id=t -serial stdio \
          -drive file=R,format=qcow2,if=none,id=d,aio=io_uring -device virtio-blk-pci,drive=d \
          -device virtio-gpu-pci -display vnc=127.0.0.1:1 -device usb-ehci,id=e \
@@ -78,7 +78,7 @@ fn parses_quicksand_options() {
 
 #[test]
 fn parses_syzkaller_options() {
-    let vm = accepted(
+    let vm = parse_valid_options(
         "-m 2G -smp 2 -kernel K -append a -drive file=R,format=raw -net nic,model=e1000 \
          -net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -enable-kvm -nographic -pidfile P",
     );
@@ -88,7 +88,7 @@ fn parses_syzkaller_options() {
 
 #[test]
 fn parses_runqemu_options() {
-    let vm = accepted(
+    let vm = parse_valid_options(
         "-device virtio-net-pci,netdev=n,mac=52:54:00:12:34:02 -object rng-random,id=r \
          -netdev tap,id=n,ifname=tap0,script=no,downscript=no -device virtio-rng-pci,rng=r \
          -drive file=R,if=virtio,format=raw -usb -device usb-tablet -usb -device usb-kbd \

@@ -5,7 +5,7 @@ use std::mem;
 use raft_log::{Entry, Index, Membership, PersistentState, Time};
 
 use super::{Group, Origin, new_driver};
-use crate::config::micros;
+use crate::config::capped_micros;
 use crate::host::job::GroupJob;
 use crate::host::request::Operation;
 use crate::host::{Response, Shared};
@@ -57,7 +57,7 @@ pub(super) struct Applier {
 impl Applier {
     fn digest_interval(&self, shared: &Shared) -> Time {
         let [before, last] = self.digest_times;
-        micros(shared.config.digest_interval).max(before.min(last) * INTERVAL_PER_DIGEST)
+        capped_micros(shared.config.digest_interval).max(before.min(last) * INTERVAL_PER_DIGEST)
     }
 
     pub(super) fn new(replica: Box<dyn Execute>) -> Self {

@@ -15,7 +15,7 @@ use crate::host::job::GroupJob;
 use crate::host::message::GroupMessage;
 use crate::host::request::Operation;
 use crate::host::{Response, Shared};
-use crate::replica::{Save, Saved, SnapshotStore, file_of};
+use crate::replica::{Save, Saved, SnapshotStore, manifest_snapshot_file};
 
 /// A snapshot transfer counts as active for this many election timeouts after its latest block.
 const TRANSFER_TIMEOUTS: Time = 10;
@@ -98,7 +98,7 @@ impl Snapshots {
     }
 
     pub(super) fn mark_damaged(&mut self, snapshot: &Snapshot) {
-        self.damaged = file_of(snapshot.data());
+        self.damaged = manifest_snapshot_file(snapshot.data());
     }
 }
 
@@ -124,7 +124,7 @@ impl Group {
     }
 
     fn snapshot_file(&self) -> Option<SnapshotFile> {
-        file_of(self.driver.raft().log().snapshot().data())
+        manifest_snapshot_file(self.driver.raft().log().snapshot().data())
             .filter(|file| Some(*file) != self.snapshots.damaged)
     }
 
@@ -268,7 +268,7 @@ impl Group {
 
     fn adopt(&mut self, shared: &Shared, last: Position, data: Arc<[u8]>) {
         let snapshots = &mut self.snapshots;
-        let file = file_of(&data);
+        let file = manifest_snapshot_file(&data);
         snapshots.bytes = file.map_or(0, |file| file.size());
         snapshots.needs_file &= file.is_none();
         snapshots.written += u64::from(file.is_some());
@@ -405,7 +405,7 @@ impl Group {
             Ok(None) => {}
             Ok(Some((to, message))) => {
                 if let FileMessage::Block { block, .. } = message {
-                    let file = file_of(self.driver.raft().log().snapshot().data());
+                    let file = manifest_snapshot_file(self.driver.raft().log().snapshot().data());
                     let is_last = file.is_some_and(|file| block + 1 == file.blocks());
                     let timeouts = if is_last { 1 } else { TRANSFER_TIMEOUTS };
                     snapshots.blocks_sent += 1;
@@ -448,7 +448,7 @@ impl Group {
         }
         let (store, kept) = (
             shared.snapshot_store(self.id),
-            file_of(raft.log().snapshot().data()),
+            manifest_snapshot_file(raft.log().snapshot().data()),
         );
         // Replace the storage handle to close the files of abandoned downloads.
         *self.snapshots.files.storage_mut() = store.files();

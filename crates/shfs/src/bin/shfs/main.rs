@@ -41,17 +41,17 @@ fn main() -> ExitCode {
             stdout::write(HELP.as_bytes());
             Ok(())
         }
-        ["make", image, folder] => make(Path::new(image), Path::new(folder), 0),
-        ["make", image, folder, free] => bytes(free)
+        ["make", image, folder] => make_volume(Path::new(image), Path::new(folder), 0),
+        ["make", image, folder, free] => parse_byte_size(free)
             .ok_or_else(|| {
                 format!("{free:?} is not a number of bytes, such as 500000, 64M or 2G").into()
             })
-            .and_then(|free| make(Path::new(image), Path::new(folder), free)),
+            .and_then(|free| make_volume(Path::new(image), Path::new(folder), free)),
         ["list", image] => list(image),
-        ["check", image] => check(image),
+        ["check", image] => check_volume(image),
         ["extract", image, folder] => extract(image, Path::new(folder)),
         ["get", image, name] => get(image, name),
-        ["put", image, name] => put(image, name),
+        ["put", image, name] => put_from_stdin(image, name),
         ["remove", image, name] => remove(image, name),
         _ => {
             eprint!("{HELP}");
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn make(image: &Path, folder: &Path, free: u64) -> Result<()> {
+fn make_volume(image: &Path, folder: &Path, free: u64) -> Result<()> {
     let files = files(folder, image)?;
     let mut blocks = free.div_ceil(BLOCK as u64);
     for (path, _) in &files {
@@ -151,7 +151,7 @@ fn files(folder: &Path, image: &Path) -> Result<Vec<(PathBuf, String)>> {
 }
 
 /// Returns all files with their names, or their digests if they have none.
-fn named(store: &mut Store<Image>) -> Result<Vec<(String, shfs::File)>> {
+fn list_files_with_names(store: &mut Store<Image>) -> Result<Vec<(String, shfs::File)>> {
     let mut files = Vec::new();
     store.list(|listed| {
         let name = match listed.key {
@@ -166,16 +166,16 @@ fn named(store: &mut Store<Image>) -> Result<Vec<(String, shfs::File)>> {
 }
 
 fn list(image: &str) -> Result<()> {
-    for (name, file) in named(&mut Image::store(image, false)?)? {
+    for (name, file) in list_files_with_names(&mut Image::store(image, false)?)? {
         let digest = hexadecimal(&file.digest);
         println!("{:>12}  {digest}  {name}", file.length);
     }
     Ok(())
 }
 
-fn check(image: &str) -> Result<()> {
+fn check_volume(image: &str) -> Result<()> {
     let mut store = Image::store(image, false)?;
-    let files = named(&mut store)?;
+    let files = list_files_with_names(&mut store)?;
     let mut wrong = 0;
     for (name, file) in &files {
         if let Err(error) = store.read(file) {
@@ -192,7 +192,7 @@ fn check(image: &str) -> Result<()> {
 
 fn extract(image: &str, folder: &Path) -> Result<()> {
     let mut store = Image::store(image, false)?;
-    let files = named(&mut store)?;
+    let files = list_files_with_names(&mut store)?;
     fs::create_dir(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     for (name, file) in &files {
         // Validate the name, because the volume may come from an untrusted source.
@@ -223,7 +223,7 @@ fn get(image: &str, name: &str) -> Result<()> {
     Ok(())
 }
 
-fn put(image: &str, name: &str) -> Result<()> {
+fn put_from_stdin(image: &str, name: &str) -> Result<()> {
     let mut contents = Vec::new();
     io::stdin().lock().read_to_end(&mut contents)?;
     Image::store(image, true)?.put(name, &contents)?;
@@ -251,7 +251,7 @@ fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn bytes(text: &str) -> Option<u64> {
+fn parse_byte_size(text: &str) -> Option<u64> {
     let (number, unit) = match text.as_bytes().last()? {
         b'K' => (&text[..text.len() - 1], 1 << 10),
         b'M' => (&text[..text.len() - 1], 1 << 20),

@@ -152,7 +152,7 @@ impl Irqchip {
         let vector = self.lapics[id].in_service();
         for (pin, entry) in (0..).zip(self.ioapic.state().redirection) {
             if Some(entry as u8) == vector {
-                self.acknowledged(Route::IoApic(pin));
+                self.resample_after_eoi(Route::IoApic(pin));
             }
         }
     }
@@ -173,13 +173,13 @@ impl Irqchip {
         for (pin, count) in (0..).zip(counts) {
             let has_begun = self.pic.acknowledged()[usize::from(pin)] != count;
             if (has_begun || before >> pin & 1 != 0) && after >> pin & 1 == 0 {
-                self.acknowledged(Route::Pic(pin));
+                self.resample_after_eoi(Route::Pic(pin));
             }
         }
         result
     }
 
-    fn acknowledged(&mut self, pin: Route) {
+    fn resample_after_eoi(&mut self, pin: Route) {
         for (gsi, event) in self.resamplers.clone() {
             if self.routes.lookup(gsi).contains(&pin) {
                 self.set_gsi(gsi, IrqSource::Resampler, false);

@@ -16,7 +16,8 @@ pub(super) const RFLAGS_IF: u64 = 1 << 9;
 impl VcpuFile {
     /// Reports the next exit that is queued, if there is one.
     pub(super) fn report_exit(&self, vcpu: &mut Vcpu) -> Option<IoctlResult> {
-        if (vcpu.has_protected_memory || vcpu.context.has_faulted) && self.faults(vcpu) {
+        if (vcpu.has_protected_memory || vcpu.context.has_faulted) && self.next_access_faults(vcpu)
+        {
             self.write_exit(vcpu, KVM_EXIT_UNKNOWN);
             return Some(Err(libc::EFAULT));
         }
@@ -54,7 +55,7 @@ impl VcpuFile {
     /// Whether the next queued access hits a slot whose host mapping forbids it. The emulator
     /// treats such memory as MMIO. A read is re-executed; a write is completed here once the
     /// mapping allows it.
-    fn faults(&self, vcpu: &mut Vcpu) -> bool {
+    fn next_access_faults(&self, vcpu: &mut Vcpu) -> bool {
         let (context, slots) = (&mut vcpu.context, &mut self.vm.lock().slots);
         context.has_faulted = false;
         while let Some(access) = context.exits.front()

@@ -40,7 +40,7 @@ impl VcpuFile {
     }
 
     fn read_msr(&self, vcpu: &mut Vcpu, index: u32) -> Option<u64> {
-        if EmulatedMsrs::owns(index) {
+        if EmulatedMsrs::handles_msr(index) {
             return vcpu.context.emulated.read(index, true);
         }
         let value = vcpu
@@ -57,7 +57,7 @@ impl VcpuFile {
             TSC_ADJUST => vcpu.cpu.vmm_mut().set_tsc_adjust(value),
             APIC_BASE if vcpu.context.is_apic_base(value) => self.set_apic_base(vcpu, value),
             EFER if value & !EFER_KNOWN == 0 => vcpu.change_state(|state| state.efer = value),
-            _ if EmulatedMsrs::owns(index) => {
+            _ if EmulatedMsrs::handles_msr(index) => {
                 return vcpu.context.emulated.write(index, value, true);
             }
             _ => {

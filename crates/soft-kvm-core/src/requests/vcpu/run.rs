@@ -166,7 +166,7 @@ impl VcpuFile {
         if vcpu.context.has_response() && !call.is_idle || !self.wants_exit(call) {
             return None;
         }
-        let before = self.page.reason();
+        let before = self.page.exit_reason();
         self.write_exit(
             vcpu,
             if call.has_run || call.is_interrupted {
@@ -229,7 +229,7 @@ impl VcpuFile {
             .debug
             .and_then(|reason| vcpu.debug.exit_for(&vcpu.cpu, reason));
         let steps = vcpu.debug.steps && exits.last.is_runnable() && !vcpu.context.has_response();
-        if let Some(stop) = stop.or_else(|| steps.then(|| vcpu.debug.stepped(&vcpu.cpu))) {
+        if let Some(stop) = stop.or_else(|| steps.then(|| vcpu.debug.single_step_exit(&vcpu.cpu))) {
             self.write_exit(vcpu, KVM_EXIT_DEBUG);
             self.page.set_debug_exit(&stop);
             return NextAction::Return;

@@ -389,7 +389,7 @@ fn counter_is_linearizable_under_faults() {
 }
 
 #[test]
-fn host_with_smaller_replay_backlog_leads() {
+fn host_with_smaller_replay_backlog_becomes_leader() {
     for seed in 1..=50 {
         let mut sim = Simulation::new(seed);
         while sim.leader().is_none() {
@@ -415,7 +415,7 @@ fn host_with_smaller_replay_backlog_leads() {
 }
 
 #[test]
-fn host_leads_despite_backlog_if_none_is_smaller() {
+fn host_with_replay_backlog_becomes_leader_if_no_host_has_less() {
     let mut sim = Simulation::new(1);
     while sim.leader().is_none() {
         sim.tick();
