@@ -17,6 +17,7 @@ mod plug;
 #[cfg_attr(not(feature = "iommu"), path = "board/no_remapping.rs")]
 mod remapping;
 mod remote;
+mod reserved;
 #[cfg(feature = "virtio")]
 mod ring_memory;
 mod saved;

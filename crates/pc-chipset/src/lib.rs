@@ -31,8 +31,8 @@ pub use devices::{VirtioFunction, VirtioSlot, VirtioTransport};
 pub use guest_boot;
 pub use pc_platform::{Clock, InterruptSource, Mmio, Platform, PortIo};
 pub use section::{Section, StateError};
-#[cfg(feature = "virtio")]
-pub use virtio_pci;
 #[cfg(feature = "iommu")]
 pub use vtd;
 pub use {apic, pci_config, vm_memory};
+#[cfg(feature = "virtio")]
+pub use {virtio_pci, virtqueue};

@@ -23,6 +23,7 @@ use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Registers, Segment, State, 
 
 /// `panic=-1` turns a kernel panic into a reset, which the run loop can see.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 intel_iommu=on cryptomgr.notests";
+const NO_DRIVER: &str = "the kernel has no e1000 driver, or its modules were not found";
 const RAM_BYTES: u64 = 256 << 20;
 /// The run loop regains control after at most this many instructions.
 const TIME_SLICE: u64 = 1_000_000;
@@ -101,7 +102,7 @@ fn load_linux(args: &Args, ram: &GuestMemoryMmap, acpi: &[u8]) -> Result<StartSt
     let busybox = std::fs::read(&files.busybox).context("cannot read busybox")?;
     // `stty` drains the console. The status then goes to the board's debug-exit port, 0xf4.
     let script = format!(
-        "[ -e /sys/class/net/eth0 ] || {{ echo this kernel lacks CONFIG_E1000; poweroff -f; }}
+        "[ -e /sys/class/net/eth0 ] || {{ echo {NO_DRIVER}; poweroff -f; }}
          ip address add 10.0.0.1/24 dev eth0
          until grep -q up /sys/class/net/eth0/operstate; do sleep 0.1; done
          sh -c {} < /dev/null

@@ -23,7 +23,8 @@ pub struct Socket {
 
 impl Socket {
     /// The device's DMA view of memory, through the IOMMU if there is one. Writes are reported to
-    /// the vCPUs.
+    /// the vCPUs. Access it only while [`Context::is_bus_master`](super::Context::is_bus_master) is
+    /// true.
     #[must_use]
     pub fn memory(&self, ram: &Ram) -> Arc<BusMemory> {
         Arc::new(match &self.remapping {
@@ -85,6 +86,16 @@ pub enum PlugError {
         "{device} claims {length:#x} bytes of memory from {start:#x}, which another device already uses"
     )]
     Memory {
+        /// The device.
+        device: String,
+        /// First address.
+        start: u64,
+        /// Size in bytes.
+        length: u64,
+    },
+    /// An MMIO range is empty or exceeds the address space.
+    #[error("{device} claims {length:#x} bytes of memory from {start:#x}, which is no valid range")]
+    MemoryRange {
         /// The device.
         device: String,
         /// First address.
@@ -228,6 +239,7 @@ impl Board {
         place: Option<(Bdf, u8)>,
         kind: Option<DeviceKind>,
     ) -> Result<(), PlugError> {
+        self.check_reserved(&*device, &claims)?;
         let function = claims.function.take();
         let place = match function {
             None => None,

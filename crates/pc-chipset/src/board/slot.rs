@@ -23,7 +23,9 @@ impl Claims {
         }
     }
 
-    /// A PCI function. Unassigned BARs get an address, which the guest may change.
+    /// A PCI function. Unassigned BARs get an address, which the guest may change. All functions
+    /// share [`SLOT_MEMORY`](crate::layout::SLOT_MEMORY), which has 10 MiB. A BAR that does not fit
+    /// stays at address 0 until the guest assigns it, as Linux does.
     #[must_use]
     pub fn function(space: ConfigSpace) -> Self {
         Self {
@@ -111,7 +113,8 @@ impl Context<'_> {
         self.function.as_deref_mut()
     }
 
-    /// Whether the guest has enabled bus mastering, which DMA and MSIs require.
+    /// Whether the guest has enabled bus mastering. The board does not enforce this bit, so a
+    /// device must check it before it starts DMA or sends an MSI.
     #[must_use]
     pub fn is_bus_master(&self) -> bool {
         let function = self.function.as_ref();

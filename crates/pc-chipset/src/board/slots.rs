@@ -1,8 +1,9 @@
 //! The device table, used for dispatch, timers, interrupts, snapshots and exit statistics.
 
 use std::any::Any;
+use std::ops::Range;
 
-use pci_config::{BarKind, Bdf, ConfigSpace, MsiMessage};
+use pci_config::{Bar, BarKind, Bdf, ConfigSpace, MsiMessage};
 use vm_device::bus::{PioAddress, PioBus, PioRange};
 
 use super::device::Device;
@@ -121,7 +122,14 @@ impl Slots {
     ) -> Result<Vec<Window>, PlugError> {
         let mut new: Vec<Window> = Vec::new();
         for &(start, length) in &claims.memory {
-            let end = start.saturating_add(length);
+            let Some(end) = start.checked_add(length).filter(|_| length > 0) else {
+                let device = device.name().to_owned();
+                return Err(PlugError::MemoryRange {
+                    device,
+                    start,
+                    length,
+                });
+            };
             let mut claimed = self.windows.iter().chain(&new);
             let is_taken = claimed.any(|other| {
                 !other.ports && other.bar.is_none() && start < other.end && other.start < end
@@ -152,17 +160,46 @@ impl Slots {
             let Some(bar) = space.bar(index).filter(|bar| bar.address == 0) else {
                 continue;
             };
-            let (next, end) = match bar.kind {
-                BarKind::Io => (&mut self.free_ports, SLOT_PORTS.end),
-                _ => (&mut self.free_memory, SLOT_MEMORY.end),
+            let is_io = bar.kind == BarKind::Io;
+            let (next, end) = match is_io {
+                true => (self.free_ports, SLOT_PORTS.end),
+                false => (self.free_memory, SLOT_MEMORY.end),
             };
-            let at = next.next_multiple_of(bar.size);
-            if at.saturating_add(bar.size) <= end {
-                *next = at + bar.size;
+            let first = next.next_multiple_of(bar.size);
+            let candidates = std::iter::successors(Some(first), |at| at.checked_add(bar.size));
+            let free = candidates
+                .take_while(|at| at.saturating_add(bar.size) <= end)
+                .find(|&at| !self.is_claimed(at..at + bar.size, is_io));
+            if let Some(at) = free {
+                match is_io {
+                    true => self.free_ports = at + bar.size,
+                    false => self.free_memory = at + bar.size,
+                }
                 let register = BAR0 + 4 * u16::try_from(index).expect("six of them");
                 space.write(register, &at.to_le_bytes()[..4]);
             }
         }
+    }
+
+    /// Whether a device has a fixed claim on one of these ports or memory addresses.
+    fn is_claimed(&self, range: Range<u64>, is_io: bool) -> bool {
+        if is_io {
+            let mut ports = range.filter_map(|port| u16::try_from(port).ok());
+            return ports.any(|port| self.ports.device(PioAddress(port)).is_some());
+        }
+        let mut fixed = self.windows.iter().filter(|window| window.bar.is_none());
+        fixed.any(|window| window.start < range.end && range.start < window.end)
+    }
+
+    /// The BARs that have an address, whether or not the guest has enabled them.
+    pub(super) fn assigned_bars(&self, bus: &Functions) -> Vec<Bar> {
+        let bars = self
+            .slot_bdfs()
+            .into_iter()
+            .flat_map(|(_, place)| bus.bars(place));
+        bars.map(|(_, bar)| bar)
+            .filter(|bar| bar.address != 0)
+            .collect()
     }
 
     /// Rebuilds the dispatch table from the current BAR values.

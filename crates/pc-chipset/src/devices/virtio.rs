@@ -54,7 +54,8 @@ pub trait VirtioFunction: VirtioDevice + 'static {
         None
     }
 
-    /// The next timer deadline, in nanoseconds of board time.
+    /// The next timer deadline, in nanoseconds of board time. At that time, the board serves the
+    /// queues that [`wants`](Self::wants) names, so name each queue with a deferred request there.
     fn next_deadline(&self) -> Option<u64> {
         None
     }
