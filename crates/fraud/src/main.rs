@@ -128,7 +128,7 @@ fn job(payments: u64, folder: &Path) -> Job {
         .sink(
             move |task| FileOutput::new(&refusals(&folder, task)),
             |(payment, reason), bytes| {
-                bytes.extend(format_rejection(payment, *reason).into_bytes())
+                bytes.extend(format_rejection(payment, *reason).into_bytes());
             },
         );
     program.job()

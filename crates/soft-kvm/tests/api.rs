@@ -114,8 +114,8 @@ impl Memory {
         // SAFETY: the access is inside the mapping.
         unsafe {
             self.pointer_at::<u8>(offset)
-                .copy_from(bytes.as_ptr(), bytes.len())
-        };
+                .copy_from(bytes.as_ptr(), bytes.len());
+        }
     }
 }
 

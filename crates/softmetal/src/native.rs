@@ -43,7 +43,7 @@ pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
     Ok(match config.processor.direct_choice {
         Some(DirectArg::Off) => None,
         Some(DirectArg::After(milliseconds)) => {
-            if let Some(conflicting_option_message) = conflicting_option_message(config) {
+            if let Some(obstacle) = conflicting_option_message(config) {
                 bail!(obstacle);
             }
             Some(milliseconds)

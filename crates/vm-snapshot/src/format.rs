@@ -82,7 +82,7 @@ impl Header {
             return Err(OpenError::Damaged("header"));
         }
         let features = u64::from_le_bytes(array(bytes, 16));
-        if let Some(unsupported_feature_names) = unsupported_feature_names(features) {
+        if let Some(missing) = unsupported_feature_names(features) {
             return Err(OpenError::Feature(missing));
         }
         let parent = array(bytes, 40);

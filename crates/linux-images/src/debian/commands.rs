@@ -65,7 +65,7 @@ mod tests {
     fn full_disk_is_diagnosed() {
         let stderr = "W: Failed to fetch http://x/InRelease  Error writing to file - write (28: No space left on device)\n\
                          W: Some index files failed to download. They have been ignored, or old ones used instead.\n";
-        for failure_cause in [failure_cause(stderr), update_failure(stderr)] {
+        for reason in [failure_cause(stderr), update_failure(stderr)] {
             assert!(reason.contains("No space left on device"), "{reason}");
             assert!(!reason.contains("network"), "{reason}");
         }

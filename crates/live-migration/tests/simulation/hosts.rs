@@ -347,7 +347,7 @@ impl Simulation {
                     };
                     let memory = &self.memory[0];
                     let read = |page, bytes: &mut [u8]| {
-                        bytes.copy_from_slice(&memory[page_byte_range(page)])
+                        bytes.copy_from_slice(&memory[page_byte_range(page)]);
                     };
                     pipe.bytes
                         .extend(self.encoder.encode(&mut pipe.writer, &batch, read));

@@ -53,7 +53,7 @@ pub(super) fn write_changes<W: Write>(
         for at in (start..start + length).step_by(CHUNK) {
             match (own.get(&at), old.get(&at)) {
                 (None, Some(old)) => {
-                    writer.fill(pages_in_byte_range(at, old.len() as u64), Fill::Zero)?
+                    writer.fill(pages_in_byte_range(at, old.len() as u64), Fill::Zero)?;
                 }
                 (Some(own), old) => {
                     let (own, old) = (whole_pages(own), old.map(|old| whole_pages(old)));

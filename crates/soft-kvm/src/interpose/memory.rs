@@ -234,8 +234,8 @@ unsafe fn protect(
 ///
 /// Same safety contract as `madvise`.
 unsafe fn advise(start: *mut c_void, length: usize, advice: c_int) -> Result<u64, c_int> {
-    // SAFETY: the caller upholds this function's contract.
     let call = |advice: c_int| {
+        // SAFETY: the caller upholds this function's contract.
         check_syscall_result(unsafe { libc::syscall(libc::SYS_madvise, start, length, advice) })
     };
     let range = pages(start as u64, length);

@@ -215,7 +215,7 @@ impl GuestRam {
             let (now, later) = rest.split_at(len);
             // SAFETY: both have the same length, and `now` is not guest memory.
             unsafe {
-                std::ptr::copy_nonoverlapping(now.as_ptr(), region.pointer_at(offset, len), len)
+                std::ptr::copy_nonoverlapping(now.as_ptr(), region.pointer_at(offset, len), len);
             };
             rest = later;
         }
