@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, mem};
 
-use rustls::{ClientConfig, ServerConfig};
+use rustls::{CertificateError, ClientConfig, ServerConfig};
 
 use crate::config::{Configs, describe_error};
 use crate::pem_file::{PemFile, unusable_file_error};
@@ -44,6 +44,16 @@ impl Tls {
     pub fn load_checked(files: [impl AsRef<Path>; 3], check_key: KeyCheck) -> io::Result<Self> {
         let [authority, certificate, key] = files.map(|path| PemFile::read(path.as_ref()));
         let configs = check_key_and_build_configs([authority?, certificate?, key?], check_key)?;
+        if let Some(rustls::Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        )) = configs.rejection
+        {
+            let [_, certificate, _] = &configs.files;
+            warn(&format!(
+                "{} has expired: renew it",
+                certificate.path.display()
+            ));
+        }
         Ok(Self(Arc::new(Mutex::new(State {
             was_accepted: configs.rejection.is_none(),
             configs,

@@ -7,7 +7,7 @@ use std::{fs, io};
 use mutual_tls::{Authority, Issued, Tls, server_name};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConnection, Connection, ServerConnection};
+use rustls::{ClientConnection, Connection, HandshakeKind, ServerConnection};
 use tempfile::TempDir;
 
 thread_local! {
@@ -112,6 +112,8 @@ fn handshake(client: &Tls, server: &Tls) -> Result<[CertificateDer<'static>; 2],
         (from, to) = (to, from);
     }
     assert!(!from.is_handshaking() && !to.is_handshaking());
+    // Only a full handshake checks that the certificates are still valid.
+    assert_eq!(from.handshake_kind(), Some(HandshakeKind::Full));
     Ok([to, from].map(|side| side.peer_certificates().unwrap()[0].clone()))
 }
 
@@ -220,6 +222,19 @@ fn renewal_that_loses_a_name_or_the_own_authority_is_used_with_a_warning() {
         handshake(&client.tls, &server.tls).unwrap_err();
     }
     assert_one_warning("no longer valid for a TLS client and a TLS server");
+}
+
+#[test]
+fn expired_certificate_is_reported_when_it_is_loaded() {
+    let (_, [client, server]) = cluster();
+    let mut params = rcgen::CertificateParams::new(["localhost".into()]).unwrap();
+    params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+    let key = rcgen::KeyPair::generate().unwrap();
+    server.write("certificate", &params.self_signed(&key).unwrap().pem());
+    server.write("key", &key.serialize_pem());
+    let expired = Tls::load(files(server.dir.path())).unwrap();
+    assert_one_warning("has expired");
+    handshake(&client.tls, &expired).unwrap_err();
 }
 
 #[test]
