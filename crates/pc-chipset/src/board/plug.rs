@@ -180,7 +180,9 @@ impl Board {
         make: impl FnOnce(&Socket) -> (D, Claims),
     ) -> Result<(), PlugError> {
         let (device, claims) = make(&self.socket(place));
-        self.insert(Box::new(device), claims, Some((place, line)), kind)
+        self.insert(Box::new(device), claims, Some((place, line)), kind)?;
+        self.propagate();
+        Ok(())
     }
 
     /// Adds an SR-IOV device in the next free slot, and [enables ECAM](Self::enable_ecam), which
@@ -211,7 +213,6 @@ impl Board {
             self.put_at(place, SLOT_IRQ, None, |socket| make(number, socket))?;
             self.slots.share((place, SLOT_IRQ), physical);
         }
-        self.propagate();
         Ok(())
     }
 
