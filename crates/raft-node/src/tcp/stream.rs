@@ -119,7 +119,7 @@ async fn handshake<T>(steps: impl Future<Output = io::Result<T>>) -> io::Result<
             {
                 io::Error::new(
                     error.kind(),
-                    "the handshake has failed: check that both sides use TLS, or neither",
+                    "the handshake has failed: the connection was cut, or only one side uses TLS",
                 )
             }
             None => error,
