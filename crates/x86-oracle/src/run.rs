@@ -179,6 +179,11 @@ pub fn range_cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
         .filter_map(move |(form, templates, is_double)| {
             let mut state = generator.case(form, templates, &mut rng)?;
             crate::values::near_range_ends(&mut state, is_double, &mut rng);
+            // With RFLAGS.AC set, AMD raises #AC for a misaligned operand of 16 bytes or more, and
+            // Intel does not. That would hide the SIMD exceptions that these cases compare.
+            if !host::is_the_one_followed() {
+                state.rflags &= !crate::values::AC;
+            }
             Some((form, state))
         })
 }
