@@ -25,8 +25,8 @@ pub(crate) trait Rules {
         invalidated.includes(copies)
     }
 
-    /// Each invalidation is acknowledged once, while the writer still waits. `invalidated` is `None`
-    /// if no write is pending.
+    /// Each invalidation is acknowledged once, while the writer still waits. `invalidated` is
+    /// `None` if no write is pending.
     fn accepts_acknowledgement(&self, invalidated: Option<NodeSet>, from: NodeId) -> bool {
         invalidated.is_some_and(|nodes| !nodes.contains(from))
     }
