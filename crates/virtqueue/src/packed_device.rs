@@ -36,13 +36,12 @@ pub(crate) struct PackedDevice<R> {
     pub(crate) counters: DeviceCounters,
 }
 
-/// A single used descriptor that completes a whole batch of in-order buffers.
+/// A single used descriptor that completes a whole batch of in-order buffers, none of them
+/// writable.
 #[derive(Clone, Copy, Debug)]
 struct PendingUsed {
     at: Position,
     id: u16,
-    written: u32,
-    writable: u32,
 }
 
 impl<R: Ring> PackedDevice<R> {
@@ -252,30 +251,19 @@ impl<R: Ring> PackedDevice<R> {
         Ok(limit)
     }
 
-    /// Merges in-order completions into one used descriptor that carries the last buffer's id. A
-    /// partly written buffer ends the batch, because the driver assumes that all earlier buffers
-    /// were filled (virtio 1.3, 2.8.8).
+    /// Merges in-order completions into one used descriptor that carries the last buffer's id
+    /// (virtio 1.3, 2.8.8). A writable chain always gets a descriptor of its own. The specification
+    /// would allow merging full ones, but DPDK's driver reads a descriptor for each receive buffer.
     fn merge_in_order(&mut self, head: &Head, at: Position, written: u32) -> Result<(), Fault> {
-        let at = match self.pending_used.take() {
-            Some(pending_used) if pending_used.written == pending_used.writable => pending_used.at,
-            Some(pending_used) => {
-                self.write_used(
-                    pending_used.at,
-                    pending_used.id,
-                    pending_used.written,
-                    pending_used.writable,
-                )?;
-                at
-            }
-            None => at,
-        };
-        self.pending_used = Some(PendingUsed {
-            at,
-            id: head.id,
-            written,
-            writable: head.writable,
-        });
-        Ok(())
+        if head.writable == 0 {
+            let at = self.pending_used.map_or(at, |pending| pending.at);
+            self.pending_used = Some(PendingUsed { at, id: head.id });
+            return Ok(());
+        }
+        if let Some(pending_used) = self.pending_used.take() {
+            self.write_used(pending_used.at, pending_used.id, 0, 0)?;
+        }
+        self.write_used(at, head.id, written, head.writable)
     }
 
     #[inline(always)]
@@ -350,12 +338,7 @@ impl<R: Ring> PackedDevice<R> {
     #[inline(always)]
     pub(crate) fn publish(&mut self) -> Result<bool, Fault> {
         if let Some(pending_used) = self.pending_used.take() {
-            self.write_used(
-                pending_used.at,
-                pending_used.id,
-                pending_used.written,
-                pending_used.writable,
-            )?;
+            self.write_used(pending_used.at, pending_used.id, 0, 0)?;
         }
         let Some((slot, word)) = self.first.take() else {
             return Ok(false);

@@ -38,15 +38,12 @@ enum SignalledUsedIdx {
     Earlier(Option<u16>),
 }
 
-/// A single used element that completes a whole batch of in-order buffers.
+/// A single used element that completes a whole batch of in-order buffers, none of them writable.
 #[derive(Clone, Copy, Debug)]
 struct PendingUsed {
     /// The used ring position where the batch starts and where the element will be written.
     first: u16,
     id: u16,
-    written: u32,
-    /// Whether the last buffer was filled completely. Only then can the batch be extended.
-    full: bool,
 }
 
 impl<R: Ring> SplitDevice<R> {
@@ -335,25 +332,20 @@ impl<R: Ring> SplitDevice<R> {
         (count, Ok(()))
     }
 
-    /// Merges in-order completions into one used element that carries the last buffer's id. A
-    /// partly written buffer ends the batch, because the driver assumes that all earlier buffers
-    /// were filled (virtio 1.3, 2.7.9).
+    /// Merges in-order completions into one used element that carries the last buffer's id (virtio
+    /// 1.3, 2.7.9). A writable chain always gets an element of its own. The specification would
+    /// allow merging full ones, but DPDK's driver reads an element for each receive buffer.
     fn merge_in_order(&mut self, head: &Head, written: u32) -> Result<(), Fault> {
-        let first = match self.pending_used.take() {
-            Some(pending_used) if pending_used.full => pending_used.first,
-            Some(pending_used) => {
-                self.write_element(pending_used.first, pending_used.id, pending_used.written)?;
-                self.positions.next_used()
-            }
-            None => self.positions.next_used(),
-        };
-        self.pending_used = Some(PendingUsed {
-            first,
-            id: head.id,
-            written,
-            full: written == head.writable,
-        });
-        Ok(())
+        let position = self.positions.next_used();
+        if head.writable == 0 {
+            let first = self.pending_used.map_or(position, |pending| pending.first);
+            self.pending_used = Some(PendingUsed { first, id: head.id });
+            return Ok(());
+        }
+        if let Some(pending_used) = self.pending_used.take() {
+            self.write_element(pending_used.first, pending_used.id, 0)?;
+        }
+        self.write_element(position, head.id, written)
     }
 
     #[inline(always)]
@@ -403,7 +395,7 @@ impl<R: Ring> SplitDevice<R> {
         if self.features.in_order
             && let Some(pending_used) = self.pending_used.take()
         {
-            self.write_element(pending_used.first, pending_used.id, pending_used.written)?;
+            self.write_element(pending_used.first, pending_used.id, 0)?;
         }
         let (old, index) = (self.positions.published(), self.positions.next_used());
         if index == old {

@@ -48,7 +48,7 @@ fn rings_copy_long_tables_and_stay_within_their_areas() {
 /// One used descriptor completes a whole batch, and a partly written buffer ends the batch (virtio
 /// 1.3, 2.8.8).
 #[test]
-fn packed_in_order_uses_one_descriptor_per_batch() {
+fn packed_in_order_merges_only_chains_without_writable_buffers() {
     let memory = memory();
     let features = RingFeatures {
         in_order: true,
@@ -60,22 +60,24 @@ fn packed_in_order_uses_one_descriptor_per_batch() {
         .unwrap();
     let mut driver = driver(&config, &memory);
     let (mut device, mut chain) = device(&config, &memory);
-    for _ in 0..3 {
+    for _ in 0..2 {
+        driver.add(&[segment(BUFFERS, 4)], &[]).unwrap();
+    }
+    for _ in 0..2 {
         driver.add(&[], &[segment(BUFFERS, 4)]).unwrap();
     }
-    driver.add(&[segment(BUFFERS, 4)], &[]).unwrap();
     let _ = driver.publish().unwrap();
-    for written in [4, 4, 1, 0] {
+    for written in [0, 0, 4, 1] {
         let head = device.pop(&mut chain).unwrap().unwrap();
         device.complete(head, written).unwrap();
     }
     assert_eq!(device.flush(), Ok(Notify::Send));
     // Each row is `[length low, length high, id, flags]`.
     let expected = [
-        [1, 0, 2, 0x8082],
-        [4, 0, 1, 0x82],
-        [4, 0, 2, 0x82],
-        [0, 0, 3, 0x8080],
+        [0, 0, 1, 0x8080],
+        [4, 0, 1, 0x80],
+        [4, 0, 2, 0x8082],
+        [1, 0, 3, 0x8082],
         [0; 4],
     ];
     for (slot, fields) in (0..).zip(expected) {

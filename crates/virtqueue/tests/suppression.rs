@@ -169,7 +169,7 @@ fn one_store_of_the_used_index_publishes_a_batch() {
 /// The device writes one used element at the start of each batch, with the id of the batch's last
 /// chain (virtio 1.3, 2.7.9 and 2.8.8).
 #[test]
-fn in_order_uses_one_element_per_batch() {
+fn in_order_merges_only_chains_without_writable_buffers() {
     let memory = memory();
     let config = config(Layout::Split, 8, IN_ORDER).activate().unwrap();
     let mut driver = driver(&config, &memory);
@@ -179,12 +179,14 @@ fn in_order_uses_one_element_per_batch() {
         let element = GuestAddress(DEVICE_AREA + 4 + 8 * slot);
         memory.write_obj(untouched, element).unwrap();
     }
-    for _ in 0..4 {
-        driver.add(&[], &[segment(BUFFERS, 4)]).unwrap();
+    let buffer = [segment(BUFFERS, 4)];
+    for is_writable in [false, false, false, true, true, false, false] {
+        let (readable, writable) = buffer.split_at(usize::from(!is_writable));
+        driver.add(readable, writable).unwrap();
     }
     let _ = driver.publish().unwrap();
-    // The third buffer is only partly filled, so it ends the first batch.
-    for written in [4, 4, 1, 4] {
+    // DPDK's driver reads an element for each receive buffer, even if that is full.
+    for written in [0, 0, 0, 4, 4, 0, 0] {
         let head = device.pop(&mut chain).unwrap().unwrap();
         device.complete(head, written).unwrap();
     }
@@ -194,10 +196,14 @@ fn in_order_uses_one_element_per_batch() {
             .read_obj::<u32>(GuestAddress(DEVICE_AREA + 4 + 8 * slot))
             .unwrap()
     };
-    assert_eq!([0, 1, 2, 3].map(id), [2, untouched, untouched, 3]);
+    let expected = [2, untouched, untouched, 3, 4, 6, untouched];
+    assert_eq!([0, 1, 2, 3, 4, 5, 6].map(id), expected);
     let used = std::iter::from_fn(|| driver.take_used().unwrap());
     let used: Vec<_> = used.map(|used| (used.id, used.written)).collect();
-    assert_eq!(used, [(0, 4), (1, 4), (2, 1), (3, 4)]);
+    assert_eq!(
+        used,
+        [(0, 0), (1, 0), (2, 0), (3, 4), (4, 4), (5, 0), (6, 0)]
+    );
 }
 
 #[test]
