@@ -1,5 +1,4 @@
-//! A ring that resolves its three areas to host pointers once, at creation. This file contains all
-//! of the crate's `unsafe` code.
+//! A ring that resolves its three areas to host pointers once, at creation.
 
 use std::ptr::NonNull;
 use std::sync::Arc;
@@ -74,11 +73,13 @@ impl<H: MemoryHandle> HostRing<H> {
     fn mark_dirty<T>(&self, area: Area, index: usize, count: usize) {
         if size_of::<<<H::Backend as GuestMemoryBackend>::R as GuestMemoryRegion>::B>() != 0 {
             let at = self.areas[area as usize] + (index * size_of::<T>()) as u64;
-            let found = self.memory.backend().to_region_addr(GuestAddress(at));
-            if let Some((region, at)) = found {
-                let at = usize::try_from(at.0).unwrap_or(usize::MAX);
-                region.bitmap().mark_dirty(at, count * size_of::<T>());
-            }
+            // A new memory map may have new bitmaps, and a migration reads only those.
+            self.memory.present(|memory| {
+                if let Some((region, at)) = memory.to_region_addr(GuestAddress(at)) {
+                    let at = usize::try_from(at.0).unwrap_or(usize::MAX);
+                    region.bitmap().mark_dirty(at, count * size_of::<T>());
+                }
+            });
         }
     }
 
@@ -214,8 +215,8 @@ pub trait MemoryHandle: sealed::Sealed {
     /// Returns the memory map as it was when the ring was created.
     fn backend(&self) -> &Self::Backend;
 
-    /// Calls `f` with the current memory map. This is needed for indirect tables, which may be in
-    /// memory that was hotplugged after the ring was created.
+    /// Calls `f` with the current memory map. This is needed for the dirty bitmap, and for indirect
+    /// tables, which may be in memory that was hotplugged after the ring was created.
     fn present<T>(&self, f: impl FnOnce(&Self::Backend) -> T) -> T {
         f(self.backend())
     }

@@ -6,31 +6,36 @@ use crate::state::{RestoreError, Undrained};
 use crate::{ActiveConfig, ConfigError, DeviceQueue, QueueState, Ring};
 
 impl<R: Ring> DeviceQueue<R> {
-    /// Takes over a `virtio_queue::Queue`, such as a vring of `vhost-user-backend`, at its current
-    /// position. `make_ring` creates the ring from the validated configuration.
+    /// Takes over a `virtio_queue::Queue` at its current position. `make_ring` creates the ring
+    /// from the validated configuration. The result is a copy, which does not notice when `queue`
+    /// is stopped or moved. Under `vhost-user-backend`, use the `vring` module instead.
     ///
     /// Serve the queue once before waiting for a kick, as after [`QueueState::restore`].
     ///
     /// # Errors
     ///
-    /// Fails if the queue's configuration or state is invalid, or if `make_ring` fails.
+    /// Fails if the queue's configuration or state is invalid, or if `make_ring` fails. A queue
+    /// that is not ready is refused like one of size 0.
     pub fn from_virtio_queue(
         queue: &Queue,
         make_ring: impl FnOnce(&ActiveConfig) -> Result<R, ConfigError>,
     ) -> Result<Self, RestoreError> {
-        QueueState::from(&queue.state()).restore(make_ring)
+        let mut state = QueueState::from(&queue.state());
+        // The previous owner has decided about the interrupts for the chains that it returned.
+        state.signalled = Some(state.next_used);
+        state.restore(make_ring)
     }
 
-    /// Writes `next_avail` and `next_used` back to `queue`. Call this before `queue` is used or
-    /// saved, at the latest when the vhost-user frontend stops it.
+    /// Writes `next_avail` and `next_used` back to `queue`. Call this after each pop or flush.
     ///
     /// # Errors
     ///
-    /// Fails while chains are in flight or not flushed.
+    /// Reports chains that are in flight or not flushed, because `queue` cannot be taken over again
+    /// until they have been returned. The positions are stored in that case too.
     pub fn store_position(&self, queue: &mut Queue) -> Result<(), Undrained> {
-        let state = self.state()?;
+        let state = self.state_with_chains_in_flight();
         queue.set_next_avail(state.next_avail);
         queue.set_next_used(state.next_used);
-        Ok(())
+        self.state().map(drop)
     }
 }

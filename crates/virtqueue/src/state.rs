@@ -202,13 +202,14 @@ impl Position {
 }
 
 /// Converts the state of a `virtio_queue::Queue`. It can only be restored if no chain is in flight.
+/// A queue that is not ready gets the size 0, so that it cannot be restored either.
 #[cfg(feature = "virtio-queue")]
 impl From<&virtio_queue::QueueState> for QueueState {
     fn from(state: &virtio_queue::QueueState) -> Self {
         Self {
             config: Config {
                 layout: Layout::Split,
-                size: state.size,
+                size: if state.ready { state.size } else { 0 },
                 descriptors: state.desc_table,
                 driver: state.avail_ring,
                 device: state.used_ring,
