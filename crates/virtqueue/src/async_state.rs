@@ -1,6 +1,7 @@
 //! Saving and restoring a queue with chains in flight.
 
-use crate::async_queue::{ChainRecord, RunningQueue};
+use crate::async_queue::RunningQueue;
+use crate::in_flight::ChainRecord;
 use crate::state::{RestoreError, Undrained};
 use crate::{ActiveConfig, AsyncQueue, ConfigError, Layout, QueueState, Ring, Segment};
 
@@ -90,12 +91,12 @@ impl<R: Ring> AsyncQueue<R> {
         let Some(running) = self.running() else {
             return Ok(None);
         };
-        let lost = u16::from(running.fault.is_some());
+        let lost = u16::from(running.chains.fault.is_some());
         let count = running.queue.unpublished().max(lost);
         if count > 0 {
             return Err(Undrained { count });
         }
-        let mut records: Vec<_> = running.records.iter().collect();
+        let mut records: Vec<_> = running.chains.records.iter().collect();
         records.sort_by_key(|record| record.sequence);
         Ok(Some(AsyncQueueState {
             queue: running.queue.state_with_chains_in_flight(),
@@ -174,7 +175,7 @@ impl SavedChain {
         if !(1..=free_slots).contains(&self.slots) {
             return Err("slots");
         }
-        let chain = &mut running.scratch;
+        let chain = &mut running.chains.scratch;
         chain.clear();
         let mut capacity = usize::from(u16::MAX);
         for (field, buffers, write) in [
@@ -190,16 +191,18 @@ impl SavedChain {
         if let Some(written) = self.written {
             // A completed chain can be in flight only if `VIRTIO_F_IN_ORDER` makes it wait for an
             // older chain.
-            let can_wait = config.features.in_order && !running.records.is_empty();
+            let can_wait = config.features.in_order && !running.chains.records.is_empty();
             if !can_wait || u64::from(written) > chain.writable_bytes() {
                 return Err("written");
             }
         }
         let head = running.queue.restore_in_flight(self.id, self.slots, chain);
-        let record = running.record(head.map_err(|_| "id")?);
-        running.records[record].written = self.written;
+        let record = running
+            .chains
+            .record(head.map_err(|_| "id")?, config.features.in_order);
+        running.chains.records[record].written = self.written;
         if self.written.is_none() {
-            running.restored.push_back(record);
+            running.chains.restored.push_back(record);
         }
         Ok(())
     }

@@ -52,6 +52,8 @@ pub struct DeviceQueue<R> {
     config: ActiveConfig,
     pub(crate) side: DeviceSide<R>,
     broken: Option<QueueError>,
+    /// Whether chains were waiting when kicks were last enabled.
+    pub(crate) has_pending: bool,
 }
 
 #[derive(Debug)]
@@ -192,6 +194,7 @@ impl<R: Ring> DeviceQueue<R> {
             config: *config,
             side,
             broken: None,
+            has_pending: false,
         }
     }
 
@@ -207,6 +210,15 @@ impl<R: Ring> DeviceQueue<R> {
         match &self.side {
             DeviceSide::Split(side) => &side.ring,
             DeviceSide::Packed(side) => &side.ring,
+        }
+    }
+
+    /// Replaces the accessor, after the memory map has changed. `ring` must have been created from
+    /// the queue's configuration. Chains may be in flight.
+    pub fn set_ring(&mut self, ring: R) {
+        match &mut self.side {
+            DeviceSide::Split(side) => side.ring = ring,
+            DeviceSide::Packed(side) => side.ring = ring,
         }
     }
 
@@ -378,6 +390,7 @@ impl<R: Ring> DeviceQueue<R> {
             DeviceSide::Split(side) => side.enable_kicks(),
             DeviceSide::Packed(side) => side.enable_kicks(),
         };
+        self.has_pending = pending == Ok(Pending::More);
         pending.map_err(|error| self.fail(error))
     }
 

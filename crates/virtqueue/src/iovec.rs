@@ -19,7 +19,8 @@ pub struct IoVec {
 /// A reusable list of buffers for `preadv`, `pwritev` or `io_uring`.
 ///
 /// [`ChainReader::map`](crate::ChainReader::map) and [`ChainWriter::map`](crate::ChainWriter::map)
-/// append to the list. The list cannot be sent to another thread.
+/// append to the list. The list borrows the memory, and cannot be sent to another thread. For I/O
+/// that outlives a call, use [`Request::map_writable`](crate::Request::map_writable).
 ///
 /// Dropping the list or calling [`clear`](Self::clear) marks the writable buffers as dirty. Do this
 /// only after the I/O has finished, or a live migration could copy a page before it is written. The
@@ -63,6 +64,63 @@ enum Guard {
     Write(PtrGuardMut),
 }
 
+impl Guard {
+    fn map<B: BitmapSlice>(slice: &VolatileSlice<'_, B>, access: Permissions) -> (IoVec, Self) {
+        let guard = match access {
+            Permissions::Read => Self::Read(slice.ptr_guard()),
+            _ => Self::Write(slice.ptr_guard_mut()),
+        };
+        let base = match &guard {
+            Self::Read(guard) => guard.as_ptr().cast_mut().cast(),
+            Self::Write(guard) => guard.as_ptr().cast(),
+        };
+        let length = slice.len();
+        (IoVec { base, length }, guard)
+    }
+}
+
+/// The host address ranges of a request, whose memory the request itself keeps alive.
+#[derive(Debug, Default)]
+pub(crate) struct OwnedIoVecs {
+    iovecs: Vec<IoVec>,
+    guards: Vec<Guard>,
+}
+
+// SAFETY: The pointers are never dereferenced here, and a mapping of guest memory belongs to the
+// process rather than to a thread, so any thread may drop its guard.
+unsafe impl Send for OwnedIoVecs {}
+
+// SAFETY: A shared reference only allows copying the pointers.
+unsafe impl Sync for OwnedIoVecs {}
+
+impl OwnedIoVecs {
+    /// Empties the list, but keeps the earlier ranges mapped.
+    pub(crate) fn start_list(&mut self) {
+        self.iovecs.clear();
+    }
+
+    pub(crate) fn push<B: BitmapSlice>(
+        &mut self,
+        slice: &VolatileSlice<'_, B>,
+        access: Permissions,
+    ) {
+        let (iovec, guard) = Guard::map(slice, access);
+        self.iovecs.push(iovec);
+        if std::mem::needs_drop::<Guard>() {
+            self.guards.push(guard);
+        }
+    }
+
+    pub(crate) fn as_slice(&self) -> &[IoVec] {
+        &self.iovecs
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.iovecs.clear();
+        self.guards.clear();
+    }
+}
+
 impl<'m, B: BitmapSlice> IoVecs<'m, B> {
     /// Returns the host address ranges, which stay valid until the list is cleared or dropped. A
     /// buffer that is not contiguous in host memory yields several ranges.
@@ -87,16 +145,8 @@ impl<'m, B: BitmapSlice> IoVecs<'m, B> {
     }
 
     pub(crate) fn push(&mut self, slice: VolatileSlice<'m, B>, access: Permissions) {
-        let guard = match access {
-            Permissions::Read => Guard::Read(slice.ptr_guard()),
-            _ => Guard::Write(slice.ptr_guard_mut()),
-        };
-        let base = match &guard {
-            Guard::Read(guard) => guard.as_ptr().cast_mut().cast(),
-            Guard::Write(guard) => guard.as_ptr().cast(),
-        };
-        let length = slice.len();
-        self.iovecs.push(IoVec { base, length });
+        let (iovec, guard) = Guard::map(&slice, access);
+        self.iovecs.push(iovec);
         self.slices.push((slice, guard));
     }
 

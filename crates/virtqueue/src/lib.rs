@@ -3,6 +3,7 @@
 #![warn(clippy::missing_errors_doc)]
 
 pub mod async_queue;
+mod async_server;
 mod async_state;
 pub mod batch;
 mod chain;
@@ -15,6 +16,7 @@ pub mod driver;
 pub mod features;
 mod guest_ring;
 mod host_ring;
+mod in_flight;
 #[cfg(feature = "virtio-queue")]
 mod interop;
 pub mod iovec;
@@ -24,17 +26,23 @@ mod packed_device;
 mod packed_driver;
 mod packed_event;
 mod queue_set;
+mod request;
+mod request_memory;
 pub mod ring;
 mod server;
+pub mod serving;
 mod split;
 mod split_device;
 mod split_driver;
 pub mod state;
 pub mod testing;
 mod virtio_device;
+#[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
+pub mod vring;
 
 #[doc(inline)]
 pub use async_queue::AsyncQueue;
+pub use async_server::{AsyncServer, ServeAsync};
 pub use chain::{Chain, ChainError, Segment};
 pub use chain_io::{ChainReader, ChainWriter};
 pub use compat::*;
@@ -47,6 +55,8 @@ pub use host_ring::HostRing;
 #[doc(inline)]
 pub use notify::{Notify, Pending};
 pub use queue_set::QueueSet;
+pub use request::{Request, RequestQueue};
+pub use request_memory::RequestMemory;
 #[doc(inline)]
 pub use ring::{Fault, Ring};
 pub use server::QueueServer;

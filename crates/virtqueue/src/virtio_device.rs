@@ -1,5 +1,8 @@
 //! The interface between transports and devices.
 
+use std::ops::Range;
+use std::task::Waker;
+
 use vm_memory::GuestMemory;
 
 use crate::{DeviceQueue, Notify, QueueError, Ring};
@@ -22,8 +25,33 @@ pub trait VirtioDevice {
     /// no writable fields.
     fn write_config(&mut self, _offset: u64, _data: &[u8]) {}
 
-    /// Resets the device, including the negotiated features.
+    /// Returns the bytes of the device configuration that read back as they were written, and that
+    /// affect no other byte. A transport may accept a write to them while the device is busy, and
+    /// pass it on before it next serves a queue. A write to any other byte waits for the device.
+    fn plain_config(&self) -> Range<u64> {
+        0..0
+    }
+
+    /// Resets the device, including the negotiated features. This must not wait for requests in
+    /// flight: report them in [`resetting_queues`](Self::resetting_queues).
     fn reset(&mut self);
+
+    /// Returns whether [`reset_queue`](Self::reset_queue) is sufficient to reset one queue, so that
+    /// a transport may offer `VIRTIO_F_RING_RESET`.
+    fn can_reset_queues(&self) -> bool {
+        false
+    }
+
+    /// Forgets every chain of queue `index`, which the driver has reset (virtio 1.3, 2.6.1). A
+    /// device that holds no chain between calls has nothing to do.
+    fn reset_queue(&mut self, _index: u16) {}
+
+    /// Returns a bitmask of the queues whose requests from before a reset may still access guest
+    /// memory. The transport confirms the reset to the driver only when their bits are clear. Wake
+    /// the transport's [waker](Serve::set_waker) when a bit clears.
+    fn resetting_queues(&self) -> u64 {
+        0
+    }
 }
 
 /// The device type and queue layout that a transport presents to the driver.
@@ -77,8 +105,8 @@ pub trait Serve<B: ?Sized = ()>: VirtioDevice {
         0
     }
 
-    /// Returns the time, in nanoseconds, at which [`wants`](Self::wants) must be called again even
-    /// if no event has occurred.
+    /// Returns the time, in nanoseconds, at which the device must be served even if no event has
+    /// occurred. If [`wants`](Self::wants) names no queue that ends the deadline, all are served.
     fn next_deadline(&self) -> Option<u64> {
         None
     }
@@ -94,4 +122,27 @@ pub trait Serve<B: ?Sized = ()>: VirtioDevice {
     fn configure(&mut self, offset: u64, data: &[u8], _backend: &mut B) {
         self.write_config(offset, data);
     }
+
+    /// Returns the chains that the device holds, because queue `index` is about to be stopped or
+    /// saved. The device completes or puts back what it can, and pops nothing.
+    ///
+    /// The transport calls this again after each wake-up, until no chain is
+    /// [outstanding](DeviceQueue::outstanding). A later [`serve`](Self::serve) resumes the queue.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the driver violated the queue protocol: the device needs a reset.
+    fn drain<R: Ring, M: GuestMemory + ?Sized>(
+        &mut self,
+        _index: u16,
+        _queue: &mut DeviceQueue<R>,
+        _memory: &M,
+        _backend: &mut B,
+    ) -> Result<Notify, QueueError> {
+        Ok(Notify::Idle)
+    }
+
+    /// Receives the transport's waker, before any queue is served. Waking it from any thread makes
+    /// the transport call [`wants`](Self::wants), and check whether a reset or a drain has ended.
+    fn set_waker(&mut self, _waker: Waker) {}
 }

@@ -1,0 +1,318 @@
+//! Our queue as the vring of a daemon on rust-vmm's `vhost-user-backend`.
+//!
+//! The crate's `doc/vhost-user-backend.md` shows how to replace `VringRwLock` with it.
+
+mod dirty_log;
+mod life_cycle;
+
+use std::fs::File;
+use std::sync::{
+    Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLockReadGuard, RwLockWriteGuard, Weak,
+};
+use std::task::{Wake, Waker};
+use std::time::Duration;
+use std::{fmt, io};
+
+use vhost_user_backend::{VringRwLock, VringState, VringStateGuard, VringStateMutGuard, VringT};
+use virtio_queue::Error as VirtioQueueError;
+use vm_memory::{GuestMemoryAtomic, GuestMemoryMmap};
+
+use crate::state::RestoreError;
+use crate::{Layout, QueueError, RequestQueue, RingFeatures};
+use life_cycle::LifeCycle;
+
+#[doc(hidden)]
+pub use dirty_log::RegionLog;
+pub use dirty_log::{DirtyLog, VringBitmap};
+
+/// The guest memory of a `vhost-user-backend` daemon.
+pub type Memory<B = ()> = GuestMemoryAtomic<GuestMemoryMmap<B>>;
+
+/// A request that was popped from a [`Vring`].
+pub type Request<B = ()> = crate::Request<Memory<B>>;
+
+/// How often a stop that waits for requests is reported.
+const STOP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A vring for `VhostUserBackend::Vring`. `B` is the backend's bitmap: `()` or [`DirtyLog`].
+///
+/// The ring follows the framework's life cycle:
+///
+/// - It yields requests only while it is started and enabled.
+/// - `GET_VRING_BASE` is answered once the device has returned all requests. A device that holds
+///   requests indefinitely, such as receive buffers, must return them in the backend's
+///   `stop_vring`, which must not itself wait for requests.
+/// - A new memory table takes effect at once, while requests in flight keep their mappings.
+/// - A driver's error stops the ring, and is signalled through the error eventfd.
+///
+/// Take requests with [`pop`](Self::pop). The `virtio_queue::Queue` behind `get_ref` and `get_mut`
+/// holds only the settings, so `add_used` always fails.
+pub struct Vring<B: VringBitmap = ()>(Arc<Shared<B>>);
+
+struct Shared<B: VringBitmap> {
+    /// The framework reads the kick eventfd and the ring's flags from this type, which has no
+    /// public constructor.
+    settings: VringRwLock<Memory<B>>,
+    requests: RequestQueue<Memory<B>>,
+    life_cycle: Mutex<LifeCycle<B>>,
+    /// Signalled when a request is returned while the ring is not ready.
+    returned: Condvar,
+}
+
+/// Why a [`Vring`] has stopped yielding requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum VringError {
+    /// The front end's settings are invalid, or its base does not match the used index.
+    #[error("the vring cannot be started")]
+    Start(#[from] RestoreError),
+    /// The driver violated the queue protocol, or the device dropped a request.
+    #[error("the vring is broken")]
+    Queue(#[from] QueueError),
+}
+
+impl<B: VringBitmap> Vring<B> {
+    /// Returns the next request. After a kick, call this until it returns `None`, which also
+    /// enables the next kick.
+    #[must_use]
+    pub fn pop(&self) -> Option<Request<B>> {
+        let requests = &self.0.requests;
+        requests.pop().or_else(|| {
+            let has_requests = self.0.lock().fill();
+            has_requests.then(|| requests.pop())?
+        })
+    }
+
+    /// Calls `work`, and publishes the requests that are completed in the meantime together, with
+    /// at most one interrupt. `work` should not wait, because it delays other threads' completions.
+    pub fn batch<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.0.requests.batch(work)
+    }
+
+    /// Sets the features that the driver has accepted, which the framework passes only to the
+    /// backend. A backend that offers `VIRTIO_F_RING_PACKED` or `VIRTIO_F_IN_ORDER` must call this
+    /// before it pops. Repeating the call has no effect.
+    pub fn set_features(&self, features: u64) {
+        self.0.lock().configure(|config| {
+            config.layout = Layout::from_features(features);
+            config.features = RingFeatures::from_features(features);
+        });
+    }
+
+    /// Cancels the requests in flight, and forgets the ring until the front end sets it up again.
+    ///
+    /// Call this in `reset_device` if the backend offers the protocol feature `RESET_DEVICE`, since
+    /// the framework then only disables the ring. Finish all I/O on the buffers before returning.
+    pub fn reset(&self) {
+        self.0.lock().forget_ring();
+    }
+
+    /// Returns the number of requests that the device holds, including cancelled ones.
+    #[must_use]
+    pub fn in_flight(&self) -> usize {
+        self.0.requests.in_flight()
+    }
+
+    /// Returns the error that has stopped the ring, until the front end restarts it.
+    #[must_use]
+    pub fn error(&self) -> Option<VringError> {
+        self.0.lock().error
+    }
+}
+
+impl<B: VringBitmap> Shared<B> {
+    fn lock(&self) -> MutexGuard<'_, LifeCycle<B>> {
+        let life_cycle = self.life_cycle.lock();
+        life_cycle.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes whether the ring is ready or enabled.
+    fn set_flag(&self, set: impl FnOnce(&mut LifeCycle<B>)) {
+        let mut life_cycle = self.lock();
+        set(&mut life_cycle);
+        if !(life_cycle.is_ready && life_cycle.is_enabled) {
+            self.requests.stop();
+        }
+    }
+}
+
+/// Publishes a vring's completions on the thread that has completed them.
+struct Publisher<B: VringBitmap>(Weak<Shared<B>>);
+
+impl<B: VringBitmap> Wake for Publisher<B> {
+    fn wake(self: Arc<Self>) {
+        if let Some(shared) = self.0.upgrade() {
+            let mut life_cycle = shared.lock();
+            life_cycle.publish();
+            if !life_cycle.is_ready {
+                shared.returned.notify_all();
+            }
+        }
+    }
+}
+
+/// Returns a second descriptor for the ring's own use, so that a completion needs no lock on the
+/// framework's state, which a backend may hold at that moment.
+fn duplicate(file: Option<&File>) -> Option<File> {
+    let duplicate = file?.try_clone();
+    let report = |error: &io::Error| log::error!("cannot keep a vring's eventfd: {error}");
+    duplicate.inspect_err(report).ok()
+}
+
+impl<'a, B: VringBitmap> VringStateGuard<'a, Memory<B>> for Vring<B> {
+    type G = RwLockReadGuard<'a, VringState<Memory<B>>>;
+}
+
+impl<'a, B: VringBitmap> VringStateMutGuard<'a, Memory<B>> for Vring<B> {
+    type G = RwLockWriteGuard<'a, VringState<Memory<B>>>;
+}
+
+impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
+    fn new(memory: Memory<B>, max_queue_size: u16) -> Result<Self, VirtioQueueError> {
+        let settings = VringRwLock::new(memory.clone(), max_queue_size)?;
+        Ok(Self(Arc::new_cyclic(|shared| {
+            let publisher = Waker::from(Arc::new(Publisher(shared.clone())));
+            let requests = RequestQueue::new(memory.clone(), publisher);
+            Shared {
+                settings,
+                life_cycle: Mutex::new(LifeCycle::new(memory, requests.clone(), max_queue_size)),
+                requests,
+                returned: Condvar::new(),
+            }
+        })))
+    }
+
+    fn get_ref(&self) -> RwLockReadGuard<'_, VringState<Memory<B>>> {
+        self.0.settings.get_ref()
+    }
+
+    fn get_mut(&self) -> RwLockWriteGuard<'_, VringState<Memory<B>>> {
+        self.0.settings.get_mut()
+    }
+
+    /// Always fails. Use [`Request::complete`](crate::Request::complete).
+    fn add_used(&self, _: u16, _: u32) -> Result<(), VirtioQueueError> {
+        log::error!("this vring does not support add_used: use Vring::pop and Request::complete");
+        Err(VirtioQueueError::InvalidDescriptorIndex)
+    }
+
+    /// Does nothing, because a completion interrupts the driver when that is necessary.
+    fn signal_used_queue(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Returns whether a request can be popped.
+    fn enable_notification(&self) -> Result<bool, VirtioQueueError> {
+        Ok(self.0.lock().fill())
+    }
+
+    /// Does nothing, because the ring disables kicks while it reads chains.
+    fn disable_notification(&self) -> Result<(), VirtioQueueError> {
+        Ok(())
+    }
+
+    /// Returns `false`, because a completion interrupts the driver when that is necessary.
+    fn needs_notification(&self) -> Result<bool, VirtioQueueError> {
+        Ok(false)
+    }
+
+    fn set_enabled(&self, enabled: bool) {
+        self.0.set_flag(|ring| ring.is_enabled = enabled);
+        self.0.settings.set_enabled(enabled);
+    }
+
+    fn set_queue_info(&self, table: u64, avail: u64, used: u64) -> Result<(), VirtioQueueError> {
+        self.0.settings.set_queue_info(table, avail, used)?;
+        self.0.lock().set_addresses([table, avail, used]);
+        Ok(())
+    }
+
+    /// Returns the ring's position. If the ring has been stopped, this first waits until the device
+    /// has returned its requests.
+    fn queue_next_avail(&self) -> u16 {
+        let mut life_cycle = self.0.lock();
+        while !life_cycle.is_ready && self.in_flight() > 0 {
+            let waited = (self.0.returned).wait_timeout(life_cycle, STOP_WARNING_INTERVAL);
+            let timeout;
+            (life_cycle, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
+            if timeout.timed_out() {
+                let count = self.in_flight();
+                log::warn!("a vring cannot stop until the device has returned {count} requests");
+            }
+        }
+        if !life_cycle.is_ready {
+            life_cycle.finish();
+        }
+        life_cycle.next_avail()
+    }
+
+    fn set_queue_next_avail(&self, base: u16) {
+        self.0.lock().set_base(base);
+        self.0.settings.set_queue_next_avail(base);
+    }
+
+    /// Does not affect the ring, which reads the used index when it starts. The framework also
+    /// calls this for a running ring, with a value that may be out of date by then.
+    fn set_queue_next_used(&self, index: u16) {
+        self.0.settings.set_queue_next_used(index);
+    }
+
+    fn queue_used_idx(&self) -> Result<u16, VirtioQueueError> {
+        self.0.settings.queue_used_idx()
+    }
+
+    fn set_queue_size(&self, size: u16) {
+        self.0.lock().configure(|config| config.size = size);
+        // The size of a packed ring need not be a power of two, which `virtio-queue` would refuse.
+        if size.is_power_of_two() {
+            self.0.settings.set_queue_size(size);
+        }
+    }
+
+    fn set_queue_event_idx(&self, enabled: bool) {
+        (self.0.lock()).configure(|config| config.features.event_idx = enabled);
+        self.0.settings.set_queue_event_idx(enabled);
+    }
+
+    fn set_queue_ready(&self, ready: bool) {
+        self.0.set_flag(|ring| ring.is_ready = ready);
+        self.0.settings.set_queue_ready(ready);
+    }
+
+    fn set_kick(&self, file: Option<File>) {
+        self.0.settings.set_kick(file);
+    }
+
+    fn read_kick(&self) -> io::Result<bool> {
+        match self.0.settings.read_kick() {
+            // The front end has replaced the eventfd since it became readable. The framework would
+            // end its worker thread on this error.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
+            result => result,
+        }
+    }
+
+    fn set_call(&self, file: Option<File>) {
+        self.0.lock().set_call(duplicate(file.as_ref()));
+        self.0.settings.set_call(file);
+    }
+
+    fn set_err(&self, file: Option<File>) {
+        self.0.lock().error_eventfd = file;
+    }
+}
+
+impl<B: VringBitmap> Clone for Vring<B> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<B: VringBitmap> fmt::Debug for Vring<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Vring")
+            .field("in_flight", &self.in_flight())
+            .field("error", &self.error())
+            .finish_non_exhaustive()
+    }
+}
