@@ -31,7 +31,7 @@ use crate::{devices, disks, engines, gdb, native, perf_map, sandbox, streams};
 /// The default MAC address, which is locally administered.
 const MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
 
-fn adapter(net: Net, has_several_queues: bool) -> anyhow::Result<AdapterKind> {
+fn adapter_kind(net: Net, has_several_queues: bool) -> anyhow::Result<AdapterKind> {
     Ok(match net.adapter() {
         AdapterKind::Virtio(features) if has_several_queues => {
             AdapterKind::Virtio(NetFeatures(features.0 | NetFeatures::MQ.0))
@@ -54,7 +54,7 @@ fn check_chipset(config: &Config) -> anyhow::Result<Chipset> {
     if config.devices.iommu.is_some() {
         bail!("--iommu needs --machine m1: m0 has no APICs whose interrupts could be remapped");
     }
-    if devices::need_virtio(config) {
+    if devices::needs_virtio(config) {
         bail!("virtio disks, --share, --gpu and --console virtio need --machine m1: m0 has no PCI");
     }
     if config.processor.cpus > 1 {
@@ -102,7 +102,7 @@ fn network(
     ram: &Ram,
     input_mode: &InputMode,
 ) -> anyhow::Result<Option<NetworkConfig>> {
-    let wire = input_mode.wire(&config.network, || {
+    let wire = input_mode.network_backend(&config.network, || {
         if let Some(netdev) = config.qemu.as_ref().and_then(|qemu| qemu.netdev.as_ref()) {
             return Ok(netdev.open()?);
         }
@@ -117,7 +117,7 @@ fn network(
     let adapter = config
         .network
         .net
-        .map(|net| adapter(net, config.network.net_queues));
+        .map(|net| adapter_kind(net, config.network.net_queues));
     Ok(adapter.transpose()?.map(|adapter| NetworkConfig {
         adapter,
         mac: config
@@ -218,13 +218,13 @@ pub(crate) fn prepare(
         Some(saved) => Payload::Saved(Box::new(saved)),
         None => Payload::from_config(config)?,
     };
-    let pci = if devices::need_pci(config) {
+    let pci = if devices::needs_pci(config) {
         PciRoot::Shown
     } else {
         PciRoot::Hidden
     };
     let load = |iommu, needs_generation_id| {
-        let memory = native::memory(&config.processor);
+        let memory = native::memory_size_and_allocator(&config.processor);
         payload.load(
             memory,
             config.processor.cpus,
@@ -278,7 +278,7 @@ pub(crate) fn prepare(
         Some(Check::Lockstep) => {
             let (reference_ram, _) = load(None, false)?;
             let reference = (
-                engines::processors(&config.processor, &reference_ram, &start, chipset)?,
+                engines::create_basic_emulator(&config.processor, &reference_ram, &start, chipset)?,
                 reference_ram,
             );
             let subject = engines::create_emulator(&config.processor, &ram, &start, chipset)?;

@@ -33,9 +33,9 @@ pub(crate) enum Request {
 }
 
 /// Parses this process's arguments as those of `softmetal`.
-pub(crate) fn softmetal() -> Result<Request, clap::Error> {
+pub(crate) fn parse_softmetal_args() -> Result<Request, clap::Error> {
     let line: Vec<_> = env::args_os().collect();
-    if let Some(request) = by_program_name(&line) {
+    if let Some(request) = request_from_program_name(&line) {
         return Ok(request);
     }
     if let Some(subcommand) = line.get(1) {
@@ -45,9 +45,9 @@ pub(crate) fn softmetal() -> Result<Request, clap::Error> {
 }
 
 /// Parses this process's arguments as those of `boot`.
-pub(crate) fn boot() -> Result<Request, clap::Error> {
+pub(crate) fn parse_boot_args() -> Result<Request, clap::Error> {
     let line: Vec<_> = env::args_os().collect();
-    if let Some(request) = by_program_name(&line) {
+    if let Some(request) = request_from_program_name(&line) {
         return Ok(request);
     }
     invocation::set_name("boot");
@@ -68,7 +68,7 @@ pub(crate) fn boot() -> Result<Request, clap::Error> {
     Ok(Request::Guest(Box::new(config)))
 }
 
-fn by_program_name(line: &[OsString]) -> Option<Request> {
+fn request_from_program_name(line: &[OsString]) -> Option<Request> {
     let (program, arguments) = line.split_first()?;
     let name = Path::new(program).file_name()?;
     if name == network_process::NAME {
@@ -134,7 +134,7 @@ fn with_docker_advice(mut error: clap::Error, line: &[OsString]) -> clap::Error 
         && line.get(1).is_some_and(|subcommand| subcommand == "docker")
     {
         let client = if word == "docker" { "" } else { "docker " };
-        let command = invocation::command("docker");
+        let command = invocation::command_line_for("docker");
         let advice = format!("a program follows --, as in '{command} -- {client}{word}'");
         error.insert(
             ContextKind::Suggested,
@@ -226,7 +226,7 @@ pub(crate) fn print_usage(usage: &clap::Error) -> ExitCode {
 }
 
 pub(crate) fn print_completions(shell: Shell) -> ExitCode {
-    // The generator panics if a write fails.
+    // Generate the script into a buffer, because the generator panics if a write fails.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command(), "softmetal", &mut script);
     cli_output::print!("{}", String::from_utf8_lossy(&script));

@@ -83,7 +83,7 @@ impl Console {
     }
 
     /// Returns a writer for another channel.
-    pub(crate) fn line(&self, line: Channel) -> Self {
+    pub(crate) fn for_channel(&self, line: Channel) -> Self {
         let all = Arc::clone(&self.all);
         Self { all, line }
     }
@@ -113,7 +113,7 @@ impl Console {
     }
 
     /// Marks the command's exit. Later console output is the kernel's.
-    pub(crate) fn end_commands(&self) {
+    pub(crate) fn mark_command_exited(&self) {
         let mut state = self.state();
         if state.hidden != Hidden::Nothing {
             state.hidden = Hidden::All;
@@ -224,7 +224,7 @@ impl Write for Console {
         }
         state.bytes += bytes.len() as u64;
         if self.line == Channel::Console {
-            state.record(self.line, bytes);
+            state.record_recent_output(self.line, bytes);
             if let Some(Err(lost)) = state.copy.as_mut().map(|end| end.put(bytes)) {
                 state.record_error(self.line, lost, bytes.len());
             }
@@ -237,7 +237,7 @@ impl Write for Console {
             captured.extend(stripped);
             return Ok(bytes.len());
         }
-        state.record(self.line, &stripped);
+        state.record_recent_output(self.line, &stripped);
         state.collect(self.line, &stripped);
         Ok(bytes.len())
     }
@@ -249,7 +249,7 @@ impl Write for Console {
 
 impl ConsoleState {
     /// Appends to the recent output, and checks for watched texts.
-    fn record(&mut self, line: Channel, bytes: &[u8]) {
+    fn record_recent_output(&mut self, line: Channel, bytes: &[u8]) {
         let recent = &mut self.lines[line as usize].recent;
         let before = recent.len();
         recent.extend_from_slice(bytes);
@@ -264,7 +264,8 @@ impl ConsoleState {
         }
     }
 
-    /// Returns how many bytes at the end of `bytes` should be shown.
+    /// Returns how many trailing bytes of `bytes` to show to the user. The bytes before them are
+    /// hidden console output, such as boot messages.
     fn visible_length(&mut self, bytes: &[u8]) -> usize {
         if self.hidden == Hidden::UntilStart {
             let recent = &self.lines[Channel::Console as usize].recent;

@@ -55,8 +55,8 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
         return serve_pass(config, file);
     }
     if let Some(file) = &options.count_into {
-        return match in_guest(config)? {
-            Ok(results) => cargo::append(file, &results).map(|()| ExitCode::SUCCESS),
+        return match count_in_guest(config)? {
+            Ok(results) => cargo::append_results(file, &results).map(|()| ExitCode::SUCCESS),
             Err(code) => Ok(code),
         };
     }
@@ -69,7 +69,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     }
     let counted = match cargo::is_command(config) {
         true => cargo::run(config)?,
-        false => in_guest(config)?,
+        false => count_in_guest(config)?,
     };
     // Warn about unread standard input. This is checked after the run, so that a process writing to
     // the pipe has had time to do so.
@@ -90,7 +90,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
     let lost_output = results.lost_output.take();
     let comparison = Comparison::new(&results, before.as_ref(), options.threshold);
     complain(&comparison);
-    let passes = comparison.regressions() == 0 && !comparison.is_disjoint();
+    let passes = comparison.regression_count() == 0 && !comparison.has_unrelated_baseline();
     if let Some(file) = &options.results {
         // Do not overwrite the baseline after a regression, or simply running the command again
         // would pass.
@@ -103,7 +103,7 @@ fn count_and_compare(config: &Config) -> Result<ExitCode> {
             results.write(file)?;
         }
     }
-    if comparison.is_disjoint() {
+    if comparison.has_unrelated_baseline() {
         warn("nothing was compared: the baseline has none of these names; use one of this command");
     }
     if let Some(lost) = &lost_output {
@@ -122,7 +122,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 
 /// Counts a program in the guest. If it has criterion benchmarks, a further run counts their warm
 /// iterations.
-fn in_guest(config: &Config) -> Result<Counted> {
+fn count_in_guest(config: &Config) -> Result<Counted> {
     let mut pass = None;
     let (mut results, benchmarks) = loop {
         match run_pass(config, pass.as_ref())? {

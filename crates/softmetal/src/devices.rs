@@ -42,15 +42,15 @@ pub(crate) struct Devices {
 }
 
 /// Whether the guest needs a PCI bus.
-pub(crate) fn need_pci(config: &Config) -> bool {
+pub(crate) fn needs_pci(config: &Config) -> bool {
     config.network.net.is_some()
         || !config.storage.disk.is_empty()
         || config.devices.ac97
-        || need_virtio(config)
+        || needs_virtio(config)
 }
 
 /// Whether there are virtio devices other than the NIC.
-pub(crate) fn need_virtio(config: &Config) -> bool {
+pub(crate) fn needs_virtio(config: &Config) -> bool {
     let disks = config.storage.disk.iter().any(|disk| disk.bus != Bus::Ata);
     let qemu = config.qemu.as_ref();
     let by_name = qemu.is_some_and(|qemu| !qemu.dirs.is_empty() || !qemu.ports.is_empty());
@@ -71,7 +71,7 @@ impl Devices {
         console: &Console,
         shares: Shares,
     ) -> anyhow::Result<Self> {
-        if config.processor.check == Some(Check::Lockstep) && need_virtio(config) {
+        if config.processor.check == Some(Check::Lockstep) && needs_virtio(config) {
             bail!(
                 "--check lockstep runs two VMs, which cannot share virtio devices: remove those devices"
             );
@@ -81,7 +81,7 @@ impl Devices {
         for disk in &config.storage.disk {
             let options = Options {
                 format: disk.format,
-                // QEMU allows backing files anywhere.
+                // Allow backing files in any directory for a QEMU command line, as QEMU does.
                 backing: qemu.map_or_else(Backing::default, |_| Backing::Anywhere),
                 ..disk.access.into()
             };
@@ -119,7 +119,11 @@ impl Devices {
         let terminal = (config.devices.console == ConsoleArg::Virtio)
             .then(|| streams::terminal(config, Box::new(console.clone())));
         let is_console_used = matches!(config.program.streams, None | Some(StreamsArg::Terminal));
-        let entropy = config.devices.rng.then(|| entropy(config)).transpose()?;
+        let entropy = config
+            .devices
+            .rng
+            .then(|| create_entropy_device(config))
+            .transpose()?;
         Ok(Self {
             ram: ram.clone(),
             entropy,
@@ -144,7 +148,8 @@ impl Devices {
     }
 
     pub(crate) fn attach(&mut self, board: &mut Board) -> anyhow::Result<()> {
-        // A writable image cannot be forked.
+        // Attach copy-on-write forks of the ATA disks, so that a second board can get its own. An
+        // image that is written in place cannot be forked, so in that case attach the originals.
         let forks = self
             .ata
             .iter()
@@ -223,7 +228,7 @@ fn too_many_disks_remedy(config: &Config) -> &'static str {
 
 /// Creates the entropy source. The host's RNG is not recorded, so a replayable run uses a seeded
 /// RNG whose seed is stored in the snapshot.
-fn entropy(config: &Config) -> anyhow::Result<VirtioEntropy> {
+fn create_entropy_device(config: &Config) -> anyhow::Result<VirtioEntropy> {
     let mut seed = [0; 32];
     if config.processor.icount {
         return Ok(VirtioEntropy::seeded(seed));

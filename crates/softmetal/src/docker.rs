@@ -54,9 +54,9 @@ pub(crate) struct DockerArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Start a lasting daemon, and print its variables for eval.
+    /// Start a persistent daemon; print its variables for eval.
     Env,
-    /// Stop the daemon that env has started.
+    /// Stop the daemon that was started with env.
     Stop,
     /// Delete the VM with its images, containers and volumes.
     Remove {
@@ -75,7 +75,7 @@ struct Options {
     /// Guest memory, such as 4G.
     ///
     /// The default is 2G, or less if the container's limit requires it.
-    #[arg(long, global = true, value_name = "SIZE", value_parser = memory)]
+    #[arg(long, global = true, value_name = "SIZE", value_parser = parse_memory_size)]
     memory: Option<u64>,
     /// Number of vCPUs, each on a thread; by default 1.
     #[arg(long, global = true, value_name = "COUNT", value_parser = clap::value_parser!(u8).range(1..=i64::from(Board::MAX_PROCESSORS)))]
@@ -102,7 +102,7 @@ struct Options {
 impl Options {
     /// Returns the VM's vCPU and memory settings. The memory must fit within the container's limit,
     /// because the guest's page cache eventually fills all of it.
-    fn system(&self, limit: Option<u64>) -> Result<System> {
+    fn system_settings(&self, limit: Option<u64>) -> Result<System> {
         let limit = limit.map_or(u64::MAX, |bytes| bytes >> 20);
         let available = limit.saturating_sub(OVERHEAD_MIB);
         let default = MEMORY.min(available).max(System::MEMORY_MIN);
@@ -122,7 +122,7 @@ impl Options {
     }
 }
 
-fn memory(text: &str) -> Result<u64, String> {
+fn parse_memory_size(text: &str) -> Result<u64, String> {
     let least = System::MEMORY_MIN;
     let mib = size::mebibytes(text).filter(|mib| (least..=64 << 10).contains(mib));
     mib.ok_or_else(|| format!("whole MiB from {least}M to 64G, such as 4G"))
@@ -133,11 +133,12 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
         bail!("give either a program after --, or one of env, stop and remove");
     }
     let store = Store::new(line.store.as_deref())?;
-    let join = |purpose| Lease::take(&store, purpose, dirs(&line.share)?, &line.options);
+    let join =
+        |purpose| Lease::acquire(&store, purpose, dirs_to_share(&line.share)?, &line.options);
     match line.action {
         None => {
             let lease = join(Purpose::Command)?;
-            let code = command::run(&line.program, &variables(&store)?);
+            let code = command::run(&line.program, &client_variables(&store)?);
             let left = lease.end();
             let code = code?;
             if let Err(error) = left {
@@ -147,11 +148,11 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
             return Ok(ExitCode::from(code));
         }
         Some(Action::Env) => {
-            let variables = variables(&store)?;
-            let script = exports(&variables)?;
+            let variables = client_variables(&store)?;
+            let script = export_script(&variables)?;
             join(Purpose::Keep)?.end()?;
             cli_output::print!("{script}");
-            let command = invocation::command("docker");
+            let command = invocation::command_line_for("docker");
             say(format_args!(
                 "docker:  the daemon runs until \"{command} stop\""
             ));
@@ -168,9 +169,10 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
 
 /// Returns the directories to share: the current directory and those given with `--share`. Parents
 /// come before their subdirectories.
-fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
+fn dirs_to_share(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
     let here = env::current_dir().context("cannot find the current directory")?;
-    // Shells use the logical path with its symbolic links; other programs use the physical one.
+    // Share the current directory under both of its paths. Shells use the logical path in `PWD`,
+    // which keeps symbolic links, and other programs use the physical path.
     let typed = env::var_os("PWD").map(PathBuf::from);
     let typed =
         typed.filter(|typed| *typed != here && typed.canonicalize().is_ok_and(|to| to == here));
@@ -181,7 +183,7 @@ fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
         let dir = SharedFolder::new(&path, read_only.is_some()).context("--share")?;
         dirs.push(dir);
     }
-    // The user may have named the current directory to make it read-only.
+    // If the user has passed the current directory to `--share` with `:ro`, keep it read-only.
     let named = dirs.iter().find(|dir| dir.path() == here);
     let read_only = named.is_some_and(SharedFolder::is_read_only);
     for path in typed.iter().chain([&here]) {
@@ -198,7 +200,7 @@ fn dirs(shares: &[OsString]) -> Result<Vec<SharedFolder>> {
 type Variable = (&'static str, Option<OsString>);
 
 /// Returns the environment variables that point clients to the daemon.
-fn variables(store: &Store) -> Result<Vec<Variable>> {
+fn client_variables(store: &Store) -> Result<Vec<Variable>> {
     let mut host = OsString::from("unix://");
     host.push(store.socket());
     let mut variables = vec![("DOCKER_HOST", Some(host))];
@@ -208,14 +210,14 @@ fn variables(store: &Store) -> Result<Vec<Variable>> {
     );
     let path = env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     if !env::split_paths(&path).any(|dir| dir.join("docker").is_file()) {
-        let dirs = env::split_paths(&path).chain([store.client()?]);
+        let dirs = env::split_paths(&path).chain([store.ensure_client_dir()?]);
         let path = env::join_paths(dirs).context("cannot add Docker's client to PATH")?;
         variables.push(("PATH", Some(path)));
     }
     Ok(variables)
 }
 
-fn exports(variables: &[Variable]) -> Result<String> {
+fn export_script(variables: &[Variable]) -> Result<String> {
     let lines = variables.iter().map(|(name, value)| match value {
         None => Ok(format!("unset {name}\n")),
         Some(value) => {
@@ -255,7 +257,9 @@ mod tests {
                 memory,
                 ..Options::default()
             };
-            options.system(limit).map_err(|error| error.to_string())
+            options
+                .system_settings(limit)
+                .map_err(|error| error.to_string())
         };
         assert_eq!(system(None, None), Ok(System::new(2048, 1)));
         assert_eq!(system(None, Some(2 << 30)), Ok(System::new(1280, 1)));

@@ -28,11 +28,11 @@ pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
     let cache = cache::directory().map(|dir| dir.display().to_string());
     let library = kvm_launcher::library_path(kvm_library).map(|path| path.display().to_string());
     for (name, result) in [
-        ("KVM", kvm()),
-        ("native execution", native_execution()),
-        ("sandbox", default_sandbox()),
-        ("--isolate", isolation()),
-        ("package source", package_source()),
+        ("KVM", check_kvm()),
+        ("native execution", check_native_execution()),
+        ("sandbox", check_default_sandbox()),
+        ("--isolate", check_isolation()),
+        ("package source", check_package_source()),
         (
             "cache",
             cache.map_err(|error| gap(error, "Until then, kernels cannot be downloaded.")),
@@ -41,7 +41,7 @@ pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
             "soft-kvm",
             library.map_err(|error| gap(error, "Until then, \"softmetal kvm\" fails.")),
         ),
-        ("QEMU", qemu()),
+        ("QEMU", check_qemu()),
     ] {
         match result {
             Ok(detail) => println!("ok   {name}: {detail}"),
@@ -56,7 +56,7 @@ pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn kvm() -> Result<String, Gap> {
+fn check_kvm() -> Result<String, Gap> {
     let probe = Probe::run();
     let remedy = match probe {
         _ if probe.is_hardware() => return Ok(probe.to_string()),
@@ -76,7 +76,7 @@ fn kvm() -> Result<String, Gap> {
     Err(gap(probe, remedy))
 }
 
-fn native_execution() -> Result<String, Gap> {
+fn check_native_execution() -> Result<String, Gap> {
     let remedy = "All guest code is translated, which slows compute-bound programs.\n\
         Lift the named limit, or allow the named call in the seccomp profile.";
     match native::host_obstacle() {
@@ -100,7 +100,7 @@ fn try_sandbox() -> Result<(), Gap> {
     })
 }
 
-fn default_sandbox() -> Result<String, Gap> {
+fn check_default_sandbox() -> Result<String, Gap> {
     try_sandbox()?;
     match Landlock::of_host() {
         old if old < Landlock::RENAMES => Err(gap(
@@ -115,7 +115,7 @@ fn default_sandbox() -> Result<String, Gap> {
     }
 }
 
-fn isolation() -> Result<String, Gap> {
+fn check_isolation() -> Result<String, Gap> {
     try_sandbox()?;
     match sandbox::isolation_obstacle() {
         None => Ok("a guest gets only system directories, --share and --env".to_owned()),
@@ -126,7 +126,7 @@ fn isolation() -> Result<String, Gap> {
     }
 }
 
-fn package_source() -> Result<String, Gap> {
+fn check_package_source() -> Result<String, Gap> {
     let remedy = "Use a Debian or Ubuntu container. Otherwise install a static busybox, and\n\
         pass -k FILE or --guest host; --install and \"softmetal docker\" need apt.";
     match debian::has_apt() {
@@ -135,7 +135,7 @@ fn package_source() -> Result<String, Gap> {
     }
 }
 
-fn qemu() -> Result<String, Gap> {
+fn check_qemu() -> Result<String, Gap> {
     let remedy = "To run QEMU under \"softmetal kvm\", install the package qemu-system-x86.\n\
         \"softmetal qemu\" works without it.";
     let path = kvm_launcher::find_program("qemu-system-x86_64".as_ref())

@@ -4,7 +4,7 @@ use machine::boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 
 /// The embedded guest's approximate instruction count, in millions.
 pub(crate) const MILLIONS: u32 = 50;
-/// The output for a correct checksum.
+/// The message that the guest prints if its checksum is correct.
 pub(crate) const RIGHT: &str = "softmetal: the sum is right\n";
 pub(crate) const WRONG: &str = "softmetal: the sum is wrong\n";
 const ENTRY: u64 = 0x10_0000;
@@ -22,7 +22,8 @@ pub(crate) fn elf() -> Vec<u8> {
 const ITERATIONS: u32 = MILLIONS * 1_000_000 / 5;
 
 fn embedded_guest_code() -> Vec<u8> {
-    // The RIP-relative offsets of the messages, measured from the end of the LEA that loads each.
+    // `TO_RIGHT` and `to_wrong` are the RIP-relative offsets of the two messages. Each is measured
+    // from the end of the LEA instruction that loads the message's address.
     const TO_RIGHT: u8 = 39;
     let to_wrong = u8::try_from(27 + RIGHT.len() + 1).expect("a short text");
     let [a, b, c, d] = ITERATIONS.to_le_bytes();

@@ -17,7 +17,7 @@ use crate::invocation::warn;
 use crate::native;
 
 /// Decides between KVM and the emulator, and rejects options that the engine lacks.
-pub(crate) fn decision(config: &Config) -> anyhow::Result<Decision> {
+pub(crate) fn decide_for_config(config: &Config) -> anyhow::Result<Decision> {
     if (config.processor.svm || config.processor.vmx) && config.processor.engine == EngineArg::Kvm {
         let option = if config.processor.svm {
             "--svm"
@@ -74,11 +74,11 @@ pub(crate) fn choose(
     start: &StartState,
     chipset: Chipset,
 ) -> anyhow::Result<Engine> {
-    let decision = decision(config)?;
+    let decision = decide_for_config(config)?;
     let uses_snapshot = config.uses_snapshot();
     let has_iommu = config.devices.iommu.is_some();
     if decision.kvm && config.processor.engine == EngineArg::Kvm && config.qemu.is_none() {
-        warn_of_slow_kvm();
+        warn_if_kvm_is_slow();
     }
     let (name, engine) = if decision.kvm {
         let engine = if config.processor.clusters == Some(0) {
@@ -128,8 +128,9 @@ pub(crate) fn choose(
     Ok(engine)
 }
 
-/// Without hardware support, a KVM guest may print nothing for minutes.
-fn warn_of_slow_kvm() {
+/// Warns if KVM runs without hardware virtualization, because the guest may then print nothing for
+/// minutes.
+fn warn_if_kvm_is_slow() {
     let probe = Probe::run();
     if matches!(probe, Probe::Measured { .. }) && !probe.is_hardware() {
         warn(format_args!(
@@ -154,7 +155,9 @@ pub(crate) fn create_emulator(
     start: &StartState,
     chipset: Chipset,
 ) -> anyhow::Result<DbtEngine> {
-    let mut engine = native::engine(processor, || processors(processor, ram, start, chipset))?;
+    let mut engine = native::create_engine(processor, || {
+        create_basic_emulator(processor, ram, start, chipset)
+    })?;
     engine.set_translation(processor.translate_after.0);
     engine.set_translation_store(crate::translations::store().cloned());
     engine.set_turns(processor.turns.clone());
@@ -164,8 +167,9 @@ pub(crate) fn create_emulator(
     Ok(engine)
 }
 
-/// Creates the emulator with only the configured CPU features.
-pub(crate) fn processors(
+/// Creates the emulator with the configured CPU features, but without the execution options that
+/// [`create_emulator`] adds.
+pub(crate) fn create_basic_emulator(
     processor: &CpuArgs,
     ram: &GuestMemoryMmap,
     start: &StartState,

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_version_1_is_accepted() {
+    fn only_format_version_1_is_accepted() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, file) = (dir.path(), dir.path().join(FILE));
         check_format_version(dir).unwrap();

@@ -47,8 +47,9 @@ impl Server {
         }))
     }
 
-    /// Accepts a client. Blocks only for the first one, or until a termination signal arrives.
-    fn next(&mut self) -> Result<Option<TcpStream>> {
+    /// Accepts a gdb client, if one is waiting. Until the first client has connected, this blocks
+    /// unless a termination signal arrives.
+    fn accept_client(&mut self) -> Result<Option<TcpStream>> {
         loop {
             if let Some(stream) = self.server.look()? {
                 self.is_first = false;
@@ -67,7 +68,7 @@ pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     let Some(server) = &mut session.debugger else {
         return Ok(Left::Running);
     };
-    let Some(stream) = server.next()? else {
+    let Some(stream) = server.accept_client()? else {
         return Ok(Left::Running);
     };
     // Leave raw mode while gdb is connected, so that Ctrl-C reaches this process. The guest gets no
@@ -78,14 +79,14 @@ pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     }
     signals::stop_polling();
     let from_end = std::mem::take(&mut server.from_end);
-    let left = debug(session, stream, from_end);
+    let left = run_debug_session(session, stream, from_end);
     if was_raw {
         let _ = terminal::enable_raw_mode();
     }
     left
 }
 
-fn debug(session: &mut Session, stream: TcpStream, from_end: bool) -> Result<Left> {
+fn run_debug_session(session: &mut Session, stream: TcpStream, from_end: bool) -> Result<Left> {
     let Engine::Dbt(engine) = &mut session.engine else {
         bail!("--gdb needs the dbt engine");
     };

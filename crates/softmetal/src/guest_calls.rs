@@ -9,13 +9,13 @@ pub(crate) fn vcpu(engine: &mut DbtEngine, number: usize) -> &mut Cpu {
 }
 
 /// Reads a string from guest memory, up to the first unmapped page.
-pub(crate) fn string(cpu: &Cpu, address: u64, length: u64) -> String {
+pub(crate) fn read_string(cpu: &Cpu, address: u64, length: u64) -> String {
     let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
     let length = cpu.read_linear(address, &mut bytes);
     String::from_utf8_lossy(&bytes[..length]).into_owned()
 }
 
-pub(crate) fn path(cpu: &Cpu, address: u64) -> String {
+pub(crate) fn read_path(cpu: &Cpu, address: u64) -> String {
     let mut bytes = [0; PATH_MAX];
     cpu.read_linear(address, &mut bytes[..PATH_MAX - 1]);
     let path = std::ffi::CStr::from_bytes_until_nul(&bytes).unwrap_or_default();

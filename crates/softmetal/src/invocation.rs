@@ -23,7 +23,7 @@ pub(crate) fn subcommand() -> Option<&'static str> {
 }
 
 /// Formats the command line for `subcommand`, using the program name that the user invoked.
-pub(crate) fn command(subcommand: &str) -> String {
+pub(crate) fn command_line_for(subcommand: &str) -> String {
     match (name(), subcommand) {
         ("boot", "run") => "boot".to_owned(),
         ("boot", "docker") => "boot docker".to_owned(),

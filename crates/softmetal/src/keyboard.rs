@@ -44,15 +44,15 @@ impl Keyboard {
     /// Creates a reader that feeds the console if `for_console` is set, or else the command's
     /// stdin.
     pub(crate) fn new(for_console: bool) -> Self {
-        Self::with_commands(for_console, false)
+        Self::with_options(for_console, false)
     }
 
     /// Console input for a QEMU command line. A multiplexed console always has the escape key.
     pub(crate) fn for_qemu(is_multiplexed: bool) -> Self {
-        Self::with_commands(true, is_multiplexed)
+        Self::with_options(true, is_multiplexed)
     }
 
-    fn with_commands(for_console: bool, is_multiplexed: bool) -> Self {
+    fn with_options(for_console: bool, is_multiplexed: bool) -> Self {
         let mut keyboard = Self {
             typed: None,
             for_console,
@@ -61,12 +61,12 @@ impl Keyboard {
             escaped: false,
             rest: Vec::new(),
         };
-        keyboard.begin();
+        keyboard.start_reader();
         keyboard
     }
 
     /// Starts the reader thread, unless this is a background job on a terminal.
-    fn begin(&mut self) {
+    fn start_reader(&mut self) {
         if self.typed.is_some() {
             return;
         }
@@ -97,8 +97,8 @@ impl Keyboard {
     }
 
     /// Takes new console input. Ctrl-A x quits, Ctrl-A s saves, and Ctrl-A twice sends Ctrl-A.
-    pub(crate) fn take(&mut self) -> Option<ConsoleInput> {
-        self.begin();
+    pub(crate) fn take_console_input(&mut self) -> Option<ConsoleInput> {
+        self.start_reader();
         let bytes: Vec<u8> = self.typed.as_ref()?.try_iter().flatten().collect();
         if bytes.is_empty() {
             return None;
@@ -106,12 +106,12 @@ impl Keyboard {
         if !self.raw && !self.is_multiplexed {
             return Some(ConsoleInput::ForGuest(bytes));
         }
-        self.interpret(&bytes)
+        self.process_escapes(&bytes)
     }
 
     /// Takes up to `max` bytes of the stream, if any are ready. An empty chunk means end of file.
-    pub(crate) fn chunk(&mut self, max: usize) -> Option<Vec<u8>> {
-        self.begin();
+    pub(crate) fn take_chunk(&mut self, max: usize) -> Option<Vec<u8>> {
+        self.start_reader();
         let typed = self.typed.as_ref()?;
         let mut has_ended = false;
         while self.rest.len() < max {
@@ -127,7 +127,7 @@ impl Keyboard {
         (length > 0 || has_ended).then(|| self.rest.drain(..length).collect())
     }
 
-    fn interpret(&mut self, bytes: &[u8]) -> Option<ConsoleInput> {
+    fn process_escapes(&mut self, bytes: &[u8]) -> Option<ConsoleInput> {
         let mut for_guest = Vec::new();
         for &byte in bytes {
             match (std::mem::take(&mut self.escaped), byte) {
@@ -160,7 +160,7 @@ fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
                 let _ = poll(&mut [PollFd::new(&io::stdin(), PollFlags::IN)], None);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) if is_unconnected(&error) => return Ok(0),
+            Err(error) if is_unconnected_socket_error(&error) => return Ok(0),
             result => return result,
         }
     }
@@ -168,7 +168,7 @@ fn read_blocking(bytes: &mut [u8]) -> io::Result<usize> {
 
 /// Whether the error comes from reading an unconnected socket. A service's standard input may be
 /// its listening socket, in which case no input is lost.
-fn is_unconnected(error: &io::Error) -> bool {
+fn is_unconnected_socket_error(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTCONN | libc::EINVAL))
         && fstat(io::stdin()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_socket())
 }
@@ -201,28 +201,28 @@ mod tests {
     fn ctrl_a_escapes_console_commands() {
         let mut keyboard = keyboard(mpsc::channel().1);
         assert_eq!(
-            keyboard.interpret(b"a\x01\x01b"),
+            keyboard.process_escapes(b"a\x01\x01b"),
             Some(ConsoleInput::ForGuest(b"a\x01b".to_vec()))
         );
         assert_eq!(
-            keyboard.interpret(b"\x01"),
+            keyboard.process_escapes(b"\x01"),
             Some(ConsoleInput::ForGuest(Vec::new()))
         );
-        assert_eq!(keyboard.interpret(b"x"), Some(ConsoleInput::Quit));
-        assert_eq!(keyboard.interpret(b"\x01s"), Some(ConsoleInput::Save));
+        assert_eq!(keyboard.process_escapes(b"x"), Some(ConsoleInput::Quit));
+        assert_eq!(keyboard.process_escapes(b"\x01s"), Some(ConsoleInput::Save));
     }
 
     #[test]
     fn stdin_is_chunked_until_eof() {
         let (sender, typed) = mpsc::channel();
         let mut keyboard = keyboard(typed);
-        assert_eq!(keyboard.chunk(4), None);
+        assert_eq!(keyboard.take_chunk(4), None);
         sender.send(b"abcde".to_vec()).unwrap();
         sender.send(b"f".to_vec()).unwrap();
-        assert_eq!(keyboard.chunk(4).unwrap(), b"abcd");
-        assert_eq!(keyboard.chunk(4).unwrap(), b"ef");
-        assert_eq!(keyboard.chunk(4), None);
+        assert_eq!(keyboard.take_chunk(4).unwrap(), b"abcd");
+        assert_eq!(keyboard.take_chunk(4).unwrap(), b"ef");
+        assert_eq!(keyboard.take_chunk(4), None);
         drop(sender);
-        assert_eq!(keyboard.chunk(4).unwrap(), b"");
+        assert_eq!(keyboard.take_chunk(4).unwrap(), b"");
     }
 }

@@ -55,13 +55,13 @@ use invocation::warn;
 /// Runs the `softmetal` command. `kvm_library` is the embedded `libsoft_kvm.so`, if any.
 #[must_use]
 pub fn main(kvm_library: Option<&[u8]>) -> ExitCode {
-    execute(cli::softmetal(), kvm_library)
+    execute(cli::parse_softmetal_args(), kvm_library)
 }
 
 /// Runs the `boot` command.
 #[must_use]
 pub fn boot_main() -> ExitCode {
-    execute(cli::boot(), None)
+    execute(cli::parse_boot_args(), None)
 }
 
 fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) -> ExitCode {

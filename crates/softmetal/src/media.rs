@@ -19,7 +19,8 @@ pub(crate) struct Media {
 }
 
 impl Media {
-    /// Fails early if a file is not writable.
+    /// Sets up the screenshot and the audio recording. Fails early if an output file is not
+    /// writable.
     pub(crate) fn new(
         config: &Config,
         ram: &Ram,
@@ -52,7 +53,7 @@ impl Media {
         }
     }
 
-    /// Finishes both files. Returns a message for each failure.
+    /// Writes the screenshot and finishes the audio recording. Returns a message for each failure.
     pub(crate) fn write(&mut self, board: &mut Board) -> Vec<String> {
         self.take_screenshot(board);
         let picture = self.screenshot.take();

@@ -48,7 +48,7 @@ pub(crate) fn threshold_ms(config: &Config) -> anyhow::Result<Option<u64>> {
             }
             Some(milliseconds)
         }
-        None => is_default(config).then_some(DEFAULT_THRESHOLD_MS),
+        None => is_enabled_by_default(config).then_some(DEFAULT_THRESHOLD_MS),
     })
 }
 
@@ -83,20 +83,26 @@ fn conflicting_option_message(config: &Config) -> Option<String> {
     Some(reason.to_owned())
 }
 
-/// Whether the user could add `--direct`. A restored VM keeps its vCPUs as they are.
+/// Whether the other options would allow `--direct`. A restore does not, because a restored VM
+/// keeps its vCPUs as they were saved.
 fn allows_native(config: &Config) -> bool {
     config.state.restore.is_none() && conflicting_option_message(config).is_none()
 }
 
-/// Whether native execution is enabled by default. It is for host programs, which the user already
-/// trusts, unless it would make the run fail, change the engine or affect a saved snapshot.
-fn is_default(config: &Config) -> bool {
+/// Whether native execution is enabled by default. The default applies only to host programs, which
+/// the user already trusts. It stays off if it would make the run fail, change the engine or affect
+/// a saved snapshot.
+fn is_enabled_by_default(config: &Config) -> bool {
     let runs_host_programs = config.storage.host_tools
         || !config.program.command.is_empty() && config.storage.root.is_none();
     let is_usual = config.processor.cpu == CpuArg::Default && allows_native(config);
     // A warm start uses the emulator unless the user explicitly selects KVM.
     let is_emulated = || config.program.warm || !decide(config.processor.engine).kvm;
-    runs_host_programs && config.state.save.is_none() && is_usual && is_emulated() && has_stubs()
+    runs_host_programs
+        && config.state.save.is_none()
+        && is_usual
+        && is_emulated()
+        && check_host_support()
 }
 
 /// The reason why this host does not allow native execution, if any.
@@ -110,7 +116,7 @@ pub(crate) fn host_obstacle() -> Option<String> {
     }
 }
 
-fn has_stubs() -> bool {
+fn check_host_support() -> bool {
     let obstacle = host_obstacle();
     if let Some(obstacle) = &obstacle {
         say(format_args!(
@@ -121,7 +127,7 @@ fn has_stubs() -> bool {
 }
 
 /// Whether native execution is being verified, so that the report must be printed.
-pub(crate) fn is_checked() -> bool {
+pub(crate) fn is_verification_enabled() -> bool {
     std::env::var_os(CHECK_VARIABLE).is_some()
 }
 
@@ -138,7 +144,7 @@ fn number_from_env(name: &str) -> anyhow::Result<Option<u64>> {
 }
 
 /// The guest's memory size and allocator. Stub processes need shared memory.
-pub(crate) fn memory(processor: &CpuArgs) -> (u64, Allocate) {
+pub(crate) fn memory_size_and_allocator(processor: &CpuArgs) -> (u64, Allocate) {
     let allocate: Allocate = match (processor.direct, processor.direct_choice) {
         (Some(_), Some(_)) => kernel::allocate_shared_ram,
         (Some(_), None) => {
@@ -149,9 +155,9 @@ pub(crate) fn memory(processor: &CpuArgs) -> (u64, Allocate) {
     (processor.memory << 20, allocate)
 }
 
-/// Creates the engine, with native execution if configured. Falls back to translation on failure,
-/// unless the user has asked for `--direct`.
-pub(crate) fn engine(
+/// Creates the engine, with native execution if configured. If native execution cannot be set up,
+/// falls back to translation alone, unless the user has explicitly passed `--direct`.
+pub(crate) fn create_engine(
     processor: &CpuArgs,
     create: impl Fn() -> anyhow::Result<DbtEngine>,
 ) -> anyhow::Result<DbtEngine> {
@@ -174,7 +180,7 @@ pub(crate) fn engine(
 }
 
 /// Suggests `--direct` after a compute-bound run.
-pub(crate) fn recommend(config: &Config, engine: &Engine) {
+pub(crate) fn suggest_direct_option(config: &Config, engine: &Engine) {
     let Engine::Dbt(engine) = engine else {
         return;
     };
@@ -236,8 +242,8 @@ mod tests {
     #[test]
     fn detects_compute_bound_runs() {
         let minute = Duration::from_secs(60);
-        // The samples are from compiling a large file three times with `gcc`, and from a shell that
-        // starts thousands of programs.
+        // The inputs were measured while compiling a large file three times with `gcc`, and while
+        // running a shell that starts thousands of programs.
         assert!(is_compute_bound(minute, 23_000_000_000, 4_617));
         assert!(!is_compute_bound(minute, 20_000_000_000, 900_000));
         assert!(!is_compute_bound(minute / 10, 2_000_000_000, 400));

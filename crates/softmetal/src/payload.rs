@@ -56,7 +56,7 @@ impl Payload {
         let kernel = match (config.payload.custom_kernel(), config.payload.guest) {
             (Some(path), _) if !needs_initramfs(config) => custom_guest(config, path)?,
             (None, GuestArg::Embedded) => embedded_guest(config)?,
-            _ => linux(config)?,
+            _ => linux_guest(config)?,
         };
         let seed = kernel.seed(config.processor.icount)?;
         let screen = screen::screenshot_framebuffer(&config.devices);
@@ -178,7 +178,7 @@ fn with_detected_format(error: LoadError, image: &KernelImage) -> GuestError {
     }
 }
 
-fn read(payload: &PayloadArgs, path: &Path) -> Result<KernelImage, LoadError> {
+fn read_kernel_image(payload: &PayloadArgs, path: &Path) -> Result<KernelImage, LoadError> {
     if payload.no_unpack {
         return KernelImage::read(path)?.decompressed();
     }
@@ -194,7 +194,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
     };
     let modules = config.payload.module.iter().map(|text| Module::read(text));
     let modules: anyhow::Result<Vec<_>> = initrd.into_iter().chain(modules).collect();
-    let image = read(&config.payload, path);
+    let image = read_kernel_image(&config.payload, path);
     let image = match config.qemu {
         // Use the same error message as QEMU, because test suites match on it.
         Some(_) => image.context("could not load kernel")?,
@@ -216,7 +216,7 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
 const HEAP: usize = 40 << 20;
 
 /// Prepares a Linux guest with a busybox initramfs.
-fn linux(config: &Config) -> anyhow::Result<Kernel> {
+fn linux_guest(config: &Config) -> anyhow::Result<Kernel> {
     if config.payload.initrd.is_some() {
         bail!(
             "--initrd needs --kernel, and neither --run, --share nor --root: those use the generated initramfs"
@@ -261,7 +261,7 @@ fn linux(config: &Config) -> anyhow::Result<Kernel> {
 
 fn read_linux(config: &Config, path: &Path) -> anyhow::Result<KernelImage> {
     machine::x86_dbt::vmm::warm_up(HEAP);
-    let image = read(&config.payload, path)?;
+    let image = read_kernel_image(&config.payload, path)?;
     if config.payload.custom_kernel().is_some() && !is_linux(&image) {
         bail!(
             "{} is not a Linux kernel: --run, --share and --root need one",

@@ -26,7 +26,7 @@ pub(crate) fn start(symbol_files: &[PathBuf]) -> Result<()> {
     }
     let mut symbols = Symbols::default();
     for path in symbol_files {
-        let added = symbols.add_file(path);
+        let added = symbols.add_symbol_file(path);
         added.with_context(|| format!("cannot read symbols from {}", path.display()))?;
     }
     // `perf` always looks in /tmp, ignoring TMPDIR. The name is predictable, so create a new file
@@ -43,7 +43,10 @@ pub(crate) fn start(symbol_files: &[PathBuf]) -> Result<()> {
     let has_failed = AtomicBool::new(false);
     set_code_listener(move |code| {
         let (start, length) = (code.host.start, code.host.len());
-        let line = format!("{start:x} {length:x} {}\n", symbols.name(code.guest));
+        let line = format!(
+            "{start:x} {length:x} {}\n",
+            symbols.name_for_address(code.guest)
+        );
         if let Err(error) = (&map).write_all(line.as_bytes())
             && !has_failed.swap(true, Ordering::Relaxed)
         {
@@ -58,7 +61,7 @@ pub(crate) fn start(symbol_files: &[PathBuf]) -> Result<()> {
 struct Symbols(BTreeMap<u64, String>);
 
 impl Symbols {
-    fn add_file(&mut self, path: &Path) -> Result<()> {
+    fn add_symbol_file(&mut self, path: &Path) -> Result<()> {
         let mut bytes = Vec::new();
         let length = File::open(path)?.take(FILE_MAX).read_to_end(&mut bytes)?;
         ensure!(
@@ -66,12 +69,12 @@ impl Symbols {
             "the limit is {} MiB",
             FILE_MAX >> 20
         );
-        self.add(&String::from_utf8_lossy(&bytes))
+        self.add_symbols(&String::from_utf8_lossy(&bytes))
     }
 
-    fn add(&mut self, text: &str) -> Result<()> {
+    fn add_symbols(&mut self, text: &str) -> Result<()> {
         let lines = text.trim_start_matches('\u{feff}').lines();
-        let mut functions = lines.filter_map(function).peekable();
+        let mut functions = lines.filter_map(parse_function_symbol).peekable();
         ensure!(
             functions.peek().is_some(),
             "no line has a function's address: save the guest's /proc/kallsyms as root"
@@ -80,7 +83,7 @@ impl Symbols {
         Ok(())
     }
 
-    fn name(&self, address: u64) -> String {
+    fn name_for_address(&self, address: u64) -> String {
         let near = address.saturating_sub(FUNCTION_MAX)..=address;
         match self.0.range(near).next_back() {
             Some((_, name)) => format!("guest:{name}"),
@@ -89,9 +92,9 @@ impl Symbols {
     }
 }
 
-/// Parses a line of `nm` output. Symbols at address 0 are skipped, since /proc/kallsyms shows that
-/// address to unprivileged users.
-fn function(line: &str) -> Option<(u64, String)> {
+/// Parses a line of `nm` output, and returns the address and name if it is a function. Symbols at
+/// address 0 are skipped, since /proc/kallsyms shows that address to unprivileged users.
+fn parse_function_symbol(line: &str) -> Option<(u64, String)> {
     let mut words = line.split_whitespace();
     let address = u64::from_str_radix(words.next()?, 16).ok()?;
     let (kind, name) = (words.next()?, words.next()?);
@@ -106,9 +109,9 @@ mod tests {
     fn address_resolves_to_preceding_function_symbol() {
         let mut symbols = Symbols::default();
         let text = "\u{feff}1000 T first\r\n1800 d data\r\n2000 t second\t[module]\r\n";
-        symbols.add(text).unwrap();
+        symbols.add_symbols(text).unwrap();
         assert_eq!(
-            [0xfff, 0x1fff, 0x2000, 0x90000].map(|address| symbols.name(address)),
+            [0xfff, 0x1fff, 0x2000, 0x90000].map(|address| symbols.name_for_address(address)),
             [
                 "guest:0xfff",
                 "guest:first",
@@ -125,7 +128,7 @@ mod tests {
             "0000000000000000 T hidden",
             "ffffffffffffffff B The real map is elsewhere",
         ] {
-            assert!(Symbols::default().add(text).is_err(), "{text}");
+            assert!(Symbols::default().add_symbols(text).is_err(), "{text}");
         }
     }
 }

@@ -56,11 +56,12 @@ impl PrivateCache {
             .open(self.dir.join(name))
             .ok()?;
         let metadata = file.metadata().ok()?;
-        if !metadata.is_file() || !is_private(&metadata) {
+        if !metadata.is_file() || !is_private_to_user(&metadata) {
             return None;
         }
         if !self.is_read_only {
-            // A failure only makes the eviction less exact.
+            // Update the modification time, which eviction uses. Ignore errors, because they only
+            // make the eviction order less accurate.
             let _ = file.set_modified(SystemTime::now());
         }
         Some(file)
@@ -117,7 +118,7 @@ fn private_directory(path: PathBuf) -> io::Result<PathBuf> {
     let created = DirBuilder::new().mode(0o700).create(&path);
     let metadata = path.symlink_metadata();
     let metadata = metadata.map_err(|error| created.err().unwrap_or(error))?;
-    if metadata.is_dir() && is_private(&metadata) {
+    if metadata.is_dir() && is_private_to_user(&metadata) {
         return Ok(path);
     }
     Err(io::Error::other(format!(
@@ -126,7 +127,7 @@ fn private_directory(path: PathBuf) -> io::Result<PathBuf> {
     )))
 }
 
-fn is_private(metadata: &Metadata) -> bool {
+fn is_private_to_user(metadata: &Metadata) -> bool {
     const GROUP_AND_OTHERS: u32 = 0o077;
     metadata.uid() == rustix::process::geteuid().as_raw() && metadata.mode() & GROUP_AND_OTHERS == 0
 }

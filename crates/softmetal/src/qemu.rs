@@ -31,7 +31,7 @@ fn run(arguments: &[OsString]) -> Result<ExitCode> {
                 sandbox.enter()?;
             }
             vm.notes.iter().for_each(warn);
-            return crate::run::run(&convert(*vm)?.resolve()?);
+            return crate::run::run(&to_run_config(*vm)?.resolve()?);
         }
         Action::Print(text) => cli_output::print!("{text}"),
         Action::ServeQmp => qemu_compat::serve_qmp_on_stdio(),
@@ -43,23 +43,26 @@ fn run(arguments: &[OsString]) -> Result<ExitCode> {
 }
 
 /// Converts the VM to options of `run`, so that their limits and conflicts apply here too.
-fn convert(vm: qemu_compat::VmConfig) -> Result<Config> {
+fn to_run_config(vm: qemu_compat::VmConfig) -> Result<Config> {
     let (cmdline, firmware) = match vm.kernel {
         Some(_) => (Some(vm.cmdline.unwrap_or_default()), None),
-        None => (vm.cmdline, Some(vm.bios.map_or_else(firmware::find, Ok)?)),
+        None => (
+            vm.cmdline,
+            Some(vm.bios.map_or_else(firmware::find_seabios, Ok)?),
+        ),
     };
     let nic = vm.nic.and_then(|nic| nic.to_possible_value());
     let values = [
-        option("kernel", vm.kernel),
-        option("initrd", vm.initrd),
-        option("cmdline", cmdline),
-        option("firmware", firmware),
-        option("memory", Some(vm.memory_mib.to_string())),
-        option("cpus", Some(vm.vcpus.to_string())),
-        option("gdb", vm.gdb_port.map(|port| port.to_string())),
-        option("gpu", vm.gpu.map(|(x, y)| format!("{x}x{y}"))),
-        option("net", nic.as_ref().map(|nic| nic.get_name())),
-        option("net-tap", vm.tap),
+        format_option("kernel", vm.kernel),
+        format_option("initrd", vm.initrd),
+        format_option("cmdline", cmdline),
+        format_option("firmware", firmware),
+        format_option("memory", Some(vm.memory_mib.to_string())),
+        format_option("cpus", Some(vm.vcpus.to_string())),
+        format_option("gdb", vm.gdb_port.map(|port| port.to_string())),
+        format_option("gpu", vm.gpu.map(|(x, y)| format!("{x}x{y}"))),
+        format_option("net", nic.as_ref().map(|nic| nic.get_name())),
+        format_option("net-tap", vm.tap),
     ];
     let flags = [
         ("--threads", vm.vcpu_threads),
@@ -88,7 +91,7 @@ fn convert(vm: qemu_compat::VmConfig) -> Result<Config> {
     Ok(config)
 }
 
-fn option(name: &str, value: Option<impl AsRef<OsStr>>) -> Option<OsString> {
+fn format_option(name: &str, value: Option<impl AsRef<OsStr>>) -> Option<OsString> {
     let mut argument = OsString::from(format!("--{name}="));
     argument.push(value?);
     Some(argument)
@@ -106,7 +109,8 @@ pub(crate) fn exit_or_reboot(qemu: &QemuSettings, stop: Stop) -> ExitCode {
             warn(format_args!("cannot restart: {error}"));
             ExitCode::FAILURE
         }
-        // Exit when the guest halts for good. QEMU would hang until it is killed.
+        // Exit with an error when the guest halts permanently, whereas QEMU would hang until it is
+        // killed.
         Stop::Halted => {
             warn("the guest halted permanently");
             ExitCode::FAILURE
@@ -123,7 +127,7 @@ mod tests {
         let line = format!("-nographic -kernel K {options}");
         let line: Vec<_> = line.split(' ').map(OsString::from).collect();
         match qemu_compat::parse(&line)? {
-            Action::Run(vm) => convert(*vm),
+            Action::Run(vm) => to_run_config(*vm),
             other => panic!("{other:?}"),
         }
     }

@@ -68,7 +68,7 @@ impl Shared {
         let limit = StopCondition::new(&config.search).limit;
         let shared = Self {
             pairs: pairs.map(|pairs| {
-                let each = pairs.time(limit);
+                let each = pairs.time_per_pair(limit);
                 (pairs, each)
             }),
             reporter: Reporter::new(given, &config.payload.own_modules)?,
@@ -92,7 +92,7 @@ impl Shared {
     }
 
     /// Forgets a finding, so that it is reported if it occurs again.
-    fn forget(&self, finding: &Finding, kernel: &Kernel) {
+    fn forget_finding(&self, finding: &Finding, kernel: &Kernel) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.remove(&finding.key(kernel));
     }
@@ -137,7 +137,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
             });
         }
         drop(send);
-        let races = listen(&shared, &events, started, stop_condition);
+        let races = print_races_until_done(&shared, &events, started, stop_condition);
         shared.is_over.store(true, Ordering::Relaxed);
         races
     });
@@ -168,7 +168,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
                 complain(text);
             }
             match &shared.check {
-                Some(check) => check.conclude(races),
+                Some(check) => check.report_verdict(races),
                 None if races == 0 => ExitCode::SUCCESS,
                 None => ExitCode::FAILURE,
             }
@@ -181,7 +181,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
 }
 
 /// Prints races as they arrive, and returns their number.
-fn listen(
+fn print_races_until_done(
     shared: &Shared,
     events: &Receiver<SearchEvent>,
     started: Instant,
@@ -190,7 +190,7 @@ fn listen(
     let style = ProgressStyle::with_template("{spinner} {msg}")?;
     let progress = ProgressBar::new_spinner().with_style(style);
     let (mut races, mut latest) = (0, None);
-    // The time limit starts after the boot.
+    // The time at which the first guest finished booting. The time limit counts from then.
     let mut since = None;
     loop {
         if since.is_none() && shared.started.load(Ordering::Relaxed) > 0 {

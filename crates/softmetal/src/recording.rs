@@ -72,7 +72,7 @@ impl InputMode {
 
     /// Returns the network backend for this mode: `inner` itself, `inner` wrapped in a recorder, or
     /// a backend that replays the log.
-    pub(crate) fn wire(
+    pub(crate) fn network_backend(
         &self,
         network: &NetworkArgs,
         inner: impl FnOnce() -> Result<Box<dyn Wire>>,
@@ -87,7 +87,12 @@ impl InputMode {
         }
     }
 
-    pub(crate) fn type_in(&mut self, engine: &mut Engine, board: &mut Board, bytes: &[u8]) {
+    pub(crate) fn send_console_input(
+        &mut self,
+        engine: &mut Engine,
+        board: &mut Board,
+        bytes: &[u8],
+    ) {
         match (self, engine) {
             (Self::Recorded(log), Engine::Dbt(engine)) => {
                 log.recording.type_in(engine, board, bytes);
@@ -192,7 +197,7 @@ pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
         let finding = finding.replace(|sign: char| sign.is_control() && sign != '\n', " ");
         say(format_args!("this run ends in a race: {finding}"));
     }
-    match play_all(&mut session, state) {
+    match replay_to_end(&mut session, state) {
         Ok((mut verdict, mut matches)) => {
             for missing in session.media.write(&mut session.board) {
                 verdict = format!("{verdict}, but {missing}");
@@ -215,15 +220,15 @@ pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
     }
 }
 
-fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> {
+fn replay_to_end(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> {
     let until = state.until.unwrap_or(u64::MAX);
-    let begin = ticks(session)?;
+    let begin = instruction_count(session)?;
     loop {
         match gdb::serve_client(session)? {
             Left::Running => {}
             Left::Killed => return Ok(("gdb ended the replay".to_owned(), true)),
             Left::Ended(_) => {
-                let ticks = ticks(session)?;
+                let ticks = instruction_count(session)?;
                 return Ok((format!("played {ticks} instructions under gdb"), true));
             }
         }
@@ -249,7 +254,7 @@ fn play_all(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> 
     }
 }
 
-fn ticks(session: &Session) -> Result<u64> {
+fn instruction_count(session: &Session) -> Result<u64> {
     match &session.engine {
         Engine::Dbt(engine) => Ok(engine.ticks()),
         _ => bail!(ONLY_DBT),

@@ -30,18 +30,18 @@ pub(crate) struct Report<'a> {
 impl Report<'_> {
     /// Prints to standard error, so that standard output is the guest's alone.
     pub(crate) fn print(&self) {
-        let cost = cost(self.engine, self.before);
+        let cost = emulator_counters(self.engine, self.before);
         let mut rows = Rows::new(cost.as_ref().map(|cost| cost.instructions));
         self.add_timing_rows(&mut rows, cost.as_ref());
         if let Some(cost) = &cost {
-            self.guest(&mut rows, cost);
+            self.add_guest_rows(&mut rows, cost);
         }
         if let Engine::Kvm(engine) = self.engine
             && let Some(counters) = engine.cluster_counters()
         {
-            clusters(&mut rows, &counters);
+            add_cluster_rows(&mut rows, &counters);
         }
-        self.devices(&mut rows);
+        self.add_device_rows(&mut rows);
         native::report(&mut rows, self.engine);
         if let Engine::Dbt(engine) = self.engine {
             nested::report(&mut rows, &engine.svm_cost());
@@ -93,7 +93,7 @@ impl Report<'_> {
     }
 
     /// Adds instructions, system calls, interrupts and exceptions.
-    fn guest(&self, rows: &mut Rows, cost: &DbtCost) {
+    fn add_guest_rows(&self, rows: &mut Rows, cost: &DbtCost) {
         rows.heading("guest");
         rows.text(
             "instructions",
@@ -114,7 +114,7 @@ impl Report<'_> {
     }
 
     /// Adds the device access counts. Under KVM, each access is a VM exit.
-    fn devices(&self, rows: &mut Rows) {
+    fn add_device_rows(&self, rows: &mut Rows) {
         let mut exits: Vec<_> = self.board.exits_by_name().collect();
         exits.sort_by_key(|(_, exits)| std::cmp::Reverse(exits.reads + exits.writes));
         if exits.is_empty() {
@@ -148,8 +148,8 @@ fn device_display_name(device: &str) -> &str {
     }
 }
 
-/// Adds the exits that clustering has saved.
-fn clusters(rows: &mut Rows, counters: &ClusterCounters) {
+/// Adds rows for the KVM exits, including how many were avoided by `--clusters`.
+fn add_cluster_rows(rows: &mut Rows, counters: &ClusterCounters) {
     rows.heading("exits from KVM");
     rows.count("exits for devices", counters.exits);
     rows.count(
@@ -174,7 +174,7 @@ fn print_iommu(unit: &Counters, iotlb: &IotlbCounters) {
 }
 
 /// Returns the emulator's counters, with `before` subtracted from the instruction count.
-fn cost(engine: &Engine, before: u64) -> Option<DbtCost> {
+fn emulator_counters(engine: &Engine, before: u64) -> Option<DbtCost> {
     let cost = match engine {
         Engine::Dbt(engine) => engine.cost(),
         Engine::Lockstep(engine) => engine.subject().cost(),
@@ -187,13 +187,13 @@ fn cost(engine: &Engine, before: u64) -> Option<DbtCost> {
 }
 
 /// The guest's total instruction count, including that of its snapshot.
-pub(crate) fn instructions(engine: &Engine) -> u64 {
-    cost(engine, 0).map_or(0, |cost| cost.instructions)
+pub(crate) fn total_instructions(engine: &Engine) -> u64 {
+    emulator_counters(engine, 0).map_or(0, |cost| cost.instructions)
 }
 
 /// The progress line that is shown until the guest prints something.
 pub(crate) fn progress(engine: &Engine, before: u64, elapsed: Duration) -> String {
-    match cost(engine, before) {
+    match emulator_counters(engine, before) {
         Some(cost) => {
             let millions = cost.instructions / 1_000_000;
             format!(
@@ -212,12 +212,12 @@ fn mips(cost: &DbtCost, elapsed: Duration) -> f64 {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "shown to three digits")]
-fn per_million(count: u64, all: u64) -> String {
+fn format_per_million(count: u64, all: u64) -> String {
     format!("{:.1}", count as f64 * 1e6 / all as f64)
 }
 
 #[expect(clippy::cast_precision_loss, reason = "shown to three digits")]
-fn ratio(count: u64, of: u64) -> String {
+fn format_ratio(count: u64, of: u64) -> String {
     format!("{:.2}", count as f64 / of.max(1) as f64)
 }
 

@@ -10,7 +10,7 @@ use crate::assembly::prepare;
 use crate::config::{Config, EngineArg};
 use crate::{payload, recording, sandbox, signals, snapshot, warm};
 
-/// Returns an error only if the VM cannot start.
+/// Runs the guest, and returns the exit code. Returns an error only if the VM cannot start.
 pub(crate) fn run(config: &Config) -> Result<ExitCode> {
     if config.program.isolate {
         sandbox::prepare_isolation(config)?;
@@ -20,14 +20,14 @@ pub(crate) fn run(config: &Config) -> Result<ExitCode> {
     }
     if let Some(path) = &config.payload.write_initrd {
         write_initrd(config, path).map(|()| ExitCode::SUCCESS)
-    } else if warm::is_wanted(config) {
-        run_warm(config)
+    } else if warm::should_try_warm_start(config) {
+        run_with_warm_start(config)
     } else {
         run_vm(config)
     }
 }
 
-fn run_warm(config: &Config) -> Result<ExitCode> {
+fn run_with_warm_start(config: &Config) -> Result<ExitCode> {
     match warm::prepare(config, "") {
         Ok(Some((saved, config))) => Ok(prepare(&config, Some(saved))?.run(&config)),
         Ok(None) => {
@@ -39,7 +39,8 @@ fn run_warm(config: &Config) -> Result<ExitCode> {
             }
             run_vm(&config)
         }
-        // The caller raises the signal again.
+        // A signal has interrupted the boot. Print no error, because the caller re-raises the
+        // signal.
         Err(_) if signals::has_arrived() => Ok(ExitCode::FAILURE),
         Err(error) => {
             // Print the buffered status lines if the warm boot has failed, because they name the

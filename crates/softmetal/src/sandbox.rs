@@ -13,7 +13,8 @@ use vmm_sandbox::{Access, Calls, Landlock, Sandbox};
 use crate::config::{Config, Mode};
 use crate::{engines, payload, recording};
 
-/// Makes `x86-dbt` prove that each access of translated code stays in guest memory.
+/// The environment variable that makes `x86-dbt` verify that every memory access of translated code
+/// stays within guest memory.
 const CHECK_DATA_FLOW: &str = "SOFTMETAL_CHECK_DATA_FLOW";
 
 /// The variables that locate the cache and its packages, or configure this program.
@@ -119,7 +120,7 @@ pub(crate) fn enter(config: &Config) -> Result<()> {
     if config.program.no_sandbox || config.mode() == Mode::Races || config.qemu.is_some() {
         return Ok(());
     }
-    match policy(config)?.enter() {
+    match build_sandbox(config)?.enter() {
         Err(error) if config.program.isolate => {
             Err(error).context("--isolate cannot confine the VMM")
         }
@@ -131,7 +132,7 @@ pub(crate) fn enter(config: &Config) -> Result<()> {
     }
 }
 
-fn policy(config: &Config) -> Result<Sandbox> {
+fn build_sandbox(config: &Config) -> Result<Sandbox> {
     let shares = config.shared_dirs()?;
     let has_writable_share = shares.iter().any(|share| !share.read_only);
     let mut sandbox = match Landlock::of_host() {
@@ -170,7 +171,7 @@ fn policy(config: &Config) -> Result<Sandbox> {
     if config.processor.direct.is_some() {
         sandbox.allow(Calls::NativeExecution);
     }
-    if engines::decision(config)?.kvm {
+    if engines::decide_for_config(config)?.kvm {
         sandbox
             .allow(Calls::Kvm)
             .allow_path("/dev/kvm", Access::Full);
@@ -188,7 +189,8 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
         output::can_write(Some(path))?;
         sandbox.allow_path(path, Access::Write);
     }
-    // A regular file is replaced by renaming a new one in its directory.
+    // Grant access to the parent directory of a regular output file, because the file is replaced
+    // by creating a new one there and renaming it.
     let log = state.record.as_deref().map(recording::log_path);
     for path in state.save.iter().chain(&state.record).chain(&log) {
         match path.metadata().is_ok_and(|file| !file.is_file()) {
@@ -224,7 +226,8 @@ mod tests {
 
     use super::*;
 
-    /// Probes which operations the sandbox for `options` permits, on a confined thread.
+    /// Enters the sandbox for `options` on a separate thread, and returns which of five test
+    /// operations succeed there.
     fn rights(options: &str) -> [bool; 5] {
         let [share, temporary] = [(); 2].map(|()| tempfile::tempdir_in("/tmp").unwrap());
         fs::write(temporary.path().join("file"), "").unwrap();
@@ -238,7 +241,7 @@ mod tests {
         if !config.program.isolate {
             config.storage.lower_dirs.push(temporary.path().to_owned());
         }
-        let sandbox = policy(&config).unwrap();
+        let sandbox = build_sandbox(&config).unwrap();
         let confined = || {
             sandbox.enter_thread().unwrap();
             [

@@ -41,8 +41,8 @@ impl Screenshot {
             return Ok(None);
         };
         let screen = screenshot_framebuffer(&config.devices).map(|screen| (screen, ram.clone()));
-        // Without a GPU, the screenshot needs a framebuffer, which can be announced to the guest
-        // only in a direct kernel boot.
+        // Without a GPU, the screenshot needs a framebuffer. Reject the options that bypass a
+        // direct kernel boot, which is the only way to announce a framebuffer to the guest.
         for (is_so, option) in [
             (config.payload.firmware.is_some(), "--firmware"),
             (config.state.restore.is_some(), "--restore"),
@@ -56,7 +56,7 @@ impl Screenshot {
         let at_end = Arc::default();
         let (kept, status) = (Arc::clone(&at_end), status.clone());
         board.watch_graphics(move |card| {
-            if status.code().is_some() {
+            if status.exit_code().is_some() {
                 let mut kept = lock(&kept);
                 *kept = kept.take().or_else(|| card.last_picture());
             }

@@ -88,9 +88,9 @@ impl Session {
         {
             self.console.watch_for(text);
         }
-        let before = report::instructions(&self.engine);
+        let before = report::total_instructions(&self.engine);
         let mut ready = None;
-        let end = self.until_end(config, started, before, &mut ready);
+        let end = self.run_until_end(config, started, before, &mut ready);
         let end = end.and_then(|end| {
             if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
                 (&mut self.input_mode, &mut self.engine)
@@ -129,12 +129,12 @@ impl Session {
             board: &self.board,
         };
         let is_verbose = !config.program.quiet && config.qemu.is_none();
-        if config.program.counters || is_verbose && native::is_checked() {
+        if config.program.counters || is_verbose && native::is_verification_enabled() {
             report.print();
-            native::recommend(config, &self.engine);
+            native::suggest_direct_option(config, &self.engine);
         }
         if config.processor.icount && self.counter.is_none() {
-            report.print_digest(&mut self.console.line(Channel::Output));
+            report.print_digest(&mut self.console.for_channel(Channel::Output));
             self.console.write_pending();
         }
         let (mut verdict, mut code) = self.final_message_and_exit_code(end, config);
@@ -143,8 +143,8 @@ impl Session {
             verdict = format!("{verdict}, but lost data: {lost}");
             code = code.max(FAILURE);
         }
-        // When counting, this loss is reported later, after the results, which it does not
-        // invalidate.
+        // With `--count`, do not report output lost through `/dev/stdout` or `/dev/stderr` here. It
+        // does not invalidate the counts, so it is reported after them.
         let names = self
             .stream_names
             .as_ref()
@@ -185,10 +185,10 @@ impl Session {
             ExitReason::Signal | ExitReason::Interrupted | ExitReason::Expected => (true, false),
             ExitReason::Machine(stop) => {
                 let has_ended =
-                    self.status.code().is_some() && stop == Stop::Outcome(Outcome::PowerOff);
-                (self.status.code() == Some(code), !has_ended)
+                    self.status.exit_code().is_some() && stop == Stop::Outcome(Outcome::PowerOff);
+                (self.status.exit_code() == Some(code), !has_ended)
             }
-            _ => (false, self.status.code().is_none()),
+            _ => (false, self.status.exit_code().is_none()),
         };
         if is_expected && !has_losses && !self.save_failed {
             return inform(verdict);
@@ -206,16 +206,16 @@ impl Session {
         warn(verdict);
     }
 
-    /// Runs the guest until it stops by itself, or has been shut down.
-    fn until_end(
+    /// Runs the guest until it stops by itself or is shut down, and returns the reason.
+    fn run_until_end(
         &mut self,
         config: &Config,
         started: Instant,
         before: u64,
         ready: &mut Option<Duration>,
     ) -> anyhow::Result<ExitReason> {
-        let mut keyboard = keyboard(config);
-        let progress = progress();
+        let mut keyboard = open_keyboard(config);
+        let progress = progress_spinner();
         let limit = config.program.timeout.map(Duration::from_secs);
         let mut share_warnings = BTreeSet::new();
         let mut clock = ClockSync::AwaitsRequest;
@@ -265,7 +265,7 @@ impl Session {
                 || matches!(clock, ClockSync::AwaitsAnswer(_));
             let slice = if is_starting { SLICE / 10 } else { SLICE };
             let slice_start = self.board.now();
-            let stop = self.advance(config.processor.icount, slice)?;
+            let stop = self.run_slice(config.processor.icount, slice)?;
             self.sync_clock(&mut clock, slice_start, config);
             self.failures.poll(&mut self.board, &config.storage);
             self.print_share_warnings(&mut share_warnings);
@@ -294,7 +294,7 @@ impl Session {
                     .as_ref()
                     .is_some_and(|text| self.console.has_printed(text))
             {
-                self.save();
+                self.save_snapshot();
                 request = Some(ExitReason::Expected);
             }
             if self
@@ -302,7 +302,7 @@ impl Session {
                 .as_ref()
                 .is_some_and(SnapshotWriter::is_requested)
             {
-                self.save();
+                self.save_snapshot();
             }
             if stop != Stop::TimeLimit {
                 return Ok(request.unwrap_or(ExitReason::Machine(stop)));
@@ -334,7 +334,8 @@ impl Session {
                     self.start = None;
                 }
                 if config.program.supervisor {
-                    self.board.push_input_on("COM4", &with_length(&chunk));
+                    self.board
+                        .push_input_on("COM4", &with_length_prefix(&chunk));
                     self.status.mark_input_sent();
                 } else {
                     self.send_chunk(&chunk);
@@ -349,16 +350,16 @@ impl Session {
             self.forward_stdin(keyboard?);
             return None;
         }
-        match keyboard?.take()? {
+        match keyboard?.take_console_input()? {
             ConsoleInput::ForGuest(bytes)
                 if bytes.contains(&CTRL_C) && self.is_booting(config, is_up) =>
             {
                 return Some(ExitReason::Interrupted);
             }
             ConsoleInput::ForGuest(bytes) => {
-                self.type_in(&escape_sysrq(bytes, config.devices.console));
+                self.send_console_input(&escape_sysrq(bytes, config.devices.console));
             }
-            ConsoleInput::Save => self.save(),
+            ConsoleInput::Save => self.save_snapshot(),
             ConsoleInput::Quit => return Some(ExitReason::Quit),
         }
         None
@@ -403,9 +404,9 @@ impl Session {
         }
     }
 
-    fn type_in(&mut self, bytes: &[u8]) {
+    fn send_console_input(&mut self, bytes: &[u8]) {
         let (engine, board) = (&mut self.engine, &mut self.board);
-        self.input_mode.type_in(engine, board, bytes);
+        self.input_mode.send_console_input(engine, board, bytes);
     }
 
     /// Sends the next chunk of stdin, if the guest has asked for one.
@@ -413,36 +414,38 @@ impl Session {
         if !self.status.wants_input() || !self.are_shares_current() {
             return;
         }
-        if let Some(chunk) = keyboard.chunk(Streams::PIECE) {
+        if let Some(chunk) = keyboard.take_chunk(Streams::PIECE) {
             self.send_chunk(&chunk);
         }
     }
 
     /// Sends a chunk of input, preceded by its length.
     fn send_chunk(&mut self, chunk: &[u8]) {
-        let bytes = with_length(chunk);
+        let bytes = with_length_prefix(chunk);
         match self.input_mode {
             // Always use the serial port: on other consoles Linux intercepts some bytes.
             InputMode::Live => self.board.push_input(&bytes),
-            _ => self.type_in(&bytes),
+            _ => self.send_console_input(&bytes),
         }
         self.status.mark_input_sent();
     }
 
     /// Takes a snapshot, and reports a failure. The guest keeps running.
-    fn save(&mut self) {
+    fn save_snapshot(&mut self) {
         let Some(snapshot) = &self.snapshot else {
             return;
         };
         self.was_save_requested = true;
-        if let Err(error) = snapshot.save(&mut self.engine, &mut self.board, self.status.code()) {
+        if let Err(error) =
+            snapshot.save(&mut self.engine, &mut self.board, self.status.exit_code())
+        {
             inform_on_new_line(format_args!("{error:#}"));
             self.save_failed = true;
         }
     }
 
     /// Runs the guest for one time slice.
-    fn advance(&mut self, is_deterministic: bool, slice: Duration) -> anyhow::Result<Stop> {
+    fn run_slice(&mut self, is_deterministic: bool, slice: Duration) -> anyhow::Result<Stop> {
         if let (true, Engine::Dbt(engine)) = (is_deterministic, &mut self.engine) {
             // Run a fixed number of instructions, so that a waiting guest receives its commands at
             // the same instruction in every run.
@@ -462,10 +465,10 @@ impl Session {
                         if let Some(names) = &mut self.stream_names
                             && self.counter.as_ref().is_none_or(Counter::is_running)
                         {
-                            names.handle(engine, number, reason);
+                            names.handle_stop(engine, number, reason);
                         }
                         if let Some(counter) = &mut self.counter {
-                            counter.handle(engine, number, reason);
+                            counter.handle_stop(engine, number, reason);
                         }
                     },
                 );
@@ -481,7 +484,7 @@ impl Session {
     }
 }
 
-fn with_length(chunk: &[u8]) -> Vec<u8> {
+fn with_length_prefix(chunk: &[u8]) -> Vec<u8> {
     [format!("{}\n", chunk.len()).as_bytes(), chunk].concat()
 }
 
@@ -495,7 +498,7 @@ fn escape_sysrq(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
 }
 
 /// Returns a reader for standard input, if the guest uses it.
-fn keyboard(config: &Config) -> Option<Keyboard> {
+fn open_keyboard(config: &Config) -> Option<Keyboard> {
     if let Some(qemu) = &config.qemu {
         return qemu.keyboard().map(Keyboard::for_qemu);
     }
@@ -507,7 +510,7 @@ fn keyboard(config: &Config) -> Option<Keyboard> {
     (!config.processor.icount).then(|| Keyboard::new(for_console))
 }
 
-fn progress() -> ProgressBar {
+fn progress_spinner() -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {msg}").expect("a constant template");
     ProgressBar::new_spinner().with_style(style)
 }

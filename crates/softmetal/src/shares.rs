@@ -36,7 +36,7 @@ pub(crate) fn device_count(config: &Config) -> usize {
 }
 
 /// The tags of shared directories, in order.
-pub(crate) fn tags() -> impl Iterator<Item = String> {
+pub(crate) fn mount_tags() -> impl Iterator<Item = String> {
     let more = (1..).map(|number| format!("{SHARE}{number}"));
     std::iter::once(SHARE.to_owned()).chain(more)
 }
@@ -131,7 +131,7 @@ impl Shares {
             .storage
             .shown_owner
             .map(|guest| (ids(share::host_user()), ids(guest)));
-        for (tag, dir) in tags().zip(config.shared_dirs()?) {
+        for (tag, dir) in mount_tags().zip(config.shared_dirs()?) {
             if !use_virtio_fs {
                 let mut directory = share::open(&dir.path, dir.read_only)?.with_caching_guest();
                 if use_uncached_9p(config) {
@@ -149,7 +149,7 @@ impl Shares {
                 .push(VirtioDirectory::new(&tag, directory)?);
         }
         if use_virtio_fs && let Some(first) = config.shared_dirs()?.first() {
-            for tag in tags()
+            for tag in mount_tags()
                 .take(device_count(config))
                 .skip(shares.over_virtio_fs.len())
             {

@@ -27,15 +27,16 @@ static IS_POLLED: AtomicBool = AtomicBool::new(false);
 /// Whether SIGUSR1 requests a snapshot.
 static IS_USR1_RESERVED: AtomicBool = AtomicBool::new(false);
 
-/// Returns a flag that SIGUSR1 sets, instead of ending the run.
-pub(crate) fn on_request() -> io::Result<Arc<AtomicBool>> {
+/// Makes SIGUSR1 request a snapshot instead of ending the run. Returns the flag that the signal
+/// sets.
+pub(crate) fn register_snapshot_signal() -> io::Result<Arc<AtomicBool>> {
     let flag = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGUSR1, Arc::clone(&flag))?;
     IS_USR1_RESERVED.store(true, Ordering::Relaxed);
     Ok(flag)
 }
 
-/// Reads and clears the flag.
+/// Clears `flag`, and returns its previous value.
 pub(crate) fn take_flag(flag: &AtomicBool) -> bool {
     flag.swap(false, Ordering::Relaxed)
 }
@@ -44,7 +45,7 @@ pub(crate) fn take_flag(flag: &AtomicBool) -> bool {
 /// to clean up and call [`reraise`].
 pub(crate) fn pending() -> Option<i32> {
     IS_POLLED.store(true, Ordering::Relaxed);
-    watch();
+    start_signal_thread();
     let signal = RECEIVED.load(Ordering::Relaxed);
     (signal != 0).then_some(signal)
 }
@@ -55,17 +56,17 @@ pub(crate) fn has_arrived() -> bool {
 }
 
 /// Whether a second request to stop has arrived.
-pub(crate) fn is_repeated() -> bool {
+pub(crate) fn has_second_signal() -> bool {
     IS_REPEATED.load(Ordering::Relaxed)
 }
 
-/// Extends the time allowed between a signal and [`reraise`]. A second signal is then also
-/// tolerated.
+/// Extends the time allowed between a signal and [`reraise`]. With an extension, a second signal no
+/// longer ends the process immediately.
 pub(crate) fn extend_deadline(time: Duration) {
     EXTENSION.store(time.as_secs(), Ordering::Relaxed);
 }
 
-/// Makes signals fatal immediately, until the next call of [`pending`].
+/// Makes termination signals end the process immediately, until the next call of [`pending`].
 pub(crate) fn stop_polling() {
     IS_POLLED.store(false, Ordering::Relaxed);
 }
@@ -80,13 +81,13 @@ pub(crate) fn reraise() {
 
 /// Tries to put the terminal into raw mode. A fatal signal restores it.
 pub(crate) fn enter_raw_mode() -> bool {
-    watch();
+    start_signal_thread();
     let _changing = TERMINAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     terminal::enable_raw_mode().is_ok()
 }
 
-/// Starts the signal thread, once.
-fn watch() {
+/// Starts the thread that handles signals. Only the first call has an effect.
+fn start_signal_thread() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
         let ignored = ignored_signal_mask();
@@ -106,14 +107,14 @@ fn watch() {
                 }
                 if previous.is_none_or(|previous| previous.elapsed() > DUPLICATE_INTERVAL) {
                     previous = Some(Instant::now());
-                    handle(signal);
+                    handle_signal(signal);
                 }
             }
         });
     });
 }
 
-fn handle(signal: i32) {
+fn handle_signal(signal: i32) {
     let is_first = RECEIVED.swap(signal, Ordering::Relaxed) == 0;
     let extension = Duration::from_secs(EXTENSION.load(Ordering::Relaxed));
     let is_fatal = match extension.is_zero() {

@@ -36,7 +36,7 @@ impl SnapshotWriter {
         let Some(path) = config.state.save.clone() else {
             return Ok(None);
         };
-        let requested = signals::on_request().context("cannot wait for SIGUSR1")?;
+        let requested = signals::register_snapshot_signal().context("cannot wait for SIGUSR1")?;
         let options = config.hardware_options();
         Ok(Some(Self {
             path,
@@ -72,7 +72,7 @@ pub(crate) fn save_to(
     board: &mut Board,
 ) -> Result<()> {
     let started = Instant::now();
-    let written = replace(engine, board, options, path);
+    let written = replace_snapshot_file(engine, board, options, path);
     let bytes = written.with_context(|| format!("cannot write the snapshot {}", path.display()))?;
     say(format_args!(
         "\r\nsaved:   {}, {} MiB in {:.2} s",
@@ -84,7 +84,12 @@ pub(crate) fn save_to(
 }
 
 /// Writes the snapshot in place of the old file, and returns its size.
-fn replace(engine: &mut Engine, board: &mut Board, options: &[String], path: &Path) -> Result<u64> {
+fn replace_snapshot_file(
+    engine: &mut Engine,
+    board: &mut Board,
+    options: &[String],
+    path: &Path,
+) -> Result<u64> {
     let new = NewFile::create(path)?;
     write(engine, board, options, new.file())?;
     Ok(new.keep()?.metadata()?.len())
@@ -162,7 +167,7 @@ pub(crate) fn restore(
         // command.
         board.set_time_of_day(clock::rtc_time());
     } else {
-        warn_of_images(saved, &config.storage);
+        warn_if_large_images_changed(saved, &config.storage);
         reseed_and_advance_clock(engine, board, saved, config)?;
     }
     Ok(())
@@ -181,20 +186,20 @@ fn reseed_and_advance_clock(
     let since = saved
         .saved_at()
         .and_then(|then| SystemTime::now().duration_since(then).ok());
-    // A recorded run takes its time from the log.
+    // Do not advance the clock when recording, because a recorded run takes its time from the log.
     if let (Some(since), None) = (since, &config.state.record) {
         engine.advance_clock(since);
         if config.state.gdb.is_none() {
-            settle(engine, board);
+            run_until_idle(engine, board);
         }
     }
     Ok(())
 }
 
-/// Runs the guest briefly, until it is idle and its clock has caught up. The kernel reseeds in the
-/// background, which should finish before any input. If the guest stops meanwhile, the next run
-/// reports that.
-pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
+/// Runs the guest briefly, until it is idle and its clock has caught up. This lets the kernel
+/// finish reseeding its RNG in the background before any input arrives. If the guest stops
+/// meanwhile, the stop is reported when the engine is next run.
+pub(crate) fn run_until_idle(engine: &mut Engine, board: &mut Board) {
     let Engine::Dbt(engine) = engine else {
         return;
     };
@@ -213,9 +218,9 @@ pub(crate) fn settle(engine: &mut Engine, board: &mut Board) {
     }
 }
 
-/// Warns about large disk images. Only samples of them are compared on restore, so a change may go
-/// unnoticed.
-fn warn_of_images(saved: &StoredMachine<File>, storage: &StorageArgs) {
+/// Warns about each large disk image that was modified after the snapshot was taken. A restore
+/// compares only samples of such an image, so a change may go unnoticed.
+fn warn_if_large_images_changed(saved: &StoredMachine<File>, storage: &StorageArgs) {
     let Some(saved_at) = saved.saved_at() else {
         return;
     };
@@ -240,5 +245,5 @@ const SETTLE_SLICES_MAX: u32 = 125;
 /// An upper bound for the instructions per time slice of an idle guest.
 const IDLE_INSTRUCTIONS: u64 = 80_000;
 const CLOCK_LAG_MAX: Duration = Duration::from_millis(100);
-/// The largest image that `machine` compares completely.
+/// The size of the largest disk image that the `machine` crate compares in full on a restore.
 const FULLY_COMPARED_MAX: u64 = 16 << 20;

@@ -100,7 +100,7 @@ pub(crate) fn attach(
 ) -> Result<()> {
     let to = |line| -> machine::devices::Console {
         match console {
-            Some(console) => Box::new(console.line(line)),
+            Some(console) => Box::new(console.for_channel(line)),
             None => Box::new(io::sink()),
         }
     };
@@ -149,7 +149,7 @@ impl GuestStatus {
     }
 
     /// The exit code of the commands, once they have ended.
-    pub(crate) fn code(&self) -> Option<u8> {
+    pub(crate) fn exit_code(&self) -> Option<u8> {
         self.state().code
     }
 
@@ -181,8 +181,9 @@ impl GuestStatus {
         self.state().discarded.clone()
     }
 
-    /// Clears the exit code after a rollback.
-    pub(crate) fn forget(&self) {
+    /// Clears the exit code and any incomplete status line. Call this after the VM has been rolled
+    /// back to a checkpoint.
+    pub(crate) fn clear_exit_code(&self) {
         let mut state = self.state();
         state.code = None;
         state.line.clear();
@@ -193,7 +194,7 @@ impl GuestStatus {
         self.state().wants_time
     }
 
-    /// Whether the guest has set its clock to that time.
+    /// Whether the guest has set its clock to the time that the host sent.
     pub(crate) fn has_set_time(&self) -> bool {
         self.state().has_set_time
     }
@@ -230,7 +231,7 @@ impl Write for GuestStatus {
                 state.code = code[..digits].parse().ok();
                 state.has_ended.store(true, Ordering::Relaxed);
                 if let Some(console) = &state.console {
-                    console.end_commands();
+                    console.mark_command_exited();
                 }
             } else if line.contains(Streams::MORE) {
                 state.wants_input = true;
@@ -295,11 +296,11 @@ mod tests {
         status.write_all(b"re\r\nexit 2").unwrap();
         assert!(status.wants_input());
         status.mark_input_sent();
-        assert_eq!((status.wants_input(), status.code()), (false, None));
+        assert_eq!((status.wants_input(), status.exit_code()), (false, None));
         status.write_all(b"2\r\n").unwrap();
-        assert_eq!(status.code(), Some(22));
+        assert_eq!(status.exit_code(), Some(22));
         status.write_all(b"outexit 141err\r\n\r\n").unwrap();
-        assert_eq!(status.code(), Some(141), "with an echo in between");
+        assert_eq!(status.exit_code(), Some(141), "with an echo in between");
         assert!(!status.has_started());
         status.write_all(b"started\r\n").unwrap();
         assert!(status.has_started());

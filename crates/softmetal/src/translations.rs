@@ -12,7 +12,7 @@ static STORE: OnceLock<Option<TranslationStore>> = OnceLock::new();
 
 /// Opens the store, if the run can use one. Call it before the process is confined.
 pub(crate) fn open(config: &Config) {
-    let is_emulated = || engines::decision(config).is_ok_and(|decision| !decision.kvm);
+    let is_emulated = || engines::decide_for_config(config).is_ok_and(|decision| !decision.kvm);
     if !config.processor.uses_translation_cache() || !is_emulated() {
         return;
     }

@@ -30,7 +30,7 @@ const HEAP: usize = 16 << 20;
 pub(crate) type WarmStart = (StoredMachine<File>, Config);
 
 /// Whether a run tries to start from a snapshot.
-pub(crate) fn is_wanted(config: &Config) -> bool {
+pub(crate) fn should_try_warm_start(config: &Config) -> bool {
     config.program.warm || config.program.warm_into.is_some() || is_default(config)
 }
 
@@ -41,7 +41,7 @@ fn is_default(config: &Config) -> bool {
     config.program.quiet
         && config.program.supervisor
         && config.explicit.iter().all(is_equivalent)
-        && engines::decision(config).is_ok_and(|decision| !decision.kvm)
+        && engines::decide_for_config(config).is_ok_and(|decision| !decision.kvm)
 }
 
 /// Finds or creates the snapshot for `config`. A deterministic guest runs the script `preamble`
@@ -82,7 +82,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
         // counts.
         Err(_) if is_deterministic => {
             let file = tempfile::NamedTempFile::new().context("cannot store the snapshot")?;
-            create::in_subprocess(config, &file, &name, is_requested)?;
+            create::create_in_subprocess(config, &file, &name, is_requested)?;
             open(file.into_file(), &restored).map(Some)
         }
         Err(error) => {
@@ -96,7 +96,7 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
 fn warm_snapshot_config(config: &Config) -> Config {
     let mut waiting = config.clone();
     if config.program.streams != Some(StreamsArg::Terminal) {
-        // This stream mode has the ports that every other mode needs.
+        // Boot with `Input`, because its ports cover the needs of every other non-terminal mode.
         waiting.program.streams = Some(StreamsArg::Input);
     }
     waiting.program.run = None;
@@ -126,7 +126,7 @@ fn from_cache(config: &Config, name: &str, is_requested: bool) -> Result<WarmSta
         return Ok(start);
     }
     let file = cache.create().with_context(unwritable)?;
-    create::in_subprocess(config, &file, name, is_requested)?;
+    create::create_in_subprocess(config, &file, name, is_requested)?;
     let start = open(File::open(&file)?, config)?;
     // Best effort: this run can use its snapshot even if caching it fails.
     let _ = cache.publish(file, name);
@@ -149,7 +149,7 @@ mod tests {
     fn warm_start_is_default_only_if_equivalent_to_cold_boot() {
         let is_warm = |options: &str| {
             let config = Config::from_line(&format!("boot --direct=off --engine={options}"));
-            is_wanted(&config.resolve().unwrap())
+            should_try_warm_start(&config.resolve().unwrap())
         };
         for options in ["dbt -- x", "dbt --timeout=5 --memory=1G -k6.1 -- x"] {
             assert!(is_warm(options), "{options}");

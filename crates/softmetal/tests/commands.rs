@@ -53,7 +53,8 @@ fn commands_inherit_user_path() {
     fs::set_permissions(tools.path(), fs::Permissions::from_mode(0o755)).unwrap();
     let path = std::env::var("PATH").unwrap();
     let shared = TempFile::new("file", b"");
-    // The guest has its own `/tmp`, except for shared directories.
+    // Share the tool's directory too, because the guest sees nothing of the host's `/tmp` except
+    // shared directories.
     let dirs = [&shared, &tools].map(|given| given.dir().to_str().unwrap());
     let shares = ["--share", dirs[0], "--share", dirs[1], "--host-tools"];
     let ended: RunOutput = boot(&[&shares[..], &["--run", "own-tool; ls"]].concat())
@@ -116,7 +117,8 @@ fn custom_kernel_supports_shares_and_user() {
     ]);
     assert_eq!(ended.out, "read\nread\nnobody\n", "{}", ended.errors);
     assert_eq!(ended.code, Some(1), "{}", ended.errors);
-    // Without its modules, the kernel cannot mount the directory.
+    // Copy the kernel and change its release, so that its modules are not found. It then cannot
+    // mount the shared directory.
     let alone = dir.path().join("bzImage");
     let mut image = fs::read(kernel).unwrap();
     let release = image
@@ -145,7 +147,7 @@ fn custom_kernel_supports_shares_and_user() {
 #[ignore = "system test"]
 fn streams_are_binary_safe() {
     require!(program "apt-get");
-    // Every byte value, and more data than a tty buffers.
+    // The input contains every byte value, and is larger than a tty's buffer.
     let input: Vec<u8> = (0..100_000_u32)
         .map(|at| (at.wrapping_mul(2_654_435_761) >> 24).to_le_bytes()[0])
         .chain(0..=255)
@@ -194,7 +196,7 @@ fn root_disk_is_found_by_tag() {
     for program in ["bin/sh", "bin/mount"] {
         fs::copy(busybox, root.join(program)).unwrap();
     }
-    // The kernel requests missing modules; this helper only logs the request.
+    // Install a fake `modprobe` that only logs which module the kernel has requested.
     let modprobe = root.join("sbin/modprobe");
     fs::write(&modprobe, "#!/bin/sh\necho \"$@\" > /asked\n").unwrap();
     fs::set_permissions(&modprobe, fs::Permissions::from_mode(0o755)).unwrap();
@@ -260,7 +262,7 @@ fn shared_files_support_writable_mmap() {
 #[ignore = "system test"]
 fn fallback_guest_has_distinct_exit_code() {
     require!(program "apt-get");
-    // An apt that knows of no packages.
+    // Configure apt with no sources, so that it finds no packages.
     let dir = tempfile::tempdir().unwrap();
     let lists = dir.path().join("lists/partial");
     fs::create_dir_all(&lists).unwrap();

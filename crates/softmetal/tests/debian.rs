@@ -201,7 +201,7 @@ fn long_a_guest_with_svm_runs_kvm() {
     // Download the packages on the host first, because the guest has no network.
     debian::obtain_preferred("6.12", Flavour::Cloud, None).unwrap();
     let program = Path::new(BOOT);
-    // The package cache of the inner `boot`.
+    // Share cargo's target directory, which holds the package cache of the inner `boot`.
     let target = program.parent().and_then(Path::parent).unwrap();
     let inside = format!(
         "grep -o -m1 npt /proc/cpuinfo; {0} --engine kvm --cpus 2 --run nproc; \

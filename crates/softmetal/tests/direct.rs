@@ -143,7 +143,8 @@ fn native_programs_match_host() {
     let expected = String::from_utf8(expected).unwrap();
     assert_eq!(expected.lines().count(), 9, "{expected}");
     let dir = given.dir().to_str().unwrap();
-    // The translator re-executes the first native intervals, and must get the same result.
+    // With `BOOT_DIRECT_CHECK`, the translator re-executes the first 500 intervals of native
+    // execution, and must get the same results.
     let ended: RunOutput =
         pin_to_last_cpu(&boot(&["--direct=0", "--share", dir, "--run", "./program"]))
             .env("BOOT_DIRECT_CHECK", "500")

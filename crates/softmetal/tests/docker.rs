@@ -66,7 +66,7 @@ mod with_a_daemon {
 
     use super::*;
 
-    /// A store with the image `box`, and two directories to work in.
+    /// A test fixture: a Docker store that contains the image `box`, and two working directories.
     struct Setting(TempDir);
 
     impl Setting {

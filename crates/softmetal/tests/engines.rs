@@ -101,7 +101,7 @@ fn recording_requires_emulator() {
     assert!(ended.errors.contains("--record"), "{}", ended.errors);
 }
 
-/// Uses `soft-kvm` if the host has no KVM.
+/// Builds a `boot` command that uses the KVM engine. It runs on `soft-kvm` if the host has no KVM.
 fn on_kvm(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_softmetal"));
     command

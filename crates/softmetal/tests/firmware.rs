@@ -1,4 +1,4 @@
-//! The e1000 with the drivers of firmware, and as `softmetal qemu` models it.
+//! Tests the e1000 with firmware drivers, and in the QEMU-compatible mode of `softmetal qemu`.
 
 use std::env;
 use std::io::{BufReader, Read, Write};
@@ -76,7 +76,8 @@ fn debian13() -> Result<PathBuf, &'static str> {
         .ok_or("run `.ci/debian13 qemu`")
 }
 
-/// iPXE gathers entropy by spinning until each of thousands of RTC interrupts.
+/// This also exercises the RTC, because iPXE gathers entropy by busy-waiting for thousands of RTC
+/// interrupts.
 #[test]
 #[ignore = "system test"]
 fn ipxe_gets_an_address_by_dhcp() {
@@ -117,7 +118,7 @@ fn only_qemu_mode_accepts_a_driver_that_violates_the_datasheet() {
         u64::from(NETWORK_MEMORY + register)
     });
     let image = kernel(|a| {
-        // Finds the e1000, and enables its memory and DMA.
+        // Scan the PCI bus for the e1000, then enable its memory space and bus mastering.
         let mut next = a.create_label();
         a.mov(ebx, 0x8000_0000_u32).unwrap();
         a.set_label(&mut next).unwrap();

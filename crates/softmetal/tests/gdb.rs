@@ -111,7 +111,8 @@ fn gdb_steps_forwards_and_backwards() {
     let Some(text) = debug(BOTH_WAYS, "1") else {
         return;
     };
-    // Three setup instructions of nine bytes in all, then five per iteration.
+    // The embedded guest starts with three setup instructions, nine bytes in total. Its loop then
+    // executes five instructions per iteration.
     let expected = [
         "first 0x100000",
         "fourth 0x10000c",
@@ -132,7 +133,8 @@ fn vcpus_are_writable_gdb_threads() {
         return;
     };
     assert!(text.contains("Thread 1.2"), "{text}");
-    // Reverse execution cannot go back past a change made by gdb. The AP has not been started.
+    // Reverse execution stops at the point where gdb changed the state. The second vCPU has not
+    // been started, so it is still at the reset vector.
     let expected = [
         "changed 77 4711",
         "No more reverse-execution history.",

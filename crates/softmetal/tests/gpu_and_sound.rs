@@ -63,7 +63,7 @@ fn wav_matches_aplay_input() {
         "some of {} samples differ",
         samples.len()
     );
-    // The last period is padded with silence.
+    // The remaining samples must be silence, which pads the last audio period.
     assert!(rest.iter().all(|&sample| sample == 0));
 }
 

@@ -6,7 +6,8 @@ use test_support::{require, skip};
 
 use crate::common::{TempFile, run};
 
-/// A script that prints file names, attributes, links and contents, using the host's own programs.
+/// A script that prints checksums of the names, attributes, link targets and contents of host
+/// files. It uses the host's own programs.
 const LOOK: &str = "export LC_ALL=C
 find /usr/bin /usr/sbin -printf '%p %y %m %U %G %s %T@ %l\\n' | sort | cksum
 cat /bin/sh /bin/ls | cksum";

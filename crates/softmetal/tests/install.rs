@@ -18,7 +18,7 @@ fn run(program: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
     output.unwrap().into()
 }
 
-/// Makes the package files in `out`, and returns the archive's path.
+/// Runs `package.sh` to build the release files in `out`, and returns the archive's path.
 fn pack(here: &Path) -> String {
     let wrapper = format!("#!/bin/sh\nexec '{}' \"$@\"\n", BOOT);
     fs::write(here.join("boot"), wrapper).unwrap();

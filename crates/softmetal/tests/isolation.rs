@@ -25,7 +25,8 @@ printenv PRIVATE NAMED
 echo end; cat
 "#;
 
-/// Returns the probe's findings, and whether the VMM has the variable.
+/// Runs the `PROBE` script in a guest. Returns its output, and whether the VMM's environment
+/// contains the private variable.
 fn probe(account: &Account, options: &str) -> (String, bool) {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let temporary = tempfile::tempdir_in("/tmp").unwrap();

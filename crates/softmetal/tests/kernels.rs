@@ -83,7 +83,9 @@ fn multiboot_header_in_elf64_is_used() {
 #[test]
 fn modules_keep_order_and_cmdline() {
     let image = kernel(|a| {
-        // EBX points to the module count and list: start, end, command line.
+        // EBX points to the Multiboot information, which has the module count at offset 20 and the
+        // address of the module list at offset 24. Each list entry holds the module's start, end
+        // and command line.
         a.mov(eax, dword_ptr(ebx + 20)).unwrap();
         a.add(eax, i32::from(b'0')).unwrap();
         print(a);
@@ -121,7 +123,8 @@ fn a_compressed_kernel_is_unpacked() {
 
 #[test]
 fn polled_pit_matches_virtual_time() {
-    // 100 ms of the 8254's 1,193,182 Hz, counted by latching and reading channel 0.
+    // The guest waits for 100 ms, or 119,318 ticks of the 1,193,182 Hz PIT, by repeatedly latching
+    // and reading channel 0.
     let image = kernel(|a| {
         let mut again = a.create_label();
         let read = |a: &mut CodeAssembler| {
@@ -164,7 +167,7 @@ fn unsupported_kernel_error_names_the_file_format() {
         kernel_rejection_message("mb2", &elf(true, &multiboot_2, &start, 0))
             .contains("Multiboot 2")
     );
-    // The header is aligned to 8 bytes.
+    // Insert one word of padding, because a Multiboot 2 header must be aligned to 8 bytes.
     let aligned = [&[0], &multiboot_2[..]].concat();
     assert!(
         kernel_rejection_message("mb2", &elf(false, &aligned, &start, 0)).contains("Multiboot 2")

@@ -57,7 +57,8 @@ impl Project {
         })
     }
 
-    /// Runs a script after `prefix`, and takes the files that it wrote.
+    /// Runs `script` through the command `prefix`. Returns the output, and the files that the
+    /// script wrote, which are removed from the working directory.
     fn run(&self, prefix: &[&str], script: &str) -> (RunOutput, BTreeMap<PathBuf, String>) {
         let work = self.directory.path().join("work");
         let mut command = Command::new("setpriv");

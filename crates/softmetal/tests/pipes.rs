@@ -8,7 +8,8 @@ use crate::common::{boot, booted, run};
 use rustix::pipe::fcntl_setpipe_size;
 use test_support::require;
 
-/// Two background processes: one sleeps, the other ignores signals and keeps writing.
+/// Commands that leave a background process behind. The first sleeps, and the second ignores
+/// signals and keeps writing.
 const LEFT: [&str; 2] = [
     "sleep 1000 &",
     "(trap '' TERM HUP; while :; do echo more; done) &",
@@ -34,7 +35,7 @@ fn background_process_loses_no_output() {
         for arguments in invocations(&commands) {
             let mut child = spawn_with_piped_stdout(&arguments);
             let mut out = child.stdout.take().unwrap();
-            // A slow reader blocks the guest repeatedly.
+            // Shrink the pipe and read slowly, so that the guest's output blocks repeatedly.
             fcntl_setpipe_size(&out, 4096).unwrap();
             let mut text = Vec::new();
             let mut piece = [0; 512];
@@ -42,7 +43,8 @@ fn background_process_loses_no_output() {
                 text.extend(&piece[..count]);
                 std::thread::yield_now();
             }
-            // The two writers can interleave within a line.
+            // Remove the background process's output first, because it can appear in the middle of
+            // a line of `seq`.
             let own = String::from_utf8(text).unwrap().replace("more\n", "");
             let expected = (1..=20_000).map(|number: u32| number.to_string());
             assert!(own.lines().eq(expected), "{arguments:?}: {}", own.len());
@@ -57,7 +59,7 @@ fn background_process_loses_no_output() {
 fn closed_stdout_raises_sigpipe() {
     require!(program "apt-get");
     for arguments in invocations("yes") {
-        // Unread input does not keep the command alive.
+        // Also send input that the command never reads. It must not keep the run from ending.
         let mut command = booted(&arguments);
         let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.stderr(Stdio::null()).spawn().unwrap();

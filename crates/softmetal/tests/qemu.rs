@@ -1,4 +1,4 @@
-//! The program under QEMU's name.
+//! Tests of the QEMU command line, which the program accepts when it is started under QEMU's name.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -74,12 +74,12 @@ fn exit_codes_match_qemu() {
     let log = given.dir().join("log");
     let stream = format!("stdio,id=c,logfile={}", log.display());
     let machine = ["-kernel", given.path(), "-nographic", "-no-reboot"];
-    // Without the device, the write has no effect.
+    // Without the `isa-debug-exit` device, the guest's write to port 0xf4 has no effect.
     assert_eq!(qemu(&given, &machine).code, Some(0));
     let machine = [&machine[..], &EXIT].concat();
     let serial = ["-chardev", &stream, "-serial", "chardev:c"];
     let ended = qemu(&given, &[&machine[..], &serial].concat());
-    // QEMU exits with 2n+1 for the device, and otherwise with 0.
+    // When the guest writes n to the exit device, QEMU exits with 2n+1. Otherwise it exits with 0.
     assert_eq!((ended.code, &ended.out[..]), (Some(7), "K"), "{ended:?}");
     assert_eq!(fs::read(log).unwrap(), b"K");
     assert_eq!(
@@ -180,7 +180,8 @@ fn socket_ports_and_qmp_quit_work() {
     let dir = tempfile::tempdir().unwrap();
     let initrd = dir.path().join("initrd");
     let initrd = initrd.to_str().unwrap();
-    // Linux discards a port's input when the port is closed.
+    // The guest keeps the port open as descriptor 3, because Linux discards a port's input when the
+    // port is closed.
     let commands = "exec 3<> /dev/$(ls /sys/class/virtio-ports)
         cat /sys/class/virtio-ports/*/name >&3
         read line <&3
@@ -292,8 +293,8 @@ fn send_key_reaches_guest() {
     assert!(machine.wait().unwrap().success());
 }
 
-/// An initramfs that runs commands, with an interface that has no address yet.
-fn boot_with_initramfs(commands: &str) -> TempFile {
+/// Builds an initramfs that runs `commands`. Its network interface has no address yet.
+fn build_initramfs(commands: &str) -> TempFile {
     let given = TempFile::new("initrd", b"");
     let tap = ["--net", "virtio", "--net-tap", "unused", "--run", commands];
     let written = run(&[&tap[..], &["--write-initrd", given.path()]].concat());
@@ -301,7 +302,7 @@ fn boot_with_initramfs(commands: &str) -> TempFile {
     given
 }
 
-/// Boots Debian's kernel with that initramfs, and further options.
+/// Boots Debian's kernel with the initramfs `given` and the extra QEMU `options`.
 fn linux(given: &TempFile, options: &str) -> RunOutput {
     let kernel = debian::obtain(Flavour::Cloud, None).unwrap().kernel;
     let usual = "-nodefaults -m 256M -no-reboot -serial stdio -initrd initrd";
@@ -316,7 +317,7 @@ fn linux(given: &TempFile, options: &str) -> RunOutput {
 fn guestfwd_works_on_restricted_network() {
     require!(program "apt-get");
     let given =
-        boot_with_initramfs("ip address add 10.0.2.15/24 dev eth0; echo 12345 | nc 10.0.2.100 445");
+        build_initramfs("ip address add 10.0.2.15/24 dev eth0; echo 12345 | nc 10.0.2.100 445");
     let line = "-nic user,model=virtio,restrict=on,guestfwd=tcp:10.0.2.100:445-cmd:md5sum";
     let ended = linux(&given, line);
     assert!(
@@ -331,8 +332,7 @@ fn guestfwd_works_on_restricted_network() {
 #[ignore = "system test"]
 fn stream_netdev_works_in_sandbox() {
     require!(program "apt-get");
-    let given =
-        boot_with_initramfs("ip address add 10.9.0.2/24 dev eth0; arping -f -w 60 10.9.0.1");
+    let given = build_initramfs("ip address add 10.9.0.2/24 dev eth0; arping -f -w 60 10.9.0.1");
     let listener = UnixListener::bind(given.dir().join("cable")).unwrap();
     let peer = std::thread::spawn(move || {
         let (mut guest, _) = listener.accept().unwrap();

@@ -23,8 +23,9 @@ fn races(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
 fn lost_update_is_found_and_replayed() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
-    // Two subshells increment a counter without a lock. The second starts when the first has
-    // usually finished. The program's output also exercises a kernel module.
+    // Two subshells increment a counter without a lock. The second starts slightly later, so the
+    // first has usually finished by then. Printing output also gives the search some coverage of a
+    // kernel module.
     let add = "read n < count; echo $((n + 1)) > count";
     let script = format!(
         "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added > /dev/stdout\n[ -p /dev/stdout ] || exit 8\nread n < count\n[ $n = 2 ] || exit 9\n"

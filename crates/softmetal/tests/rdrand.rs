@@ -1,4 +1,4 @@
-//! RDRAND repeats in replays and deterministic runs, and nowhere else.
+//! Tests that RDRAND returns repeatable values only in replays and deterministic runs.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The recipes of `doc/tests.md` give the host's results.
+//! Tests that the recipes in `doc/tests.md` give the same results in a guest as on the host.
 
 use std::fs;
 

@@ -26,7 +26,7 @@ fn screenshot_shows_framebuffer() {
     assert_eq!((width, height), (1024, 768));
     for (place, colour) in points.chunks_exact(3).enumerate() {
         let (x, y) = (place % 1024, place / 1024);
-        // The rest of the first line has the kernel's final message.
+        // Skip the rest of the first text row, which shows the kernel's final message.
         if x >= 16 && y < 16 {
             continue;
         }
@@ -35,7 +35,7 @@ fn screenshot_shows_framebuffer() {
     }
 }
 
-/// An image's size and RGB pixels.
+/// Reads a PNG file, and returns its size and RGB pixels.
 pub(crate) fn picture(path: &Path) -> ((u32, u32), Vec<u8>) {
     let decoder = png::Decoder::new(BufReader::new(File::open(path).unwrap()));
     let mut picture = decoder.read_info().unwrap();

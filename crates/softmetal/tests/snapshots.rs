@@ -100,7 +100,8 @@ fn recorded_run_replays_identically() {
             "{}",
             again.errors
         );
-        // The log may take 0.02 bytes per 1000 instructions, plus the input.
+        // Check that the log stays small. Its budget is 0.02 bytes per 1000 instructions, plus the
+        // input.
         let log = std::fs::metadata(format!("{}.log", place.path()))
             .unwrap()
             .len();
@@ -162,7 +163,7 @@ fn recording_interrupted_by_a_signal_can_be_replayed() {
         again.errors
     );
 
-    // SIGKILL loses at most the last second.
+    // After SIGKILL, the recording still replays. At most its last second is lost.
     record_until(&file, Signal::KILL, |length| length > EMPTY);
     let again = run(&["--replay", &file]);
     assert_eq!(
@@ -177,7 +178,7 @@ fn recording_interrupted_by_a_signal_can_be_replayed() {
         again.errors
     );
 
-    // A corrupt log, and an empty one.
+    // Replaying must fail with a corrupt log, and with a log that has no events.
     let log = format!("{file}.log");
     let mut bytes = std::fs::read(&log).unwrap();
     *bytes.last_mut().unwrap() ^= 1;

@@ -38,7 +38,8 @@ fn signal_restores_terminal_mode() {
         let (_user, terminal) = terminal();
         assert!(is_echo_enabled(&terminal));
         let mut command = boot(&["--kernel", guest.path()]);
-        // Background jobs inherit an ignored SIGINT, and `nohup` ignores SIGHUP.
+        // Restore the signal's default action in the child, since it may be inherited as ignored:
+        // background jobs ignore SIGINT, and `nohup` ignores SIGHUP.
         let restore_default = move || {
             // SAFETY: no handler is installed.
             unsafe { libc::signal(signal.as_raw(), libc::SIG_DFL) };
@@ -105,7 +106,8 @@ fn ctrl_c_interrupts_boot() {
 fn vm_runs_as_background_job_of_a_shell_with_job_control() {
     require!(program "setsid");
     let (_user, terminal) = terminal();
-    // A shell with job control that owns the terminal, and runs `boot` in the background.
+    // Start a shell with job control that owns the terminal, and let it run `boot` in the
+    // background.
     let program = BOOT;
     let job = format!(
         "set -m; {program} --guest embedded --timeout 60 & wait $!; echo \"ended with $?\""

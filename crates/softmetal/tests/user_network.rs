@@ -45,7 +45,7 @@ fn guest_reaches_host_if_allowed() {
         // (RFC 1350).
         files.send_to(b"\0\x03\0\x01asked\n", from).unwrap();
     });
-    // Nobody listens at port 1.
+    // The last command connects to port 1, where nothing listens, and must be refused.
     let commands = format!(
         "for n in 1 2 3 4; do echo 3000000 | nc 10.0.2.2 {port} | tail -c 5 & done; wait; \
          echo 3000000 | nc 10.0.2.2 {port} | wc -c; tftp -g -r file -l - 10.0.2.2 {udp}; nc 10.0.2.2 1 || echo refused"

@@ -157,7 +157,7 @@ fn listening_socket_as_stdin_reads_as_empty() {
 
 #[test]
 #[ignore = "system test"]
-fn output_filter_finishes_despite_reused_pid() {
+fn process_substitution_finishes_its_output_when_pids_are_reused() {
     require!(program "apt-get");
     let script = "echo 1 > /proc/sys/kernel/ns_last_pid
         exec > >(while [ -e /proc/$$ ]; do :; done; sort | cat); echo last";
@@ -313,7 +313,7 @@ fn stdin_file_is_read_from_its_start_for_each_kernel() {
 #[ignore = "system test"]
 fn timeout_during_boot_exits_with_the_timeout_code() {
     require!(program "apt-get");
-    // This guest never gets ready for commands.
+    // The guest waits forever for a missing root device, so it never becomes ready for commands.
     let options = [
         "--append=rdinit=/none root=/dev/vdz rootwait",
         "--timeout=1",

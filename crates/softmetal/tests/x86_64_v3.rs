@@ -1,4 +1,5 @@
-//! Programs built for x86-64-v3 in Debian's guest. Skipped without apt, gcc, or a host that has it.
+//! Runs programs built for x86-64-v3 in the Debian guest. Skipped without apt or gcc, or if the
+//! host CPU lacks x86-64-v3.
 
 use std::process::Command;
 

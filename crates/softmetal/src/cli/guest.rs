@@ -13,7 +13,8 @@ use clap::{Arg, Command, CommandFactory, ValueHint};
 use super::help;
 use crate::config::{Config, Mode};
 
-/// A subcommand's texts and options. Options are lists of field names.
+/// A subcommand's help texts and the options that it accepts. Each option list is a string of
+/// space-separated argument IDs.
 struct Spec {
     name: &'static str,
     about: &'static str,
@@ -21,7 +22,7 @@ struct Spec {
     example: &'static str,
     /// The options that the short help shows.
     common: &'static str,
-    /// The other options, in addition to [`SHARED`].
+    /// The options that only the long help shows, in addition to [`SHARED`].
     rare: &'static str,
 }
 
@@ -73,7 +74,7 @@ fn spec(mode: Mode) -> Spec {
 /// Builds the clap definition of the subcommand, with only the options that it supports.
 pub(super) fn command(mode: Mode) -> Command {
     let spec = spec(mode);
-    let definition = definition(mode);
+    let definition = full_definition(mode);
     let options = definition.get_arguments().filter_map(|option| {
         let is_in = |list: &str| list.split(' ').any(|id| option.get_id() == id);
         // Drop the option's conflicts and requirements, which may refer to options that this
@@ -89,7 +90,7 @@ pub(super) fn command(mode: Mode) -> Command {
         .about(spec.about)
         .long_about(spec.description)
         .before_help(format!("Example: softmetal {} {}", spec.name, spec.example))
-        .override_usage(usage(mode))
+        .override_usage(usage_line(mode))
         .args(options);
     help::with_help_all(command)
 }
@@ -97,10 +98,13 @@ pub(super) fn command(mode: Mode) -> Command {
 /// Parses a subcommand's arguments into a configuration. The arguments must already have been
 /// validated with [`command`].
 pub(super) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Config, clap::Error> {
-    Config::parse_with(definition(mode).override_usage(usage(mode)), arguments)
+    Config::parse_with(
+        full_definition(mode).override_usage(usage_line(mode)),
+        arguments,
+    )
 }
 
-fn usage(mode: Mode) -> String {
+fn usage_line(mode: Mode) -> String {
     let program = if mode == Mode::Count {
         "<PROGRAM>"
     } else {
@@ -111,11 +115,11 @@ fn usage(mode: Mode) -> String {
 
 /// Builds the complete option definition for `mode`. It matches that of `boot`, except that the
 /// subcommand replaces `--count` or `--races`.
-fn definition(mode: Mode) -> Command {
+fn full_definition(mode: Mode) -> Command {
     Config::command().mut_args(|option| match (mode, option.get_id().as_str()) {
-        (_, "command") => program(option, mode),
+        (_, "command") => configure_program_arg(option, mode),
         (Mode::Count, "count") => option.default_value("true"),
-        (Mode::Races, "races") => time_limit(option),
+        (Mode::Races, "races") => configure_time_limit_arg(option),
         // Rename the lockstep option, so that `--check` is free for the race check.
         (Mode::Races, "check") => option.long("check-engine"),
         (Mode::Races, "check_race") => option.long("check").requires(Reset),
@@ -127,7 +131,7 @@ fn definition(mode: Mode) -> Command {
     })
 }
 
-fn program(option: Arg, mode: Mode) -> Arg {
+fn configure_program_arg(option: Arg, mode: Mode) -> Arg {
     let option = option
         .last(false)
         .trailing_var_arg(true)
@@ -139,7 +143,7 @@ fn program(option: Arg, mode: Mode) -> Arg {
     }
 }
 
-fn time_limit(option: Arg) -> Arg {
+fn configure_time_limit_arg(option: Arg) -> Arg {
     option
         .long("time")
         .num_args(1)

@@ -66,7 +66,7 @@ pub(super) fn with_help_all(command: Command) -> Command {
     command
         .mut_args(|option| {
             let text = option.get_long_help().or_else(|| option.get_help());
-            let text = wrap(&text.map(ToString::to_string).unwrap_or_default());
+            let text = wrap_lines(&text.map(ToString::to_string).unwrap_or_default());
             option.long_help(text)
         })
         .disable_help_flag(true)
@@ -85,7 +85,7 @@ pub(super) fn for_man_page(command: Command) -> Command {
         .mut_subcommands(for_man_page)
 }
 
-fn wrap(text: &str) -> String {
+fn wrap_lines(text: &str) -> String {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {

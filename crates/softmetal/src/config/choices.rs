@@ -27,13 +27,13 @@ pub(crate) enum GuestArg {
 /// How the guest command's standard streams are connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StreamsArg {
-    /// All three use the console.
+    /// Stdin, stdout and stderr all use the console.
     Terminal,
     /// Separate ports, with stdin.
     Input,
     /// With stdin; stderr is merged into stdout.
     InputJoined,
-    /// Separate ports, without stdin.
+    /// Stdout and stderr use separate ports, and stdin is not forwarded.
     Apart,
     /// Without stdin; stderr is merged into stdout.
     Joined,
@@ -72,7 +72,7 @@ pub(crate) enum ConsoleArg {
 pub(crate) enum IommuArg {
     /// Second-stage tables, queued invalidation, interrupt remapping.
     Legacy,
-    /// Also PASIDs, first-stage and nested tables, posted interrupts.
+    /// Like legacy, plus PASIDs, first-stage and nested tables, and posted interrupts.
     Scalable,
 }
 
@@ -107,9 +107,9 @@ pub(crate) enum EngineArg {
 /// Values of `--cpu`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum CpuArg {
-    /// The features that cost nothing if a guest ignores them.
+    /// Only the CPU features that have no overhead when the guest does not use them.
     Default,
-    /// Adds SMAP, protection keys, 5-level paging, MTRRs and SHA.
+    /// Like default, plus SMAP, protection keys, 5-level paging, MTRRs and SHA.
     Max,
     /// Like max, with Intel's behaviour where AMD's differs.
     MaxIntel,
@@ -122,6 +122,6 @@ pub(crate) enum CpuArg {
 pub(crate) enum MachineArg {
     /// 8259A, 8254, CMOS, i8042, COM1.
     M0,
-    /// M0 with local APIC, I/O APIC and ACPI.
+    /// Like m0, plus local APIC, I/O APIC and ACPI.
     M1,
 }

@@ -23,7 +23,8 @@ impl Config {
         // Look for kernel module names now, before environment variables are added to the script.
         self.payload.has_distribution_module = self.names_distribution_module();
         if self.program.command.is_empty() {
-            // A recording must not depend on this host's environment.
+            // Do not export the user's paths in a recorded or replayed run, because a recording
+            // must not depend on this host's environment.
             let is_recorded = self.state.is_recorded();
             if self.storage.host_tools
                 && !is_recorded
@@ -40,8 +41,9 @@ impl Config {
             );
         }
         self.program.quiet = !self.program.verbose;
-        // Prefer virtio-console away from a terminal, because it needs one exit per buffer rather
-        // than one per byte. A custom kernel may lack its driver.
+        // Prefer virtio-console unless stdin and stdout are both terminals, because it needs one VM
+        // exit per buffer rather than one per byte. Keep the default console for a custom kernel,
+        // which may lack the driver.
         let at_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
         if !at_terminal && self.payload.custom_kernel().is_none() {
             self.devices.console = ConsoleArg::Virtio;
@@ -49,7 +51,7 @@ impl Config {
         let here = env::current_dir().context("cannot read the current directory")?;
         let exec = format!("exec{}", quote_arguments(&self.program.command));
         if self.storage.root.is_some() {
-            let named = self.named_variables()?.into_iter();
+            let named = self.env_option_variables()?.into_iter();
             let exports = named
                 .map(|(name, value)| format!("export {}\n", quoted(&format!("{name}={value}"))));
             self.program.run = Some(exports.collect::<String>() + &exec);
@@ -70,10 +72,10 @@ impl Config {
             path_as_utf8(&here)?.clone_into(&mut directory);
             script = format!("cd {} || exit\n", quoted(&directory));
         }
-        let variables = self.variables()?;
+        let variables = self.program_environment()?;
         self.program.run = Some(match self.has_full_setup() {
             true => {
-                let mut all: Vec<_> = self.variables()?.collect();
+                let mut all: Vec<_> = self.program_environment()?.collect();
                 if self.needs_git_discovery(&here)? {
                     script += &format!("export {GIT_DISCOVERY}=1\n");
                     all.insert(0, (GIT_DISCOVERY.into(), "1".into()));
@@ -84,7 +86,7 @@ impl Config {
             }
             // Unset the guest's default LANG first, because the caller's environment may not have
             // it.
-            false => format!("unset LANG\n{}{script}{exec}", environment(variables)),
+            false => format!("unset LANG\n{}{script}{exec}", export_variables(variables)),
         });
         Ok(self)
     }
@@ -101,8 +103,9 @@ impl Config {
         }
         self.add_share(here, "")?;
         let program = Path::new(&self.program.command[0]);
-        let in_var_tmp =
-            || hidden_in(&["/var/tmp"], here, program).filter(|_| self.has_full_setup());
+        let in_var_tmp = || {
+            program_dir_hidden_by(&["/var/tmp"], here, program).filter(|_| self.has_full_setup())
+        };
         if let Some(dir) = hidden_program_dir(here, program).or_else(in_var_tmp) {
             self.add_share(&dir, ":ro")?;
         }
@@ -140,7 +143,9 @@ impl Config {
         ))
     }
 
-    /// Whether git must find a repository above a mount point that exists only in the guest.
+    /// Whether git in the guest must search across file systems to find the repository. This is the
+    /// case if a mount point that exists only in the guest lies between `here` and the repository's
+    /// root.
     fn needs_git_discovery(&self, here: &Path) -> Result<bool> {
         let repository = here.ancestors().find(|path| path.join(".git").exists());
         let Some(repository) = repository.filter(|dir| *dir != here && !self.program.isolate)
@@ -163,7 +168,7 @@ impl Config {
         let own = GUEST_MOUNTS.into_iter().chain(["/dev/shm"]).chain(var_tmp);
         let arguments = self.program.command.iter().skip(1);
         arguments
-            .filter_map(|argument| named_path(argument.to_str()?))
+            .filter_map(|argument| path_in_argument(argument.to_str()?))
             .find(|path| {
                 own.clone().any(|dir| path.starts_with(dir))
                     && !mounts.clone().any(|dir| path.starts_with(dir))
@@ -192,7 +197,7 @@ impl Config {
 
 /// Extracts the absolute path from an argument of the form `PATH`, `-oPATH`, `NAME=PATH` or
 /// `FORMAT:PATH`.
-fn named_path(argument: &str) -> Option<PathBuf> {
+fn path_in_argument(argument: &str) -> Option<PathBuf> {
     let (prefix, path) = argument.split_at(argument.find('/')?);
     let is_short_option = prefix.len() == 2 && prefix.starts_with('-');
     let is_value = prefix.ends_with(['=', ':']) && !prefix.contains(char::is_whitespace);
@@ -204,10 +209,10 @@ fn named_path(argument: &str) -> Option<PathBuf> {
 /// the program's topmost ancestor below that mount point, because the program may need other files
 /// of its project.
 pub(crate) fn hidden_program_dir(here: &Path, program: &Path) -> Option<PathBuf> {
-    hidden_in(&GUEST_MOUNTS, here, program)
+    program_dir_hidden_by(&GUEST_MOUNTS, here, program)
 }
 
-fn hidden_in(places: &[&str], here: &Path, program: &Path) -> Option<PathBuf> {
+fn program_dir_hidden_by(places: &[&str], here: &Path, program: &Path) -> Option<PathBuf> {
     let program = here.join(program).canonicalize().ok()?;
     let place = places.iter().find(|place| program.starts_with(place))?;
     let inside = program.strip_prefix(place).ok()?;
@@ -217,7 +222,7 @@ fn hidden_in(places: &[&str], here: &Path, program: &Path) -> Option<PathBuf> {
 
 /// Returns shell commands that export the environment in the minimal setup. Skips `TMPDIR` and
 /// variables whose names are not valid in a shell.
-fn environment(variables: impl Iterator<Item = (OsString, OsString)>) -> String {
+fn export_variables(variables: impl Iterator<Item = (OsString, OsString)>) -> String {
     let mut script = String::new();
     for (name, value) in variables {
         let (Some(name), Some(value)) = (name.to_str(), value.to_str()) else {
@@ -279,7 +284,7 @@ mod tests {
         let value = "it's $HOME\nand \"more\"";
         let variables = [("A_1", value), ("B.C", "x"), ("PWD", "/"), ("2D", "x")];
         let variables = variables.map(|(name, value)| (name.into(), value.into()));
-        let script = environment(variables.into_iter()) + "printf %s \"$A_1\"";
+        let script = export_variables(variables.into_iter()) + "printf %s \"$A_1\"";
         let output = Command::new("sh").args(["-c", &script]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), value);
         assert_eq!(script.matches("export").count(), 1, "{script}");

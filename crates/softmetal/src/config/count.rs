@@ -7,8 +7,8 @@ use clap::Args;
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CountArgs {
     /// Count the instructions, system calls, page faults and allocations of the program after --,
-    /// with the same result in each run: between its markers, for each benchmark of criterion, or
-    /// else in all. Cargo runs on the host, and the programs that it starts are counted.
+    /// with the same result in each run. Counts cover marked sections, each criterion benchmark, or
+    /// else the whole program. Cargo runs on the host, and the programs that it starts are counted.
     #[arg(long, requires = "command",
           conflicts_with_all = ["races", "direct", "threads", "clusters", "disk", "root", "install", "module", "save", "record", "check", "gdb", "net_tap", "net_outside", "forward", "expect", "qmp", "svm", "vmx"])]
     pub(crate) count: bool,
@@ -17,13 +17,13 @@ pub(crate) struct CountArgs {
     /// The file is created if it is missing, and left unchanged if the comparison with it fails.
     #[arg(long, value_name = "FILE", requires = "count")]
     pub(crate) results: Option<PathBuf>,
-    /// Compare with this file instead.
+    /// Compare with this file instead of --results.
     #[arg(long, value_name = "FILE", requires = "count")]
     pub(crate) baseline: Option<PathBuf>,
-    /// Fail if a count grows by more.
+    /// Maximum allowed count increase.
     ///
-    /// This applies to each instruction count. The exit code is then 1.
-    #[arg(long, value_name = "PERCENT", default_value = "1", value_parser = percent, requires = "count")]
+    /// The run fails with exit code 1 if any instruction count grows by more than this percentage.
+    #[arg(long, value_name = "PERCENT", default_value = "1", value_parser = parse_percent, requires = "count")]
     pub(crate) threshold: f64,
     /// Let criterion take its samples and print its report, instead of counting iterations.
     #[arg(long, requires = "count", conflicts_with_all = ["results", "baseline"])]
@@ -34,12 +34,13 @@ pub(crate) struct CountArgs {
     /// The directory in which cargo runs the program.
     #[arg(long, hide = true, requires = "count_into")]
     pub(crate) count_in: Option<PathBuf>,
-    /// This process only runs the pass in this file, and replaces it with the outcome.
+    /// Makes this process a subprocess that runs a single pass. It reads the pass from this file,
+    /// and overwrites the file with the outcome.
     #[arg(long, hide = true)]
     pub(crate) count_pass: Option<PathBuf>,
 }
 
-fn percent(text: &str) -> Result<f64, String> {
+fn parse_percent(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').unwrap_or(text).trim().parse().ok();
     let number = number.filter(|number: &f64| number.is_finite() && *number >= 0.0);
     number.ok_or_else(|| "a percentage of at least 0, such as 0.5".to_owned())

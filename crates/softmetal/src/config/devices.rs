@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::resolution::resolution;
-use super::values::balloon;
+use super::resolution::parse_resolution;
+use super::values::parse_balloon_size;
 use super::{ConsoleArg, IommuArg, Resolution};
 
 #[derive(Clone, Debug, Args)]
@@ -20,10 +20,10 @@ pub(crate) struct DeviceArgs {
     pub(crate) rng: bool,
     /// A memory balloon: the guest returns memory that it does not use, and gives up SIZE unless it
     /// runs out of memory. --qmp changes the size while the guest runs.
-    #[arg(long, value_name = "SIZE", num_args = 0..=1, require_equals = true, default_missing_value = "0", value_parser = balloon, conflicts_with = "check")]
+    #[arg(long, value_name = "SIZE", num_args = 0..=1, require_equals = true, default_missing_value = "0", value_parser = parse_balloon_size, conflicts_with = "check")]
     pub(crate) balloon: Option<u64>,
     /// Add a virtio GPU, /dev/dri/card0 and /dev/fb0, with this resolution; by default 1024x768.
-    #[arg(long, value_name = "WIDTHxHEIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "1024x768", value_parser = resolution, conflicts_with = "check")]
+    #[arg(long, value_name = "WIDTHxHEIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "1024x768", value_parser = parse_resolution, conflicts_with = "check")]
     pub(crate) gpu: Option<Resolution>,
     /// Write the final contents of the guest's screen to this PNG file. Without --gpu, Linux gets a
     /// framebuffer in memory, with /dev/tty1 and the kernel's messages.
@@ -50,7 +50,8 @@ pub(crate) struct DeviceArgs {
     /// Provide ACPI tables to the firmware.
     #[arg(long, hide = true)]
     pub(crate) firmware_tables: bool,
-    /// Virtio consoles interrupt the guest only when it waits for them.
+    /// Delay the output interrupts of virtio consoles, and omit them if the driver has already
+    /// reclaimed its buffer.
     #[arg(long, hide = true)]
     pub(crate) late_interrupts: bool,
 }

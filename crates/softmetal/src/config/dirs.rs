@@ -23,7 +23,7 @@ impl Config {
     pub(crate) fn shared_dirs(&self) -> Result<Vec<SharedDir>> {
         let mut dirs: Vec<SharedDir> = Vec::new();
         for text in &self.storage.share {
-            let (dir, mount_point, read_only) = split(text);
+            let (dir, mount_point, read_only) = split_share_spec(text);
             let path = std::fs::canonicalize(dir);
             let path = path.with_context(|| format!("cannot share {}", dir.display()))?;
             let at = match mount_point {
@@ -52,7 +52,7 @@ impl Config {
 }
 
 /// Splits `DIR[:MOUNTPOINT][:ro]`. The name of an existing directory is never split at its colons.
-fn split(text: &OsStr) -> (&OsStr, Option<&OsStr>, bool) {
+fn split_share_spec(text: &OsStr) -> (&OsStr, Option<&OsStr>, bool) {
     let is_dir = |text: &OsStr| Path::new(text).is_dir();
     if is_dir(text) {
         return (text, None, false);

@@ -22,7 +22,7 @@ const ISOLATED: [(&str, &str); 3] = [
 
 impl Config {
     /// The variables of `--env`.
-    pub(crate) fn named_variables(&self) -> Result<BTreeMap<String, String>> {
+    pub(crate) fn env_option_variables(&self) -> Result<BTreeMap<String, String>> {
         let variables = self.program.env.iter().map(|variable| {
             let (name, value) = match variable.split_once('=') {
                 Some((name, value)) => (name, Some(value.to_owned())),
@@ -41,14 +41,16 @@ impl Config {
 
     /// Returns the environment variables for a host program. If a name appears twice, the later
     /// value wins.
-    pub(super) fn variables(&self) -> Result<impl Iterator<Item = (OsString, OsString)> + use<>> {
+    pub(super) fn program_environment(
+        &self,
+    ) -> Result<impl Iterator<Item = (OsString, OsString)> + use<>> {
         let inherited: Vec<_> = match self.program.isolate {
             true => ISOLATED
                 .map(|(name, value)| (name.into(), value.into()))
                 .into(),
             false => env::vars_os().collect(),
         };
-        let named = self.named_variables()?.into_iter();
+        let named = self.env_option_variables()?.into_iter();
         Ok(inherited
             .into_iter()
             .chain(named.map(|(name, value)| (name.into(), value.into()))))

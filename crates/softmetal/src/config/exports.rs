@@ -38,15 +38,15 @@ impl Config {
         let mut exports = Exports([("/".into(), !isolate)].into());
         for dir in GUEST_DIRECTORIES {
             if dir != "/var/tmp" || isolate || self.storage.shown_owner.is_some() {
-                exports.set(dir.as_ref(), false);
+                exports.set_visibility(dir.as_ref(), false);
             }
         }
         if isolate {
             for dir in SYSTEM_DIRECTORIES {
-                exports.set(dir.as_ref(), true);
+                exports.set_visibility(dir.as_ref(), true);
             }
-            exports.hide_private("/etc".as_ref());
-            exports.show_resolver("/etc/resolv.conf".as_ref());
+            exports.hide_private_files("/etc".as_ref());
+            exports.show_resolv_conf_target("/etc/resolv.conf".as_ref());
             // Hide the host's directories at the mount points of shares, and the home directory.
             // Each then appears as an empty directory.
             let mount_points = self
@@ -55,13 +55,13 @@ impl Config {
                 .map(|dir| PathBuf::from(dir.at));
             let home = home().filter(|home| !exports.0.contains_key(home));
             for dir in mount_points.chain(home) {
-                exports.set(&dir, false);
+                exports.set_visibility(&dir, false);
             }
         }
         let modules = debian::module_directories(self.payload.custom_kernel());
         let home = self.storage.home.as_ref().map(|home| home.path().into());
         for dir in modules.iter().chain(&home).chain(&self.storage.lower_dirs) {
-            exports.set(dir, true);
+            exports.set_visibility(dir, true);
         }
         Ok(exports)
     }
@@ -78,7 +78,7 @@ pub(super) fn home() -> Option<PathBuf> {
 impl Exports {
     /// Shows or hides `path`. For a symbolic link the rule applies to its target, and the link
     /// itself is shown.
-    fn set(&mut self, path: &Path, is_shown: bool) {
+    fn set_visibility(&mut self, path: &Path, is_shown: bool) {
         if let Ok(target) = path.canonicalize() {
             if path.is_absolute() && path.is_symlink() {
                 self.0.insert(path.to_owned(), true);
@@ -89,7 +89,7 @@ impl Exports {
 
     /// Makes the target of the `resolv.conf` symlink `link` visible if it is world-readable, as on
     /// WSL. The guest mounts its own resolver configuration over that file.
-    fn show_resolver(&mut self, link: &Path) {
+    fn show_resolv_conf_target(&mut self, link: &Path) {
         let is_public = |file: &PathBuf| {
             file.metadata()
                 .is_ok_and(|file| file.is_file() && file.mode() & 0o4 != 0)
@@ -102,11 +102,11 @@ impl Exports {
     }
 
     /// Hides files that are not world-readable, such as `/etc/shadow` when the caller is root.
-    fn hide_private(&mut self, dir: &Path) {
+    fn hide_private_files(&mut self, dir: &Path) {
         for entry in dir.read_dir().into_iter().flatten().flatten() {
             let metadata = entry.metadata().ok();
             match metadata.map(|metadata| (metadata.is_dir(), metadata.mode() & 0o5)) {
-                Some((true, 0o5)) => self.hide_private(&entry.path()),
+                Some((true, 0o5)) => self.hide_private_files(&entry.path()),
                 Some((false, 0o4 | 0o5)) => {}
                 _ => drop(self.0.insert(entry.path(), false)),
             }
@@ -156,7 +156,7 @@ mod tests {
         for (mode, is_shown) in [(0o644, true), (0o600, false)] {
             fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
             let mut exports = Exports([("/".into(), false)].into());
-            exports.show_resolver(&link);
+            exports.show_resolv_conf_target(&link);
             assert_eq!(exports.shown_trees().contains(&file), is_shown);
         }
     }
@@ -176,7 +176,7 @@ mod tests {
         }
         symlink("a/keys", path("link")).unwrap();
         let mut exports = Exports([(path(""), true)].into());
-        exports.hide_private(&path(""));
+        exports.hide_private_files(&path(""));
         let mut trees = exports.shown_trees();
         trees.sort();
         assert_eq!(trees, [path("a/open"), path("b")]);

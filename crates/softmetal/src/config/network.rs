@@ -6,7 +6,7 @@ use linux_guests::Net;
 use linux_guests::initramfs::Addressing;
 use linux_guests::outside::Outside;
 
-use super::values::{Forward, address, forward};
+use super::values::{Forward, parse_address, parse_forward};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct NetworkArgs {
@@ -22,7 +22,7 @@ pub(crate) struct NetworkArgs {
     pub(crate) net_outside: bool,
     /// Forward a port of this host's loopback interface to a port of the guest, such as 2222:22.
     /// Implies --net virtio. Repeat it for more ports.
-    #[arg(long, value_name = "PORT:PORT", value_parser = forward, conflicts_with_all = ["check", "icount", "net_tap"])]
+    #[arg(long, value_name = "PORT:PORT", value_parser = parse_forward, conflicts_with_all = ["check", "icount", "net_tap"])]
     pub(crate) forward: Vec<Forward>,
     /// Connect the NIC to the host's network through this tap device. The guest's interface is up,
     /// without an address.
@@ -37,9 +37,9 @@ pub(crate) struct NetworkArgs {
     /// Give the virtio NIC a pair of queues for each vCPU.
     #[arg(long, requires = "net")]
     pub(crate) net_queues: bool,
-    /// Make the NIC access this address once by DMA, without a request by the driver, when it sends
-    /// its first frame.
-    #[arg(long, value_name = "ADDRESS", requires = "net", value_parser = address)]
+    /// Inject a fault: the NIC makes a stray DMA write and read at this address when it sends its
+    /// first frame.
+    #[arg(long, value_name = "ADDRESS", requires = "net", value_parser = parse_address)]
     pub(crate) plant_dma: Option<u64>,
     /// Network input comes from the replay log.
     #[arg(long, hide = true)]

@@ -4,7 +4,7 @@ use clap::Args;
 use machine::Board;
 use machine::engines::Schedule;
 
-use super::values::{DirectArg, Threshold, memory, threshold};
+use super::values::{DirectArg, Threshold, parse_memory_size, parse_threshold};
 use super::{Check, CpuArg, EngineArg, MachineArg};
 
 #[derive(Clone, Debug, Args)]
@@ -13,7 +13,7 @@ pub(crate) struct CpuArgs {
     ///
     /// The default is half of the host's or the container's memory, from 256 MiB to 2 GiB. It is
     /// 512 MiB for deterministic runs, and for guests with their own initramfs or firmware.
-    #[arg(long, value_name = "SIZE", default_value = "512", hide_default_value = true, value_parser = memory)]
+    #[arg(long, value_name = "SIZE", default_value = "512", hide_default_value = true, value_parser = parse_memory_size)]
     pub(crate) memory: u64,
     /// Number of vCPUs.
     ///
@@ -45,7 +45,8 @@ pub(crate) struct CpuArgs {
     /// deterministic runs, where they have a fixed seed.
     #[arg(long)]
     pub(crate) rdrand: bool,
-    /// Replaces the host's entropy in a run that must repeat. A recording stores it.
+    /// The seed for RDRAND in a run that must be repeatable, used instead of the host's entropy.
+    /// Recordings store the seed.
     #[arg(long, hide = true)]
     pub(crate) rdrand_seed: Option<u128>,
     /// Run compute-bound guest programs natively on the host CPU, in a sandbox. This is fast but
@@ -59,7 +60,7 @@ pub(crate) struct CpuArgs {
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "16", value_parser = clap::value_parser!(u8).range(..=100),
           conflicts_with_all = ["save", "restore", "record", "replay", "gdb", "svm", "vmx", "races", "check", "icount", "iommu"])]
     pub(crate) clusters: Option<u8>,
-    /// The devices of the PC: m0 has no APIC and no ACPI.
+    /// The PC's set of devices. m0 has no APIC and no ACPI.
     #[arg(long, value_enum, default_value_t = MachineArg::M1)]
     pub(crate) machine: MachineArg,
     /// Make the run deterministic: idle time is skipped, the clock starts in the year 2000, and
@@ -81,7 +82,7 @@ pub(crate) struct CpuArgs {
     pub(crate) turns: Schedule,
     /// How often the emulator interprets a block before translating it; "never" interprets
     /// everything.
-    #[arg(long, value_name = "TIMES", default_value = "16", value_parser = threshold)]
+    #[arg(long, value_name = "TIMES", default_value = "16", value_parser = parse_threshold)]
     pub(crate) translate_after: Threshold,
     /// Neither load translated code from the cache on disk, nor add to it. Any other value of
     /// --translate-after than the default implies this.
@@ -94,10 +95,12 @@ pub(crate) struct CpuArgs {
     /// is the guest's System.map, or a copy of its /proc/kallsyms.
     #[arg(long, value_name = "SYMBOLS", num_args = 0..=1, require_equals = true)]
     pub(crate) perf_map: Option<Vec<std::path::PathBuf>>,
-    /// Whether emulated vCPUs have x86-64-v3, and a model that libraries recognize.
+    /// Whether emulated vCPUs support x86-64-v3 and report an AMD EPYC model, which libraries
+    /// recognize.
     #[arg(long = "epyc", hide = true)]
     pub(crate) is_epyc: bool,
-    /// The milliseconds after which programs run natively, if they do.
+    /// How many milliseconds a program computes before it switches to native execution. `None` if
+    /// native execution is off.
     #[arg(skip)]
     pub(crate) direct: Option<u64>,
 }

@@ -129,7 +129,7 @@ mod tests {
     fn deterministic_runs_keep_the_distribution_kernel() {
         let kernel = |options: &str| {
             let config = Config::from_line(&format!("boot {options}"));
-            config.with_setup().unwrap().preferred_kernel()
+            config.with_setup_defaults().unwrap().preferred_kernel()
         };
         for options in ["-- x", "--run x", "--run x --save s"] {
             assert_eq!(kernel(options), Some("6.12"), "{options}");
@@ -157,7 +157,11 @@ mod tests {
             ("--svm --cpu max", false),
         ] {
             let config = Config::from_line(&format!("boot --run x {options}"));
-            let cpu = config.with_setup().unwrap().with_profile().processor;
+            let cpu = config
+                .with_setup_defaults()
+                .unwrap()
+                .with_profile()
+                .processor;
             assert_eq!([cpu.v3, cpu.rdrand], [expected; 2], "{options}");
         }
     }
@@ -166,7 +170,7 @@ mod tests {
     fn guest_configuration_depends_on_profile_and_not_on_other_options() {
         let guest = |options: &str| {
             let config = Config::from_line(&format!("boot --run x {options}"));
-            let config = config.with_setup().unwrap().with_profile();
+            let config = config.with_setup_defaults().unwrap().with_profile();
             (
                 config.processor.is_epyc,
                 config.has_full_setup(),

@@ -8,7 +8,7 @@ use linux_guests::initramfs::{Caller, Program};
 
 use super::StreamsArg;
 use super::setup::SetupArg;
-use super::values::duration;
+use super::values::parse_duration;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ProgramArgs {
@@ -65,13 +65,13 @@ pub(crate) struct ProgramArgs {
     /// Fail after this time, such as 90 or 5m.
     ///
     /// The default unit is seconds. The exit code is 1, or that of --timeout-code.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) timeout: Option<u64>,
     /// The exit code after --timeout, to distinguish it from commands that fail with 1.
     #[arg(long, value_name = "CODE", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     pub(crate) timeout_code: u8,
     /// The time that the command has to clean up after a signal or --timeout, before it is killed.
-    #[arg(long, value_name = "TIME", default_value = "5", value_parser = duration, conflicts_with_all = ["icount", "count", "races"])]
+    #[arg(long, value_name = "TIME", default_value = "5", value_parser = parse_duration, conflicts_with_all = ["icount", "count", "races"])]
     pub(crate) grace: u64,
     /// Show the kernel's own messages.
     #[arg(long)]
@@ -90,7 +90,8 @@ pub(crate) struct ProgramArgs {
     /// How the command's streams are connected, if the VM has ports for them.
     #[arg(long, hide = true, value_enum)]
     pub(crate) streams: Option<StreamsArg>,
-    /// This process only creates the warm snapshot, in this file.
+    /// Makes this process a subprocess that only creates the warm snapshot, and writes it to this
+    /// file.
     #[arg(long, hide = true)]
     pub(crate) warm_into: Option<PathBuf>,
     /// The guest passes signals on to its command.
@@ -102,7 +103,8 @@ pub(crate) struct ProgramArgs {
     /// The process attributes that the program inherits.
     #[arg(skip)]
     pub(crate) caller: Option<Caller>,
-    /// The program that the script in `run` executes.
+    /// The program that the script in `run` executes. Where possible, the guest starts it directly
+    /// instead of through a shell.
     #[arg(skip)]
     pub(crate) direct_program: Option<Program>,
     /// Only the output of the commands is shown.
@@ -111,7 +113,7 @@ pub(crate) struct ProgramArgs {
     /// The guest boots without a command, and waits for one.
     #[arg(skip)]
     pub(crate) awaits_commands: bool,
-    /// The plan or script to send to a guest that waits for its command.
+    /// The start plan or shell script that tells a warm guest which command to run.
     #[arg(skip)]
     pub(crate) start: Option<Vec<u8>>,
 }

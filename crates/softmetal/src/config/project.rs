@@ -51,7 +51,7 @@ pub(super) fn writable_dirs(
     let ancestors = here
         .ancestors()
         .take_while(|dir| is_private(dir) && owner(dir) == owner(here));
-    let root = root(&ancestors.collect::<Vec<_>>()).unwrap_or(here);
+    let root = find_project_root(&ancestors.collect::<Vec<_>>()).unwrap_or(here);
 
     let program = here.join(&command[0]);
     let build = program
@@ -81,8 +81,9 @@ pub(super) fn writable_dirs(
     others
 }
 
-/// Returns the project root: the outermost of the nearest repository, workspace and package.
-fn root<'a>(ancestors: &[&'a Path]) -> Option<&'a Path> {
+/// Returns the project root. Finds the nearest repository, workspace and package directory among
+/// `ancestors`, and picks the outermost of them.
+fn find_project_root<'a>(ancestors: &[&'a Path]) -> Option<&'a Path> {
     let with_any = |names: &[&str]| {
         ancestors
             .iter()

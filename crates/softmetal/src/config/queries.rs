@@ -5,7 +5,8 @@ use machine::devices::disk_image::Access;
 use super::{Config, ConsoleArg, GuestArg};
 
 impl Config {
-    /// Whether virtio consoles suppress needless interrupts. Older snapshots and recordings do not.
+    /// Whether virtio consoles delay their output interrupts to avoid spurious ones. This stays off
+    /// when resuming an older snapshot or recording that was made without it.
     pub(crate) fn has_late_interrupts(&self) -> bool {
         let is_new = !self.state.is_resumed();
         self.devices.console == ConsoleArg::Virtio && (self.devices.late_interrupts || is_new)

@@ -11,7 +11,7 @@ pub(crate) struct Resolution {
     pub(crate) height: u16,
 }
 
-pub(super) fn resolution(text: &str) -> Result<Resolution, String> {
+pub(super) fn parse_resolution(text: &str) -> Result<Resolution, String> {
     let sides = text.split_once('x').and_then(|(width, height)| {
         let (width, height) = (width.parse().ok()?, height.parse().ok()?);
         let can_be = [width, height]
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn parses_resolution() {
-        let text = |text: &str| resolution(text).map(|resolution| resolution.to_string());
+        let text = |text: &str| parse_resolution(text).map(|resolution| resolution.to_string());
         assert_eq!(text("1920x1080"), Ok("1920x1080".to_owned()));
         for wrong in [
             "",

@@ -7,7 +7,7 @@ use super::Config;
 use crate::invocation::warn;
 use crate::{native, shares, streams};
 
-/// The subcommands that share the options of a guest.
+/// The subcommand to execute: `run`, `count` or `races`. All three are configured by a [`Config`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     Run,
@@ -27,7 +27,7 @@ impl Config {
     /// Returns the final configuration, which subcommands only borrow. Code that needs a different
     /// VM, such as the one behind `--warm`, derives a new configuration from it.
     pub(crate) fn resolve(self) -> Result<Self> {
-        let config = self.with_setup()?;
+        let config = self.with_setup_defaults()?;
         let config = match config.mode() {
             Mode::Count => config,
             Mode::Races => config.with_native_execution()?,
@@ -39,7 +39,7 @@ impl Config {
                 .with_implied_devices(),
         };
         shares::check_share_protocol(&config)?;
-        warn_of_memory(&config);
+        warn_if_memory_exceeds_limit(&config);
         Ok(config)
     }
 
@@ -53,7 +53,8 @@ impl Config {
         if self.network.uses_host_sockets() {
             self.network.net.get_or_insert(Net::Virtio);
         }
-        // Other VMMs lack the ports that carry the command's streams.
+        // Do not set up stream ports for `--write-initrd`. That initramfs is booted by other VMMs,
+        // which lack the ports that carry the command's streams.
         if self.payload.write_initrd.is_none() {
             self.program.streams = self.program.run.as_ref().map(|_| streams::choose(&self));
         }
@@ -61,9 +62,9 @@ impl Config {
     }
 }
 
-/// Warns if guest memory does not fit the container's limit, since the OOM killer prints no
-/// message.
-fn warn_of_memory(config: &Config) {
+/// Warns if guest memory does not fit within the container's memory limit. The OOM killer would end
+/// this process without a message.
+fn warn_if_memory_exceeds_limit(config: &Config) {
     let (wanted, limit) = (config.processor.memory, limits::memory());
     if let Some(limit) = limit
         .map(|bytes| bytes >> 20)

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::values::duration;
+use super::values::parse_duration;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct SearchArgs {
@@ -14,7 +14,7 @@ pub(crate) struct SearchArgs {
     /// the last race. The program after -- runs repeatedly from a checkpoint, each time with
     /// another schedule of two vCPUs. It gets a copy of this directory, and kernel modules there
     /// are loaded. Each race is saved as a recording. With this option, --check means --check-race.
-    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "auto", value_parser = search_time,
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "auto", value_parser = parse_search_time,
           conflicts_with_all = ["firmware", "initrd", "root", "share", "host_tools", "disk", "user", "warm", "save", "restore", "record", "replay", "check", "gdb", "net_tap", "net_outside", "forward", "write_initrd", "expect", "timeout"])]
     pub(crate) races: Option<SearchTime>,
     /// Stop after this many races.
@@ -22,8 +22,9 @@ pub(crate) struct SearchArgs {
     pub(crate) max_races: Option<u32>,
     /// Race the programs in this directory pairwise.
     ///
-    /// Each runs in a loop against each other one, and against itself. The commands of --run
-    /// prepare the guest, and the programs inherit files that those open with exec.
+    /// Each program runs in a loop against every other program, and against itself. The commands of
+    /// --run prepare the guest first. The programs inherit any files that those commands open with
+    /// exec.
     #[arg(long, requires = "races", conflicts_with = "command")]
     pub(crate) pairs: bool,
     /// Also report data races.
@@ -72,10 +73,10 @@ pub(crate) enum SearchTime {
     Seconds(u64),
 }
 
-fn search_time(text: &str) -> Result<SearchTime, String> {
+fn parse_search_time(text: &str) -> Result<SearchTime, String> {
     match text {
         "auto" => Ok(SearchTime::Auto),
-        _ => duration(text).map(SearchTime::Seconds),
+        _ => parse_duration(text).map(SearchTime::Seconds),
     }
 }
 

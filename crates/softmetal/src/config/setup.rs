@@ -16,15 +16,16 @@ const MEMORY_MAX: u64 = 2048;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum SetupArg {
-    /// As in a distribution: the usual mounts, user namespaces, modules on demand.
+    /// Set the guest up like a distribution, with the usual mounts, user namespaces and on-demand
+    /// module loading.
     Full,
-    /// Only /proc, /sys and /dev. Digests and counts stay comparable.
+    /// Mount only /proc, /sys and /dev. Digests and counts stay comparable between releases.
     Minimal,
 }
 
 impl Config {
-    /// Fills in the defaults.
-    pub(super) fn with_setup(mut self) -> Result<Self> {
+    /// Fills in the defaults for `--setup`, the memory size and the owner of shared files.
+    pub(super) fn with_setup_defaults(mut self) -> Result<Self> {
         if !self.has_generated_initramfs()
             && self.program.command.is_empty()
             && self.payload.write_initrd.is_none()
@@ -91,7 +92,8 @@ impl Config {
         } else {
             caller.without_groups()
         });
-        // The caller's current groups may differ from those of the account.
+        // Replace the user name with the caller's numeric IDs, because the caller's current groups
+        // may differ from those of the named account.
         if keeps_groups && user.is_some_and(|user| !user.contains(':')) {
             self.program.user = Some(host.to_string());
         }
@@ -119,7 +121,7 @@ mod tests {
     use super::*;
 
     fn full_setup_and_memory_for(line: &str) -> Result<(bool, u64)> {
-        let config = Config::from_line(line).with_setup()?;
+        let config = Config::from_line(line).with_setup_defaults()?;
         Ok((config.has_full_setup(), config.processor.memory))
     }
 

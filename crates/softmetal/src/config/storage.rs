@@ -9,7 +9,7 @@ use linux_guests::initramfs::Overlay;
 use machine::devices::virtio_9p::Owner;
 
 use super::DiskConfig;
-use super::values::{RootArg, disk, root};
+use super::values::{RootArg, parse_disk, parse_root};
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StorageArgs {
@@ -17,11 +17,11 @@ pub(crate) struct StorageArgs {
     /// FILE,snapshot changes stay in memory: /dev/vda and so on. FILE alone is an ATA disk whose
     /// changes stay in memory. format=raw or format=qcow2 overrides the detected format. Repeat it
     /// for more disks.
-    #[arg(long, value_name = "FILE[,rw|,ro|,snapshot][,format=FORMAT]", value_parser = OsStringValueParser::new().try_map(|text| disk(&text)))]
+    #[arg(long, value_name = "FILE[,rw|,ro|,snapshot][,format=FORMAT]", value_parser = OsStringValueParser::new().try_map(|text| parse_disk(&text)))]
     pub(crate) disk: Vec<DiskConfig>,
     /// Start the system on this disk instead of busybox, or run the commands there: /dev/vda,
     /// UUID=..., LABEL=..., PARTUUID=... or PARTLABEL=...
-    #[arg(long, value_name = "DEVICE", value_parser = root, conflicts_with_all = ["firmware", "host_tools"])]
+    #[arg(long, value_name = "DEVICE", value_parser = parse_root, conflicts_with_all = ["firmware", "host_tools"])]
     pub(crate) root: Option<RootArg>,
     /// Share a host directory; repeatable.
     ///
@@ -50,12 +50,12 @@ pub(crate) struct StorageArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ShareProtocol {
-    /// Coherent with the host and other runs.
+    /// virtio-fs, which keeps files coherent with the host and with other runs.
     VirtioFs,
-    /// Without a cache; shared writable mappings fail.
+    /// 9p without a cache. Shared writable mappings fail.
     #[value(name = "9p")]
     P9,
-    /// As in earlier releases; loses data if a file has several writers.
+    /// 9p with mmap support, as in earlier releases. Loses data if a file has several writers.
     #[value(name = "9p-mmap")]
     P9Mmap,
 }

@@ -15,7 +15,7 @@ use crate::os_text;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Threshold(pub(crate) Option<u32>);
 
-pub(super) fn threshold(text: &str) -> Result<Threshold, String> {
+pub(super) fn parse_threshold(text: &str) -> Result<Threshold, String> {
     if text == "never" {
         return Ok(Threshold(None));
     }
@@ -54,7 +54,7 @@ pub(crate) struct Forward {
     pub(crate) to: u16,
 }
 
-pub(super) fn forward(text: &str) -> Result<Forward, String> {
+pub(super) fn parse_forward(text: &str) -> Result<Forward, String> {
     let ports = text.split_once(':').and_then(|(from, to)| {
         let (from, to) = (from.trim().parse().ok()?, to.trim().parse().ok()?);
         (to > 0).then_some(Forward { from, to })
@@ -64,7 +64,7 @@ pub(super) fn forward(text: &str) -> Result<Forward, String> {
 
 /// Parses a disk option. Flags are split off from the right, because the file name may contain
 /// commas.
-pub(super) fn disk(text: &OsStr) -> Result<DiskConfig, String> {
+pub(super) fn parse_disk(text: &OsStr) -> Result<DiskConfig, String> {
     let mut file = text;
     let mut access = None;
     let mut format = None;
@@ -151,7 +151,7 @@ impl Tag {
     }
 }
 
-pub(super) fn root(text: &str) -> Result<RootArg, String> {
+pub(super) fn parse_root(text: &str) -> Result<RootArg, String> {
     if let Some((key, value)) = text.split_once('=')
         && let Some((_, tag)) = Tag::ALL.iter().find(|(name, _)| *name == key)
     {
@@ -166,7 +166,7 @@ pub(super) fn root(text: &str) -> Result<RootArg, String> {
 }
 
 /// Parses an address, which is hexadecimal if it starts with `0x`.
-pub(super) fn address(text: &str) -> Result<u64, String> {
+pub(super) fn parse_address(text: &str) -> Result<u64, String> {
     let number = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse(),
@@ -174,23 +174,23 @@ pub(super) fn address(text: &str) -> Result<u64, String> {
     number.map_err(|_| "an address, such as 0xdead0000".to_owned())
 }
 
-/// Parses a balloon size into MiB; 0 is allowed.
-pub(super) fn balloon(text: &str) -> Result<u64, String> {
+/// Parses a balloon size, and returns it in MiB. Unlike a memory size, it may be 0.
+pub(super) fn parse_balloon_size(text: &str) -> Result<u64, String> {
     match text {
         "0" => Ok(0),
-        _ => memory(text),
+        _ => parse_memory_size(text),
     }
 }
 
 /// Parses a memory size into MiB.
-pub(super) fn memory(text: &str) -> Result<u64, String> {
+pub(super) fn parse_memory_size(text: &str) -> Result<u64, String> {
     let mib = size::mebibytes(text);
     mib.filter(|mib| (1..=MEMORY_MAX).contains(mib))
         .ok_or_else(|| "whole MiB, such as 512, 512M or 2G, up to 64G".to_owned())
 }
 
 /// Parses a duration into seconds.
-pub(super) fn duration(text: &str) -> Result<u64, String> {
+pub(super) fn parse_duration(text: &str) -> Result<u64, String> {
     let (number, unit) = size::with_unit(text);
     let seconds = match unit {
         "" | "s" | "sec" => 1,
@@ -214,14 +214,15 @@ mod tests {
 
     use super::*;
 
-    fn disk(text: &str) -> Result<DiskConfig, String> {
-        super::disk(text.as_ref())
+    fn parse_disk(text: &str) -> Result<DiskConfig, String> {
+        super::parse_disk(text.as_ref())
     }
 
     #[test]
     fn parses_disk_flags() {
-        let parsed =
-            |text| disk(text).map(|disk| (disk.file.display().to_string(), disk.bus, disk.access));
+        let parsed = |text| {
+            parse_disk(text).map(|disk| (disk.file.display().to_string(), disk.bus, disk.access))
+        };
         let of = |name: &str, bus, access| Ok((name.to_owned(), bus, access));
         let own = of("a,b.img", Bus::Ata, Access::Snapshot);
         assert_eq!(parsed("a,b.img"), own);
@@ -232,12 +233,12 @@ mod tests {
             (read.clone(), read)
         );
         assert!(parsed("a,ro,rw").is_err() && parsed(",rw").is_err());
-        let format = |text| disk(text).map(|disk| disk.format);
+        let format = |text| parse_disk(text).map(|disk| disk.format);
         assert_eq!(format("a,format=raw"), Ok(Some(Format::Raw)));
         assert_eq!(format("a,format=qcow2,rw"), Ok(Some(Format::Qcow2)));
         assert!(format("a,rw,format=vmdk").unwrap_err().contains("qemu-img"));
         assert_eq!(format("a,format=qcow2"), Ok(Some(Format::Qcow2)));
-        let latin = super::disk(OsStr::from_bytes(b"M\xfcll,1,rw")).unwrap();
+        let latin = super::parse_disk(OsStr::from_bytes(b"M\xfcll,1,rw")).unwrap();
         assert_eq!(latin.file.as_os_str().as_bytes(), b"M\xfcll,1");
         assert_eq!(latin.access, Access::Write);
     }
@@ -251,28 +252,31 @@ mod tests {
             ("2 GiB", 2048),
             ("2048k", 2),
         ] {
-            assert_eq!(memory(text), Ok(mib), "{text}");
+            assert_eq!(parse_memory_size(text), Ok(mib), "{text}");
         }
         for text in ["0", "", "G", "1.5G", "65G", "1X", "100k", "-1"] {
-            assert!(memory(text).is_err(), "{text}");
+            assert!(parse_memory_size(text).is_err(), "{text}");
         }
         for (text, seconds) in [("90", 90), ("90s", 90), ("5m", 300), ("1h", 3600)] {
-            assert_eq!(duration(text), Ok(seconds), "{text}");
+            assert_eq!(parse_duration(text), Ok(seconds), "{text}");
         }
-        assert!(duration("1w").is_err() && duration("m").is_err());
+        assert!(parse_duration("1w").is_err() && parse_duration("m").is_err());
     }
 
     #[test]
     fn parses_root_device_or_tag() {
         let tagged = |tag, value: &str| Ok(RootArg::Tagged(tag, value.to_owned()));
         assert_eq!(
-            root("/dev/vda1"),
+            parse_root("/dev/vda1"),
             Ok(RootArg::Device("/dev/vda1".to_owned()))
         );
-        assert_eq!(root("LABEL=my root"), tagged(Tag::Label, "my root"));
-        assert_eq!(root("PARTUUID=\"1-02\""), tagged(Tag::PartUuid, "1-02"));
+        assert_eq!(parse_root("LABEL=my root"), tagged(Tag::Label, "my root"));
+        assert_eq!(
+            parse_root("PARTUUID=\"1-02\""),
+            tagged(Tag::PartUuid, "1-02")
+        );
         for text in ["vda", "/dev/", "/dev/a;b", "NAME=x"] {
-            assert!(root(text).is_err(), "{text}");
+            assert!(parse_root(text).is_err(), "{text}");
         }
     }
 }

@@ -14,17 +14,19 @@ fn watched_text_survives_buffer_trim() {
     let mut console = Console::new();
     console.reserve_stdout();
     console.watch_for("the first file");
-    let mut output = console.line(Channel::Output);
+    let mut output = console.for_channel(Channel::Output);
     output.mute(false);
     output.write_all(b"the first f").unwrap();
-    // Output on another channel does not break a match.
+    // Write to another channel in the middle of the watched text. The text must still be found.
     console.write_all(b"softmetal").unwrap();
     assert!(!console.has_printed("the first file"));
-    output.state().record(Channel::Output, b"ile\n");
     output
         .state()
-        .record(Channel::Output, &vec![b'x'; 3 * RECENT_MAX]);
-    output.state().record(Channel::Output, b"x");
+        .record_recent_output(Channel::Output, b"ile\n");
+    output
+        .state()
+        .record_recent_output(Channel::Output, &vec![b'x'; 3 * RECENT_MAX]);
+    output.state().record_recent_output(Channel::Output, b"x");
     assert!(console.has_printed("the first file"));
     assert!(!console.has_printed("file\n"), "no longer there");
 }
@@ -35,7 +37,7 @@ fn quiet_console_hides_kernel_messages() {
     console.show_commands();
     let mut state = console.state();
     let mut visible_length = |bytes: &[u8]| {
-        state.record(Channel::Console, bytes);
+        state.record_recent_output(Channel::Console, bytes);
         state.visible_length(bytes)
     };
     let line = format!("{READY}\r\n");
@@ -45,7 +47,7 @@ fn quiet_console_hides_kernel_messages() {
     assert_eq!(visible_length(&rest), 2);
     assert_eq!(visible_length(b"a.txt"), 5);
     drop(state);
-    console.end_commands();
+    console.mark_command_exited();
     assert_eq!(console.state().visible_length(b"Power down"), 0);
     assert!(console.last_lines().ends_with("lsa.txt"));
 }

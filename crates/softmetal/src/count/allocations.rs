@@ -28,7 +28,8 @@ struct Function {
 
 #[derive(Debug, Default)]
 pub(super) struct Allocator {
-    /// The path of the most recently opened C library, until it is mapped.
+    /// The path of the C library that was opened most recently. It is cleared by the next
+    /// executable `mmap`.
     opened: Option<String>,
     libraries: HashMap<String, Vec<Function>>,
     /// The mapped allocator functions, sorted by address.
@@ -50,7 +51,8 @@ impl Allocator {
             return Vec::new();
         };
         let functions = self.libraries.entry(path);
-        let functions = functions.or_insert_with_key(|path| read(path).unwrap_or_default());
+        let functions =
+            functions.or_insert_with_key(|path| read_allocator_functions(path).unwrap_or_default());
         let mut new = Vec::new();
         for function in functions {
             let inside = function.offset.checked_sub(offset);
@@ -81,7 +83,7 @@ impl Allocator {
 }
 
 /// Reads the allocator functions from a library, which the guest sees under its host path.
-fn read(path: &str) -> Option<Vec<Function>> {
+fn read_allocator_functions(path: &str) -> Option<Vec<Function>> {
     let file = fs::metadata(path).ok()?;
     let is_library = file.is_file() && file.len() < LIBRARY_MAX;
     let bytes = is_library.then(|| fs::read(path).ok())??;

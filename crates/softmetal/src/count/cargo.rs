@@ -26,11 +26,12 @@ pub(super) fn run(config: &Config) -> Result<Counted> {
     let words = guest::command_arguments(config)?;
     let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
     let (script, parts) = (dir.path().join("runner"), dir.path().join("parts"));
-    // Cargo splits the variable at white space.
+    // Reject a path with white space, because cargo splits its runner variable there.
     if path_as_utf8(&script)?.contains(char::is_whitespace) {
         bail!("cargo cannot start {script:?}: set TMPDIR to a directory without spaces");
     }
-    fs::write(&script, runner(config, &parts)?).with_context(|| script.display().to_string())?;
+    fs::write(&script, runner_script(config, &parts)?)
+        .with_context(|| script.display().to_string())?;
     fs::write(&parts, "").with_context(|| parts.display().to_string())?;
     let runner = format!("/bin/sh {}", script.display());
     let status = Command::new(&words[0])
@@ -49,9 +50,10 @@ pub(super) fn run(config: &Config) -> Result<Counted> {
     Ok(Ok(all))
 }
 
-/// Returns the runner script for cargo. It starts this program with the same options, and in the
-/// current directory so that relative paths still resolve.
-fn runner(config: &Config, parts: &Path) -> Result<String> {
+/// Returns the shell script that cargo uses as its runner. The script starts this program again
+/// with the same options. It first changes to the current directory, so that relative paths in the
+/// options still resolve.
+fn runner_script(config: &Config, parts: &Path) -> Result<String> {
     let subcommand = invocation::subcommand().map(Into::into);
     let options = subcommand.into_iter().chain(config.raw_options.clone());
     let line = iter::once(env::current_exe()?.into_os_string()).chain(options);
@@ -66,8 +68,9 @@ fn runner(config: &Config, parts: &Path) -> Result<String> {
     ))
 }
 
-/// Appends one program's results to the file that cargo's parent process collects.
-pub(super) fn append(parts: &Path, results: &Results) -> Result<()> {
+/// Appends one program's results to the file `parts`. The process that started cargo reads that
+/// file after cargo exits.
+pub(super) fn append_results(parts: &Path, results: &Results) -> Result<()> {
     let line = serde_json::to_string(results)? + "\n";
     let file = File::options().append(true).open(parts);
     let written = file.and_then(|mut file| file.write_all(line.as_bytes()));
@@ -75,14 +78,14 @@ pub(super) fn append(parts: &Path, results: &Results) -> Result<()> {
 }
 
 /// Cargo's environment variables that programs need to find their files and libraries.
-pub(super) fn variables() -> BTreeMap<String, String> {
+pub(super) fn forwarded_variables() -> BTreeMap<String, String> {
     let variable = |name: &str| Some((name.to_owned(), env::var(name).ok()?));
     let names = ["CARGO_MANIFEST_DIR", "LD_LIBRARY_PATH"];
     names.into_iter().filter_map(variable).collect()
 }
 
 /// Derives the package and target name from the path of an executable that cargo has built.
-pub(super) fn target(file: &str) -> String {
+pub(super) fn target_name(file: &str) -> String {
     match (env::var("CARGO_PKG_NAME"), without_hash(file)) {
         (Ok(package), target) if package != target => format!("{package}/{target}"),
         (_, target) => target.to_owned(),

@@ -1,4 +1,4 @@
-//! The report: a table of counts, and the differences from an earlier run by name.
+//! Formats the report: a table of counts, and a list of the counts that differ from the baseline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,20 +27,20 @@ impl<'a> Comparison<'a> {
     }
 
     /// The number of sections that have grown by more than the threshold.
-    pub(super) fn regressions(&self) -> usize {
-        let pairs = self.pairs();
+    pub(super) fn regression_count(&self) -> usize {
+        let pairs = self.common_sections();
         pairs
-            .filter(|(section, before)| growth(&section.counts, before) > self.threshold)
+            .filter(|(section, before)| growth_percent(&section.counts, before) > self.threshold)
             .count()
     }
 
     /// Whether there is a baseline, but no count to compare with it.
-    pub(super) fn is_disjoint(&self) -> bool {
-        self.before.is_some() && self.pairs().next().is_none()
+    pub(super) fn has_unrelated_baseline(&self) -> bool {
+        self.before.is_some() && self.common_sections().next().is_none()
     }
 
-    /// The sections that both runs have.
-    fn pairs(&self) -> impl Iterator<Item = (&Section, &Counts)> {
+    /// Returns each section that both runs have, together with its counts in the baseline.
+    fn common_sections(&self) -> impl Iterator<Item = (&Section, &Counts)> {
         let sections = self.now.sections.iter();
         sections.filter_map(|section| Some((section, self.before?.section(&section.name)?)))
     }
@@ -63,7 +63,7 @@ impl<'a> Comparison<'a> {
             let change = self.before.map(|before| match before.section(name) {
                 None => "new".to_owned(),
                 Some(before) if before.instructions() == counts.instructions() => "0".to_owned(),
-                Some(before) => format!("{:+.2} %", growth(counts, before)),
+                Some(before) => format!("{:+.2} %", growth_percent(counts, before)),
             });
             table.add_row(
                 [sanitize_for_terminal(name)]
@@ -96,9 +96,9 @@ impl<'a> Comparison<'a> {
 
     fn write_changes(&self, f: &mut fmt::Formatter<'_>, before: &Results) -> fmt::Result {
         let mut lines = Vec::new();
-        for (section, before) in self.pairs() {
+        for (section, before) in self.common_sections() {
             let changes = describe_count_changes(&section.counts, before).join(", ");
-            let is_regression = growth(&section.counts, before) > self.threshold;
+            let is_regression = growth_percent(&section.counts, before) > self.threshold;
             let mark = if is_regression { " (regression)" } else { "" };
             if !changes.is_empty() {
                 lines.push(format!("{}{mark}: {changes}", section.name));
@@ -118,7 +118,7 @@ impl<'a> Comparison<'a> {
         for line in lines {
             writeln!(f, "- {}", sanitize_for_terminal(&line))?;
         }
-        let (regressions, compared) = (self.regressions(), self.pairs().count());
+        let (regressions, compared) = (self.regression_count(), self.common_sections().count());
         let threshold = self.threshold;
         writeln!(
             f,
@@ -145,7 +145,7 @@ impl fmt::Display for Comparison<'_> {
 }
 
 /// The growth of the instruction count, in percent.
-fn growth(now: &Counts, before: &Counts) -> f64 {
+fn growth_percent(now: &Counts, before: &Counts) -> f64 {
     let (now, before) = (now.instructions() as f64, before.instructions() as f64);
     (now - before) * 100.0 / before.max(1.0)
 }
@@ -227,7 +227,7 @@ mod tests {
             &[("a", 1010, 1), ("b", 1011, 2), ("c", 5, 1), ("e", 9, 1)],
         );
         let comparison = Comparison::new(&now, Some(&before), 1.0);
-        assert_eq!(comparison.regressions(), 1);
+        assert_eq!(comparison.regression_count(), 1);
         let expected = "\
 changes:
 - a: program +10
@@ -239,7 +239,10 @@ changes:
 1 of 3 counts grew by more than 1 %
 ";
         assert!(comparison.to_string().ends_with(expected), "{comparison}");
-        assert_eq!(Comparison::new(&now, Some(&before), 0.0).regressions(), 2);
-        assert_eq!(Comparison::new(&now, None, 0.0).regressions(), 0);
+        assert_eq!(
+            Comparison::new(&now, Some(&before), 0.0).regression_count(),
+            2
+        );
+        assert_eq!(Comparison::new(&now, None, 0.0).regression_count(), 0);
     }
 }

@@ -17,12 +17,12 @@ use super::listing;
 use super::random::Random;
 use super::results::{Counts, Section};
 use super::warm_up::{self, FirstCalls, WarmUp};
-use crate::guest_calls::{R9, R10, RAX, RBX, RDI, RDX, RSI, RSP, path, string, vcpu};
+use crate::guest_calls::{R9, R10, RAX, RBX, RDI, RDX, RSI, RSP, read_path, read_string, vcpu};
 
 /// A PID that cannot exist. The guest's shell signals it to mark the end of the program.
 pub(super) const END_PROCESS: u64 = 2_147_483_646;
 
-/// Sums over all vCPUs since the VM was restored.
+/// Running totals since the VM was restored, summed over all vCPUs.
 #[derive(Clone, Debug)]
 struct Totals {
     instructions: InstructionCounts,
@@ -49,7 +49,8 @@ enum Phase {
 pub(crate) struct Counter {
     program: Program,
     phase: Phase,
-    /// Instructions and page faults are brought up to date on demand.
+    /// The running totals. The instruction and page fault counts are updated only by
+    /// `current_totals`.
     totals: Totals,
     allocator: Allocator,
     random: Random,
@@ -143,7 +144,12 @@ impl Counter {
     }
 
     /// Handles a stop of the vCPU `number`.
-    pub(crate) fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
+    pub(crate) fn handle_stop(
+        &mut self,
+        engine: &mut DbtEngine,
+        number: usize,
+        reason: StopReason,
+    ) {
         match reason {
             StopReason::Address(address) => {
                 let cpu = vcpu(engine, number);
@@ -152,9 +158,9 @@ impl Counter {
                     None => self.random.on_return(cpu),
                 }
             }
-            StopReason::SystemCall { vector: None } => self.system_call(engine, number),
+            StopReason::SystemCall { vector: None } => self.on_system_call(engine, number),
             StopReason::SystemCall { .. } => self.totals.system_calls[CALLS - 1] += 1,
-            StopReason::Marker { subleaf } => self.marker(engine, number, subleaf),
+            StopReason::Marker { subleaf } => self.on_marker(engine, number, subleaf),
             StopReason::Clock => self.on_clock_read(engine, number),
             _ => {}
         }
@@ -170,13 +176,15 @@ impl Counter {
         totals.clone()
     }
 
-    fn system_call(&mut self, engine: &mut DbtEngine, number: usize) {
+    fn on_system_call(&mut self, engine: &mut DbtEngine, number: usize) {
         let cpu = vcpu(engine, number);
         let registers = cpu.registers();
         let gpr = &registers.gpr;
         let call = usize::try_from(gpr[RAX]).unwrap_or(CALLS);
         match (&self.phase, Sysno::new(call)) {
-            (Phase::Preparing, Some(Sysno::execve)) if path(cpu, gpr[RDI]) == self.program.path => {
+            (Phase::Preparing, Some(Sysno::execve))
+                if read_path(cpu, gpr[RDI]) == self.program.path =>
+            {
                 let start = self.current_totals(engine);
                 self.phase = Phase::Running { start, exit: None };
             }
@@ -190,14 +198,14 @@ impl Counter {
                     *exit = Some(now);
                 }
             }
-            (_, Some(Sysno::openat)) => self.allocator.on_open(path(cpu, gpr[RSI])),
+            (_, Some(Sysno::openat)) => self.allocator.on_open(read_path(cpu, gpr[RSI])),
             (_, Some(Sysno::mmap)) if gpr[RDX] & PROT_EXEC != 0 && gpr[R10] & MAP_FIXED != 0 => {
                 add_stops(engine, &self.allocator.on_mmap(gpr[RDI], gpr[RSI], gpr[R9]));
             }
-            (_, Some(Sysno::getrandom)) => add_stops(engine, &[self.random.calls(&registers)]),
-            (_, Some(Sysno::write)) if self.reads_output(gpr[RDI]) => {
+            (_, Some(Sysno::getrandom)) => add_stops(engine, &[self.random.on_entry(&registers)]),
+            (_, Some(Sysno::write)) if self.should_parse_output(gpr[RDI]) => {
                 let length = gpr[RDX].min(LINE_MAX as u64);
-                let text = string(cpu, gpr[RSI].wrapping_add(gpr[RDX] - length), length);
+                let text = read_string(cpu, gpr[RSI].wrapping_add(gpr[RDX] - length), length);
                 match self.program.pass {
                     Pass::Warm(_) => self.on_warm_output(&text),
                     _ => self.on_output(engine, &text),
@@ -212,7 +220,7 @@ impl Counter {
         self.totals.system_calls[call.min(CALLS - 1)] += 1;
     }
 
-    fn reads_output(&self, descriptor: u64) -> bool {
+    fn should_parse_output(&self, descriptor: u64) -> bool {
         match self.program.pass {
             Pass::Only => descriptor == 1 && self.program.is_test_harness,
             Pass::List(_) | Pass::Test(_) => descriptor == 1,
@@ -223,7 +231,8 @@ impl Counter {
     /// Handles a completed write to standard output. A harness flushes each line, so each line ends
     /// a write.
     fn on_output(&mut self, engine: &mut DbtEngine, text: &str) {
-        // `cargo bench` also starts the harness of a library's tests.
+        // Detect a test harness that ran nothing, so that it is left out of the results. `cargo
+        // bench` starts such a harness for a library's unit tests.
         self.is_empty_harness |=
             text.contains(" 0 passed; 0 failed;") && text.contains(" 0 measured;");
         let text = std::mem::take(&mut self.line) + text;
@@ -235,15 +244,19 @@ impl Counter {
             return text.clone_into(&mut self.line);
         };
         let start = match &mut self.program.pass {
-            Pass::List(listing) => return listing.add(line),
-            Pass::Test(listing) => listing.start(line),
+            Pass::List(listing) => return listing.add_line(line),
+            Pass::Test(listing) => listing.match_start_line(line),
             Pass::Only | Pass::Warm(_) => return,
         };
         let now = self.current_totals(engine);
         if let Some((name, false_ends)) = start {
             self.end_benchmark();
             self.benchmark = Some(Benchmark::new(name, false_ends, now));
-        } else if let Some(benchmark) = self.benchmark.as_mut().filter(|_| listing::is_end(line)) {
+        } else if let Some(benchmark) = self
+            .benchmark
+            .as_mut()
+            .filter(|_| listing::is_end_line(line))
+        {
             benchmark.on_possible_end(&now, |from, to| to.counts_since(from));
         }
     }
@@ -256,7 +269,7 @@ impl Counter {
         let Some((name, counts, call)) = benchmark.finish() else {
             return self.record_marker_error(AMBIGUOUS_OUTPUT.to_owned());
         };
-        self.add(&name, counts);
+        self.add_to_section(&name, counts);
         if self.program.needs_warm_run {
             self.first_calls.push((name, call));
         }
@@ -272,11 +285,11 @@ impl Counter {
             self.warm_up = first.map(|(name, call)| WarmUp::new(name, call));
         } else if let Some(benchmark) = self
             .warm_up
-            .take_if(|benchmark| warm_up::is_end(line, &benchmark.name))
+            .take_if(|benchmark| warm_up::is_end_line(line, &benchmark.name))
         {
             let name = warm_up::section_name(&benchmark.name);
             if let Some(counts) = benchmark.finish(|from, to| to.counts_since(from)) {
-                self.add(&name, counts);
+                self.add_to_section(&name, counts);
             }
         }
     }
@@ -297,12 +310,12 @@ impl Counter {
         }
     }
 
-    fn marker(&mut self, engine: &mut DbtEngine, number: usize, request: u32) {
+    fn on_marker(&mut self, engine: &mut DbtEngine, number: usize, request: u32) {
         let now = self.current_totals(engine);
         let cpu = vcpu(engine, number);
         let mut registers: Registers = cpu.registers();
         let gpr = &mut registers.gpr;
-        let name = || string(cpu, gpr[RSI], gpr[RDI].min(marker::NAME_MAX as u64));
+        let name = || read_string(cpu, gpr[RSI], gpr[RDI].min(marker::NAME_MAX as u64));
         let count = match request {
             marker::PROBE => 0,
             marker::BEGIN => {
@@ -313,7 +326,7 @@ impl Counter {
                 }
                 0
             }
-            marker::END => self.end(&name(), &now),
+            marker::END => self.end_section(&name(), &now),
             _ => return,
         };
         (gpr[RAX], gpr[RDX]) = (count & 0xffff_ffff, count >> 32);
@@ -321,8 +334,8 @@ impl Counter {
         cpu.set_registers(&registers);
     }
 
-    /// Ends a section; returns its instructions.
-    fn end(&mut self, name: &str, now: &Totals) -> u64 {
+    /// Ends the section `name`, and returns its instruction count.
+    fn end_section(&mut self, name: &str, now: &Totals) -> u64 {
         let Some(index) = self.open.iter().rposition(|(open, _)| open == name) else {
             self.record_marker_error(format!("ended the section {name:?}, which had not begun"));
             return 0;
@@ -338,14 +351,15 @@ impl Counter {
             Some(benchmark) if name.is_empty() => {
                 benchmark.marked.get_or_insert_default().add(counts);
             }
-            // Ignore unnamed samples, which criterion reports itself.
+            // Ignore an unnamed section outside a counted benchmark. It is one of criterion's
+            // samples, which criterion reports itself.
             None if name.is_empty() && self.program.is_criterion => {}
-            _ => self.add(name, counts),
+            _ => self.add_to_section(name, counts),
         }
         instructions
     }
 
-    fn add(&mut self, name: &str, counts: Counts) {
+    fn add_to_section(&mut self, name: &str, counts: Counts) {
         let is_full = self.sections.len() == SECTIONS_MAX;
         let mut sections = self.sections.iter_mut().rev();
         match sections.find(|section| section.name == name) {
@@ -374,14 +388,18 @@ impl Totals {
             kernel: instructions.kernel,
             interrupts: instructions.interrupts,
             page_faults: self.page_faults - start.page_faults,
-            system_calls: by_name(&*self.system_calls, &*start.system_calls, call),
-            allocations: by_name(&self.allocations, &start.allocations, |at| FUNCTIONS[at]),
+            system_calls: deltas_by_name(&*self.system_calls, &*start.system_calls, call),
+            allocations: deltas_by_name(&self.allocations, &start.allocations, |at| FUNCTIONS[at]),
         }
     }
 }
 
 /// Returns the nonzero differences, keyed by name.
-fn by_name(now: &[u64], start: &[u64], name: fn(usize) -> &'static str) -> BTreeMap<String, u64> {
+fn deltas_by_name(
+    now: &[u64],
+    start: &[u64],
+    name: fn(usize) -> &'static str,
+) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
     if now == start {
         return counts;

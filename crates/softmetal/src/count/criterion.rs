@@ -20,11 +20,12 @@ pub(super) struct Benchmark<T> {
     /// How many lines that look like criterion's end line the program itself prints after this
     /// benchmark.
     false_ends: usize,
-    /// The results at the last `false_ends + 1` lines that looked like the benchmark's end line.
+    /// The results as they stood at each of the last `false_ends + 1` output lines that looked like
+    /// the benchmark's end line.
     ends: VecDeque<(Counts, FirstCall)>,
     pub(super) call: FirstCall,
     start: T,
-    /// The totals at the first two and the latest two clock readings.
+    /// The totals at up to four clock readings: the first two, and the two most recent.
     readings: Vec<T>,
 }
 

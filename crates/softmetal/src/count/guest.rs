@@ -24,7 +24,7 @@ use crate::payload;
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Pass {
     Only,
-    /// Finds the benchmarks.
+    /// Runs the program with `--list` to find its benchmarks.
     List(Listing),
     /// Counts the first iteration of each benchmark.
     Test(Listing),
@@ -45,7 +45,7 @@ pub(super) struct Program {
     pub(super) is_run_by_cargo: bool,
     /// The program is a Rust test harness that is run by cargo.
     pub(super) is_test_harness: bool,
-    /// [`Pass::Warm`] follows [`Pass::Test`].
+    /// Whether a [`Pass::Warm`] run is needed after the [`Pass::Test`] run.
     pub(super) needs_warm_run: bool,
     pub(super) pass: Pass,
     arguments: Vec<String>,
@@ -60,11 +60,11 @@ impl Program {
             Some(dir) => dir.clone(),
             None => env::current_dir().context("cannot read the current directory")?,
         };
-        let path = find(&arguments.remove(0), &dir)?;
+        let path = find_program(&arguments.remove(0), &dir)?;
         let is_run_by_cargo = config.count.count_into.is_some();
         let name = path_as_utf8(Path::new(path.file_name().unwrap_or_default()))?;
         let name = match is_run_by_cargo {
-            true => cargo::target(name),
+            true => cargo::target_name(name),
             false => name.to_owned(),
         };
         let has = |option: &str| arguments.iter().any(|word| word == option);
@@ -110,7 +110,7 @@ pub(super) fn command_arguments(config: &Config) -> Result<Vec<String>> {
 }
 
 /// Looks for a program as a shell does.
-fn find(name: &str, dir: &Path) -> Result<PathBuf> {
+fn find_program(name: &str, dir: &Path) -> Result<PathBuf> {
     let places = match name.contains('/') {
         true => vec![PathBuf::new()],
         false => env::split_paths(&env::var_os("PATH").unwrap_or_default()).collect(),
@@ -163,28 +163,32 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     }
     config.program.quiet = !config.program.verbose;
     config.program.streams = Some(StreamsArg::Apart);
-    let environment = environment(&config)?;
-    config.program.run = Some(commands(program, &environment)?);
+    let environment = program_environment(&config)?;
+    config.program.run = Some(program_script(program, &environment)?);
     let files = payload::files(&config)?;
     if files.modules(&["overlay"]).is_ok() {
         config.payload.load.push("overlay".to_owned());
     }
     let variables = environment.iter();
     let variables = variables.map(|(name, value)| format!("{name}={value}"));
-    let machine = format!("boot {} {}", env!("CARGO_PKG_VERSION"), machine(&config));
+    let machine = format!(
+        "boot {} {}",
+        env!("CARGO_PKG_VERSION"),
+        describe_machine(&config)
+    );
     let setting = [
         ("command", command_arguments(&config)?.join(" ")),
         ("environment", variables.collect::<Vec<_>>().join(" ")),
         ("folder", path_as_utf8(&here)?.to_owned()),
-        ("kernel", kernel(&config, &files)?),
+        ("kernel", describe_kernel(&config, &files)?),
         ("machine", machine),
     ];
     let setting = setting.map(|(name, value)| (name.to_owned(), value));
     Ok((config, setting.into(), preparation))
 }
 
-/// Formats the VM's options, omitting those that are the same for every counting VM.
-fn machine(config: &Config) -> String {
+/// Formats the VM's hardware options, omitting those that are the same for every `--count` run.
+fn describe_machine(config: &Config) -> String {
     let is_implied = |option: &String| {
         let implied = ["--icount", "--streams", "--late-interrupts", "--console"];
         implied.iter().any(|name| option.starts_with(name))
@@ -194,7 +198,7 @@ fn machine(config: &Config) -> String {
     options.join(" ")
 }
 
-fn kernel(config: &Config, files: &debian::Files) -> Result<String> {
+fn describe_kernel(config: &Config, files: &debian::Files) -> Result<String> {
     let image = fs::read(&files.kernel).with_context(|| files.kernel.display().to_string())?;
     let digest = Sha256::digest(image);
     let digest = digest.iter().take(4).map(|byte| format!("{byte:02x}"));
@@ -205,19 +209,19 @@ fn kernel(config: &Config, files: &debian::Files) -> Result<String> {
     Ok(format!("{} (SHA-256 {digest}){given}", name.display()))
 }
 
-fn environment(config: &Config) -> Result<BTreeMap<String, String>> {
+fn program_environment(config: &Config) -> Result<BTreeMap<String, String>> {
     let fixed = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned()));
     let mut variables = BTreeMap::from(fixed);
-    variables.extend(config.named_variables()?);
+    variables.extend(config.env_option_variables()?);
     Ok(variables)
 }
 
 /// The shell commands that run the program. Output goes to files, because a forwarding process
 /// would be counted. The program's code is read in advance, so that loading it is not counted, and
 /// it starts only once the shell is waiting.
-fn commands(program: &Program, environment: &BTreeMap<String, String>) -> Result<String> {
+fn program_script(program: &Program, environment: &BTreeMap<String, String>) -> Result<String> {
     let mut variables = match program.is_run_by_cargo {
-        true => cargo::variables(),
+        true => cargo::forwarded_variables(),
         false => BTreeMap::new(),
     };
     variables.extend(environment.clone());
@@ -249,17 +253,21 @@ const LIBRARIES: &str = "/lib/x86_64-linux-gnu/libc.so.6 /lib/x86_64-linux-gnu/l
     /lib/x86_64-linux-gnu/libgcc_s.so.1 /lib64/libc.so.6 /lib64/libm.so.6 /lib64/libgcc_s.so.1";
 
 const ENVIRONMENT: [(&str, &str); 4] = [
-    // Otherwise criterion runs cargo to find its directory, and reads earlier results from there.
+    // Set criterion's directory explicitly. Otherwise criterion runs cargo to locate it, and reads
+    // earlier results from there.
     ("CRITERION_HOME", "/tmp/criterion"),
     ("HOME", "/tmp"),
     ("LANG", "C.UTF-8"),
     ("PATH", "/usr/local/bin:/usr/bin:/bin"),
 ];
 
-/// The script that prepares the guest. Addresses are fixed, and a page fault maps all cached pages
-/// of a file around it, so that the counts hardly depend on where the linker has put a function.
-/// During the sleep the kernel finishes its start. `overlay` mounts a directory of the host whose
-/// changes stay in the guest, or read-only if the kernel has no overlayfs.
+/// The script that prepares the guest. It disables address space randomization, and enlarges the
+/// fault-around window so that a page fault maps all nearby cached pages of a file. The counts then
+/// hardly depend on where the linker has put a function. The `sleep` lets the kernel finish
+/// booting.
+///
+/// The shell function `overlay` mounts a host directory so that changes to it stay in the guest. If
+/// the kernel has no overlayfs, the directory is mounted read-only instead.
 const PREPARATION: &str = "\
 {
     echo 0 > /proc/sys/kernel/randomize_va_space

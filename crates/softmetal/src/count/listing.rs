@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of benchmarks, and of criterion-like lines between two benchmarks.
+/// The maximum number of benchmarks. It also limits how many lines that look like criterion's the
+/// program may print between two benchmarks.
 const LINES_MAX: usize = 10_000;
 
 /// The benchmarks that have not begun yet.
@@ -28,13 +29,14 @@ struct Entry {
     text: String,
     /// How often the program itself prints this benchmark's start line before the benchmark begins.
     false_starts: usize,
-    /// How often the program itself prints the end line after the benchmark has ended.
+    /// How many times the program itself prints a line that looks like criterion's end line after
+    /// this benchmark has ended.
     false_ends: usize,
 }
 
 impl Listing {
-    /// Adds a line of the run with `--list`.
-    pub(super) fn add(&mut self, line: &str) {
+    /// Processes one line of output from the `--list` run.
+    pub(super) fn add_line(&mut self, line: &str) {
         let listed = line
             .strip_suffix(": benchmark")
             .or_else(|| line.strip_suffix(": bench"));
@@ -54,7 +56,7 @@ impl Listing {
             if line.contains(START) {
                 self.announcements.push(line.to_owned());
             }
-            if let Some(last) = self.entries.back_mut().filter(|_| is_end(line)) {
+            if let Some(last) = self.entries.back_mut().filter(|_| is_end_line(line)) {
                 last.false_ends += 1;
                 self.is_too_long |= last.false_ends > LINES_MAX;
             }
@@ -62,8 +64,9 @@ impl Listing {
     }
 
     /// Checks whether a line of the `--test` run starts the next benchmark. If so, returns the
-    /// benchmark's name and the number of false end lines that follow it.
-    pub(super) fn start<'a>(&mut self, line: &'a str) -> Option<(&'a str, usize)> {
+    /// benchmark's name, and how many lookalike end lines the program itself prints after that
+    /// benchmark.
+    pub(super) fn match_start_line<'a>(&mut self, line: &'a str) -> Option<(&'a str, usize)> {
         let next = self.entries.front_mut().filter(|_| !self.is_too_long)?;
         let name = announced_benchmark(line, &next.text)?;
         if next.false_starts > 0 {
@@ -92,7 +95,7 @@ fn announced_benchmark<'a>(line: &'a str, listed: &str) -> Option<&'a str> {
 }
 
 /// Whether a line looks like the end of a benchmark.
-pub(super) fn is_end(line: &str) -> bool {
+pub(super) fn is_end_line(line: &str) -> bool {
     line.ends_with("Success")
 }
 
@@ -110,7 +113,7 @@ mod tests {
             "Success",
             "Testing 3 ms... b/1: bench",
         ] {
-            listing.add(line);
+            listing.add_line(line);
         }
         for (line, expected) in [
             ("Testing a", None),
@@ -120,7 +123,7 @@ mod tests {
             ("Testing 4 ms... Testing b/1", Some(("b/1", 0))),
         ] {
             assert!(!listing.is_finished());
-            assert_eq!(listing.start(line), expected, "{line}");
+            assert_eq!(listing.match_start_line(line), expected, "{line}");
         }
         assert!(listing.is_finished());
     }

@@ -13,8 +13,9 @@ pub(super) struct Random {
 }
 
 impl Random {
-    /// Handles the entry to `getrandom`. Returns the address that needs a breakpoint.
-    pub(super) fn calls(&mut self, registers: &Registers) -> u64 {
+    /// Records the entry to a `getrandom` call. Returns the call's return address, at which the
+    /// caller must set a breakpoint.
+    pub(super) fn on_entry(&mut self, registers: &Registers) -> u64 {
         let after = registers.rip.wrapping_add(SYSCALL_LENGTH);
         if self.pending.len() == PENDING_MAX {
             self.pending.remove(0);
@@ -51,5 +52,5 @@ impl Random {
 
 const SYSCALL_LENGTH: u64 = 2;
 const PENDING_MAX: usize = 256;
-/// The most bytes replaced per call; enough for any seed.
+/// The maximum number of bytes to replace per `getrandom` call. This is enough for any RNG seed.
 const LENGTH_MAX: usize = 4096;

@@ -1,4 +1,4 @@
-//! Counts, and the file that holds them.
+//! The results of counting, and the JSON file that stores them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +37,8 @@ pub(super) struct Counts {
     pub(super) program: u64,
     /// Instructions for system calls and page faults.
     pub(super) kernel: u64,
-    /// Instructions for interrupts. They depend on timer ticks, so totals exclude them.
+    /// Instructions spent handling interrupts. They depend on timer ticks, so they are excluded
+    /// from the total.
     pub(super) interrupts: u64,
     pub(super) page_faults: u64,
     pub(super) system_calls: BTreeMap<String, u64>,

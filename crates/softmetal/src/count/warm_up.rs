@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::results::Counts;
 
-/// How a benchmark used the clock in the run with `--test`.
+/// The number of clock readings that a benchmark made in the `--test` run, and the TSC ticks from
+/// the first reading to the last.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct FirstCall {
     readings: usize,
@@ -68,7 +69,8 @@ impl<T> WarmUp<T> {
         self.readings += 1;
         let Some(number) = self.readings.checked_sub(per_call + 1) else {
             self.last_stack = stack;
-            // A long first call must not exhaust criterion's one-second budget.
+            // If the first call is long, advance its start time by its expected duration, so that
+            // it does not use up criterion's one-second budget.
             let starts_long_call = self.readings == 1 && self.first.ticks > SECOND / 2;
             return if starts_long_call {
                 self.first.ticks
@@ -123,13 +125,13 @@ pub(super) fn announced_benchmark(line: &str) -> Option<&str> {
 }
 
 /// Whether a line of output ends this benchmark.
-pub(super) fn is_end(line: &str, benchmark: &str) -> bool {
+pub(super) fn is_end_line(line: &str, benchmark: &str) -> bool {
     line.contains(&format!(
         "Benchmarking {benchmark}: Complete (Analysis Disabled)"
     ))
 }
 
-/// The name in the results.
+/// Returns the name under which the warm counts of `benchmark` appear in the results.
 pub(super) fn section_name(benchmark: &str) -> String {
     format!("{benchmark} (warm x2)")
 }

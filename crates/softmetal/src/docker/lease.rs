@@ -25,7 +25,7 @@ use super::store::Store;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Purpose {
-    /// The daemon runs as long as the connection is open.
+    /// Keeps the daemon running for as long as the client's connection is open.
     Command,
     /// The daemon keeps running until a `Stop` request.
     Keep,
@@ -49,8 +49,8 @@ pub(super) type Response = Result<String, String>;
 pub(super) struct Lease(BufReader<UnixStream>);
 
 impl Lease {
-    /// Joins the store's daemon, or starts it.
-    pub(super) fn take(
+    /// Acquires a lease on the store's daemon, and starts the daemon if it is not running.
+    pub(super) fn acquire(
         store: &Store,
         purpose: Purpose,
         dirs: Vec<SharedFolder>,
@@ -74,7 +74,10 @@ impl Lease {
                     // may be started.
                     Some(status) if status.success() => server = None,
                     Some(status) => {
-                        bail!("the daemon's process has ended ({status}){}", log(store))
+                        bail!(
+                            "the daemon's process has ended ({status}){}",
+                            log_for_error_message(store)
+                        )
                     }
                     None => {}
                 }
@@ -90,7 +93,7 @@ impl Lease {
     /// Connects to the store's daemon. Returns `None` if none is running, or if it was about to
     /// stop.
     fn connect(store: &Store, request: &Request) -> Result<Option<Self>> {
-        let Ok(stream) = UnixStream::connect(store.control()) else {
+        let Ok(stream) = UnixStream::connect(store.lease_socket()) else {
             return Ok(None);
         };
         if send(&stream, request).is_err() {
@@ -134,7 +137,7 @@ pub(super) struct Plan {
 /// Builds the snapshot in this process, where the user sees progress. Then starts the background
 /// process, which inherits the locked directory as its standard input.
 fn start(store: &Store, options: &Options, lock: DirLock) -> Result<Child> {
-    let machine = store.machine(options.system(limits::memory())?)?;
+    let machine = store.ensure_snapshot(options.system_settings(limits::memory())?)?;
     let options = options.clone();
     let plan = serde_json::to_string(&Plan { machine, options }).context("--store")?;
     let log = File::create(store.log()).with_context(|| store.log().display().to_string())?;
@@ -151,7 +154,7 @@ fn start(store: &Store, options: &Options, lock: DirLock) -> Result<Child> {
     started.context("cannot start the daemon's process")
 }
 
-fn log(store: &Store) -> String {
+fn log_for_error_message(store: &Store) -> String {
     match fs::read_to_string(store.log()).unwrap_or_default().trim() {
         "" => String::new(),
         text => format!(":\n{text}"),

@@ -23,7 +23,7 @@ type Client = Arc<UnixStream>;
 enum Event {
     Joined(Client, Request),
     Left(Client),
-    /// The VM has ended, or this process got a signal.
+    /// The server must shut down, because the VM has stopped or this process has received a signal.
     End,
 }
 
@@ -46,7 +46,7 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
             .forever()
             .try_for_each(|_| ends.send(Event::End).ok())
     })?;
-    let (control, joins) = (listen(&store.control())?, events.clone());
+    let (control, joins) = (listen(&store.lease_socket())?, events.clone());
     limits::spawn(move || accept(&control, &joins))?;
     let mut leases = Leases::default();
     let mut result = Ok(());
@@ -55,9 +55,9 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
     if let Ok(Event::Joined(client, request)) = received.recv_timeout(FIRST_CLIENT_TIMEOUT) {
         result = match start(store, plan, &request, events) {
             Ok(mut daemon) => {
-                leases.join(client, &request, &mut daemon, plan);
+                leases.add_client(client, &request, &mut daemon, plan);
                 leases.serve(&received, &mut daemon, plan);
-                close(store);
+                remove_sockets(store);
                 daemon.stop().map_err(Into::into)
             }
             Err(error) => {
@@ -66,7 +66,7 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
             }
         };
     }
-    close(store);
+    remove_sockets(store);
     let response: Response = result
         .as_ref()
         .map(|()| String::new())
@@ -85,10 +85,10 @@ pub(super) fn run(store: &Store, plan: &Plan) -> Result<()> {
 }
 
 fn start(store: &Store, plan: &Plan, first: &Request, events: Sender<Event>) -> Result<Daemon> {
-    let settings = Settings::new(store.disk())
+    let settings = Settings::new(store.disk_path())
         .with_folders(first.dirs.clone())
         .with_arguments(plan.options.dockerd.clone());
-    let system = plan.options.system(limits::memory())?;
+    let system = plan.options.system_settings(limits::memory())?;
     let socket = listen(&store.socket())?;
     let ended = move || drop(events.send(Event::End));
     let daemon = Daemon::start(system, &plan.machine, &settings, ended)?;
@@ -104,7 +104,7 @@ impl Leases {
     fn serve(&mut self, events: &Receiver<Event>, daemon: &mut Daemon, plan: &Plan) {
         while let Ok(event) = events.recv() {
             match event {
-                Event::Joined(client, request) => self.join(client, &request, daemon, plan),
+                Event::Joined(client, request) => self.add_client(client, &request, daemon, plan),
                 Event::Left(_) if self.clients.len() == 1 && !self.is_kept => return,
                 Event::Left(client) => {
                     self.clients.retain(|other| !Arc::ptr_eq(other, &client));
@@ -115,7 +115,7 @@ impl Leases {
         }
     }
 
-    fn join(&mut self, client: Client, request: &Request, daemon: &mut Daemon, plan: &Plan) {
+    fn add_client(&mut self, client: Client, request: &Request, daemon: &mut Daemon, plan: &Plan) {
         let mut dirs = request.dirs.iter();
         let shared = dirs.try_for_each(|dir| daemon.share(dir));
         match request.purpose {
@@ -171,9 +171,9 @@ fn listen(path: &Path) -> Result<UnixListener> {
 }
 
 /// Stops accepting clients. Later invocations wait for the lock, and start the VM again.
-fn close(store: &Store) {
+fn remove_sockets(store: &Store) {
     let _ = (
-        fs::remove_file(store.control()),
+        fs::remove_file(store.lease_socket()),
         fs::remove_file(store.socket()),
     );
 }

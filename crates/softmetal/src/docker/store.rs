@@ -69,12 +69,12 @@ impl Store {
         self.dir.join("docker.sock")
     }
 
-    /// The socket for leases.
-    pub(super) fn control(&self) -> PathBuf {
+    /// The path of the socket on which the background process accepts lease requests.
+    pub(super) fn lease_socket(&self) -> PathBuf {
         self.dir.join("lease.sock")
     }
 
-    pub(super) fn disk(&self) -> PathBuf {
+    pub(super) fn disk_path(&self) -> PathBuf {
         self.dir.join(DISK)
     }
 
@@ -104,7 +104,7 @@ impl Store {
 
     /// Returns the snapshot for this executable and VM size, and builds it if needed. The caller
     /// holds the lock.
-    pub(super) fn machine(&self, system: System) -> Result<PathBuf> {
+    pub(super) fn ensure_snapshot(&self, system: System) -> Result<PathBuf> {
         format_version::write(&self.dir)?;
         let program = std::env::current_exe().and_then(fs::metadata)?;
         let identity = format!("{system:?} {} {}", program.len(), program.mtime());
@@ -126,7 +126,7 @@ impl Store {
     }
 
     /// A directory with Docker's client, for hosts that have none.
-    pub(super) fn client(&self) -> Result<PathBuf> {
+    pub(super) fn ensure_client_dir(&self) -> Result<PathBuf> {
         self.create()?;
         let dir = self.dir.join(CLIENT);
         let program = dir.join("docker");
@@ -158,7 +158,7 @@ impl Store {
         let Some(_lock) = self.try_lock()? else {
             bail!("commands are using the daemon: try again when they have ended");
         };
-        let mut own = vec![self.socket(), self.control(), self.log()];
+        let mut own = vec![self.socket(), self.lease_socket(), self.log()];
         own.extend([MACHINES, CLIENT, NEW_DISK, RESERVE].map(|name| self.dir.join(name)));
         if !keep_images {
             // Delete the lock file last, because another host can create and lock a new one as soon

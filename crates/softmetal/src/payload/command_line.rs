@@ -27,8 +27,8 @@ fn default_command_line(config: &Config, files: Option<&Files>) -> String {
         .map_or("", |_| "console=tty0 ");
     let ours = format!("{screen}console=ttyS0{second}{verbosity} cryptomgr.notests panic=-1");
     let remapping = config.devices.iommu.map(IommuArg::kernel_parameter);
-    // Keep Linux from patching out its 9,000 LOCK prefixes at boot, only to restore them when the
-    // APs start.
+    // `noreplace-smp` keeps Linux from patching out its 9,000 LOCK prefixes while it boots on one
+    // CPU, only to restore them when the APs start.
     let processors = starts_aps_late(config).then_some("maxcpus=1 noreplace-smp");
     // Turn off kernel hardening for host programs, which the user trusts, because it slows
     // translated code. Deterministic runs keep the kernel arguments of earlier releases.

@@ -13,7 +13,7 @@ use crate::{shares, volumes};
 pub(crate) fn initrd(config: &Config, files: &debian::Files) -> anyhow::Result<Vec<u8>> {
     let initrd = with_initramfs(config, files, |disk| disk.build())?;
     let mut initrd = initrd.context("cannot build the initramfs")?;
-    // The kernel unpacks one archive after the other.
+    // Append the packages as a separate archive. The kernel unpacks concatenated archives in order.
     let packages = packages(&config.payload)?;
     if !packages.is_empty() {
         initrd.extend(initramfs::of_folders(&packages)?);
@@ -27,7 +27,7 @@ pub(crate) fn packages(payload: &PayloadArgs) -> anyhow::Result<Vec<PathBuf>> {
     debian::packages(&names).context("cannot get the packages of --install")
 }
 
-/// Passes the description of the initramfs to `make`.
+/// Builds the description of the initramfs, passes it to `make`, and returns the result of `make`.
 pub(crate) fn with_initramfs<T>(
     config: &Config,
     files: &debian::Files,
@@ -41,11 +41,12 @@ pub(crate) fn with_initramfs<T>(
         at,
         tools: config.storage.host_tools,
     });
-    let dirs: Vec<_> = shares::tags().skip(1).zip(dirs).collect();
+    let dirs: Vec<_> = shares::mount_tags().skip(1).zip(dirs).collect();
     let volumes = volumes::list_volumes(&config.storage.disk)?;
     let root = config.storage.root.as_ref();
     let root = root.map(|root| volumes::find(root, &volumes)).transpose()?;
-    // Debian's installer creates this file, and programs rely on its directory.
+    // Create `/var/log/wtmp` as Debian's installer does, because installed programs rely on
+    // `/var/log` existing.
     let logins = [("var/log/wtmp".to_owned(), Vec::new())];
     let programs = match config.payload.install.is_empty() {
         true => &config.payload.packed[..],
@@ -123,7 +124,8 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<
     if config.devices.console == ConsoleArg::Virtio {
         names.extend(["virtio_pci", "virtio_console"]);
     }
-    // Load this even without an overlay, so that one warm snapshot serves all directories.
+    // Load overlayfs even if this run mounts no overlay, so that one warm snapshot works for every
+    // working directory.
     if config.mirrors_host() && config.storage.host_tools && files.has_module("overlay") {
         names.push("overlay");
     }
@@ -139,8 +141,8 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> anyhow::Result<
     if config.devices.ac97 {
         names.push("snd-intel8x0");
     }
-    // Counting guests load `vmgenid` although they do not need it, because removing it would change
-    // stored counts.
+    // Load `vmgenid` for `--count` guests too. They do not need it, but removing it would change
+    // the counts that users have stored.
     let is_counted = config.program.awaits_commands && config.processor.icount;
     if (config.state.save.is_some() || is_counted) && files.modules(&["vmgenid"]).is_ok() {
         names.push("vmgenid");

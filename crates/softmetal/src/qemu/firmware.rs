@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use linux_guests::debian;
 
 /// Finds the host's SeaBIOS, or else downloads Debian's package.
-pub(super) fn find() -> Result<PathBuf> {
+pub(super) fn find_seabios() -> Result<PathBuf> {
     let dirs = ["seabios", "qemu"].map(|name| PathBuf::from("/usr/share").join(name));
     let mut files = dirs.into_iter().map(|dir| dir.join(FILE));
     if let Some(file) = files.find(|file| file.exists()) {

@@ -19,7 +19,8 @@ pub(crate) fn build_initramfs(
     if !qemu.dirs.iter().any(|dir| dir.tag == root.tag) {
         return None;
     }
-    // A kernel without modules gains nothing from an initramfs.
+    // Build no initramfs if the kernel's modules cannot be found, since loading them is its only
+    // purpose.
     let files = debian::beside(kernel, None).ok()?;
     let needed = files.modules(&DRIVERS).ok()?;
     let wanted = files.modules_if_any(&["virtio_console"]).ok()?;

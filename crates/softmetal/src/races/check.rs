@@ -51,8 +51,8 @@ impl Check {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Resolves each position to instruction addresses in a VM.
-    pub(super) fn find(
+    /// Resolves each position to its instruction addresses in the kernel that `machine` runs.
+    pub(super) fn resolve_positions(
         &self,
         kernel: &Kernel,
         machine: &mut Machine,
@@ -65,22 +65,27 @@ impl Check {
         self.positions().iter_mut().map(find).collect()
     }
 
-    /// Adds one search's vCPU switch counts to the total of each position.
-    pub(super) fn add(&self, switches: impl Iterator<Item = u64>) {
+    /// Adds the vCPU switch counts of one search to the totals. `switches` has one count per
+    /// position.
+    pub(super) fn add_switch_counts(&self, switches: impl Iterator<Item = u64>) {
         for (position, switches) in self.positions().iter_mut().zip(switches) {
             position.switches += switches;
         }
     }
 
     /// Prints the verdict for a search that found `races` races, and returns the exit code.
-    pub(super) fn conclude(&self, races: u32) -> ExitCode {
+    pub(super) fn report_verdict(&self, races: u32) -> ExitCode {
         if races > 0 {
             complain("check failed: there is still a race");
             return ExitCode::FAILURE;
         }
         let positions = self.positions();
         for position in positions.iter() {
-            complain(format_args!("{}: {}", position.landmark, position.result()));
+            complain(format_args!(
+                "{}: {}",
+                position.landmark,
+                position.describe_result()
+            ));
         }
         if positions.iter().any(|position| position.switches == 0) {
             complain(
@@ -94,7 +99,7 @@ impl Check {
 }
 
 impl Position {
-    fn result(&self) -> String {
+    fn describe_result(&self) -> String {
         let code = self.code.as_ref();
         let Some(code) = code.filter(|code| !code.addresses.is_empty()) else {
             return "never reached: there is no such function, or it is inlined in code without debug information".to_owned();

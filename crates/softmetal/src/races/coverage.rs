@@ -1,6 +1,6 @@
 //! Tracks which functions of kernel modules have run, since races can be found only in code that
-//! runs. If tasks cannot be held, also lists the functions that slept, because races across a sleep
-//! may then be missed.
+//! runs. If the kernel does not let the search put tasks to sleep, this module also lists the
+//! functions that slept, because races across those waits may then be missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

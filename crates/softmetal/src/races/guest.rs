@@ -44,7 +44,7 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
             words?.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
         }
         (None, None) => {
-            let command = crate::invocation::command("races");
+            let command = crate::invocation::command_line_for("races");
             bail!("{command} needs a program: name it after --, or use --run")
         }
     };
@@ -54,10 +54,11 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
         (None, _) => format!("{begin}{SYMBOLS}while :; do {program} || exit; done"),
         (Some(pairs), before) => {
             let before = before.as_deref().unwrap_or(":");
-            // The tty drops input that arrives before it is opened.
+            // Open the tty early and keep it open, because it drops input that arrives while it is
+            // closed.
             format!(
                 "{begin}{before}\nexec 4< /dev/ttyS0\n{SYMBOLS}{}",
-                pairs.script()
+                pairs.guest_script()
             )
         }
     });
@@ -71,7 +72,7 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
         config.devices.console = ConsoleArg::Virtio;
     }
     if config.payload.guest == GuestArg::Cloud {
-        // The cloud kernel has few drivers.
+        // Use the full kernel, because the cloud kernel has few drivers.
         config.payload.guest = GuestArg::Full;
     }
     // Zeroing on allocation lets the detectors see when freed memory is reused.
@@ -192,15 +193,15 @@ fn path_as_utf8(path: &Path) -> Result<&str> {
     text.with_context(|| format!("{} must be UTF-8 to reach the guest", path.display()))
 }
 
-/// Creates `/dev/stdout` and its siblings, which the minimal setup lacks. A saved race has its own
-/// snapshot, so it still replays.
+/// Shell commands that create `/dev/stdin`, `/dev/stdout` and `/dev/stderr`, which the minimal
+/// setup lacks. This does not affect the replay of saved races, because each has its own snapshot.
 const STREAM_NAMES: &str = "\
 ln -sf fd/0 /dev/stdin
 ln -sf fd/1 /dev/stdout
 ln -sf fd/2 /dev/stderr
 ";
-/// Dumps the kernel's symbols and types. Line feeds are replaced, because the tty is slow with a
-/// hundred thousand of them.
+/// Shell commands that dump the kernel's symbols and BTF types. Line feeds in the symbol list are
+/// replaced by semicolons, because the tty is slow to output a hundred thousand of them.
 const SYMBOLS: &str = "\
 tr '\\n' ';' < /proc/kallsyms > /run/symbols
 types=/sys/kernel/btf/vmlinux

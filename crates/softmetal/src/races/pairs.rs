@@ -47,7 +47,7 @@ impl Pairs {
 
     /// Takes the next pair. If there are more threads than pairs, several threads test the same
     /// pair with different schedules.
-    pub(super) fn take(&self) -> Option<Pair<'_>> {
+    pub(super) fn take_next(&self) -> Option<Pair<'_>> {
         let at = self.taken.fetch_add(1, Ordering::Relaxed);
         if at >= self.count().max(self.searches) {
             return None;
@@ -60,15 +60,15 @@ impl Pairs {
         })
     }
 
-    /// The time for each pair, given the total `limit`.
-    pub(super) fn time(&self, limit: Duration) -> Duration {
+    /// Returns how long to search each pair, given the time `limit` of the whole search.
+    pub(super) fn time_per_pair(&self, limit: Duration) -> Duration {
         let each = u32::try_from(self.count().div_ceil(self.searches)).unwrap_or(u32::MAX);
         (limit / each.max(1)).max(TIME_MIN)
     }
 
     /// A script that reads two program indexes from COM1, and runs both programs in concurrent
     /// loops.
-    pub(super) fn script(&self) -> String {
+    pub(super) fn guest_script(&self) -> String {
         let mut script = "again() {\n    while :; do\n        case $1 in\n".to_owned();
         for (number, program) in self.programs.iter().enumerate() {
             let program = quoted(&format!("./{program}"));
@@ -89,7 +89,7 @@ pub(super) struct Pair<'a> {
 
 impl Pair<'_> {
     /// The serial input that starts this pair.
-    pub(super) fn input(&self) -> String {
+    pub(super) fn serial_input(&self) -> String {
         format!("{} {}\n", self.one, self.other)
     }
 
@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn every_pair_of_programs_is_generated_once() {
         let pairs = Pairs::new(["a", "b", "c"].map(str::to_owned).to_vec(), 2);
-        let mut names: Vec<_> = std::iter::from_fn(|| pairs.take())
+        let mut names: Vec<_> = std::iter::from_fn(|| pairs.take_next())
             .map(|pair| pair.name())
             .collect();
         names.sort();
@@ -127,10 +127,14 @@ mod tests {
             ]
         );
         assert_eq!((pairs.started_count(), pairs.count()), (6, 6));
-        assert_eq!(pairs.time(Duration::from_secs(60)).as_secs(), 20);
+        assert_eq!(pairs.time_per_pair(Duration::from_secs(60)).as_secs(), 20);
         let alone = Pairs::new(vec!["a".to_owned()], 2);
-        assert!(alone.take().is_some() && alone.take().is_some() && alone.take().is_none());
+        assert!(
+            alone.take_next().is_some()
+                && alone.take_next().is_some()
+                && alone.take_next().is_none()
+        );
         assert_eq!(alone.started_count(), 1);
-        assert!(pairs.script().contains("        1) './b' ;;\n"));
+        assert!(pairs.guest_script().contains("        1) './b' ;;\n"));
     }
 }

@@ -55,7 +55,7 @@ impl Reporter {
             let path = dir.join(name);
             fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
         };
-        let programs = self.programs(pair);
+        let programs = self.mentioned_files(pair);
         let sources = collect_program_sources(&programs);
         let names = sources.iter().map(|(name, _)| Path::new(name));
         fs::create_dir(dir.join("program"))?;
@@ -112,7 +112,7 @@ impl Reporter {
 
     /// Returns the files in the current directory that the guest commands mention. Other files are
     /// left out of the report, because they may be private.
-    fn programs(&self, pair: Option<Pair<'_>>) -> BTreeSet<PathBuf> {
+    fn mentioned_files(&self, pair: Option<Pair<'_>>) -> BTreeSet<PathBuf> {
         let program = &self.given.program;
         let commands = program.run.iter();
         let words = commands.flat_map(|text| text.split(|sign| " \t\n;&|<>()'\"`=".contains(sign)));

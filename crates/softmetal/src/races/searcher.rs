@@ -39,7 +39,7 @@ pub(super) fn search(
     let kernel = Arc::new(kernel);
     let sources = HostSources::new(config);
     let focus = shared.check.as_ref();
-    let focus = focus.map(|check| check.find(&kernel, &mut machine, &sources));
+    let focus = focus.map(|check| check.resolve_positions(&kernel, &mut machine, &sources));
     shared.started.fetch_add(1, Ordering::Relaxed);
     let mut searcher = Searcher {
         config,
@@ -54,17 +54,18 @@ pub(super) fn search(
         default_failures: 0,
     };
     let Some((pairs, each)) = &shared.pairs else {
-        searcher.explore(machine, None, &is_over)?;
+        searcher.explore_schedules(machine, None, &is_over)?;
         return Ok(());
     };
     let waits = machine.checkpoint()?;
     while !is_over()
-        && let Some(pair) = pairs.take()
+        && let Some(pair) = pairs.take_next()
     {
         machine.go_back(&waits)?;
-        machine.type_text(&pair.input());
+        machine.type_text(&pair.serial_input());
         let end = Instant::now() + *each;
-        machine = searcher.explore(machine, Some(pair), &|| is_over() || Instant::now() >= end)?;
+        machine = searcher
+            .explore_schedules(machine, Some(pair), &|| is_over() || Instant::now() >= end)?;
     }
     Ok(())
 }
@@ -79,7 +80,7 @@ struct Searcher<'a> {
     /// The instruction addresses of each position that `--check` verifies.
     focus: Vec<Vec<u64>>,
     status: GuestStatus,
-    /// This searcher's index, and the number of searchers.
+    /// The index of this search thread, and the total number of search threads.
     place: (u64, u64),
     started: Instant,
     /// How often the program has also failed under the default schedule.
@@ -88,7 +89,7 @@ struct Searcher<'a> {
 
 impl Searcher<'_> {
     /// Searches from the VM's current state, and returns the VM.
-    fn explore(
+    fn explore_schedules(
         &mut self,
         mut machine: Machine,
         pair: Option<Pair<'_>>,
@@ -111,7 +112,7 @@ impl Searcher<'_> {
                 let text;
                 (machine, text) = self.report_finding(machine, &mut search, &found, pair)?;
                 let Some(text) = text else {
-                    self.shared.forget(&found.finding, &self.kernel);
+                    self.shared.forget_finding(&found.finding, &self.kernel);
                     search.restart();
                     continue;
                 };
@@ -139,13 +140,14 @@ impl Searcher<'_> {
         }
         drop(coverage);
         if let Some(check) = &self.shared.check {
-            check.add(search.preemptions());
+            check.add_switch_counts(search.preemptions());
         }
         search.end(&mut machine);
         Ok(machine)
     }
 
-    /// Minimizes, saves and describes a finding. The text is `None` if it may not be a race.
+    /// Minimizes and saves a finding. Returns the VM and the finding's description, which is `None`
+    /// if the finding may not be a race.
     fn report_finding(
         &mut self,
         mut machine: Machine,
@@ -168,7 +170,7 @@ impl Searcher<'_> {
             }
             bail!(
                 "{what}, also under the default schedule: see why with \"{}\"",
-                crate::invocation::command("run")
+                crate::invocation::command_line_for("run")
             );
         }
         let mut text = shrunk.found.finding.describe(&self.kernel, &line);
@@ -183,7 +185,7 @@ impl Searcher<'_> {
         }
         let kept = recordings::save(self.config, search, machine, (&shrunk, &text));
         let (machine, kept) = kept.with_context(|| format!("{text}\nwas found, but not saved"))?;
-        let run = crate::invocation::command("run");
+        let run = crate::invocation::command_line_for("run");
         text += &format!("\n  again: {run} --replay {kept} --gdb 1234{files}");
         Ok((machine, Some(text)))
     }
@@ -198,12 +200,12 @@ fn cpu_time_us() -> u64 {
 
 impl Program for GuestStatus {
     fn failure(&mut self) -> Option<String> {
-        let code = self.code()?;
+        let code = self.exit_code()?;
         Some(format!("the program ended with code {code}"))
     }
 
     fn forget(&mut self) {
-        GuestStatus::forget(self);
+        self.clear_exit_code();
     }
 }
 

@@ -58,7 +58,7 @@ impl Sources for HostSources {
     fn file(&self, path: &str) -> Option<SourceFile> {
         let (top, name) = match &self.tree {
             Some(tree) => (tree.clone(), longest_suffix_in_tree(tree, Path::new(path))?),
-            None => where_built(Path::new(path))?,
+            None => split_at_source_root(Path::new(path))?,
         };
         Some(SourceFile {
             text: fs::read_to_string(top.join(&name)).ok()?,
@@ -81,9 +81,9 @@ fn longest_suffix_in_tree(tree: &Path, path: &Path) -> Option<PathBuf> {
     ends.find(|end| tree.join(end).is_file())
 }
 
-/// Splits a file's path into the root of its tree and the relative path. The root is that of a
-/// Linux tree or git repository, or else the file's own directory.
-fn where_built(path: &Path) -> Option<(PathBuf, PathBuf)> {
+/// Splits a file's path into the root of its source tree and the path relative to that root. The
+/// root is the enclosing Linux tree or git repository, or else the file's own directory.
+fn split_at_source_root(path: &Path) -> Option<(PathBuf, PathBuf)> {
     let path = path.canonicalize().ok().filter(|path| path.is_file())?;
     let is_linux = |top: &Path| top.join("MAINTAINERS").exists() && top.join("Kbuild").exists();
     let mut dirs = path.ancestors().skip(1);
@@ -111,6 +111,6 @@ mod tests {
             longest_suffix_in_tree(&tree, Path::new("/fs/fuse/dir.c")),
             None
         );
-        assert_eq!(where_built(&tree.join(&name)), Some((tree, name)));
+        assert_eq!(split_at_source_root(&tree.join(&name)), Some((tree, name)));
     }
 }

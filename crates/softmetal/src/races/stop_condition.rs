@@ -7,7 +7,7 @@ use crate::config::{SearchArgs, SearchTime};
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StopCondition {
     pub(super) limit: Duration,
-    /// Whether the search stops soon after its last race.
+    /// Whether the search stops early, once [`QUIET`] has passed since it last found a race.
     is_early: bool,
     races: Option<u32>,
 }
@@ -25,7 +25,8 @@ impl StopCondition {
         }
     }
 
-    /// Whether to stop. `quiet` is the time since the last race.
+    /// Whether the search should stop, given how long it has `searched` and how many `races` it
+    /// has found. `quiet` is the time since the last race.
     pub(super) fn is_reached(
         self,
         searched: Duration,

@@ -1,4 +1,4 @@
-//! Exits of nested guests.
+//! Reports the VM exits of nested guests.
 
 use machine::x86_dbt::nested::SvmCounters;
 

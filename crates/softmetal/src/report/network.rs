@@ -5,20 +5,20 @@ use e1000::registers;
 use linux_guests::output::say;
 use machine::network::{Adapter, VirtioPci};
 
-use super::{ratio, rows, with_thousands_separators};
+use super::{format_ratio, rows, with_thousands_separators};
 
 /// The maximum number of registers in the table, which lists the most accessed ones first.
 const REGISTERS_SHOWN: usize = 10;
 
 pub(super) fn report(adapter: &Adapter) {
     match adapter {
-        Adapter::E1000(nic) => e1000(nic),
-        Adapter::Virtio(device) => virtio(device),
+        Adapter::E1000(nic) => print_e1000_counters(nic),
+        Adapter::Virtio(device) => print_virtio_counters(device),
     }
 }
 
 /// Prints the accesses to each register, in total and per frame.
-fn e1000(nic: &e1000::E1000) {
+fn print_e1000_counters(nic: &e1000::E1000) {
     let counts = nic.counters();
     say(format_args!(
         "network: {} frames sent, {} received, {} bytes in all, {} interrupts",
@@ -44,7 +44,7 @@ fn e1000(nic: &e1000::E1000) {
             registers::name(exits.register),
             &with_thousands_separators(exits.reads),
             &with_thousands_separators(exits.writes),
-            &ratio(
+            &format_ratio(
                 exits.reads + exits.writes,
                 counts.tx_frames + counts.rx_frames,
             ),
@@ -54,7 +54,7 @@ fn e1000(nic: &e1000::E1000) {
 }
 
 /// Prints the accesses to each virtio configuration structure.
-fn virtio(device: &VirtioPci) {
+fn print_virtio_counters(device: &VirtioPci) {
     let counts = device.net().counts();
     let exits = device.exits();
     say(format_args!(
@@ -77,7 +77,7 @@ fn virtio(device: &VirtioPci) {
         ("common configuration", exits.common),
         ("device configuration", exits.device),
     ] {
-        let rate = ratio(count, counts.tx_frames + counts.rx_frames);
+        let rate = format_ratio(count, counts.tx_frames + counts.rx_frames);
         table.add_row([name, &with_thousands_separators(count), &rate]);
     }
     rows::print(table);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use linux_guests::output::say;
 
-use super::{per_million, seconds, with_thousands_separators};
+use super::{format_per_million, seconds, with_thousands_separators};
 
 /// A table of events, each with its total and its rate per million guest instructions.
 pub(crate) struct Rows {
@@ -39,7 +39,7 @@ impl Rows {
     }
 
     pub(crate) fn count(&mut self, label: &str, count: u64) {
-        let rate = self.instructions.map(|all| per_million(count, all));
+        let rate = self.instructions.map(|all| format_per_million(count, all));
         self.table.add_row([
             label,
             &with_thousands_separators(count),

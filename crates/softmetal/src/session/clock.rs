@@ -28,10 +28,10 @@ impl Session {
     pub(super) fn sync_clock(&mut self, sync: &mut ClockSync, slice_start: u64, config: &Config) {
         match (*sync, &mut self.engine) {
             (ClockSync::AwaitsRequest, Engine::Dbt(engine))
-                if self.status.wants_time() && sets_clock(&self.board, config) =>
+                if self.status.wants_time() && should_set_guest_clock(&self.board, config) =>
             {
-                // Stop the guest clock from catching up during the exchange, or we could not tell
-                // when the guest set its time.
+                // Keep the guest clock from catching up with the host's while the time is being
+                // sent. Otherwise we could not tell when the guest set its time.
                 engine.resume(&self.board);
                 let now = time_of_day() + MARGIN;
                 // Send nanoseconds to the supervisor. The shell script in older snapshots accepts
@@ -66,7 +66,7 @@ impl Session {
 }
 
 /// Whether the emulator sets this guest's clock before its command.
-fn sets_clock(board: &Board, config: &Config) -> bool {
+fn should_set_guest_clock(board: &Board, config: &Config) -> bool {
     shares::directories(board).next().is_some() && !config.is_explicit("--ns-per-instruction")
 }
 

@@ -14,7 +14,7 @@ const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked
 const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
 
 impl Session {
-    fn report_discarded(&self) {
+    fn warn_if_home_changes_discarded(&self) {
         let names = self.status.discarded_home_entries();
         if !names.is_empty() {
             let more = if names.len() == DISCARDED_MAX {
@@ -30,11 +30,11 @@ impl Session {
     }
 
     pub(super) fn print_hints(&self, config: &Config) {
-        self.report_discarded();
+        self.warn_if_home_changes_discarded();
         if self.snapshot.is_some() && !self.was_save_requested {
             warn("no snapshot was taken: --save needs the text of --expect, SIGUSR1 or Ctrl-A s");
         }
-        let code = self.status.code();
+        let code = self.status.exit_code();
         if config.storage.host_tools
             && code.is_some()
             && let Some(path) = config.unshared_argument()

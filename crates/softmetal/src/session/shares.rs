@@ -41,7 +41,7 @@ impl Session {
         let started = Instant::now();
         let guest = directory.guest().clone();
         guest.request_write_back();
-        while guest.is_writing_back() && self.advance(false, SLICE)? == Stop::TimeLimit {
+        while guest.is_writing_back() && self.run_slice(false, SLICE)? == Stop::TimeLimit {
             if started.elapsed() > SYNC_TIMEOUT {
                 self.failures
                     .add("it did not respond when asked to write its mapped files".into());

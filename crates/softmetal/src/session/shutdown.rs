@@ -52,7 +52,7 @@ impl Session {
         }
         self.media.take_screenshot(&self.board);
         let signal = signals::pending().unwrap_or(SIGTERM);
-        if self.status.code().is_none() {
+        if self.status.exit_code().is_none() {
             self.send_request(&format!("{}{signal}", Streams::SIGNAL));
         }
         Some(Shutdown {
@@ -62,16 +62,17 @@ impl Session {
         })
     }
 
-    /// Kills the command after the grace period. Returns whether the guest's time is up.
+    /// Advances the shutdown, and kills the command once the grace period is over. Returns true
+    /// once the guest has also used up its time to power off after the kill.
     pub(super) fn continue_shutdown(&mut self, shutdown: &mut Shutdown, config: &Config) -> bool {
         if let Some(killed_at) = shutdown.killed_at {
             return killed_at.elapsed() >= POWER_OFF_TIMEOUT;
         }
         let grace = config.program.grace;
         let is_late = shutdown.signalled_at.elapsed().as_secs() >= grace;
-        if is_late || signals::is_repeated() {
+        if is_late || signals::has_second_signal() {
             shutdown.killed_at = Some(Instant::now());
-            if self.status.code().is_none() {
+            if self.status.exit_code().is_none() {
                 self.send_request(Streams::KILL);
                 if is_late && grace > 0 {
                     warn(format_args!(

@@ -11,14 +11,14 @@ use machine::x86_dbt::debug::StopReason;
 use syscalls::Sysno;
 
 use crate::config::Config;
-use crate::guest_calls::{RAX, RDI, RDX, RSI, path, vcpu};
+use crate::guest_calls::{RAX, RDI, RDX, RSI, read_path, vcpu};
 
 #[derive(Debug, Default)]
 pub(crate) struct StreamNames {
     created: Option<&'static str>,
     /// For each of [`NAMES`], whether the setup or the command has created it as a symbolic link.
     is_linked: [bool; 2],
-    /// The streams are regular files, as in a count.
+    /// Whether stdout and stderr are regular files, as they are with `--count`.
     are_files: bool,
     /// How often each stream has been opened for writing by name.
     reopened: [u64; 2],
@@ -28,12 +28,14 @@ pub(crate) struct StreamNames {
     /// The page table, path address and flags of an `open` call whose path could not be read yet,
     /// because its page was not mapped.
     unread: Option<(u64, u64, u64)>,
-    /// Whether a process has called `flock`. 9p does not forward locks on directories to the host.
+    /// Whether a guest process has called `flock`. This is used to warn that 9p does not forward
+    /// locks on directories to the host.
     pub(super) has_seen_flock: bool,
 }
 
 impl StreamNames {
-    /// Returns `None` if no output can be lost through these names.
+    /// Creates the detector, or returns `None` if this run cannot lose output through `/dev/stdout`
+    /// or `/dev/stderr`.
     pub(crate) fn new(config: &Config) -> Option<Self> {
         // Infer the setup from the owner mapping, which only the full setup has. Snapshots store
         // the mapping, but not the setup.
@@ -48,7 +50,12 @@ impl StreamNames {
     }
 
     /// Handles a stop of the vCPU `number`.
-    pub(super) fn handle(&mut self, engine: &mut DbtEngine, number: usize, reason: StopReason) {
+    pub(super) fn handle_stop(
+        &mut self,
+        engine: &mut DbtEngine,
+        number: usize,
+        reason: StopReason,
+    ) {
         if matches!(reason, StopReason::SystemCall { vector: None }) {
             self.on_system_call(vcpu(engine, number));
         }
@@ -57,7 +64,7 @@ impl StreamNames {
     fn on_system_call(&mut self, cpu: &Cpu) {
         let table = || cpu.state().cr3;
         if let Some((_, address, flags)) = self.unread.take_if(|unread| unread.0 == table()) {
-            self.on_open(&path(cpu, address), flags);
+            self.on_open(&read_path(cpu, address), flags);
         }
         let gpr = cpu.registers().gpr;
         let (address, flags) = match usize::try_from(gpr[RAX]).ok().and_then(Sysno::new) {
@@ -68,8 +75,8 @@ impl StreamNames {
                 self.has_seen_flock = true;
                 return;
             }
-            Some(Sysno::symlink) => return self.on_link(&path(cpu, gpr[RSI])),
-            Some(Sysno::symlinkat) => return self.on_link(&path(cpu, gpr[RDX])),
+            Some(Sysno::symlink) => return self.on_link(&read_path(cpu, gpr[RSI])),
+            Some(Sysno::symlinkat) => return self.on_link(&read_path(cpu, gpr[RDX])),
             Some(
                 Sysno::write
                 | Sysno::writev
@@ -78,17 +85,19 @@ impl StreamNames {
                 | Sysno::dup
                 | Sysno::dup2
                 | Sysno::dup3,
-            ) => return self.on_use(gpr[RDI]),
+            ) => return self.mark_descriptor_used(gpr[RDI]),
             Some(Sysno::fcntl) if matches!(gpr[RSI], F_DUPFD | F_DUPFD_CLOEXEC) => {
-                return self.on_use(gpr[RDI]);
+                return self.mark_descriptor_used(gpr[RDI]);
             }
-            Some(Sysno::splice | Sysno::copy_file_range) => return self.on_use(gpr[RDX]),
+            Some(Sysno::splice | Sysno::copy_file_range) => {
+                return self.mark_descriptor_used(gpr[RDX]);
+            }
             _ => return,
         };
         if flags & (O_CREAT | O_ACCMODE) == 0 {
             return;
         }
-        let path = path(cpu, address);
+        let path = read_path(cpu, address);
         let terminator = address.wrapping_add(path.len() as u64);
         match cpu.read_linear(terminator, &mut [0]) {
             0 => self.unread = Some((table(), address, flags)),
@@ -96,7 +105,7 @@ impl StreamNames {
         }
     }
 
-    fn on_use(&mut self, descriptor: u64) {
+    fn mark_descriptor_used(&mut self, descriptor: u64) {
         self.is_used[0] |= descriptor == 1;
         self.is_used[1] |= descriptor == 2;
     }

@@ -42,7 +42,7 @@ impl Session {
 
     /// Whether the guest has a command that has not reported an exit code.
     pub(super) fn is_unfinished(&self, config: &Config) -> bool {
-        config.program.streams.is_some() && self.status.code().is_none()
+        config.program.streams.is_some() && self.status.exit_code().is_none()
     }
 
     fn classify(&self, end: ExitReason, config: &Config) -> (String, u8) {
@@ -55,7 +55,10 @@ impl Session {
             ExitReason::Expected => return ("the expected text was printed".to_owned(), 0),
             ExitReason::Quit => return ("quit by Ctrl-A x".to_owned(), failed_if(has_command)),
             ExitReason::Killed => {
-                let code = self.status.code().unwrap_or_else(|| failed_if(has_command));
+                let code = self
+                    .status
+                    .exit_code()
+                    .unwrap_or_else(|| failed_if(has_command));
                 return ("gdb killed the guest".to_owned(), code);
             }
             ExitReason::Signal => return ("ended by a signal".to_owned(), FAILURE),
@@ -85,11 +88,11 @@ impl Session {
         if stop == Stop::Outcome(Outcome::Reset) && printed(&PANICKED) {
             return ("the kernel panicked".to_owned(), FAILURE);
         }
-        if self.status.code().is_none() && printed(&[CANNOT]) {
+        if self.status.exit_code().is_none() && printed(&[CANNOT]) {
             let text = "the guest's setup failed: see its last line";
             return (text.to_owned(), FAILURE);
         }
-        if let Some(code) = self.status.code().filter(|&code| code != 0) {
+        if let Some(code) = self.status.exit_code().filter(|&code| code != 0) {
             return (
                 format!("the guest's commands failed with code {code}"),
                 code,
@@ -134,7 +137,8 @@ impl Session {
         }
     }
 
-    /// Without ACPI, halting is how a guest powers off.
+    /// Whether the console output shows that the guest halted on purpose. Without ACPI, a guest
+    /// halts instead of powering off.
     fn halted_cleanly(&self) -> bool {
         self.console.kernel_printed("reboot: System halted")
             || self.console.kernel_printed("System halted instead")

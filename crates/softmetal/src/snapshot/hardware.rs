@@ -47,7 +47,7 @@ const HARDWARE_OPTIONS: &[&str] = &[
 pub(super) fn reject_host_access_options(options: &[String]) -> Result<()> {
     match options
         .iter()
-        .find(|option| !HARDWARE_OPTIONS.contains(&name(option)))
+        .find(|option| !HARDWARE_OPTIONS.contains(&option_name(option)))
     {
         Some(option) => bail!("it contains {option:?}, which is not a hardware option"),
         None => Ok(()),
@@ -59,10 +59,10 @@ pub(super) fn conflict(given: &Config, saved: &[String]) -> Option<String> {
     let wanted = given.hardware_options();
     let mut wanted = wanted
         .iter()
-        .filter(|option| given.is_explicit(name(option)));
+        .filter(|option| given.is_explicit(option_name(option)));
     let other = wanted.find(|option| !saved.contains(option))?;
-    let name = name(other);
-    let own = saved.iter().find(|option| self::name(option) == name);
+    let name = option_name(other);
+    let own = saved.iter().find(|option| option_name(option) == name);
     Some(match own {
         Some(own) => format!(
             "the snapshot has {}, and keeps it: leave {name} out",
@@ -72,7 +72,8 @@ pub(super) fn conflict(given: &Config, saved: &[String]) -> Option<String> {
     })
 }
 
-/// Overrides the hardware options of `given` with those of `built`.
+/// Returns the user's configuration `given`, with its hardware options replaced by those of
+/// `built`, the configuration stored in a snapshot.
 pub(super) fn merge(given: Config, built: &Config) -> Config {
     let (processor, network, devices) = (&built.processor, &built.network, &built.devices);
     Config {
@@ -86,7 +87,7 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
             v3: processor.v3,
             is_epyc: processor.is_epyc,
             rdrand: processor.rdrand,
-            // Only a replay may reuse the saved seed.
+            // Use the saved seed only for a replay. A plain restore must produce new random values.
             rdrand_seed: match given.state.replay {
                 Some(_) => processor.rdrand_seed,
                 None => given.processor.rdrand_seed,
@@ -126,7 +127,8 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
             ..given.state
         },
         program: ProgramArgs {
-            // A warm snapshot has ports for every stream mode.
+            // A warm start keeps the stream mode of this run, because a warm snapshot has ports for
+            // every mode.
             streams: match given.program.start {
                 Some(_) => given.program.streams,
                 None => built.program.streams,
@@ -139,7 +141,7 @@ pub(super) fn merge(given: Config, built: &Config) -> Config {
     }
 }
 
-fn name(option: &str) -> &str {
+fn option_name(option: &str) -> &str {
     option.split('=').next().unwrap_or_default()
 }
 

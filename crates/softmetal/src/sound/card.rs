@@ -74,9 +74,9 @@ impl Card {
                 Some(recording) => recording,
                 none => none.insert(Recording::new(&self.path, played.rate, self.started)?),
             };
-            recording.begin(self.started)?;
+            recording.begin_stream(self.started)?;
             recording.add(
-                std::iter::repeat_n(&[0, 0], index(self.silent)),
+                std::iter::repeat_n(&[0, 0], saturating_usize(self.silent)),
                 played.rate,
             )?;
         }
@@ -120,7 +120,7 @@ impl Recording {
     }
 
     /// Starts a stream, and fills the gap before it with silence.
-    fn begin(&mut self, at: u64) -> Result<()> {
+    fn begin_stream(&mut self, at: u64) -> Result<()> {
         (self.taken, self.written) = (0, 0);
         let microseconds = (at - self.started) / 1_000;
         let place = microseconds * u64::from(self.rate) / 1_000_000;
@@ -161,6 +161,6 @@ impl fmt::Debug for Recording {
     }
 }
 
-fn index(number: u64) -> usize {
+fn saturating_usize(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }

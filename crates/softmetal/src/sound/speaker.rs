@@ -32,8 +32,8 @@ impl Speaker {
             let mut file = WavWriter::create(&self.0, FORMAT)?;
             let ends = tones.iter().skip(1).map(|tone| tone.at).chain([end]);
             for (tone, end) in tones.iter().zip(ends) {
-                for sample in samples(tone.at - begin)
-                    ..samples(end - begin).min(SILENCE_MAX * u64::from(RATE))
+                for sample in ns_to_samples(tone.at - begin)
+                    ..ns_to_samples(end - begin).min(SILENCE_MAX * u64::from(RATE))
                 {
                     let halves = u64::from(tone.hertz) * 2 * sample / u64::from(RATE);
                     let level = match (tone.hertz, halves % 2) {
@@ -50,7 +50,7 @@ impl Speaker {
     }
 }
 
-fn samples(ns: u64) -> u64 {
+fn ns_to_samples(ns: u64) -> u64 {
     ns / 1_000 * u64::from(RATE) / 1_000_000
 }
 

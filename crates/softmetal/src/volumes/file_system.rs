@@ -91,7 +91,7 @@ impl FileSystem {
         let kind = KINDS.iter().find(|kind| has(kind.magic.0, kind.magic.1))?;
         let uuid = kind.uuid.as_ref().and_then(|(at, identifier)| {
             let bytes = volume.get(*at..at + 16)?;
-            Some(identifier.text(bytes))
+            Some(identifier.format(bytes))
         });
         let label = kind.label.and_then(|(at, length)| {
             let bytes = volume.get(at..at + length)?;
@@ -108,7 +108,7 @@ impl FileSystem {
 }
 
 impl Identifier {
-    fn text(&self, bytes: &[u8]) -> String {
+    fn format(&self, bytes: &[u8]) -> String {
         let number = u64::from_le_bytes(bytes[..8].try_into().expect("eight of 16 bytes"));
         match self {
             Self::Uuid => uuid(bytes),

@@ -6,7 +6,7 @@ use machine::devices::disk_image::{DiskImage, SECTOR};
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Partition {
     pub(super) number: u32,
-    /// Its first sector.
+    /// The partition's first sector.
     pub(super) start: u64,
     pub(super) uuid: String,
     pub(super) label: String,
@@ -30,12 +30,12 @@ pub(super) fn read_partitions(disk: &DiskImage) -> Vec<Partition> {
         }
         let count = usize::try_from(count).unwrap_or(0).min(ENTRIES_MAX);
         let table = read(u64_at(&header, 72), (count * size).div_ceil(SECTOR));
-        return gpt(&table.unwrap_or_default(), size);
+        return parse_gpt_entries(&table.unwrap_or_default(), size);
     }
-    mbr(&boot)
+    parse_mbr_entries(&boot)
 }
 
-fn gpt(table: &[u8], size: usize) -> Vec<Partition> {
+fn parse_gpt_entries(table: &[u8], size: usize) -> Vec<Partition> {
     let entries = (1..).zip(table.chunks_exact(size));
     let used = entries.filter(|(_, entry)| entry[..16] != [0; 16]);
     used.map(|(number, entry)| {
@@ -55,7 +55,7 @@ fn gpt(table: &[u8], size: usize) -> Vec<Partition> {
 }
 
 /// Reads the four primary MBR entries. Logical partitions are ignored.
-fn mbr(boot: &[u8]) -> Vec<Partition> {
+fn parse_mbr_entries(boot: &[u8]) -> Vec<Partition> {
     let disk = u32_at(boot, 0x1b8);
     let entries = (1..).zip(boot[0x1be..0x1fe].chunks_exact(16));
     let used = entries.filter(|(_, entry)| entry[4] != 0 && u32_at(entry, 12) != 0);

@@ -21,7 +21,8 @@ use crate::private_cache::{PrivateCache, UNPUBLISHED};
 use crate::session::STEP;
 use crate::{assembly, payload, signals, snapshot, subprocess};
 
-/// Exit codes of the subprocess. `--timeout-code` may equal that of another failure.
+/// Exit codes of the subprocess. A timeout has its own fixed code, because the value of
+/// `--timeout-code` may equal the code of another failure.
 const TIMED_OUT: i32 = 124;
 const CANNOT_WRITE: i32 = 74;
 const SLICE: Duration = Duration::from_millis(10);
@@ -104,7 +105,7 @@ pub(super) fn acquire_boot_lock(
 }
 
 /// Writes the snapshot with the key `name` to `file`.
-pub(super) fn in_subprocess(
+pub(super) fn create_in_subprocess(
     config: &Config,
     file: &NamedTempFile,
     name: &str,
@@ -129,7 +130,7 @@ pub(super) fn in_subprocess(
     }
 }
 
-/// Creates the snapshot in the subprocess that [`in_subprocess`] started.
+/// Creates the snapshot in the subprocess that [`create_in_subprocess`] started.
 pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     subprocess::end_with_parent()?;
     // Suppress status messages, because the parent process has already printed the package names.
@@ -144,7 +145,7 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     let limit = config.program.timeout.map(Duration::from_secs);
     let mut session = assembly::prepare(config, None)?;
     if config.program.quiet {
-        session.console.end_commands();
+        session.console.mark_command_exited();
     }
     while !session.status.wants_input() {
         let stop = match &mut session.engine {
@@ -172,7 +173,7 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
         // Let the kernel finish its deferred boot work before the snapshot, so that restored runs
         // do not repeat it.
         session.engine.advance_clock(Duration::from_secs(2));
-        snapshot::settle(&mut session.engine, &mut session.board);
+        snapshot::run_until_idle(&mut session.engine, &mut session.board);
     }
     let options = config.hardware_options();
     let written = snapshot::write(&mut session.engine, &mut session.board, &options, &file);

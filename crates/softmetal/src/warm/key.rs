@@ -16,9 +16,10 @@ pub(super) fn snapshot_cache_key(config: &Config, files: &debian::Files) -> Resu
     let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
     let mut lines = config.hardware_options();
     lines.extend([
-        // Use the running executable, since a newer program may be installed at its path by now.
-        version(Path::new("/proc/self/exe"))?,
-        version(&files.kernel)?,
+        // Identify this program by `/proc/self/exe`, because the file at its original path may have
+        // been replaced by a newer version.
+        file_fingerprint(Path::new("/proc/self/exe"))?,
+        file_fingerprint(&files.kernel)?,
         payload::command_line(config, Some(files)),
         initramfs.context("cannot build the initramfs")?,
         shares::device_count(config).to_string(),
@@ -27,12 +28,13 @@ pub(super) fn snapshot_cache_key(config: &Config, files: &debian::Files) -> Resu
         format!("{:?}", config.devices.balloon),
     ]);
     let flags = [
-        // Counting changes the inode numbers that the guest sees.
+        // `--count` is part of the key because it changes the inode numbers that the guest sees.
         config.count.count,
-        // Isolation changes the view of the host's root, parts of which a deterministic guest has
-        // cached.
+        // `--isolate` changes which host files are visible. This matters for a deterministic guest,
+        // whose snapshot has some of them cached.
         config.program.isolate && config.processor.icount,
-        // Each engine has its own CPU features and clocks.
+        // The execution options are part of the key because each engine has its own CPU features
+        // and clocks.
         config.processor.direct.is_some(),
         config.processor.threads,
         config.processor.engine == EngineArg::Kvm,
@@ -45,7 +47,7 @@ pub(super) fn snapshot_cache_key(config: &Config, files: &debian::Files) -> Resu
 
 /// Identifies a file's version. Size and mtime are not enough: reproducible builds and `cp -p`
 /// preserve them.
-fn version(path: &Path) -> Result<String> {
+fn file_fingerprint(path: &Path) -> Result<String> {
     let file = path
         .metadata()
         .with_context(|| path.display().to_string())?;

@@ -11,7 +11,7 @@ use machine::boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use tempfile::TempDir;
 use test_support::skip;
 
-/// The same program as the package `boot` builds.
+/// The path of this package's copy of the `boot` program.
 pub(crate) const BOOT: &str = env!("CARGO_BIN_EXE_boot-under-test");
 
 /// A `boot` command on the emulator, without input.

@@ -1,4 +1,4 @@
-//! A program computes the same natively as in the translator.
+//! Tests that a program gives the same results under native execution as under translation.
 
 use test_support::{require, skip};
 
@@ -21,7 +21,7 @@ fn native_programs_see_unpatched_code_and_vcpu() {
         "./program",
     ];
     let translated = run(&[&["--direct=off"], &program[..]].concat());
-    // The brand string begins with "soft".
+    // 74666f73 is "soft" in little-endian ASCII, the start of the CPUID brand string.
     let known = "operand a20f\ntable 2464ae0fa20fc031\nown_code a20f\nbeside_code 7f0d7d6fa20f\n\
         brand 74666f73\nhidden 74666f73\ncrossing 74666f73\n"
         .to_owned()

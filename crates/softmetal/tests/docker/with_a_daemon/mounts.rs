@@ -1,4 +1,5 @@
-//! A container's writes to a bind mount reach the host, or the container does not start.
+//! Tests of bind mounts. Either a container's writes to a mount reach the host, or the container
+//! refuses to start.
 
 use super::*;
 
