@@ -47,7 +47,7 @@ where
     }
 
     /// Updates the value of a key. `init` creates the value if the key has none.
-    pub(crate) fn change<R>(
+    pub(crate) fn update<R>(
         &mut self,
         key: &K,
         init: impl FnOnce() -> V,
@@ -59,12 +59,12 @@ where
                 changed.ok_or(TaskError::Misrouted)
             }
             #[cfg(feature = "fjall")]
-            Self::Disk(disk) => disk.change(key, init, update),
+            Self::Disk(disk) => disk.update(key, init, update),
         }
     }
 
     /// Updates the values for the keys of several records, in record order.
-    pub(crate) fn change_each<T>(
+    pub(crate) fn update_each<T>(
         &mut self,
         records: Vec<T>,
         key: impl Fn(&T) -> K,
@@ -77,7 +77,7 @@ where
                 changed.ok_or(TaskError::Misrouted)
             }
             #[cfg(feature = "fjall")]
-            Self::Disk(disk) => disk.change_each(records, key, init, update),
+            Self::Disk(disk) => disk.update_each(records, key, init, update),
         }
     }
 
@@ -137,7 +137,7 @@ where
                 Some((epoch, Box::new(std::iter::once_with(file))))
             }
             #[cfg(feature = "fjall")]
-            Self::Disk(disk) => disk.write(),
+            Self::Disk(disk) => disk.take_oldest_snapshot(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The operators of a task, independent of the runtime.
+//! The interface between a task and its chain of operators. It is the same for all runtimes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -172,7 +172,7 @@ pub struct CapturedState {
 impl CapturedState {
     /// Encodes the task's position for a snapshot. Source tasks store their cursor, followed by
     /// `extra` if that is not empty. Other tasks store only `extra`.
-    pub(crate) fn position(&mut self, is_source: bool) -> Vec<u8> {
+    pub(crate) fn encode_position(&mut self, is_source: bool) -> Vec<u8> {
         let extra = std::mem::take(&mut self.extra);
         if !is_source {
             return extra;
@@ -245,13 +245,15 @@ pub struct RestoredState<'a> {
     /// The keyed state files. Each full snapshot precedes the incremental snapshots that build on
     /// it.
     pub state: Vec<ReadStateFile<'a>>,
-    /// The non-keyed state of every former task whose keys this task has taken over.
+    /// The concatenated non-keyed state of all tasks in the snapshot whose keys this task has taken
+    /// over.
     pub extra: Vec<u8>,
     /// Set if the runtime commits the outputs itself, so that sinks must not write to them.
     pub detached: bool,
 }
 
-/// The index, parallelism and key groups of a task, which its operators are created with.
+/// The description of a task, including its index, parallelism and key groups. It is passed to the
+/// function that creates the task's operators.
 #[derive(Clone, Debug)]
 pub struct TaskInfo {
     /// The task's index among the tasks of its operator.

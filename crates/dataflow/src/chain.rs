@@ -30,7 +30,12 @@ impl<T: Record> Chain<T> {
         }
     }
 
-    fn advance(&mut self, input: Channel, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
+    fn advance_watermark(
+        &mut self,
+        input: Channel,
+        time: Time,
+        out: &mut Emitter,
+    ) -> Result<(), TaskError> {
         for time in self.watermarks.advance(input, time) {
             self.head.watermark(time, out)?;
         }
@@ -47,7 +52,7 @@ impl<T: Record> Body for Chain<T> {
     ) -> Result<(), TaskError> {
         match message {
             Message::Batch(batch) => self.head.batch(records(batch)?, out),
-            Message::Watermark(time) => self.advance(input, time, out),
+            Message::Watermark(time) => self.advance_watermark(input, time, out),
         }
     }
 
@@ -56,9 +61,10 @@ impl<T: Record> Body for Chain<T> {
     }
 
     fn ended(&mut self, input: Channel, out: &mut Emitter) -> Result<(), TaskError> {
-        // An input that has ended must not hold back the watermark of the others.
+        // Advance the watermark of an ended input to the maximum, so that it does not hold back the
+        // other inputs.
         if input < self.forward && !self.pauses_at_end {
-            self.advance(input, Time::MAX, out)?;
+            self.advance_watermark(input, Time::MAX, out)?;
         }
         Ok(())
     }

@@ -8,8 +8,10 @@ use chandy_lamport::Channel;
 use crate::task::Task;
 use crate::{Job, Joined, KeyedStream, Record, Stream, TaskError, Time};
 
-// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
-// trait, and because an alias with its target's name would make two glob imports ambiguous.
+// Deprecation warnings do not work on re-exports, so old names are type aliases where possible. The
+// others have to be re-exports: a type alias cannot stand for a trait or be used in
+// `use Enum::Variant`, and an alias with the same name as its target would make two glob imports
+// ambiguous.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `MemoryOutput`")]
     #[doc(hidden)]

@@ -17,7 +17,7 @@ pub(crate) struct Disk<K, V> {
     info: TaskInfo,
     operator: String,
     tree: Option<KeyedTree<K, V>>,
-    /// Snapshots whose files were not fetched yet.
+    /// The epoch and files of each snapshot that `take_oldest_snapshot` has not returned yet.
     pending: VecDeque<(u32, TreeFiles)>,
 }
 
@@ -36,7 +36,7 @@ where
         }
     }
 
-    pub(crate) fn change<R>(
+    pub(crate) fn update<R>(
         &mut self,
         key: &K,
         init: impl FnOnce() -> V,
@@ -47,7 +47,7 @@ where
             .map_err(tree_error(&self.operator))
     }
 
-    pub(crate) fn change_each<T>(
+    pub(crate) fn update_each<T>(
         &mut self,
         records: Vec<T>,
         key: impl Fn(&T) -> K,
@@ -56,7 +56,7 @@ where
     ) -> Result<(), TaskError> {
         records.into_iter().try_for_each(|record| {
             let key = key(&record);
-            self.change(&key, &init, |value| update(&key, value, record))
+            self.update(&key, &init, |value| update(&key, value, record))
         })
     }
 
@@ -85,9 +85,8 @@ where
         Ok((epoch, since.is_some()))
     }
 
-    /// Returns the oldest snapshot that was not fetched yet. Its files are read from disk on
-    /// demand.
-    pub(crate) fn write(&mut self) -> Option<(u32, StateFiles)> {
+    /// Removes and returns the oldest pending snapshot. Its files are read from disk on demand.
+    pub(crate) fn take_oldest_snapshot(&mut self) -> Option<(u32, StateFiles)> {
         let (epoch, files) = self.pending.pop_front()?;
         let operator = self.operator.clone();
         let files = files.map(move |file| file.map_err(tree_error(&operator)));

@@ -5,23 +5,23 @@ use std::io;
 /// The failure of a task, which ends the run. The next run resumes from the last snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum TaskError {
-    /// A snapshot contains data that this job would not have written.
+    /// A snapshot contains data that this job could not have written.
     #[error("the snapshot does not fit the job")]
     Snapshot,
-    /// The snapshot belongs to a job with another graph.
+    /// The snapshot was taken by a job with a different graph.
     #[error("the snapshot does not fit the job: {0}")]
     Plan(#[from] chandy_lamport::recovery::PlanError),
     /// A channel delivered records of an unexpected type.
     #[error("the record type does not match the channel")]
     Type,
-    /// A record arrived whose key belongs to another task: the snapshot is damaged, or the key
-    /// function does not always return the same key for a record.
+    /// A task received a record whose key is owned by another task. Either the snapshot is damaged,
+    /// or the key function is not deterministic.
     #[error("a record reached a task that does not own its key")]
     Misrouted,
-    /// A peer broke the protocol.
+    /// Another task violated the snapshot protocol.
     #[error("a snapshot protocol was broken: {0}")]
     Protocol(#[from] chandy_lamport::error::StepError),
-    /// A recorded message or an edge does not match the graph.
+    /// An edge, or an in-flight message stored in a snapshot, does not match the job graph.
     #[error("the graph does not fit: {0}")]
     Shape(#[from] chandy_lamport::error::TopologyError),
     /// A user-supplied function panicked.
@@ -46,7 +46,7 @@ impl TaskError {
     }
 
     /// Returns the message with its cause, for errors that are passed on as text.
-    pub(crate) fn with_cause(&self) -> String {
+    pub(crate) fn message_with_cause(&self) -> String {
         match self {
             Self::Io { what, source } => format!("{what}: {source}"),
             other => other.to_string(),

@@ -20,7 +20,7 @@ pub(crate) struct EventTime<F, T> {
     /// Whether the task reads a source, and so must track its splits.
     is_source: bool,
     splits: BTreeMap<u32, Split>,
-    /// The last watermark.
+    /// The last watermark that was passed downstream, which may be the idle marker.
     last_watermark: Option<Time>,
     /// The highest watermark so far, not counting the idle and end-of-input markers.
     high_watermark: Time,
@@ -61,7 +61,7 @@ impl<F, T> EventTime<F, T> {
         }
     }
 
-    fn limits(&self, now: Time) -> TimeBounds {
+    fn time_bounds(&self, now: Time) -> TimeBounds {
         TimeBounds {
             now,
             plausible: self.latest_plausible(now),
@@ -71,7 +71,11 @@ impl<F, T> EventTime<F, T> {
 
     /// Accepts pending timestamp jumps that have waited long enough while the source was idle. If
     /// the source has ended, no wait is required.
-    fn confirm_jumps(&mut self, has_ended: bool, out: &mut Emitter) -> Result<(), TaskError> {
+    fn accept_pending_jumps(
+        &mut self,
+        has_ended: bool,
+        out: &mut Emitter,
+    ) -> Result<(), TaskError> {
         let is_waiting = self
             .splits
             .values()
@@ -80,15 +84,16 @@ impl<F, T> EventTime<F, T> {
             return Ok(());
         };
         let wait = if has_ended { 0 } else { jumps.wait };
-        let limits = self.limits(self.now(out));
+        let limits = self.time_bounds(self.now(out));
         for split in self.splits.values_mut() {
             split.confirm_when_idle(limits, JumpPolicy { wait, ..jumps });
         }
         self.emit_progress(false, out)
     }
 
-    /// Returns the step by which event time advances while the source is idle.
-    fn step(&self) -> Option<Time> {
+    /// Returns the increment by which event time advances while the source is idle. Returns `None`
+    /// unless both an increment and a clock are configured.
+    fn idle_increment(&self) -> Option<Time> {
         self.timing.step.filter(|_| self.timing.clock.is_some())
     }
 
@@ -103,7 +108,7 @@ impl<F, T> EventTime<F, T> {
             split.idle |= after.is_some_and(|after| now.saturating_sub(last_record_at) >= after);
             split.accept_due_timestamps(plausible);
         }
-        let step = self.step();
+        let step = self.idle_increment();
         let split_time = |split: &Split| {
             let latest = split.latest?;
             let last = if out.paused {
@@ -120,7 +125,7 @@ impl<F, T> EventTime<F, T> {
         let slowest = active.map(split_time).min();
         let fastest = self.splits.values().filter_map(split_time).max();
         match (slowest, step) {
-            // Emit no watermark while a split is still waiting for its first record.
+            // Do not emit a watermark while an active split has no timestamp yet.
             (Some(None), _) => Ok(()),
             (Some(Some(slowest)), _) => self.emit_watermark(slowest, is_idle, out),
             // All splits are idle, so use the largest of their timestamps.
@@ -145,14 +150,15 @@ impl<F, T> EventTime<F, T> {
         out: &mut Emitter,
     ) -> Result<(), TaskError> {
         let time = time.saturating_sub(self.timing.max_delay);
-        let step = self.step().filter(|_| is_idle).unwrap_or(0);
+        let step = self.idle_increment().filter(|_| is_idle).unwrap_or(0);
         if step > 0 && time < self.high_watermark.saturating_add(step) {
             return Ok(());
         }
         self.forward_watermark(time, out)
     }
 
-    /// Passes a watermark downstream if it is larger than the last one, or ends an idle period.
+    /// Passes a watermark downstream if it is larger than the previous watermark, or if it ends an
+    /// idle period.
     fn forward_watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
         let is_new =
             |last_watermark| time > last_watermark || (last_watermark == IDLE && time != IDLE);
@@ -184,9 +190,11 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             state.latest.is_some() || !state.unconfirmed.is_empty() || known.contains(split)
         });
         let now = self.now(out);
-        let limits = self.limits(now);
+        let limits = self.time_bounds(now);
         let clock = self.timing.clock.as_ref();
-        let last = clock.map_or(Time::MAX, |clock| clock.latest().max(limits.plausible));
+        let last = clock.map_or(Time::MAX, |clock| {
+            clock.max_timestamp().max(limits.plausible)
+        });
         let current = known.first().copied().unwrap_or(0);
         let current = self.splits.entry(current).or_default();
         (current.last_record_at, current.idle) = (Some(now), false);
@@ -214,7 +222,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
     fn watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
         match time {
             Time::MAX => {
-                self.confirm_jumps(true, out)?;
+                self.accept_pending_jumps(true, out)?;
                 (self.timing.idle_after, self.timing.step) = (None, None);
                 self.next.watermark(time, out)
             }
@@ -228,7 +236,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
     }
 
     fn idle(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
-        self.confirm_jumps(out.paused, out)?;
+        self.accept_pending_jumps(out.paused, out)?;
         if out.paused && self.timing.age_max.is_none() {
             return self.next.idle(out);
         }
@@ -273,7 +281,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
                     Err(_) => from_bytes(&from.extra)?,
                 };
             let clock = self.timing.clock.as_ref();
-            let last = clock.map_or(Time::MAX, |clock| clock.latest());
+            let last = clock.map_or(Time::MAX, |clock| clock.max_timestamp());
             let split = |latest: Option<Time>| Split {
                 latest: latest.filter(|latest| *latest <= last),
                 ..Split::default()

@@ -1,4 +1,4 @@
-//! Files as outputs.
+//! An output that writes a sink's records to a file.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -32,7 +32,7 @@ impl FileOutput {
 
     /// Returns the file's length, after checking that the file still exists and is at least
     /// `written` bytes long.
-    fn check(&mut self, written: u64) -> io::Result<u64> {
+    fn checked_length(&mut self, written: u64) -> io::Result<u64> {
         let metadata = self.file()?.metadata()?;
         let name = |error| {
             io::Error::new(
@@ -55,7 +55,7 @@ impl FileOutput {
 
     /// Checks that bytes rewritten after a crash match the file. Zeros are accepted, because an
     /// interrupted write may have left a hole.
-    fn compare(&self, offset: u64, length: u64, bytes: &[u8]) -> io::Result<()> {
+    fn check_overlap(&self, offset: u64, length: u64, bytes: &[u8]) -> io::Result<()> {
         let overlap = usize::try_from(length - offset).unwrap_or(usize::MAX);
         let mut old = vec![0; overlap.min(bytes.len())];
         File::open(&self.path)?.read_exact_at(&mut old, offset)?;
@@ -77,7 +77,7 @@ impl FileOutput {
     fn file(&mut self) -> io::Result<&File> {
         if self.file.is_none() {
             let mut options = OpenOptions::new();
-            // The file may contain output from before a crash.
+            // Do not truncate the file, because it may contain output from before a crash.
             let options = options.write(true).create(true).truncate(false);
             let file = options.open(&self.path)?;
             if file.metadata()?.len() == 0 {
@@ -119,10 +119,11 @@ impl Output for FileOutput {
     }
 
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let length = self.check(offset)?;
-        // After a restore, the last transaction is repeated and overlaps the existing contents.
+        let length = self.checked_length(offset)?;
+        // A restore repeats the last transaction, which may overlap the existing contents. Verify
+        // that the overlapping bytes match.
         if length > offset {
-            self.compare(offset, length, bytes)?;
+            self.check_overlap(offset, length, bytes)?;
         }
         let file = self.file()?;
         file.write_all_at(bytes, offset)?;
@@ -130,7 +131,7 @@ impl Output for FileOutput {
     }
 
     fn truncate(&mut self, length: u64) -> io::Result<()> {
-        if self.check(length)? > length {
+        if self.checked_length(length)? > length {
             let file = self.file()?;
             file.set_len(length)?;
             file.sync_data()?;

@@ -90,7 +90,7 @@ pub struct Ports {
 /// process.
 type Writers = Arc<Mutex<BTreeMap<String, (u32, u32)>>>;
 
-/// The channels to one operator.
+/// The consecutive output channels that lead from a task to one downstream operator.
 #[derive(Clone, Copy, Debug)]
 struct Outgoing {
     /// The operator's index in the program, and the index of its input.
@@ -111,15 +111,16 @@ impl Ports {
     /// Returns the channels that lead to the given input of an operator, as
     /// `(first channel, count)`.
     pub(crate) fn channels_to(&self, vertex: usize, input: usize) -> (Channel, u32) {
-        self.find(|output| output.to == (vertex, input))
+        self.find_channels(|output| output.to == (vertex, input))
     }
 
-    /// Returns the channels that lead back to the task's own operator.
-    pub(crate) fn back_edges(&self) -> (Channel, u32) {
-        self.find(|output| output.is_back_edge)
+    /// Returns the channels that lead back to the task's own operator, as `(first channel, count)`.
+    pub(crate) fn back_edge_channels(&self) -> (Channel, u32) {
+        self.find_channels(|output| output.is_back_edge)
     }
 
-    fn find(&self, predicate: impl Fn(&Outgoing) -> bool) -> (Channel, u32) {
+    /// Returns `(first channel, count)` for the first downstream operator that matches `predicate`.
+    fn find_channels(&self, predicate: impl Fn(&Outgoing) -> bool) -> (Channel, u32) {
         let found = self.outputs.iter().find(|output| predicate(output));
         found.map_or((0, 1), |output| (output.first, output.channels))
     }
@@ -129,7 +130,8 @@ impl Ports {
 #[derive(Clone, Debug)]
 pub(crate) struct TaskNode {
     pub(crate) id: TaskId,
-    /// The incoming and outgoing links, by channel.
+    /// The index of the link behind each input channel. `outputs` holds the same for each output
+    /// channel.
     pub(crate) inputs: Vec<usize>,
     pub(crate) outputs: Vec<usize>,
     ports: Ports,
@@ -161,7 +163,8 @@ impl Job {
         };
         let mut sources = Vec::new();
         for (index, vertex) in job.vertices.iter().enumerate() {
-            // Vertices are in topological order, so the upstream vertex was already visited.
+            // Find the source that feeds this vertex. Vertices are in topological order, so the
+            // source of the upstream vertex is already known.
             let from = vertex.inputs.iter().find(|input| !input.is_back_edge);
             sources.push(from.map_or(index, |input| sources[input.from]));
             let kind = (vertex.state.is_some(), vertex.is_sink);
@@ -282,9 +285,9 @@ impl Job {
         Self { clock, ..self }
     }
 
-    /// Returns the latest plausible event time, if there is a clock.
-    pub(crate) fn latest(&self) -> Option<Time> {
-        self.clock.as_ref().map(Clock::latest)
+    /// Returns the latest timestamp that the job's clock permits, or `None` if there is no clock.
+    pub(crate) fn max_timestamp(&self) -> Option<Time> {
+        self.clock.as_ref().map(Clock::max_timestamp)
     }
 
     pub(crate) fn starts_fresh(&self) -> bool {
@@ -397,7 +400,7 @@ impl Job {
         self.tasks[task].ports.forward_inputs
     }
 
-    pub(crate) fn body(&self, task: usize) -> Box<dyn Body> {
+    pub(crate) fn create_body(&self, task: usize) -> Box<dyn Body> {
         let node = &self.tasks[task];
         let operator = usize::try_from(node.id.operator).unwrap_or(usize::MAX);
         let vertex = &self.vertices[operator];

@@ -60,11 +60,11 @@ impl JoinInterval {
 
     /// Returns the range of timestamps that a record at `time` can match.
     fn matching_times(self, time: Time) -> Range<Time> {
-        time.saturating_add_signed(self.lower)..self.end(time)
+        time.saturating_add_signed(self.lower)..self.expiry_time(time)
     }
 
     /// Returns the watermark at which a record with this timestamp can no longer be matched.
-    fn end(self, time: Time) -> Time {
+    fn expiry_time(self, time: Time) -> Time {
         match time.checked_add_signed(self.upper) {
             Some(last) => last.saturating_add(1),
             // The addition overflowed, so the interval ends either before time 0 or after
@@ -100,14 +100,14 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
                 let paired =
                     emit_pairs(&mut self.right, within.matching_times(time), context, pair);
                 insert(&mut self.left, time, left, paired);
-                context.ensure_timer_by(within.end(time));
+                context.ensure_timer_by(within.expiry_time(time));
             }
             Err(right) => {
                 let within = within.with_sides_swapped();
                 let pair = |left: &L| Joined::Both(left.clone(), right.clone());
                 let paired = emit_pairs(&mut self.left, within.matching_times(time), context, pair);
                 insert(&mut self.right, time, right, paired);
-                context.ensure_timer_by(within.end(time));
+                context.ensure_timer_by(within.expiry_time(time));
             }
         }
     }
@@ -165,9 +165,10 @@ fn evict_expired<T, U>(
     context: &mut Context<'_, U>,
     unmatched: impl Fn(T) -> U,
 ) -> Option<Time> {
-    let expired = buffer.partition_point(|entry| within.end(entry.time) <= context.watermark());
+    let expired =
+        buffer.partition_point(|entry| within.expiry_time(entry.time) <= context.watermark());
     for entry in buffer.drain(..expired).filter(|entry| !entry.paired) {
         context.emit(unmatched(entry.record));
     }
-    buffer.first().map(|entry| within.end(entry.time))
+    buffer.first().map(|entry| within.expiry_time(entry.time))
 }

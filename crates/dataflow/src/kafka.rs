@@ -16,7 +16,7 @@ use rdkafka::message::BorrowedMessage;
 
 /// Sets a default `group.id`, which librdkafka requires although no group is joined. A configured
 /// ID takes precedence, because the broker's ACLs may permit no other.
-fn use_group(config: &mut ClientConfig) {
+fn set_default_group_id(config: &mut ClientConfig) {
     if config.get("group.id").is_none() {
         config.set("group.id", "dataflow");
     }

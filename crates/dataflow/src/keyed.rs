@@ -95,7 +95,7 @@ where
         let mut results = Vec::new();
         let (init, update) = (&self.init, &mut self.update);
         let table = &mut self.keyed_state.table;
-        table.change_each(records, &self.key, init, |key, value, record| {
+        table.update_each(records, &self.key, init, |key, value, record| {
             update(key, value, record, &mut results);
         })?;
         self.next.batch(results, out)
@@ -137,7 +137,7 @@ where
         let (mut feedback, mut done) = (Vec::new(), Vec::new());
         let (init, update) = (&self.init, &mut self.update);
         let table = &mut self.keyed_state.table;
-        table.change_each(records, &self.key, init, |key, value, record| {
+        table.update_each(records, &self.key, init, |key, value, record| {
             update(key, value, record, &mut feedback, &mut done);
         })?;
         self.feedback.send(feedback, out);

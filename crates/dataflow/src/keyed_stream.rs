@@ -96,7 +96,7 @@ where
         self.exchange(name, tasks, 1)
             .then(move |info, ports, next| {
                 let hashed = key.clone();
-                let back = ports.back_edges();
+                let back = ports.back_edge_channels();
                 Box::new(Iteration {
                     key: key.clone(),
                     keyed_state: ManagedState::new(info, &ports.operator),
@@ -156,7 +156,7 @@ where
         let key = self.key.clone();
         let (time, init, add) = (Arc::new(time), Arc::new(init), Arc::new(add));
         self.exchange(name, tasks, 0)
-            .with_state(&windows.parameters())
+            .with_state(&windows.describe_parameters())
             .then(move |info, ports, next| {
                 Box::new(Windowed {
                     key: key.clone(),
@@ -408,7 +408,8 @@ where
     {
         let parameters = format!("a join within {}..={}", within.start(), within.end());
         let (key, other_key, within) = (self.key, other.key, JoinInterval::new(&within));
-        // Both sides share one keyed operator: `Ok` tags left records, and `Err` right ones.
+        // Merge both streams so that one keyed operator can process them. Left records are wrapped
+        // in `Ok`, and right records in `Err`.
         let left = self.stream.map(Ok::<T, R>);
         let both = left.union(other.stream.map(Err));
         let keyed = both.key_by(move |item| match item {

@@ -151,8 +151,8 @@ impl Lines {
         }
     }
 
-    fn line(&mut self) -> io::Result<Option<String>> {
-        let Some(begin) = self.log.next()? else {
+    fn read_line(&mut self) -> io::Result<Option<String>> {
+        let Some(begin) = self.log.read_line()? else {
             return Ok(None);
         };
         let format = self.log.format();
@@ -163,8 +163,8 @@ impl Lines {
 }
 
 impl ByteLines {
-    fn line(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let line = self.log.next()?.map(|_| self.log.line());
+    fn read_line(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let line = self.log.read_line()?.map(|_| self.log.line());
         Ok(line.map(|line| line.strip_suffix(b"\n").unwrap_or(line).to_vec()))
     }
 }
@@ -201,7 +201,10 @@ macro_rules! source {
 
             fn read(&mut self, records: &mut Vec<$item>, max: usize) -> Result<Poll, TaskError> {
                 while records.len() < max {
-                    match self.line().map_err(|error| self.log.read_error(error))? {
+                    match self
+                        .read_line()
+                        .map_err(|error| self.log.read_error(error))?
+                    {
                         Some(line) => records.push(line),
                         None => break,
                     }

@@ -21,7 +21,7 @@ pub struct Local {
     pub protocol: Protocol,
     /// Determines all random choices.
     pub seed: u64,
-    /// Steps from one snapshot to the next.
+    /// The number of steps between two snapshots.
     pub interval: u64,
     /// The average number of steps between simulated crashes, from which the job recovers. A value
     /// of 0 disables crashes.
@@ -42,9 +42,9 @@ pub struct Local {
 pub struct LocalOutcome {
     /// Steps executed.
     pub steps: u64,
-    /// Snapshots completed.
+    /// The number of completed snapshots.
     pub completed: u64,
-    /// Crashes simulated.
+    /// The number of simulated crashes.
     pub crashes: u64,
     /// Bytes of state and channels written.
     pub bytes: u64,
@@ -89,7 +89,7 @@ impl Local {
         let job = &recovery::prepare_job(job, storage);
         let mut outcome = LocalOutcome::default();
         loop {
-            let mut attempt = Attempt::begin(self, job, storage, outcome)?;
+            let mut attempt = Attempt::start(self, job, storage, outcome)?;
             let ended = attempt.run()?;
             outcome = attempt.outcome;
             if ended {
@@ -130,7 +130,7 @@ struct Attempt<'a> {
 }
 
 impl<'a> Attempt<'a> {
-    fn begin(
+    fn start(
         local: &'a Local,
         job: &'a Job,
         storage: &'a mut MemoryStorage,
@@ -209,7 +209,7 @@ impl<'a> Attempt<'a> {
             } else if choice < tasks + links {
                 self.transmit(choice - tasks)?
             } else {
-                self.arrive(choice - tasks - links)?
+                self.deliver_message(choice - tasks - links)?
             };
             if progressed {
                 return Ok(true);
@@ -252,7 +252,7 @@ impl<'a> Attempt<'a> {
         Ok(progressed)
     }
 
-    fn arrive(&mut self, link: usize) -> Result<bool, TaskError> {
+    fn deliver_message(&mut self, link: usize) -> Result<bool, TaskError> {
         let ends = self.job.links()[link];
         if !self.tasks[ends.to].has_capacity(ends.input, self.local.capacity) {
             return Ok(false);

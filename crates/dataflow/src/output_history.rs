@@ -87,7 +87,8 @@ impl OutputHistory {
         })
     }
 
-    /// Adds the outputs of a snapshot that the rollback abandons.
+    /// Adds the outputs in `other`, the history of a snapshot that the rollback discards, and marks
+    /// them as abandoned.
     pub(crate) fn abandon(&mut self, other: Self) {
         self.abandoned.extend(other.abandoned);
         for (task, mut output) in other.used {
@@ -177,7 +178,7 @@ impl OutputHistory {
             }
             // Remember the removed sink's output, because the sink may be added back later with a
             // different location.
-            let length = state.end();
+            let length = state.final_length();
             if let Some(location) = state.location {
                 self.former.push((
                     operator,
@@ -238,8 +239,8 @@ impl OutputHistory {
                 continue;
             };
             self.used.remove(key);
-            // Keep an output that has a location, which is the only proof that the program opens
-            // the same output as before.
+            // Keep an output if it has a location, because only the location can prove that the
+            // program opens the same output as before.
             if state.location.is_some() || (is_active && is_stored) {
                 states.push(state);
             } else if !is_active {

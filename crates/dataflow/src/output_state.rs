@@ -98,7 +98,7 @@ impl OutputState {
     }
 
     /// Returns the length after all prepared transactions.
-    pub(crate) fn end(&self) -> u64 {
+    pub(crate) fn final_length(&self) -> u64 {
         let lengths = self.prepared.iter().map(|bytes| bytes.len() as u64);
         lengths.fold(self.committed, u64::saturating_add)
     }
@@ -150,7 +150,7 @@ impl OutputState {
         self.prepared
             .iter()
             .for_each(|bytes| prepared.update(bytes));
-        let end = self.end();
+        let end = self.final_length();
         Ok(
             if checksum_differs(output, self.checksum_start, self.committed, self.checksum)? {
                 Contents::CommittedDiffer

@@ -11,7 +11,7 @@ use crate::body::{RestoredState, split_position};
 use crate::message::{Message, from_bytes, to_bytes};
 use crate::recovery::adapt_snapshot;
 use crate::task::{Capture, Task};
-use crate::watermarks::{drop_future_watermarks, for_inputs};
+use crate::watermarks::{adapt_watermarks, drop_future_watermarks};
 use crate::{Job, TaskError};
 
 /// An error from writing a task's captured state.
@@ -20,8 +20,8 @@ pub enum PersistError<E> {
     /// The storage failed.
     #[error("{0}")]
     Storage(E),
-    /// The state itself could not be read.
-    #[error("{}", .0.with_cause())]
+    /// The task's keyed state could not be read.
+    #[error("{}", .0.message_with_cause())]
     State(TaskError),
 }
 
@@ -218,10 +218,10 @@ fn load<'a>(
     for part in &restore.state {
         if !source {
             let inputs = job.forward_inputs(task);
-            let watermarks = for_inputs(&part.cursor, inputs)?;
+            let watermarks = adapt_watermarks(&part.cursor, inputs)?;
             restored
                 .extra
-                .extend(drop_future_watermarks(watermarks, job.latest())?);
+                .extend(drop_future_watermarks(watermarks, job.max_timestamp())?);
         }
         for file in &part.state {
             let (groups, range) = (job.key_groups(), &part.groups);
@@ -233,7 +233,7 @@ fn load<'a>(
     for file in restore.channels.iter().flat_map(|part| &part.channels) {
         recorded.extend(channels_from_bytes(job, task, &read(file)?)?);
     }
-    if let Some(latest) = job.latest() {
+    if let Some(latest) = job.max_timestamp() {
         recorded.retain(|(_, message)| !message.is_ahead(latest));
     }
     Ok((restored, recorded))

@@ -109,7 +109,7 @@ impl Program {
         vertices.len() - 1
     }
 
-    pub(crate) fn fill(&self, index: usize, vertex: Vertex) {
+    pub(crate) fn set_vertex(&self, index: usize, vertex: Vertex) {
         self.vertices.borrow_mut()[index] = Some(vertex);
     }
 
@@ -117,7 +117,7 @@ impl Program {
         *self.clock.borrow_mut() = Some(clock.clone());
     }
 
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_program(&self, other: &Self) -> bool {
         Rc::ptr_eq(&self.vertices, &other.vertices)
     }
 }

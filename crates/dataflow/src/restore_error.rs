@@ -17,7 +17,7 @@ pub enum RestoreError {
     #[error(
         "none of the snapshots can be read ({}). Restore their files from a backup, or start \
          over with Job::allow_fresh_start, which replaces the outputs",
-        list(.0)
+        format_skipped(.0)
     )]
     NoneUsable(Vec<(SnapshotId, SkipReason)>),
     /// A snapshot was written in the format of a newer release.
@@ -60,7 +60,8 @@ pub enum RestoreError {
         /// The number of operators with this name in the snapshot.
         snapshot: usize,
     },
-    /// The job's operators have changed, and the snapshot has no operator names to match them by.
+    /// The job's operators have changed, but they cannot be matched to the snapshot because it does
+    /// not record operator names.
     #[error(
         "the snapshot is of a release that did not name operators, and the job has other ones. \
          Run the program as it was with this release until it has taken a snapshot, and change it \
@@ -75,7 +76,7 @@ pub enum RestoreError {
     SourceTasks {
         /// The source's name.
         name: String,
-        /// The number of the source's tasks in the job.
+        /// The parallelism of the source in the current job.
         job: u32,
         /// The number of the source's tasks in the snapshot.
         snapshot: u32,
@@ -89,9 +90,9 @@ pub enum RestoreError {
     Outputs {
         /// The operator that writes the outputs.
         name: String,
-        /// The number of the operator's tasks in the job.
+        /// The parallelism of the operator in the current job.
         job: u32,
-        /// The number of outputs in the snapshot.
+        /// The number of outputs that the snapshot records for the operator.
         snapshot: u32,
     },
     /// The snapshot contains in-flight records, which cannot be restored because the job graph or
@@ -101,7 +102,8 @@ pub enum RestoreError {
          runtimes. Run the unchanged job until it has taken an aligned snapshot, then change it"
     )]
     UnderWay,
-    /// The storage has `Durable` steps of a different job, or snapshots of another runtime.
+    /// The storage contains step files that the `Durable` runtime wrote for a different job, or
+    /// snapshots written by another runtime.
     #[error(
         "the storage has steps of stateless workers that had other operators or tasks, or \
          snapshots of another runtime. Use the program and runtime that wrote them, or start over \
@@ -136,7 +138,7 @@ pub enum RestoreError {
     Parameters {
         /// The name of the operator.
         operator: String,
-        /// The parameters in the job.
+        /// The operator's parameters in the current job.
         job: String,
         /// The parameters in the snapshot.
         snapshot: String,
@@ -170,9 +172,9 @@ pub enum RestoreError {
     AbandonedOutput {
         /// The output's location.
         output: String,
-        /// Its current length.
+        /// The output's current length in bytes.
         length: u64,
-        /// Its length when the snapshot was taken.
+        /// The output's length in bytes when the snapshot was taken.
         expected: u64,
     },
     /// The sink cannot [inspect](crate::Output::length_at) the output at this location.
@@ -181,7 +183,8 @@ pub enum RestoreError {
          change, or use an output that implements Output::length_at for that location"
     )]
     UncheckedOutput(String),
-    /// Two tasks have opened the output at this location, and would truncate each other's records.
+    /// Two tasks have opened the same output, and would truncate each other's records. The value is
+    /// the output's location.
     #[error("several tasks write to {0}: give each task of each sink an output of its own")]
     SharedOutput(String),
 }
@@ -231,7 +234,7 @@ impl From<RestoreError> for TaskError {
     }
 }
 
-fn list(skipped: &[(SnapshotId, SkipReason)]) -> String {
+fn format_skipped(skipped: &[(SnapshotId, SkipReason)]) -> String {
     let each = skipped
         .iter()
         .map(|(id, reason)| format!("snapshot {}: {reason}", id.0));

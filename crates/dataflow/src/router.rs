@@ -104,31 +104,31 @@ impl<T: Record> Edge<T> {
     pub(crate) fn send(&mut self, records: Vec<T>, out: &mut Emitter) {
         let channels = usize::try_from(self.tasks).unwrap_or(usize::MAX);
         match &self.partitioning {
-            Partitioning::Forward => self.put(0, records, out),
+            Partitioning::Forward => self.send_batch(0, records, out),
             Partitioning::Rebalance => {
                 let to = self.next_target % channels;
                 self.next_target = self.next_target.wrapping_add(1);
-                // Send an empty batch on each other channel, because replicas expect one batch per
+                // Send an empty batch on all other channels, because replicas expect one batch per
                 // channel. Other runtimes drop empty batches.
                 for other in (0..channels).filter(|other| *other != to) {
-                    self.put(other, Vec::new(), out);
+                    self.send_batch(other, Vec::new(), out);
                 }
-                self.put(to, records, out);
+                self.send_batch(to, records, out);
             }
-            Partitioning::Hash(_) if channels == 1 => self.put(0, records, out),
+            Partitioning::Hash(_) if channels == 1 => self.send_batch(0, records, out),
             Partitioning::Hash(partitioner) => {
                 let expected = records.len() / channels + records.len() / 8;
                 let mut buckets: Vec<Vec<T>> = Vec::with_capacity(channels);
                 buckets.resize_with(channels, || Vec::with_capacity(expected));
                 partitioner(records, &self.owners, &mut buckets);
                 for (to, bucket) in buckets.into_iter().enumerate() {
-                    self.put(to, bucket, out);
+                    self.send_batch(to, bucket, out);
                 }
             }
         }
     }
 
-    fn put(&self, to: Channel, records: Vec<T>, out: &mut Emitter) {
+    fn send_batch(&self, to: Channel, records: Vec<T>, out: &mut Emitter) {
         if !records.is_empty() || out.keep_empty {
             out.send(self.first + to, Message::of(records));
         }

@@ -1,4 +1,4 @@
-//! Runtimes with threads.
+//! The multi-threaded runtimes. The single-threaded test runtime is [`Local`](crate::Local).
 
 #[cfg(feature = "threads")]
 mod any_storage;

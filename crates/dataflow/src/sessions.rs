@@ -20,7 +20,7 @@ struct Session<A> {
 
 impl<A> Session<A> {
     /// Returns the earliest timestamp that is too late to extend this session.
-    fn end(&self, gap: Time) -> Time {
+    fn expiry_time(&self, gap: Time) -> Time {
         self.last.saturating_add(gap)
     }
 }
@@ -38,7 +38,9 @@ impl<A> Sessions<A> {
         gap: Time,
         watermark: Time,
     ) -> Option<Range<usize>> {
-        let begin = self.0.partition_point(|session| session.end(gap) <= time);
+        let begin = self
+            .0
+            .partition_point(|session| session.expiry_time(gap) <= time);
         let near = |session: &Session<A>| session.first < time.saturating_add(gap);
         let end = begin + self.0[begin..].partition_point(near);
         let expired = begin == end && time.saturating_add(gap) <= watermark;
@@ -82,17 +84,17 @@ impl<A> Sessions<A> {
         gap: Time,
         watermark: Time,
     ) -> impl Iterator<Item = (Time, Time, A)> + use<'_, A> {
-        let expired = |session: &Session<A>| session.end(gap) <= watermark;
+        let expired = |session: &Session<A>| session.expiry_time(gap) <= watermark;
         let expired = self.0.partition_point(expired);
         let ended = self.0.drain(..expired);
         ended.map(|session| (session.first, session.last, session.value))
     }
 
-    /// Sets a timer for the end of the key's first session. One timer is enough: if it fires too
-    /// early, it is set again.
+    /// Sets a timer for the end of the key's earliest session, or clears the key's state if it has
+    /// no session. A single timer is enough, because it is set again if it fires too early.
     pub(crate) fn schedule_timer<U>(&self, gap: Time, context: &mut Context<'_, U>) {
         match self.0.first() {
-            Some(first) => context.ensure_timer_by(first.end(gap)),
+            Some(first) => context.ensure_timer_by(first.expiry_time(gap)),
             None => context.clear(),
         }
     }

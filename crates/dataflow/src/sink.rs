@@ -13,7 +13,7 @@ use crate::{Record, TaskError, Time};
 /// The destination of an exactly-once sink. Writes specify an offset, so they can safely be
 /// repeated after a crash.
 pub trait Output: Send {
-    /// Writes bytes at an offset, durably.
+    /// Writes `bytes` at `offset`, and makes them durable before returning.
     ///
     /// # Errors
     ///

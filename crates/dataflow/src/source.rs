@@ -17,8 +17,8 @@ pub trait Source: Send {
     /// The type of the source's records.
     type Item;
 
-    /// Puts the next records, at most `max`, into `records`, which must be empty. Returns `Emitted`
-    /// if there were any.
+    /// Reads up to `max` records into `records`, which must be empty. Returns `Emitted` if at least
+    /// one record was read.
     ///
     /// # Errors
     ///
@@ -135,7 +135,7 @@ pub(crate) struct SourceBody<S, T> {
     /// The splits that were passed to the operators with the last batch. The source's current
     /// splits may differ.
     pub(crate) polled_splits: Vec<u32>,
-    /// The records read so far of a batch whose size another replica has decided.
+    /// The records read so far for the next batch, whose size another replica has already decided.
     pub(crate) prefetched: Vec<T>,
 }
 
@@ -199,8 +199,8 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
             let poll = self.source.read(&mut chunk, missing)?;
             if chunk.is_empty() {
                 return match poll {
-                    // The source has ended early, although another replica read more records from
-                    // it.
+                    // Fail, because the source has ended although another replica read more records
+                    // from it.
                     Poll::Ended => Err(TaskError::Snapshot),
                     Poll::Idle | Poll::Emitted => Ok(false),
                 };

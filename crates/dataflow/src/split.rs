@@ -26,8 +26,8 @@ pub(crate) struct Split {
     pub(crate) idle: bool,
     /// The timestamps of the most recent consecutive records that were ahead of the clock.
     pub(crate) ahead: Vec<Time>,
-    /// When the split's last record was read. Unlike `last_record_at`, this is restored from
-    /// snapshots.
+    /// The time at which the split's last record was read. Unlike `last_record_at`, this field is
+    /// restored from snapshots.
     pub(crate) read_at: Option<Time>,
     /// The `(timestamp, read time)` of each record held back as part of an unconfirmed forward
     /// jump.
@@ -64,7 +64,8 @@ impl Split {
     pub(crate) fn observe_with_jump_check(&mut self, time: Time, limits: TimeBounds) -> bool {
         let horizon = time.saturating_add(limits.max_delay);
         let before = self.unconfirmed.len();
-        // Only a record that is not late itself can refute a timestamp jump.
+        // Discard the pending jumps that would make this record late. Skip this if the record is
+        // late even without those jumps.
         if self.latest.is_none_or(|latest| latest <= horizon) {
             while self
                 .unconfirmed
@@ -80,19 +81,20 @@ impl Split {
         } else {
             self.observe(time, limits.plausible);
         }
-        self.confirm_while(limits, |split, _, _| {
+        self.confirm_jumps_while(limits, |split, _, _| {
             split.unconfirmed.len() > UNCONFIRMED_MAX
         });
         refutes
     }
 
-    /// Confirms jumps while the source has no records that could refute them.
+    /// Accepts the pending timestamp jumps that the `JumpPolicy` allows. This is called while the
+    /// source is idle, when there are no further records that could confirm or reject them.
     pub(crate) fn confirm_when_idle(
         &mut self,
         limits: TimeBounds,
         JumpPolicy { wait, span }: JumpPolicy,
     ) {
-        self.confirm_while(limits, |split, time, read_at| {
+        self.confirm_jumps_while(limits, |split, time, read_at| {
             let has_waited = limits.now.saturating_sub(read_at) >= wait;
             if time <= limits.plausible {
                 return has_waited || time.abs_diff(limits.now) <= limits.max_delay.max(wait);
@@ -105,7 +107,7 @@ impl Split {
         });
     }
 
-    fn confirm_while(
+    fn confirm_jumps_while(
         &mut self,
         limits: TimeBounds,
         is_confirmed: impl Fn(&Self, Time, Time) -> bool,
@@ -118,7 +120,7 @@ impl Split {
         }
     }
 
-    /// Returns the latest time that is not held back as a jump.
+    /// Returns the latest timestamp seen, ignoring the timestamps of unconfirmed jumps.
     fn latest_accepted(&self) -> Option<Time> {
         self.latest.max(self.ahead.last().copied())
     }

@@ -27,7 +27,8 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    /// Describes an operator that is appended to the operators in `before`.
+    /// Creates the description of the next operator in a job. `before` lists the preceding
+    /// operators.
     pub(crate) fn next(
         before: &[Self],
         name: &str,
@@ -56,18 +57,18 @@ impl Operator {
         (&self.name, self.number) == (&other.name, other.number)
     }
 
-    /// Looks up the source operator that feeds this operator.
-    fn source_in<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        all.get(index(self.source))
+    /// Returns the source operator in `all` that feeds this operator.
+    fn find_source<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
+        all.get(operator_index(self.source))
     }
 
     fn is_source(&self, all: &[Self]) -> bool {
-        self.source_in(all)
+        self.find_source(all)
             .is_some_and(|source| source.has_same_name(self))
     }
 
-    fn shares_source(&self, all: &[Self], other: &Self, others: &[Self]) -> bool {
-        let sources = self.source_in(all).zip(other.source_in(others));
+    fn has_same_source(&self, all: &[Self], other: &Self, others: &[Self]) -> bool {
+        let sources = self.find_source(all).zip(other.find_source(others));
         sources.is_some_and(|(own, other)| own.has_same_name(other))
     }
 }
@@ -89,16 +90,16 @@ pub(crate) fn successor_sink_name(
     } else {
         &notes.operators
     };
-    let old = before.get(index(operator))?;
-    let writer = find(current, |new| new.is_sink && new.has_same_name(old))
-        .or_else(|| sole_sink(current, before, old));
+    let old = before.get(operator_index(operator))?;
+    let writer = find_operator(current, |new| new.is_sink && new.has_same_name(old))
+        .or_else(|| find_only_sink(current, before, old));
     writer.map_or(old, |writer| &current[writer]).sink_name()
 }
 
 /// Fails if a parameter that determines the meaning of keyed state has changed since the snapshot.
 pub(crate) fn check_parameters(job: &Job, notes: &JobMetadata) -> Result<(), RestoreError> {
     for (new, parameters) in job.descriptors().iter().zip(job.parameters()) {
-        let old = find(&notes.operators, |old| old.has_same_name(new));
+        let old = find_operator(&notes.operators, |old| old.has_same_name(new));
         let stored = old.and_then(|old| notes.parameters.get(old)?.as_deref());
         RestoreError::compare_parameters(&new.name, stored, parameters.as_deref())?;
     }
@@ -123,7 +124,7 @@ pub(crate) fn adapt_manifest(
         (manifest.clone(), true)
     } else {
         check_names(job, &notes.operators)?;
-        (rename(job, &notes.operators, manifest)?, false)
+        (remap_operators(job, &notes.operators, manifest)?, false)
     };
     check_parameters(job, notes)?;
     check_sources(job, &adapted)?;
@@ -153,7 +154,7 @@ fn remap_watermarks(
     for (task, part) in &mut manifest.parts {
         let operator = current
             .operators
-            .get(index(task.operator))
+            .get(operator_index(task.operator))
             .ok_or(TaskError::Snapshot)?;
         let name = operator.full_name();
         if operator.is_source(&current.operators) || stored.senders(&name) == current.senders(&name)
@@ -174,7 +175,7 @@ fn remap_watermarks(
 fn check_kinds(current: &[Operator], manifest: &Manifest) -> Result<(), RestoreError> {
     let mut missing: BTreeSet<_> = (0..current.len()).collect();
     for (task, part) in &manifest.parts {
-        let index = index(task.operator);
+        let index = operator_index(task.operator);
         let operator = current.get(index).ok_or(RestoreError::Unnamed)?;
         let is_stateful = operator.is_stateful || part.state.is_empty();
         if !is_stateful || operator.is_sink == part.transactions.is_empty() {
@@ -208,15 +209,21 @@ fn check_names(job: &Job, before: &[Operator]) -> Result<(), RestoreError> {
     Ok(())
 }
 
-fn rename(job: &Job, before: &[Operator], manifest: &Manifest) -> Result<Manifest, TaskError> {
+/// Renumbers the parts of `manifest` for `job`, by matching the operators in `before` to the job's
+/// operators by name.
+fn remap_operators(
+    job: &Job,
+    before: &[Operator],
+    manifest: &Manifest,
+) -> Result<Manifest, TaskError> {
     let current = job.descriptors();
     let mut parts: BTreeMap<TaskId, Part> = BTreeMap::new();
     for (task, part) in &manifest.parts {
         let old = before
-            .get(index(task.operator))
+            .get(operator_index(task.operator))
             .ok_or(TaskError::Snapshot)?;
         let mut part = part.clone();
-        let same = find(current, |new| {
+        let same = find_operator(current, |new| {
             new.has_same_name(old) && new.is_source(current) == old.is_source(before)
         });
         let (is_stateful, is_discarded) =
@@ -268,11 +275,11 @@ fn check_sources(job: &Job, manifest: &Manifest) -> Result<(), RestoreError> {
 
 /// Finds the sink that inherits the output of the renamed operator `old`. The match is unambiguous
 /// only if the same source feeds exactly one sink in both the snapshot and the job.
-fn sole_sink(current: &[Operator], before: &[Operator], old: &Operator) -> Option<usize> {
+fn find_only_sink(current: &[Operator], before: &[Operator], old: &Operator) -> Option<usize> {
     let writers = |all: &[Operator]| {
         let mut writers = Vec::new();
         for (index, operator) in all.iter().enumerate() {
-            if operator.is_sink && operator.shares_source(all, old, before) {
+            if operator.is_sink && operator.has_same_source(all, old, before) {
                 writers.push(index);
             }
         }
@@ -284,10 +291,10 @@ fn sole_sink(current: &[Operator], before: &[Operator], old: &Operator) -> Optio
     }
 }
 
-fn find(all: &[Operator], predicate: impl Fn(&Operator) -> bool) -> Option<usize> {
+fn find_operator(all: &[Operator], predicate: impl Fn(&Operator) -> bool) -> Option<usize> {
     all.iter().position(predicate)
 }
 
-fn index(operator: u32) -> usize {
+fn operator_index(operator: u32) -> usize {
     usize::try_from(operator).unwrap_or(usize::MAX)
 }

@@ -98,7 +98,7 @@ impl<T: Record> Stream<T> {
     /// Panics if the other stream belongs to another program.
     #[must_use]
     pub fn union(mut self, other: Self) -> Self {
-        let same = self.program.is_same(&other.program);
+        let same = self.program.is_same_program(&other.program);
         assert!(same, "both streams must belong to the same program");
         self.open_vertices.extend(other.open_vertices);
         self
@@ -153,7 +153,7 @@ impl<T: Record> Stream<T> {
             Partitioning::Rebalance
         };
         let inputs = self.inputs::<B>(&partitioning);
-        let fork = self.then_each(move |input| {
+        let fork = self.then_per_branch(move |input| {
             let (f, partitioning) = (f.clone(), partitioning.clone());
             move |info: &TaskInfo, ports: &Ports, next| -> Box<dyn Push<T>> {
                 let edge = Edge::new(
@@ -171,7 +171,7 @@ impl<T: Record> Stream<T> {
         });
         (
             fork,
-            Stream::begin(program, new_vertex, (name, tasks), inputs),
+            Stream::start_vertex(program, new_vertex, (name, tasks), inputs),
         )
     }
 
@@ -206,8 +206,8 @@ impl<T: Record> Stream<T> {
         self.timed(time, Timing::new(max_delay).idle_after(idle_after))
     }
 
-    /// Like [`event_time`](Self::event_time), but `timing` has further options, such as the host's
-    /// clock.
+    /// Like [`event_time`](Self::event_time), but takes a [`Timing`], which offers more options,
+    /// such as a wall clock.
     #[must_use]
     pub fn timed(
         self,
@@ -255,7 +255,7 @@ impl<T: Record> Stream<T> {
         format: impl Fn(&T, &mut Vec<u8>) + Clone + Send + Sync + 'static,
     ) {
         let open: OpenOutput = Arc::new(move |subtask| Box::new(open(subtask)));
-        self.end(true, move |info, ports| {
+        self.end_in_sink(true, move |info, ports| {
             Box::new(Transactional {
                 format: format.clone(),
                 committer: Committer::new(open.clone(), info, ports),
@@ -269,7 +269,7 @@ impl<T: Record> Stream<T> {
         self,
         make: impl Fn(u32) -> F + Send + Sync + 'static,
     ) {
-        self.end(false, move |info, _| {
+        self.end_in_sink(false, move |info, _| {
             Box::new(ForEach {
                 f: make(info.subtask),
             })
@@ -285,7 +285,7 @@ impl<T: Record> Stream<T> {
         + 'static,
     ) -> Stream<U> {
         let operator = Arc::new(operator);
-        self.then_each(|_| {
+        self.then_per_branch(|_| {
             let operator = operator.clone();
             move |info: &TaskInfo, ports: &Ports, next| operator(info, ports, next)
         })
@@ -293,7 +293,7 @@ impl<T: Record> Stream<T> {
 
     /// Like [`then`](Self::then), but creates a different operator for each branch of a union.
     /// `operator` receives the branch index.
-    fn then_each<U: Record, F>(self, operator: impl Fn(usize) -> F) -> Stream<U>
+    fn then_per_branch<U: Record, F>(self, operator: impl Fn(usize) -> F) -> Stream<U>
     where
         F: Fn(&TaskInfo, &Ports, Box<dyn Push<U>>) -> Box<dyn Push<T>> + Send + Sync + 'static,
     {
@@ -317,7 +317,7 @@ impl<T: Record> Stream<T> {
         }
     }
 
-    fn end(
+    fn end_in_sink(
         self,
         is_sink: bool,
         sink: impl Fn(&TaskInfo, &Ports) -> Box<dyn Push<T>> + Send + Sync + 'static,
@@ -333,11 +333,11 @@ impl<T: Record> Stream<T> {
                     program,
                     open_vertices,
                 };
-                return all.rebalance("union", tasks).end(is_sink, sink);
+                return all.rebalance("union", tasks).end_in_sink(is_sink, sink);
             }
         };
         self.program
-            .fill(open_vertex.vertex, open_vertex.close(is_sink, sink));
+            .set_vertex(open_vertex.vertex, open_vertex.into_vertex(is_sink, sink));
     }
 
     /// Ends the current chain and routes its records to a new vertex. The new vertex gets `loops`
@@ -355,7 +355,7 @@ impl<T: Record> Stream<T> {
         let mut inputs = self.inputs::<T>(partitioning);
         for (input, open_vertex) in self.open_vertices.into_iter().enumerate() {
             let (vertex, partitioning) = (open_vertex.vertex, partitioning.clone());
-            let ended = open_vertex.close(false, move |info, ports| {
+            let ended = open_vertex.into_vertex(false, move |info, ports| {
                 let edge = Edge::new(
                     partitioning.clone(),
                     ports.channels_to(new_vertex, input),
@@ -364,7 +364,7 @@ impl<T: Record> Stream<T> {
                 );
                 Box::new(Router { edge })
             });
-            program.fill(vertex, ended);
+            program.set_vertex(vertex, ended);
         }
         inputs.extend((0..loops).map(|_| Input {
             from: new_vertex,
@@ -372,11 +372,11 @@ impl<T: Record> Stream<T> {
             is_back_edge: true,
             decode: Message::decode::<T>,
         }));
-        Self::begin(program, new_vertex, (name, tasks), inputs)
+        Self::start_vertex(program, new_vertex, (name, tasks), inputs)
     }
 
-    /// Starts a new vertex with the given inputs.
-    fn begin(
+    /// Starts a new vertex with the given inputs, and returns its output stream.
+    fn start_vertex(
         program: Program,
         vertex: usize,
         (name, tasks): (&str, u32),
@@ -420,7 +420,7 @@ impl<T: Record> Stream<T> {
 }
 
 impl<T: Record> OpenVertex<T> {
-    fn close(
+    fn into_vertex(
         self,
         is_sink: bool,
         tail: impl Fn(&TaskInfo, &Ports) -> Box<dyn Push<T>> + Send + Sync + 'static,

@@ -35,7 +35,8 @@ pub struct Task {
     captured: BTreeMap<SnapshotId, PendingCapture>,
     captures: u64,
     increments_max: usize,
-    /// The length of each snapshot's incremental chain, starting at the last completed snapshot.
+    /// For the last completed snapshot and each later snapshot, the number of incremental snapshots
+    /// since the last full snapshot.
     increments: BTreeMap<SnapshotId, usize>,
     /// The last completed snapshot, if it can serve as the base of an incremental snapshot.
     base: Option<SnapshotId>,
@@ -68,7 +69,7 @@ pub enum TaskEvent {
 pub struct Capture {
     /// The snapshot that the capture belongs to.
     pub id: SnapshotId,
-    /// The captured task.
+    /// The ID of the task whose state was captured.
     pub task: TaskId,
     /// The key groups that the task owns.
     pub groups: std::ops::Range<u32>,
@@ -94,7 +95,7 @@ pub(crate) struct AgreedBatch {
 /// An incomplete capture.
 struct PendingCapture {
     capture: Capture,
-    /// In-flight messages are still being recorded.
+    /// Whether in-flight messages are still being recorded.
     is_recording: bool,
     /// The task's keyed state is still being written.
     is_writing: bool,
@@ -134,7 +135,7 @@ impl Task {
         restored: Option<(&RestoredState<'_>, Vec<(ChannelEnd, Message)>)>,
     ) -> Result<Self, TaskError> {
         let node = job.node(task);
-        let mut body = job.body(task);
+        let mut body = job.create_body(task);
         let beginning = RestoredState::default();
         let (restored, recorded) = restored.unwrap_or((&beginning, Vec::new()));
         body.restore(restored)?;
@@ -238,7 +239,7 @@ impl Task {
         }
         self.emitter.now = now;
         if self.source == SourceState::Reading && self.process.stopped().is_none() {
-            return Ok(self.read(now)? || self.idle(now)?);
+            return Ok(self.read_source(now)? || self.notify_idle(now)?);
         }
         // Serve the inputs round-robin, so that none is starved.
         for _ in 0..self.inputs.len() {
@@ -250,12 +251,12 @@ impl Task {
                 return Ok(true);
             }
         }
-        self.idle(now)
+        self.notify_idle(now)
     }
 
     /// Tells the operators that the task is idle, so that they can react to the passage of time.
     /// Returns whether they emitted any message.
-    fn idle(&mut self, now: Time) -> Result<bool, TaskError> {
+    fn notify_idle(&mut self, now: Time) -> Result<bool, TaskError> {
         if self.finished || self.process.stopped().is_some() {
             return Ok(false);
         }
@@ -290,7 +291,7 @@ impl Task {
             }
             return Ok(agreed);
         }
-        let progressed = self.read(now)?;
+        let progressed = self.read_source(now)?;
         let count = if progressed { self.body.polled() } else { 0 };
         Ok(match self.source {
             SourceState::Ended => Some(0),
@@ -300,7 +301,8 @@ impl Task {
         })
     }
 
-    /// Describes the last read, which returned `count` records.
+    /// Returns the description of the last batch read, so that the other replicas can repeat the
+    /// read. `count` is the number of records in the batch.
     #[cfg(feature = "threads")]
     pub(crate) fn polled_batch(&mut self, count: usize) -> AgreedBatch {
         AgreedBatch {
@@ -319,7 +321,7 @@ impl Task {
         self.body.prefetch(batch.count, &mut self.emitter)
     }
 
-    fn read(&mut self, now: Time) -> Result<bool, TaskError> {
+    fn read_source(&mut self, now: Time) -> Result<bool, TaskError> {
         let poll = self.body.poll(&mut self.emitter)?;
         self.send(now)?;
         if poll == Poll::Ended {
@@ -545,7 +547,7 @@ impl Task {
                     id,
                     task: self.id,
                     groups: self.groups.clone(),
-                    cursor: captured.position(self.source != SourceState::None),
+                    cursor: captured.encode_position(self.source != SourceState::None),
                     transactions: captured.transactions,
                     state: None,
                     channels: Vec::new(),

@@ -47,7 +47,7 @@ impl<U> Context<'_, U> {
     /// thus after all records with earlier timestamps. If the watermark has already passed `time`,
     /// the timer fires when the watermark next advances. Setting the same time twice has no effect.
     pub fn set_timer(&mut self, time: Time) {
-        if !self.timers.iter().any(|other| fires_at(*other, time)) {
+        if !self.timers.iter().any(|other| has_deadline(*other, time)) {
             let at_end = self.watermark == Time::MAX && time < DEFERRED_FLAG;
             let timer = if at_end { time + DEFERRED_FLAG } else { time };
             let index = self.timers.partition_point(|other| *other < timer);
@@ -58,7 +58,11 @@ impl<U> Context<'_, U> {
 
     /// Deletes the timer for `time`.
     pub fn delete_timer(&mut self, time: Time) {
-        if let Some(index) = self.timers.iter().position(|other| fires_at(*other, time)) {
+        if let Some(index) = self
+            .timers
+            .iter()
+            .position(|other| has_deadline(*other, time))
+        {
             self.timers.remove(index);
             self.changes.push((time, false));
         }
@@ -104,7 +108,7 @@ fn timer_deadline(timer: Time) -> Time {
     }
 }
 
-fn fires_at(timer: Time, time: Time) -> bool {
+fn has_deadline(timer: Time, time: Time) -> bool {
     timer_deadline(timer) == time
 }
 
@@ -126,7 +130,8 @@ struct KeyedTimers<K, V> {
     keyed_state: ManagedState<K, TimedState<V>>,
     due: TimerIndex<K>,
     watermark: Time,
-    /// Buffer for [`Context`], empty between calls.
+    /// A reusable buffer in which a [`Context`] records timer changes. It is empty between
+    /// callbacks.
     changes: Vec<(Time, bool)>,
     /// Timers set after the end of input. They are deferred, or a periodic timer would fire
     /// forever.
@@ -167,8 +172,9 @@ where
     K: Record + Hash + Ord,
     V: Record,
 {
-    /// Lets a function change a key's value and timers.
-    fn call<U>(
+    /// Calls `f` with a key's value and a [`Context`], and then applies the timer changes that `f`
+    /// has made.
+    fn run_callback<U>(
         &mut self,
         key: &K,
         init: impl FnOnce() -> V,
@@ -180,7 +186,7 @@ where
             timers: Vec::new(),
             value: init(),
         };
-        let clear = self.keyed_state.table.change(key, begin, |state| {
+        let clear = self.keyed_state.table.update(key, begin, |state| {
             let mut context = Context {
                 results,
                 watermark,
@@ -227,7 +233,7 @@ where
             let missing_state = || unreachable!("a key with a timer has state");
             self.keyed_state
                 .table
-                .change(&key, missing_state, |state| {
+                .update(&key, missing_state, |state| {
                     state
                         .timers
                         .iter_mut()
@@ -260,10 +266,11 @@ where
                 continue;
             };
             let (init, on_timer) = (&self.init, &mut self.on_timer);
-            self.keys.call(&key, init, &mut results, |value, context| {
-                context.timers.retain(|other| !fires_at(*other, time));
-                on_timer(&key, value, time, context);
-            })?;
+            self.keys
+                .run_callback(&key, init, &mut results, |value, context| {
+                    context.timers.retain(|other| !has_deadline(*other, time));
+                    on_timer(&key, value, time, context);
+                })?;
         }
         for (time, key) in std::mem::take(&mut self.keys.deferred) {
             self.keys.due.entry(time).or_default().insert(key);
@@ -289,7 +296,7 @@ where
             let key = (self.key)(&record);
             let update = &mut self.update;
             self.keys
-                .call(&key, &self.init, &mut results, |value, context| {
+                .run_callback(&key, &self.init, &mut results, |value, context| {
                     update(&key, value, record, context);
                 })?;
         }

@@ -124,8 +124,8 @@ impl Timing {
         }
     }
 
-    /// Requires confirmation before event time follows a forward jump in timestamps. This keeps a
-    /// sender with a fast clock from making other senders' records late. No record is dropped.
+    /// Delays a forward jump in event time until later records confirm it. This prevents a sender
+    /// with a fast clock from making other senders' records late. No record is dropped.
     ///
     /// A jump is an increase of more than the permitted delay. It is confirmed if none of the next
     /// 4,096 records returns to the earlier time. If the source runs out of records first, the jump
@@ -166,12 +166,14 @@ impl TimingCounters {
         self.0[1].load(Ordering::Relaxed)
     }
 
-    /// Returns the number of [jumps](Timing::confirm_jumps) that event time did not follow.
+    /// Returns the number of [timestamp jumps](Timing::confirm_jumps) that were rejected as
+    /// outliers.
     #[must_use]
     pub fn jumps(&self) -> u64 {
         self.0[2].load(Ordering::Relaxed)
     }
 
+    /// Adds to the counts of late records, future-dated records and rejected jumps, in that order.
     pub(crate) fn add(&self, counts: [u64; 3]) {
         for (count, more) in self.0.iter().zip(counts) {
             if more > 0 {
@@ -187,7 +189,7 @@ impl Clock {
     }
 
     /// Returns the latest timestamp that the clock permits for a record.
-    pub(crate) fn latest(&self) -> Time {
+    pub(crate) fn max_timestamp(&self) -> Time {
         self.now().saturating_add(self.ahead)
     }
 }

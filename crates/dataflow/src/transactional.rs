@@ -75,14 +75,14 @@ impl Committer {
         }
     }
 
-    fn prepare(&mut self, id: SnapshotId) {
+    fn prepare_transaction(&mut self, id: SnapshotId) {
         if !self.buffer.is_empty() {
             self.prepared.push_back((id, take(&mut self.buffer)));
         }
     }
 
     fn capture(&mut self, id: SnapshotId) -> Vec<u8> {
-        self.prepare(id);
+        self.prepare_transaction(id);
         let mut own = self.state.clone();
         own.prepared
             .extend(self.prepared.iter().map(|(_, bytes)| bytes.clone()));
@@ -109,7 +109,7 @@ impl Committer {
     }
 
     fn restore(&mut self, from: &RestoredState<'_>) -> Result<(), TaskError> {
-        self.claim()?;
+        self.claim_output()?;
         let mut has_own = false;
         for bytes in &from.commit {
             let sink = SinkState::from_bytes(bytes, self.state.subtask)?;
@@ -124,9 +124,9 @@ impl Committer {
                     take(&mut state.prepared)
                         .iter()
                         .for_each(|bytes| state.advance(bytes));
-                    self.adopt(state);
+                    self.adopt_output(state);
                 } else if is_own {
-                    self.check_own(state, is_rollback)?;
+                    self.check_own_output(state, is_rollback)?;
                 } else {
                     self.check_retired(state, is_rollback)?;
                 }
@@ -140,9 +140,9 @@ impl Committer {
         if has_own || from.detached {
             Ok(())
         } else if self.ports.overwrites_outputs && from.commit.is_empty() {
-            self.check(self.state.clone(), None, false)
+            self.check_and_schedule_reset(self.state.clone(), None, false)
         } else {
-            self.begin()
+            self.init_new_output()
         }
     }
 
@@ -150,7 +150,7 @@ impl Committer {
     ///
     /// Outputs that cannot be read back are exempt. This accommodates Kafka, which fences a second
     /// producer itself, and whose locations are unique only within one cluster.
-    fn claim(&mut self) -> Result<(), RestoreError> {
+    fn claim_output(&mut self) -> Result<(), RestoreError> {
         let Some(location) = self
             .state
             .location
@@ -166,27 +166,27 @@ impl Committer {
     }
 
     /// Initializes an output that is not recorded in the snapshot.
-    fn begin(&mut self) -> Result<(), TaskError> {
+    fn init_new_output(&mut self) -> Result<(), TaskError> {
         self.output.begin().map_err(TaskError::io(RESUMING))
     }
 
-    fn check_own(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {
+    fn check_own_output(&mut self, state: OutputState, is_rollback: bool) -> Result<(), TaskError> {
         let has_moved = self.state.location.is_some() && state.location != self.state.location;
         // Check whether the output has moved. Skip this if the snapshot has neither a location nor
         // committed bytes, because an empty output may then simply have missed its first commit.
         if has_moved && (state.location.is_some() || state.committed > 0) {
             if state.is_empty() {
-                return self.begin();
+                return self.init_new_output();
             }
             // Treat the output as new only if it is empty. The default `begin` would truncate an
             // output that was moved along with its contents.
             if self.ports.allows_new_outputs && self.is_output_empty()? {
                 self.record_former_output(&state, is_rollback)?;
-                return self.begin();
+                return self.init_new_output();
             }
         }
-        // Reject an empty output at a new location explicitly. With no committed bytes to compare,
-        // it would pass the check below.
+        // Reject an empty output at a new location here. The content comparison below would accept
+        // it, because there are no committed bytes to compare.
         if state.location.is_some()
             && state.location != self.state.location
             && state.committed == 0
@@ -198,7 +198,7 @@ impl Committer {
                 output: self.output_name(),
             }));
         }
-        self.check(state, None, is_rollback || has_moved)
+        self.check_and_schedule_reset(state, None, is_rollback || has_moved)
     }
 
     fn output_name(&self) -> String {
@@ -241,12 +241,12 @@ impl Committer {
         };
         if !state.prepared.is_empty() {
             let is_accepted = match self.length_at(&location)? {
-                Some(length) if length >= state.committed => length >= state.end(),
-                // The output was emptied or rolled back, so no run can complete its commit. Accept
-                // that only in a rollback.
+                Some(length) if length >= state.committed => length >= state.final_length(),
+                // The output was emptied or rolled back, so its pending commit can never be
+                // completed. This is acceptable only during a rollback.
                 Some(_) => is_rollback,
-                // Reject a missing output, because it may have been archived before its last
-                // commit.
+                // Reject a missing output, because it may have been archived before its last commit
+                // was written.
                 None => false,
             };
             if !is_accepted {
@@ -256,7 +256,7 @@ impl Committer {
         self.former.push(FormerOutput {
             subtask: state.subtask,
             location,
-            length: state.end(),
+            length: state.final_length(),
         });
         Ok(())
     }
@@ -285,7 +285,7 @@ impl Committer {
         // Check that the location matches the snapshot, because a single-task program may return
         // the same file for every subtask.
         if state.location.is_some() && output.output_location() == state.location {
-            return self.check(state, Some(output), is_rollback);
+            return self.check_and_schedule_reset(state, Some(output), is_rollback);
         }
         Err(TaskError::from(RestoreError::Outputs {
             name: self.ports.operator.clone(),
@@ -294,8 +294,9 @@ impl Committer {
         }))
     }
 
-    /// Schedules the reset of an output, after comparing its contents if `compares` is set.
-    fn check(
+    /// Checks that an output can be resumed, and schedules its reset to `state`. If `compares` is
+    /// set, the output's contents are also compared with `state`.
+    fn check_and_schedule_reset(
         &mut self,
         state: OutputState,
         mut retired: Option<Box<dyn Output>>,
@@ -347,11 +348,11 @@ impl Committer {
             .truncate(state.committed)
             .map_err(TaskError::io(RESUMING))?;
         state.location = output.output_location();
-        self.adopt(state);
+        self.adopt_output(state);
         Ok(())
     }
 
-    fn adopt(&mut self, state: OutputState) {
+    fn adopt_output(&mut self, state: OutputState) {
         if state.subtask == self.state.subtask {
             self.state = state;
         } else if !state.is_empty() {
@@ -386,7 +387,7 @@ impl<T: Record, F: FnMut(&T, &mut Vec<u8>) + Send> Push<T> for Transactional<F> 
     }
 
     fn finish(&mut self) -> Result<(), TaskError> {
-        self.committer.prepare(SnapshotId(u64::MAX));
+        self.committer.prepare_transaction(SnapshotId(u64::MAX));
         self.committer.commit(SnapshotId(u64::MAX))
     }
 }

@@ -12,7 +12,7 @@ pub(crate) struct Watermarks {
     inputs: Vec<Input>,
     /// The last emitted watermark, not counting the idle and end-of-input markers.
     current: Time,
-    /// The combined state of all inputs.
+    /// The combined state of all inputs after the last update.
     emitted: State,
 }
 
@@ -45,11 +45,11 @@ impl Watermarks {
     /// Updates the watermark of one input, and returns up to two watermarks to emit. A new combined
     /// time comes first, followed by any idle or end-of-input marker.
     pub(crate) fn advance(&mut self, input: Channel, time: Time) -> impl Iterator<Item = Time> {
-        let emitted = self.step(input, time).unwrap_or_default();
+        let emitted = self.update_input(input, time).unwrap_or_default();
         emitted.into_iter().flatten()
     }
 
-    fn step(&mut self, input: Channel, time: Time) -> Option<[Option<Time>; 2]> {
+    fn update_input(&mut self, input: Channel, time: Time) -> Option<[Option<Time>; 2]> {
         let input = self.inputs.get_mut(input)?;
         input.state = match time {
             Time::MAX => State::Ended,
@@ -106,8 +106,8 @@ impl Watermarks {
 }
 
 /// Adapts one task's stored watermarks to a task with `inputs` inputs. If the number of inputs has
-/// changed, the minimum applies to all of them.
-pub(crate) fn for_inputs(bytes: &[u8], inputs: usize) -> Result<Vec<u8>, TaskError> {
+/// changed, every input starts at the minimum of the stored watermarks.
+pub(crate) fn adapt_watermarks(bytes: &[u8], inputs: usize) -> Result<Vec<u8>, TaskError> {
     if bytes.is_empty() || bytes.len() == inputs * size_of::<Time>() {
         return Ok(bytes.to_vec());
     }
@@ -137,8 +137,8 @@ pub(crate) fn min_watermark(bytes: &[u8]) -> Result<Time, TaskError> {
 fn decode_watermarks(bytes: &[u8]) -> Result<Vec<Time>, TaskError> {
     let (times, rest) = bytes.as_chunks();
     let times = times.iter().map(|time| match Time::from_le_bytes(*time) {
-        // Older snapshots store the end of input. Reset it, because the source may have grown
-        // since.
+        // Older snapshots may contain the end-of-input watermark. Reset it to 0, because the source
+        // may have grown since the snapshot.
         Time::MAX => 0,
         time => time,
     });
@@ -188,7 +188,8 @@ mod tests {
         let mut after = Watermarks::new(2);
         after.restore(&bytes).unwrap();
         assert!(after.advance(1, 30).eq([25]));
-        // Restore watermarks from two tasks that had the same inputs, and from an older release.
+        // Restore the concatenated watermarks of two tasks that had the same inputs, and then
+        // watermarks as an older release stored them.
         assert!(
             restored_watermarks(2, &[25, 5, 25, 5])
                 .advance(1, 30)

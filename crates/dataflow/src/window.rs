@@ -53,7 +53,7 @@ impl Windows {
         Self { size, slide }
     }
 
-    pub(crate) fn parameters(self) -> String {
+    pub(crate) fn describe_parameters(self) -> String {
         format!("windows of size {} and slide {}", self.size, self.slide)
     }
 
@@ -87,8 +87,8 @@ pub(crate) struct Aggregate<T, A> {
     pub(crate) add: Add<A, T>,
 }
 
-/// Aggregates by key and window, and emits each window when the watermark passes its end. Later
-/// records are emitted unchanged.
+/// Aggregates by key and window, and emits each window when the watermark passes its end. Late
+/// records are emitted unchanged, as `Err`.
 pub(crate) struct Windowed<G, K, T, A> {
     pub(crate) key: G,
     pub(crate) windows: Windows,
@@ -121,7 +121,7 @@ where
         }
         let key = (self.key)(record);
         let Aggregate { init, add, .. } = &self.aggregate;
-        let new_first = self.keyed_state.table.change(&key, Vec::new, |open| {
+        let new_first = self.keyed_state.table.update(&key, Vec::new, |open| {
             let mut new_first = None;
             for start in starts.take_while(is_open) {
                 let found = open.binary_search_by_key(&start, |(start, _)| *start);
@@ -136,7 +136,8 @@ where
             }
             new_first
         })?;
-        // Only a key's earliest window needs an entry; closing it schedules the next.
+        // Add only the key's earliest window to `due`. The next window is added when that window
+        // closes.
         if let Some(start) = new_first {
             self.due.entry(windows.end(start)).or_default().insert(key);
         }
@@ -144,14 +145,14 @@ where
     }
 
     /// Emits the windows that end at or before the watermark, ordered by end and key.
-    fn close(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
+    fn close_due_windows(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
         let (windows, mut closed) = (self.windows, Vec::new());
         while let Some(entry) = self.due.first_entry()
             && *entry.key() <= self.watermark
         {
             let (end, keys) = entry.remove_entry();
             for key in keys {
-                let next_end = self.keyed_state.table.change(&key, Vec::new, |open| {
+                let next_end = self.keyed_state.table.update(&key, Vec::new, |open| {
                     if open
                         .first()
                         .is_some_and(|(start, _)| windows.end(*start) == end)
@@ -166,8 +167,9 @@ where
                     None => _ = self.keyed_state.table.remove(&key)?,
                 }
             }
-            // Emit a full batch early to bound memory use. Replicated tasks must not split their
-            // output, because receivers read one batch per input in a fixed order.
+            // Emit a full batch early to bound memory use. Skip this in replicated tasks, which
+            // must not split their output because receivers read one batch per input in a fixed
+            // order.
             if closed.len() >= BATCH && !out.keep_empty {
                 self.next.batch(std::mem::take(&mut closed), out)?;
             }
@@ -204,7 +206,7 @@ where
             return self.next.watermark(time, out);
         }
         self.watermark = self.watermark.max(time);
-        self.close(out)?;
+        self.close_due_windows(out)?;
         self.next.watermark(time, out)
     }
 
@@ -226,7 +228,7 @@ where
             }
         })?;
         for key in unsorted {
-            self.keyed_state.table.change(&key, Vec::new, |open| {
+            self.keyed_state.table.update(&key, Vec::new, |open| {
                 // Insertion sort, to avoid instantiating the standard sort for each window
                 // operator.
                 for window in std::mem::take(open) {

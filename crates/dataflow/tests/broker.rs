@@ -193,7 +193,8 @@ fn bounded_read_stops_at_end_offset() {
     broker.transaction(&["d"]);
     first.extend(read_until(&mut bounded, Poll::Ended).unwrap());
     assert_eq!(first, ["a", "b", "c"]);
-    // An `available_now` source reads the new messages in the next run; an `of` source does not.
+    // A source created with `KafkaTopic::available_now` reads the new messages in its next run. A
+    // source created with `KafkaTopic::of` does not.
     let lines = read_until(&mut available_now, Poll::Ended).unwrap();
     assert_eq!(lines, ["a", "b", "c", "d"]);
     broker.transaction(&["e"]);
@@ -206,7 +207,7 @@ fn bounded_read_stops_at_end_offset() {
 }
 
 #[test]
-fn every_compression_is_read() {
+fn messages_are_readable_with_every_compression_codec() {
     for codec in ["none", "gzip", "snappy", "lz4", "zstd"] {
         let broker = Broker::new();
         let mut config = broker.config.clone();
@@ -258,7 +259,7 @@ fn copy(
 }
 
 #[test]
-fn rollback_is_refused_unless_output_stays_exactly_once() {
+fn rollback_that_would_break_exactly_once_output_is_refused() {
     let (input, output, directory) = (Broker::new(), Broker::new(), tempfile::tempdir().unwrap());
     let storage = || Directory::open(directory.path()).unwrap();
     for line in ["a", "b"] {

@@ -256,7 +256,7 @@ fn timestamp_outliers_do_not_close_windows() {
 }
 
 #[test]
-fn watermark_advances_between_paused_runs() {
+fn watermark_advances_with_the_clock_between_runs_that_pause_at_end() {
     for (start, expected) in [(5, "0:5 "), (500, "")] {
         let (clock, output) = (Clock::default(), MemoryOutput::default());
         let mut storage = MemoryStorage::default();

@@ -1,4 +1,4 @@
-//! The names of 0.1.0 still work.
+//! Tests that the deprecated names from release 0.1.0 still work.
 
 #![expect(deprecated, reason = "tests the deprecated names")]
 
@@ -6,7 +6,7 @@ use chandy_lamport::{KeyGroups, Protocol};
 use dataflow::{Lines, Local, Program, Shared};
 
 #[test]
-fn job_with_released_names_runs() {
+fn job_that_uses_deprecated_names_runs() {
     let input = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&input, "complete\npartial").unwrap();
     let output = Shared::default();
@@ -27,7 +27,8 @@ fn job_with_released_names_runs() {
     assert_eq!(output.bytes(), b"complete");
 }
 
-/// Clippy fails if one of these names gives no warning.
+/// Checks that each old name triggers a deprecation warning. Otherwise, its `#[expect]` attribute
+/// makes Clippy fail.
 #[expect(unused_imports)]
 mod warnings {
     #[expect(deprecated)]

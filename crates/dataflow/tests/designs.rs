@@ -149,7 +149,7 @@ fn replicas_agree_and_survive_single_loss() {
     let reference = MemoryOutput::default();
     Replicated::new().run(&job(&reference), &[]).unwrap();
     assert_eq!(lines(&reference), expected_lines());
-    // The job has five tasks.
+    // The job has five tasks, so this covers both fewer and more threads than tasks.
     for threads in [1, 2, 3, 8] {
         for lost in [None, Some(0), Some(1)] {
             assert!(
@@ -283,8 +283,8 @@ fn idle_follower_replica_loses_no_records_and_can_be_stopped() {
             }
             let (stopper, mut is_idle) = (stopper.clone(), false);
             let read: Read = Box::new(move |records, max| {
-                // Stay idle when asked for a full batch, which only the leading replica requests.
-                // This forces the replica to follow.
+                // Report idle when asked for a full batch of 4, which happens only if this replica
+                // would decide the batch size. It must then repeat the other replica's reads.
                 if max == 4 {
                     return Poll::Idle;
                 }
@@ -395,7 +395,7 @@ fn job_fails_if_all_replicas_read_splits_in_different_orders() {
 }
 
 #[test]
-fn refused_fresh_start_keeps_outputs() {
+fn outputs_are_unchanged_if_a_task_refuses_a_fresh_start() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("output");
     fs::write(&path, "old\n").unwrap();
@@ -417,7 +417,7 @@ fn refused_fresh_start_keeps_outputs() {
 #[test]
 fn replica_fails_if_its_last_line_differs() {
     for (later, lost) in [("a\nb\n", 0), ("a\nbc\n", 1)] {
-        // Each replica sees the file at another stage of its growth.
+        // Give each replica its own file, to simulate one file at two stages of its growth.
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("0"), "a\nb").unwrap();
         fs::write(directory.path().join("1"), later).unwrap();

@@ -122,7 +122,7 @@ fn with_event_time(times: Stream<u64>) -> Stream<u64> {
 }
 
 #[test]
-fn due_windows_fire_after_restart() {
+fn restored_windows_fire_when_the_slower_source_catches_up() {
     let (output, mut storage) = (MemoryOutput::default(), MemoryStorage::default());
     let ahead = ScriptedSource::new(&[(0, &[1, 25])]);
     let behind = ScriptedSource::new(&[(0, &[2, 5])]);
@@ -147,7 +147,8 @@ fn idle_source_does_not_block_watermark() {
     assert_eq!(run(waits), ["Ok((0, 1))"]);
 }
 
-/// A single task reads all of one partition, and then stops partway through a second partition.
+/// A single task reads all of one partition, but only part of a second. The second partition must
+/// hold back the watermark.
 #[test]
 fn slowest_split_determines_watermark() {
     let (output, mut storage) = (MemoryOutput::default(), MemoryStorage::default());
@@ -183,10 +184,10 @@ fn finished_job_resumes_with_new_input() {
     assert_eq!(lines(&output), expected);
 }
 
-/// A source that ends with its script.
+/// A scripted source that ends after its last batch instead of becoming idle.
 struct FiniteSource {
     script: ScriptedSource,
-    /// Whether the source knows of splits before it reads them.
+    /// Whether `splits` also reports the splits that have not been read yet.
     lists_unread: bool,
 }
 
@@ -217,9 +218,9 @@ impl Source for FiniteSource {
     }
 }
 
-/// Runs two replicas with separate outputs. One reads time 100 from split 0 and then time 1 from
-/// split 1; `change` modifies the other's source. Returns the number of lost replicas and the
-/// sorted outputs.
+/// Runs two replicas with separate outputs. Both sources start with a script that emits time 100
+/// from split 0 and then time 1 from split 1, and `change` modifies one of the two sources. Returns
+/// the number of lost replicas and the sorted outputs.
 fn run_replicas(change: fn(&mut FiniteSource)) -> (usize, Vec<String>) {
     let source = || FiniteSource {
         script: ScriptedSource::new(&[(0, &[100]), (1, &[1])]),

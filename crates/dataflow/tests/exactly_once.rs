@@ -250,7 +250,7 @@ fn cycles_are_exactly_once_despite_crashes() {
 }
 
 #[test]
-fn hot_keys_are_combined_before_shuffle() {
+fn two_phase_aggregation_combines_hot_keys_before_the_shuffle() {
     let output = MemoryOutput::default();
     let sink = output.clone();
     let program = Program::new(groups());
@@ -343,7 +343,8 @@ fn counts_are_wrong_without_barrier_alignment() {
     assert!(wrong);
 }
 
-/// Unless snapshots record the messages on back edges, records in a cycle are lost.
+/// Injects a bug that omits the messages on back edges from snapshots, which must lose records in a
+/// cycle.
 #[cfg(feature = "mutation")]
 #[test]
 fn a_cycle_whose_back_edges_are_not_logged_loses_records() {

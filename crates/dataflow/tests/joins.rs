@@ -147,7 +147,7 @@ fn union_merges_and_fork_duplicates_records() {
             .sink(move |_| one.clone(), write_debug_line);
         // A sink on a union runs in separate tasks, with the parallelism of the first stream.
         even.sink(move |_| two.clone(), write_debug_line);
-        // A diamond: both paths lead to the same tasks.
+        // Build a diamond: fork the stream, and merge both branches into the same tasks.
         let (a, b) = copy.rebalance("meet", 1).fork("again");
         let sums = a.union(b).key_by(|n| *n).stateful(
             "twice",

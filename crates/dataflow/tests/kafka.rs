@@ -174,7 +174,8 @@ fn a_topic_that_grows_is_followed() {
     }
 }
 
-/// One task reads the partitions one after the other, each in batches.
+/// A single task reads batches from the partitions in turn, so it needs a separate watermark for
+/// each partition.
 #[test]
 fn watermarks_are_tracked_per_partition() {
     let (broker, output) = (Broker::new(), MemoryOutput::default());

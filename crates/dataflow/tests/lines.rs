@@ -153,7 +153,7 @@ fn a_log_in_utf16_is_followed() {
     let append = |text: &str| {
         let units: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let mut file = OpenOptions::new().append(true).open(&log.path).unwrap();
-        // A character may arrive in two parts.
+        // Write the bytes in two parts, which may split a character.
         for half in units.chunks(units.len() / 2 + 1) {
             file.write_all(half).unwrap();
         }
@@ -243,7 +243,7 @@ fn unsupported_compression_error_names_file() {
         cause_text(&error).contains("unpack app.log.1.bz2"),
         "{error:?}"
     );
-    // The first file is still open, and is read to its end.
+    // The original reader still has the first file open, so it can read that file to its end.
     let mut first = Vec::new();
     lines.read(&mut first, 1).unwrap();
     assert_eq!(first, ["a3"]);
@@ -286,7 +286,7 @@ fn rotation_number_may_precede_extension() {
                 old.set_modified(written).unwrap();
                 log.append(text);
             }
-            // Logs of other programs with similar names.
+            // Create other programs' logs with similar names, which must be ignored.
             for other in ["apple-3.log", "7-app.log", "8-app.log"] {
                 fs::write(log.path.with_file_name(other), "other\n").unwrap();
             }

@@ -13,7 +13,8 @@ fn disk(directory: &tempfile::TempDir) -> Backend {
     Backend::Disk(Trees::open(directory.path(), 1 << 20).expect("a directory"))
 }
 
-/// Sums by key and window, so that keys appear and disappear.
+/// Builds a job that computes running sums by key, and their maximum per window. The windows cause
+/// keys to be added to and removed from the state.
 fn job(backend: &Backend, end: u64, output: &MemoryOutput) -> Job {
     let output = output.clone();
     let program = Program::new(KeyGroups::new(16).expect("allowed")).with_state(backend.clone());

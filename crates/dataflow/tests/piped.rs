@@ -1,4 +1,4 @@
-//! Lines of pipes, which can be read only once.
+//! Tests `PipedLines`, which reads lines from input that can be read only once.
 
 use std::error::Error;
 use std::io::{self, Cursor, Read, Write};
@@ -61,7 +61,8 @@ fn restart_accepts_repeated_or_continued_input() {
         next.seek(&lines.cursor()).unwrap();
         read(&mut next)
     };
-    // After a restart, a pipe either repeats its text (`zcat`) or has only new lines (`tail -f`).
+    // After a restart, a pipe either repeats all of its earlier text (`zcat`) or delivers only new
+    // lines (`tail -f`). In both cases, only the new lines must be returned.
     let reference = [&first[..], &second].concat();
     for text in [&reference, &second] {
         assert!(again(text).unwrap().iter().eq(second.lines()));

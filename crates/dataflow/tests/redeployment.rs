@@ -17,14 +17,14 @@ use crate::outputs::sorted;
 
 const KEYS: u64 = 7;
 
-/// A version of the program.
+/// The parameters of one deployed version of the test program.
 #[derive(Clone, Copy, Debug)]
 struct Release {
     /// The exclusive upper bound of the input numbers.
     end: u64,
     tasks: u32,
-    /// A character written in each line, so that two versions produce different output of the same
-    /// length.
+    /// A character that is included in each output line. It lets two versions produce outputs that
+    /// have the same length but different contents.
     label: char,
     has_audit: bool,
     output: &'static str,
@@ -197,7 +197,7 @@ struct Model {
     end: u64,
     main: Vec<String>,
     audit: Option<Vec<String>>,
-    /// The job's files when it was in this state.
+    /// The contents of the job's output files at this point.
     files: Files,
 }
 
@@ -227,7 +227,7 @@ fn check_sequence(seed: u64) -> [u32; 2] {
         let context = format!("seed {seed}, step {step}, {:?}, {next:?}", deployment.1);
         let before = deployment.files();
         if let Err(error) = deployment.deploy(next) {
-            // The only reason for a refusal is that a rollback has destroyed committed records.
+            // A deployment may be refused only if a rollback has destroyed committed records.
             let is_intact = |(name, text): (_, &String)| {
                 before
                     .get(name)
@@ -286,8 +286,8 @@ fn rollback_empties_the_outputs_of_added_tasks() {
     deployment.save("good");
     deployment.deploy(release(40, 4)).unwrap();
     deployment.restore("good");
-    // This program opens the same file for every subtask, so emptying the removed tasks' outputs
-    // would truncate its own output.
+    // This program opens the same file for every subtask. It must be refused, because emptying the
+    // outputs of the removed tasks would truncate its own output.
     let one_file = build(|program| {
         deployment.write(Deployment::counts(program, release(50, 1)), "main", |_| 0);
     });
@@ -335,7 +335,7 @@ fn restoring_later_savepoint_needs_identical_records_or_new_output() {
 }
 
 #[test]
-fn changed_parameters_are_refused() {
+fn restore_fails_if_operator_parameters_have_changed() {
     fn add_window_stage(program: &Program, windows: Windows) {
         let keyed = number_source(program, 5).key_by(|n| *n);
         keyed
@@ -389,7 +389,7 @@ fn changed_parameters_are_refused() {
 }
 
 #[test]
-fn changed_key_hash_is_refused_unless_one_task_owns_all_keys() {
+fn restore_with_changed_key_hash_fails_unless_one_task_owns_all_keys() {
     #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
     enum Key {
         User(u64),
@@ -550,7 +550,8 @@ fn rejected_durable_restore_changes_no_file() {
         })
     };
     deployment.run(&job(1)).unwrap();
-    // A restore completes a missing commit, and deletes an incomplete step.
+    // Empty the output and add an incomplete step file. A successful restore would rewrite the
+    // output and delete the step file, but a rejected restore must do neither.
     let output = deployment.0.path().join("main-0");
     let incomplete = deployment
         .0
@@ -619,7 +620,7 @@ impl Deployment {
 }
 
 #[test]
-fn move_is_refused_until_the_last_commit_is_written() {
+fn relocating_an_output_is_refused_until_its_last_commit_is_written() {
     for uses_savepoint in [false, true] {
         let deployment = Deployment::new(Runtime::Continuous);
         deployment.deploy(release(10, 1)).unwrap();
@@ -668,7 +669,7 @@ impl Output for Minimal {
 }
 
 #[test]
-fn move_does_not_empty_an_output_that_cannot_be_read() {
+fn relocating_an_output_without_read_back_does_not_empty_it() {
     let deployment = Deployment::new(Runtime::Continuous);
     let run = |name, end| {
         let path = deployment.path(name);
@@ -730,7 +731,7 @@ fn restoring_savepoint_after_move_is_refused_if_old_output_has_grown() {
 }
 
 #[test]
-fn moved_output_without_first_commit_is_refused() {
+fn relocated_output_that_lacks_the_first_commit_is_refused() {
     let deployment = Deployment::new(Runtime::Continuous);
     deployment.deploy(release(3, 1)).unwrap();
     let moved = Release {

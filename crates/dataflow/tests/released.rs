@@ -19,8 +19,9 @@ fn local() -> Local {
     Local::new(Protocol::Unaligned, 1)
 }
 
-/// Loads the stored snapshot, and the outputs as they were at the crash.
-fn released() -> (MemoryStorage, [MemoryOutput; 2]) {
+/// Loads the snapshot that an early 0.1.0 release wrote, and the outputs as they were when that run
+/// crashed.
+fn load_old_snapshot() -> (MemoryStorage, [MemoryOutput; 2]) {
     let directory = Path::new(DATA);
     let stored = Directory::open(&directory.join("snapshots")).unwrap();
     let mut storage = MemoryStorage::default();
@@ -46,10 +47,10 @@ fn lines(outputs: &[MemoryOutput; 2]) -> Vec<String> {
 }
 
 #[test]
-fn job_resumes_from_released_snapshot() {
+fn job_resumes_from_snapshot_of_earlier_release() {
     let reference = [MemoryOutput::default(), MemoryOutput::default()];
     local().run(&job(&reference, NUMBERS, NUMBERS)).unwrap();
-    let (mut storage, outputs) = released();
+    let (mut storage, outputs) = load_old_snapshot();
     let before = lines(&outputs).len();
     local()
         .run_on(&job(&outputs, NUMBERS, NUMBERS), &mut storage)
@@ -68,8 +69,8 @@ fn job_resumes_from_released_snapshot() {
 
 /// The old snapshot has no operator names, so its state cannot be matched to a changed job.
 #[test]
-fn different_job_rejects_released_snapshot() {
-    let (mut storage, [output, _]) = released();
+fn changed_job_rejects_snapshot_of_earlier_release() {
+    let (mut storage, [output, _]) = load_old_snapshot();
     let program = Program::new(KeyGroups::new(8).expect("8 is allowed"));
     program
         .source("numbers", 2, 4, |task| {

@@ -46,8 +46,8 @@ impl Source for FailingSource {
 }
 
 /// Returns a `(key, time)` event that is up to 9 time units out of order.
-fn event(of: u64, n: u64) -> (u64, u64) {
-    (pseudo_random(of, n) % 6, n + pseudo_random(n, of) % 9)
+fn event(seed: u64, n: u64) -> (u64, u64) {
+    (pseudo_random(seed, n) % 6, n + pseudo_random(n, seed) % 9)
 }
 
 /// Builds a job with four stateful operators of parallelism `tasks`. An upstream stage has the same

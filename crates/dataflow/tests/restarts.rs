@@ -123,12 +123,12 @@ fn foreign_files_in_snapshot_directory_are_kept() {
         assert!(directory.join("lost+found").is_dir());
         assert_eq!(fixture.output(), expected_output(end));
     }
-    // Files of the job itself that are no longer needed are deleted. The lock file stays.
+    // Check that the job has deleted its own obsolete files. The `+ 1` is the lock file.
     assert!(fixture.files("snapshots").len() <= foreign_files.len() + 2 * 2 + 1);
 }
 
 #[test]
-fn all_snapshots_damaged_fails_by_default() {
+fn job_fails_by_default_if_all_snapshots_are_damaged() {
     let fixture = Fixture::new();
     fixture.run(&counting_job(&fixture, 50)).unwrap();
     let state = |path: &&PathBuf| path.to_string_lossy().contains("state-");
@@ -227,7 +227,7 @@ fn state_survives_adding_and_removing_stages() {
 }
 
 #[test]
-fn orphaned_state_fails_unless_skipped() {
+fn state_of_missing_operator_fails_restore_unless_discarded() {
     let fixture = Fixture::new();
     fixture.run(&counting_job(&fixture, 50)).unwrap();
     let before = fixture.files("snapshots");
@@ -305,12 +305,14 @@ fn modified_output_fails_restore() {
         let error = run.expect_err("this is not the output");
         error.source().expect("a cause").to_string()
     };
-    // With a different snapshot directory, the job has no record of writing this output.
+    // With a different snapshot directory, the job has no record of writing this output, so it must
+    // refuse to start.
     let reason = text(fixture.run_in(&counting_job(&fixture, 80), "others"));
     assert!(reason.contains("did not write"), "{reason}");
     assert_eq!(fixture.output(), expected_output(50));
-    // Replace the output with foreign, shortened and empty contents, and then delete it. Each case
-    // must fail, because the last snapshot appends to the original contents.
+    // Replace the output with unrelated text, a truncated copy and an empty file, and finally
+    // delete it. The job must fail in each case, because its last snapshot appends to the original
+    // contents.
     fixture.run(&counting_job(&fixture, 60)).unwrap();
     for other in ["x".repeat(600), expected_output(30), String::new()] {
         fs::write(fixture.path("output"), &other).unwrap();

@@ -1,4 +1,5 @@
-//! Restarts with changed types, from savepoints, and in a directory that is in use.
+//! Tests restarts after type changes, from savepoints, and in a directory that another job is
+//! using.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -58,7 +59,8 @@ impl Fixture {
             .map(drop)
     }
 
-    /// Updates one key for each new record below `end`. Returns all states that were written.
+    /// Runs a job that applies `change` to the state of a single key, once for each new record
+    /// below `end`. Returns the output, which lists the state after each update.
     fn update<V: Record + Debug + Default>(
         &self,
         end: u64,
@@ -101,7 +103,7 @@ fn refused_field(error: &TaskError) -> (&str, &str) {
 }
 
 #[test]
-fn changed_state_is_migrated_or_refused_by_name() {
+fn changed_state_type_is_migrated_or_error_names_the_field() {
     for (on_disk, durable) in [(false, false), (true, false), (false, true)] {
         let fixture = Fixture::new(on_disk, durable);
         fixture.update(1, pay).unwrap();
@@ -119,7 +121,7 @@ fn changed_state_is_migrated_or_refused_by_name() {
 }
 
 #[test]
-fn unreadable_state_fails_in_the_first_run() {
+fn state_type_that_cannot_be_deserialized_fails_in_the_first_run() {
     #[derive(Clone, Debug, Default, Serialize, Deserialize)]
     struct Unreadable {
         #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -137,7 +139,7 @@ fn unreadable_state_fails_in_the_first_run() {
 }
 
 #[test]
-fn in_flight_records_are_migrated_or_refused() {
+fn in_flight_records_decode_only_as_a_compatible_type() {
     let bytes = Message::of(vec![1_000u64]).encode().unwrap();
     let migrated = Message::from_bytes::<i64>(&bytes).unwrap();
     assert_eq!(migrated.to_bytes(), Message::of(vec![1_000i64]).to_bytes());

@@ -73,7 +73,7 @@ fn sessions_match_sorted_model_despite_crashes() {
 
 /// Tries sequences of up to five events, drawn from six timestamps.
 #[test]
-fn sessions_do_not_depend_on_the_order() {
+fn sessions_do_not_depend_on_event_arrival_order() {
     for code in 0..7u64.pow(5) {
         // Each base-7 digit of `code` is a timestamp. A 0 stands for no event, which yields the
         // shorter sequences.
@@ -153,7 +153,7 @@ fn late_record_is_emitted_separately() {
 #[test]
 fn state_of_idle_key_expires_after_its_ttl() {
     const TTL: u64 = 9;
-    // The events of each key arrive in timestamp order.
+    // Returns the `(key, timestamp)` event number `n`. Events arrive in timestamp order.
     let event = |seed: u64, n: u64| (pseudo_random(seed, n) % 5, n);
     for seed in 0..40 {
         let output = MemoryOutput::default();
@@ -217,8 +217,8 @@ fn expired_state_is_freed() {
         local.run_on(&program.job(), &mut storage).unwrap();
         storage.size()
     };
-    // All keys expire at the end of input, so the final snapshot is small either way. The
-    // difference comes from the second-to-last snapshot, which is also retained.
+    // All keys expire at the end of input, so the final snapshot is small for both TTLs. The sizes
+    // differ because the storage also retains the second-to-last snapshot.
     assert!(size(10) * 10 < size(1_000_000), "{} bytes", size(10));
 }
 
@@ -264,7 +264,7 @@ fn timers_fire_in_order() {
         for key in 0..3 {
             let expected: Vec<_> = (1..10).map(|n| key + n * 10).collect();
             assert_eq!(times[&key][..9], expected, "seed {seed}");
-            // The tenth timer was still pending when the source ended, and fires once.
+            // The tenth timer was still pending when the source ended. It must fire exactly once.
             assert_eq!(times[&key].len(), 10, "seed {seed}");
         }
     }

@@ -62,7 +62,8 @@ fn run(job: &Job, directory: &Path, name: &str, stopper: &Stopper) -> Ended {
         .ended
 }
 
-/// Runs a job until it finishes, or crashes it once `enough` returns `true`.
+/// Runs a job until it finishes or `enough` returns `true`. In the latter case, the job is stopped
+/// to simulate a crash.
 fn run_until(job: &Job, directory: &Path, name: &str, enough: impl Fn() -> bool) -> Ended {
     let stopper = Stopper::default();
     thread::scope(|scope| {

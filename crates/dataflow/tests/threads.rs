@@ -73,7 +73,7 @@ struct Disk {
     files: std::sync::Arc<std::sync::Mutex<MemoryStorage>>,
     /// The storage's capacity limit, if any.
     free_bytes: Option<usize>,
-    /// The time to write a file.
+    /// The simulated time that it takes to write a file.
     delay: Duration,
 }
 
@@ -222,7 +222,7 @@ fn lines_of_a_file_are_counted_by_several_tasks() {
 }
 
 #[test]
-fn cycles_terminate_when_drained() {
+fn cyclic_job_finishes_once_all_records_have_left_the_loop() {
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("collatz");
     let sink = output.clone();
@@ -290,7 +290,7 @@ fn full_disk_fails_without_data_loss() {
     assert!(fs::read_to_string(&output).unwrap() == expected_sums());
 }
 
-/// A snapshot is requested every millisecond, and writing each file takes five.
+/// A snapshot is requested every millisecond, but writing each file takes five milliseconds.
 #[test]
 fn snapshots_do_not_overlap_on_slow_disk() {
     let directory = tempfile::tempdir().unwrap();

@@ -25,7 +25,7 @@ pub(super) struct History {
 }
 
 impl History {
-    pub(super) fn of(message: &BorrowedMessage<'_>) -> Self {
+    pub(super) fn from_message(message: &BorrowedMessage<'_>) -> Self {
         let timestamp = message.timestamp().to_millis().unwrap_or(-1);
         let mut digest = crc32fast::Hasher::new();
         for bytes in [
@@ -43,6 +43,7 @@ impl History {
         }
     }
 
+    /// Appends the history of messages that were read later.
     pub(super) fn extend(&mut self, later: Self) {
         *self = Self {
             first_offset: self.first_offset,
@@ -78,7 +79,8 @@ pub(super) fn verify(
     topic: &str,
     mut pending: Vec<Resumed>,
 ) -> KafkaResult<()> {
-    // If retention or compaction has removed the last message, check the oldest one instead.
+    // Check the last message that was read. If retention or compaction has removed it, check the
+    // oldest message instead.
     let probes: [fn(&History) -> i64; 2] = [|read| read.last_offset, |read| read.first_offset];
     for probe in probes {
         if pending.is_empty() {
@@ -128,7 +130,7 @@ fn first_messages(
     consumer.assign(&list)?;
     while found.len() < list.count() {
         let (partition, message) = match next_message(&consumer) {
-            Ok(message) => (message.partition(), Some(History::of(&message))),
+            Ok(message) => (message.partition(), Some(History::from_message(&message))),
             Err(KafkaError::PartitionEOF(partition)) => (partition, None),
             Err(error) => return Err(error),
         };

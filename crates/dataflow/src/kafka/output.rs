@@ -10,7 +10,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::util::Timeout;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use super::{BROKER_TIMEOUT, next_message, use_group};
+use super::{BROKER_TIMEOUT, next_message, set_default_group_id};
 use crate::{CommitPoint, Output};
 
 /// An output that sends each line from a sink to a Kafka partition as one message. Consumers that
@@ -28,8 +28,8 @@ pub struct KafkaOutput {
     topic: String,
     partition: i32,
     allows_expired: bool,
-    /// The producer and the end of the committed output, initialized on first use. The end is
-    /// `None` if the broker has deleted all messages.
+    /// The producer and the end of the committed output, both initialized on first use. The [`End`]
+    /// is `None` if the broker has deleted all messages.
     producer: Option<(BaseProducer, Option<End>)>,
 }
 
@@ -42,7 +42,7 @@ struct End {
 }
 
 impl End {
-    fn at(length: u64) -> Self {
+    fn from_length(length: u64) -> Self {
         Self {
             length,
             checksum: (length == 0).then_some(0),
@@ -50,7 +50,7 @@ impl End {
     }
 
     /// Parses a message's headers. Returns `None` if the message was written by another program.
-    fn of(message: &impl Message) -> Option<Self> {
+    fn from_message(message: &impl Message) -> Option<Self> {
         let header = |key| {
             message
                 .headers()?
@@ -65,8 +65,8 @@ impl End {
         })
     }
 
-    /// Moves past `line`, and returns the headers of its message.
-    fn advance(&mut self, line: &[u8]) -> OwnedHeaders {
+    /// Adds `line` to the length and checksum, and returns the headers for its message.
+    fn append_line(&mut self, line: &[u8]) -> OwnedHeaders {
         self.length += line.len() as u64;
         let headers = OwnedHeaders::new().insert(Header {
             key: END,
@@ -84,7 +84,7 @@ impl End {
         })
     }
 
-    fn matches(self, point: &CommitPoint) -> bool {
+    fn matches_commit_point(self, point: &CommitPoint) -> bool {
         self.length == point.length && self.checksum.is_none_or(|own| own == point.checksum)
     }
 }
@@ -116,11 +116,11 @@ impl KafkaOutput {
     fn take_producer(&mut self) -> io::Result<(BaseProducer, Option<End>)> {
         match self.producer.take() {
             Some(open) => Ok(open),
-            None => self.open().map_err(io::Error::other),
+            None => self.create_producer().map_err(io::Error::other),
         }
     }
 
-    fn diverged(&self, written: u64, length: u64) -> io::Error {
+    fn divergence_error(&self, written: u64, length: u64) -> io::Error {
         let text = format!(
             "{self:?} has {length} bytes of lines, which are not the {written} of this snapshot, \
              and Kafka cannot roll back: resume the latest snapshot, or write to a new topic with \
@@ -129,7 +129,7 @@ impl KafkaOutput {
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 
-    fn open(&self) -> KafkaResult<(BaseProducer, Option<End>)> {
+    fn create_producer(&self) -> KafkaResult<(BaseProducer, Option<End>)> {
         let mut config = self.config.clone();
         if config.get("transactional.id").is_none() {
             config.set(
@@ -148,14 +148,14 @@ impl KafkaOutput {
     /// follow it. `None` if the broker has deleted all messages.
     fn committed_end(&self) -> KafkaResult<Option<End>> {
         let mut config = self.config.clone();
-        use_group(&mut config);
+        set_default_group_id(&mut config);
         config.set("enable.auto.commit", "false");
         config.set("enable.partition.eof", "true");
         config.set("isolation.level", "read_committed");
         let consumer: BaseConsumer = config.create()?;
         let (first, end) =
             consumer.fetch_watermarks(&self.topic, self.partition, BROKER_TIMEOUT)?;
-        let nothing = (first == 0).then(|| End::at(0));
+        let nothing = (first == 0).then(|| End::from_length(0));
         if first == end {
             return Ok(nothing);
         }
@@ -181,7 +181,7 @@ impl KafkaOutput {
             match next_message(consumer) {
                 Ok(message) => {
                     let foreign = KafkaError::MessageConsumption(RDKafkaErrorCode::BadMessage);
-                    last = Some(End::of(&message).ok_or(foreign)?);
+                    last = Some(End::from_message(&message).ok_or(foreign)?);
                 }
                 Err(KafkaError::PartitionEOF(_)) => return Ok(last),
                 Err(error) => return Err(error),
@@ -196,7 +196,7 @@ impl KafkaOutput {
             let mut record = BaseRecord::<(), _>::to(&self.topic)
                 .partition(self.partition)
                 .payload(line.strip_suffix(b"\n").unwrap_or(line))
-                .headers(end.advance(line));
+                .headers(end.append_line(line));
             while let Err((error, back)) = producer.send(record) {
                 if error.rdkafka_error_code() != Some(RDKafkaErrorCode::QueueFull) {
                     return Err(error);
@@ -213,7 +213,8 @@ impl KafkaOutput {
         // could return while the commit continues in the background.
         while let Err(error) = producer.commit_transaction(Timeout::Never) {
             match &error {
-                // librdkafka also reports requests that the broker does not support as retriable.
+                // Retry on retriable errors, except for requests that the broker does not support,
+                // which librdkafka also reports as retriable.
                 KafkaError::Transaction(reason)
                     if reason.is_retriable()
                         && reason.code() != RDKafkaErrorCode::UnsupportedFeature => {}
@@ -228,11 +229,11 @@ impl Output for KafkaOutput {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let (producer, end) = self.take_producer()?;
         // If all messages were deleted, the length is taken from the job's snapshot.
-        let mut end = end.unwrap_or_else(|| End::at(offset));
+        let mut end = end.unwrap_or_else(|| End::from_length(offset));
         // A transaction that was committed before a restart must not be sent again.
         if offset + bytes.len() as u64 > end.length {
             if offset != end.length {
-                return Err(self.diverged(offset, end.length));
+                return Err(self.divergence_error(offset, end.length));
             }
             // After an error, the next producer checks whether the transaction was committed.
             self.send(&producer, &mut end, bytes)
@@ -245,12 +246,12 @@ impl Output for KafkaOutput {
     /// Only checks the length, because committed messages cannot be removed.
     fn truncate(&mut self, length: u64) -> io::Result<()> {
         let (producer, end) = self.take_producer()?;
-        let end = end.unwrap_or_else(|| End::at(length));
+        let end = end.unwrap_or_else(|| End::from_length(length));
         self.producer = Some((producer, Some(end)));
         if end.length == length {
             Ok(())
         } else {
-            Err(self.diverged(length, end.length))
+            Err(self.divergence_error(length, end.length))
         }
     }
 
@@ -284,10 +285,10 @@ impl Output for KafkaOutput {
         }
         let Some(point) = points
             .iter()
-            .find(|point| end.is_none_or(|end| end.matches(point)))
+            .find(|point| end.is_none_or(|end| end.matches_commit_point(point)))
         else {
             let written = points.last().map_or(0, |point| point.length);
-            return Err(self.diverged(written, end.map_or(0, |end| end.length)));
+            return Err(self.divergence_error(written, end.map_or(0, |end| end.length)));
         };
         let end = End {
             length: point.length,

@@ -14,7 +14,7 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde::{Deserialize, Serialize};
 
 use super::identity::{self, History, Resumed};
-use super::{BROKER_TIMEOUT, is_temporary, use_group};
+use super::{BROKER_TIMEOUT, is_temporary, set_default_group_id};
 use crate::message::{from_bytes, to_bytes};
 use crate::{Poll, Source, TaskError};
 
@@ -48,9 +48,10 @@ pub struct KafkaTopic<F> {
 /// The point up to which a topic is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ReadLimit {
-    /// Up to the topic's end offsets at the start of the job.
+    /// Reads up to the end offsets that the topic had when the job first started. These offsets are
+    /// kept across restarts.
     End,
-    /// Up to the topic's end offsets at the time when it is opened.
+    /// Reads up to the end offsets that the topic has when the current run opens it.
     Now,
     Stopped,
 }
@@ -75,7 +76,7 @@ struct Reader {
 /// The position in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Position {
-    /// The next offset.
+    /// The offset of the next message to read.
     next: i64,
     /// The offset at which to stop.
     end: Option<i64>,
@@ -176,7 +177,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
                             Some(end) if message.offset() >= end => position.next = end,
                             _ => {
                                 position.next = message.offset() + 1;
-                                let read = History::of(&message);
+                                let read = History::from_message(&message);
                                 self.histories
                                     .entry(*partition)
                                     .or_insert(read)
@@ -184,7 +185,8 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
                                 records.push((self.decode)(&message));
                             }
                         },
-                        // The last offsets may be transaction markers rather than messages.
+                        // Advance to the end of the partition explicitly, because its last offsets
+                        // may hold transaction markers rather than messages.
                         Some(Err(KafkaError::PartitionEOF(_))) => {
                             let reached = next_offset(&reader.consumer, &self.topic, *partition)?;
                             position.next =
@@ -215,7 +217,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
         for (name, value) in REQUIRED_CONFIG {
             config.set(*name, *value);
         }
-        use_group(&mut config);
+        set_default_group_id(&mut config);
         let consumer: BaseConsumer = config.create()?;
         let (mut list, mut unread_partitions) = (TopicPartitionList::new(), BTreeMap::new());
         let mut resumed = Vec::new();
@@ -351,7 +353,8 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaTopic<F> {
         (self.positions, self.histories, self.omits_markers) =
             (positions, histories, rest.is_empty());
         if self.until != ReadLimit::End {
-            // Discard the end offsets of the earlier run.
+            // Discard the end offsets stored by the previous run, so that this run can read past
+            // them.
             self.positions
                 .values_mut()
                 .for_each(|position| position.end = None);
@@ -404,10 +407,11 @@ const REQUIRED_CONFIG: &[(&str, &str)] = &[
     ("auto.offset.reset", "error"),
 ];
 
-/// Marks a cursor whose offsets count transaction markers, too. Cursors of earlier releases lack
-/// this byte.
+/// A cursor version byte, which indicates that the offsets also count transaction markers. Cursors
+/// from earlier releases lack this byte.
 const COUNTS_MARKERS: u8 = 1;
-/// Like [`COUNTS_MARKERS`], and followed by the topic's name and each partition's [`History`].
+/// A cursor version byte that has the same meaning as [`COUNTS_MARKERS`], but is followed by the
+/// topic's name and each partition's [`History`].
 const HAS_IDENTITY: u8 = 2;
 
 /// How long a read waits for one partition before it tries the next.

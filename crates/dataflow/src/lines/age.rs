@@ -79,10 +79,11 @@ pub(super) fn rank_by_age(
     } else {
         mtimes_are_reliable.then_some(Vec::new())
     };
-    // An empty order means that the names are inconclusive, so sort by modification time.
+    // `found` holds an empty list if the file names do not determine the order. In that case, sort
+    // by modification time.
     let order = found?;
     let order = if order.is_empty() {
-        sorted(files, |index| times[index])
+        sorted_indices(files, |index| times[index])
     } else {
         order
     };
@@ -114,16 +115,17 @@ fn candidate_orders(files: &[(&RotationTag, Mtime)]) -> Vec<Vec<usize>> {
             _ => None,
         };
         return vec![
-            sorted(files, |index| Reverse(count(index))),
-            sorted(files, count),
+            sorted_indices(files, |index| Reverse(count(index))),
+            sorted_indices(files, count),
         ];
     }
     if dates < files.len() {
-        // The naming scheme has changed: only the modification times determine the order.
+        // The naming scheme has changed, so return an empty ordering, which makes the caller sort
+        // by modification time.
         return vec![Vec::new()];
     }
     let by = |is_day_first: bool| {
-        sorted(files, |index| match files[index].0 {
+        sorted_indices(files, |index| match files[index].0 {
             RotationTag::Date(numbers) | RotationTag::Count(numbers) => numbers.clone(),
             RotationTag::YearLast(year, [one, other], rest) => {
                 let (month, day) = if is_day_first {
@@ -142,7 +144,7 @@ fn candidate_orders(files: &[(&RotationTag, Mtime)]) -> Vec<Vec<usize>> {
     }
 }
 
-fn sorted<K: Ord>(files: &[(&RotationTag, Mtime)], key: impl Fn(usize) -> K) -> Vec<usize> {
+fn sorted_indices<K: Ord>(files: &[(&RotationTag, Mtime)], key: impl Fn(usize) -> K) -> Vec<usize> {
     let mut order: Vec<_> = (0..files.len()).collect();
     order.sort_by_key(|index| key(*index));
     order

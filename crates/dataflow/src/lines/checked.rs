@@ -13,7 +13,7 @@ pub(super) struct CheckedReader {
     path: PathBuf,
     backing: Backing,
     position: u64,
-    /// The last bytes before the position.
+    /// The bytes that immediately precede `position`.
     before: Vec<u8>,
     changed: bool,
 }
@@ -79,7 +79,7 @@ impl CheckedReader {
         &self.path
     }
 
-    /// Returns whether bytes before the present position have changed.
+    /// Returns whether the reader has detected a change in the bytes before its current position.
     pub(super) fn has_changed(&self) -> bool {
         self.changed
     }

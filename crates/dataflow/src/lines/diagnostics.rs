@@ -40,7 +40,7 @@ impl LogTruncated {
         Self { offset, compressed }
     }
 
-    /// Returns the byte up to which the log was read.
+    /// Returns the byte offset up to which the log had been read.
     #[must_use]
     pub fn offset(&self) -> u64 {
         self.offset

@@ -23,9 +23,9 @@ pub(super) enum ReadLimit {
     End,
     /// Reads to the current end of the log, following any rotations.
     Now,
-    /// Like `Now`, but also reads an unterminated last line.
+    /// Reads to the current end of the log like `Now`, but also returns an unterminated last line.
     Complete,
-    /// Follows the log until the job is stopped.
+    /// Keeps waiting for new lines until the job is stopped.
     Stopped,
 }
 
@@ -116,7 +116,7 @@ impl Log {
         }
     }
 
-    /// Returns the format of the last line returned.
+    /// Returns the text format of the most recently read line.
     pub(super) fn format(&self) -> Format {
         self.format
     }
@@ -131,8 +131,9 @@ impl Log {
         self.offset
     }
 
-    /// Reads the next line, if it is complete, and returns its offset in its file.
-    pub(super) fn next(&mut self) -> io::Result<Option<u64>> {
+    /// Reads the next complete line into the buffer that [`line`](Self::line) returns. Returns the
+    /// line's file offset, or `None` if no line is available.
+    pub(super) fn read_line(&mut self) -> io::Result<Option<u64>> {
         if std::mem::take(&mut self.is_line_consumed) {
             self.line.clear();
         }
@@ -152,7 +153,7 @@ impl Log {
             let Some(reader) = &mut self.reader else {
                 return Ok(None);
             };
-            // The beginning of an incomplete line stays in `line`.
+            // Append to `self.line`, which may already hold the start of an incomplete line.
             let mut read = 0;
             loop {
                 let remaining = (LINE_MAX + 1).saturating_sub(self.line.len());
@@ -193,7 +194,7 @@ impl Log {
                 // The file has been rotated, so its unterminated last line will never be completed.
                 return Ok(Some(self.consume_line()));
             }
-            self.reader = Some(self.successor()?);
+            self.reader = Some(self.open_successor()?);
             self.replaced = false;
             self.previous_file_end = Some((self.offset, fingerprint(&self.tail).to_vec()));
             self.offset = 0;
@@ -202,7 +203,7 @@ impl Log {
         }
     }
 
-    /// Removes the zeros at the beginning of an overlong line.
+    /// Skips a hole in the file, which appears as leading zero bytes in an overlong line.
     fn skip_hole(&mut self) -> io::Result<()> {
         let zeros = self.line.iter().take_while(|byte| **byte == 0).count();
         if zeros == 0 || !self.is_text || !self.format.is_plain() {
@@ -220,7 +221,7 @@ impl Log {
         Ok(())
     }
 
-    /// Returns the last line returned, with its ending.
+    /// Returns the most recently read line, including its line ending.
     pub(super) fn line(&self) -> &[u8] {
         &self.line
     }
@@ -306,7 +307,8 @@ impl Log {
             && self.until != ReadLimit::End
             && self.tail.len() >= FINGERPRINT_BYTES_MIN
         {
-            // No rotated file matches, so search the whole directory for the fingerprint.
+            // No rotated file matches, so search all files in the directory for one that contains
+            // the last bytes read.
             let others = siblings(&self.path)?.into_iter();
             found = others
                 .map(|(path, _)| path)
@@ -404,7 +406,7 @@ impl Log {
     }
 
     /// Opens the file that follows the open file in rotation order.
-    fn successor(&mut self) -> io::Result<BufReader<CheckedReader>> {
+    fn open_successor(&mut self) -> io::Result<BufReader<CheckedReader>> {
         let all = list_rotated_files(&self.path)?;
         let next = match &self.reader {
             Some(reader) => {

@@ -21,20 +21,20 @@ use crate::{Poll, Source, TaskError};
 /// is repeated, it skips the part that it has already read.
 pub struct PipedLines {
     chunks: Receiver<io::Result<Vec<u8>>>,
-    /// Bytes that were received and not returned yet.
+    /// The buffer of bytes received from the reader thread.
     bytes: Vec<u8>,
     /// The number of buffered bytes that have already been returned as lines.
     consumed: usize,
     /// The format of the text, once it is detected.
     format: Option<Format>,
     cursor: PipeCursor,
-    /// The cursor of the previous run. It is cleared once the input has been skipped up to it, or
-    /// has turned out to be new text.
+    /// The position that the previous run reached. It is cleared once the input has been skipped up
+    /// to that position, or once the input is found to differ from the previous run's.
     resume_from: Option<PipeCursor>,
     ended: bool,
 }
 
-/// A position in a text.
+/// A position in the piped input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct PipeCursor {
     position: u64,
@@ -107,7 +107,7 @@ impl PipedLines {
 
     /// Skips input that the previous run has already read. Returns `true` once nothing is left to
     /// skip.
-    fn skip(&mut self) -> io::Result<bool> {
+    fn skip_already_read(&mut self) -> io::Result<bool> {
         let Some(resume_from) = &self.resume_from else {
             return Ok(true);
         };
@@ -153,13 +153,13 @@ impl PipedLines {
     }
 
     /// Returns the next line, if it has arrived.
-    fn line(&mut self) -> io::Result<Option<String>> {
+    fn read_line(&mut self) -> io::Result<Option<String>> {
         let Some(format) = self.detect_format()? else {
             return Ok(None);
         };
         let mut scanned = 0;
         loop {
-            if !self.skip()? {
+            if !self.skip_already_read()? {
                 if !self.receive_chunk()? && !self.ended {
                     return Ok(None);
                 }
@@ -218,7 +218,10 @@ impl Source for PipedLines {
 
     fn read(&mut self, records: &mut Vec<String>, max: usize) -> Result<Poll, TaskError> {
         while records.len() < max {
-            match self.line().map_err(TaskError::io("reading the input"))? {
+            match self
+                .read_line()
+                .map_err(TaskError::io("reading the input"))?
+            {
                 Some(line) => records.push(line),
                 None => break,
             }
@@ -254,5 +257,5 @@ impl fmt::Debug for PipedLines {
 const CHUNK_BYTES: usize = 64 << 10;
 /// Number of chunks that are read ahead.
 const READ_AHEAD_CHUNKS: usize = 4;
-/// Number of bytes that identify a text.
+/// Number of leading bytes that are used to recognize the same input after a restart.
 const FINGERPRINT_BYTES: usize = 256;

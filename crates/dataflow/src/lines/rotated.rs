@@ -73,7 +73,7 @@ pub(super) fn list_rotated_files(path: &Path) -> io::Result<Vec<RotatedFile>> {
     all.retain(|old| {
         old.decompressor().is_none() || !uncompressed.contains(&old.path.with_extension("").into())
     });
-    // Each naming scheme has an order of its own.
+    // Group the files by naming scheme, and sort each group separately.
     all.sort_by_key(|old| old.position);
     let log = fs::metadata(path).ok().map(|log| mtime(&log));
     for same in all.chunk_by_mut(|one, other| one.position == other.position) {
@@ -94,7 +94,7 @@ fn sort(all: &mut [RotatedFile], log: Option<(i64, i64)>) {
         all.iter_mut().for_each(|old| old.is_ordered = false);
         return;
     };
-    // Applies a permutation by swaps.
+    // Swap each file into the position given by its rank.
     for at in 0..all.len() {
         while ranks[at] != at {
             let to = ranks[at];
@@ -182,9 +182,9 @@ pub(super) fn successor(all: Vec<RotatedFile>, current: &Metadata) -> io::Result
             let next = all.next().filter(|old| Some(old.position) == form);
             next.map_or(Successor::Log, |old| Successor::RotatedFile(Box::new(old)))
         }
-        // The file being read has just disappeared, so choose the next file by modification time,
-        // which is still reliable. Skip files with a number before the extension, which may belong
-        // to other logs.
+        // The file being read is no longer among the rotated files. It has only just disappeared,
+        // so modification times are still reliable and determine the next file. Skip files with a
+        // number before the extension, which may belong to other logs.
         None => all
             .find(|old| old.position.is_suffix() && mtime(&old.metadata) > mtime(current))
             .map_or(Successor::Unknown, |old| {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn mtimes_determine_numbering_direction() {
+    fn modification_times_determine_direction_of_rotation_numbers() {
         for names in [
             ["app-3.log", "app-2.log", "app-1.log"],
             ["app-9.log", "app-10.log", "app-11.log"],

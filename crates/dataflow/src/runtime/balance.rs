@@ -1,11 +1,11 @@
-//! Load balancing: a slow worker hands tasks to others.
+//! Load balancing, which migrates tasks from slow workers to faster ones.
 
-/// The work of a task since the last check.
+/// The work that a task has done since the previous load measurement.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
     pub(super) operator: u32,
     pub(super) worker: usize,
-    /// The number of messages processed or source reads performed.
+    /// The number of steps taken. A step processes one message or reads the source once.
     pub(super) steps: u64,
     /// The total duration of the steps, in nanoseconds.
     pub(super) nanos: u64,
@@ -32,7 +32,7 @@ impl LoadBalancer {
             .iter()
             .map(|load| expected_nanos(loads, load))
             .collect();
-        let measured = self.measure(loads, &baseline);
+        let measured = self.update_slowdowns(loads, &baseline);
         let time = |task: usize, worker: usize| baseline[task] * self.slowdown[worker];
         let mut owners: Vec<usize> = loads.iter().map(|load| load.worker).collect();
         let mut busy = vec![0.0; self.slowdown.len()];
@@ -80,8 +80,9 @@ impl LoadBalancer {
         least.zip(idle).filter(|_| several).into_iter().collect()
     }
 
-    /// Updates each worker's slowdown estimate. Returns, for each worker, whether it did any work.
-    fn measure(&mut self, loads: &[Load], baseline: &[f64]) -> Vec<bool> {
+    /// Updates each worker's slowdown estimate. Returns one flag per worker, which is set if the
+    /// worker did any work and could therefore be measured.
+    fn update_slowdowns(&mut self, loads: &[Load], baseline: &[f64]) -> Vec<bool> {
         let mut measured = Vec::new();
         for (worker, slowdown) in self.slowdown.iter_mut().enumerate() {
             let assigned = || {
@@ -112,16 +113,16 @@ impl LoadBalancer {
 
 /// Estimates how long a task's steps would take on a normal worker, using the median step time
 /// among the tasks of the same operator.
-fn expected_nanos(loads: &[Load], of: &Load) -> f64 {
+fn expected_nanos(loads: &[Load], task: &Load) -> f64 {
     let same = loads
         .iter()
-        .filter(|load| load.operator == of.operator && load.steps > 0);
+        .filter(|load| load.operator == task.operator && load.steps > 0);
     let mut costs: Vec<f64> = same
         .map(|load| load.nanos as f64 / load.steps as f64)
         .collect();
     costs.sort_by(f64::total_cmp);
     let middle = costs.get(costs.len().saturating_sub(1) / 2);
-    middle.copied().unwrap_or(0.0) * of.steps as f64
+    middle.copied().unwrap_or(0.0) * task.steps as f64
 }
 
 /// A worker counts as slow if it takes at least this multiple of the expected time.
@@ -171,7 +172,7 @@ mod tests {
             max_load(&loads_with_slow_worker(&owners, 10)) <= 10_000_000,
             "{owners:?}"
         );
-        // The first worker is as fast as the others again.
+        // Once the first worker is back to normal speed, it must be given tasks again.
         for _ in 0..40 {
             for (task, to) in balance.plan_migrations(&loads_with_slow_worker(&owners, 1)) {
                 owners[task] = to;

@@ -10,7 +10,7 @@ use crate::TaskError;
 use crate::job::Decode;
 use crate::message::Message;
 
-/// The sending end. It never blocks.
+/// The sending end of a TCP channel. Sending never blocks.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     stream: TcpStream,
@@ -19,7 +19,7 @@ pub(super) struct Outgoing {
     sent_bytes: usize,
 }
 
-/// The receiving end.
+/// The receiving end of a TCP channel.
 pub(super) struct Incoming {
     stream: TcpStream,
     /// The receive buffer. The first `consumed` bytes have already been processed.
@@ -102,7 +102,7 @@ impl Incoming {
             let decoded = frame::decode(&self.bytes[self.consumed..], FRAME_MAX);
             if let Some((envelope, length)) = decoded.map_err(invalid_frame)? {
                 self.consumed += length;
-                return self.message(envelope).map(Some);
+                return self.decode_envelope(envelope).map(Some);
             }
             self.bytes.drain(..self.consumed);
             self.consumed = 0;
@@ -112,7 +112,7 @@ impl Incoming {
         }
     }
 
-    fn message(&mut self, envelope: Envelope<Vec<u8>>) -> io::Result<Envelope<Message>> {
+    fn decode_envelope(&mut self, envelope: Envelope<Vec<u8>>) -> io::Result<Envelope<Message>> {
         Ok(match envelope {
             Envelope::Data { colour, message } => Envelope::Data {
                 colour,

@@ -135,7 +135,7 @@ impl Continuous {
         let _lock = storage.lock_for_job().map_err(recovery::storage_error)?;
         let job = &recovery::prepare_job(job, &storage);
         let mut found = self.recover(job, &storage)?;
-        let mut tasks = self.tasks(job, &mut storage, found.manifest(), |_| true)?;
+        let mut tasks = self.create_local_tasks(job, &mut storage, found.manifest(), |_| true)?;
         restore_outputs(&mut tasks)?;
         found.delete_obsolete_files(job, &mut storage, false)?;
         let queues = job
@@ -147,7 +147,7 @@ impl Continuous {
             tasks,
             endpoints: queues.collect(),
         };
-        let (coordinator, report) = found.begin(self.schedule(), job);
+        let (coordinator, report) = found.into_coordinator(self.schedule(), job);
         thread::scope(|scope| {
             let (event_sender, event_channel) = mpsc::channel();
             let pool = ThreadPool::start_threads(scope, self, share, &mut storage, &event_sender);
@@ -174,7 +174,7 @@ impl Continuous {
     }
 
     /// Creates or restores the tasks that run in this process, and returns each with its index.
-    pub(super) fn tasks(
+    pub(super) fn create_local_tasks(
         &self,
         job: &Job,
         storage: &mut AnyStorage<'_>,
@@ -285,7 +285,7 @@ impl RecoveryPoint {
 
     /// Creates the initial report and a coordinator that continues from the recovered snapshot.
     /// Call this after all tasks have been restored.
-    pub(super) fn begin(self, schedule: Schedule, job: &Job) -> (Coordinator, Report) {
+    pub(super) fn into_coordinator(self, schedule: Schedule, job: &Job) -> (Coordinator, Report) {
         let report = Report {
             restored: self.manifest().map(|found| SnapshotId(found.id)),
             restore: self.started_at.elapsed(),

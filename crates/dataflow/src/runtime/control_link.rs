@@ -30,7 +30,7 @@ pub(super) struct Hello {
 pub(super) enum ConnectionKind {
     /// Carries commands to the follower with this index, and the follower's replies.
     Control(usize),
-    /// Carries the records of this link.
+    /// Carries the records of the link with this index in the job.
     Records(usize),
 }
 
@@ -80,7 +80,7 @@ impl ControlLink {
         Self::resume(stream, Vec::new(), silence_max)
     }
 
-    /// Like [`new`](Self::new), for a connection from which these bytes were already read.
+    /// Like [`new`](Self::new), but `bytes` holds data that has already been read from `stream`.
     pub(super) fn resume(
         stream: TcpStream,
         bytes: Vec<u8>,
@@ -202,7 +202,7 @@ impl FollowerMessage {
             WorkerEvent::Finished => Self::Finished,
             WorkerEvent::CountReply(round, counts) => Self::CountReply(round, counts),
             WorkerEvent::Paused(time) => Self::Paused(time),
-            WorkerEvent::Failed(error) => Self::Failed(error.with_cause()),
+            WorkerEvent::Failed(error) => Self::Failed(error.message_with_cause()),
         })
     }
 

@@ -27,9 +27,9 @@ pub(super) struct Driver<'a> {
     requested: Vec<(SnapshotId, Instant)>,
     /// Whether all tasks have finished, which makes the next snapshot the final snapshot.
     all_finished: bool,
-    /// Snapshots requested after all tasks finished.
+    /// The IDs of the snapshots that were requested after all tasks had finished.
     final_snapshots: Vec<SnapshotId>,
-    /// Detects whether messages still circulate.
+    /// The termination detector, which determines when no more messages are in flight.
     termination: Termination,
     /// The first error from writing a snapshot file, which is reported as the root cause.
     failure: Option<String>,
@@ -131,7 +131,7 @@ impl<'a> Driver<'a> {
             }) => {
                 self.report.bytes += bytes;
                 self.failure = self.failure.take().or(error);
-                self.delete_if_aborted(&event);
+                self.delete_files_if_aborted(&event);
                 return Ok(self.coordinate(event));
             }
             WorkerEvent::Finished => self.finished += 1,
@@ -142,9 +142,10 @@ impl<'a> Driver<'a> {
         Ok(false)
     }
 
-    /// Deletes the new files of a part whose snapshot was aborted before the part arrived. The
-    /// coordinator ignores such a part, and only completed snapshots are bases of increments.
-    fn delete_if_aborted(&mut self, event: &Event) {
+    /// Deletes the files that a task has written for a snapshot, if the snapshot was aborted before
+    /// the task's acknowledgement arrived. The files are unused: the coordinator ignores the
+    /// acknowledgement, and incremental snapshots build only on completed snapshots.
+    fn delete_files_if_aborted(&mut self, event: &Event) {
         if let Event::Acknowledged { id, part, .. } = event
             && self.coordinator.in_progress().all(|other| other != *id)
         {
@@ -227,7 +228,7 @@ impl<'a> Driver<'a> {
             self.termination.restart();
             return;
         };
-        if let Some(round) = self.termination.begin(self.pool.processes()) {
+        if let Some(round) = self.termination.start_round(self.pool.processes()) {
             self.pool.request_counts(round);
             self.termination.record_reply(round, Some(counts));
         }

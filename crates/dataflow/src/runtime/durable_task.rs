@@ -16,7 +16,7 @@ use crate::message::Message;
 use crate::metadata::JobMetadata;
 use crate::recovery::storage_error;
 use crate::transactional::RESTORED;
-use crate::watermarks::for_inputs;
+use crate::watermarks::adapt_watermarks;
 use crate::{Job, TaskError, Time};
 
 /// A channel that retains each message until the receiver has persisted the step that consumed it.
@@ -89,7 +89,7 @@ impl<'a> DurableTask<'a> {
     /// Restores a task from its steps, and checks its outputs without resetting them.
     pub(super) fn new(job: &'a Job, task: usize, steps: &[(u64, Step)]) -> Result<Self, TaskError> {
         let (node, source) = (job.node(task), job.is_source(task));
-        let mut body = job.body(task);
+        let mut body = job.create_body(task);
         let groups = job.key_groups();
         let range = &groups.range(node.id.subtask, job.parallelism()[&node.id.operator]);
         let mut restored = RestoredState::default();
@@ -100,7 +100,7 @@ impl<'a> DurableTask<'a> {
                 restored.cursors.push(cursor);
                 restored.extra.extend(extra);
             } else {
-                restored.extra = for_inputs(&last.cursor, job.forward_inputs(task))?;
+                restored.extra = adapt_watermarks(&last.cursor, job.forward_inputs(task))?;
             }
             if !last.transactions.is_empty() {
                 restored.commit.push(&last.transactions);
@@ -161,7 +161,7 @@ impl<'a> DurableTask<'a> {
             return Ok(false);
         }
         self.emitter.now = now;
-        if !(self.process_inputs(links)? | self.read()?) {
+        if !(self.process_inputs(links)? | self.read_source()?) {
             self.body.idle(&mut self.emitter)?;
             if self.emitter.sends.is_empty() {
                 return Ok(false);
@@ -172,7 +172,7 @@ impl<'a> DurableTask<'a> {
         for (to, message) in self.emitter.drain() {
             sent[to].push(message);
         }
-        self.write(&sent, links, storage)?;
+        self.persist_step(&sent, links, storage)?;
         // The step is durable, so its input can be released and its output published.
         for (input, &link) in node.inputs.iter().enumerate() {
             let mut link = lock(&links[link]);
@@ -216,7 +216,7 @@ impl<'a> DurableTask<'a> {
         Ok(any)
     }
 
-    fn read(&mut self) -> Result<bool, TaskError> {
+    fn read_source(&mut self) -> Result<bool, TaskError> {
         let mut any = false;
         for _ in 0..READS_PER_STEP {
             if !self.reads {
@@ -234,7 +234,7 @@ impl<'a> DurableTask<'a> {
         Ok(any)
     }
 
-    fn write(
+    fn persist_step(
         &mut self,
         sent: &[Vec<Message>],
         links: &[Mutex<Link>],
@@ -245,7 +245,8 @@ impl<'a> DurableTask<'a> {
         let mut captured = self.body.capture(id)?;
         let mut state = Vec::new();
         if let Some(keyed) = self.body.state() {
-            // Each step builds on the previous one, whose number serves as the base snapshot's ID.
+            // Capture only the changes since the previous step, unless this is a base step. The
+            // previous step's snapshot ID equals `number`.
             let is_incremental = keyed.capture(id, base.map(|_| SnapshotId(number)))?;
             base = base.filter(|_| is_incremental);
             let written = keyed.write(usize::MAX).into_iter();
@@ -269,7 +270,7 @@ impl<'a> DurableTask<'a> {
                 .is_none()
                 .then(|| JobMetadata::from_job(self.job).to_bytes()),
             received: self.received.clone(),
-            cursor: captured.position(self.job.is_source(self.task)),
+            cursor: captured.encode_position(self.job.is_source(self.task)),
             transactions: captured.transactions,
             state,
             sent: sent.collect::<Result<_, TaskError>>()?,

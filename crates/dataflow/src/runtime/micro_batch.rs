@@ -18,7 +18,7 @@ use crate::job::Job;
 use crate::message::Message;
 use crate::metadata::JobMetadata;
 use crate::transactional::RESTORED;
-use crate::watermarks::for_inputs;
+use crate::watermarks::adapt_watermarks;
 use crate::{RestoreError, TaskError, recovery};
 
 /// Runs a job in micro-batches.
@@ -65,7 +65,7 @@ struct TaskInput {
     snapshot: u64,
     stored: TaskState,
     messages: Vec<(usize, Vec<u8>)>,
-    /// The inputs have ended.
+    /// Whether all inputs of the task have ended.
     ended: bool,
     reads: usize,
 }
@@ -106,11 +106,11 @@ impl MicroBatch {
         let started_at = Instant::now();
         let _lock = storage.lock_for_job().map_err(recovery::storage_error)?;
         let job = &recovery::prepare_job(job, storage);
-        let mut run = Run::begin(self, job, storage)?;
+        let mut run = Run::start(self, job, storage)?;
         run.report.restore = started_at.elapsed();
         while !stopper.is_stopped() {
             let started_at = Instant::now();
-            let ended = run.batch()?;
+            let ended = run.run_batch()?;
             run.write_snapshot()?;
             run.report.batches.push(started_at.elapsed());
             if ended {
@@ -140,7 +140,7 @@ where
     S: Storage,
     S::Error: std::fmt::Display,
 {
-    fn begin(options: &'a MicroBatch, job: &'a Job, storage: &'a mut S) -> Result<Self, TaskError> {
+    fn start(options: &'a MicroBatch, job: &'a Job, storage: &'a mut S) -> Result<Self, TaskError> {
         let schedule = Schedule::every(1);
         let recovered = recovery::find(job, storage, &schedule)?;
         let mut stored = vec![TaskState::default(); job.tasks()];
@@ -178,7 +178,7 @@ where
                     if !job.is_source(task) {
                         stored
                             .cursor
-                            .extend(for_inputs(&part.cursor, job.forward_inputs(task))?);
+                            .extend(adapt_watermarks(&part.cursor, job.forward_inputs(task))?);
                     }
                 }
                 if job.is_source(task) {
@@ -215,13 +215,13 @@ where
     }
 
     /// Runs all operators once, in order. Returns whether this was the last batch.
-    fn batch(&mut self) -> Result<bool, TaskError> {
+    fn run_batch(&mut self) -> Result<bool, TaskError> {
         let mut waiting: Vec<Vec<(usize, Vec<u8>)>> = vec![Vec::new(); self.job.tasks()];
         let mut ended = vec![false; self.job.tasks()];
         let mut first = 0;
         let tasks: Vec<_> = self.job.operators().map(|(_, tasks)| tasks).collect();
-        // Operators are numbered in topological order, so each one's input is complete when it
-        // runs.
+        // Run the operators in index order. This order is topological, so an operator's input is
+        // complete before the operator runs.
         for count in tasks {
             let end = first + usize::try_from(count).unwrap_or(0);
             let task_inputs = (first..end).map(|task| {
@@ -246,7 +246,7 @@ where
                 (
                     task,
                     run_task(&job, &task_input)
-                        .unwrap_or_else(|error| TaskOutput::Failed(error.with_cause())),
+                        .unwrap_or_else(|error| TaskOutput::Failed(error.message_with_cause())),
                 )
             });
             for (task, task_output) in results.collect().map_err(batch_error)? {
@@ -324,7 +324,7 @@ where
                 commit: pending_transactions(stored),
                 ..RestoredState::default()
             };
-            let mut body = self.job.body(task);
+            let mut body = self.job.create_body(task);
             body.restore(&restored)?;
             sinks.push((task, body));
         }
@@ -346,7 +346,7 @@ fn pending_transactions(stored: &TaskState) -> Vec<&[u8]> {
 
 /// Restores a task without touching its output.
 fn load(job: &Job, task: usize, stored: &TaskState) -> Result<Box<dyn Body>, TaskError> {
-    let mut body = job.body(task);
+    let mut body = job.create_body(task);
     let source = job.is_source(task);
     let TaskState { cursor, state, .. } = stored;
     let read = |file| -> ReadStateFile<'_> { Box::new(move || Ok(Cow::Borrowed(file))) };
@@ -406,7 +406,7 @@ fn run_task(job: &Job, task_input: &TaskInput) -> Result<TaskOutput, TaskError> 
     }
     Ok(TaskOutput::Done {
         stored: TaskState {
-            cursor: captured.position(source),
+            cursor: captured.encode_position(source),
             transactions: captured.transactions,
             state: files,
         },

@@ -103,7 +103,8 @@ impl Processes {
             control.send(&id).map_err(connection_error)?;
         }
         let mut share = self.local_tasks(rendezvous, &mut storage, found.manifest())?;
-        // No process truncates an output until all have created their tasks.
+        // Wait until all followers have created their tasks, so that no process truncates an output
+        // before then.
         for control in &mut controls {
             let answer: FollowerMessage = control.receive().map_err(connection_error)?;
             if let Some(WorkerEvent::Failed(error)) = answer.into_event() {
@@ -117,7 +118,7 @@ impl Processes {
         }
         restore_outputs(&mut share.tasks)?;
         found.delete_obsolete_files(job, &mut storage, true)?;
-        let (coordinator, report) = found.begin(self.continuous.schedule(), job);
+        let (coordinator, report) = found.into_coordinator(self.continuous.schedule(), job);
         thread::scope(|scope| {
             let (event_sender, event_channel) = mpsc::channel();
             let mut pool = ThreadPool::start_threads(
@@ -155,7 +156,7 @@ impl Processes {
         let manifest = manifest.transpose()?;
         let share = self.local_tasks(rendezvous, &mut storage, manifest.as_ref());
         let mut share = share.inspect_err(|error| {
-            _ = control.send(&FollowerMessage::Failed(error.with_cause()));
+            _ = control.send(&FollowerMessage::Failed(error.message_with_cause()));
         })?;
         control
             .send(&FollowerMessage::Heartbeat)
@@ -192,7 +193,7 @@ impl Processes {
                 }
             }
             let last = match &result {
-                Err(error) => Some(FollowerMessage::Failed(error.with_cause())),
+                Err(error) => Some(FollowerMessage::Failed(error.message_with_cause())),
                 // A stop simulates a crash, so send no final message.
                 Ok(_) if rendezvous.stopper.is_stopped() => None,
                 Ok(_) => Some(FollowerMessage::Close),
@@ -220,7 +221,9 @@ impl Processes {
         let process_of = job.assign_processes(self.addresses.len());
         let endpoints = rendezvous.connect(&process_of)?;
         let is_local = |task: usize| process_of[task] == self.own;
-        let tasks = self.continuous.tasks(job, storage, manifest, is_local)?;
+        let tasks = self
+            .continuous
+            .create_local_tasks(job, storage, manifest, is_local)?;
         Ok(LocalTasks {
             job: Arc::new(job.clone()),
             tasks,
@@ -229,7 +232,7 @@ impl Processes {
     }
 }
 
-/// Connects the processes.
+/// The state used to establish the connections between the processes at startup.
 struct Rendezvous<'a> {
     processes: &'a Processes,
     job: &'a Job,

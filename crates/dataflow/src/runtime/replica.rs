@@ -119,15 +119,15 @@ impl<'a> Replica<'a> {
         Ok(workers)
     }
 
-    fn peer(&self) -> &ReplicaProgress {
+    fn progress(&self) -> &ReplicaProgress {
         &self.replicas.peers[self.index]
     }
 
     fn is_lost(&self) -> bool {
-        self.stopper.is_stopped() || self.peer().has_failed.load(Ordering::Acquire)
+        self.stopper.is_stopped() || self.progress().has_failed.load(Ordering::Acquire)
     }
 
-    /// Returns the total number of batches that each source may currently have read.
+    /// Returns the current limit on the total number of batches that each source may read.
     fn reads_max(&self) -> u64 {
         let done = self.done.iter().map(|done| done.load(Ordering::Acquire));
         done.min().unwrap_or(0).saturating_add(READ_AHEAD_MAX)
@@ -136,7 +136,7 @@ impl<'a> Replica<'a> {
     /// Reads a source once, if no other replica is too far behind.
     fn read(&self, task: &mut OwnedTask) -> Result<bool, TaskError> {
         let reads = |peer: &ReplicaProgress| peer.reads[task.number].load(Ordering::Acquire);
-        let local = reads(self.peer());
+        let local = reads(self.progress());
         let peers = self.replicas.peers.iter();
         let alive = peers.filter(|peer| !peer.has_failed.load(Ordering::Acquire));
         let slowest = alive.map(reads).min().unwrap_or(local);
@@ -155,8 +155,8 @@ impl<'a> Replica<'a> {
             batch_log.first_index += 1;
         }
         let Some(index) = local.checked_sub(batch_log.first_index) else {
-            // This replica has failed on another thread, and the other replicas have already
-            // dropped its next batch from the log.
+            // Another thread has marked this replica as failed, and the other replicas have already
+            // dropped the batch that it would read next.
             return Ok(false);
         };
         let index = usize::try_from(index).unwrap_or(usize::MAX);
@@ -174,7 +174,7 @@ impl<'a> Replica<'a> {
             };
             batch_log.batches.push_back(task.task.polled_batch(count));
         }
-        self.peer().reads[task.number].store(local + 1, Ordering::Release);
+        self.progress().reads[task.number].store(local + 1, Ordering::Release);
         self.frontier.fetch_max(local + 1, Ordering::AcqRel);
         Ok(true)
     }
@@ -200,7 +200,7 @@ impl Drop for ReplicaThread<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
             self.replica
-                .peer()
+                .progress()
                 .has_failed
                 .store(true, Ordering::Release);
         }
@@ -271,7 +271,7 @@ impl OwnedTask {
     /// Reads one batch, and keeps reading until this source has caught up with `frontier`.
     /// Otherwise, sources on busier threads would fall behind.
     fn read(&mut self, replica: &Replica<'_>, frontier: u64) -> Result<bool, TaskError> {
-        let reads = &replica.peer().reads[self.number];
+        let reads = &replica.progress().reads[self.number];
         let mut progressed = false;
         for _ in 0..READ_AHEAD_MAX {
             let may_read = reads.load(Ordering::Acquire) < replica.reads_max();

@@ -90,7 +90,8 @@ impl Replicated {
             .iter()
             .map(Replica::threads)
             .collect::<Result<_, _>>()?;
-        // Truncate the outputs after all tasks have accepted the start, and before any runs.
+        // Truncate the outputs only after every task has passed its startup checks, but before any
+        // task runs.
         for worker in workers.iter_mut().flatten() {
             worker.restore_outputs()?;
         }
@@ -124,7 +125,7 @@ fn join_replica(
     threads: Vec<ScopedJoinHandle<'_, Result<Ended, TaskError>>>,
 ) -> Result<Ended, TaskError> {
     let joined = threads.into_iter().map(ScopedJoinHandle::join);
-    // Joins all threads, even if the first has failed.
+    // Collect the results first, so that all threads are joined even if one has failed.
     let ended: Vec<_> = joined
         .map(|result| result.unwrap_or(Err(TaskError::Panicked)))
         .collect();

@@ -101,8 +101,8 @@ pub(super) fn find(
             let bytes = storage.read(&name(id, *number)).map_err(storage_error)?;
             let step = Step::from_bytes(&bytes.unwrap_or_default())?;
             let Some(step) = step else {
-                // A crash may have left the last step incomplete. It can be dropped, because its
-                // results were never passed downstream.
+                // A crash may have left the last step incomplete. Drop that step, which is safe
+                // because its results were never passed downstream.
                 if index + 1 == numbers.len() {
                     unneeded.push(name(id, *number));
                     continue;

@@ -21,7 +21,7 @@ pub(super) struct Termination {
     missing: usize,
     /// The sum of the message counts reported in this round; `None` if a process was busy.
     sum: Option<MessageCounts>,
-    /// The sum from the previous round, if its sent and received counts were equal.
+    /// The previous round's `sum`, or `None` unless its sent and received counts were equal.
     before: Option<MessageCounts>,
     reached: bool,
 }
@@ -29,7 +29,7 @@ pub(super) struct Termination {
 impl Termination {
     /// Starts a round and returns its number, which each reply must carry. Returns `None` if a
     /// round is already in progress.
-    pub(super) fn begin(&mut self, processes: usize) -> Option<u64> {
+    pub(super) fn start_round(&mut self, processes: usize) -> Option<u64> {
         (self.missing == 0).then(|| {
             self.round += 1;
             self.missing = processes;
@@ -82,7 +82,8 @@ mod tests {
     #[derive(Default)]
     struct Network {
         counts: [MessageCounts; PROCESSES],
-        /// The receiver of each message, and the number of messages that may still follow from it.
+        /// For each in-flight message, its receiver and the number of further hops that it may
+        /// trigger.
         in_flight: Vec<(usize, u8)>,
     }
 
@@ -106,7 +107,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
         #[test]
-        fn terminates_only_with_nothing_in_flight(
+        fn termination_is_detected_only_when_no_message_is_in_flight(
             first in prop::collection::vec((0..PROCESSES, 0..PROCESSES, 0..5u8), 0..3),
             steps in prop::collection::vec((any::<bool>(), 0..9usize), 0..200),
         ) {
@@ -117,7 +118,7 @@ mod tests {
             // The processes that have not replied in the current round yet.
             let mut asked: Vec<usize> = Vec::new();
             let mut ask = |network: &Network, termination: &mut Termination, which: usize| {
-                if termination.begin(PROCESSES).is_some() {
+                if termination.start_round(PROCESSES).is_some() {
                     asked = (0..PROCESSES).collect();
                 }
                 let process = asked.swap_remove(which % asked.len());
@@ -134,7 +135,8 @@ mod tests {
             while !network.in_flight.is_empty() {
                 network.receive(0);
             }
-            // Termination must be detected within the current round and two more.
+            // Detection may take the rest of the current round plus two full rounds, so request
+            // three rounds of replies.
             (0..3 * PROCESSES).for_each(|_| ask(&network, &mut termination, 0));
             prop_assert!(termination.is_terminated());
         }
@@ -144,7 +146,7 @@ mod tests {
     fn termination_is_not_detected_from_busy_or_stale_replies() {
         let mut termination = Termination::default();
         let mut round = |counts: [Option<MessageCounts>; 2]| {
-            let round = termination.begin(2).expect("the last one is over");
+            let round = termination.start_round(2).expect("the last one is over");
             termination.record_reply(round - 1, counts[0]);
             for counts in counts {
                 termination.record_reply(round, counts);

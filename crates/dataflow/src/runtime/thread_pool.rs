@@ -24,9 +24,10 @@ pub(super) struct ThreadPool {
     others: Vec<Sender<Command>>,
     writer_commands: Sender<WriterCommand>,
     statuses: Arc<Vec<WorkerStatus>>,
-    /// Number of commands sent to each worker.
+    /// The number of commands broadcast so far. Every worker receives every command.
     commands_sent: u64,
-    /// The steps and nanoseconds of each task at the last check.
+    /// Each task's total step count and processing time in nanoseconds at the previous load
+    /// measurement.
     last_loads: Vec<(u64, u64)>,
     balance: LoadBalancer,
     placement: Arc<TaskPlacement>,

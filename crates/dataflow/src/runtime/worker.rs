@@ -31,7 +31,8 @@ pub(super) enum Command {
         task: usize,
         to: usize,
     },
-    /// Asks a follower process for its message counts in the given round of termination detection.
+    /// Asks a follower process for its message counts. The value is the round number of the
+    /// termination detection.
     Count(
         #[cfg_attr(
             not(feature = "processes"),
@@ -57,7 +58,8 @@ pub(super) enum WorkerEvent {
     /// The result of writing a snapshot file.
     Persisted(WriteResult),
     Finished,
-    /// The number of messages that another process has sent and received, if it is idle.
+    /// Another process's reply to `Command::Count`. It holds the round number and the process's
+    /// message counts, which are `None` if the process is busy.
     #[cfg_attr(
         not(feature = "processes"),
         expect(dead_code, reason = "there is no other process")
@@ -68,7 +70,7 @@ pub(super) enum WorkerEvent {
     Paused(Duration),
 }
 
-/// The state of a worker that others can read.
+/// The part of a worker's state that other threads can read.
 #[derive(Debug, Default)]
 pub(super) struct WorkerStatus {
     thread: OnceLock<Thread>,
@@ -94,7 +96,8 @@ impl WorkerStatus {
 pub(super) struct TaskPlacement {
     /// The worker of each task in this process.
     pub(super) worker_of: Vec<AtomicUsize>,
-    /// The number of steps of each task, and their duration in nanoseconds.
+    /// The number of steps that each task has run. `nanos` holds their total duration in
+    /// nanoseconds.
     pub(super) steps: Vec<AtomicU64>,
     pub(super) nanos: Vec<AtomicU64>,
     /// For each worker, the channel on which it receives migrating tasks.
@@ -111,7 +114,7 @@ pub(super) struct Worker {
     pub(super) job: Arc<Job>,
     /// The tasks, with their indices in the job.
     pub(super) tasks: Vec<(usize, Task)>,
-    /// The channels, by link.
+    /// The channel endpoints, indexed by link.
     pub(super) endpoints: Arc<Vec<Endpoint>>,
     pub(super) statuses: Arc<Vec<WorkerStatus>>,
     pub(super) worker_index: usize,
@@ -252,9 +255,9 @@ impl Worker {
         let mut progressed = self.receive_messages(slot)?;
         let (started_at, mut steps) = (Instant::now(), 0);
         while steps < STEPS_PER_ROUND {
-            progressed |= self.save(slot)?;
+            progressed |= self.serialize_state(slot)?;
             // Backpressure: a task does not run while one of its forward outputs is full.
-            if self.outputs_full(slot) || !self.call_task(slot, Task::work)? {
+            if self.has_full_output(slot) || !self.call_task(slot, Task::work)? {
                 break;
             }
             steps += 1;
@@ -268,9 +271,9 @@ impl Worker {
         Ok(self.transmit(slot)? || progressed || steps > 0)
     }
 
-    /// Lets a task serialize part of its state for a pending snapshot. Returns whether there was
-    /// anything to serialize.
-    fn save(&mut self, slot: usize) -> Result<bool, TaskError> {
+    /// Serializes the next portion of a task's keyed state for a pending snapshot. Returns whether
+    /// there was anything to serialize.
+    fn serialize_state(&mut self, slot: usize) -> Result<bool, TaskError> {
         if self.tasks[slot].1.is_saving() {
             let started_at = Instant::now();
             self.call_task(slot, |task, _| Ok(task.save(BUCKETS_PER_WRITE)))?;
@@ -313,7 +316,7 @@ impl Worker {
             .store(false, Ordering::Release);
     }
 
-    fn outputs_full(&self, slot: usize) -> bool {
+    fn has_full_output(&self, slot: usize) -> bool {
         let (index, task) = &self.tasks[slot];
         let mut outputs = self.job.node(*index).outputs.iter().enumerate();
         outputs.any(|(output, &link)| {

@@ -39,7 +39,7 @@ struct Receiver {
     listener: TcpListener,
     senders: Vec<Sender>,
     plain: bool,
-    /// Whether lines are validated as text in plain mode.
+    /// Whether received lines are checked for invalid UTF-8. Applies only if `plain` is set.
     text: bool,
     /// Invalid UTF-8 in plain lines is replaced when they are read.
     lossy: bool,
@@ -104,9 +104,9 @@ impl TcpLines {
 }
 
 impl Receiver {
-    /// Writes received data to the log. The first `read` bytes of the log, which were already read,
-    /// do not change.
-    fn receive(&mut self, read: u64) -> Result<(), TaskError> {
+    /// Writes received data to the log. `read` is the number of bytes that the job has already read
+    /// from the log; those bytes are never modified.
+    fn receive_into_log(&mut self, read: u64) -> Result<(), TaskError> {
         self.poll_senders(read).map_err(TaskError::io("receiving"))
     }
 
@@ -227,7 +227,7 @@ macro_rules! source {
                 if self.lines.read(records, max)? == Poll::Emitted {
                     return Ok(Poll::Emitted);
                 }
-                self.receiver.receive(self.lines.position())?;
+                self.receiver.receive_into_log(self.lines.position())?;
                 self.lines.read(records, max)
             }
 

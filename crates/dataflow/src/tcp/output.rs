@@ -35,7 +35,7 @@ impl TcpOutput {
         let until = Instant::now() + ACK_TIMEOUT;
         loop {
             let connection = self.connection.take().map_or_else(|| self.connect(), Ok);
-            match connection.and_then(|to| self.exchange(to, offset, bytes)) {
+            match connection.and_then(|to| self.send_and_await_ack(to, offset, bytes)) {
                 Err(error) if error.kind() != ErrorKind::InvalidData && Instant::now() < until => {
                     thread::sleep(RETRY_DELAY);
                 }
@@ -52,7 +52,12 @@ impl TcpOutput {
         Ok(connection)
     }
 
-    fn exchange(&mut self, mut to: TcpStream, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    fn send_and_await_ack(
+        &mut self,
+        mut to: TcpStream,
+        offset: u64,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         to.write_all(&[&offset.to_le_bytes()[..], &length.to_le_bytes(), bytes].concat())?;
         let mut reply = [0; 8];

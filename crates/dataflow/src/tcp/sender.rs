@@ -15,7 +15,7 @@ pub(super) struct Sender {
     pub(super) bytes: Vec<u8>,
     /// Whether the connection is still open.
     pub(super) open: bool,
-    /// Number of earlier bytes that were processed.
+    /// The number of bytes of plain text that were already processed and removed from `bytes`.
     pub(super) consumed: u64,
 }
 
