@@ -85,7 +85,8 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
-/// Reports a skip without returning: for one case of a test, or for one kind of error.
+/// Reports a skip like [`require!`], but does not return from the test. Use this to skip one case
+/// of a test, or to skip only on one kind of error.
 ///
 /// # Panics
 ///
@@ -100,7 +101,7 @@ pub fn skip(requirement: &str, reason: impl Display) {
              SOFTMETAL_ALLOWED_SKIPS"
         );
     }
-    // The harness names each test's thread after the test.
+    // Get the test's name from the current thread, which the harness names after the test.
     let test = thread::current().name().unwrap_or("a test").to_owned();
     let line = format!("SKIPPED {test}: needs {requirement} ({reason})\n");
     let mut skipped = SKIPPED.lock().unwrap_or_else(PoisonError::into_inner);

@@ -16,7 +16,8 @@ impl Qtest {
     /// Starts QEMU with `options`, which are pairs of a flag and its value. Its firmware is written
     /// to `directory`.
     pub fn start(directory: &Path, options: &[[&str; 2]]) -> Self {
-        // At the reset vector: cli and hlt in a loop.
+        // Build a ROM that halts the vCPU. Its reset vector holds `cli`, followed by `hlt` in a
+        // loop.
         let mut rom = vec![0xf4; 0x1_0000];
         rom[0xfff0..0xfff4].copy_from_slice(&[0xfa, 0xf4, 0xeb, 0xfd]);
         let firmware = directory.join("halt.bin");

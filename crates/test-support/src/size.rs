@@ -1,4 +1,4 @@
-//! The size of long searches: small while editing, full in CI.
+//! Scales the size of long-running tests, which are small during development and full-size in CI.
 
 use std::env;
 use std::ops::Div;

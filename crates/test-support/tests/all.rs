@@ -1,4 +1,5 @@
-//! Runs this executable again, and reads how its harness reports a missing requirement.
+//! Tests the helpers. Some tests run this executable as a child process, to check how it reports a
+//! missing requirement or reacts to environment variables.
 
 use std::process::Command;
 use std::{env, fs};
@@ -15,6 +16,8 @@ fn require_macro_returns_the_value_of_a_met_requirement() {
     assert_eq!(sum(), Some(3));
 }
 
+/// A missing requirement is reported as a skip, and fails the test if `SOFTMETAL_ALLOWED_SKIPS` is
+/// set but does not list it.
 #[test]
 fn missing_requirement_is_reported_or_fails() {
     const TEST: &str = "missing_requirement_is_reported_or_fails";
@@ -53,6 +56,7 @@ fn missing_requirement_is_reported_or_fails() {
     }
 }
 
+/// `SOFTMETAL_TEST_SIZE` determines the number of cases, and an unknown value is an error.
 #[test]
 fn size_follows_the_environment() {
     if env::var_os("IS_CHILD").is_some() {
