@@ -16,7 +16,8 @@ impl Resident<'_> {
     }
 }
 
-// Only a guest can create a `Resident`, so this checks the signatures at compile time.
+// Check the signatures of the deprecated methods at compile time. A test cannot call them, because
+// only a guest can create a `Resident`.
 #[cfg(test)]
 #[expect(deprecated, reason = "tests the deprecated names")]
 const _: fn(&mut Resident<'_>) -> bool = |resident| {

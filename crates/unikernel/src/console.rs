@@ -73,18 +73,18 @@ pub(crate) fn initialize() {
         (MODEM_CONTROL, DTR_RTS),
     ];
     for (register, value) in settings {
-        // SAFETY: a UART does not change memory.
+        // SAFETY: writing a UART register does not modify memory.
         unsafe { out8(COM1 + register, value) };
     }
 }
 
 fn send(bytes: &[u8]) {
     for chunk in bytes.chunks(FIFO_SIZE) {
-        // SAFETY: a UART does not change memory.
+        // SAFETY: reading a UART register does not modify memory.
         while unsafe { in8(COM1 + LINE_STATUS) } & THR_EMPTY == 0 {
             core::hint::spin_loop();
         }
-        // SAFETY: a UART does not change memory.
+        // SAFETY: writing a UART register does not modify memory.
         unsafe { out8_all(COM1 + DATA, chunk) };
     }
 }

@@ -111,7 +111,8 @@ impl UnalignedAddress {
 
 struct SyncCell<T>(UnsafeCell<T>);
 
-// SAFETY: there is one processor, and each function documents when it writes.
+// SAFETY: there is only one CPU, and each write to the contents has its own safety comment that
+// explains why no other access overlaps it.
 unsafe impl<T> Sync for SyncCell<T> {}
 
 static TABLES: SyncCell<Tables> = SyncCell(UnsafeCell::new(Tables {

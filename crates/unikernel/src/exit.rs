@@ -1,4 +1,4 @@
-//! Ending a guest with an exit code, like a process.
+//! Shuts the guest down with an exit code, in the way that a process exits.
 #![expect(unsafe_code, reason = "port accesses that end the guest")]
 
 use core::fmt::Debug;
@@ -33,7 +33,7 @@ impl From<()> for ExitCode {
     }
 }
 
-/// Prints the error, if there is one.
+/// Converts `Ok` to `SUCCESS`. For `Err`, prints the error and returns `FAILURE`.
 impl<E: Debug> From<Result<(), E>> for ExitCode {
     fn from(result: Result<(), E>) -> Self {
         match result {
@@ -50,9 +50,9 @@ impl<E: Debug> From<Result<(), E>> for ExitCode {
 /// `isa-debug-exit` device at port 0xf4, which exits with `code * 2 + 1`. On other VMMs, the
 /// machine is reset.
 pub fn exit(code: ExitCode) -> ! {
-    // SAFETY: these commands do not make a device change memory.
+    // SAFETY: a write to the debug exit port does not modify memory.
     unsafe { out32(DEBUG_EXIT, code.0.into()) };
-    // SAFETY: these commands do not make a device change memory.
+    // SAFETY: the keyboard controller's reset command does not modify memory.
     unsafe { out8(KEYBOARD_CONTROLLER, PULSE_RESET) };
     halt()
 }

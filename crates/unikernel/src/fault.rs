@@ -80,7 +80,7 @@ global_asm!(
 );
 
 unsafe extern "C" {
-    /// The first entry point.
+    /// The first of the consecutive exception entry stubs.
     static unikernel_exceptions: u8;
 }
 

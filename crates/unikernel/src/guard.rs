@@ -52,10 +52,11 @@ pub(crate) fn is_guard(address: u64) -> bool {
         return false;
     }
     let table = page_table(address as usize);
-    table.is_some_and(|table| table[index(address as usize)].load(Ordering::Relaxed) == 0)
+    table
+        .is_some_and(|table| table[page_table_index(address as usize)].load(Ordering::Relaxed) == 0)
 }
 
-/// Identity-maps or unmaps a page. `None` if there is no memory for a page table.
+/// Identity-maps or unmaps a page. Returns `None` if a page table cannot be allocated.
 fn set_mapped(page: usize, is_present: bool) -> Option<()> {
     let table = page_table(page).or_else(|| split_large_page(page))?;
     let entry = if is_present {
@@ -63,7 +64,7 @@ fn set_mapped(page: usize, is_present: bool) -> Option<()> {
     } else {
         0
     };
-    table[index(page)].store(entry, Ordering::Relaxed);
+    table[page_table_index(page)].store(entry, Ordering::Relaxed);
     // SAFETY: INVLPG only drops the TLB entry for the page, or for the large page that contained
     // it.
     unsafe { asm!("invlpg [{}]", in(reg) page, options(nostack, preserves_flags)) };
@@ -98,7 +99,7 @@ fn split_large_page(address: usize) -> Option<&'static [AtomicU64; 512]> {
     Some(table)
 }
 
-fn index(address: usize) -> usize {
+fn page_table_index(address: usize) -> usize {
     address / PAGE % 512
 }
 

@@ -47,7 +47,7 @@ pub struct Bump(UnsafeCell<Region>);
 #[derive(Debug)]
 pub struct Pools(UnsafeCell<PoolLists>);
 
-/// Memory that was never allocated.
+/// The memory range that the bump allocator has not handed out yet.
 #[derive(Debug, Default)]
 struct Region {
     next: usize,
@@ -100,7 +100,7 @@ impl Pools {
         // SAFETY: `PreemptGuard` disables preemption, and no reference outlives this call.
         let lists = unsafe { &mut *self.0.get() };
         lists.init();
-        lists.pages.free()
+        lists.pages.free_bytes()
     }
 }
 
@@ -178,7 +178,7 @@ impl PoolLists {
         first.cast()
     }
 
-    /// Takes all free memory at the first call.
+    /// On the first call, adds all of the guest's free memory to the page allocator.
     fn init(&mut self) {
         if !self.is_initialized {
             self.is_initialized = true;

@@ -22,7 +22,7 @@ pub(crate) fn install() {
     // SAFETY: the entry points below are consecutive.
     unsafe { install_handlers(FIRST_VECTOR, VECTOR_COUNT, &raw const unikernel_interrupts) };
     for port in [PIC_MASK, SECOND_PIC_MASK] {
-        // SAFETY: an interrupt controller does not change memory.
+        // SAFETY: masking the interrupts of a PIC does not modify memory.
         unsafe { out8(port, 0xff) };
     }
     write_apic(SPURIOUS, ENABLED | (FIRST_VECTOR + VECTOR_COUNT - 1) as u32);
@@ -59,7 +59,7 @@ pub(crate) fn disable() -> bool {
     cfg!(feature = "preemptive") && crate::processor::interrupts_off()
 }
 
-/// Enables interrupts again, if they were enabled before.
+/// Re-enables interrupts if `were_enabled` is set.
 pub(crate) fn restore(were_enabled: bool) {
     if were_enabled {
         crate::processor::interrupts_on();
@@ -83,7 +83,8 @@ fn stop_timer() {
 /// Sets the timer to interrupt at `deadline`, or immediately if that is past.
 pub(crate) fn set_timer(deadline: Instant) {
     if HAS_TSC_DEADLINE.load(Ordering::Relaxed) {
-        // Zero would stop the timer. SAFETY: the register only affects the timer.
+        // Write at least 1, because a deadline of 0 disarms the timer.
+        // SAFETY: the register only affects the timer.
         unsafe { write_msr(TSC_DEADLINE, deadline.tsc().max(1)) };
     } else {
         // If CPUID leaf 0x15 reports no crystal frequency, assume a 1 GHz APIC timer, as
@@ -138,7 +139,7 @@ pub(crate) fn route_irq(input: u8, vector: u8) -> bool {
 extern "C" fn handle_interrupt(vector: u64, rip: usize) {
     #[cfg(feature = "paging")]
     if vector == crate::paging::PAGED_FAULT {
-        return crate::paging::fault(crate::processor::fault_address() as usize);
+        return crate::paging::handle_page_fault(crate::processor::fault_address() as usize);
     }
     // A spurious interrupt must not get an EOI.
     if vector != (FIRST_VECTOR + VECTOR_COUNT - 1) as u64 {
@@ -224,7 +225,7 @@ global_asm!(
 );
 
 unsafe extern "C" {
-    /// The first entry point.
+    /// The first of the consecutive interrupt entry stubs.
     static unikernel_interrupts: u8;
 }
 

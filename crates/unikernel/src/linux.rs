@@ -110,7 +110,7 @@ type Result<T = usize> = core::result::Result<T, Errno>;
 /// `heap` must be the image's global allocator. Nothing may have been allocated yet, because
 /// non-PIE programs must be loaded at a fixed address.
 pub fn run(heap: &'static Pools) -> ExitCode {
-    match prepare(heap) {
+    match prepare_init_process(heap) {
         Ok((task, registers)) => clone::start(&task, &registers),
         Err(reason) => {
             println!("unikernel: {reason}");
@@ -119,14 +119,16 @@ pub fn run(heap: &'static Pools) -> ExitCode {
     }
 }
 
-fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers), String> {
+fn prepare_init_process(
+    heap: &'static Pools,
+) -> core::result::Result<(Arc<Task>, Registers), String> {
     let archive = start::initramfs();
     let programs = Entries(archive).filter(|entry| entry.mode & S_IFMT == S_IFREG);
-    let end = elf::non_pie_end(programs.map(|entry| entry.data));
+    let end = elf::max_non_pie_end_address(programs.map(|entry| entry.data));
     // Reserve the memory before the first allocation, at which the heap takes all free memory.
-    start::reserve(end);
+    start::reserve_for_non_pie(end);
 
-    let words = cmdline::split(command_line());
+    let words = cmdline::split_arguments(command_line());
     let separator = words.iter().position(|word| word == b"--");
     let Some((options, [_, arguments @ ..])) = separator.map(|at| words.split_at(at)) else {
         return Err("no program: the command line needs `-- PROGRAM ARGUMENTS`".into());
@@ -153,8 +155,8 @@ fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers),
     random::init(&take_seed());
 
     let number = task::allocate_id();
-    let process = Process::first(number).map_err(failed("no memory for a process"))?;
-    // The environment that Linux passes to its first program.
+    let process = Process::new_init(number).map_err(failed("no memory for a process"))?;
+    // Start with the default environment that Linux passes to `init`.
     let mut environment: Vec<_> = ENVIRONMENT.map(<[u8]>::to_vec).into();
     let mut input = None;
     for option in options {
@@ -170,7 +172,7 @@ fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers),
             b"unikernel.time" => {
                 let text = core::str::from_utf8(value).ok();
                 let ns = text.and_then(|text| text.parse().ok());
-                clock::set(ns.ok_or("unikernel.time= is no number of nanoseconds")?);
+                clock::set_boot_time(ns.ok_or("unikernel.time= is no number of nanoseconds")?);
             }
             b"share" => {
                 let name = String::from_utf8_lossy(value);
@@ -194,7 +196,7 @@ fn prepare(heap: &'static Pools) -> core::result::Result<(Arc<Task>, Registers),
     entry::install(dispatch::call, dispatch::fault);
     let task = Task::new(number, process).register();
     // Switch to the process's address space before loading the program.
-    task.attach();
+    task.attach_to_current_thread();
     let process = &task.process;
     let program = elf::load(process, path)?;
     let registers = initial_stack::build(process, &program, path, arguments, &environment);
@@ -211,7 +213,7 @@ fn open_stdio(process: &Process, input: Option<&[u8]>) -> core::result::Result<(
     let input = match input {
         None => device(Device::Null),
         Some(path) => {
-            let found = tree::find(b"/", path, true).ok();
+            let found = tree::resolve_path(b"/", path, true).ok();
             let node = found.and_then(|resolved| resolved.node);
             let name = String::from_utf8_lossy(path);
             let node = node.ok_or_else(|| format!("{name}, the program's input, is not there"))?;
@@ -229,7 +231,7 @@ fn open_stdio(process: &Process, input: Option<&[u8]>) -> core::result::Result<(
 
 /// Reads the RNG seed from the initramfs, and removes it so that programs cannot read it.
 fn take_seed() -> Vec<u8> {
-    let Ok(resolved) = tree::find(b"/", SEED, true) else {
+    let Ok(resolved) = tree::resolve_path(b"/", SEED, true) else {
         return Vec::new();
     };
     let mut seed = Vec::new();

@@ -28,7 +28,7 @@ pub enum Error {
     NoAddress,
     /// The given address is not IPv4, or an address on the command line is invalid.
     InvalidAddress,
-    /// The port is in use, or invalid.
+    /// The port is invalid or already in use.
     Port,
     /// There was no answer, or the connection was refused.
     Refused,
@@ -212,7 +212,9 @@ impl TcpStream {
             handle: with(|stack| stack.connect(address))?,
         };
         loop {
-            match stream.with(|socket| (socket.state(), socket.register_send_waker(&waker())).0)? {
+            match stream
+                .with_socket(|socket| (socket.state(), socket.register_send_waker(&waker())).0)?
+            {
                 State::SynSent | State::SynReceived => park(),
                 State::Closed => return Err(Error::Refused),
                 _ => return Ok(stream),
@@ -226,7 +228,7 @@ impl TcpStream {
     ///
     /// Fails if the connection has ended.
     pub fn peer_addr(&self) -> Result<SocketAddr, Error> {
-        self.with(|socket| socket.remote_endpoint())?
+        self.with_socket(|socket| socket.remote_endpoint())?
             .map(|end| SocketAddr::new(IpAddr::from(end.addr), end.port))
             .ok_or(Error::Closed)
     }
@@ -238,7 +240,7 @@ impl TcpStream {
     ///
     /// Never fails.
     pub fn abort(&self) -> Result<(), Error> {
-        self.with(tcp::Socket::abort)
+        self.with_socket(tcp::Socket::abort)
     }
 
     /// Sets `TCP_NODELAY`. When it is set, small segments are sent immediately, even if earlier
@@ -248,10 +250,10 @@ impl TcpStream {
     ///
     /// Never fails.
     pub fn set_nodelay(&self, nodelay: bool) -> Result<(), Error> {
-        self.with(|socket| socket.set_nagle_enabled(!nodelay))
+        self.with_socket(|socket| socket.set_nagle_enabled(!nodelay))
     }
 
-    fn with<R>(&self, f: impl FnOnce(&mut tcp::Socket<'static>) -> R) -> Result<R, Error> {
+    fn with_socket<R>(&self, f: impl FnOnce(&mut tcp::Socket<'static>) -> R) -> Result<R, Error> {
         with(|stack| Ok(f(stack.socket(self.handle))))
     }
 }
@@ -277,7 +279,7 @@ impl Read for &TcpStream {
     /// Waits for data. Returns 0 after the peer has closed its end.
     fn read(&mut self, into: &mut [u8]) -> Result<usize, Error> {
         loop {
-            let read = self.with(|socket| match socket.recv_slice(into) {
+            let read = self.with_socket(|socket| match socket.recv_slice(into) {
                 Ok(0) if !into.is_empty() => {
                     socket.register_recv_waker(&waker());
                     None
@@ -298,7 +300,7 @@ impl Write for &TcpStream {
     /// Waits until some of the bytes fit into the buffer.
     fn write(&mut self, from: &[u8]) -> Result<usize, Error> {
         loop {
-            let written = self.with(|socket| match socket.send_slice(from) {
+            let written = self.with_socket(|socket| match socket.send_slice(from) {
                 Ok(0) if !from.is_empty() => {
                     socket.register_send_waker(&waker());
                     None

@@ -22,7 +22,7 @@ pub const PAGE: usize = 4096;
 /// The application's paging policy. Its methods run inside the page fault handler, so they must not
 /// access the paged memory.
 pub trait Pager: Send {
-    /// Provides the contents of a page that is accessed.
+    /// Fills `into` with the contents of `page`. Called when a non-resident page is accessed.
     fn load(&mut self, page: usize, into: &mut [u8; PAGE]);
 
     /// Saves a modified page that is evicted.
@@ -49,7 +49,7 @@ pub struct Paged {
 
 #[derive(Debug)]
 struct Frames {
-    /// The page-table entry of each page.
+    /// The page table entries of the paged memory, indexed by page number.
     entries: &'static [AtomicU64],
     /// The address of each frame, and the page that it currently holds.
     frames: Vec<(usize, Option<usize>)>,
@@ -75,7 +75,7 @@ static SPACE: Shared<Option<Space>> = Shared::new(None);
 pub fn map(pages: usize, frames: usize, pager: impl Pager + 'static) -> Paged {
     assert!(pages <= PAGES_MAX, "{pages} pages are more than a gibibyte");
     assert!(frames > 0, "a page needs a frame");
-    let entries: &[AtomicU64] = zeroed(pages.next_multiple_of(512));
+    let entries: &[AtomicU64] = allocate_zeroed_pages(pages.next_multiple_of(512));
     // SAFETY: there is one entry point, which handles page faults.
     unsafe { install_handlers(PAGE_FAULT, 1, &raw const unikernel_page_fault) };
     for (table, slot) in entries.chunks(512).zip(&PAGED.0) {
@@ -88,7 +88,7 @@ pub fn map(pages: usize, frames: usize, pager: impl Pager + 'static) -> Paged {
     let frames = Frames {
         entries,
         frames: (0..frames)
-            .map(|_| (zeroed::<u8>(PAGE).as_ptr().addr(), None))
+            .map(|_| (allocate_zeroed_pages::<u8>(PAGE).as_ptr().addr(), None))
             .collect(),
         hand: 0,
         faults: 0,
@@ -138,8 +138,8 @@ impl Resident<'_> {
     pub fn take_accessed(&mut self, page: usize) -> bool {
         let entry = &self.space.entries[page];
         let was_used = entry.fetch_and(!ACCESSED, Ordering::Relaxed) & ACCESSED != 0;
-        // Flush the TLB entry, because the CPU sets the accessed bit again only if the translation
-        // is not cached.
+        // Flush the TLB entry. Otherwise the CPU would keep using the cached translation, and would
+        // not set the accessed bit again.
         if was_used {
             flush_tlb_page(page);
         }
@@ -159,10 +159,12 @@ impl Resident<'_> {
     }
 }
 
-/// Loads the page at `address`.
-pub(crate) fn fault(address: usize) {
+/// Handles a page fault in paged memory. Loads the page at `address`, after evicting another page
+/// if no frame is free.
+pub(crate) fn handle_page_fault(address: usize) {
     let page = (address - START) / PAGE;
-    // Take the state out of the lock, because the pager may call any function.
+    // Move the state out of `SPACE`, so that the lock is not held while the pager runs arbitrary
+    // code.
     let Some((mut frames, mut pager)) = SPACE.with(|space| {
         let mut taken = space.take()?;
         let pager = taken.pager.take()?;
@@ -184,12 +186,12 @@ pub(crate) fn fault(address: usize) {
         let old = frames.entries[victim].swap(0, Ordering::Relaxed);
         flush_tlb_page(victim);
         if old & DIRTY != 0 {
-            pager.save(victim, contents(frames.frames[index].0));
+            pager.save(victim, frame_bytes(frames.frames[index].0));
         }
         index
     });
     let (frame, slot) = &mut frames.frames[index];
-    pager.load(page, contents(*frame));
+    pager.load(page, frame_bytes(*frame));
     *slot = Some(page);
     let entry = *frame as u64 | PRESENT | WRITABLE | ACCESSED;
     frames.entries[page].store(entry, Ordering::Relaxed);
@@ -201,14 +203,15 @@ pub(crate) fn fault(address: usize) {
     });
 }
 
-/// Borrows the contents of a frame. No page may currently be mapped to the frame.
-fn contents<'a>(frame: usize) -> &'a mut [u8; PAGE] {
-    // SAFETY: frames are never freed, and `fault` owns this one as long as it uses the reference.
+/// Returns the bytes of a frame. The frame must not be mapped in the paged memory.
+fn frame_bytes<'a>(frame: usize) -> &'a mut [u8; PAGE] {
+    // SAFETY: frames are never freed, and `handle_page_fault` owns this frame for as long as it
+    // uses the reference.
     unsafe { &mut *core::ptr::with_exposed_provenance_mut(frame) }
 }
 
-/// Allocates whole pages that are never freed.
-fn zeroed<T>(count: usize) -> &'static [T] {
+/// Allocates a zeroed, page-aligned slice of `count` elements. The memory is never freed.
+fn allocate_zeroed_pages<T>(count: usize) -> &'static [T] {
     let size = (count * size_of::<T>()).max(1).next_multiple_of(PAGE);
     let layout = Layout::from_size_align(size, PAGE).expect("less than a gibibyte");
     // SAFETY: the size is at least one page.

@@ -38,7 +38,7 @@ impl PreemptGuard {
     }
 
     /// Returns whether preemption is currently disabled.
-    pub(crate) fn is_active() -> bool {
+    pub(crate) fn is_preemption_disabled() -> bool {
         PREEMPT_COUNT.load(Ordering::Relaxed) > 0
     }
 }

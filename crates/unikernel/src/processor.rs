@@ -82,16 +82,16 @@ pub(crate) struct TablePointer {
     pub(crate) base: u64,
 }
 
-/// Loads the GDT, and then loads the task register with the selector `task`.
+/// Loads the GDT, and then loads the task register with `tss_selector`.
 ///
 /// # Safety
 ///
 /// The GDT and the TSS must be valid and never change, with code and data segments at the current
 /// selectors.
-pub(crate) unsafe fn load_gdt(table: &TablePointer, task: u16) {
+pub(crate) unsafe fn load_gdt(table: &TablePointer, tss_selector: u16) {
     // SAFETY: the caller guarantees that the GDT and the TSS are valid and never change.
     unsafe {
-        asm!("lgdt [{}]", "ltr {:x}", in(reg) table, in(reg) task, options(readonly, nostack, preserves_flags));
+        asm!("lgdt [{}]", "ltr {:x}", in(reg) table, in(reg) tss_selector, options(readonly, nostack, preserves_flags));
     }
 }
 

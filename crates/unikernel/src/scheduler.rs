@@ -63,10 +63,10 @@ pub(crate) fn wake_at(time: Instant) -> (Instant, u64) {
     })
 }
 
-/// Cancels a wake-up.
+/// Cancels a wake-up. `key` is the value that [`wake_at`] returned.
 #[cfg(feature = "linux")]
-pub(crate) fn cancel_wake_up(sleep: (Instant, u64)) {
-    let sleeper = SCHEDULER.with(|scheduler| scheduler.sleepers.remove(&sleep));
+pub(crate) fn cancel_wake_up(key: (Instant, u64)) {
+    let sleeper = SCHEDULER.with(|scheduler| scheduler.sleepers.remove(&key));
     drop(sleeper);
 }
 
@@ -124,7 +124,7 @@ pub(crate) fn finish_first_switch() {
 }
 
 fn schedule() {
-    let next = next();
+    let next = wait_for_next_thread();
     next.is_queued.store(false, Ordering::Relaxed);
     let to = Arc::as_ptr(&next);
     let from = SCHEDULER.with(|scheduler| {
@@ -148,7 +148,7 @@ fn schedule() {
 #[cfg(feature = "preemptive")]
 pub(crate) fn preempt() {
     interrupts::set_timer(Instant::now() + interrupts::TIME_SLICE);
-    if !PreemptGuard::is_active() {
+    if !PreemptGuard::is_preemption_disabled() {
         yield_now();
     }
 }
@@ -158,8 +158,8 @@ fn drop_previous() {
     drop(previous);
 }
 
-/// Returns the next runnable thread, sleeping until there is one.
-fn next() -> Arc<Thread> {
+/// Returns the next runnable thread. If no thread is runnable, the CPU sleeps until one is.
+fn wait_for_next_thread() -> Arc<Thread> {
     loop {
         let now = Instant::now();
         let (thread, is_poll_due) = SCHEDULER.with(|scheduler| {

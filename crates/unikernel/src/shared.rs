@@ -5,7 +5,8 @@ use core::cell::RefCell;
 
 use crate::preempt::PreemptGuard;
 
-/// Data that several threads use, one at a time.
+/// A cell for data that threads share. Preemption is disabled during each access, which makes the
+/// access exclusive.
 #[derive(Debug, Default)]
 pub(crate) struct Shared<T>(RefCell<T>);
 

@@ -37,13 +37,13 @@ pub fn command_line() -> &'static str {
 /// Takes the free RAM after the image. Later calls return an empty range.
 #[cfg(feature = "alloc")]
 pub(crate) fn take_free_memory() -> core::ops::Range<usize> {
-    free_memory(IMAGE_END.swap(0, Ordering::Relaxed).into())
+    free_memory_after(IMAGE_END.swap(0, Ordering::Relaxed).into())
 }
 
 /// Returns the RAM from `end`, rounded up to a page, to the next boot module or the end of its
 /// region.
 #[cfg(feature = "alloc")]
-fn free_memory(end: u64) -> core::ops::Range<usize> {
+fn free_memory_after(end: u64) -> core::ops::Range<usize> {
     const PAGE: u64 = 4096;
     let start = end.next_multiple_of(PAGE);
     let Some(info) = start_info().filter(|_| start > 0) else {
@@ -69,16 +69,16 @@ fn free_memory(end: u64) -> core::ops::Range<usize> {
 
 /// Reserves the memory up to `end` for non-PIE programs. Does nothing if there is not enough RAM.
 #[cfg(feature = "linux")]
-pub(crate) fn reserve(end: usize) {
+pub(crate) fn reserve_for_non_pie(end: usize) {
     let image_end = IMAGE_END.load(Ordering::Relaxed);
-    let free = free_memory(image_end.into());
+    let free = free_memory_after(image_end.into());
     if end > image_end as usize && end < free.end {
         IMAGE_END.store(end as u32, Ordering::Relaxed);
         RESERVED_END.store(end as u32, Ordering::Relaxed);
     }
 }
 
-/// Returns the end of the [reserved](reserve) memory.
+/// Returns the end of the [reserved](reserve_for_non_pie) memory.
 #[cfg(feature = "linux")]
 pub(crate) fn reserved_end() -> usize {
     RESERVED_END.load(Ordering::Relaxed) as usize
@@ -107,11 +107,11 @@ pub(crate) fn acpi_tables() -> impl Iterator<Item = &'static [u8]> {
     let pointer = start_info().and_then(|info| bytes_at(info.acpi, 36));
     // ACPI 5.2.5.3: the RSDP of ACPI 1 is shorter and has no XSDT address.
     let pointer = pointer.filter(|pointer| pointer[15] >= 2);
-    let list = pointer.and_then(|pointer| table(read_le(&pointer[24..])));
+    let list = pointer.and_then(|pointer| acpi_table_at(read_le(&pointer[24..])));
     let list = list.filter(|list| list.starts_with(b"XSDT"));
     let addresses = list.unwrap_or_default().get(36..).unwrap_or_default();
     addresses.chunks_exact(8).flat_map(|address| {
-        let found = table(read_le(address));
+        let found = acpi_table_at(read_le(address));
         // ACPI 6.5, 5.2.9: the FADT has a 32-bit DSDT address and, since ACPI 2, a 64-bit one.
         let fadt = found.filter(|table| table.starts_with(b"FACP"));
         let dsdt_fields = [
@@ -119,7 +119,7 @@ pub(crate) fn acpi_tables() -> impl Iterator<Item = &'static [u8]> {
             fadt.and_then(|t| t.get(40..44)),
         ];
         let mut others = dsdt_fields.into_iter().flatten().map(read_le);
-        let other = others.find(|&address| address != 0).and_then(table);
+        let other = others.find(|&address| address != 0).and_then(acpi_table_at);
         [found, other].into_iter().flatten()
     })
 }
@@ -127,7 +127,7 @@ pub(crate) fn acpi_tables() -> impl Iterator<Item = &'static [u8]> {
 /// Returns the ACPI table at `address`, including its header. The header's second field gives the
 /// length.
 #[cfg(feature = "linux")]
-fn table(address: u64) -> Option<&'static [u8]> {
+fn acpi_table_at(address: u64) -> Option<&'static [u8]> {
     let header = bytes_at(address, 36)?;
     bytes_at(address, read_le(&header[4..8]))
 }
@@ -141,7 +141,7 @@ fn read_le(bytes: &[u8]) -> u64 {
 
 #[cfg(feature = "linux")]
 fn bytes_at(address: u64, length: u64) -> Option<&'static [u8]> {
-    let virtual_address = mapped(address, length)?;
+    let virtual_address = physical_to_virtual(address, length)?;
     // SAFETY: the range is mapped, and the VMM has placed its tables there permanently.
     Some(unsafe {
         core::slice::from_raw_parts(
@@ -154,7 +154,7 @@ fn bytes_at(address: u64, length: u64) -> Option<&'static [u8]> {
 /// Returns the virtual address of a physical range. Returns `None` if the range is not mapped, or
 /// if `address` is null.
 #[cfg(feature = "linux")]
-pub(crate) fn mapped(address: u64, length: u64) -> Option<usize> {
+pub(crate) fn physical_to_virtual(address: u64, length: u64) -> Option<usize> {
     let end = address.checked_add(length)?;
     let limit = if address < LOW_END {
         LOW_END

@@ -1,4 +1,4 @@
-//! Locks between threads.
+//! Synchronization primitives for threads.
 
 use alloc::collections::VecDeque;
 use core::cell::UnsafeCell;

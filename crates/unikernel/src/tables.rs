@@ -42,7 +42,7 @@ static PDPT: Table<Entry> = Table::new([
 
 #[unsafe(link_section = ".tables")]
 pub(crate) static MEMORY: Table<AtomicU64> = {
-    let pages = pages(0, PRESENT | WRITABLE | LARGE);
+    let pages = identity_page_directory(0, PRESENT | WRITABLE | LARGE);
     let mut table = Table([const { AtomicU64::new(0) }; 512]);
     let mut at = 1;
     while at < 511 {
@@ -55,7 +55,8 @@ pub(crate) static MEMORY: Table<AtomicU64> = {
 
 #[cfg(feature = "interrupts")]
 #[unsafe(link_section = ".tables")]
-static DEVICES: Table<u64> = pages(3 << 30, PRESENT | WRITABLE | LARGE | UNCACHED);
+static DEVICES: Table<u64> =
+    identity_page_directory(3 << 30, PRESENT | WRITABLE | LARGE | UNCACHED);
 
 /// The page directory for 1 GiB to 2 GiB. It is empty until the application maps pages there.
 #[cfg(feature = "paging")]
@@ -83,7 +84,7 @@ impl Table<Entry> {
 }
 
 /// Builds a page directory that identity-maps 1 GiB with 2 MiB pages.
-const fn pages(start: u64, bits: u64) -> Table<u64> {
+const fn identity_page_directory(start: u64, bits: u64) -> Table<u64> {
     let mut table = [0; 512];
     let mut at = 0;
     while at < 512 {

@@ -179,8 +179,8 @@ pub(crate) struct Thread {
     stack: Stack,
     /// Whether the thread is in the queue of ready threads.
     pub(crate) is_queued: AtomicBool,
-    /// Whether the waker was called since the last `park` returned. `is_queued` cannot record that
-    /// for a preempted thread, which is in the queue already.
+    /// Whether the waker was called since the last `park` returned. `is_queued` cannot serve this
+    /// purpose, because a preempted thread is queued without having been woken.
     pub(crate) is_woken: AtomicBool,
     start_data: Shared<Option<StartData>>,
 }

@@ -121,7 +121,7 @@ fn frequency_from_cpuid() -> Option<u64> {
 fn calibrate_with_pit() -> u64 {
     const COUNT: u16 = (PIT_HZ / 100) as u16;
     let [low, high] = COUNT.to_le_bytes();
-    // SAFETY: an 8254 does not change memory.
+    // SAFETY: reading the PIT's gate and status port does not modify memory.
     let gate = unsafe { in8(0x61) } & !3;
     // Mode 0: the output rises at the end of the count.
     for (port, value) in [
@@ -131,7 +131,7 @@ fn calibrate_with_pit() -> u64 {
         (0x42, high),
         (0x61, gate | 1),
     ] {
-        // SAFETY: an 8254 does not change memory.
+        // SAFETY: programming the 8254 PIT does not modify memory.
         unsafe { out8(port, value) };
     }
     let start = tsc();
@@ -140,7 +140,7 @@ fn calibrate_with_pit() -> u64 {
     if unsafe { in8(0x61) } == 0xff {
         wait_on_pit_channel_0(COUNT);
     }
-    // SAFETY: an 8254 does not change memory.
+    // SAFETY: reading the PIT's gate and status port does not modify memory.
     while unsafe { in8(0x61) } & 1 << 5 == 0 {
         core::hint::spin_loop();
     }
@@ -152,14 +152,14 @@ fn calibrate_with_pit() -> u64 {
 #[expect(unsafe_code, reason = "ports of the 8254")]
 fn wait_on_pit_channel_0(count: u16) {
     for (port, value) in [(0x43, 0x30), (0x40, 0xff), (0x40, 0xff)] {
-        // SAFETY: an 8254 does not change memory, and its interrupt is masked.
+        // SAFETY: programming the 8254 PIT does not modify memory, and its interrupt is masked.
         unsafe { out8(port, value) };
     }
     for _ in 0..1_000_000 {
-        // SAFETY: an 8254 does not change memory. The latched count is stable until both bytes are
-        // read.
+        // SAFETY: latching the PIT's count does not modify memory. The latched count is stable
+        // until both bytes are read.
         unsafe { out8(0x43, 0) };
-        // SAFETY: an 8254 does not change memory.
+        // SAFETY: reading the PIT's count does not modify memory.
         let left = [(); 2].map(|()| unsafe { in8(0x40) });
         if u16::MAX - u16::from_le_bytes(left) >= count {
             break;

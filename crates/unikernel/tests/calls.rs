@@ -85,7 +85,7 @@ fn memory_mappings_match_linux() {
     compare("memory", 32);
 }
 
-/// Local sockets work without a NIC.
+/// This test needs no NIC, because it uses only local sockets.
 #[test]
 fn sockets_match_linux() {
     compare("sockets", 32);

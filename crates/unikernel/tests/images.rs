@@ -33,7 +33,7 @@ fn hello_image_prints_and_exits() {
 
 #[test]
 #[ignore = "long test"]
-fn long_lto_images_are_small() {
+fn long_lto_images_stay_within_size_limits() {
     let [hello, kv] = ["hello", "kv"].map(|name| Image::build_with_lto(name).unwrap());
     let size = |image: &Image| image.kernel().unwrap().bytes.len();
     assert!(size(&hello) <= 25_000, "{} bytes", size(&hello));
@@ -79,7 +79,7 @@ fn memcpy_memset_memcmp_match_bytewise_versions() {
 }
 
 #[test]
-fn allocators_use_most_of_memory() {
+fn pools_and_buddy_allocators_can_allocate_most_of_memory() {
     let image = Image::build("allocators").unwrap();
     for (name, least) in [("pools", 3_500_000), ("buddy", 3_500_000)] {
         let outcome = allocators::outcome(&image, name).unwrap();
@@ -102,7 +102,7 @@ fn thread_stack_overflow_faults() {
 }
 
 #[test]
-fn threads_locks_clocks_and_memory_work() {
+fn threads_image_prints_expected_lock_timer_and_heap_results() {
     let image = Image::build("threads").unwrap();
     let mut machine = machine(&image, "");
     machine.run_to_end().unwrap();
@@ -205,7 +205,7 @@ fn long_images_link_only_the_modules_that_they_enable() {
                 "shfs::",
             ],
         ),
-        // `kv` does not enable the disk driver.
+        // `kv` does not enable the disk driver, so it links only the first five modules.
         ("kv", &MODULES[..5]),
         ("web", &MODULES[..]),
     ] {
@@ -225,13 +225,14 @@ fn long_images_link_only_the_modules_that_they_enable() {
 #[test]
 fn application_paging_policy_beats_lru() {
     let walks = graph::walks(64, 16).unwrap();
-    // The first walk is a repeated sequential scan, so LRU faults on every page in every pass.
+    // The first walk scans the pages sequentially and repeatedly, so LRU faults on every page in
+    // every pass.
     assert_eq!((walks[0].usual, walks[0].own), (8 * 64, 64 + 7 * (64 - 15)));
     assert!(walks[1].own < walks[1].usual, "{walks:?}");
 }
 
 #[test]
-fn empty_paged_mapping_makes_no_empty_allocation() {
+fn mapping_zero_pages_of_paged_memory_succeeds() {
     let image = Image::build("paged").unwrap();
     let mut machine = machine(&image, "empty");
     machine.run_to_end().unwrap();

@@ -15,7 +15,8 @@ use test_support::require;
 
 const MEMORY: u64 = 64 << 20;
 
-/// `od` reads /dev/urandom in chunks of 4 KiB, which are 256 lines of output.
+/// `od` reads /dev/urandom in chunks of 4 KiB, and prints 256 lines per chunk. Forks therefore
+/// print the same lines until they have used up the data that was read before the fork.
 #[test]
 fn fork_randomness_depends_on_generation_id() {
     let program = Program::of_host("od").unwrap();
@@ -51,7 +52,8 @@ fn fork_randomness_depends_on_generation_id() {
     assert_eq!(one[..200], other[..200], "drawn before the fork");
     let same = one[512..].iter().filter(|line| other.contains(line));
     assert_eq!(same.count(), 0);
-    // A fork that keeps the generation ID produces different numbers than a fork with a new ID.
+    // A fork that keeps its generation ID also diverges from a fork with a new ID, once the data
+    // read before the fork is used up.
     assert_eq!(lines([1; 16])[..200], one[..200]);
     assert_ne!(lines([1; 16])[512..], one[512..]);
 }
@@ -59,7 +61,7 @@ fn fork_randomness_depends_on_generation_id() {
 /// nginx's request IDs come from OpenSSL, which seeds itself at the first request.
 #[test]
 #[ignore = "system test"]
-fn on_demand_guests_get_distinct_randomness() {
+fn on_demand_guests_generate_different_random_ids() {
     require!(program "apt-get");
     let settings = "daemon off; master_process off; events {}
         http { access_log off; server { listen 80; location / { return 200 $request_id; } } }";

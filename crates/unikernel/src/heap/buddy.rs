@@ -81,7 +81,7 @@ impl Blocks {
         // SAFETY: the caller owns the memory.
         unsafe { self.pair_bitmap.write_bytes(0, used) };
         let mut at = start + used;
-        // Splits the memory into the largest blocks that are aligned to their size.
+        // Split the memory into the largest possible naturally aligned blocks, and free each one.
         while at + (1 << MIN_ORDER) <= end {
             let order = (at.trailing_zeros() as usize).min((end - at).ilog2() as usize);
             self.release(at, order.min(ORDERS - 1));
@@ -119,7 +119,7 @@ impl Blocks {
     /// Toggles a buddy pair's bit. Returns whether exactly one of the two is now free.
     fn toggle_pair(&mut self, at: usize, order: usize) -> bool {
         let bit = self.bitmap_offsets[order] + (at >> (order + 1)) - (self.start >> (order + 1));
-        // SAFETY: there is a bit for each pair in memory.
+        // SAFETY: the bitmap has a bit for every buddy pair in the heap, so the byte is in bounds.
         let byte = unsafe { &mut *self.pair_bitmap.wrapping_add(bit / 8) };
         *byte ^= 1 << (bit % 8);
         *byte & 1 << (bit % 8) != 0
@@ -209,7 +209,7 @@ mod tests {
 
     /// Checks random allocations against a model that records each block's owner.
     #[test]
-    fn blocks_are_disjoint_aligned_and_coalesce() {
+    fn buddy_blocks_are_aligned_never_overlap_and_merge_when_freed() {
         const UNIT: usize = 1 << MIN_ORDER;
         const COUNT: usize = 4096;
         let layout = Layout::from_size_align(COUNT * UNIT, COUNT * UNIT).unwrap();

@@ -57,7 +57,7 @@ impl PageAllocator {
     }
 
     /// Returns the total size of all free ranges.
-    pub(super) fn free(&self) -> usize {
+    pub(super) fn free_bytes(&self) -> usize {
         let mut free = 0;
         let mut at = self.first;
         while !at.is_null() {
@@ -129,7 +129,7 @@ mod tests {
 
     /// Checks random allocations against a model that records each page's owner.
     #[test]
-    fn allocations_are_disjoint_and_coalesce() {
+    fn page_allocations_never_overlap_and_merge_when_freed() {
         const COUNT: usize = 64;
         let layout = Layout::from_size_align(COUNT * PAGE, 16 * PAGE).unwrap();
         // SAFETY: the layout's size is not zero.
@@ -169,7 +169,7 @@ mod tests {
             // SAFETY: the range was allocated, and is no longer used.
             unsafe { pages.release(start + first * PAGE, count * PAGE) };
         }
-        assert_eq!(pages.free(), COUNT * PAGE);
+        assert_eq!(pages.free_bytes(), COUNT * PAGE);
         assert_eq!(
             pages.allocate(COUNT * PAGE, PAGE).addr(),
             start,

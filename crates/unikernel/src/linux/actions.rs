@@ -25,8 +25,8 @@ impl Default for Actions {
 }
 
 impl Actions {
-    /// Returns a copy for a child process.
-    pub(super) fn copy(&self) -> Self {
+    /// Returns a copy of the signal dispositions for a child process.
+    pub(super) fn clone_for_fork(&self) -> Self {
         Self(Shared::new(self.0.with(|actions| *actions)))
     }
 
@@ -38,8 +38,9 @@ impl Actions {
         self.0.with(|actions| actions[signal as usize] = action);
     }
 
-    /// Returns the action for a signal being delivered, and applies `SA_RESETHAND`.
-    pub(super) fn take(&self, signal: u32) -> Action {
+    /// Returns the action for a signal that is being delivered. If the action has `SA_RESETHAND`,
+    /// the stored handler is reset to `SIG_DFL`.
+    pub(super) fn take_for_delivery(&self, signal: u32) -> Action {
         self.0.with(|actions| {
             let action = actions[signal as usize];
             if action.flags as u32 & SA_RESETHAND != 0 {

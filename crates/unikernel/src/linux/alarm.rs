@@ -35,21 +35,21 @@ pub(super) struct SignalTarget {
 }
 
 impl SignalTarget {
-    pub(super) fn process(signal: u32) -> Self {
+    pub(super) fn for_process(signal: u32) -> Self {
         Self {
             signal,
             thread: None,
         }
     }
 
-    pub(super) fn thread(signal: u32, thread: u32) -> Self {
+    pub(super) fn for_thread(signal: u32, thread: u32) -> Self {
         Self {
             signal,
             thread: Some(thread),
         }
     }
 
-    fn send(self, process: u32) {
+    fn send_signal(self, process: u32) {
         match self.thread {
             None => signal::send_to_process(process, self.signal),
             Some(thread) => {
@@ -85,27 +85,27 @@ pub(super) fn setitimer(process: &Process, kind: usize, new: usize, old: usize) 
             set_real_timer(process, interval, first)?
         }
     };
-    write(process, old, left)
+    write_itimerval(process, old, left)
 }
 
 pub(super) fn getitimer(process: &Process, kind: usize, to: usize) -> Result {
     if kind as u32 != ITIMER_REAL {
         return Err(Errno::EINVAL);
     }
-    write(process, to, remaining(process, REAL_TIMER_ID))
+    write_itimerval(process, to, remaining(process, REAL_TIMER_ID))
 }
 
 /// Removes the timers of a process that has ended.
 pub(super) fn cancel_all(process: u32) {
     TIMERS.with(|timers| timers.retain(|(pid, _), _| *pid != process));
-    program_next_expiry();
+    arm_timer_interrupt();
 }
 
 fn set_real_timer(process: &Process, interval: Duration, first: Duration) -> Result<[Duration; 2]> {
-    set(
+    set_process_timer(
         process,
         REAL_TIMER_ID,
-        Some(SignalTarget::process(SIGALRM)),
+        Some(SignalTarget::for_process(SIGALRM)),
         interval,
         first,
     )
@@ -118,7 +118,7 @@ pub(super) fn remaining(process: &Process, timer_id: u32) -> [Duration; 2] {
 }
 
 /// Sets a timer of this process; returns the old interval and the time that was left.
-pub(super) fn set(
+pub(super) fn set_process_timer(
     process: &Process,
     timer_id: u32,
     target: Option<SignalTarget>,
@@ -132,7 +132,7 @@ pub(super) fn set(
         target,
     });
     if timer.is_some() && TIMER_THREAD.with(|sender| sender.is_none()) {
-        let started = Builder::new().try_spawn(send);
+        let started = Builder::new().try_spawn(run_timer_thread);
         started.ok_or(Errno::ENOMEM)?;
     }
     let key = (process.id, timer_id);
@@ -143,12 +143,12 @@ pub(super) fn set(
     if let Some(sender) = TIMER_THREAD.with(|sender| sender.clone()) {
         sender.wake();
     }
-    program_next_expiry();
+    arm_timer_interrupt();
     Ok(interval_and_remaining(old))
 }
 
 /// Makes the processor interrupt the program when the next timer is due.
-fn program_next_expiry() {
+fn arm_timer_interrupt() {
     let next = TIMERS.with(|timers| timers.values().map(|timer| timer.deadline).min());
     hardware::interrupt_at(next);
 }
@@ -156,7 +156,7 @@ fn program_next_expiry() {
 /// Handles a timer interrupt at address `rip` by yielding to the thread that sends signals.
 /// Returns `false` if no process has an armed timer.
 pub(crate) fn handle_timer_interrupt(rip: usize) -> bool {
-    if !hardware::may_interrupt() {
+    if !hardware::is_timer_armed() {
         return false;
     }
     if entry::is_kernel_address(rip) {
@@ -179,14 +179,14 @@ fn interval_and_remaining(timer: Option<Timer>) -> [Duration; 2] {
     })
 }
 
-fn write(process: &Process, to: usize, times: [Duration; 2]) -> Result {
+fn write_itimerval(process: &Process, to: usize, times: [Duration; 2]) -> Result {
     let words = times.map(|time| [time.as_secs(), u64::from(time.subsec_micros())]);
     process.write_unless_null(to, words)?;
     Ok(0)
 }
 
-/// Runs the timer thread, which sends each timer's signal when it is due. Never returns.
-fn send() {
+/// Runs the timer thread, which sends the signal of each timer that expires. Never returns.
+fn run_timer_thread() {
     TIMER_THREAD.with(|sender| *sender = Some(waker()));
     loop {
         let now = Instant::now();
@@ -208,7 +208,7 @@ fn send() {
         match (due, next) {
             (Some(((process, _), timer)), _) => {
                 if let Some(target) = timer.target {
-                    target.send(process);
+                    target.send_signal(process);
                 }
             }
             (None, Some(next)) => {

@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn concatenated_and_damaged_archives_are_handled() {
+    fn concatenated_archives_parse_and_damaged_ones_do_not_panic() {
         let mut archive = Vec::new();
         for name in ["./etc/a", ".b"] {
             add(&mut archive, name, b"12345");

@@ -7,7 +7,7 @@ use core::ops::Range;
 /// A value attached to an address range, which can be split and merged with it.
 pub(super) trait AreaValue: Clone {
     /// Returns the value for what remains of the area when its first `skipped` bytes are cut off.
-    fn skip(&self, skipped: usize) -> Self;
+    fn advanced_by(&self, skipped: usize) -> Self;
     /// Returns whether an area of `length` bytes can be merged with the following area `next`.
     fn can_merge(&self, length: usize, next: &Self) -> bool;
 }
@@ -35,7 +35,7 @@ impl<T: AreaValue> Areas<T> {
     }
 
     /// Removes and returns everything in a range, splitting areas that are partly inside.
-    pub(super) fn take(&mut self, range: &Range<usize>) -> Vec<(Range<usize>, T)> {
+    pub(super) fn remove_range(&mut self, range: &Range<usize>) -> Vec<(Range<usize>, T)> {
         // After these splits, each area is either entirely inside the range or outside it.
         self.split_at(range.start);
         self.split_at(range.end);
@@ -94,7 +94,7 @@ impl<T: AreaValue> Areas<T> {
         if let Some((start, (end, value))) = self.0.range_mut(..at).next_back()
             && *end > at
         {
-            let rest = (*end, value.skip(at - start));
+            let rest = (*end, value.advanced_by(at - start));
             *end = at;
             self.0.insert(at, rest);
         }
@@ -110,7 +110,7 @@ mod tests {
     struct FileOffset(usize);
 
     impl AreaValue for FileOffset {
-        fn skip(&self, skipped: usize) -> Self {
+        fn advanced_by(&self, skipped: usize) -> Self {
             Self(self.0 + skipped)
         }
 
@@ -133,7 +133,7 @@ mod tests {
             let choice = random >> 33;
             let start = choice % (SIZE - 8);
             let range = start..start + choice / 64 % 8 + 1;
-            let taken = areas.take(&range);
+            let taken = areas.remove_range(&range);
             let count: usize = taken.iter().map(|(range, _)| range.len()).sum();
             let expected = bytes[range.clone()].iter().flatten().count();
             assert_eq!(count, expected);

@@ -14,8 +14,8 @@ use crate::time::Instant;
 #[used]
 static DAY: AtomicU64 = AtomicU64::new(0);
 
-/// Sets the boot time, in nanoseconds since the Unix epoch.
-pub(super) fn set(since_1970: u64) {
+/// Sets the wall-clock time of boot, in nanoseconds since the Unix epoch.
+pub(super) fn set_boot_time(since_1970: u64) {
     DAY.store(since_1970, Ordering::Relaxed);
 }
 
@@ -32,13 +32,13 @@ pub(super) fn now() -> u64 {
 }
 
 /// Returns the seconds since the Unix epoch.
-pub(super) fn seconds() -> u64 {
+pub(super) fn unix_seconds() -> u64 {
     now() / NANOS_PER_SECOND
 }
 
 /// Returns the current value of `clock` in nanoseconds. Returns `None` for unknown clocks and
 /// CPU-time clocks.
-pub(super) fn read(clock: u32) -> Option<u64> {
+pub(super) fn read_nanos(clock: u32) -> Option<u64> {
     match clock {
         CLOCK_REALTIME | CLOCK_REALTIME_COARSE | CLOCK_TAI => Some(now()),
         CLOCK_MONOTONIC | 4..=7 => Some(Instant::now().as_nanos()),
@@ -92,9 +92,9 @@ fn read_rtc() -> u64 {
 
 #[expect(unsafe_code, reason = "ports of the clock")]
 fn read_cmos(index: u8) -> u8 {
-    // SAFETY: the clock does not change memory.
+    // SAFETY: selecting an RTC register does not modify memory.
     unsafe { out8(0x70, index) };
-    // SAFETY: the clock does not change memory.
+    // SAFETY: reading an RTC register does not modify memory.
     unsafe { in8(0x71) }
 }
 

@@ -17,15 +17,15 @@ use crate::{interrupts, scheduler};
 
 /// Runs a thread of the program until it ends.
 fn run(task: &Arc<Task>, registers: &Registers) {
-    // Only one thread at a time may be in the kernel, so a program's threads are not preempted,
-    // even if native threads are.
+    // Disable interrupts, because only one of a program's threads may be in the kernel at a time.
+    // These threads are therefore not preempted, even with the `preemptive` feature.
     let interruptible = interrupts::disable();
     entry::enter(registers, task);
     interrupts::restore(interruptible);
     if task.is_killed.load(Ordering::Relaxed) {
         return;
     }
-    task.remove();
+    task.unregister();
     let process = &task.process;
     let clear_child_tid = task.clear_child_tid.load(Ordering::Relaxed);
     // `pthread_join` waits on this futex for the thread ID to be cleared.
@@ -82,7 +82,7 @@ fn start_process(
     registers.rax = 0;
     let task = task.register();
     let started = Builder::new().stack_size(STACK_SIZE).try_spawn(move || {
-        task.attach();
+        task.attach_to_current_thread();
         if flags & CLONE_CHILD_SETTID != 0 {
             // Store the child's thread ID in its memory, for the C library.
             let _ = task.process.write(child_tid_address, id);
@@ -91,7 +91,7 @@ fn start_process(
     });
     if started.is_none() {
         task::kill_threads(id, None);
-        process.remove();
+        process.unregister();
         return Err(Errno::EAGAIN);
     }
     // For `vfork`, block the parent until the child calls `execve` or exits, because the child may
@@ -149,7 +149,7 @@ pub(super) fn clone(parent: &Arc<Task>, registers: &Registers) -> Result {
     let task = task.register();
     let started = Arc::clone(&task);
     let run = move || {
-        started.attach();
+        started.attach_to_current_thread();
         run(&started, &registers);
     };
     if Builder::new()
@@ -157,7 +157,7 @@ pub(super) fn clone(parent: &Arc<Task>, registers: &Registers) -> Result {
         .try_spawn(run)
         .is_none()
     {
-        task.remove();
+        task.unregister();
         return Err(Errno::EAGAIN);
     }
     Ok(id as usize)

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 /// Splits a command line at its spaces, except inside double quotes.
-pub(super) fn split(line: &str) -> Vec<Vec<u8>> {
+pub(super) fn split_arguments(line: &str) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
     let mut word = None;
     let mut is_quoted = false;
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn quotes_keep_words_together() {
-        let words = split(r#"ip=10.0.2.15/24  A="b c" -- sh "" "a\n\"b\\" x"y z"#);
+        let words = split_arguments(r#"ip=10.0.2.15/24  A="b c" -- sh "" "a\n\"b\\" x"y z"#);
         let expected: [&[u8]; 7] = [
             b"ip=10.0.2.15/24",
             b"A=b c",

@@ -59,7 +59,7 @@ impl FileContents {
             let part = &mut into[done..done + count];
             // Copy outside the lock: the destination may be a mapping of this file, whose page
             // fault takes the lock too.
-            match self.0.with(|data| data.source(at, count)) {
+            match self.0.with(|data| data.locate_bytes(at, count)) {
                 Source::Zeros => part.fill(0),
                 // SAFETY: `from` and `part` are valid for `count` bytes, and no other thread runs.
                 Source::At(from) => unsafe { part.as_mut_ptr().copy_from(from, count) },
@@ -126,7 +126,7 @@ impl FileContents {
 }
 
 impl Data {
-    fn source(&self, at: usize, count: usize) -> Source {
+    fn locate_bytes(&self, at: usize, count: usize) -> Source {
         let page = self.pages.get(at / PAGE).copied().unwrap_or(0);
         if page != 0 {
             return Source::At(with_exposed_provenance_mut::<u8>(page + at % PAGE));

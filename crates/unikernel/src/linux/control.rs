@@ -24,9 +24,9 @@ pub(super) fn close(process: &Process, fd: usize) -> Result {
     Ok(0)
 }
 
-/// Closes the files that a new program must not inherit.
+/// Closes the descriptors that have `FD_CLOEXEC` set.
 pub(super) fn close_on_exec(process: &Process) {
-    for fd in 0..process.files.end() {
+    for fd in 0..process.files.table_size() {
         if process.files.closes_on_exec(fd) == Ok(true) {
             let _ = close(process, fd);
         }
@@ -35,7 +35,7 @@ pub(super) fn close_on_exec(process: &Process) {
 
 pub(super) fn close_range(process: &Process, first: usize, last: usize, flags: usize) -> Result {
     const CLOSE_RANGE_CLOEXEC: usize = 4;
-    for fd in first..process.files.end().min(last.saturating_add(1)) {
+    for fd in first..process.files.table_size().min(last.saturating_add(1)) {
         if flags & CLOSE_RANGE_CLOEXEC == 0 {
             let _ = close(process, fd);
         } else {
@@ -75,7 +75,7 @@ pub(super) fn fcntl(task: &Arc<Task>, fd: usize, command: usize, argument: usize
             let unchanged = open.flags.load(Ordering::Relaxed) & !(O_APPEND | O_NONBLOCK);
             let new = argument as u32 & (O_APPEND | O_NONBLOCK);
             open.flags.store(unchanged | new, Ordering::Relaxed);
-            open.object.set_appends(new & O_APPEND != 0);
+            open.object.set_append_mode(new & O_APPEND != 0);
             Ok(0)
         }
         F_GETLK => flock::fcntl_lock(task, &open, LockCommand::Get, false, argument),

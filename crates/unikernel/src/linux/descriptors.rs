@@ -22,7 +22,7 @@ struct Slot {
 
 impl FdTable {
     /// Returns a copy for a child process. Both tables refer to the same open files.
-    pub(super) fn copy(&self) -> Self {
+    pub(super) fn clone_for_fork(&self) -> Self {
         Self(Shared::new(self.0.with(|slots| slots.clone())))
     }
 
@@ -91,13 +91,13 @@ impl FdTable {
         })
     }
 
-    /// Returns an exclusive upper bound on the open file descriptors.
-    pub(super) fn end(&self) -> usize {
+    /// Returns the size of the table. Every open descriptor is less than this value.
+    pub(super) fn table_size(&self) -> usize {
         self.0.with(|slots| slots.len())
     }
 
     /// Closes all files.
-    pub(super) fn clear(&self) {
+    pub(super) fn close_all(&self) {
         let slots = self.0.with(core::mem::take);
         drop(slots);
     }

@@ -18,9 +18,10 @@ use super::{
     poll, random, signal, socket, system, task, time, timers, transfer, unsupported,
 };
 
-/// Handles a system call, and then pending signals.
+/// The system call handler. Executes the call, delivers pending signals, and ends the thread if it
+/// must exit.
 pub(super) extern "C" fn call(registers: &mut Registers, task: &Arc<Task>) {
-    if handle(task, registers) {
+    if handle_syscall(task, registers) {
         return;
     }
     // SAFETY: neither this function nor its callers have values to drop.
@@ -31,7 +32,7 @@ pub(super) extern "C" fn call(registers: &mut Registers, task: &Arc<Task>) {
 }
 
 /// Executes a system call and delivers pending signals. Returns `false` if the thread must exit.
-fn handle(task: &Arc<Task>, registers: &mut Registers) -> bool {
+fn handle_syscall(task: &Arc<Task>, registers: &mut Registers) -> bool {
     let (raw_number, number) = (registers.rax, Sysno::new(registers.rax));
     let result = match number {
         Some(Sysno::exit) => {
@@ -75,7 +76,7 @@ fn handle(task: &Arc<Task>, registers: &mut Registers) -> bool {
 /// Handles a page fault of the program, or of a system call that accesses its memory.
 pub(super) extern "C" fn fault(address: usize, is_write: bool) -> bool {
     let is_handled = task::fault(address, is_write);
-    if !is_handled && frames::are_exhausted() {
+    if !is_handled && frames::is_out_of_memory() {
         println!("\nunikernel: the program has used up the machine's memory");
         crate::exit(crate::ExitCode::from(SIGKILL_EXIT_CODE));
     }
@@ -92,7 +93,7 @@ fn dispatch(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> R
     let [a, b, c, d, e, f] = arguments;
     let process = &*task.process;
     let Some(number) = number else {
-        return unsupported::call(None, &arguments);
+        return unsupported::reject_syscall(None, &arguments);
     };
     match number {
         S::read => transfer::read(task, a, b, c),
@@ -178,12 +179,12 @@ fn dispatch(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> R
             } else {
                 None
             };
-            process.space(|space| space.mmap(arguments, file))
+            process.with_address_space(|space| space.mmap(arguments, file))
         }
-        S::munmap => process.space(|space| space.munmap(a, b)),
-        S::mprotect => process.space(|space| space.mprotect(a, b, c)),
-        S::mremap => process.space(|space| space.mremap(arguments)),
-        S::brk => Ok(process.space(|space| space.brk(a))),
+        S::munmap => process.with_address_space(|space| space.munmap(a, b)),
+        S::mprotect => process.with_address_space(|space| space.mprotect(a, b, c)),
+        S::mremap => process.with_address_space(|space| space.mremap(arguments)),
+        S::brk => Ok(process.with_address_space(|space| space.brk(a))),
         S::mincore => mincore(process, a, b, c),
         S::madvise => madvise(process, a, b, c),
         S::mlock | S::munlock | S::mlockall | S::munlockall | S::mlock2 => Ok(0),
@@ -209,14 +210,14 @@ fn dispatch(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> R
         S::pipe2 => pipe::pipe(process, a, b),
         S::eventfd => pipe::eventfd(process, a, 0),
         S::eventfd2 => pipe::eventfd(process, a, b),
-        S::epoll_create => epoll::create(process, 0),
-        S::epoll_create1 => epoll::create(process, a),
-        S::epoll_ctl => epoll::control(process, a, b, c, d),
-        S::epoll_wait => epoll::wait(task, a, b, c, time::milliseconds(d)),
+        S::epoll_create => epoll::epoll_create(process, 0),
+        S::epoll_create1 => epoll::epoll_create(process, a),
+        S::epoll_ctl => epoll::epoll_ctl(process, a, b, c, d),
+        S::epoll_wait => epoll::wait(task, a, b, c, time::timeout_from_millis(d)),
         S::epoll_pwait => signal::with_mask(task, e, || {
-            epoll::wait(task, a, b, c, time::milliseconds(d))
+            epoll::wait(task, a, b, c, time::timeout_from_millis(d))
         }),
-        S::poll => poll::poll(task, a, b, time::milliseconds(c)),
+        S::poll => poll::poll(task, a, b, time::timeout_from_millis(c)),
         S::ppoll => signal::with_mask_restarting(task, d, || {
             poll::poll(task, a, b, optional_timeout(process, c)?)
         }),
@@ -300,7 +301,7 @@ fn dispatch(task: &Arc<Task>, number: Option<Sysno>, arguments: [usize; 6]) -> R
         S::sched_setaffinity | S::sched_setscheduler | S::sched_getscheduler => Ok(0),
         S::getcpu => system::getcpu(process, a, b),
         S::prctl => system::prctl(process, a, b),
-        _ => unsupported::call(Some(number), &arguments),
+        _ => unsupported::reject_syscall(Some(number), &arguments),
     }
 }
 
@@ -340,7 +341,7 @@ fn mmap_source(
 /// Reports all mapped pages as resident, since there is no swap.
 fn mincore(process: &Process, start: usize, length: usize, to: usize) -> Result {
     process
-        .space(|space| space.check(start, length, false))
+        .with_address_space(|space| space.check(start, length, false))
         .map_err(|_| Errno::ENOMEM)?;
     process
         .bytes_mut(to, length.div_ceil(frames::PAGE))?
@@ -352,7 +353,9 @@ fn madvise(process: &Process, start: usize, length: usize, advice: usize) -> Res
     const MADV_DONTNEED: usize = 4;
     const MADV_FREE: usize = 8;
     match advice {
-        MADV_DONTNEED | MADV_FREE => process.space(|space| space.discard(start, length)),
+        MADV_DONTNEED | MADV_FREE => {
+            process.with_address_space(|space| space.discard_pages(start, length))
+        }
         _ => Ok(0),
     }
 }

@@ -75,16 +75,16 @@ pub(super) fn load(process: &Process, path: &[u8]) -> Result<Loaded, String> {
 }
 
 /// Returns whether `path` is an x86-64 ELF program.
-pub(super) fn is_program_at(path: &[u8]) -> bool {
+pub(super) fn is_supported_program(path: &[u8]) -> bool {
     File::open(path).is_ok()
 }
 
 /// Returns the highest end address of the non-PIE executables among `files`. Memory up to that
 /// address is reserved for loading them.
-pub(super) fn non_pie_end(files: impl Iterator<Item = &'static [u8]>) -> usize {
+pub(super) fn max_non_pie_end_address(files: impl Iterator<Item = &'static [u8]>) -> usize {
     let ends = files.filter_map(|file| {
         let header = object::pod::from_bytes::<Header>(file).ok()?.0;
-        let is_fixed = is_program(header) && header.e_type.get(LE) == ET_EXEC;
+        let is_fixed = is_supported_header(header) && header.e_type.get(LE) == ET_EXEC;
         let start = header.e_phoff.get(LE) as usize;
         let segments = is_fixed.then(|| file.get(start..))??;
         let count = header.e_phnum.get(LE).into();
@@ -108,7 +108,7 @@ struct File {
 impl File {
     fn open(path: &[u8]) -> Result<Self, String> {
         let name = String::from_utf8_lossy(path).into_owned();
-        let found = tree::find(b"/", path, true).ok();
+        let found = tree::resolve_path(b"/", path, true).ok();
         let node = found.and_then(|resolved| resolved.node);
         let node = node.ok_or_else(|| format!("{name} is not on the RAM disk"))?;
         let contents = match &node.kind {
@@ -121,15 +121,15 @@ impl File {
         };
         let contents = &contents;
         let not_executable = || format!("{name} is no program for Linux on x86-64");
-        let header = read::<Header>(contents, 0, 1)
+        let header = read_array::<Header>(contents, 0, 1)
             .pop()
             .ok_or_else(not_executable)?;
-        if !is_program(&header) {
+        if !is_supported_header(&header) {
             return Err(not_executable());
         }
         let offset = header.e_phoff.get(LE) as usize;
         let count = header.e_phnum.get(LE).into();
-        let segments = read::<Segment>(contents, offset, count);
+        let segments = read_array::<Segment>(contents, offset, count);
         Ok(Self {
             contents: Arc::clone(contents),
             header,
@@ -138,7 +138,7 @@ impl File {
         })
     }
 
-    fn loaded(&self) -> impl Iterator<Item = &Segment> {
+    fn loadable_segments(&self) -> impl Iterator<Item = &Segment> {
         let segments = self.segments.iter();
         segments.filter(|segment| segment.p_type(LE) == PT_LOAD && segment.p_memsz(LE) > 0)
     }
@@ -149,7 +149,7 @@ impl File {
             return Ok(0);
         }
         let ends = self
-            .loaded()
+            .loadable_segments()
             .map(|segment| segment.p_vaddr(LE).saturating_add(segment.p_memsz(LE)));
         let length = ends.max().unwrap_or(0) as usize;
         let has_linker = self
@@ -160,14 +160,18 @@ impl File {
             return Ok(PIE_BASE);
         }
         let length = length.checked_next_multiple_of(PAGE);
-        let base = length.and_then(|length| process.space(|space| space.find(length)).ok());
+        let base = length.and_then(|length| {
+            process
+                .with_address_space(|space| space.find_free_range(length))
+                .ok()
+        });
         base.ok_or_else(|| format!("{} is too large", self.name))
     }
 
     /// Returns the address of the program headers, which are loaded as part of the first segment.
     fn headers_address(&self) -> usize {
         let at = self.header.e_phoff.get(LE);
-        let mut segments = self.loaded();
+        let mut segments = self.loadable_segments();
         let containing = segments.find(|segment| {
             let offset = segment.p_offset(LE);
             offset <= at && at < offset + segment.p_filesz(LE)
@@ -179,7 +183,7 @@ impl File {
 
     fn map(&self, process: &Process, base: usize) -> Result<(), String> {
         let damaged = || format!("{} is damaged", self.name);
-        for segment in self.loaded() {
+        for segment in self.loadable_segments() {
             let address = base + segment.p_vaddr(LE) as usize;
             let (offset, file_size) =
                 (segment.p_offset(LE) as usize, segment.p_filesz(LE) as usize);
@@ -199,7 +203,7 @@ impl File {
             let first = address - page_offset;
             let end = end.next_multiple_of(PAGE);
             if self.header.e_type.get(LE) == ET_EXEC {
-                self.copy(
+                self.copy_fixed_segment(
                     process,
                     first..end,
                     protection,
@@ -215,12 +219,14 @@ impl File {
                     offset: offset - page_offset,
                     is_shared: false,
                 };
-                process.space(|space| space.map(&(first..file_end), protection, backing));
+                process
+                    .with_address_space(|space| space.map(&(first..file_end), protection, backing));
             }
             let file_end = if file_size > 0 { file_end } else { first };
             if file_end < end {
                 let rest = file_end..end;
-                process.space(|space| space.map(&rest, protection, Backing::Anonymous));
+                process
+                    .with_address_space(|space| space.map(&rest, protection, Backing::Anonymous));
             }
             // Zero the start of `.bss`, which shares a page with the end of the file data.
             if file_size > 0 && protection & PROT_WRITE != 0 {
@@ -235,7 +241,7 @@ impl File {
     }
 
     /// Copies a segment to memory at its fixed address.
-    fn copy(
+    fn copy_fixed_segment(
         &self,
         process: &Process,
         range: core::ops::Range<usize>,
@@ -257,7 +263,7 @@ impl File {
             ));
         }
         NON_PIE_OWNER.store(process.id, Ordering::Relaxed);
-        // SAFETY: `reserve` has reserved this memory for programs, and this process owns it.
+        // SAFETY: `reserve_for_non_pie` has reserved this memory, and this process owns it.
         let memory = unsafe {
             core::slice::from_raw_parts_mut(
                 with_exposed_provenance_mut::<u8>(range.start),
@@ -267,12 +273,12 @@ impl File {
         let (from_file, rest) = memory.split_at_mut(length.min(range.len()));
         self.contents.read(offset, from_file);
         rest.fill(0);
-        process.space(|space| space.map(&range, protection, Backing::Fixed));
+        process.with_address_space(|space| space.map(&range, protection, Backing::Fixed));
         Ok(())
     }
 }
 
-fn is_program(header: &Header) -> bool {
+fn is_supported_header(header: &Header) -> bool {
     let kind = header.e_type.get(LE);
     header.is_supported()
         && header.e_machine.get(LE) == EM_X86_64
@@ -281,7 +287,7 @@ fn is_program(header: &Header) -> bool {
 }
 
 /// Reads `count` values at `offset`. Returns fewer values if the file ends first.
-fn read<T: Pod>(contents: &FileContents, offset: usize, count: usize) -> Vec<T> {
+fn read_array<T: Pod>(contents: &FileContents, offset: usize, count: usize) -> Vec<T> {
     let mut bytes = vec![0; count * size_of::<T>()];
     let length = contents.read(offset, &mut bytes);
     let values = bytes[..length].chunks_exact(size_of::<T>());

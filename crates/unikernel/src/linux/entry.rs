@@ -95,7 +95,7 @@ pub(super) fn is_kernel_address(address: usize) -> bool {
     (IMAGE_START..(&raw const unikernel_image_end).addr()).contains(&address)
 }
 
-/// The kernel stack of the thread that executes the program.
+/// The kernel stack pointer of the running program thread. The SYSCALL entry code switches to it.
 static KERNEL_STACK: AtomicUsize = AtomicUsize::new(0);
 /// Temporary storage for the program's stack pointer.
 static PROGRAM_STACK: AtomicUsize = AtomicUsize::new(0);

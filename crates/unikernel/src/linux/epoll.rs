@@ -58,23 +58,23 @@ impl Wake for Interest {
 }
 
 impl FileOps for Epoll {
-    fn ready(&self) -> u32 {
+    fn ready_events(&self) -> u32 {
         let has_some = self.queue.ready.with(|ready| !ready.is_empty());
         if has_some { POLLIN } else { 0 }
     }
 
-    fn watch(&self, _: u32, waker: &Waker) {
+    fn register_waker(&self, _: u32, waker: &Waker) {
         self.queue.wait_queue.add(waker);
     }
 }
 
-pub(super) fn create(process: &Process, flags: usize) -> Result {
+pub(super) fn epoll_create(process: &Process, flags: usize) -> Result {
     process
         .files
         .add(OpenFile::new(Epoll::default(), O_RDWR), flags as u32)
 }
 
-pub(super) fn control(
+pub(super) fn epoll_ctl(
     process: &Process,
     epoll: usize,
     operation: usize,
@@ -159,7 +159,7 @@ pub(super) fn wait(
             epoll.collect_events(process, events, count)
         };
     }
-    let deadline = time::deadline(timeout);
+    let deadline = time::deadline_after(timeout);
     loop {
         epoll.queue.wait_queue.add(&waker());
         match task.wait(deadline) {
@@ -194,10 +194,10 @@ impl Epoll {
                 continue;
             };
             let mask = wanted | EPOLLERR | EPOLLHUP;
-            let ready = open.object.ready() & mask;
+            let ready = open.object.ready_events() & mask;
             if ready == 0 || wanted & EPOLLET != 0 {
                 let waker = Waker::from(Arc::clone(&interest));
-                open.object.watch(mask, &waker);
+                open.object.register_waker(mask, &waker);
             }
             if ready == 0 {
                 continue;

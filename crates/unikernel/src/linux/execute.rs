@@ -17,7 +17,7 @@ pub(super) fn execve(task: &Task, registers: &mut Registers) -> Result {
     let path = process.read_c_string(registers.rdi)?.to_vec();
     let path = files::canonicalize(process, &path)?;
     files::check_executable(process, &path)?;
-    if !elf::is_program_at(&path) {
+    if !elf::is_supported_program(&path) {
         return Err(Errno::ENOEXEC);
     }
     // Copy the strings now: they are in the address space that is about to be freed.
@@ -27,7 +27,7 @@ pub(super) fn execve(task: &Task, registers: &mut Registers) -> Result {
     control::close_on_exec(process);
     process.actions.reset_handlers();
     task.reset_for_exec();
-    process.set_space(space);
+    process.replace_address_space(space);
     let started = elf::load(process, &path).and_then(|program| {
         let begun = initial_stack::build(process, &program, &path, &arguments, &environment);
         begun.map_err(|error| alloc::format!("no memory for its stack: {error}"))

@@ -20,7 +20,7 @@ pub(super) fn wait_status(code: usize) -> u32 {
     (code as u32 & 0xff) << 8
 }
 
-/// Records an exiting thread's code as the process's status, if it is the main thread.
+/// Handles `exit`. If `task` is the main thread, records `code` as the process's exit status.
 pub(super) fn exit_thread(task: &Task, code: usize) {
     let process = &task.process;
     if task.id == process.id {
@@ -39,7 +39,7 @@ pub(super) fn exit_process(process: &Process, status: u32) {
     if process.id == task::INIT_PID {
         INIT_EXIT_CODE.store(code, Ordering::Relaxed);
     }
-    let is_last = process.remove();
+    let is_last = process.unregister();
     alarm::cancel_all(process.id);
     timers::remove_all(process.id);
     locks::release_for_process(process.id);
@@ -47,9 +47,9 @@ pub(super) fn exit_process(process: &Process, status: u32) {
         exit(ExitCode::from(INIT_EXIT_CODE.load(Ordering::Relaxed)));
     }
     task::kill_threads(process.id, None);
-    process.set_space(AddressSpace::none());
+    process.replace_address_space(AddressSpace::placeholder());
     // Close all files, which may wake threads that are blocked on them.
-    process.files.clear();
+    process.files.close_all();
     if let Some(parent) = process::find(process.parent) {
         if !parent.actions.get(SIGCHLD).auto_reaps() {
             let info = [process.id, status];

@@ -32,8 +32,8 @@ fn is_cwd_fd(directory: usize) -> bool {
     directory as u32 == AT_FDCWD.cast_unsigned()
 }
 
-/// Resolves a path, relative to the directory with this descriptor.
-fn find(
+/// Resolves `path`. A relative path starts at the descriptor `directory`, which may be `AT_FDCWD`.
+fn resolve_at(
     process: &Process,
     directory: usize,
     path: &[u8],
@@ -51,7 +51,7 @@ fn find(
         }
         path.to_vec()
     };
-    tree::find(&from, path, follow_symlink)
+    tree::resolve_path(&from, path, follow_symlink)
 }
 
 fn lookup_existing(
@@ -60,7 +60,7 @@ fn lookup_existing(
     path: &[u8],
     follow_symlink: bool,
 ) -> Result<Arc<Node>> {
-    find(process, directory, path, follow_symlink)?
+    resolve_at(process, directory, path, follow_symlink)?
         .node
         .ok_or(Errno::ENOENT)
 }
@@ -77,7 +77,7 @@ pub(super) fn openat(
     let mode = cwd::apply_umask(process, mode as u32);
     let path = process.read_c_string(path)?;
     let is_exclusive = flags & (O_CREAT | O_EXCL) == O_CREAT | O_EXCL;
-    let resolved = find(
+    let resolved = resolve_at(
         process,
         directory,
         path,
@@ -91,13 +91,15 @@ pub(super) fn openat(
         None => {
             if let Some(directory) = resolved.directory.fid() {
                 let fid = directory.create(&resolved.name, flags, mode)?;
-                let node = directory.find(&resolved.name)?.ok_or(Errno::ENOENT)?;
-                let created = HostFile::new(Node::shared(node), resolved.path, fid, flags);
+                let node = directory.look_up(&resolved.name)?.ok_or(Errno::ENOENT)?;
+                let created = HostFile::new(Node::from_host_entry(node), resolved.path, fid, flags);
                 let created = OpenFile::new(created, flags);
                 return process.files.add(created, flags);
             }
             let node = Node::new(Kind::File(Arc::new(FileContents::default())), mode);
-            resolved.directory.put(&resolved.name, Arc::clone(&node))?;
+            resolved
+                .directory
+                .insert_entry(&resolved.name, Arc::clone(&node))?;
             node
         }
     };
@@ -184,7 +186,7 @@ pub(super) fn readlinkat(
 
 /// Creates a file, directory or link at a path that does not exist yet.
 fn create_node(process: &Process, directory: usize, path: usize, kind: Kind, mode: u32) -> Result {
-    let resolved = find(process, directory, process.read_c_string(path)?, false)?;
+    let resolved = resolve_at(process, directory, process.read_c_string(path)?, false)?;
     if resolved.node.is_some() {
         return Err(Errno::EEXIST);
     }
@@ -196,7 +198,7 @@ fn create_node(process: &Process, directory: usize, path: usize, kind: Kind, mod
     }
     resolved
         .directory
-        .put(&resolved.name, Node::new(kind, mode))
+        .insert_entry(&resolved.name, Node::new(kind, mode))
 }
 
 pub(super) fn mkdirat(process: &Process, directory: usize, path: usize, mode: usize) -> Result {
@@ -217,18 +219,18 @@ pub(super) fn symlinkat(process: &Process, target: usize, directory: usize, path
 
 pub(super) fn linkat(process: &Process, from: [usize; 2], to: [usize; 2]) -> Result {
     let node = lookup_existing(process, from[0], process.read_c_string(from[1])?, false)?;
-    let resolved = find(process, to[0], process.read_c_string(to[1])?, false)?;
+    let resolved = resolve_at(process, to[0], process.read_c_string(to[1])?, false)?;
     match (node.fid(), resolved.directory.fid()) {
         _ if node.is_directory() => Err(Errno::EPERM),
         _ if resolved.node.is_some() => Err(Errno::EEXIST),
         (Some(file), Some(directory)) => directory.link(file, &resolved.name),
         (Some(_), None) => Err(Errno::EXDEV),
-        _ => resolved.directory.put(&resolved.name, node),
+        _ => resolved.directory.insert_entry(&resolved.name, node),
     }
 }
 
 pub(super) fn unlinkat(process: &Process, directory: usize, path: usize, flags: usize) -> Result {
-    let resolved = find(process, directory, process.read_c_string(path)?, false)?;
+    let resolved = resolve_at(process, directory, process.read_c_string(path)?, false)?;
     let node = resolved.node.ok_or(Errno::ENOENT)?;
     if let Some(directory) = resolved.directory.fid() {
         return directory.unlink(&resolved.name, flags as u32 & AT_REMOVEDIR);
@@ -252,8 +254,8 @@ pub(super) fn renameat(
     to: [usize; 2],
     flags: usize,
 ) -> Result {
-    let old = find(process, from[0], process.read_c_string(from[1])?, false)?;
-    let new = find(process, to[0], process.read_c_string(to[1])?, false)?;
+    let old = resolve_at(process, from[0], process.read_c_string(from[1])?, false)?;
+    let new = resolve_at(process, to[0], process.read_c_string(to[1])?, false)?;
     let node = old.node.ok_or(Errno::ENOENT)?;
     if new.node.is_some() && flags as u32 & RENAME_NOREPLACE != 0 {
         return Err(Errno::EEXIST);
@@ -286,7 +288,7 @@ pub(super) fn renameat(
         return Err(Errno::EINVAL);
     }
     old.directory.remove(&old.name);
-    new.directory.put(&new.name, node)
+    new.directory.insert_entry(&new.name, node)
 }
 
 pub(super) fn ftruncate(process: &Process, fd: usize, size: usize) -> Result {

@@ -20,7 +20,7 @@ fn acquire(task: &Arc<Task>, requested: Lock, is_blocking: bool) -> Result {
         if !is_blocking {
             return Err(Errno::EAGAIN);
         }
-        locks::watch(&waker());
+        locks::register_waker(&waker());
         task.wait(None)?;
     }
     locks::acquire(requested);
@@ -33,7 +33,8 @@ pub(super) fn flock(task: &Arc<Task>, number: usize, operation: usize) -> Result
     const LOCK_NB: usize = 4;
     const LOCK_UN: usize = 8;
     let open = task.process.files.get(number)?;
-    // Locking a pipe or socket always succeeds, because no other process can open it by name.
+    // Report success for a pipe or socket without recording a lock, because no other process can
+    // open it by name.
     let Some((node, _)) = open.object.node() else {
         return Ok(0);
     };

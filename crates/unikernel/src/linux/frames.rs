@@ -77,7 +77,7 @@ pub(super) fn release(frame: usize) {
 
 /// Adds a reference to a frame. Returns `None` if the reference counts cannot be allocated, or if
 /// the count would overflow.
-pub(super) fn share(frame: usize) -> Option<()> {
+pub(super) fn add_reference(frame: usize) -> Option<()> {
     FRAMES.with(|frames| {
         if frames.extra_references.is_empty() {
             frames.extra_references.try_reserve_exact(PAGES).ok()?;
@@ -100,7 +100,7 @@ pub(super) fn is_shared(frame: usize) -> bool {
 }
 
 /// Copies a page's contents.
-pub(super) fn copy(from: usize, to: usize) {
+pub(super) fn copy_page(from: usize, to: usize) {
     let from = with_exposed_provenance_mut::<u8>(from);
     // SAFETY: callers own both pages, and they are different.
     unsafe { with_exposed_provenance_mut::<u8>(to).copy_from_nonoverlapping(from, PAGE) };
@@ -120,8 +120,8 @@ pub(super) fn total_bytes() -> usize {
     FRAMES.with(|frames| frames.total)
 }
 
-/// Returns whether no page is left.
-pub(super) fn are_exhausted() -> bool {
+/// Returns whether there are no free frames, and no more can be taken from the heap.
+pub(super) fn is_out_of_memory() -> bool {
     FRAMES.with(|frames| frames.first == 0 && frames.refill().is_none())
 }
 

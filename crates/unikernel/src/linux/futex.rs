@@ -50,7 +50,7 @@ pub(super) fn futex(
             let span = (timeout != 0)
                 .then(|| time::read_timespec(process, timeout))
                 .transpose()?;
-            wait(task, address, value, time::deadline(span), !0)
+            wait(task, address, value, time::deadline_after(span), !0)
         }
         // The timeout of `FUTEX_WAIT_BITSET` is absolute, whereas that of `FUTEX_WAIT` is relative.
         FUTEX_WAIT_BITSET => {

@@ -18,12 +18,12 @@ pub(super) fn init() {
     let id_address = start::acpi_tables()
         .filter(|table| matches!(table.first_chunk(), Some(b"DSDT" | b"SSDT")))
         .find_map(find_id_address)
-        .and_then(|address| start::mapped(address, 16));
+        .and_then(|address| start::physical_to_virtual(address, 16));
     ID_ADDRESS.store(id_address.unwrap_or(0), Ordering::Relaxed);
 }
 
 /// Returns the current VM generation ID, or zeros if the machine has none.
-pub(super) fn id() -> [u8; 16] {
+pub(super) fn current_id() -> [u8; 16] {
     match ID_ADDRESS.load(Ordering::Relaxed) {
         0 => [0; 16],
         // SAFETY: according to the machine's tables the ID exists, and it is mapped. The VMM writes

@@ -24,15 +24,15 @@ pub(super) fn interrupt_at(time: Option<Instant>) {
 
 /// Rearms the timer, which the scheduler may have reprogrammed while idle.
 pub(super) fn rearm_timer() {
-    if may_interrupt()
+    if is_timer_armed()
         && let Some(time) = INTERRUPT_AT.with(|at| *at)
     {
         set_timer(time);
     }
 }
 
-/// Returns whether the program has a timer that interrupts it.
-pub(super) fn may_interrupt() -> bool {
+/// Returns whether a timer is armed that will interrupt the program.
+pub(super) fn is_timer_armed() -> bool {
     INTERRUPTIBLE.load(Ordering::Relaxed)
 }
 

@@ -16,7 +16,7 @@ use super::process::Process;
 use super::space::Backing;
 use super::{Result, random, vdso};
 
-/// Creates the first thread's stack, and its initial registers.
+/// Builds the stack of the main thread, and returns the thread's initial registers.
 pub(super) fn build(
     process: &Process,
     program: &Loaded,
@@ -24,10 +24,11 @@ pub(super) fn build(
     arguments: &[Vec<u8>],
     environment: &[Vec<u8>],
 ) -> Result<Registers> {
-    let guard = process.space(|space| space.find(STACK_SIZE + GUARD_SIZE))?;
+    let guard =
+        process.with_address_space(|space| space.find_free_range(STACK_SIZE + GUARD_SIZE))?;
     let start = guard + GUARD_SIZE;
     let range = start..start + STACK_SIZE;
-    process.space(|space| {
+    process.with_address_space(|space| {
         space.map(&(guard..start), PROT_NONE, Backing::Anonymous);
         space.map(&range, PROT_READ | PROT_WRITE, Backing::Anonymous);
     });

@@ -11,9 +11,10 @@ use crate::shared::Shared;
 /// The owner of a lock. `flock` locks never conflict with `fcntl` locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// The open file at this address holds a `flock` lock.
+    /// The owner of a `flock` lock: an open file, identified by the address of its `OpenFile`.
     Flock(usize),
-    /// The open file at this address holds a byte-range (OFD) lock.
+    /// The owner of an open file description (OFD) lock, identified by the address of its
+    /// `OpenFile`.
     OpenFile(usize),
     Process(u32),
 }
@@ -91,8 +92,8 @@ pub(super) fn acquire(requested: Lock) {
     LOCKS.with(|locks| locks.push(requested));
 }
 
-/// Wakes `waker` when a lock is released.
-pub(super) fn watch(waker: &Waker) {
+/// Registers `waker` to be woken when any lock is released.
+pub(super) fn register_waker(waker: &Waker) {
     WAITERS.add(waker);
 }
 

@@ -44,12 +44,13 @@ pub(super) trait FileOps: Any + Send + Sync {
     }
 
     /// Returns the `poll` events that are ready now.
-    fn ready(&self) -> u32 {
+    fn ready_events(&self) -> u32 {
         POLLIN | POLLOUT
     }
 
-    /// Wakes `waker` when any of `events` may be possible.
-    fn watch(&self, _events: u32, _: &Waker) {}
+    /// Registers `waker` to be woken when any of the `poll` events in `events` may have become
+    /// ready.
+    fn register_waker(&self, _events: u32, _: &Waker) {}
 
     /// Returns the number of bytes that can be read without waiting.
     fn readable_bytes(&self) -> Result {
@@ -72,7 +73,7 @@ pub(super) trait FileOps: Any + Send + Sync {
     }
 
     /// Sets or clears `O_APPEND`.
-    fn set_appends(&self, _: bool) {}
+    fn set_append_mode(&self, _: bool) {}
 
     /// Implements `fsync`. The default does nothing, which suits in-memory files.
     fn sync(&self) -> Result {
@@ -124,10 +125,10 @@ impl OpenFile {
         self.flags.load(Ordering::Relaxed) & O_NONBLOCK == 0
     }
 
-    /// Fails with `EBADF` if the file's access mode is `other`.
-    pub(super) fn reject_access_mode(&self, other: u32) -> Result<()> {
+    /// Fails with `EBADF` if the file was opened with the access mode `forbidden`.
+    pub(super) fn reject_access_mode(&self, forbidden: u32) -> Result<()> {
         match self.flags.load(Ordering::Relaxed) & O_ACCMODE {
-            mode if mode == other => Err(Errno::EBADF),
+            mode if mode == forbidden => Err(Errno::EBADF),
             _ => Ok(()),
         }
     }

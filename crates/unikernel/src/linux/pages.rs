@@ -119,8 +119,8 @@ pub(super) fn free_root(root: usize) {
     frames::release(root);
 }
 
-/// Frees the table that `entry` points to, and `depth` levels of child tables from index `first`
-/// on.
+/// Frees the table that `entry` points to, and its descendants down to `depth` levels. The table's
+/// entries before index `first` are skipped.
 fn free_tables(entry: &AtomicU64, first: usize, depth: usize) {
     let entry = entry.load(Ordering::Relaxed);
     if entry == 0 {

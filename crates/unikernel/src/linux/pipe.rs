@@ -48,7 +48,7 @@ pub(super) fn pipe(process: &Process, fds_address: usize, flags: usize) -> Resul
         from: None,
         to: Some(channel),
     };
-    pair(
+    install_fd_pair(
         process,
         fds_address,
         flags,
@@ -64,10 +64,15 @@ pub(super) fn socketpair(process: &Process, kind: usize, fds_address: usize) -> 
     };
     // `SOCK_NONBLOCK` and `SOCK_CLOEXEC` have the same values as `O_NONBLOCK` and `O_CLOEXEC`.
     let ends = [(end(&one, &other), O_RDWR), (end(&other, &one), O_RDWR)];
-    pair(process, fds_address, kind as u32, ends)
+    install_fd_pair(process, fds_address, kind as u32, ends)
 }
 
-fn pair(process: &Process, fds_address: usize, flags: u32, ends: [(PipeEnd, u32); 2]) -> Result {
+fn install_fd_pair(
+    process: &Process,
+    fds_address: usize,
+    flags: u32,
+    ends: [(PipeEnd, u32); 2],
+) -> Result {
     let mut fds = [0_u32; 2];
     for (fd, (end, mode)) in fds.iter_mut().zip(ends) {
         let open = OpenFile::new(end, mode | flags & O_NONBLOCK);
@@ -131,7 +136,7 @@ impl FileOps for PipeEnd {
         Ok(count)
     }
 
-    fn ready(&self) -> u32 {
+    fn ready_events(&self) -> u32 {
         let mut ready = 0;
         if let Some(channel) = &self.from {
             ready |= channel.state.with(|state| {
@@ -150,7 +155,7 @@ impl FileOps for PipeEnd {
         ready
     }
 
-    fn watch(&self, _: u32, waker: &Waker) {
+    fn register_waker(&self, _: u32, waker: &Waker) {
         let channels = self.from.iter().chain(&self.to);
         channels.for_each(|channel| channel.wait_queue.add(waker));
     }
@@ -215,14 +220,14 @@ impl FileOps for EventFd {
         Ok(8)
     }
 
-    fn ready(&self) -> u32 {
+    fn ready_events(&self) -> u32 {
         match self.value.load(Ordering::Relaxed) {
             0 => POLLOUT,
             _ => POLLIN | POLLOUT,
         }
     }
 
-    fn watch(&self, _: u32, waker: &Waker) {
+    fn register_waker(&self, _: u32, waker: &Waker) {
         self.wait_queue.add(waker);
     }
 }

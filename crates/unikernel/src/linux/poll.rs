@@ -24,7 +24,7 @@ fn wait(
         .iter()
         .map(|(fd, _)| fd.map(|fd| task.process.files.get(fd).ok()))
         .collect();
-    let deadline = time::deadline(timeout);
+    let deadline = time::deadline_after(timeout);
     let mut is_first = true;
     loop {
         let ready: Vec<u32> = opened
@@ -33,7 +33,7 @@ fn wait(
             .map(|(open, (_, events))| match open {
                 None => 0,
                 Some(None) => POLLNVAL,
-                Some(Some(open)) => open.object.ready() & (events | POLLERR | POLLHUP),
+                Some(Some(open)) => open.object.ready_events() & (events | POLLERR | POLLHUP),
             })
             .collect();
         if ready.iter().any(|&ready| ready != 0) {
@@ -51,7 +51,8 @@ fn wait(
         let waker = waker();
         for (open, (_, events)) in opened.iter().zip(files) {
             if let Some(Some(open)) = open {
-                open.object.watch(events | POLLERR | POLLHUP, &waker);
+                open.object
+                    .register_waker(events | POLLERR | POLLHUP, &waker);
             }
         }
         match task.wait(deadline) {

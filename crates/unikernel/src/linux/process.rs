@@ -40,7 +40,7 @@ pub(super) struct Process {
 pub(super) struct FsContext {
     /// The path of the current directory; empty for the root.
     pub(super) cwd: Vec<u8>,
-    /// The umask, whose permission bits are cleared in new files.
+    /// The umask: the permission bits that are cleared in the mode of a new file.
     pub(super) mask: u32,
 }
 
@@ -57,8 +57,8 @@ static PROCESSES: Shared<Vec<Arc<Process>>> = Shared::new(Vec::new());
 
 impl Process {
     /// Creates the first process, with no mappings and no open files.
-    pub(super) fn first(id: u32) -> Result<Arc<Self>> {
-        Ok(Self::add(Self {
+    pub(super) fn new_init(id: u32) -> Result<Arc<Self>> {
+        Ok(Self::register(Self {
             id,
             parent: 0,
             space: Shared::new(Arc::new(AddressSpace::new()?)),
@@ -80,12 +80,12 @@ impl Process {
             true => Ok(Arc::clone(space)),
             false => space.copy().map(Arc::new),
         })?;
-        Ok(Self::add(Self {
+        Ok(Self::register(Self {
             id,
             parent: self.id,
             space: Shared::new(space),
-            files: self.files.copy(),
-            actions: self.actions.copy(),
+            files: self.files.clone_for_fork(),
+            actions: self.actions.clone_for_fork(),
             fs: Shared::new(self.fs.with(|fs| fs.clone())),
             zombies: Shared::default(),
             wait_queue: WaitQueue::new(),
@@ -95,7 +95,7 @@ impl Process {
         }))
     }
 
-    fn add(process: Self) -> Arc<Self> {
+    fn register(process: Self) -> Arc<Self> {
         let process = Arc::new(process);
         PROCESSES.with(|all| all.push(Arc::clone(&process)));
         process
@@ -103,13 +103,13 @@ impl Process {
 
     /// Calls `f` with the address space. `f` must not access the program's memory, because the page
     /// fault handler needs the address space too.
-    pub(super) fn space<T>(&self, f: impl FnOnce(&AddressSpace) -> T) -> T {
+    pub(super) fn with_address_space<T>(&self, f: impl FnOnce(&AddressSpace) -> T) -> T {
         self.space.with(|space| f(space))
     }
 
     /// Replaces the address space of the current process, and wakes a parent that is blocked in
     /// `vfork`. The old address space is freed unless another process still uses it.
-    pub(super) fn set_space(&self, new: AddressSpace) {
+    pub(super) fn replace_address_space(&self, new: AddressSpace) {
         new.load();
         let old = self
             .space
@@ -127,17 +127,17 @@ impl Process {
     }
 
     /// Returns the total CPU time of the process's threads, in nanoseconds.
-    pub(super) fn time(&self) -> u64 {
+    pub(super) fn cpu_time(&self) -> u64 {
         self.time.load(Ordering::Relaxed)
     }
 
-    pub(super) fn add_time(&self, ns: u64) {
+    pub(super) fn add_cpu_time(&self, ns: u64) {
         self.time.fetch_add(ns, Ordering::Relaxed);
     }
 
     /// Removes this process from the list of running processes. Returns whether it was the last
     /// one.
-    pub(super) fn remove(&self) -> bool {
+    pub(super) fn unregister(&self) -> bool {
         PROCESSES.with(|all| {
             all.retain(|other| other.id != self.id);
             all.is_empty()

@@ -17,7 +17,7 @@ static RNG: Shared<Option<SeededRng>> = Shared::new(None);
 
 struct SeededRng {
     chacha: ChaCha20Rng,
-    /// The generation id for which the RNG was seeded.
+    /// The VM generation ID at the time the generator was seeded.
     generation: [u8; 16],
 }
 
@@ -27,7 +27,7 @@ pub(super) fn init(boot_seed: &[u8]) {
     for (at, byte) in boot_seed.iter().enumerate() {
         seed[at % 32] ^= byte;
     }
-    let generation = generation::id();
+    let generation = generation::current_id();
     RNG.with(|rng| *rng = Some(SeededRng::new(seed, generation)));
 }
 
@@ -47,7 +47,7 @@ impl SeededRng {
     }
 
     fn fill(&mut self, bytes: &mut [u8]) {
-        let generation = generation::id();
+        let generation = generation::current_id();
         if generation != self.generation {
             let mut seed = [0; 32];
             self.chacha.fill_bytes(&mut seed);

@@ -1,4 +1,4 @@
-//! Open files, directories and devices.
+//! File operations for in-memory files and directories, and for devices.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -76,7 +76,7 @@ impl FileOps for RegularFile {
             let mut last = None;
             let info = entries.with(|entries| {
                 let rest = entries.range::<[u8], _>((after, Bound::Unbounded));
-                let rest = rest.map(|(name, node)| (&name[..], node.inode, kind(node)));
+                let rest = rest.map(|(name, node)| (&name[..], node.inode, dirent_type(node)));
                 let mut rest = dot_entries.into_iter().skip(first).chain(rest);
                 let mut count = 0;
                 let is_at_end = !rest.any(|(name, number, kind)| {
@@ -136,7 +136,7 @@ impl FileOps for RegularFile {
         self.contents()?.write(self.write_offset(offset)?, from)
     }
 
-    fn set_appends(&self, appends: bool) {
+    fn set_append_mode(&self, appends: bool) {
         self.appends.store(appends, Ordering::Relaxed);
     }
 
@@ -167,7 +167,7 @@ impl FileOps for RegularFile {
     }
 }
 
-fn kind(node: &Node) -> u32 {
+fn dirent_type(node: &Node) -> u32 {
     match node.kind {
         Kind::Directory(_) => DT_DIR,
         Kind::File(_) => DT_REG,
@@ -216,7 +216,7 @@ impl FileOps for OpenDevice {
         Ok(0)
     }
 
-    fn ready(&self) -> u32 {
+    fn ready_events(&self) -> u32 {
         POLLIN | POLLOUT
     }
 

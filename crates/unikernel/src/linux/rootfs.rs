@@ -22,7 +22,7 @@ pub(super) fn populate(program: &[u8]) -> Result {
         ("/dev/stdout", Device::Console),
         ("/dev/stderr", Device::Console),
     ] {
-        add(path, Kind::Device(device))?;
+        add_if_missing(path, Kind::Device(device))?;
     }
     let total = frames::total_bytes() / 1024;
     let free = frames::free_bytes() / 1024;
@@ -62,19 +62,19 @@ pub(super) fn populate(program: &[u8]) -> Result {
         ),
     ] {
         let text = text.into_bytes().leak();
-        add(path, Kind::File(Arc::new(FileContents::new(text))))?;
+        add_if_missing(path, Kind::File(Arc::new(FileContents::new(text))))?;
     }
-    add("/proc/self/exe", Kind::Link(program.to_vec()))?;
+    add_if_missing("/proc/self/exe", Kind::Link(program.to_vec()))?;
     for directory in ["/tmp", "/root", "/run", "/var/tmp"] {
-        tree::add(directory.as_bytes(), Node::directory())?;
+        tree::add_node(directory.as_bytes(), Node::new_directory())?;
     }
     Ok(0)
 }
 
-fn add(path: &str, kind: Kind) -> Result {
-    match tree::find(b"/", path.as_bytes(), false) {
+fn add_if_missing(path: &str, kind: Kind) -> Result {
+    match tree::resolve_path(b"/", path.as_bytes(), false) {
         Ok(resolved) if resolved.node.is_some() => Ok(0),
-        _ => tree::add(path.as_bytes(), Node::new(kind, 0o644)),
+        _ => tree::add_node(path.as_bytes(), Node::new(kind, 0o644)),
     }
 }
 

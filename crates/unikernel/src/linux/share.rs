@@ -167,7 +167,7 @@ impl Fid {
     }
 
     /// Looks up `name` in this directory.
-    pub(super) fn find(&self, name: &[u8]) -> Result<Option<DirEntry>> {
+    pub(super) fn look_up(&self, name: &[u8]) -> Result<Option<DirEntry>> {
         let walk = |number| self.message(TWALK).u32(number).u16(1).string(name);
         let (found, reply) = match Self::new(&self.server, walk) {
             Err(Errno::ENOENT) => return Ok(None),
@@ -216,7 +216,7 @@ impl Fid {
 
     /// Creates a hard link to `file` in this directory.
     pub(super) fn link(&self, file: &Self, name: &[u8]) -> Result {
-        self.same_share(file)?;
+        self.check_same_share(file)?;
         let link = self.message(TLINK).u32(file.number).string(name);
         self.request(link).map(|_| 0)
     }
@@ -227,12 +227,12 @@ impl Fid {
     }
 
     pub(super) fn rename(&self, name: &[u8], to: &Self, new: &[u8]) -> Result {
-        self.same_share(to)?;
+        self.check_same_share(to)?;
         let rename = self.message(TRENAMEAT).string(name);
         self.request(rename.u32(to.number).string(new)).map(|_| 0)
     }
 
-    fn same_share(&self, other: &Self) -> Result<()> {
+    fn check_same_share(&self, other: &Self) -> Result<()> {
         let is_same = Arc::ptr_eq(&self.server, &other.server);
         is_same.then_some(()).ok_or(Errno::EXDEV)
     }

@@ -60,7 +60,7 @@ pub(super) fn rt_sigprocmask(task: &Task, how: usize, new: usize, old: usize) ->
             SIG_SETMASK => signals,
             _ => return Err(Errno::EINVAL),
         };
-        let blocked = blocked & !(bit(SIGKILL) | bit(SIGSTOP));
+        let blocked = blocked & !(signal_bit(SIGKILL) | signal_bit(SIGSTOP));
         task.blocked.store(blocked, Ordering::Relaxed);
     }
     process.write_unless_null(old, current)?;
@@ -135,7 +135,7 @@ pub(super) fn send_to_process(process: u32, signal: u32) {
 
 /// Returns whether the thread ignores `signal` and does not block it.
 fn is_ignored(task: &Task, signal: u32) -> bool {
-    let is_blocked = task.blocked.load(Ordering::Relaxed) & bit(signal) != 0;
+    let is_blocked = task.blocked.load(Ordering::Relaxed) & signal_bit(signal) != 0;
     !is_blocked && task.process.actions.get(signal).ignores(signal)
 }
 
@@ -192,7 +192,7 @@ pub(super) fn with_mask(task: &Task, mask: usize, wait: impl FnOnce() -> Result)
     if mask == 0 {
         return wait();
     }
-    let blockable = !(bit(SIGKILL) | bit(SIGSTOP));
+    let blockable = !(signal_bit(SIGKILL) | signal_bit(SIGSTOP));
     let mask = task.process.read::<u64>(mask)? & blockable;
     let before = task.blocked.swap(mask, Ordering::Relaxed) & blockable;
     let result = wait();
@@ -222,7 +222,7 @@ pub(super) fn with_mask_restarting(task: &Task, mask: usize, wait: impl Fn() -> 
 /// Discards the pending signals that are ignored and not blocked. Returns whether there were any.
 fn discard_ignored(task: &Task) -> bool {
     let signals = (1..=64).filter(|signal| is_ignored(task, *signal));
-    let ignored = signals.fold(0, |set, signal| set | bit(signal));
+    let ignored = signals.fold(0, |set, signal| set | signal_bit(signal));
     task.pending.fetch_and(!ignored, Ordering::Relaxed) & ignored != 0
 }
 
@@ -249,8 +249,9 @@ pub(super) fn deliver(
             return None;
         }
         let signal = waiting.trailing_zeros() + 1;
-        task.pending.fetch_and(!bit(signal), Ordering::Relaxed);
-        let action = task.process.actions.take(signal);
+        task.pending
+            .fetch_and(!signal_bit(signal), Ordering::Relaxed);
+        let action = task.process.actions.take_for_delivery(signal);
         match action.handler {
             _ if action.ignores(signal) => {}
             SIG_DFL => {
@@ -261,7 +262,7 @@ pub(super) fn deliver(
             }
             _ => {
                 let self_mask = if action.flags as u32 & SA_NODEFER == 0 {
-                    bit(signal)
+                    signal_bit(signal)
                 } else {
                     0
                 };
@@ -290,6 +291,6 @@ fn restart_syscall(registers: &mut Registers, call: Option<usize>) {
     }
 }
 
-fn bit(signal: u32) -> u64 {
+fn signal_bit(signal: u32) -> u64 {
     1 << (signal - 1)
 }

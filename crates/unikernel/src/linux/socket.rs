@@ -27,7 +27,7 @@ pub(super) fn socket(process: &Process, family: usize, kind: usize) -> Result {
     }
     let flags = kind as u32;
     process.files.add(
-        OpenFile::new(Socket::new(SocketState::New(UNBOUND)), mode(flags)),
+        OpenFile::new(Socket::new(SocketState::New(UNBOUND)), open_flags(flags)),
         flags,
     )
 }
@@ -44,14 +44,14 @@ pub(super) fn socketpair(
     pipe::socketpair(process, kind, fds_address)
 }
 
-/// Returns the file flags for a new socket. `SOCK_NONBLOCK` and `SOCK_CLOEXEC` have the same values
-/// as `O_NONBLOCK` and `O_CLOEXEC`.
-fn mode(flags: u32) -> u32 {
+/// Converts the flags of `socket` or `accept4` to the open flags of the new socket. `SOCK_NONBLOCK`
+/// and `SOCK_CLOEXEC` have the same values as `O_NONBLOCK` and `O_CLOEXEC`.
+fn open_flags(flags: u32) -> u32 {
     O_RDWR | flags & O_NONBLOCK
 }
 
-/// Applies an operation to the socket of a descriptor.
-fn with<T>(
+/// Calls `call` with the socket that `fd` refers to, and with its open file.
+fn with_socket<T>(
     process: &Process,
     fd: usize,
     call: impl FnOnce(&Socket, &OpenFile) -> Result<T>,
@@ -62,7 +62,7 @@ fn with<T>(
 
 pub(super) fn bind(process: &Process, fd: usize, address: usize, length: usize) -> Result {
     let address = read_address(process, address, length)?;
-    with(process, fd, |socket, _| {
+    with_socket(process, fd, |socket, _| {
         let SocketState::New(UNBOUND) = socket.state() else {
             return Err(Errno::EINVAL);
         };
@@ -76,16 +76,16 @@ pub(super) fn bind(process: &Process, fd: usize, address: usize, length: usize) 
                 port => Ok(port),
             }
         })?;
-        socket.set(SocketState::New(SocketAddrV4::new(*address.ip(), port)));
+        socket.set_state(SocketState::New(SocketAddrV4::new(*address.ip(), port)));
         Ok(0)
     })
 }
 
 pub(super) fn listen(process: &Process, fd: usize) -> Result {
-    with(process, fd, |socket, _| match socket.state() {
+    with_socket(process, fd, |socket, _| match socket.state() {
         SocketState::New(at) => {
             let port = stack::with(|stack| stack.listen(at.port()))?;
-            socket.set(SocketState::Listener(SocketAddrV4::new(*at.ip(), port)));
+            socket.set_state(SocketState::Listener(SocketAddrV4::new(*at.ip(), port)));
             Ok(0)
         }
         SocketState::Listener(_) => Ok(0),
@@ -101,7 +101,7 @@ pub(super) fn accept(
     flags: usize,
 ) -> Result {
     let flags = flags as u32;
-    let (handle, from) = with(&task.process, fd, |socket, open| {
+    let (handle, from) = with_socket(&task.process, fd, |socket, open| {
         let SocketState::Listener(at) = socket.state() else {
             return Err(Errno::EINVAL);
         };
@@ -117,17 +117,17 @@ pub(super) fn accept(
     let accepted = task
         .process
         .files
-        .add(OpenFile::new(Socket::new(state), mode(flags)), flags)?;
+        .add(OpenFile::new(Socket::new(state), open_flags(flags)), flags)?;
     write_address(&task.process, address, length, from)?;
     Ok(accepted)
 }
 
 pub(super) fn connect(task: &Arc<Task>, fd: usize, address: usize, length: usize) -> Result {
     let to = read_address(&task.process, address, length)?;
-    with(&task.process, fd, |socket, open| {
+    with_socket(&task.process, fd, |socket, open| {
         if let SocketState::New(_) = socket.state() {
             let handle = stack::with(|stack| stack.connect(to))?;
-            socket.set(SocketState::Connection {
+            socket.set_state(SocketState::Connection {
                 handle,
                 is_connecting: true,
             });
@@ -140,7 +140,7 @@ pub(super) fn connect(task: &Arc<Task>, fd: usize, address: usize, length: usize
 }
 
 pub(super) fn shutdown(process: &Process, fd: usize, how: usize) -> Result {
-    with(process, fd, |socket, _| {
+    with_socket(process, fd, |socket, _| {
         let SocketState::Connection { handle, .. } = socket.state() else {
             return Err(Errno::ENOTCONN);
         };
@@ -153,15 +153,15 @@ pub(super) fn shutdown(process: &Process, fd: usize, how: usize) -> Result {
         if how as u32 != SHUT_WR {
             socket.shutdown_read();
         }
-        // Access the TCP socket once more, to record the connection's new state.
-        socket.tcp(|_| Ok(0))
+        // Call `with_tcp` only for its side effect of recording the connection's new state.
+        socket.with_tcp(|_| Ok(0))
     })
 }
 
 pub(super) fn getsockname(process: &Process, fd: usize, address: usize, length: usize) -> Result {
-    let own = with(process, fd, |socket, _| match socket.state() {
+    let own = with_socket(process, fd, |socket, _| match socket.state() {
         SocketState::New(at) | SocketState::Listener(at) => Ok(at.into()),
-        SocketState::Connection { .. } => socket.tcp(|tcp| {
+        SocketState::Connection { .. } => socket.with_tcp(|tcp| {
             let end = tcp.local_endpoint().ok_or(Errno::ENOTCONN)?;
             Ok(SocketAddr::new(end.addr.into(), end.port))
         }),
@@ -170,8 +170,8 @@ pub(super) fn getsockname(process: &Process, fd: usize, address: usize, length: 
 }
 
 pub(super) fn getpeername(process: &Process, fd: usize, address: usize, length: usize) -> Result {
-    let other = with(process, fd, |socket, _| {
-        socket.tcp(|tcp| {
+    let other = with_socket(process, fd, |socket, _| {
+        socket.with_tcp(|tcp| {
             let end = tcp.remote_endpoint().ok_or(Errno::ENOTCONN)?;
             Ok(SocketAddr::new(end.addr.into(), end.port))
         })
@@ -187,11 +187,11 @@ pub(super) fn setsockopt(
     value: usize,
 ) -> Result {
     let (level, option) = (level as u32, option as u32);
-    with(process, fd, |socket, _| {
+    with_socket(process, fd, |socket, _| {
         if level == IPPROTO_TCP as u32 && option == TCP_NODELAY {
             let nodelay = process.read::<u32>(value)? != 0;
             if let SocketState::Connection { .. } = socket.state() {
-                socket.tcp(|tcp| {
+                socket.with_tcp(|tcp| {
                     tcp.set_nagle_enabled(!nodelay);
                     Ok(0)
                 })?;
@@ -210,7 +210,7 @@ pub(super) fn getsockopt(
     value: usize,
     length: usize,
 ) -> Result {
-    let result = with(process, fd, |socket, _| {
+    let result = with_socket(process, fd, |socket, _| {
         let is_socket = level as u32 == SOL_SOCKET;
         Ok(match option as u32 {
             SO_ERROR if is_socket => socket.take_error(),

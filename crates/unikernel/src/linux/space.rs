@@ -37,8 +37,8 @@ impl AddressSpace {
         Ok(Self(Shared::new(MemoryMap::new(root))))
     }
 
-    /// Returns an empty placeholder for a process that has exited.
-    pub(super) const fn none() -> Self {
+    /// Returns a placeholder address space without mappings, for a process that has exited.
+    pub(super) const fn placeholder() -> Self {
         Self(Shared::new(MemoryMap::new(pages::KERNEL_ROOT)))
     }
 
@@ -59,8 +59,8 @@ impl AddressSpace {
         });
     }
 
-    /// Returns the highest address at which `length` bytes are free.
-    pub(super) fn find(&self, length: usize) -> Result {
+    /// Finds the highest unmapped range of `length` bytes, and returns its start address.
+    pub(super) fn find_free_range(&self, length: usize) -> Result {
         self.0
             .with(|map| map.areas.find_gap(length, &USER_RANGE).ok_or(Errno::ENOMEM))
     }
@@ -115,7 +115,7 @@ impl AddressSpace {
         } else if is_possible && !is_occupied(&wanted) {
             wanted
         } else {
-            let start = self.find(length)?;
+            let start = self.find_free_range(length)?;
             start..start + length
         };
         let is_shared = flags & MAP_SHARED != 0;
@@ -148,7 +148,7 @@ impl AddressSpace {
     pub(super) fn mprotect(&self, start: usize, length: usize, protection: usize) -> Result {
         let range = page_range(start, length)?;
         self.0.with(|map| {
-            let taken = map.areas.take(&range);
+            let taken = map.areas.remove_range(&range);
             map.access_cache = [0..0, 0..0];
             let mapped_bytes: usize = taken.iter().map(|(range, _)| range.len()).sum();
             for (range, mut area) in taken {
@@ -170,10 +170,10 @@ impl AddressSpace {
         })
     }
 
-    /// Drops the contents of a range.
-    pub(super) fn discard(&self, start: usize, length: usize) -> Result {
+    /// Frees the pages in a range but keeps the range mapped, as `MADV_DONTNEED` does.
+    pub(super) fn discard_pages(&self, start: usize, length: usize) -> Result {
         let range = page_range(start, length)?;
-        self.0.with(|map| map.free(&range));
+        self.0.with(|map| map.free_pages(&range));
         Ok(0)
     }
 

@@ -66,7 +66,7 @@ pub(super) fn prlimit(process: &Process, limit: usize, new: usize, old: usize) -
 
 pub(super) fn getrusage(task: &Task, who: usize, to: usize) -> Result {
     const THREAD: u32 = 1;
-    let [thread, process] = task.times();
+    let [thread, process] = task.cpu_times();
     let ns = match who as u32 {
         0 => process,
         THREAD => thread,

@@ -52,9 +52,10 @@ pub(super) fn current() -> Arc<Task> {
 /// if there is no memory.
 pub(super) fn fault(address: usize, is_write: bool) -> bool {
     CURRENT.with(|current| {
-        current
-            .as_ref()
-            .is_some_and(|task| task.process.space(|space| space.fault(address, is_write)))
+        current.as_ref().is_some_and(|task| {
+            task.process
+                .with_address_space(|space| space.fault(address, is_write))
+        })
     })
 }
 
@@ -113,12 +114,12 @@ impl Task {
     }
 
     /// Undoes [`register`](Self::register).
-    pub(super) fn remove(&self) {
+    pub(super) fn unregister(&self) {
         TASKS.with(|tasks| tasks.retain(|other| other.id != self.id));
     }
 
-    /// Starts this task on the current kernel thread.
-    pub(super) fn attach(self: &Arc<Self>) {
+    /// Binds this task to the current kernel thread, and switches to the task's address space.
+    pub(super) fn attach_to_current_thread(self: &Arc<Self>) {
         self.waker.with(|slot| *slot = Some(waker()));
         self.resume();
     }
@@ -132,7 +133,7 @@ impl Task {
         let last = CURRENT.with(|current| match current {
             Some(current) if Arc::ptr_eq(current, self) => None,
             _ => {
-                self.process.space(|space| space.load());
+                self.process.with_address_space(|space| space.load());
                 hardware::set_thread_base(self.fs_base.load(Ordering::Relaxed));
                 current.replace(Arc::clone(self))
             }
@@ -192,14 +193,14 @@ impl Task {
         let now = Instant::now().as_nanos();
         let ran = now.saturating_sub(self.accounted_until.swap(now, Ordering::Relaxed));
         self.time.fetch_add(ran, Ordering::Relaxed);
-        self.process.add_time(ran);
+        self.process.add_cpu_time(ran);
     }
 
     /// Returns the CPU times of this thread and of its whole process, in nanoseconds. `self` must
     /// be the current thread.
-    pub(super) fn times(&self) -> [u64; 2] {
+    pub(super) fn cpu_times(&self) -> [u64; 2] {
         self.account_cpu_time();
-        [self.time.load(Ordering::Relaxed), self.process.time()]
+        [self.time.load(Ordering::Relaxed), self.process.cpu_time()]
     }
 
     /// Wakes the thread if it is waiting, so that it checks for signals.

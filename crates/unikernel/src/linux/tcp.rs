@@ -71,13 +71,15 @@ impl Socket {
         self.state.with(|state| *state)
     }
 
-    pub(super) fn set(&self, new: SocketState) {
+    /// Sets the state, and wakes the threads that wait on the socket.
+    pub(super) fn set_state(&self, new: SocketState) {
         self.state.with(|state| *state = new);
         // Wake the waiting threads, so that they register their wakers with the new socket state.
         self.wait_queue.wake_all();
     }
 
-    pub(super) fn tcp<T>(
+    /// Calls `call` with the smoltcp socket. Fails with `ENOTCONN` if the socket has no connection.
+    pub(super) fn with_tcp<T>(
         &self,
         call: impl FnOnce(&mut tcp::Socket<'static>) -> Result<T>,
     ) -> Result<T> {
@@ -124,25 +126,26 @@ impl Socket {
         })
     }
 
-    /// Clears `SO_ERROR` and `POLLERR`, and returns `error`.
-    fn report(&self, error: Errno) -> Errno {
+    /// Marks the socket's error as reported, which clears `SO_ERROR` and `POLLERR`. Returns
+    /// `error`.
+    fn mark_error_reported(&self, error: Errno) -> Errno {
         self.is_error_reported.store(true, Ordering::Relaxed);
         error
     }
 
     /// Returns and clears `SO_ERROR`.
     pub(super) fn take_error(&self) -> u32 {
-        match self.tcp(|tcp| Ok(self.pending_error(tcp))) {
-            Ok(Some(error)) => self.report(error).into_raw().cast_unsigned(),
+        match self.with_tcp(|tcp| Ok(self.pending_error(tcp))) {
+            Ok(Some(error)) => self.mark_error_reported(error).into_raw().cast_unsigned(),
             _ => 0,
         }
     }
 
     /// Returns the result of `connect` and marks it as reported, or `EAGAIN` during the handshake.
     pub(super) fn take_connect_result(&self) -> Result {
-        match self.tcp(|tcp| Ok(tcp.state()))? {
+        match self.with_tcp(|tcp| Ok(tcp.state()))? {
             State::SynSent | State::SynReceived => Err(Errno::EAGAIN),
-            State::Closed => Err(self.report(Errno::ECONNREFUSED)),
+            State::Closed => Err(self.mark_error_reported(Errno::ECONNREFUSED)),
             _ => Ok(0),
         }
     }
@@ -160,7 +163,7 @@ impl Socket {
         copy: impl FnOnce(&mut tcp::Socket<'static>) -> core::result::Result<usize, RecvError>,
     ) -> Result {
         let is_shut_down = self.is_read_shut_down.load(Ordering::Relaxed);
-        self.tcp(|tcp| {
+        self.with_tcp(|tcp| {
             if tcp.state() == State::SynSent {
                 return Err(Errno::EAGAIN);
             }
@@ -168,9 +171,10 @@ impl Socket {
                 Ok(0) if wanted > 0 && !is_shut_down && can_receive_more(tcp) => Err(Errno::EAGAIN),
                 Ok(count) => Ok(count),
                 Err(RecvError::Finished) => Ok(0),
-                // Return the reset error from every read, not just the first, because callers drop
-                // the error after a partial read.
-                Err(RecvError::InvalidState) => Err(self.report(Errno::ECONNRESET)),
+                // Return `ECONNRESET` from every read instead of only the first. A caller that has
+                // already read some data discards the error, so the program could otherwise miss
+                // it.
+                Err(RecvError::InvalidState) => Err(self.mark_error_reported(Errno::ECONNRESET)),
             }
         })
     }
@@ -206,16 +210,16 @@ impl FileOps for Socket {
         if let SocketState::New(_) = self.state() {
             return Err(Errno::EPIPE);
         }
-        self.tcp(|tcp| match tcp.send_slice(from) {
+        self.with_tcp(|tcp| match tcp.send_slice(from) {
             Ok(0) if !from.is_empty() => Err(Errno::EAGAIN),
             Ok(count) => Ok(count),
             Err(_) if tcp.state() == State::SynSent => Err(Errno::EAGAIN),
-            Err(_) if tcp.state() == State::Closed => Err(self.report(Errno::EPIPE)),
+            Err(_) if tcp.state() == State::Closed => Err(self.mark_error_reported(Errno::EPIPE)),
             Err(_) => Err(Errno::EPIPE),
         })
     }
 
-    fn ready(&self) -> u32 {
+    fn ready_events(&self) -> u32 {
         match self.state() {
             SocketState::New(_) => POLLOUT | POLLHUP,
             SocketState::Listener(at) => {
@@ -223,7 +227,7 @@ impl FileOps for Socket {
                 if has_pending == Ok(true) { POLLIN } else { 0 }
             }
             SocketState::Connection { .. } => {
-                let ready = self.tcp(|tcp| {
+                let ready = self.with_tcp(|tcp| {
                     Ok(match tcp.state() {
                         State::SynSent | State::SynReceived => 0,
                         State::Closed | State::TimeWait => {
@@ -249,7 +253,7 @@ impl FileOps for Socket {
         }
     }
 
-    fn watch(&self, events: u32, waker: &Waker) {
+    fn register_waker(&self, events: u32, waker: &Waker) {
         self.wait_queue.add(waker);
         let all = Waker::from(Arc::clone(&self.wait_queue));
         match self.state() {
@@ -263,7 +267,7 @@ impl FileOps for Socket {
                 });
             }
             SocketState::Connection { .. } => {
-                let _ = self.tcp(|tcp| {
+                let _ = self.with_tcp(|tcp| {
                     tcp.register_recv_waker(&all);
                     if events & POLLOUT != 0 {
                         tcp.register_send_waker(&all);
@@ -275,7 +279,7 @@ impl FileOps for Socket {
     }
 
     fn readable_bytes(&self) -> Result {
-        self.tcp(|tcp| Ok(tcp.recv_queue()))
+        self.with_tcp(|tcp| Ok(tcp.recv_queue()))
     }
 
     fn file_type(&self) -> u32 {

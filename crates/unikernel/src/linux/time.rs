@@ -14,9 +14,9 @@ use crate::time::{Duration, Instant};
 /// Returns the current value of `clock` in nanoseconds.
 pub(super) fn read(task: &Task, clock: u32) -> Result<u64> {
     match clock {
-        CLOCK_THREAD_CPUTIME_ID => Ok(task.times()[0]),
-        CLOCK_PROCESS_CPUTIME_ID => Ok(task.times()[1]),
-        _ => clock::read(clock).ok_or(Errno::EINVAL),
+        CLOCK_THREAD_CPUTIME_ID => Ok(task.cpu_times()[0]),
+        CLOCK_PROCESS_CPUTIME_ID => Ok(task.cpu_times()[1]),
+        _ => clock::read_nanos(clock).ok_or(Errno::EINVAL),
     }
 }
 
@@ -41,7 +41,7 @@ pub(super) fn gettimeofday(process: &Process, to: usize, zone: usize) -> Result 
 }
 
 pub(super) fn time(process: &Process, to: usize) -> Result {
-    let now = clock::seconds();
+    let now = clock::unix_seconds();
     process.write_unless_null(to, now)?;
     Ok(now as usize)
 }
@@ -49,7 +49,7 @@ pub(super) fn time(process: &Process, to: usize) -> Result {
 /// Writes the process's CPU time to `to`, and returns the time since boot. Both are in clock ticks.
 pub(super) fn times(task: &Task, to: usize) -> Result {
     let ticks = |ns| ns / (NANOS_PER_SECOND / 100);
-    let [_, process] = task.times();
+    let [_, process] = task.cpu_times();
     task.process
         .write_unless_null(to, [ticks(process), 0, 0, 0])?;
     Ok(ticks(Instant::now().as_nanos()) as usize)
@@ -90,12 +90,13 @@ pub(super) fn read_timeval(process: &Process, address: usize) -> Result<Duration
 }
 
 /// Converts a timeout to a deadline. `None` means no time limit.
-pub(super) fn deadline(timeout: Option<Duration>) -> Option<Instant> {
+pub(super) fn deadline_after(timeout: Option<Duration>) -> Option<Instant> {
     timeout.map(|timeout| Instant::now() + timeout)
 }
 
-/// Converts a `poll` or `epoll_wait` timeout in milliseconds. A negative value means no time limit.
-pub(super) fn milliseconds(count: usize) -> Option<Duration> {
+/// Converts a `poll` or `epoll_wait` timeout in milliseconds to a `Duration`. Returns `None` for a
+/// negative value, which means no time limit.
+pub(super) fn timeout_from_millis(count: usize) -> Option<Duration> {
     let count = count as u32;
     (count <= i32::MAX as u32).then(|| Duration::from_millis(count.into()))
 }

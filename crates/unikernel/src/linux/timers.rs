@@ -29,15 +29,15 @@ pub(super) fn timer_create(task: &Task, clock: usize, event: usize, to: usize) -
     let (clock, process) = (clock as u32, &task.process);
     time::read(task, clock)?;
     let target = match event {
-        0 => Some(SignalTarget::process(SIGALRM)),
+        0 => Some(SignalTarget::for_process(SIGALRM)),
         _ => {
             // A `struct sigevent` holds a 64-bit value, the signal number, the notification method
             // and a thread ID.
             let [_, _, signal, notify, thread] = process.read::<[u32; 5]>(event)?;
             match notify {
                 SIGEV_NONE => None,
-                SIGEV_SIGNAL => Some(SignalTarget::process(signal)),
-                SIGEV_THREAD_ID => Some(SignalTarget::thread(signal, thread)),
+                SIGEV_SIGNAL => Some(SignalTarget::for_process(signal)),
+                SIGEV_THREAD_ID => Some(SignalTarget::for_thread(signal, thread)),
                 _ => return Err(Errno::EINVAL),
             }
         }
@@ -59,7 +59,7 @@ pub(super) fn timer_settime(
     old: usize,
 ) -> Result {
     let process = &task.process;
-    let (timer_id, entry) = find(process, timer_id)?;
+    let (timer_id, entry) = find_timer(process, timer_id)?;
     let (interval, mut first) = (
         time::read_timespec(process, new)?,
         time::read_timespec(process, new + 16)?,
@@ -69,24 +69,24 @@ pub(super) fn timer_settime(
         // A time in the past expires at once. Use 1 ns, because zero would disarm the timer.
         first = first.saturating_sub(now).max(Duration::from_nanos(1));
     }
-    let before = alarm::set(process, timer_id, entry.target, interval, first)?;
-    write(process, old, before)
+    let before = alarm::set_process_timer(process, timer_id, entry.target, interval, first)?;
+    write_itimerspec(process, old, before)
 }
 
 pub(super) fn timer_gettime(process: &Process, timer_id: usize, to: usize) -> Result {
-    let (timer_id, _) = find(process, timer_id)?;
-    write(process, to, alarm::remaining(process, timer_id))
+    let (timer_id, _) = find_timer(process, timer_id)?;
+    write_itimerspec(process, to, alarm::remaining(process, timer_id))
 }
 
 /// Implements `timer_getoverrun`. It returns 0 for any valid timer, because overruns are not
 /// counted.
 pub(super) fn timer_getoverrun(process: &Process, timer_id: usize) -> Result {
-    find(process, timer_id).map(|_| 0)
+    find_timer(process, timer_id).map(|_| 0)
 }
 
 pub(super) fn timer_delete(process: &Process, timer_id: usize) -> Result {
-    let (timer_id, _) = find(process, timer_id)?;
-    alarm::set(process, timer_id, None, Duration::ZERO, Duration::ZERO)?;
+    let (timer_id, _) = find_timer(process, timer_id)?;
+    alarm::set_process_timer(process, timer_id, None, Duration::ZERO, Duration::ZERO)?;
     TIMERS.with(|timers| timers.remove(&(process.id, timer_id)));
     Ok(0)
 }
@@ -96,13 +96,13 @@ pub(super) fn remove_all(process: u32) {
     TIMERS.with(|timers| timers.retain(|(pid, _), _| *pid != process));
 }
 
-fn find(process: &Process, timer_id: usize) -> Result<(u32, PosixTimer)> {
+fn find_timer(process: &Process, timer_id: usize) -> Result<(u32, PosixTimer)> {
     let timer_id = timer_id as u32;
     let entry = TIMERS.with(|timers| timers.get(&(process.id, timer_id)).copied());
     Ok((timer_id, entry.ok_or(Errno::EINVAL)?))
 }
 
-fn write(process: &Process, to: usize, times: [Duration; 2]) -> Result {
+fn write_itimerspec(process: &Process, to: usize, times: [Duration; 2]) -> Result {
     let words = times.map(|time| [time.as_secs(), u64::from(time.subsec_nanos())]);
     process.write_unless_null(to, words)?;
     Ok(0)

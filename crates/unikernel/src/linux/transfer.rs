@@ -15,7 +15,8 @@ use crate::time::Instant;
 
 pub(super) use vectored::{for_each_iovec, preadv, pwritev, readv, sendfile, writev};
 
-/// Retries an operation until it succeeds, unless the file is non-blocking.
+/// Calls `attempt`, and returns its result. If the file is blocking and `attempt` fails with
+/// `EAGAIN`, waits for an event on the file and tries again.
 pub(super) fn wait_for<T>(
     task: &Arc<Task>,
     open: &OpenFile,
@@ -25,7 +26,7 @@ pub(super) fn wait_for<T>(
     loop {
         match attempt() {
             Err(Errno::EAGAIN) if open.is_blocking() => {
-                open.object.watch(!0, &crate::thread::waker());
+                open.object.register_waker(!0, &crate::thread::waker());
                 task.wait(deadline)?;
             }
             done => return done,

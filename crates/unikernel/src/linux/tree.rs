@@ -80,17 +80,17 @@ impl Node {
             inode: NEXT_INODE.fetch_add(1, Ordering::Relaxed),
             kind,
             mode: AtomicU32::new(format | permissions & !S_IFMT),
-            modified: AtomicU64::new(clock::seconds()),
+            modified: AtomicU64::new(clock::unix_seconds()),
             link_count: AtomicU64::new(0),
         })
     }
 
-    pub(super) fn directory() -> Arc<Self> {
+    pub(super) fn new_directory() -> Arc<Self> {
         Self::new(Kind::Directory(Shared::new(BTreeMap::new())), 0o755)
     }
 
     /// Creates a node for a file, directory or symbolic link on the host.
-    pub(super) fn shared(found: DirEntry) -> Arc<Self> {
+    pub(super) fn from_host_entry(found: DirEntry) -> Arc<Self> {
         let (fid, inode, is_directory) = match found {
             DirEntry::Link(target) => return Self::new(Kind::Link(target), 0o777),
             DirEntry::File {
@@ -135,19 +135,19 @@ impl Node {
     }
 
     /// Looks up `name` in this directory.
-    fn get(&self, name: &[u8]) -> Result<Option<Arc<Self>>> {
+    fn look_up(&self, name: &[u8]) -> Result<Option<Arc<Self>>> {
         match &self.kind {
             Kind::Directory(entries) => Ok(entries.with(|entries| entries.get(name).cloned())),
             Kind::Host {
                 fid,
                 is_directory: true,
-            } => Ok(fid.find(name)?.map(Self::shared)),
+            } => Ok(fid.look_up(name)?.map(Self::from_host_entry)),
             _ => Err(Errno::ENOTDIR),
         }
     }
 
     /// Adds an entry to this directory, replacing any entry with the same name.
-    pub(super) fn put(&self, name: &[u8], node: Arc<Self>) -> Result {
+    pub(super) fn insert_entry(&self, name: &[u8], node: Arc<Self>) -> Result {
         let entries = match &self.kind {
             Kind::Directory(entries) => entries,
             // An in-memory file cannot be linked into a 9P directory.
@@ -183,8 +183,10 @@ impl Node {
         matches!(&self.kind, Kind::Directory(entries) if entries.with(|entries| entries.is_empty()))
     }
 
+    /// Sets the modification time to now.
     pub(super) fn touch(&self) {
-        self.modified.store(clock::seconds(), Ordering::Relaxed);
+        self.modified
+            .store(clock::unix_seconds(), Ordering::Relaxed);
     }
 }
 
@@ -197,7 +199,7 @@ fn drop_link(node: Option<Arc<Node>>) {
 
 /// Returns the root directory.
 pub(super) fn root() -> Arc<Node> {
-    ROOT.with(|root| Arc::clone(root.get_or_insert_with(Node::directory)))
+    ROOT.with(|root| Arc::clone(root.get_or_insert_with(Node::new_directory)))
 }
 
 /// Creates the files of an initramfs. Their contents are not copied.
@@ -213,7 +215,7 @@ pub(super) fn unpack(archive: &'static [u8]) -> Result {
         let node = Node::new(kind, entry.mode);
         node.modified
             .store(entry.modified.into(), Ordering::Relaxed);
-        add(entry.name, node)?;
+        add_node(entry.name, node)?;
     }
     Ok(0)
 }
@@ -223,46 +225,46 @@ pub(super) fn mount(tag: &[u8], mount_point: &[u8]) -> Result {
     if !mount_point.starts_with(b"/") || mount_point.len() < 2 {
         return Err(Errno::EINVAL);
     }
-    add(mount_point, Node::shared(share::attach(tag)?))
+    add_node(mount_point, Node::from_host_entry(share::attach(tag)?))
 }
 
 /// Adds a node at a path, and creates missing directories.
-pub(super) fn add(path: &[u8], node: Arc<Node>) -> Result {
+pub(super) fn add_node(path: &[u8], node: Arc<Node>) -> Result {
     let mut directory = root();
     let mut names = path
         .split(|&byte| byte == b'/')
-        .filter(|name| is_name(name));
+        .filter(|name| is_normal_component(name));
     let Some(mut name) = names.next() else {
         return Ok(0);
     };
     for next in names {
-        let inner = match directory.get(name)? {
-            Some(inner) => follow(&inner)?,
+        let inner = match directory.look_up(name)? {
+            Some(inner) => resolve_if_symlink(&inner)?,
             None => {
-                let inner = Node::directory();
-                directory.put(name, Arc::clone(&inner))?;
+                let inner = Node::new_directory();
+                directory.insert_entry(name, Arc::clone(&inner))?;
                 inner
             }
         };
         (directory, name) = (inner, next);
     }
-    if matches!(node.kind, Kind::Directory(_)) && directory.get(name)?.is_some() {
+    if matches!(node.kind, Kind::Directory(_)) && directory.look_up(name)?.is_some() {
         return Ok(0);
     }
-    directory.put(name, node)
+    directory.insert_entry(name, node)
 }
 
 /// Returns the target of `node` if it is a symbolic link, and `node` itself otherwise.
-fn follow(node: &Arc<Node>) -> Result<Arc<Node>> {
+fn resolve_if_symlink(node: &Arc<Node>) -> Result<Arc<Node>> {
     match &node.kind {
-        Kind::Link(target) => find(b"/", target, true)?.node.ok_or(Errno::ENOENT),
+        Kind::Link(target) => resolve_path(b"/", target, true)?.node.ok_or(Errno::ENOENT),
         _ => Ok(Arc::clone(node)),
     }
 }
 
 /// Resolves `path`. A relative path starts at the directory `from`. The last component need not
 /// exist.
-pub(super) fn find(from: &[u8], path: &[u8], follow_symlink: bool) -> Result<ResolvedPath> {
+pub(super) fn resolve_path(from: &[u8], path: &[u8], follow_symlink: bool) -> Result<ResolvedPath> {
     if path.is_empty() {
         return Err(Errno::ENOENT);
     }
@@ -292,7 +294,7 @@ pub(super) fn find(from: &[u8], path: &[u8], follow_symlink: bool) -> Result<Res
             .last()
             .map_or_else(root, |(_, node)| Arc::clone(node));
         let is_last = remaining.is_empty();
-        match directory.get(&name)? {
+        match directory.look_up(&name)? {
             None if is_last => {
                 let path = join_path(&ancestors, Some(&name));
                 return Ok(ResolvedPath {
@@ -337,7 +339,7 @@ fn join_path(ancestors: &[(Vec<u8>, Arc<Node>)], last: Option<&Vec<u8>>) -> Vec<
     if path.is_empty() { b"/".to_vec() } else { path }
 }
 
-fn is_name(name: &[u8]) -> bool {
+fn is_normal_component(name: &[u8]) -> bool {
     !name.is_empty() && name != b"." && name != b".."
 }
 

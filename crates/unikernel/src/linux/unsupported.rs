@@ -8,7 +8,7 @@ use crate::shared::Shared;
 static REPORTED: Shared<SysnoSet> = Shared::new(SysnoSet::empty());
 
 /// Fails an unimplemented system call with `ENOSYS`, and reports its first use.
-pub(super) fn call(number: Option<Sysno>, arguments: &[usize; 6]) -> Result {
+pub(super) fn reject_syscall(number: Option<Sysno>, arguments: &[usize; 6]) -> Result {
     if let Some(number) = number
         && REPORTED.with(|reported| reported.insert(number))
     {
@@ -17,8 +17,8 @@ pub(super) fn call(number: Option<Sysno>, arguments: &[usize; 6]) -> Result {
     Err(Errno::ENOSYS)
 }
 
-/// Reports that a program linked at a fixed address cannot fork.
-pub(super) fn fork() -> Result<()> {
+/// Fails a `fork` of a non-PIE program with `ENOSYS`, and prints a warning the first time.
+pub(super) fn reject_non_pie_fork() -> Result<()> {
     if REPORTED.with(|reported| reported.insert(Sysno::fork)) {
         println!(
             "unikernel: the program wants another process, and is linked for one address: there is one of it"

@@ -1,5 +1,5 @@
-//! Access to memory that a program passes in its calls. Invalid addresses are rejected, as on
-//! Linux.
+//! Reads and writes program memory through the pointers in system call arguments. Invalid addresses
+//! are rejected, as on Linux.
 #![expect(unsafe_code, reason = "addresses come from the program")]
 
 use core::ffi::CStr;
@@ -43,10 +43,11 @@ plain!(
 // SAFETY: any bytes are valid for each element, and therefore for the array.
 unsafe impl<T: Plain, const N: usize> Plain for [T; N] {}
 
-/// These methods may be called only on the current process, whose address space is active.
+/// Accessors for program memory. They may be called only on the current process, because its
+/// address space is the active one.
 impl Process {
     fn check(&self, address: usize, length: usize, is_write: bool) -> Result<()> {
-        self.space(|space| space.check(address, length, is_write))
+        self.with_address_space(|space| space.check(address, length, is_write))
     }
 
     /// Borrows a range of the program's memory for reading.

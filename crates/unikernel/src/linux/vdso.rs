@@ -15,7 +15,7 @@ pub(super) fn address() -> usize {
 ///
 /// `to` must be valid for writing a `struct timespec`.
 unsafe extern "C" fn clock_gettime(clock: u32, to: *mut [u64; 2]) -> i32 {
-    let now = clock::read(clock).or_else(|| time::read(&task::current(), clock).ok());
+    let now = clock::read_nanos(clock).or_else(|| time::read(&task::current(), clock).ok());
     let Some(now) = now else {
         return -EINVAL;
     };
@@ -40,7 +40,7 @@ unsafe extern "C" fn gettimeofday(to: *mut [u64; 2], _: *const u8) -> i32 {
 ///
 /// `to` must be null, or valid for writing a `u64`.
 unsafe extern "C" fn time(to: *mut u64) -> u64 {
-    let now = clock::seconds();
+    let now = clock::unix_seconds();
     if !to.is_null() {
         // SAFETY: guaranteed by the caller.
         unsafe { to.write(now) };

@@ -1,4 +1,4 @@
-//! Threads that wait for an event.
+//! A queue of threads that are waiting for an event.
 
 use alloc::sync::Arc;
 use alloc::task::Wake;

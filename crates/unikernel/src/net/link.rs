@@ -139,7 +139,7 @@ impl TxToken for TxBuffer<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, write: F) -> R {
         let local = self.local;
         if let Some(wire) = self.wire {
-            return wire.send_unless(length, write, |frame| local.try_loop_back(frame));
+            return wire.send_or_loop_back(length, write, |frame| local.try_loop_back(frame));
         }
         let mut frame = vec![0; length];
         let result = write(&mut frame);

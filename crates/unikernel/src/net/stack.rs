@@ -47,10 +47,10 @@ struct Listener {
 
 static STACK: Shared<Option<Stack>> = Shared::new(None);
 
-/// Calls a function with the stack, which is created at the first call.
+/// Calls `f` with the network stack. The stack is initialized on first use.
 pub(crate) fn with<R>(f: impl FnOnce(&mut Stack) -> Result<R, Error>) -> Result<R, Error> {
     if !STACK.with(|stack| stack.is_some()) {
-        start()?;
+        init_stack()?;
     }
     STACK.with(|stack| f(stack.as_mut().ok_or(Error::Closed)?))
 }
@@ -81,10 +81,10 @@ pub(crate) fn may_sleep() -> bool {
     })
 }
 
-fn start() -> Result<(), Error> {
+fn init_stack() -> Result<(), Error> {
     let adapter = match Adapter::find() {
         Ok(adapter) => Some(adapter),
-        // Without an adapter, programs can still use the loopback network.
+        // Continue without an adapter, because Linux programs can still use the loopback network.
         Err(_) if cfg!(feature = "linux") => None,
         Err(error) => return Err(Error::Adapter(error)),
     };
@@ -93,7 +93,7 @@ fn start() -> Result<(), Error> {
     let address = HardwareAddress::Ethernet(EthernetAddress(link.mac()));
     let mut config = Config::new(address);
     config.random_seed = Instant::now().as_nanos();
-    let interface = Interface::new(config, &mut link, time(Instant::now()));
+    let interface = Interface::new(config, &mut link, to_smoltcp_time(Instant::now()));
     let mut stack = Stack {
         interface,
         sockets: SocketSet::new(Vec::new()),
@@ -109,7 +109,7 @@ fn start() -> Result<(), Error> {
     if !has_adapter {
         return Ok(());
     }
-    let addressed = address_from_command_line().unwrap_or_else(address_by_dhcp);
+    let addressed = address_from_command_line().unwrap_or_else(configure_with_dhcp);
     addressed.inspect_err(|_| STACK.with(|stack| *stack = None))
 }
 
@@ -131,7 +131,7 @@ fn address_from_command_line() -> Option<Result<(), Error>> {
     })
 }
 
-fn address_by_dhcp() -> Result<(), Error> {
+fn configure_with_dhcp() -> Result<(), Error> {
     let handle = with(|stack| Ok(stack.sockets.add(dhcpv4::Socket::new())))?;
     let until = Instant::now() + DHCP_TIMEOUT;
     while Instant::now() < until {
@@ -156,7 +156,7 @@ fn address_by_dhcp() -> Result<(), Error> {
 
 impl Stack {
     fn receive(&mut self) {
-        let at = time(Instant::now());
+        let at = to_smoltcp_time(Instant::now());
         self.interface.poll_maintenance(at);
         if self
             .listeners
@@ -170,8 +170,8 @@ impl Stack {
             match self.interface.poll_ingress_single(at, link, sockets) {
                 PollIngressSingleResult::None => break,
                 PollIngressSingleResult::PacketProcessed => {}
-                // A client may have taken a listening socket. Replace the socket now, because the
-                // next frame may open another connection.
+                // A listening socket may have become a connection. Replace it now, because the next
+                // frame may open another connection.
                 PollIngressSingleResult::SocketStateChanged => self.refill_listeners(),
             }
         }
@@ -179,7 +179,7 @@ impl Stack {
 
     fn send(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let at = time(now);
+        let at = to_smoltcp_time(now);
         self.interface
             .poll_egress(at, &mut self.link, &mut self.sockets);
         self.link.publish();
@@ -192,7 +192,8 @@ impl Stack {
         Some(now + Duration::from_micros(delay.total_micros()))
     }
 
-    /// Stops polling the half-closed connections that have reached TIME-WAIT.
+    /// Moves the half-closed connections that have reached TIME-WAIT out of the socket set, so that
+    /// smoltcp no longer polls them.
     #[cfg(feature = "linux")]
     fn detach_time_wait(&mut self) {
         for (handle, detached) in &mut self.half_closed {
@@ -439,7 +440,7 @@ fn new_socket() -> Option<tcp::Socket<'static>> {
     Some(socket)
 }
 
-fn time(at: Instant) -> Time {
+fn to_smoltcp_time(at: Instant) -> Time {
     Time::from_micros((at.as_nanos() / 1000).cast_signed())
 }
 

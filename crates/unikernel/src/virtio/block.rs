@@ -55,8 +55,8 @@ impl Disk {
         let mut transport = Transport::find(BLOCK, nth)?;
         let features = transport.negotiate(0, FLUSH)?;
         transport.enable_interrupts()?;
-        let queue = transport.queue(0)?;
-        transport.start();
+        let queue = transport.set_up_queue(0)?;
+        transport.set_driver_ok();
         Ok(Self {
             queue,
             sectors: u64::from_le_bytes(transport.config()),

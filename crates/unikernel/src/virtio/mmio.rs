@@ -46,11 +46,11 @@ impl MmioDevice {
         is_modern.then_some(self).ok_or(VirtioError::Legacy)
     }
 
-    pub(super) fn config(self) -> usize {
+    pub(super) fn config_address(self) -> usize {
         self.registers + CONFIG
     }
 
-    pub(super) fn kick(self) -> Kick {
+    pub(super) fn notification_register(self) -> Kick {
         Kick::Mmio {
             kick: self.registers + NOTIFY,
             acknowledge: self.registers + ACKNOWLEDGE,
@@ -71,7 +71,8 @@ impl MmioDevice {
     }
 }
 
-/// The range that the page tables map for devices, less the size of one device's registers.
+/// The valid base addresses of a device. This is the mapped MMIO range without its last page, which
+/// leaves room for the device's registers.
 const DEVICES: core::ops::Range<usize> = 3 << 30..(4 << 30) - 0x1000;
 const MAGIC: usize = 0;
 const VERSION: usize = 4;

@@ -36,9 +36,9 @@ impl Adapter {
         let mut transport = Transport::find(NETWORK, 0)?;
         transport.negotiate(MAC, 0)?;
         transport.enable_interrupts()?;
-        let received = BufferQueue::new(transport.queue(0)?, true);
-        let sent = BufferQueue::new(transport.queue(1)?, false);
-        transport.start();
+        let received = BufferQueue::new(transport.set_up_queue(0)?, true);
+        let sent = BufferQueue::new(transport.set_up_queue(1)?, false);
+        transport.set_driver_ok();
         let mut adapter = Self {
             mac: transport.config(),
             received,
@@ -89,7 +89,7 @@ impl BufferQueue {
     }
 
     /// Takes a free descriptor, reclaiming used descriptors from the device if necessary.
-    fn free(&mut self) -> Option<u16> {
+    fn take_free_descriptor(&mut self) -> Option<u16> {
         if self.free.is_empty() {
             self.queue.publish();
             while let Some((head, _)) = self.queue.pop_used() {
@@ -116,7 +116,7 @@ pub(crate) struct TxBuffer<'a> {
 impl Adapter {
     /// Returns the next received frame, and a transmit buffer for a reply, as smoltcp requires.
     pub(crate) fn receive(&mut self) -> Option<(RxFrame<'_>, TxBuffer<'_>)> {
-        let tx_buffer = self.sent.free()?;
+        let tx_buffer = self.sent.take_free_descriptor()?;
         let Some((head, length)) = self.received.queue.pop_used() else {
             self.sent.free.push(tx_buffer);
             return None;
@@ -136,7 +136,7 @@ impl Adapter {
 
     /// Returns a transmit buffer, or `None` if the device still owns all of them.
     pub(crate) fn transmit(&mut self) -> Option<TxBuffer<'_>> {
-        let head = Some(self.sent.free()?);
+        let head = Some(self.sent.take_free_descriptor()?);
         let to = &mut self.sent;
         Some(TxBuffer { to, head })
     }
@@ -153,17 +153,18 @@ impl RxFrame<'_> {
 }
 
 impl TxBuffer<'_> {
-    /// Builds a frame with `write`, and sends it unless `is_taken` claims it for loopback.
-    pub(crate) fn send_unless<R>(
+    /// Builds a frame with `write`, and passes it to `try_loop_back`. Sends the frame to the device
+    /// unless `try_loop_back` returns `true`.
+    pub(crate) fn send_or_loop_back<R>(
         mut self,
         length: usize,
         write: impl FnOnce(&mut [u8]) -> R,
-        is_taken: impl FnOnce(&[u8]) -> bool,
+        try_loop_back: impl FnOnce(&[u8]) -> bool,
     ) -> R {
         let head = self.head.take().expect("it is used once");
         let frame = &mut self.to.buffers[usize::from(head)].0[HEADER_SIZE..HEADER_SIZE + length];
         let result = write(frame);
-        if is_taken(frame) {
+        if try_loop_back(frame) {
             self.to.free.push(head);
         } else {
             self.to.submit(head, HEADER_SIZE + length);

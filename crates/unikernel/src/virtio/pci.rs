@@ -66,7 +66,7 @@ impl Function {
     }
 
     /// Enables BAR decoding and bus mastering.
-    pub(super) fn enable(self) {
+    pub(super) fn enable_memory_and_dma(self) {
         let command = self.read(COMMAND) & 0xffff;
         self.write(COMMAND, command | MEMORY | BUS_MASTER);
     }

@@ -29,8 +29,9 @@ pub(super) struct Queue<const SIZE: usize> {
 pub(super) enum Kick {
     /// The address of a 16-bit notification register. The device interrupts through MSI-X.
     Pci(usize),
-    /// `kick` is a 32-bit notification register. Each interrupt must be cleared through
-    /// `acknowledge` before the device raises the next interrupt.
+    /// `kick` is the address of a 32-bit notification register. `acknowledge` is the address of the
+    /// register that clears an interrupt, which must be written before the device can raise
+    /// another.
     Mmio { kick: usize, acknowledge: usize },
 }
 

@@ -27,8 +27,8 @@ impl Share {
         };
         transport.negotiate(0, MOUNT_TAG)?;
         transport.enable_interrupts()?;
-        let queue = transport.queue(0)?;
-        transport.start();
+        let queue = transport.set_up_queue(0)?;
+        transport.set_driver_ok();
         Ok(Self { queue })
     }
 

@@ -40,7 +40,7 @@ pub enum VirtioError {
     Legacy,
     /// The device does not support a feature that the driver requires.
     Features,
-    /// The device's queues are too small.
+    /// The device's maximum queue size is smaller than the driver needs.
     QueueSize,
     /// A request has failed.
     Failed,
@@ -69,7 +69,7 @@ impl Transport {
             if mmio.device_type() == u32::from(device_type) {
                 if mmio_count == nth {
                     return mmio.require_modern().map(|mmio| Self {
-                        config: mmio.config(),
+                        config: mmio.config_address(),
                         bus: Bus::Mmio(mmio),
                     });
                 }
@@ -86,7 +86,7 @@ impl Transport {
         let modern = 0x1040 + u32::from(device_type);
         let ids = [modern, transitional].map(|device| device << 16 | VIRTIO_VENDOR_ID);
         let function = Function::find(ids, nth).ok_or(VirtioError::NotFound)?;
-        function.enable();
+        function.enable_memory_and_dma();
         let part = |requested: u8| {
             let mut parts = function.capabilities().filter(|&(id, at)| {
                 id == VENDOR && function.read(at) >> 24 == u32::from(requested)
@@ -136,7 +136,7 @@ impl Transport {
     }
 
     /// Initialises queue `queue_index`, with interrupts.
-    pub(super) fn queue<const SIZE: usize>(
+    pub(super) fn set_up_queue<const SIZE: usize>(
         &mut self,
         queue_index: u16,
     ) -> Result<Queue<SIZE>, VirtioError> {
@@ -156,7 +156,7 @@ impl Transport {
                 write_at::<u16>(common + QUEUE_VECTOR, 0);
                 Kick::Pci(notifications + offset as usize)
             }
-            Bus::Mmio(mmio) => mmio.kick(),
+            Bus::Mmio(mmio) => mmio.notification_register(),
         };
         let queue = Queue::new(kick, queue_index);
         for (register, address) in [QUEUE_DESCRIPTORS, QUEUE_DRIVER, QUEUE_DEVICE]
@@ -164,7 +164,7 @@ impl Transport {
             .zip(queue.addresses())
         {
             self.write(register, address as u32);
-            self.write(register.next(), (address >> 32) as u32);
+            self.write(register.upper_half(), (address >> 32) as u32);
         }
         self.write(QUEUE_ENABLE, 1);
         Ok(queue)
@@ -178,8 +178,8 @@ impl Transport {
         }
     }
 
-    /// Starts the device.
-    pub(super) fn start(&mut self) {
+    /// Sets `DRIVER_OK` in the status register, which starts the device.
+    pub(super) fn set_driver_ok(&mut self) {
         self.write(STATUS, ACKNOWLEDGE | DRIVER | FEATURES_OK | DRIVER_OK);
     }
 
@@ -259,8 +259,8 @@ impl Register {
         Self { pci, bytes, memory }
     }
 
-    /// Returns the upper half of this 64-bit register.
-    fn next(self) -> Self {
+    /// Returns the 32-bit register that holds the upper half of this 64-bit register.
+    fn upper_half(self) -> Self {
         Self::new(self.pci + 4, self.bytes, self.memory + 4)
     }
 }

@@ -6,7 +6,7 @@ use syscalls::Errno;
 
 use super::super::Result;
 use super::super::process::Process;
-use super::{CWD_FD, find};
+use super::{CWD_FD, resolve_at};
 
 /// Applies the process's umask to `mode`.
 pub(super) fn apply_umask(process: &Process, mode: u32) -> u32 {
@@ -38,7 +38,7 @@ pub(in crate::linux) fn chdir(process: &Process, path: usize) -> Result {
 
 /// Returns the absolute path of an existing file, with symbolic links resolved.
 pub(in crate::linux) fn canonicalize(process: &Process, path: &[u8]) -> Result<Vec<u8>> {
-    let resolved = find(process, CWD_FD, path, true)?;
+    let resolved = resolve_at(process, CWD_FD, path, true)?;
     match resolved.node {
         Some(_) => Ok(resolved.path),
         None => Err(Errno::ENOENT),
@@ -47,7 +47,7 @@ pub(in crate::linux) fn canonicalize(process: &Process, path: &[u8]) -> Result<V
 
 /// Changes the current directory.
 pub(in crate::linux) fn set_cwd(process: &Process, path: &[u8]) -> Result {
-    let resolved = find(process, CWD_FD, path, true)?;
+    let resolved = resolve_at(process, CWD_FD, path, true)?;
     let node = resolved.node.ok_or(Errno::ENOENT)?;
     if !node.is_directory() {
         return Err(Errno::ENOTDIR);

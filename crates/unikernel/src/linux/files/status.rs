@@ -16,10 +16,10 @@ use super::{is_cwd_fd, lookup_existing};
 
 fn stat_of(node: &Node) -> Result<Stat> {
     let Some(fid) = node.fid() else {
-        return Ok(stat_with(node, node.size()));
+        return Ok(stat_with_size(node, node.size()));
     };
     let info = fid.attributes()?;
-    let mut stat = stat_with(node, 0);
+    let mut stat = stat_with_size(node, 0);
     stat.st_dev = 2;
     stat.st_mode = info.mode;
     stat.st_nlink = info.links;
@@ -33,7 +33,7 @@ fn stat_of(node: &Node) -> Result<Stat> {
     Ok(stat)
 }
 
-fn stat_with(node: &Node, size: usize) -> Stat {
+fn stat_with_size(node: &Node, size: usize) -> Stat {
     let size = size.cast_signed() as i64;
     let modified = node.modified.load(Ordering::Relaxed);
     Stat {
@@ -58,7 +58,7 @@ fn stat_with(node: &Node, size: usize) -> Stat {
     }
 }
 
-fn stat_of_open(open: &OpenFile) -> Result<Stat> {
+fn stat_of_open_file(open: &OpenFile) -> Result<Stat> {
     if let Some((node, _)) = open.object.node() {
         return stat_of(node);
     }
@@ -82,7 +82,7 @@ fn stat_at(process: &Process, directory: usize, path: usize, flags: usize) -> Re
         if is_cwd_fd(directory) {
             return stat_of(&*lookup_existing(process, directory, b".", true)?);
         }
-        return stat_of_open(&*process.files.get(directory)?);
+        return stat_of_open_file(&*process.files.get(directory)?);
     }
     let node = lookup_existing(process, directory, path, flags & AT_SYMLINK_NOFOLLOW == 0)?;
     stat_of(&node)
@@ -100,7 +100,7 @@ pub(in crate::linux) fn fstatat(
 }
 
 pub(in crate::linux) fn fstat(process: &Process, fd: usize, to: usize) -> Result {
-    process.write(to, stat_of_open(&*process.files.get(fd)?)?)?;
+    process.write(to, stat_of_open_file(&*process.files.get(fd)?)?)?;
     Ok(0)
 }
 

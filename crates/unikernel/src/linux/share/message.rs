@@ -96,6 +96,7 @@ impl<'a> Decoder<'a> {
         self.bytes(count.into())
     }
 
+    /// Reads a byte string that is prefixed with a 32-bit length.
     pub(super) fn data(&mut self) -> Result<&'a [u8]> {
         let count = self.u32()?;
         self.bytes(count as usize)
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn message_round_trips() {
+    fn encoded_message_decodes_to_the_same_fields() {
         let message = Message::new(100).u16(1).u32(2).u64(3);
         let (kind, bytes) = message.string(b"name").data(&[7; 300]).finish().unwrap();
         assert_eq!((kind, bytes.len()), (100, 7 + 14 + 6 + 304));

@@ -1,4 +1,4 @@
-//! Open files and directories of the host.
+//! File operations for open files and directories in a 9P share.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -72,7 +72,7 @@ impl FileOps for HostFile {
         self.fid.write(self.write_offset(offset)?, from)
     }
 
-    fn set_appends(&self, appends: bool) {
+    fn set_append_mode(&self, appends: bool) {
         self.appends.store(appends, Ordering::Relaxed);
     }
 

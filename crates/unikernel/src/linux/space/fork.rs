@@ -26,7 +26,7 @@ fn copy_mappings(copy: &mut MemoryMap, from: &MemoryMap) -> Result<()> {
     copy.break_end = from.break_end;
     for (range, area) in from.areas.iter() {
         if matches!(area.backing, Backing::Fixed) {
-            return unsupported::fork();
+            return unsupported::reject_non_pie_fork();
         }
         let mut is_done = Some(());
         pages::for_each(from.root, &range, |address, entry| {
@@ -35,7 +35,7 @@ fn copy_mappings(copy: &mut MemoryMap, from: &MemoryMap) -> Result<()> {
                 let mut pte = entry.load(Ordering::Relaxed);
                 // Write-protect the page in both processes, so that the first writer copies it.
                 if pte & PTE_ANONYMOUS != 0 {
-                    frames::share(pte as usize & !(PAGE - 1))?;
+                    frames::add_reference(pte as usize & !(PAGE - 1))?;
                     pte &= !WRITABLE;
                     entry.store(pte, Ordering::Relaxed);
                 }

@@ -35,7 +35,7 @@ pub(super) struct Area {
 }
 
 impl AreaValue for Area {
-    fn skip(&self, skipped: usize) -> Self {
+    fn advanced_by(&self, skipped: usize) -> Self {
         let mut rest = self.clone();
         if let Backing::File { offset, .. } = &mut rest.backing {
             *offset += skipped;
@@ -126,15 +126,15 @@ impl MemoryMap {
 
     pub(super) fn unmap(&mut self, range: &Range<usize>) {
         self.access_cache = [0..0, 0..0];
-        for (range, area) in self.areas.take(range) {
+        for (range, area) in self.areas.remove_range(range) {
             if !matches!(area.backing, Backing::Fixed) {
-                self.free(&range);
+                self.free_pages(&range);
             }
         }
     }
 
     /// Frees the pages in `range`. The areas remain, so a later access faults the pages in again.
-    pub(super) fn free(&mut self, range: &Range<usize>) {
+    pub(super) fn free_pages(&mut self, range: &Range<usize>) {
         if range.start < USER_RANGE.start {
             return;
         }
@@ -163,7 +163,7 @@ fn fault_in(
         // Copy the page on the first write if it is still shared after `fork`.
         _ if old & PTE_ANONYMOUS != 0 && is_write && frames::is_shared(frame) => {
             let copy = frames::allocate()?;
-            frames::copy(frame, copy);
+            frames::copy_page(frame, copy);
             frames::release(frame);
             (copy, PTE_ANONYMOUS)
         }
@@ -181,7 +181,7 @@ fn fault_in(
             };
             if is_write && !is_shared {
                 let copy = frames::allocate()?;
-                frames::copy(from, copy);
+                frames::copy_page(from, copy);
                 (copy, PTE_ANONYMOUS)
             } else {
                 (from, 0)

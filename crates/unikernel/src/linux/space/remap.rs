@@ -29,14 +29,14 @@ impl AddressSpace {
             if matches!(area.backing, Backing::Fixed) {
                 return Err(Errno::EINVAL);
             }
-            let area = area.skip(old.start - range.start);
+            let area = area.advanced_by(old.start - range.start);
             if length <= old.len() && flags & MREMAP_FIXED == 0 {
                 map.unmap(&(old.start + length..old.end));
                 return Ok(old.start);
             }
             let more = old.end..old.start + length;
             if flags & MREMAP_FIXED == 0 && more.end <= USER_RANGE.end && map.areas.is_free(&more) {
-                map.areas.insert(more, area.skip(old.len()));
+                map.areas.insert(more, area.advanced_by(old.len()));
                 return Ok(old.start);
             }
             if flags & MREMAP_MAYMOVE == 0 {
