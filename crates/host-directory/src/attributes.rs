@@ -55,7 +55,8 @@ impl Export {
         let new = (uid.unwrap_or(old.stx_uid), gid.unwrap_or(old.stx_gid));
         match self.set_host_owner(file, new) {
             Ok(()) => self.store_owner(file, None),
-            // INVAL: the owner does not exist in this process's user namespace.
+            // Store an override if the host refuses the owner. `EINVAL` means that the owner does
+            // not exist in this process's user namespace.
             Err(Errno::PERM | Errno::INVAL) if self.is_mapped(&host::status(file)?) => {
                 self.store_owner(file, Some(new))
             }
@@ -69,7 +70,7 @@ impl Export {
             return Ok(());
         }
         self.check_links(file)?;
-        self.update(file, |stored| stored.owner = owner)
+        self.update_overrides(file, |stored| stored.owner = owner)
     }
 
     fn set_host_owner(&self, file: &File, owner: Owner) -> Result<()> {
@@ -82,8 +83,9 @@ impl Export {
         chownat(file, c"", Some(uid), Some(gid), AtFlags::EMPTY_PATH)
     }
 
-    /// Changes the mode. A regular file's set-ID bits are only stored for guests: on the host, they
-    /// would let the guest's program run with this process's rights.
+    /// Changes the mode. The set-ID bits of a regular file are stored as an override that only
+    /// guests see. If they were set on the host, the guest's program could run there with this
+    /// process's privileges.
     ///
     /// # Errors
     ///
@@ -95,12 +97,12 @@ impl Export {
         if !host::kind(&host::status(file)?).is_file() {
             host::set_mode(file, mode)
         } else if is_device(kind) {
-            self.update(file, |stored| {
+            self.update_overrides(file, |stored| {
                 stored.mode = stored.mode.map(|old| (typed, old.1));
             })
         } else {
             host::set_mode(file, mode & !SET_ID)?;
-            self.update(file, |stored| {
+            self.update_overrides(file, |stored| {
                 stored.mode = (mode & SET_ID != 0).then_some((typed, 0));
             })
         }
@@ -129,7 +131,7 @@ impl Export {
     pub fn set_times(&self, file: &File, times: &Timestamps) -> Result<()> {
         self.check_writable(file)?;
         host::or_by_path(futimens(file, times), || {
-            utimensat(CWD, host::path(file), times, AtFlags::empty())
+            utimensat(CWD, host::proc_path(file), times, AtFlags::empty())
         })
     }
 }

@@ -1,4 +1,5 @@
-//! An exported directory, and the only ways to obtain descriptors of its files.
+//! Defines [`Export`], a directory that is exported to a guest, and the methods that look up and
+//! open its files.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -26,13 +27,14 @@ const WIDENING_RETRIES: usize = 16;
 #[derive(Debug)]
 pub struct Export {
     root: Arc<File>,
-    /// Whether the export is the host's `/`, which unlike other directories cannot move.
+    /// Whether the export is the host's `/`. That directory cannot be moved, so its path never has
+    /// to be looked up.
     is_host_root: bool,
     read_only: bool,
     view: Option<View>,
     /// The absolute host paths that are read-only for the guest. See [`protect`](Self::protect).
     pub(crate) protected: Vec<PathBuf>,
-    /// This process's effective user.
+    /// The effective UID of this process.
     pub(crate) user: u32,
     /// An owner on the host, and the owner that the guest sees instead.
     pub(crate) mapping: Option<(Owner, Owner)>,
@@ -45,7 +47,7 @@ pub struct Export {
 pub struct Listing<'a> {
     export: &'a Export,
     directory: &'a File,
-    /// The directory's path in the export, if there is a view.
+    /// The directory's path relative to the export's root. It is empty if the export has no view.
     path: PathBuf,
 }
 
@@ -75,15 +77,16 @@ impl Export {
         })
     }
 
-    /// Restricts the guest to `view`. The export becomes read-only, because a rename could move a
-    /// withheld path into the view.
+    /// Restricts the guest to `view`. This also makes the export read-only, because a rename could
+    /// otherwise move a hidden file into the view.
     pub fn set_view(&mut self, view: View) {
         self.view = (view != View::all()).then_some(view);
         self.read_only = true;
     }
 
-    /// Maps the `host` user and group, which should be this process's, to `guest`, and gives the
-    /// guest root's rights on that user's files. Both arguments are `(UID, GID)`.
+    /// Makes files that belong to the `host` user and group appear to belong to `guest`. The guest
+    /// also gets root access to the `host` user's files. Both arguments are `(UID, GID)`, and
+    /// `host` should be the user and group of this process.
     pub fn map_owners(&mut self, host: (u32, u32), guest: (u32, u32)) {
         self.mapping = Some((host, guest));
     }
@@ -100,8 +103,9 @@ impl Export {
         self.read_only
     }
 
-    /// Opens `name` with `O_PATH`, which has no effect on a device or pipe. Links are not followed,
-    /// so this stays in the export also on hosts without `openat2`, such as gVisor.
+    /// Opens the entry `name` of `directory` with `O_PATH`, so opening a device or pipe has no side
+    /// effects. Symbolic links are not followed. The lookup therefore cannot leave the export, even
+    /// on hosts without `openat2`, such as gVisor.
     ///
     /// # Errors
     ///
@@ -172,7 +176,7 @@ impl Export {
         Ok(opened)
     }
 
-    /// Writes the file system of `directory` to its disk.
+    /// Flushes the file system that contains `directory` to disk.
     ///
     /// # Errors
     ///
@@ -181,16 +185,16 @@ impl Export {
         syncfs(self.reopen(directory, OFlags::RDONLY)?)
     }
 
-    /// Runs `call` as if this process had `CAP_DAC_OVERRIDE` on the `files` that it owns. If access
-    /// is denied, this temporarily adds the missing owner permissions and retries. The guest kernel
-    /// has already checked its own user's rights.
+    /// Runs `call` as if this process had `CAP_DAC_OVERRIDE` for those of `files` that it owns. If
+    /// `call` is denied access, the missing owner permissions are added temporarily and `call` is
+    /// retried. The guest kernel has already checked the permissions of the guest's user.
     pub(crate) fn as_root<T>(&self, files: &[&File], call: impl Fn() -> Result<T>) -> Result<T> {
-        self.with_access(files, false, call)
+        self.run_with_root_access(files, false, call)
     }
 
     /// Like [`as_root`](Self::as_root). Set `sets_attributes` if `call` changes the files'
     /// attributes.
-    pub(crate) fn with_access<T>(
+    pub(crate) fn run_with_root_access<T>(
         &self,
         files: &[&File],
         sets_attributes: bool,
@@ -200,7 +204,8 @@ impl Export {
             Err(Errno::ACCESS) if !self.read_only && self.mapping.is_some() => {}
             result => return result,
         }
-        // Retry several times, because another server may concurrently restore the original mode.
+        // Retry several times, because another process that exports the same files may restore the
+        // original mode before `call` runs.
         for _ in 0..WIDENING_RETRIES {
             match self.widening.run(files, sets_attributes, &call) {
                 Err(Errno::ACCESS) => {}
@@ -222,7 +227,7 @@ impl Listing<'_> {
         }
         if kind.is_file()
             && self.export.mapping.is_some()
-            && overrides::has_mode(self.directory, name)
+            && overrides::has_mode_override(self.directory, name)
         {
             let status = look_up().and_then(|file| self.export.attributes(&file));
             return Some(status.map_or(kind, |status| host::kind(&status)));

@@ -13,14 +13,15 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result};
 
-/// The directory through which descriptors with `O_PATH` are used.
+/// The procfs directory of this process's descriptors. Its links are used for system calls that do
+/// not accept an `O_PATH` descriptor.
 pub const DESCRIPTORS: &str = "/proc/self/fd";
 
 const WANTED: StatxFlags = StatxFlags::BASIC_STATS
     .union(StatxFlags::BTIME)
     .union(StatxFlags::MNT_ID);
 
-/// Seconds and nanoseconds.
+/// A timestamp, as seconds and nanoseconds since the Unix epoch.
 pub type Time = (i64, u32);
 
 /// The attributes of `file` as the host sees them.
@@ -47,11 +48,11 @@ pub fn entry_status(directory: &File, name: &[u8]) -> Result<Statx> {
     statx(directory, checked(name)?, flags, WANTED)
 }
 
-/// Returns `name` if it cannot leave its directory.
+/// Checks that `name` is a single path component other than `.` and `..`, and returns it.
 ///
 /// # Errors
 ///
-/// `EINVAL` otherwise.
+/// `EINVAL` if the name is empty, is `.` or `..`, or contains `/` or NUL.
 pub fn checked(name: &[u8]) -> Result<&[u8]> {
     match name {
         b"" | b"." | b".." => Err(Errno::INVAL),
@@ -60,7 +61,8 @@ pub fn checked(name: &[u8]) -> Result<&[u8]> {
     }
 }
 
-/// Opens `file` again with `O_PATH`, which neither keeps the file busy nor shares its locks.
+/// Reopens `file` with `O_PATH`. Unlike a duplicate, the new descriptor does not keep the file
+/// busy, and does not share the locks of `file`.
 ///
 /// # Errors
 ///
@@ -70,31 +72,33 @@ pub fn reference(file: &File) -> Result<File> {
 }
 
 pub(crate) fn reopen(file: &File, flags: OFlags) -> Result<File> {
-    open(path(file), flags | OFlags::CLOEXEC, Mode::empty()).map(File::from)
+    open(proc_path(file), flags | OFlags::CLOEXEC, Mode::empty()).map(File::from)
 }
 
-/// A path that leads to exactly this file, even if it is a symbolic link.
-pub(crate) fn path(file: &File) -> String {
+/// Returns the `/proc/self/fd` path of `file`. The path refers to the file itself, even if the file
+/// is a symbolic link.
+pub(crate) fn proc_path(file: &File) -> String {
     format!("{DESCRIPTORS}/{}", file.as_raw_fd())
 }
 
-/// Returns the current path of `file`. The host appends ` (deleted)` if it has lost that name.
+/// Returns the current path of `file`. If that path has been unlinked, the host kernel appends
+/// ` (deleted)` to it.
 ///
 /// # Errors
 ///
 /// Returns the errors of `readlink`.
 pub fn location(file: &File) -> Result<PathBuf> {
-    Ok(OsString::from_vec(readlink(path(file), [])?.into_bytes()).into())
+    Ok(OsString::from_vec(readlink(proc_path(file), [])?.into_bytes()).into())
 }
 
 pub(crate) fn set_mode(file: &File, mode: u32) -> Result<()> {
     let mode = Mode::from_raw_mode(mode);
-    or_by_path(fchmod(file, mode), || chmod(path(file), mode))
+    or_by_path(fchmod(file, mode), || chmod(proc_path(file), mode))
 }
 
-/// Falls back to calling `by_path` with the [`path`] of the file if the system call rejected an
-/// `O_PATH` descriptor. The descriptor is tried first, because resolving the path is several times
-/// slower than most calls.
+/// Falls back to calling `by_path` with the [`proc_path`] of the file if the system call rejected
+/// an `O_PATH` descriptor. The descriptor is tried first, because resolving the path is several
+/// times slower than most calls.
 pub(crate) fn or_by_path<T>(result: Result<T>, by_path: impl FnOnce() -> Result<T>) -> Result<T> {
     match result {
         Err(Errno::BADF) => by_path(),

@@ -12,7 +12,7 @@ use crate::{Export, host};
 
 const LOCKS_MAX: usize = 1 << 14;
 
-/// Locks of different classes do not conflict.
+/// The family of system calls that a lock belongs to. Locks of different classes never conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -53,7 +53,7 @@ pub struct Lock {
     pub end: u64,
     /// The process that `F_GETLK` reports; 0 for one outside the guest.
     pub pid: u32,
-    /// The guest's open file through which the lock was taken.
+    /// Identifies the open file that the guest used to take the lock.
     pub handle: u64,
 }
 
@@ -79,7 +79,7 @@ impl Lock {
         self.class == other.class && self.start <= other.end && other.start <= self.end
     }
 
-    fn check(&self) -> Result<()> {
+    fn check_range(&self) -> Result<()> {
         let is_valid = match self.class {
             LockClass::Flock => (self.start, self.end) == (0, Self::END),
             LockClass::Record => self.start <= self.end && self.end <= Self::END,
@@ -132,8 +132,9 @@ impl FileLocks {
         self.is_reserved
     }
 
-    /// Locks the whole file against record locks from outside this guest, until this value is
-    /// dropped. If the file is not writable, other processes can still take shared locks.
+    /// Takes a record lock on the whole file, so that the host and other guests cannot take record
+    /// locks until `self` is dropped. If the file is not writable, the lock is shared, so other
+    /// processes can still take shared locks.
     ///
     /// # Errors
     ///
@@ -149,7 +150,7 @@ impl FileLocks {
         {
             return Err(Errno::AGAIN);
         }
-        set_record(self.records(), kind, 0..=Lock::END)?;
+        set_record_lock(self.record_lock_file(), kind, 0..=Lock::END)?;
         self.is_reserved = true;
         Ok(())
     }
@@ -171,9 +172,9 @@ impl FileLocks {
     ///
     /// Returns the errors of `F_GETLK`.
     pub fn host_conflict(&self, wanted: &Lock) -> Result<Option<Lock>> {
-        wanted.check()?;
-        let mut found = record(wanted.kind, wanted.start..=wanted.end);
-        fcntl(self.records(), FcntlArg::F_OFD_GETLK(&mut found)).map_err(errno)?;
+        wanted.check_range()?;
+        let mut found = to_flock_struct(wanted.kind, wanted.start..=wanted.end);
+        fcntl(self.record_lock_file(), FcntlArg::F_OFD_GETLK(&mut found)).map_err(to_lock_errno)?;
         let kind = match found.l_type.into() {
             libc::F_RDLCK => LockKind::Shared,
             libc::F_WRLCK => LockKind::Exclusive,
@@ -198,7 +199,7 @@ impl FileLocks {
     ///
     /// `EAGAIN` for a conflict, `EINVAL` for an invalid range, and `ENOLCK` for too many locks.
     pub fn set(&mut self, export: &Export, lock: Lock) -> Result<()> {
-        lock.check()?;
+        lock.check_range()?;
         if self.held.len() >= LOCKS_MAX && (lock.kind != LockKind::Unlocked || lock.start != 0) {
             return Err(Errno::NOLCK);
         }
@@ -216,7 +217,7 @@ impl FileLocks {
                 if lock.kind == LockKind::Exclusive {
                     self.make_writable(export)?;
                 }
-                set_record(self.records(), lock.kind, lock.start..=lock.end)
+                set_record_lock(self.record_lock_file(), lock.kind, lock.start..=lock.end)
             }
         };
         match taken {
@@ -239,12 +240,14 @@ impl FileLocks {
         released.iter().try_for_each(|lock| self.unlock(lock))
     }
 
-    fn records(&self) -> &File {
+    /// Returns the descriptor that holds the record locks on the host.
+    fn record_lock_file(&self) -> &File {
         self.writable.as_ref().unwrap_or(&self.file)
     }
 
-    /// Moves the record locks, which are all shared, to a writable open file description, without
-    /// releasing them in between.
+    /// Opens a writable descriptor if there is none yet, and moves the existing record locks to it.
+    /// Those locks are all shared, so they can be taken on the new descriptor before they are
+    /// released on the old one.
     fn make_writable(&mut self, export: &Export) -> Result<()> {
         if self.writable.is_none() {
             export.check_writable(&self.file)?;
@@ -255,9 +258,9 @@ impl FileLocks {
                 .iter()
                 .filter(|lock| lock.class == LockClass::Record)
             {
-                set_record(&file, lock.kind, lock.start..=lock.end)?;
+                set_record_lock(&file, lock.kind, lock.start..=lock.end)?;
             }
-            set_record(&self.file, LockKind::Unlocked, 0..=Lock::END)?;
+            set_record_lock(&self.file, LockKind::Unlocked, 0..=Lock::END)?;
             self.writable = Some(file);
         }
         Ok(())
@@ -308,7 +311,11 @@ impl FileLocks {
                 LockClass::Flock => flock(&self.file, FlockOperation::NonBlockingUnlock)?,
                 LockClass::Record if self.is_reserved => {}
                 LockClass::Record => {
-                    set_record(self.records(), LockKind::Unlocked, next..=start - 1)?;
+                    set_record_lock(
+                        self.record_lock_file(),
+                        LockKind::Unlocked,
+                        next..=start - 1,
+                    )?;
                 }
             }
             next = next.max(end + 1);
@@ -317,13 +324,13 @@ impl FileLocks {
     }
 }
 
-fn set_record(file: &File, kind: LockKind, range: RangeInclusive<u64>) -> Result<()> {
-    fcntl(file, FcntlArg::F_OFD_SETLK(&record(kind, range)))
+fn set_record_lock(file: &File, kind: LockKind, range: RangeInclusive<u64>) -> Result<()> {
+    fcntl(file, FcntlArg::F_OFD_SETLK(&to_flock_struct(kind, range)))
         .map(drop)
-        .map_err(errno)
+        .map_err(to_lock_errno)
 }
 
-fn record(kind: LockKind, range: RangeInclusive<u64>) -> libc::flock {
+fn to_flock_struct(kind: LockKind, range: RangeInclusive<u64>) -> libc::flock {
     let (start, end) = range.into_inner();
     let kind = match kind {
         LockKind::Unlocked => libc::F_UNLCK,
@@ -343,7 +350,7 @@ fn record(kind: LockKind, range: RangeInclusive<u64>) -> libc::flock {
     }
 }
 
-fn errno(error: nix::Error) -> Errno {
+fn to_lock_errno(error: nix::Error) -> Errno {
     match error {
         nix::Error::EACCES => Errno::AGAIN,
         error => Errno::from_raw_os_error(error as i32),

@@ -13,7 +13,7 @@ use crate::overrides::SET_ID;
 use crate::xattr::DEFAULT_ACL;
 use crate::{Export, host};
 
-/// The guest's process that creates a file.
+/// The user, group and umask of the guest process that creates a file.
 #[derive(Clone, Copy, Debug)]
 pub struct Creator {
     uid: Option<u32>,
@@ -22,7 +22,8 @@ pub struct Creator {
 }
 
 impl Creator {
-    /// Without a `uid`, new files keep this process's user.
+    /// Describes a guest process. If `uid` is `None`, new files belong to the user of this host
+    /// process.
     #[must_use]
     pub fn new(uid: Option<u32>, gid: u32, umask: u32) -> Self {
         Self {
@@ -51,9 +52,9 @@ impl Export {
             Some(name) => (host::checked(name)?, OFlags::CREATE | OFlags::EXCL),
             None => (&b"."[..], OFlags::TMPFILE),
         };
-        self.check_entry(directory, name, false)?;
+        self.check_entry_writable(directory, name, false)?;
         let flags = flags | new | OFlags::CLOEXEC;
-        self.add(directory, mode, creator, &|mode| {
+        self.create_entry(directory, mode, creator, &|mode| {
             Ok(openat(directory, name, flags, mode)?.into())
         })
     }
@@ -70,14 +71,15 @@ impl Export {
         mode: u32,
         creator: Creator,
     ) -> Result<File> {
-        self.check_entry(directory, name, true)?;
-        self.add(directory, mode, creator, &|mode| {
+        self.check_entry_writable(directory, name, true)?;
+        self.create_entry(directory, mode, creator, &|mode| {
             mkdirat(directory, host::checked(name)?, mode)?;
             self.look_up(directory, name)
         })
     }
 
-    /// Creates a symbolic link, and opens it with `O_PATH`. Only the guest resolves `target`.
+    /// Creates a symbolic link, and opens it with `O_PATH`. `target` is stored as given, because
+    /// only the guest resolves it.
     ///
     /// # Errors
     ///
@@ -89,8 +91,8 @@ impl Export {
         target: &[u8],
         creator: Creator,
     ) -> Result<File> {
-        self.check_entry(directory, name, false)?;
-        self.add(
+        self.check_entry_writable(directory, name, false)?;
+        self.create_entry(
             directory,
             0o777,
             Creator {
@@ -120,8 +122,8 @@ impl Export {
     ) -> Result<File> {
         match FileType::from_raw_mode(mode) {
             kind @ (FileType::RegularFile | FileType::Fifo | FileType::Socket) => {
-                self.check_entry(directory, name, false)?;
-                self.add(directory, mode, creator, &|mode| {
+                self.check_entry_writable(directory, name, false)?;
+                self.create_entry(directory, mode, creator, &|mode| {
                     mknodat(directory, host::checked(name)?, kind, mode, 0)?;
                     self.look_up(directory, name)
                 })
@@ -141,16 +143,17 @@ impl Export {
                     false => umask,
                 };
                 let mode = mode & 0xffff & !denied;
-                self.update(&file, |stored| stored.mode = Some((mode, device)))?;
+                self.update_overrides(&file, |stored| stored.mode = Some((mode, device)))?;
                 host::reference(&file)
             }
             _ => Err(Errno::PERM),
         }
     }
 
-    /// Runs `make`, gives the file to its creator, and sets `mode` regardless of this process's
-    /// umask. The caller has checked that the entry may be added.
-    fn add(
+    /// Creates a file by calling `make`, sets its owner to `creator`, and sets its mode to `mode`
+    /// regardless of this process's umask. The caller must have checked that the entry may be
+    /// added.
+    fn create_entry(
         &self,
         directory: &File,
         mode: u32,
@@ -173,10 +176,10 @@ impl Export {
             false => host::mode(&status) & SET_GID | mode,
         };
         if (creator.uid.unwrap_or(status.stx_uid), gid) != (status.stx_uid, status.stx_gid) {
-            unless_unsupported(self.set_owner(&file, creator.uid, Some(gid)))?;
+            ignore_unsupported(self.set_owner(&file, creator.uid, Some(gid)))?;
         }
         if mode != host::mode(&status) {
-            unless_unsupported(self.set_mode(&file, mode))?;
+            ignore_unsupported(self.set_mode(&file, mode))?;
         }
         Ok(file)
     }
@@ -188,14 +191,14 @@ impl Export {
     /// Returns the errors of `link`.
     pub fn link(&self, file: &File, directory: &File, name: &[u8]) -> Result<()> {
         self.check_writable(file)?;
-        self.check_entry(directory, name, false)?;
+        self.check_entry_writable(directory, name, false)?;
         let name = host::checked(name)?;
-        // Follow the symbolic link in /proc. If `file` is itself a symbolic link, it is not
-        // followed.
+        // `SYMLINK_FOLLOW` resolves only the link in /proc. If `file` is itself a symbolic link,
+        // the new name refers to that link and not to its target.
         let link = || {
             linkat(
                 CWD,
-                host::path(file),
+                host::proc_path(file),
                 directory,
                 name,
                 AtFlags::SYMLINK_FOLLOW,
@@ -215,7 +218,7 @@ impl Export {
     ///
     /// Returns the errors of `unlinkat`.
     pub fn unlink(&self, directory: &File, name: &[u8], flags: AtFlags) -> Result<()> {
-        self.check_entry(directory, name, false)?;
+        self.check_entry_writable(directory, name, false)?;
         let status = host::status(&self.look_up(directory, name)?)?;
         self.as_root(&[directory], || unlinkat(directory, name, flags))?;
         self.after_unlink(directory, &status);
@@ -234,8 +237,8 @@ impl Export {
         new: (&File, &[u8]),
         flags: RenameFlags,
     ) -> Result<()> {
-        self.check_entry(old.0, old.1, false)?;
-        self.check_entry(new.0, new.1, false)?;
+        self.check_entry_writable(old.0, old.1, false)?;
+        self.check_entry_writable(new.0, new.1, false)?;
         let (on_host, exchanges) = (
             flags - RenameFlags::WHITEOUT,
             flags.contains(RenameFlags::EXCHANGE),
@@ -280,9 +283,9 @@ impl Export {
     }
 }
 
-/// Ignores a failure to set an owner or mode, so that files can still be created where owners are
-/// not mapped, or the file system has no owners or modes.
-fn unless_unsupported(result: Result<()>) -> Result<()> {
+/// Ignores the errors that mean that an owner or mode cannot be set. Files can then still be
+/// created when owners are not mapped, or when the file system does not support owners or modes.
+fn ignore_unsupported(result: Result<()>) -> Result<()> {
     match result {
         Err(Errno::PERM | Errno::ACCESS | Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         result => result,

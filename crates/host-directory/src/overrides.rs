@@ -1,4 +1,5 @@
-//! Stores the attributes that only guests see. The README has the formats.
+//! Stores overrides: file owners and modes that guests see in place of the host's values. The
+//! README describes the storage formats.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -9,7 +10,7 @@ use rustix::io::{Errno, Result};
 
 use crate::Export;
 use crate::host::{self, Time};
-use crate::xattr::host_names;
+use crate::xattr::list_host_xattrs;
 
 const OWNER: &[u8] = b"user.virtio-9p.owner";
 const MODE: &[u8] = b"user.virtio-9p.mode";
@@ -54,14 +55,14 @@ impl Export {
                 "the guest's access to {path:?} may have undone another process's chmod: check its mode"
             ));
         }
-        (!self.memory().unstored.is_empty()).then(|| {
+        (!self.lock_memory().unstored.is_empty()).then(|| {
             "some owners or modes last only for this run: the shared directory's file system has \
              no extended attributes, or no room for more"
                 .to_owned()
         })
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
+    fn lock_memory(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -73,12 +74,12 @@ impl Export {
     }
 
     pub(crate) fn overrides(&self, file: &File, status: &Statx) -> Overrides {
-        let (key, ctime) = (key(status), host::time(status.stx_ctime));
-        let mut memory = self.memory();
+        let (key, ctime) = (file_key(status), host::time(status.stx_ctime));
+        let mut memory = self.lock_memory();
         if let Some(&overrides) = memory.unstored.get(&key) {
             return overrides;
         }
-        if !has_xattrs(status) {
+        if !supports_user_xattrs(status) {
             let parent = self.is_mapped(status).then(|| self.parent(file).ok());
             let owner = parent
                 .flatten()
@@ -104,7 +105,7 @@ impl Export {
             return Overrides::default();
         }
         // List the xattr names first, because listing needs no read permission on the file.
-        let names = host_names(file).unwrap_or_default();
+        let names = list_host_xattrs(file).unwrap_or_default();
         let read = |name| {
             self.host_xattr(file, names.iter().find(|own| *own == name)?)
                 .ok()
@@ -116,7 +117,13 @@ impl Export {
         }
     }
 
-    pub(crate) fn update(&self, file: &File, change: impl FnOnce(&mut Overrides)) -> Result<()> {
+    /// Applies `change` to the overrides of `file`. They are kept in memory if the host's file
+    /// system cannot store them.
+    pub(crate) fn update_overrides(
+        &self,
+        file: &File,
+        change: impl FnOnce(&mut Overrides),
+    ) -> Result<()> {
         let status = host::status(file)?;
         let old = self.overrides(file, &status);
         let mut new = old;
@@ -125,14 +132,14 @@ impl Export {
             return Ok(());
         }
         let written = self.write_overrides(file, &status, new);
-        let mut memory = self.memory();
-        memory.cached.remove(&key(&status));
+        let mut memory = self.lock_memory();
+        memory.cached.remove(&file_key(&status));
         match written {
-            Ok(()) => _ = memory.unstored.remove(&key(&status)),
+            Ok(()) => _ = memory.unstored.remove(&file_key(&status)),
             Err(Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSPC)
                 if memory.unstored.len() < UNSTORED_MAX =>
             {
-                memory.unstored.insert(key(&status), new);
+                memory.unstored.insert(file_key(&status), new);
             }
             Err(error) => return Err(error),
         }
@@ -140,11 +147,15 @@ impl Export {
     }
 
     fn write_overrides(&self, file: &File, status: &Statx, new: Overrides) -> Result<()> {
-        if !has_xattrs(status) {
+        if !supports_user_xattrs(status) {
             return self.set_entry_owner(&self.parent(file)?, status, new.owner);
         }
         let mode = new.mode.map(|(mode, device)| format!("{mode:o}:{device}"));
-        self.store(file, OWNER, &new.owner.map(owner_text).unwrap_or_default())?;
+        self.store(
+            file,
+            OWNER,
+            &new.owner.map(format_owner).unwrap_or_default(),
+        )?;
         self.store(file, MODE, mode.unwrap_or_default().as_bytes())
     }
 
@@ -168,7 +179,9 @@ impl Export {
         owner: Option<Owner>,
     ) -> Result<()> {
         match owner {
-            Some(_) => self.update(&self.look_up(directory, name)?, |new| new.owner = owner),
+            Some(_) => {
+                self.update_overrides(&self.look_up(directory, name)?, |new| new.owner = owner)
+            }
             None => Ok(()),
         }
     }
@@ -179,17 +192,19 @@ impl Export {
         if status.stx_nlink > 1 && !host::kind(status).is_dir() {
             return;
         }
-        self.memory().unstored.remove(&key(status));
+        self.lock_memory().unstored.remove(&file_key(status));
         if self.entry_owner(directory, status).is_some() {
             // Ignore errors, because a leftover entry only wastes space.
             let _ = self.set_entry_owner(directory, status, None);
         }
     }
 
-    /// Fails with `EMLINK` if a stored owner would not apply to all of the file's names.
+    /// Checks that an owner override would apply to all hard links of `file`. Fails with `EMLINK`
+    /// if the override has to be stored in the parent directory, and `file` also has links
+    /// elsewhere.
     pub(crate) fn check_links(&self, file: &File) -> Result<()> {
         let status = host::status(file)?;
-        if has_xattrs(&status) || status.stx_nlink <= 1 {
+        if supports_user_xattrs(&status) || status.stx_nlink <= 1 {
             return Ok(());
         }
         let entries = Dir::new(self.reopen(&self.parent(file)?, OFlags::RDONLY)?)?;
@@ -210,18 +225,19 @@ impl Export {
         })
     }
 
-    /// The owner that `directory` stores for one of its links, pipes or sockets.
+    /// Returns the owner override of a symbolic link, pipe or socket. These files cannot have
+    /// `user` xattrs, so the override is stored in the xattrs of `directory`.
     pub(crate) fn entry_owner(&self, directory: &File, status: &Statx) -> Option<Owner> {
-        if has_xattrs(status) || !self.is_mapped(status) {
+        if supports_user_xattrs(status) || !self.is_mapped(status) {
             return None;
         }
-        host_names(directory).ok()?.iter().find_map(|name| {
+        list_host_xattrs(directory).ok()?.iter().find_map(|name| {
             let owner = parse_owner(name.strip_prefix(ENTRIES_OF)?)?;
             let entries = self.host_xattr(directory, name).ok()?;
             entries
                 .as_chunks()
                 .0
-                .contains(&entry_id(status))
+                .contains(&entry_hash(status))
                 .then_some(owner)
         })
     }
@@ -240,13 +256,13 @@ impl Export {
             .into_iter()
             .flatten()
         {
-            let name = [ENTRIES_OF, &owner_text(owner)].concat();
+            let name = [ENTRIES_OF, &format_owner(owner)].concat();
             let mut entries = match self.host_xattr(directory, &name) {
                 Err(Errno::NODATA) => Vec::new(),
                 value => value?.as_chunks().0.to_vec(),
             };
-            entries.retain(|&entry| entry != entry_id(status));
-            entries.extend((Some(owner) == new).then(|| entry_id(status)));
+            entries.retain(|&entry| entry != entry_hash(status));
+            entries.extend((Some(owner) == new).then(|| entry_hash(status)));
             if entries.len() > ENTRIES_MAX {
                 return Err(Errno::NOSPC);
             }
@@ -256,22 +272,23 @@ impl Export {
     }
 }
 
-/// Returns whether the entry `name` of `directory` has a stored mode, in which case it may be the
-/// placeholder of a device.
-pub(crate) fn has_mode(directory: &File, name: &[u8]) -> bool {
-    let path = [host::path(directory).as_bytes(), name].join(&b'/');
+/// Returns whether the entry `name` of `directory` has a mode override. If so, the entry may be a
+/// regular file that stands in for a device.
+pub(crate) fn has_mode_override(directory: &File, name: &[u8]) -> bool {
+    let path = [host::proc_path(directory).as_bytes(), name].join(&b'/');
     lgetxattr(path, MODE, &mut [0_u8; 0]).is_ok()
 }
 
-/// Linux allows `user` attributes only on these types.
-pub(crate) fn has_xattrs(status: &Statx) -> bool {
+/// Returns whether the file can have `user` xattrs. Linux allows them only on regular files and
+/// directories.
+pub(crate) fn supports_user_xattrs(status: &Statx) -> bool {
     matches!(
         host::kind(status),
         FileType::RegularFile | FileType::Directory
     )
 }
 
-fn key(status: &Statx) -> FileKey {
+fn file_key(status: &Statx) -> FileKey {
     (
         host::device(status),
         status.stx_ino,
@@ -279,7 +296,8 @@ fn key(status: &Statx) -> FileKey {
     )
 }
 
-fn entry_id(status: &Statx) -> [u8; 4] {
+/// Returns the 32-bit hash that identifies a file in a directory's list of entries.
+fn entry_hash(status: &Statx) -> [u8; 4] {
     let (seconds, nanoseconds) = host::time(status.stx_btime);
     let sum =
         status.stx_ino.wrapping_mul(0x9e37_79b1) ^ seconds.cast_unsigned() ^ u64::from(nanoseconds);
@@ -287,7 +305,7 @@ fn entry_id(status: &Statx) -> [u8; 4] {
     low
 }
 
-fn owner_text((uid, gid): Owner) -> Vec<u8> {
+fn format_owner((uid, gid): Owner) -> Vec<u8> {
     format!("{uid}:{gid}").into_bytes()
 }
 

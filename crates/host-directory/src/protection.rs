@@ -19,7 +19,7 @@ const LINKS_MAX: usize = 40;
 /// A device and an inode number.
 type Inode = (u64, u64);
 
-/// A directory entry that the resolution of a protected path uses. It need not exist.
+/// A directory entry that is visited while resolving a protected path. The entry need not exist.
 struct Entry {
     directory: Option<Inode>,
     path: PathBuf,
@@ -44,10 +44,11 @@ impl Export {
             return Ok(());
         }
         let (path, root) = (std::path::absolute(path)?, host::location(self.root())?);
-        let (entries, own) = (resolve(&path), inode(&self.root().metadata()?));
-        // Record the path only if the export can reach it, so that most exports need no checks.
+        let (entries, own) = (resolve_entries(&path), inode(&self.root().metadata()?));
+        // Record the path only if it may be reachable through the export. Most exports then have no
+        // protected paths to check.
         if entries.iter().any(|entry| entry.directory == Some(own))
-            || is_inside(&root, &entries)
+            || is_inside_protected_directory(&root, &entries)
             || may_have_mounts(&root)
         {
             self.protected.push(path);
@@ -57,31 +58,37 @@ impl Export {
 
     /// Fails with `EROFS` unless the guest may change `file`, or give it another name.
     pub(crate) fn check_writable(&self, file: &File) -> Result<()> {
-        // Allow changes to the unsearchable directory itself, so that the guest can undo its
-        // `chmod`.
-        self.check(file, &|entries| {
+        // Refuse changes while a directory on a protected path is unsearchable. That directory
+        // itself may still be changed, so that the guest can undo its `chmod`.
+        self.check_unprotected(file, &|entries| {
             self.find_unsearchable_directory(entries)
                 .is_some_and(|parent| !file.metadata().is_ok_and(|own| inode(&own) == parent))
         })
     }
 
-    /// Returns a directory on a protected path whose search permission the guest could have
-    /// removed. With root's rights, the guest could still reach the files below it, which can no
-    /// longer be recognized as protected.
+    /// Finds an unsearchable directory on a protected path, if the guest could have removed its
+    /// search permission. The files below that directory can no longer be recognized as protected,
+    /// but the guest could still reach them with its root access.
     fn find_unsearchable_directory(&self, entries: &[Entry]) -> Option<Inode> {
         let denied = entries.iter().find(|entry| entry.is_denied)?;
         let parent = denied.path.parent()?.symlink_metadata();
-        // Skip the directory if its parent belongs to another user. If the parent cannot be
-        // examined, report it, because another run may just have changed an ancestor's mode.
+        // Ignore the unsearchable directory if it belongs to another user. Return it if its owner
+        // cannot be read, because another process may have just changed the mode of an ancestor.
         denied
             .directory
             .filter(|_| !parent.is_ok_and(|parent| parent.uid() != self.user))
     }
 
-    /// Fails with `EROFS` unless the guest may add, remove or replace `name`. With `is_mkdir`, it
-    /// may add a missing parent of a protected directory, such as `~/.cache`.
-    pub(crate) fn check_entry(&self, directory: &File, name: &[u8], is_mkdir: bool) -> Result<()> {
-        self.check(directory, &|entries| {
+    /// Fails with `EROFS` unless the guest may add, remove or replace the entry `name`. If
+    /// `is_mkdir` is set, the guest may create a missing ancestor of a protected directory, such as
+    /// `~/.cache`.
+    pub(crate) fn check_entry_writable(
+        &self,
+        directory: &File,
+        name: &[u8],
+        is_mkdir: bool,
+    ) -> Result<()> {
+        self.check_unprotected(directory, &|entries| {
             let Ok(parent) = directory.metadata().map(|found| inode(&found)) else {
                 return true;
             };
@@ -108,17 +115,19 @@ impl Export {
         })
     }
 
-    fn check(&self, file: &File, is_refused: &dyn Fn(&[Entry]) -> bool) -> Result<()> {
+    /// Fails with `EROFS` if the export is read-only, if `file` is inside a protected directory, or
+    /// if `is_refused` returns `true` for the entries of a protected path.
+    fn check_unprotected(&self, file: &File, is_refused: &dyn Fn(&[Entry]) -> bool) -> Result<()> {
         if self.is_read_only() {
             return Err(Errno::ROFS);
         }
         for path in &self.protected {
-            let entries = resolve(path);
+            let entries = resolve_entries(path);
             let is_protected = match host::location(file) {
                 // Treat a file with an overlong path as unprotected, because host programs cannot
                 // open it by path either.
                 Err(Errno::NAMETOOLONG) => false,
-                location => is_inside(&location?, &entries),
+                location => is_inside_protected_directory(&location?, &entries),
             };
             if is_protected || is_refused(&entries) {
                 return Err(Errno::ROFS);
@@ -137,7 +146,7 @@ fn inode_at(path: &Path) -> Option<Inode> {
 }
 
 /// Resolves an absolute path like the kernel, but continues after a missing entry.
-fn resolve(path: &Path) -> Vec<Entry> {
+fn resolve_entries(path: &Path) -> Vec<Entry> {
     let reversed = |path: &Path| path.iter().rev().map(OsString::from).collect::<Vec<_>>();
     let (mut names, mut entries, mut links) = (reversed(path), Vec::new(), 0);
     let (mut at, mut directory) = (PathBuf::new(), None);
@@ -171,14 +180,15 @@ fn resolve(path: &Path) -> Vec<Entry> {
 }
 
 /// Whether `location` is at or below the directory that `entries` lead to.
-fn is_inside(location: &Path, entries: &[Entry]) -> bool {
+fn is_inside_protected_directory(location: &Path, entries: &[Entry]) -> bool {
     entries.last().is_some_and(|last| {
         location.starts_with(&last.path)
             || last.file.is_some() && location.ancestors().any(|path| inode_at(path) == last.file)
     })
 }
 
-/// Whether a mount below `root` could lead to any other directory.
+/// Returns whether there may be mount points below `root`. A mount can make any host directory
+/// reachable.
 fn may_have_mounts(root: &Path) -> bool {
     let Ok(table) = fs::read("/proc/self/mountinfo") else {
         return true;

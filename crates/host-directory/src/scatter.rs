@@ -18,8 +18,9 @@ use rustix::fs::{MemfdFlags, memfd_create};
 const MAPPED_RANGES_MIN: usize = 16;
 const IOV_MAX: usize = 1024;
 
-/// Writes these `ranges` of `data`, which begins at `offset` in `file`. As with stores to a shared
-/// mapping, other processes' writes to the remaining bytes are kept.
+/// Writes the given `ranges` of `data` to `file`, where byte 0 of `data` corresponds to file
+/// position `offset`. The bytes between the ranges are not written, so other processes' writes to
+/// them are preserved, as with stores to a shared mapping.
 ///
 /// # Errors
 ///
@@ -79,7 +80,8 @@ fn write_mapped(file: &File, offset: u64, data: &[u8], ranges: &[Range<usize>]) 
         };
         let targets: Vec<_> = ranges.iter().map(target).collect();
         let count = targets.len().try_into().ok()?;
-        // SAFETY: Each range has indexed `data`, so it lies in the unreferenced mapping.
+        // SAFETY: Each range was used to index `data` above, so it lies within the mapping, which
+        // has the same length. No Rust reference points into the mapping.
         let read = unsafe { libc::preadv(source.as_raw_fd(), targets.as_ptr(), count, done) };
         (read.cast_unsigned() == ranges.iter().map(Range::len).sum()).then_some(done + read as i64)
     });
@@ -96,7 +98,7 @@ mod tests {
     fn scattered_write_preserves_bytes_between_its_ranges() {
         let ranges: Vec<_> = (0..3000).map(|number| 3 * number..3 * number + 2).collect();
         let data: Vec<u8> = (1..=251).cycle().take(9000).collect();
-        // An unaligned offset cannot be mapped.
+        // The second offset is unaligned and cannot be mapped, so it tests the `pwrite` fallback.
         for (offset, is_mapped) in [(1 << 16, true), (1, false)] {
             let file = tempfile::tempfile().unwrap();
             let mut found = [255; 9000];

@@ -1,4 +1,4 @@
-//! Which paths of an export a guest can reach.
+//! Views, which restrict the paths of an export that a guest can reach.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -14,7 +14,8 @@ use std::path::{Component, Path, PathBuf};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
-    /// Whether each path is shown. The empty path is always present.
+    /// Maps the path of each rule to whether it is shown. There is always a rule for the empty
+    /// path, which is the root.
     rules: BTreeMap<PathBuf, bool>,
 }
 
@@ -40,7 +41,7 @@ impl View {
         self
     }
 
-    /// Withholds the file at `path`, or the content of the directory.
+    /// Hides the file at `path`. If `path` is a directory, only its contents are hidden.
     #[must_use]
     pub fn hide(mut self, path: impl AsRef<Path>) -> Self {
         self.rules.insert(normalized(path.as_ref()), false);
@@ -48,8 +49,8 @@ impl View {
     }
 
     pub(crate) fn contains(&self, path: &Path, is_directory: impl FnOnce() -> bool) -> bool {
-        // Search backwards for the most specific rule, because a path's nearest ancestor sorts last
-        // among its ancestors.
+        // Find the most specific rule that covers `path`. Longer prefixes sort after shorter ones,
+        // so it is the last match.
         let nearest = self
             .rules
             .iter()

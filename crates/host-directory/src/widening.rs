@@ -21,7 +21,8 @@ pub(crate) struct Widening {
     /// A pool of inotify instances, one for each file that is widened concurrently. They are
     /// reused, because closing one takes milliseconds.
     idle: Mutex<Vec<OwnedFd>>,
-    /// The first file that may have lost another process's `chmod`.
+    /// The path of the first file on which restoring the mode may have undone another process's
+    /// `chmod`.
     pub(crate) contended: OnceLock<PathBuf>,
 }
 
@@ -35,7 +36,7 @@ struct Watch {
 }
 
 impl Watch {
-    fn add(&self, path: impl rustix::path::Arg) -> Option<i32> {
+    fn add_path(&self, path: impl rustix::path::Arg) -> Option<i32> {
         inotify::add_watch(&self.inotify, path, WatchFlags::ATTRIB).ok()
     }
 
@@ -56,8 +57,8 @@ impl Watch {
 }
 
 impl Widening {
-    /// Runs `call` while the files have additional owner permissions. Set `sets_attributes` if a
-    /// successful `call` causes an `IN_ATTRIB` event.
+    /// Adds the missing owner permissions to `files`, runs `call`, and restores the modes.
+    /// `sets_attributes` must be `true` if a successful `call` causes an `IN_ATTRIB` event.
     pub(crate) fn run<T>(
         &self,
         files: &[&File],
@@ -79,23 +80,25 @@ impl Widening {
             file: None,
         });
         if let Some(watch) = &mut watch {
-            watch.parent = path.parent().and_then(|parent| watch.add(parent));
-            watch.file = watch.add(host::path(file));
+            watch.parent = path.parent().and_then(|parent| watch.add_path(parent));
+            watch.file = watch.add_path(host::proc_path(file));
         }
         let old = host::status(file).ok().filter(|old| {
             widened_mode(old) != host::mode(old) && host::set_mode(file, widened_mode(old)).is_ok()
         });
         let mut own_changes = 2;
-        // Add the watch now if that failed before, because inotify needs read permission.
+        // inotify needs read permission, so adding the watch may have failed above. Retry now that
+        // the mode is widened.
         if let Some(watch) = watch.as_mut().filter(|watch| watch.file.is_none()) {
-            (watch.file, own_changes) = (watch.add(host::path(file)), 1);
+            (watch.file, own_changes) = (watch.add_path(host::proc_path(file)), 1);
         }
         let mut result = call();
         own_changes += usize::from(sets_attributes && result.is_ok());
         if let Some(old) = &old {
             let now = host::status(file).unwrap_or(*old);
             own_changes += usize::from(now.stx_nlink < old.stx_nlink);
-            // Keep a mode that another process has set. The kernel itself may clear set-ID bits.
+            // Restore the old mode only if no other process has changed the mode meanwhile. Ignore
+            // the set-ID bits in the comparison, because the kernel itself may clear them.
             if (host::mode(&now) ^ widened_mode(old)) & !SET_ID == 0 {
                 result = host::set_mode(file, host::mode(old)).and(result);
             }

@@ -1,4 +1,5 @@
-//! Extended attributes. Those that would give privileges on the host are stored under other names.
+//! Extended attributes. `trusted` and `security` attributes could grant privileges on the host, so
+//! they are stored there under a reserved `user` prefix.
 
 use std::fs::File;
 
@@ -24,10 +25,12 @@ impl Export {
     ///
     /// Returns the errors of `getxattr`. `trusted` and `security` attributes need mapped owners.
     pub fn xattr(&self, file: &File, name: &[u8]) -> Result<Vec<u8>> {
-        let stored = self.host_name(name)?;
+        let stored = self.host_xattr_name(name)?;
         // Report a missing attribute as `ENODATA`. Linux reads ACLs and capabilities as part of
         // other system calls, and any other error would make those calls fail.
-        if !name.starts_with(b"user.") && !host_names(file).is_ok_and(|all| all.contains(&stored)) {
+        if !name.starts_with(b"user.")
+            && !list_host_xattrs(file).is_ok_and(|all| all.contains(&stored))
+        {
             return Err(Errno::NODATA);
         }
         self.host_xattr(file, &stored)
@@ -40,9 +43,9 @@ impl Export {
     /// Returns the errors of `listxattr`.
     pub fn xattr_names(&self, file: &File) -> Result<Vec<u8>> {
         let mut list = Vec::new();
-        for stored in host_names(file)? {
+        for stored in list_host_xattrs(file)? {
             let name = stored.strip_prefix(RESERVED).unwrap_or(&stored);
-            if self.host_name(name).as_ref() == Ok(&stored) {
+            if self.host_xattr_name(name).as_ref() == Ok(&stored) {
                 list.extend(name.iter().chain(&[0]));
             }
         }
@@ -63,8 +66,9 @@ impl Export {
     ) -> Result<()> {
         let old = self.attributes(file)?;
         let set_id_bits = host::mode(&old) & SET_ID;
-        self.set_host_xattr(file, &self.host_name(name)?, value, flags)?;
-        // An ACL changes the host's mode, and a stored mode must follow it.
+        self.set_host_xattr(file, &self.host_xattr_name(name)?, value, flags)?;
+        // Setting an access ACL also changes the file's mode on the host, so update the mode
+        // override to match.
         if name == ACCESS_ACL && (set_id_bits != 0 || is_device(host::kind(&old))) {
             self.set_mode(file, host::mode(&host::status(file)?) | set_id_bits)?;
         }
@@ -77,16 +81,17 @@ impl Export {
     ///
     /// Returns the errors of `removexattr`.
     pub fn remove_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
-        self.remove_host_xattr(file, &self.host_name(name)?)
+        self.remove_host_xattr(file, &self.host_xattr_name(name)?)
     }
 
     /// Whether the guest may use an extended attribute of this name.
     #[must_use]
     pub fn supports_xattr(&self, name: &[u8]) -> bool {
-        self.host_name(name).is_ok()
+        self.host_xattr_name(name).is_ok()
     }
 
-    fn host_name(&self, name: &[u8]) -> Result<Vec<u8>> {
+    /// Returns the name under which the host stores the guest's xattr `name`.
+    fn host_xattr_name(&self, name: &[u8]) -> Result<Vec<u8>> {
         let is_privileged = name.starts_with(b"trusted.") || name.starts_with(b"security.");
         let is_users = name.starts_with(b"user.") && !name.starts_with(RESERVED);
         if is_users || matches!(name, ACCESS_ACL | DEFAULT_ACL) {
@@ -99,8 +104,9 @@ impl Export {
     }
 
     pub(crate) fn host_xattr(&self, file: &File, name: &[u8]) -> Result<Vec<u8>> {
-        let get = |value: &mut Vec<u8>| getxattr(host::path(file), name, spare_capacity(value));
-        self.as_root(&[file], || read(get))
+        let get =
+            |value: &mut Vec<u8>| getxattr(host::proc_path(file), name, spare_capacity(value));
+        self.as_root(&[file], || read_with_retry(get))
     }
 
     pub(crate) fn set_host_xattr(
@@ -111,21 +117,21 @@ impl Export {
         flags: XattrFlags,
     ) -> Result<()> {
         self.check_writable(file)?;
-        self.with_access(&[file], true, || {
-            setxattr(host::path(file), name, value, flags)
+        self.run_with_root_access(&[file], true, || {
+            setxattr(host::proc_path(file), name, value, flags)
         })
     }
 
     pub(crate) fn remove_host_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
         self.check_writable(file)?;
-        self.with_access(&[file], true, || removexattr(host::path(file), name))
+        self.run_with_root_access(&[file], true, || removexattr(host::proc_path(file), name))
     }
 }
 
-pub(crate) fn host_names(file: &File) -> Result<Vec<Vec<u8>>> {
-    let list = read(|list| {
+pub(crate) fn list_host_xattrs(file: &File) -> Result<Vec<Vec<u8>>> {
+    let list = read_with_retry(|list| {
         host::or_by_path(flistxattr(file, spare_capacity(list)), || {
-            listxattr(host::path(file), spare_capacity(list))
+            listxattr(host::proc_path(file), spare_capacity(list))
         })
     })?;
     let names = list
@@ -136,7 +142,7 @@ pub(crate) fn host_names(file: &File) -> Result<Vec<Vec<u8>>> {
 
 /// Reads a value or a list of names. Tries a small buffer first, because the kernel allocates one
 /// of the same size.
-fn read(call: impl Fn(&mut Vec<u8>) -> Result<usize>) -> Result<Vec<u8>> {
+fn read_with_retry(call: impl Fn(&mut Vec<u8>) -> Result<usize>) -> Result<Vec<u8>> {
     let attempt = |capacity| {
         let mut value = Vec::with_capacity(capacity);
         call(&mut value).map(|_| value)

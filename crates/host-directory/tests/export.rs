@@ -1,4 +1,4 @@
-//! Views, root's rights and locks, on real directories.
+//! Tests views, root access and locks on real host directories.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, chown};
@@ -252,7 +252,7 @@ fn assert_cannot_add(export: &Export, directory: &File, name: &[u8]) {
 }
 
 #[test]
-fn protected_directory_cannot_be_changed_by_any_name() {
+fn protected_directory_is_read_only_through_every_path() {
     let top = tempfile::tempdir().unwrap();
     let path = |name| top.path().join(name);
     fs::create_dir_all(path("real/cache/sub")).unwrap();
@@ -320,7 +320,7 @@ fn missing_protected_directory_cannot_be_created() {
 }
 
 #[test]
-fn unsearchable_parent_does_not_lift_the_protection() {
+fn directory_stays_protected_when_ancestor_is_unsearchable() {
     let top = tempfile::tempdir().unwrap();
     let path = top.path().to_owned();
     let thread = std::thread::spawn(move || {
