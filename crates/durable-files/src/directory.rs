@@ -1,4 +1,4 @@
-//! Makes the entries of directories durable.
+//! Creates and syncs directories, so that changes to their entries survive a crash.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -11,7 +11,7 @@ pub enum Retention {
     Keep,
     /// The entry counts toward the limit with this weight, for example its length.
     Weight(u64),
-    /// The entry is always deleted.
+    /// The entry is deleted, whether or not the limit is exceeded.
     Remove,
 }
 

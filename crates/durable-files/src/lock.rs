@@ -7,8 +7,8 @@ use std::path::Path;
 #[cfg(unix)]
 use rustix::fs::{FlockOperation, flock};
 
-/// An exclusive lock on a file, which is released on drop. It also excludes other locks of the same
-/// process.
+/// An exclusive lock on a file, which is released on drop. Two locks on the same file conflict even
+/// if they belong to the same process.
 ///
 /// The file is created if necessary. It is never changed or deleted, because a process that has
 /// just opened it could then lock the deleted file while another locks a new one.
@@ -27,7 +27,10 @@ impl FileLock {
     /// its file system has no locks.
     #[cfg(unix)]
     pub fn try_acquire(path: &Path) -> io::Result<Self> {
-        Self::new(open(path)?, FlockOperation::NonBlockingLockExclusive)
+        Self::new(
+            open_lock_file(path)?,
+            FlockOperation::NonBlockingLockExclusive,
+        )
     }
 
     /// Locks the file at `path`, without waiting.
@@ -41,8 +44,9 @@ impl FileLock {
 
         const ERROR_SHARING_VIOLATION: i32 = 32;
         const FILE_SHARE_READ: u32 = 1;
-        // Others may read the file, as a backup does, but not open it for writing.
-        match for_writing().share_mode(FILE_SHARE_READ).open(path) {
+        // Allow other processes, such as backup programs, to read the file, but prevent them from
+        // opening it for writing.
+        match lock_file_options().share_mode(FILE_SHARE_READ).open(path) {
             Err(error) if error.raw_os_error() == Some(ERROR_SHARING_VIOLATION) => {
                 Err(ErrorKind::WouldBlock.into())
             }
@@ -57,22 +61,23 @@ impl FileLock {
     /// [`ErrorKind::Unsupported`], unless the file cannot be opened.
     #[cfg(not(any(unix, windows)))]
     pub fn try_acquire(path: &Path) -> io::Result<Self> {
-        for_writing().open(path)?;
+        lock_file_options().open(path)?;
         Err(ErrorKind::Unsupported.into())
     }
 
-    /// Locks the file at `path`, and waits for that if necessary.
+    /// Locks the file at `path`, blocking until the lock is available.
     ///
     /// # Errors
     ///
     /// If it cannot be opened, or its file system has no locks.
     #[cfg(unix)]
     pub fn acquire(path: &Path) -> io::Result<Self> {
-        Self::new(open(path)?, FlockOperation::LockExclusive)
+        Self::new(open_lock_file(path)?, FlockOperation::LockExclusive)
     }
 
-    /// Whether the file has been deleted or replaced, so that another process can lock a new one.
-    /// Windows does not permit that.
+    /// Returns whether the locked file has been deleted or replaced, in which case another process
+    /// can lock a new file at the same path. Always returns `false` on Windows, where a locked file
+    /// cannot be deleted or replaced.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         #[cfg(unix)]
@@ -102,23 +107,25 @@ impl Drop for FileLock {
     }
 }
 
-/// Returns options that open the lock file for writing, which NFS requires for an exclusive lock.
-fn for_writing() -> OpenOptions {
+/// Returns the options for opening the lock file. They include write access, because NFS requires
+/// it for an exclusive lock.
+fn lock_file_options() -> OpenOptions {
     let mut options = File::options();
     options.write(true).create(true).truncate(false);
     options
 }
 
 #[cfg(unix)]
-fn open(path: &Path) -> io::Result<File> {
-    match for_writing().open(path) {
-        // Another user has created the file. A local file system locks it anyway, and NFS refuses.
-        Err(error) if is_read_only(&error) => File::open(path).map_err(|_| error),
+fn open_lock_file(path: &Path) -> io::Result<File> {
+    match lock_file_options().open(path) {
+        // Fall back to opening the file read-only, for example if another user created it. A local
+        // file system can still lock a read-only descriptor, but NFS cannot.
+        Err(error) if is_write_denied(&error) => File::open(path).map_err(|_| error),
         opened => opened,
     }
 }
 
-fn is_read_only(error: &io::Error) -> bool {
+fn is_write_denied(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem
@@ -131,8 +138,8 @@ fn is_read_only(error: &io::Error) -> bool {
 /// it also locks the directory itself, which is the only lock that release 0.1.1 takes.
 #[derive(Debug)]
 pub struct DirLock {
-    // The lock on the file. It is released first, so that the next holder of the directory lock
-    // finds the file unlocked.
+    // The lock on the file. This field is declared first so that it is dropped first. The next
+    // holder of the directory lock then finds the file unlocked.
     _file: Option<FileLock>,
     #[cfg(unix)]
     directory: FileLock,
@@ -151,7 +158,7 @@ impl DirLock {
         let file = match FileLock::try_acquire(&path) {
             // Skip the file lock if the directory is read-only, because this process cannot create
             // other files there either.
-            Err(error) if is_read_only(&error) && !path.exists() => None,
+            Err(error) if is_write_denied(&error) && !path.exists() => None,
             locked => Some(locked?),
         };
         Ok(Self {

@@ -19,7 +19,8 @@ pub struct NewFile {
     temporary: Temporary,
 }
 
-/// Deletes the file on drop. It is `None` for a pipe or device, which is written directly.
+/// The path of a temporary file, which is deleted on drop. The path is `None` if the target is a
+/// pipe or device, because those are written directly.
 #[derive(Debug)]
 struct Temporary(Option<PathBuf>);
 
@@ -34,8 +35,9 @@ impl Drop for Temporary {
 }
 
 impl NewFile {
-    /// Starts writing a replacement for `path`, which a user may have chosen: symbolic links are
-    /// followed, a private file stays private, and a pipe or device is written directly.
+    /// Starts writing a replacement for `path`. This method is suitable for user-supplied paths: it
+    /// follows symbolic links, keeps a private file private, and writes directly to a pipe or
+    /// device.
     ///
     /// # Errors
     ///
@@ -56,7 +58,7 @@ impl NewFile {
         #[cfg(unix)]
         options.mode(old.map_or(0o666, |old| old.permissions().mode() & 0o666));
         let prefix = path.file_name().unwrap_or_default();
-        Self::with_random_name(&path, prefix, &mut options)
+        Self::create_with_random_name(&path, prefix, &mut options)
     }
 
     /// Starts writing a replacement for `path` that only this user can read. Its temporary name is
@@ -69,7 +71,7 @@ impl NewFile {
         let mut options = File::options();
         #[cfg(unix)]
         options.mode(0o600);
-        Self::with_random_name(path, OsStr::new(""), &mut options)
+        Self::create_with_random_name(path, OsStr::new(""), &mut options)
     }
 
     /// Starts writing a replacement for `path` at `temporary`, which no other writer may use. A
@@ -86,7 +88,7 @@ impl NewFile {
         })
     }
 
-    fn with_random_name(
+    fn create_with_random_name(
         path: &Path,
         prefix: &OsStr,
         options: &mut fs::OpenOptions,
@@ -135,8 +137,8 @@ impl NewFile {
     }
 }
 
-/// The file that [`NewFile::create`] replaces: the end of the symbolic links of `path`, which need
-/// not exist.
+/// Follows the symbolic links in `path`, and returns the path of the file that [`NewFile::create`]
+/// would replace. That file need not exist.
 #[must_use]
 pub fn link_target(path: &Path) -> PathBuf {
     let mut path = path.to_owned();

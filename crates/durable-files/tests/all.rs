@@ -1,4 +1,4 @@
-//! All tests are one program, which links sooner than several.
+//! The integration tests are built as a single binary, to reduce link time.
 
 mod directories;
 mod eviction;

@@ -6,7 +6,7 @@ use std::path::Path;
 use durable_files::{create_dir_all, sync_parent};
 
 #[test]
-fn missing_parents_are_created() {
+fn create_dir_all_creates_missing_parents() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("a/b/c");
     create_dir_all(&dir).unwrap();
@@ -29,7 +29,7 @@ fn missing_directory_is_not_reported_as_synced() {
     assert_eq!(error.kind(), std::io::ErrorKind::NotFound);
 }
 
-/// `fsync` on a directory of procfs fails with `EINVAL`.
+/// Syncs a procfs directory, on which `fsync` fails with `EINVAL`.
 #[cfg(target_os = "linux")]
 #[test]
 fn file_system_without_directory_sync_is_accepted() {

@@ -1,4 +1,5 @@
-//! Locks, also against processes of release 0.1.1 and of other hosts.
+//! Tests file and directory locks, including conflicts with locks taken by release 0.1.1 and by
+//! other hosts.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -75,7 +76,7 @@ mod unix {
     }
 
     #[test]
-    fn directory_stays_locked_while_it_is_handed_over() {
+    fn directory_stays_locked_after_into_directory() {
         let dir = tempfile::tempdir().unwrap();
         let lock = DirLock::try_acquire(dir.path(), "lock").unwrap();
         let inherited = lock.into_directory().try_clone().unwrap();
@@ -85,7 +86,9 @@ mod unix {
         DirLock::try_acquire(dir.path(), "lock").unwrap();
     }
 
-    /// See "NFS details" in flock(2). The link of a descriptor in procfs has its access mode.
+    /// NFS grants an exclusive lock only if the file is open for writing; see "NFS details" in
+    /// flock(2). The test reads the access mode from the permissions of the link in
+    /// `/proc/self/fd`.
     #[cfg(target_os = "linux")]
     #[test]
     fn locked_file_is_open_for_writing() {

@@ -1,4 +1,4 @@
-//! Replacing files.
+//! Tests atomic file replacement with `NewFile`.
 
 use std::fs;
 use std::io::{self, Write};
@@ -63,7 +63,7 @@ mod unix {
     use super::*;
 
     #[test]
-    fn link_is_followed_even_if_it_dangles() {
+    fn create_follows_dangling_symlink() {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         symlink("file", &link).unwrap();
