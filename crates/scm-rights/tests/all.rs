@@ -1,4 +1,4 @@
-//! Both ends of a socket.
+//! Tests sending and receiving descriptors over a socket pair.
 #![cfg(target_os = "linux")]
 
 use std::io::{ErrorKind, Write};
@@ -14,7 +14,7 @@ fn socket_pair() -> (UnixStream, UnixStream) {
 }
 
 #[test]
-fn descriptors_arrive_once_with_the_first_byte() {
+fn descriptors_are_received_only_with_the_first_byte() {
     let (here, there) = socket_pair();
     let (line, mut far_end) = socket_pair();
     send(&here, b"abcd", &[line.as_fd()]).unwrap();
@@ -39,7 +39,7 @@ fn descriptors_arrive_once_with_the_first_byte() {
 }
 
 #[test]
-fn a_message_longer_than_the_sockets_buffer_arrives_whole() {
+fn message_larger_than_socket_buffer_is_received_completely() {
     let (here, there) = socket_pair();
     let sent: Vec<u8> = (0..=250).cycle().take(4 << 20).collect();
     let mut received = vec![0; sent.len()];
