@@ -1,4 +1,4 @@
-//! Boots the smallest guest there is: `cargo run -p machine --example hello`.
+//! Boots a minimal guest that prints a greeting: `cargo run -p machine --example hello`.
 
 use machine::{Machine, greeting};
 

@@ -15,20 +15,22 @@ use machine::vm_replay::Header;
 use machine::{Machine, greeting};
 
 const ROUNDS: usize = 9;
-/// Instructions per round, and per log segment (about 10 ms).
+/// Instructions per measurement round.
 const ROUND_TICKS: u64 = 300_000_000;
+/// Instructions per log segment (about 10 ms).
 const SEGMENT_TICKS: u64 = 5_000_000;
 /// Instructions between checks for guest output.
 const SLICE: u64 = 200_000;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let (ram, start) = load()?;
-    let (mut alone, _) = machine(ram, start)?;
+    let (mut alone, _) = build_replicated_machine(ram, start)?;
     let (ram, start) = load()?;
-    let (mut first, mut primary) = machine(ram, start)?;
+    let (mut first, mut primary) = build_replicated_machine(ram, start)?;
     primary.on(&mut first).part()?;
     let copy = first.save()?;
-    let (mut second, mut backup) = machine(copy.allocate_ram()?, StartState::reset())?;
+    let (mut second, mut backup) =
+        build_replicated_machine(copy.allocate_ram()?, StartState::reset())?;
     let (engine, board) = second.parts_mut();
     copy.put(engine, board)?;
     backup.join_at(&primary.on(&mut first).sync_point());
@@ -38,15 +40,15 @@ fn main() -> Result<(), Box<dyn Error>> {
     for _ in 0..ROUNDS {
         let mut parts = Vec::new();
         let times = [
-            time(|| {
+            measure_cpu_seconds(|| {
                 alone.run_for(ROUND_TICKS);
                 Ok(())
             })?,
-            time(|| {
-                parts = lead(&mut primary, &mut first)?;
+            measure_cpu_seconds(|| {
+                parts = run_primary(&mut primary, &mut first)?;
                 Ok(())
             })?,
-            time(|| follow(&mut backup, &mut second, &parts))?,
+            measure_cpu_seconds(|| run_backup(&mut backup, &mut second, &parts))?,
         ];
         log = parts.iter().map(|part| part.bytes.len()).sum();
         for (best, time) in best.iter_mut().zip(times) {
@@ -68,7 +70,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn lead(
+fn run_primary(
     replicated: &mut Replicated,
     machine: &mut Machine,
 ) -> Result<Vec<LogSegment>, Box<dyn Error>> {
@@ -84,7 +86,7 @@ fn lead(
     Ok(parts)
 }
 
-fn follow(
+fn run_backup(
     replicated: &mut Replicated,
     machine: &mut Machine,
     parts: &[LogSegment],
@@ -96,7 +98,9 @@ fn follow(
 }
 
 /// Returns the CPU time that `action` takes, in seconds.
-fn time(action: impl FnOnce() -> Result<(), Box<dyn Error>>) -> Result<f64, Box<dyn Error>> {
+fn measure_cpu_seconds(
+    action: impl FnOnce() -> Result<(), Box<dyn Error>>,
+) -> Result<f64, Box<dyn Error>> {
     let now = || -> Result<f64, Box<dyn Error>> {
         let schedstat = std::fs::read_to_string("/proc/thread-self/schedstat")?;
         let first = schedstat.split(' ').next().unwrap_or_default();
@@ -107,7 +111,10 @@ fn time(action: impl FnOnce() -> Result<(), Box<dyn Error>>) -> Result<f64, Box<
     Ok(now()? - before)
 }
 
-fn machine(ram: Ram, start: StartState) -> Result<(Machine, Replicated), Box<dyn Error>> {
+fn build_replicated_machine(
+    ram: Ram,
+    start: StartState,
+) -> Result<(Machine, Replicated), Box<dyn Error>> {
     let replicated = Replicated::new(&Header {
         ns_per_tick: 2,
         ..Header::default()

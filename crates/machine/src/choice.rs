@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::probe::{Probe, known_emulation};
+use crate::probe::{Probe, detect_emulation_from_cpu_flags};
 
 /// The engine that a user asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl EngineChoice {
     #[must_use]
     pub fn decide(self) -> Decision {
         let known = match self {
-            Self::Auto => known_emulation(),
+            Self::Auto => detect_emulation_from_cpu_flags(),
             Self::Dbt | Self::Kvm => None,
         };
         match known {
@@ -39,11 +39,11 @@ impl EngineChoice {
                 kvm: false,
                 reason: reason.to_owned(),
             },
-            None => self.decide_with(Probe::run),
+            None => self.decide_with_probe(Probe::run),
         }
     }
 
-    fn decide_with(self, probe: impl FnOnce() -> Probe) -> Decision {
+    fn decide_with_probe(self, probe: impl FnOnce() -> Probe) -> Decision {
         let decision = |kvm, reason: &dyn fmt::Display| Decision {
             kvm,
             reason: reason.to_string(),
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn auto_selects_kvm_only_if_fast() {
-        let auto = |probe| EngineChoice::Auto.decide_with(|| probe);
+        let auto = |probe| EngineChoice::Auto.decide_with_probe(|| probe);
         assert!(auto(Probe::Measured { mips: 2000.0 }).kvm);
         let slow = auto(Probe::Measured { mips: 1.5 });
         assert!(!slow.kvm);
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn explicit_engine_choice_skips_kvm_probe() {
         let never = || -> Probe { panic!("probed") };
-        assert!(EngineChoice::Kvm.decide_with(never).kvm);
-        assert!(!EngineChoice::Dbt.decide_with(never).kvm);
+        assert!(EngineChoice::Kvm.decide_with_probe(never).kvm);
+        assert!(!EngineChoice::Dbt.decide_with_probe(never).kvm);
     }
 }

@@ -1,5 +1,7 @@
-//! The names that earlier releases had at the crate's root. They are re-exports, which cannot warn,
-//! because an alias would make a glob import of the root and of a module ambiguous.
+//! Re-exports the names that earlier releases had at the crate root.
+//!
+//! Re-exports cannot emit deprecation warnings. Type aliases could, but they would make a name
+//! ambiguous in code that glob-imports both the root and a module.
 
 pub use crate::boot::{
     AcpiTables, DescriptorTable, PciRoot, Segment, StartState, acpi_tables, describe, layout,

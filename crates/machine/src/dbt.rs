@@ -63,7 +63,7 @@ pub struct DbtEngine {
 /// The CPU features advertised to the guest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CpuModel {
-    /// Only the features that cost nothing when the guest does not use them.
+    /// Only the features that add no emulation overhead while the guest does not use them.
     #[default]
     Default,
     /// All implemented features.
@@ -161,11 +161,11 @@ impl DbtEngine {
             CpuModel::Default | CpuModel::Max | CpuModel::MaxXapic => Vendor::Amd,
             CpuModel::MaxIntel => Vendor::Intel,
         };
-        let features = features(chipset, model);
+        let features = supported_features(chipset, model);
         let cpuid = Cpuid::new(vendor, features, TSC_HZ).with_processors(count);
-        let mut processors = VcpuSet::new(cpus(count, &cpuid, &pinned)?);
-        let cpu = processors.bootstrap();
-        let state = state(start, &cpu.state());
+        let mut processors = VcpuSet::new(create_cpus(count, &cpuid, &pinned)?);
+        let cpu = processors.bsp_mut();
+        let state = entry_state(start, &cpu.state());
         cpu.set_state(&state);
         let started = Instant::now();
         Ok(Self {
@@ -261,11 +261,11 @@ impl DbtEngine {
     ///
     /// If [shadow paging](Self::set_shadow_paging) is on.
     pub fn with_direct(mut self, after: u64) -> Result<Self, DirectError> {
-        let shadow = self.processors.bootstrap().mmu().shadow_config();
+        let shadow = self.processors.bsp_mut().mmu().shadow_config();
         assert!(shadow.is_none(), "{}", x86_dbt::mmu::ShadowError::Native);
         let plan = NativeConfig {
             memory: self.ram.clone(),
-            has_v3: self.processors.bootstrap().vector_state().is_some(),
+            has_v3: self.processors.bsp_mut().vector_state().is_some(),
             after,
         };
         // Set up eagerly, so that an unsuitable host is reported here.
@@ -315,13 +315,13 @@ impl DbtEngine {
 
     fn with_cpuid(mut self, cpuid: Cpuid) -> Result<Self, EngineError> {
         (self.cpuid, self.ahead) = (cpuid, None);
-        let start = self.processors.bootstrap().state();
-        let shadow = self.processors.bootstrap().mmu().shadow_config();
+        let start = self.processors.bsp_mut().state();
+        let shadow = self.processors.bsp_mut().mmu().shadow_config();
         self.processors = VcpuSet::new(self.new_cpus()?);
-        self.processors.bootstrap().set_state(&start);
-        self.keep_shadow_paging(shadow);
+        self.processors.bsp_mut().set_state(&start);
+        self.reapply_shadow_paging(shadow);
         if let Some(after) = self.translate_after {
-            self.processors.set_translation(after);
+            self.processors.set_translation_threshold(after);
         }
         Ok(self)
     }
@@ -329,7 +329,7 @@ impl DbtEngine {
     /// Creates a full set of vCPUs in their reset state.
     fn new_cpus(&self) -> Result<Vec<Cpu>, EngineError> {
         let count = u8::try_from(self.processors.cpus().count()).expect("eight at most");
-        let mut cpus = cpus(count, &self.cpuid, &self.pinned)?;
+        let mut cpus = create_cpus(count, &self.cpuid, &self.pinned)?;
         for cpu in &mut cpus {
             cpu.jit_mut().set_store(self.translation_store.clone());
         }
@@ -358,7 +358,7 @@ impl DbtEngine {
     /// Sets how often a block is interpreted before it is translated; `None`: never.
     pub fn set_translation(&mut self, after: Option<u32>) {
         self.translate_after = Some(after);
-        self.processors.set_translation(after);
+        self.processors.set_translation_threshold(after);
     }
 
     /// Lets all vCPUs load translations from `store`, and add theirs. Results do not change.
@@ -380,18 +380,20 @@ impl DbtEngine {
             let saved = saved.len();
             return Err(MachineStateError::Processors { saved, own });
         }
-        let shadow = self.processors.bootstrap().mmu().shadow_config();
+        let shadow = self.processors.bsp_mut().mmu().shadow_config();
         let restored = match self.ahead.take() {
             Some(ahead) => self.processors.restore(ahead, saved),
-            None if self.processors.have_decoded_nothing() => self.processors.go_back(saved, None),
+            None if self.processors.have_decoded_nothing() => {
+                self.processors.restore_in_place(saved, None)
+            }
             // Replace the vCPUs, because their code caches are stale.
             None => self.processors.restore(self.new_cpus()?, saved),
         };
         restored.map_err(|(number, source)| MachineStateError::Processor { number, source })?;
-        self.keep_shadow_paging(shadow);
+        self.reapply_shadow_paging(shadow);
         self.boot_phase = clock::BootPhase::default();
         if let Some(after) = self.translate_after {
-            self.processors.set_translation(after);
+            self.processors.set_translation_threshold(after);
         }
         if let Some(direct) = &mut self.direct {
             direct.forget_all();
@@ -456,7 +458,7 @@ impl DbtEngine {
 
     /// The BSP, for debuggers.
     pub fn processor(&mut self) -> &mut Cpu {
-        self.processors.bootstrap()
+        self.processors.bsp_mut()
     }
 
     /// All vCPUs, for debuggers.
@@ -499,8 +501,8 @@ impl DbtEngine {
         self.started = now.checked_sub(Duration::from_nanos(ns)).unwrap_or(now);
     }
 
-    /// Selects [`IdleTime::WithHost`], for real-time devices that would seem slow to a guest whose
-    /// clock is catching up.
+    /// Makes an idle guest sleep in real time ([`IdleTime::WithHost`]). Use this with real-time
+    /// devices, which would seem slow to a guest whose clock is catching up.
     pub fn idle_with_host(&mut self) {
         self.set_idle_time(IdleTime::WithHost);
     }
@@ -534,7 +536,7 @@ impl DbtEngine {
 
     /// Sets the observer of the BSP's page tables.
     pub fn observe_paging(&mut self, observer: Box<dyn PagingObserver>) {
-        self.processors.bootstrap().mmu_mut().set_observer(observer);
+        self.processors.bsp_mut().mmu_mut().set_observer(observer);
     }
 
     /// Execution statistics so far.
@@ -555,14 +557,14 @@ impl DbtEngine {
         cost
     }
 }
-fn cpus(count: u8, cpuid: &Cpuid, ram: &x86_dbt::Ram) -> Result<Vec<Cpu>, EngineError> {
+fn create_cpus(count: u8, cpuid: &Cpuid, ram: &x86_dbt::Ram) -> Result<Vec<Cpu>, EngineError> {
     let cpu = |id| Cpu::new(cpuid.clone().with_apic_id(id), ram.clone());
     let cpus: Result<_, _> = (0..count).map(cpu).collect();
     cpus.map_err(EngineError::Stubs)
 }
 
 /// The features of `model` that `chipset` supports.
-fn features(chipset: Chipset, model: CpuModel) -> Features {
+fn supported_features(chipset: Chipset, model: CpuModel) -> Features {
     let all = match model {
         CpuModel::Default => Features::DEFAULT,
         CpuModel::Max | CpuModel::MaxIntel => Features::ALL,
@@ -581,15 +583,15 @@ fn features(chipset: Chipset, model: CpuModel) -> Features {
     }
 }
 
-/// Applies the boot protocol's entry state to the `reset` state.
-fn state(start: &StartState, reset: &State) -> State {
+/// Returns the `reset` state with the boot protocol's entry registers from `start` applied.
+fn entry_state(start: &StartState, reset: &State) -> State {
     let mut state = reset.clone();
-    let data = segment(start.data);
-    state.segments = [data, segment(start.cs), data, data, data, data];
-    state.tr = segment(start.tr);
-    state.ldtr = segment(start.ldtr);
-    state.gdtr = table(start.gdt);
-    state.idtr = table(start.idt);
+    let data = convert_segment(start.data);
+    state.segments = [data, convert_segment(start.cs), data, data, data, data];
+    state.tr = convert_segment(start.tr);
+    state.ldtr = convert_segment(start.ldtr);
+    state.gdtr = convert_descriptor_table(start.gdt);
+    state.idtr = convert_descriptor_table(start.idt);
     (state.cr0, state.cr3) = (start.cr0, start.cr3);
     (state.cr4, state.efer) = (start.cr4, start.efer);
     state.registers = Registers {
@@ -603,7 +605,7 @@ fn state(start: &StartState, reset: &State) -> State {
     state
 }
 
-pub(crate) fn segment(from: guest_boot::Segment) -> Segment {
+pub(crate) fn convert_segment(from: guest_boot::Segment) -> Segment {
     Segment {
         selector: from.selector,
         attributes: from.access,
@@ -612,7 +614,7 @@ pub(crate) fn segment(from: guest_boot::Segment) -> Segment {
     }
 }
 
-pub(crate) fn table(from: guest_boot::DescriptorTable) -> TableRegister {
+pub(crate) fn convert_descriptor_table(from: guest_boot::DescriptorTable) -> TableRegister {
     TableRegister {
         base: from.base,
         limit: from.limit,

@@ -50,7 +50,7 @@ impl Engine {
     /// If a device cannot be saved, or the state is not portable between engines. A KVM engine must
     /// have been created with [`KvmEngine::portable`].
     pub fn save(&mut self, board: &mut Board) -> Result<SavedMachine, MachineStateError> {
-        SavedMachine::take(self, board)
+        SavedMachine::capture(self, board)
     }
 
     /// Like [`SavedMachine::write`], but streams guest memory through a buffer of a few MiB.
@@ -218,5 +218,6 @@ impl MachineEngine for Engine {
     }
 }
 
-/// Longer than the emulator's slice, because starting a KVM run costs more.
+/// The duration of one KVM run. It is longer than the emulator's slice, because starting a KVM run
+/// costs more.
 const KVM_SLICE: Duration = Duration::from_millis(20);

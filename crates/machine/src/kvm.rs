@@ -57,7 +57,8 @@ pub struct KvmEngine {
     started: (u64, Instant),
     /// Unused with [`Controllers::Board`].
     irqchip: Irqchip,
-    /// Whether KVM may have a PIC interrupt queued. See [`holds_extint`](Self::holds_extint).
+    /// Whether KVM may have a PIC interrupt queued. See
+    /// [`may_have_queued_extint`](Self::may_have_queued_extint).
     is_extint_queued: bool,
     /// The vCPU executed HLT and waits for the user-space irqchip.
     halted: bool,
@@ -125,7 +126,7 @@ impl KvmEngine {
         vm.set_tss_address(TSS_ADDRESS)
             .map_err(kvm_error_for_step("place the TSS"))?;
         let wanted = chipset == Chipset::Acpi && controllers == Controllers::Kernel;
-        let controllers = if wanted && irqchip.create(&vm)? {
+        let controllers = if wanted && irqchip.create_in_kernel(&vm)? {
             Controllers::Kernel
         } else {
             Controllers::Board
@@ -133,7 +134,7 @@ impl KvmEngine {
         let vcpu = vm
             .create_vcpu(0)
             .map_err(kvm_error_for_step("create a vCPU"))?;
-        let cpuid = model::cpuid(&kvm, chipset, controllers)?;
+        let cpuid = model::supported_cpuid(&kvm, chipset, controllers)?;
         vcpu.set_cpuid2(&cpuid)
             .map_err(kvm_error_for_step("set CPUID"))?;
         set_start_state(&vcpu, start).map_err(kvm_error_for_step("set registers"))?;
@@ -197,7 +198,7 @@ impl KvmEngine {
             return Err(KvmStateError::Controllers);
         }
         let kvm = Kvm::new().map_err(kvm_error_for_step("open /dev/kvm"))?;
-        let common = model::cpuid(&kvm, chipset, Controllers::Kernel)?;
+        let common = model::supported_cpuid(&kvm, chipset, Controllers::Kernel)?;
         let set_cpuid = |vcpu: &VcpuFd, number| {
             let own = with_topology(&common, number, count);
             vcpu.set_cpuid2(&own)
@@ -250,7 +251,7 @@ impl KvmEngine {
             if let Some(outcome) = board.outcome() {
                 return Ok(Stop::Outcome(outcome));
             }
-            let grace = if self.holds_extint() {
+            let grace = if self.may_have_queued_extint() {
                 EXTINT_GRACE
             } else {
                 Duration::ZERO
@@ -277,7 +278,7 @@ impl KvmEngine {
 
     /// The guest's time in nanoseconds.
     fn now(&self) -> u64 {
-        time_since(self.started)
+        current_guest_ns(self.started)
     }
 
     /// Maps the current host time to guest time `ns`.
@@ -288,9 +289,9 @@ impl KvmEngine {
     fn deliver_interrupts(&mut self, board: &mut Board) -> Result<(), EngineError> {
         match self.controllers {
             Controllers::Kernel => {
-                self.irqchip.forward(&self.vm, board)?;
+                self.irqchip.forward_interrupts(&self.vm, board)?;
                 let is_pending = self.irqchip.has_extint(board);
-                let was_queued = self.holds_extint();
+                let was_queued = self.may_have_queued_extint();
                 let queued = inject_extint(&mut self.vcpu, is_pending, || board.acknowledge_pic());
                 self.is_extint_queued =
                     queued.map_err(kvm_error_for_step("inject an interrupt"))? || was_queued;
@@ -304,7 +305,7 @@ impl KvmEngine {
     /// Whether KVM may still have an interrupt vector from the board's PIC queued. No ioctl reads
     /// or clears that queue, so we infer delivery from a vCPU exit, a cleared IF, or KVM being
     /// ready for another interrupt.
-    fn holds_extint(&mut self) -> bool {
+    fn may_have_queued_extint(&mut self) -> bool {
         let run = self.vcpu.get_kvm_run();
         self.is_extint_queued &= run.ready_for_interrupt_injection == 0 && run.if_flag != 0;
         self.is_extint_queued
@@ -367,7 +368,7 @@ fn kvm_error_for_step(step: &'static str) -> impl Fn(kvm_ioctls::Error) -> Engin
 }
 
 /// The current value of a clock that read `ns` at instant `at`.
-fn time_since((ns, at): (u64, Instant)) -> u64 {
+fn current_guest_ns((ns, at): (u64, Instant)) -> u64 {
     ns.saturating_add(saturating_nanos(at.elapsed()))
 }
 

@@ -17,7 +17,8 @@ use crate::stop::{EngineError, Stop};
 pub struct Lockstep {
     subject: Instance,
     reference: Instance,
-    /// The interpreting machine's board. The caller owns the translating machine's.
+    /// The board of the reference machine, which interprets. The caller owns the board of the
+    /// machine under test, which translates.
     board: Board,
     budgets: BudgetRng,
     compared: u64,
@@ -53,7 +54,7 @@ impl Lockstep {
     ) -> Self {
         let machine = |(engine, ram)| Instance { engine, ram };
         let (subject, mut reference) = (machine(subject), machine(reference));
-        reference.engine.processors.set_translation(None);
+        reference.engine.processors.set_translation_threshold(None);
         Self {
             subject,
             reference,
@@ -64,7 +65,7 @@ impl Lockstep {
         }
     }
 
-    /// The machine that translates.
+    /// Returns the engine under test, which runs translated code.
     #[must_use]
     pub fn subject(&self) -> &DbtEngine {
         &self.subject.engine

@@ -104,7 +104,7 @@ impl<E: MachineEngine> Machine<E> {
                 return Ok(());
             }
             if let Some(reason) = ended {
-                return Err(self.unfinished(text, reason));
+                return Err(self.unfinished_error(text, reason));
             }
             // Search once more after a stop: the final output may contain the text.
             ended = self.run_slice();
@@ -121,7 +121,7 @@ impl<E: MachineEngine> Machine<E> {
             match self.run_slice() {
                 None => {}
                 Some(Reason::Ended(stop)) => return Ok(stop),
-                Some(reason) => return Err(self.unfinished("its end", reason)),
+                Some(reason) => return Err(self.unfinished_error("its end", reason)),
             }
         }
     }
@@ -251,8 +251,8 @@ impl<E: MachineEngine> Machine<E> {
         }
     }
 
-    fn unfinished(&self, wanted: &str, reason: Reason) -> Unfinished {
-        let mut unfinished = self.output.unfinished(wanted, reason);
+    fn unfinished_error(&self, wanted: &str, reason: Reason) -> Unfinished {
+        let mut unfinished = self.output.unfinished_error(wanted, reason);
         if let Some(error) = &self.failure {
             unfinished.output += &format!("\n{error}");
         }

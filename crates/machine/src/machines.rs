@@ -240,7 +240,7 @@ impl Machines {
                 None if self.advance(end).is_err() => Reason::Failed,
                 None => continue,
             };
-            return Err(self.outputs[number].unfinished(text, reason));
+            return Err(self.outputs[number].unfinished_error(text, reason));
         }
     }
 
@@ -314,7 +314,7 @@ impl Machines {
         action: impl FnOnce(&mut Node) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
         assert!(number < self.status.len(), "there is no machine {number}");
-        let frames = self.frames_for(|port| port == number);
+        let frames = self.take_frames_for_ports(|port| port == number);
         let index = number / self.threads.len();
         let reply = self.submit(number % self.threads.len(), move |nodes| {
             nodes[index].receive(frames);
@@ -389,13 +389,13 @@ impl Machines {
         let ahead = self.lan.lookahead().min(MAX_STEP_NS);
         let until = earliest.saturating_add(ahead).min(end);
         for status in &mut self.status {
-            status.suspend_to(self.now, until);
+            status.add_suspended_time_to_lag(self.now, until);
         }
 
         let count = self.threads.len();
         let replies: Vec<_> = (0..count)
             .map(|thread| {
-                let mut frames = self.frames_for(|port| port % count == thread);
+                let mut frames = self.take_frames_for_ports(|port| port % count == thread);
                 let status = self.status.iter().skip(thread).step_by(count);
                 let times: Vec<_> = status
                     .map(|status| [until, status.paused_until].map(|time| status.local_time(time)))
@@ -419,7 +419,7 @@ impl Machines {
                 let status = &mut self.status[number];
                 let frames = report.sent.into_iter();
                 sent.extend(frames.map(|(at, frame)| (at + status.clock_lag, number, frame)));
-                status.next = status.next_time(report.next, until);
+                status.next = status.next_event_in_cluster_time(report.next, until);
                 status.ended = report.ended;
             }
         }
@@ -435,7 +435,7 @@ impl Machines {
         Ok(())
     }
 
-    fn frames_for(&mut self, matches_port: impl Fn(usize) -> bool) -> Vec<Arrival> {
+    fn take_frames_for_ports(&mut self, matches_port: impl Fn(usize) -> bool) -> Vec<Arrival> {
         let frames = self
             .in_flight
             .extract_if(.., |frame| matches_port(frame.port));

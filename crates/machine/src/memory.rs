@@ -33,7 +33,7 @@ pub(crate) fn for_each_chunk<E: From<EngineError>>(
                 visit(region.start_addr().0 + offset, zeros)?;
                 continue;
             }
-            copy(region, offset, &mut bytes)?;
+            read_chunk_into(region, offset, &mut bytes)?;
             visit(region.start_addr().0 + offset, &bytes)?;
         }
     }
@@ -60,11 +60,11 @@ fn is_hole(region: &GuestRegionMmap, offset: u64) -> bool {
 /// The bytes of a region from `offset`, at most [`CHUNK`] of them.
 pub(crate) fn chunk(region: &impl GuestMemoryRegion, offset: u64) -> Result<Vec<u8>, EngineError> {
     let mut bytes = Vec::new();
-    copy(region, offset, &mut bytes)?;
+    read_chunk_into(region, offset, &mut bytes)?;
     Ok(bytes)
 }
 
-fn copy(
+fn read_chunk_into(
     region: &impl GuestMemoryRegion,
     offset: u64,
     bytes: &mut Vec<u8>,

@@ -16,10 +16,10 @@ use crate::stop::Stop;
 use guest_boot::StartState;
 use guest_boot::kernel::{allocate_ram, write_boot_tables};
 
-/// The result of a short KVM benchmark.
+/// The result of a short benchmark that measures how fast KVM runs kernel code.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Probe {
-    /// KVM is unusable.
+    /// The benchmark could not be run on KVM.
     Absent {
         /// The error message.
         reason: String,
@@ -40,7 +40,7 @@ impl Probe {
     /// to create the VM.
     #[must_use]
     pub fn run() -> Self {
-        match measure() {
+        match measure_mips() {
             Ok(mips) => Self::Measured { mips },
             Err(reason) => Self::Absent { reason },
         }
@@ -71,7 +71,7 @@ impl fmt::Display for Probe {
 /// Returns an explanation if the host's CPU flags show that KVM must emulate kernel code. Takes
 /// under 1 ms, against up to 100 ms for [`Probe::run`]. Returns `None` if a probe is needed or KVM
 /// cannot be opened.
-pub(crate) fn known_emulation() -> Option<&'static str> {
+pub(crate) fn detect_emulation_from_cpu_flags() -> Option<&'static str> {
     if cfg!(not(feature = "kvm")) {
         return None;
     }
@@ -94,13 +94,13 @@ fn lacks_virtualization(processors: &str) -> bool {
     })
 }
 
-/// Returns the best rate of up to three runs. A run is repeated only if its result is so close to
-/// the threshold that warm-up effects could explain it.
-fn measure() -> Result<f64, String> {
+/// Times the probe loop up to three times, and returns the best rate in MIPS. The loop is repeated
+/// only if the rate is so close to the threshold that warm-up effects could explain it.
+fn measure_mips() -> Result<f64, String> {
     let mut best = 0.0f64;
     for _ in 0..3 {
-        let seconds = time_loop()
-            .map_err(|error| explain(error.as_ref()))?
+        let seconds = time_probe_loop()
+            .map_err(|error| format_error_chain(error.as_ref()))?
             .as_secs_f64();
         best = best.max(f64::from(LOOPS * INSTRUCTIONS_PER_LOOP) / seconds / 1e6);
         if !(Probe::HARDWARE_MIPS / 10.0..Probe::HARDWARE_MIPS).contains(&best) {
@@ -110,12 +110,13 @@ fn measure() -> Result<f64, String> {
     Ok(best)
 }
 
-/// This thread's CPU time, including guest mode, which excludes other load on the host.
+/// Returns this thread's CPU time, including time in guest mode. Unlike wall-clock time, it
+/// excludes other load on the host.
 pub(crate) fn thread_cpu_time() -> Duration {
     Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }
 
-fn time_loop() -> Result<Duration, Box<dyn std::error::Error>> {
+fn time_probe_loop() -> Result<Duration, Box<dyn std::error::Error>> {
     let ram = allocate_ram(SIZE)?;
     write_boot_tables(&ram)?;
     ram.write_slice(&probe_loop_code(), GuestAddress(CODE))?;
@@ -140,8 +141,8 @@ fn probe_loop_code() -> Vec<u8> {
     code
 }
 
-/// An error with its causes, in one line.
-fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+/// Formats an error and its chain of causes on one line.
+fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes
         .map(ToString::to_string)

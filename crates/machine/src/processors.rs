@@ -226,7 +226,7 @@ impl VcpuSet {
         Some(reason)
     }
 
-    pub(crate) fn set_stopped(&mut self, number: usize) {
+    pub(crate) fn set_last_stopped_vcpu(&mut self, number: usize) {
         self.stopped = number;
     }
 
@@ -245,7 +245,7 @@ impl VcpuSet {
     }
 
     /// Restores the vCPUs in place. Memory must have been rolled back to the same point.
-    pub(crate) fn go_back(
+    pub(crate) fn restore_in_place(
         &mut self,
         saved: &[SavedVcpu],
         round: Option<Round>,
@@ -259,7 +259,7 @@ impl VcpuSet {
         Ok(())
     }
 
-    /// Whether all code caches are still empty, so that none can be stale.
+    /// Returns whether no vCPU has decoded any code yet, in which case no code cache can be stale.
     pub(crate) fn have_decoded_nothing(&self) -> bool {
         self.cpus().all(|cpu| cpu.counters().blocks_decoded == 0)
     }
@@ -268,11 +268,11 @@ impl VcpuSet {
         self.all.iter_mut().map(|processor| &mut processor.cpu)
     }
 
-    pub(crate) fn bootstrap(&mut self) -> &mut Cpu {
+    pub(crate) fn bsp_mut(&mut self) -> &mut Cpu {
         &mut self.all[0].cpu
     }
 
-    pub(crate) fn set_translation(&mut self, after: Option<u32>) {
+    pub(crate) fn set_translation_threshold(&mut self, after: Option<u32>) {
         for processor in &mut self.all {
             processor.cpu.jit_mut().set_threshold(after);
         }
@@ -331,7 +331,7 @@ impl Vcpu {
             Activity::Halted { maskable, nmi } => {
                 maskable && lapic.pending().is_some() || nmi && lapic.has_nmi() || lapic.has_init()
             }
-            // NMIs and maskable interrupts stay pending in this state.
+            // Only a SIPI wakes the vCPU in this state. NMIs and maskable interrupts stay pending.
             Activity::AwaitsStartUp => lapic.has_start_up(),
         }
     }

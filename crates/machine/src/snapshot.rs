@@ -166,15 +166,15 @@ impl SavedMachine {
     ///
     /// If a device cannot be saved.
     pub fn of(engine: &mut DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
-        Self::take(engine, board)
+        Self::capture(engine, board)
     }
 
-    pub(crate) fn take(
+    pub(crate) fn capture(
         engine: &mut impl MachineEngine,
         board: &mut Board,
     ) -> Result<Self, MachineStateError> {
         let mut machine = Self::without_memory(engine, board)?;
-        machine.memory.copy(engine.guest_ram()?)?;
+        machine.memory.copy_from_ram(engine.guest_ram()?)?;
         Ok(machine)
     }
 
@@ -198,7 +198,7 @@ impl SavedMachine {
     pub fn digest(&self) -> u64 {
         let mut digest = self.state.digest();
         for (start, bytes) in self.memory.chunks() {
-            memory::add_to(&mut digest, start, bytes);
+            memory::add_chunk_to_digest(&mut digest, start, bytes);
         }
         digest.finish()
     }
@@ -211,7 +211,7 @@ impl SavedMachine {
         let mut digest = engine.save_state(board)?.digest();
         for_each_chunk(engine.ram(), |start, bytes| {
             if !is_zero(bytes) {
-                memory::add_to(&mut digest, start, bytes);
+                memory::add_chunk_to_digest(&mut digest, start, bytes);
             }
             Ok::<_, EngineError>(())
         })?;

@@ -1,4 +1,4 @@
-//! All tests in one program, so that shared code is compiled once.
+//! Integration tests, linked into one binary so that shared code is compiled once.
 
 mod clock;
 mod released;

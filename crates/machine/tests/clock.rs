@@ -69,6 +69,6 @@ fn guest_clock_catches_up_in_bounded_steps_after_an_hour_long_pause() {
 fn slow_device_does_not_starve_a_lagging_guest() {
     let builder = builder().network_to(SlowBackend::default());
     let passed = first_slice(builder, Duration::from_secs(1));
-    // The clock jump ends after one slow poll, so that the guest gets to run again.
+    // The clock jump must be cut short after one slow poll, so that the guest gets to run again.
     assert_eq!(passed, Duration::from_micros(1_025));
 }

@@ -1,6 +1,6 @@
-//! Programs as users of releases df08319 and f8814f3 wrote them, against the crate's name and its
-//! public items of then. They compile there unchanged, so whatever makes them fail here breaks
-//! programs of others: mend the crate, not this file.
+//! Source compatibility tests, written against the crate name and public API of releases df08319
+//! and f8814f3. They compile unchanged with those releases, so a failure here means that a change
+//! breaks downstream code. Fix the crate, not this file.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -15,7 +15,8 @@ use machine::{
     Wire, layout,
 };
 
-/// Says "hello" on the serial line, and 3 to the debug-exit port.
+/// Builds a firmware image that prints "hello" on the serial port and writes 3 to the debug-exit
+/// port.
 fn firmware() -> KernelImage {
     let mut code = vec![0xba, 0xf8, 0x03]; // mov dx, 0x3f8
     for byte in *b"hello" {
@@ -45,7 +46,7 @@ impl Write for Screen {
     }
 }
 
-/// A cable that leads into the router, and counts.
+/// A network backend that forwards frames to user networking and counts them.
 struct Tapped(UserNetwork, u64);
 
 impl Wire for Tapped {
@@ -63,7 +64,7 @@ impl Wire for Tapped {
     }
 }
 
-/// A function that is unplugged.
+/// An assigned PCI function that behaves as if it had been unplugged.
 struct Unplugged;
 
 impl AssignedDevice for Unplugged {
@@ -113,7 +114,7 @@ impl AssignedDevice for Unplugged {
 }
 
 #[test]
-fn a_program_of_df08319_boots_its_firmware() {
+fn firmware_boots_through_the_api_of_release_df08319() {
     const RAM: u64 = 16 << 20;
     let screen = Screen::default();
     let (ram, start) = kernel::load_firmware(RAM, &firmware()).unwrap();
@@ -172,7 +173,7 @@ fn a_program_of_df08319_boots_its_firmware() {
 
 #[test]
 #[expect(deprecated, reason = "the program does not know that")]
-fn a_program_of_f8814f3_has_an_ata_disk() {
+fn ata_disk_api_of_release_f8814f3_still_works() {
     use machine::{DiskError, DiskImage};
     use pc_devices::{SECTOR, Sectors};
 

@@ -1,5 +1,6 @@
-//! What programs of release f8814f3 call things by. It compiles there unchanged, so whatever makes
-//! it fail here breaks programs of others: mend the crate, not this file.
+//! Checks that the names exported by release f8814f3 still work. This file compiles unchanged with
+//! that release, so a failure here means that a change breaks downstream code. Fix the crate, not
+//! this file.
 
 #![allow(deprecated, reason = "earlier compilers of it knew of no newer names")]
 
@@ -37,7 +38,7 @@ fn build(twin: &Replicated) -> (DbtEngine, Board) {
 }
 
 #[test]
-fn a_replicated_machine_of_f8814f3_goes_on() {
+fn replication_api_of_release_f8814f3_still_works() {
     assert!(has_apics(Chipset::M1) && !has_apics(Chipset::M0));
     let header = Header {
         ns_per_tick: 2,
@@ -60,7 +61,7 @@ fn a_replicated_machine_of_f8814f3_goes_on() {
 }
 
 #[test]
-fn machines_of_f8814f3_are_saved_in_all_ways() {
+fn snapshot_and_replay_api_of_release_f8814f3_still_works() {
     let builder = || Machine::builder(greeting("one two")).memory(8 << 20);
     let mut machine = builder().build().unwrap();
     let moment: Moment = machine.moment().unwrap();

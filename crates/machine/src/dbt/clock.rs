@@ -38,11 +38,11 @@ impl DbtEngine {
     /// Records whether the BSP is running firmware. Call this before advancing the clock to catch
     /// up.
     fn update_boot_phase(&mut self, board: &Board) {
-        let has_paging = self.processors.bootstrap().state().cr0 & CR0_PG != 0;
+        let has_paging = self.processors.bsp_mut().state().cr0 & CR0_PG != 0;
         self.boot_phase.update(board.now(), has_paging);
     }
 
-    /// The number of instructions until the clock next catches up.
+    /// Returns how many instructions to run before the guest clock is next advanced to catch up.
     pub(super) fn catch_up_slice(&self, board: &Board) -> u64 {
         if self.late(board) <= BUSY_STEP {
             CATCH_UP_SLICE
@@ -116,8 +116,8 @@ impl DbtEngine {
         self.tracks_host = true;
     }
 
-    /// Whether the guest clock may make up its whole lag in one step.
-    pub(super) fn may_jump(&self, late: Duration) -> bool {
+    /// Returns whether the guest clock may make up a lag of `late` in a single jump.
+    pub(super) fn can_catch_up_in_one_jump(&self, late: Duration) -> bool {
         self.tracks_host && late <= IDLE_STEP_SHORT
     }
 
@@ -126,7 +126,7 @@ impl DbtEngine {
     pub(super) fn catch_up_clock(&mut self, board: &mut Board) {
         self.update_boot_phase(board);
         let late = self.late(board);
-        let step = if self.may_jump(late) {
+        let step = if self.can_catch_up_in_one_jump(late) {
             late
         } else if self.tracks_host {
             BUSY_STEP_MAX
@@ -139,7 +139,7 @@ impl DbtEngine {
     }
 
     /// Advances a halted guest's clock according to the idle time policy.
-    pub(super) fn idle(&mut self, board: &mut Board, end: Instant) {
+    pub(super) fn advance_idle_clock(&mut self, board: &mut Board, end: Instant) {
         if self.processors.is_woken(board) {
             // An I/O-bound guest never completes a slice, so catch up here too.
             if self.idling == IdleTime::CatchUp {
@@ -161,15 +161,17 @@ impl DbtEngine {
         if self.idling == IdleTime::CatchUp && deadline <= self.host_time() {
             let requested = Duration::from_nanos(deadline.saturating_sub(board.now()));
             let late = self.late(board);
-            // Kernels mix the time into their RNG. Jitter makes machines restored from the same
-            // snapshot diverge.
+            // Add jitter to the step. Kernels mix the time into their RNG, so this gives machines
+            // that were restored from the same snapshot different random numbers.
             let jitter = saturating_nanos(late) % JITTER_NS;
             self.update_boot_phase(board);
             let passed = match board.now() <= CALIBRATION_NS || self.boot_phase.is_calibrating() {
                 // Skip no extra time during boot, when the kernel counts timer ticks to calibrate
                 // its clocks.
                 true => 0,
-                false => saturating_nanos(idle_clock_step(late, requested)).saturating_sub(jitter),
+                false => {
+                    saturating_nanos(idle_catch_up_step(late, requested)).saturating_sub(jitter)
+                }
             };
             let to = board.now().saturating_add(passed);
             return board.skip_idle_to(to.max(deadline));
@@ -227,7 +229,7 @@ fn busy_clock_step(late: Duration) -> Duration {
 ///
 /// If the `requested` idle period is a single tick, the step stays short, because the guest may be
 /// waiting for background work that takes several ticks.
-fn idle_clock_step(late: Duration, requested: Duration) -> Duration {
+fn idle_catch_up_step(late: Duration, requested: Duration) -> Duration {
     match late < MINUTE || requested <= TICK {
         true => late.min(IDLE_STEP_SHORT),
         false => (late / 1024).clamp(IDLE_STEP, IDLE_STEP_MAX),
@@ -249,18 +251,19 @@ const CR0_PG: u64 = 1 << 31;
 const CALIBRATION_NS: u64 = 800_000_000;
 /// Instructions between checks of the host clock, for a guest clock that tracks it.
 const CATCH_UP_SLICE: u64 = 100_000;
-/// The slice length while firmware runs. Firmware keeps variables beside its code, so its busy
-/// waits are interpreted. Even then, this many instructions take less host time than [`BUSY_STEP`].
+/// The slice length, in instructions, while firmware runs. Firmware stores variables next to its
+/// code, so its busy-wait loops run in the slow interpreter. The slice is short enough to take less
+/// host time than [`BUSY_STEP`] even there.
 const FIRMWARE_SLICE: u64 = 2_000;
 /// The usual step of a busy guest's clock. It is no longer than any common timer tick.
 const BUSY_STEP: Duration = Duration::from_millis(1);
 const BUSY_STEP_MAX: Duration = Duration::from_millis(16);
-/// The host time that one clock jump may take: about one slice, so that the guest keeps a fair
-/// share of the CPU.
+/// The maximum host time to spend on one clock jump. It is about the duration of one slice, so that
+/// the guest keeps a fair share of the CPU.
 const JUMP_HOST_TIME_MAX: Duration = Duration::from_micros(200);
 /// How long to sleep when only input can wake the guest.
 const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// How far the clock of a lagging guest catches up per poll while only input can wake the guest.
+/// The most lag that the guest clock makes up per input poll when no device deadline is pending.
 const CATCH_UP: Duration = Duration::from_millis(100);
 /// Upper bound of the jitter in an idle clock step.
 const JITTER_NS: u64 = 1 << 20;
@@ -288,13 +291,13 @@ mod tests {
     #[test]
     fn idle_clock_steps_are_bounded() {
         let [second, month] = [1, 30 * 86_400].map(Duration::from_secs);
-        assert_eq!(idle_clock_step(second, second), second);
-        assert_eq!(idle_clock_step(second * 30, second), IDLE_STEP_SHORT);
-        assert_eq!(idle_clock_step(second * 3600, TICK), IDLE_STEP_SHORT);
-        assert_eq!(idle_clock_step(second * 3600, second), IDLE_STEP);
+        assert_eq!(idle_catch_up_step(second, second), second);
+        assert_eq!(idle_catch_up_step(second * 30, second), IDLE_STEP_SHORT);
+        assert_eq!(idle_catch_up_step(second * 3600, TICK), IDLE_STEP_SHORT);
+        assert_eq!(idle_catch_up_step(second * 3600, second), IDLE_STEP);
         let mut late = month;
         let steps = std::iter::from_fn(|| {
-            late -= idle_clock_step(late, second);
+            late -= idle_catch_up_step(late, second);
             (late > MINUTE).then_some(())
         });
         assert!(steps.count() < 20_000, "a month is over soon");

@@ -17,26 +17,26 @@ impl DbtEngine {
         }
         let repeats = self.idling != IdleTime::CatchUp;
         self.processors.set_long_slices(!repeats);
-        let stop = self.run_by_clock(board, limit);
+        let stop = self.run_for_host_time(board, limit);
         self.processors.set_long_slices(false);
         stop
     }
 
-    fn run_by_clock(&mut self, board: &mut Board, limit: Duration) -> Stop {
+    fn run_for_host_time(&mut self, board: &mut Board, limit: Duration) -> Stop {
         let end = Instant::now() + limit;
         loop {
             let slice = match self.idling {
                 IdleTime::CatchUp => self.catch_up_slice(board),
                 _ => SLICE,
             };
-            match self.run_awake(board, slice) {
+            match self.run_until_idle(board, slice) {
                 SliceOutcome::Ended(stop) => return stop,
                 SliceOutcome::Idle if self.idling == IdleTime::AtOnce => {
                     if !self.processors.skip_idle(board) {
                         return Stop::Halted;
                     }
                 }
-                SliceOutcome::Idle => self.idle(board, end),
+                SliceOutcome::Idle => self.advance_idle_clock(board, end),
                 SliceOutcome::Runnable if self.idling == IdleTime::CatchUp => {
                     self.catch_up_clock(board);
                 }
@@ -59,7 +59,7 @@ impl DbtEngine {
     pub(crate) fn run_recorded(&mut self, board: &mut Board, limit: Duration) -> Stop {
         let end = Instant::now() + limit;
         loop {
-            match self.run_awake(board, SLICE) {
+            match self.run_until_idle(board, SLICE) {
                 SliceOutcome::Ended(stop) => return stop,
                 SliceOutcome::Idle => self.sleep_to_deadline(board, end),
                 SliceOutcome::Runnable => {}
@@ -71,7 +71,7 @@ impl DbtEngine {
     }
 
     /// Runs up to `ticks` instructions, returning early if the guest becomes idle.
-    pub(crate) fn run_awake(&mut self, board: &mut Board, ticks: u64) -> SliceOutcome {
+    pub(crate) fn run_until_idle(&mut self, board: &mut Board, ticks: u64) -> SliceOutcome {
         let entered = Instant::now();
         for cpu in self.processors.cpus_mut() {
             cpu.mmu_mut().revalidate_code();

@@ -6,9 +6,9 @@ use x86_dbt::mmu::ShadowError;
 use super::DbtEngine;
 
 impl DbtEngine {
-    /// Runs the guest on [shadow page tables](x86_dbt::mmu::Mmu::set_shadow_paging), or with `None`
-    /// directly on the guest's page tables. Snapshots do not store this setting; it stays when one
-    /// is restored.
+    /// Enables [shadow paging](x86_dbt::mmu::Mmu::set_shadow_paging) with `config`. With `None`,
+    /// the guest's page tables are used directly. This setting is not stored in snapshots, and
+    /// restoring a snapshot does not change it.
     ///
     /// Call this after all other settings, because a later setting that conflicts with shadow
     /// paging panics. Recording, replay and replication also panic, since a restored guest may not
@@ -28,14 +28,14 @@ impl DbtEngine {
             self.ahead = None;
         }
         self.processors
-            .bootstrap()
+            .bsp_mut()
             .mmu_mut()
             .set_shadow_paging(config)
     }
 
     /// Reapplies the shadow paging setting to the BSP, which may have been replaced.
-    pub(super) fn keep_shadow_paging(&mut self, config: Option<Config>) {
-        if self.processors.bootstrap().mmu().shadow_config() != config
+    pub(super) fn reapply_shadow_paging(&mut self, config: Option<Config>) {
+        if self.processors.bsp_mut().mmu().shadow_config() != config
             && let Err(error) = self.set_shadow_paging(config)
         {
             panic!("{error}");

@@ -53,7 +53,7 @@ impl DbtEngine {
     pub(super) fn run_parallel(&mut self, board: &mut Board, limit: Duration) -> Option<Stop> {
         let end = Instant::now() + limit;
         let late = self.late(board);
-        if self.workers.is_some() && late > PAUSE && !self.may_jump(late) {
+        if self.workers.is_some() && late > PAUSE && !self.can_catch_up_in_one_jump(late) {
             self.resume(board);
         }
         let workers = self.workers.as_mut()?;

@@ -34,7 +34,7 @@ pub trait MachineEngine: private::Sealed + fmt::Debug {
         Ok((stop != Stop::TimeLimit).then_some(stop))
     }
 
-    /// A run duration that amortizes the cost of starting and stopping.
+    /// Returns how long each run should last to amortize the cost of starting and stopping it.
     fn slice(&self) -> Duration;
 
     /// Lists the translated blocks.
@@ -121,7 +121,7 @@ impl MachineEngine for DbtEngine {
     }
 
     fn slice(&self) -> Duration {
-        // All vCPU threads pause between slices, so use longer ones.
+        // Use longer slices with vCPU threads, because all of them must pause between slices.
         if self.has_threads() { SLICE * 5 } else { SLICE }
     }
 

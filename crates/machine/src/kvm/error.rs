@@ -66,12 +66,12 @@ pub enum KvmStateError {
         "this KVM has no in-kernel irqchip, which a machine with APICs needs; use the dbt engine"
     )]
     Controllers,
-    /// The kernel is older than Linux 4.17.
+    /// KVM lacks `KVM_CAP_SYNC_REGS`, which was added in Linux 4.17.
     #[error(
         "this KVM lacks KVM_CAP_SYNC_REGS, which exit clustering needs; disable clustering or use a newer kernel"
     )]
     NoSyncRegs,
-    /// An event was being injected at every attempt to save, or at a restore.
+    /// The vCPU cannot be saved or restored, because an event is still being injected.
     #[error("cannot save or restore the vCPU while an event is being injected; try again later")]
     Busy,
     /// The host CPU lacks x86-64-v3.
@@ -104,11 +104,11 @@ impl From<kvm_state::Foreign> for MachineStateError {
 }
 
 impl KvmStateError {
-    pub(super) fn to_kvm(field: &'static str) -> Self {
+    pub(super) fn unsupported_by_kvm(field: &'static str) -> Self {
         Self::ToKvm { field }
     }
 
-    pub(super) fn from_kvm(field: &'static str) -> Self {
+    pub(super) fn unsupported_by_snapshot(field: &'static str) -> Self {
         Self::FromKvm { field }
     }
 }

@@ -6,7 +6,7 @@ use kvm_ioctls::VcpuExit;
 use pc_board::Board;
 use x86_dbt::{Mmio, PortIo};
 
-use super::{ExitOutcome, KvmEngine, kvm_error_for_step, time_since};
+use super::{ExitOutcome, KvmEngine, current_guest_ns, kvm_error_for_step};
 use crate::stop::{EngineError, Stop};
 
 impl KvmEngine {
@@ -26,7 +26,7 @@ impl KvmEngine {
         if self.irqchip.is_split() {
             // Update the board's clock first, because the guest calibrates its TSC against the
             // board's PIT.
-            board.skip_idle_to(time_since(self.started));
+            board.skip_idle_to(current_guest_ns(self.started));
         }
         let is_mmio = matches!(exit, VcpuExit::MmioRead(..) | VcpuExit::MmioWrite(..));
         let is_pio = matches!(exit, VcpuExit::IoIn(..) | VcpuExit::IoOut(..));

@@ -20,7 +20,7 @@ use kvm_state::controllers::IoApicRegisters;
 /// The 8259A pair, the master first.
 pub(super) fn pics(vm: &VmFd) -> Result<[kvm_pic_state; 2], EngineError> {
     let chip = |id| {
-        let chip = controller(vm, id)?;
+        let chip = get_irqchip_state(vm, id)?;
         // SAFETY: every bit pattern is a `kvm_pic_state`, and KVM filled one in for this id.
         Ok(unsafe { chip.chip.pic })
     };
@@ -33,13 +33,13 @@ pub(super) fn set_pics(vm: &VmFd, pics: [kvm_pic_state; 2]) -> Result<(), Engine
         (KVM_IRQCHIP_PIC_MASTER, master),
         (KVM_IRQCHIP_PIC_SLAVE, slave),
     ] {
-        set_controller(vm, id, kvm_irqchip__bindgen_ty_1 { pic })?;
+        set_irqchip_state(vm, id, kvm_irqchip__bindgen_ty_1 { pic })?;
     }
     Ok(())
 }
 
 pub(super) fn ioapic(vm: &VmFd) -> Result<IoApicRegisters, EngineError> {
-    let chip = controller(vm, KVM_IRQCHIP_IOAPIC)?;
+    let chip = get_irqchip_state(vm, KVM_IRQCHIP_IOAPIC)?;
     // SAFETY: every bit pattern is a `kvm_ioapic_state`, and KVM filled one in for this id.
     let state = unsafe { chip.chip.ioapic };
     Ok(IoApicRegisters {
@@ -62,10 +62,10 @@ pub(super) fn set_ioapic(vm: &VmFd, from: &IoApicRegisters) -> Result<(), Engine
             .redirection
             .map(|bits| kvm_ioapic_state__bindgen_ty_1 { bits }),
     };
-    set_controller(vm, KVM_IRQCHIP_IOAPIC, kvm_irqchip__bindgen_ty_1 { ioapic })
+    set_irqchip_state(vm, KVM_IRQCHIP_IOAPIC, kvm_irqchip__bindgen_ty_1 { ioapic })
 }
 
-fn controller(vm: &VmFd, chip_id: u32) -> Result<kvm_irqchip, EngineError> {
+fn get_irqchip_state(vm: &VmFd, chip_id: u32) -> Result<kvm_irqchip, EngineError> {
     let mut chip = kvm_irqchip {
         chip_id,
         ..kvm_irqchip::default()
@@ -75,7 +75,7 @@ fn controller(vm: &VmFd, chip_id: u32) -> Result<kvm_irqchip, EngineError> {
     Ok(chip)
 }
 
-fn set_controller(
+fn set_irqchip_state(
     vm: &VmFd,
     chip_id: u32,
     chip: kvm_irqchip__bindgen_ty_1,
@@ -99,7 +99,7 @@ pub(super) fn set_gsi_routing(vm: &VmFd) -> Result<(), EngineError> {
         },
         ..kvm_irq_routing_entry::default()
     };
-    // Line 2 is the cascade.
+    // Skip IRQ 2, which cascades the slave PIC into the master.
     let lines = (0..24).filter(|&line| line != 2);
     let entries = lines.flat_map(|line| {
         let pin = if line == 0 { 2 } else { line };

@@ -22,8 +22,9 @@ impl Irqchip {
         matches!(self, Self::Split { .. })
     }
 
-    /// Returns `false` if KVM has no irqchip.
-    pub(super) fn create(&self, vm: &VmFd) -> Result<bool, EngineError> {
+    /// Creates the in-kernel irqchip and, unless it is split, the PIT. Returns `false` if KVM has
+    /// no in-kernel irqchip.
+    pub(super) fn create_in_kernel(&self, vm: &VmFd) -> Result<bool, EngineError> {
         if self.is_split() {
             enable_split_irqchip(vm).map_err(kvm_error_for_step("create a split irqchip"))?;
             return Ok(true);
@@ -54,7 +55,11 @@ impl Irqchip {
         self.is_split() && board.has_pic_interrupt()
     }
 
-    pub(super) fn forward(&mut self, vm: &VmFd, board: &mut Board) -> Result<(), EngineError> {
+    pub(super) fn forward_interrupts(
+        &mut self,
+        vm: &VmFd,
+        board: &mut Board,
+    ) -> Result<(), EngineError> {
         match self {
             Self::Full { .. } if board.remaps_interrupts() => {
                 let step = "remap its own I/O APIC's interrupts: use KvmEngine::with_split_irqchip";

@@ -13,7 +13,7 @@ use crate::stop::EngineError;
 
 /// Converts the emulator's CPUID to a KVM table. KVM maintains the bits that depend on CR4 and
 /// XCR0.
-pub(super) fn table(processor: &Cpuid) -> CpuId {
+pub(super) fn to_kvm_cpuid(processor: &Cpuid) -> CpuId {
     let basic = (0..=LAST_BASIC).flat_map(|leaf| match leaf {
         4 | 0xb => (0..3).map(|index| (leaf, Some(index))).collect(),
         7 => vec![(leaf, Some(0))],
@@ -42,7 +42,7 @@ pub(super) fn table(processor: &Cpuid) -> CpuId {
 }
 
 /// KVM's supported CPUID, minus the features that the selected irqchip lacks.
-pub(super) fn cpuid(
+pub(super) fn supported_cpuid(
     kvm: &Kvm,
     chipset: Chipset,
     controllers: Controllers,

@@ -152,7 +152,7 @@ impl KvmEngine {
         let supported = kvm
             .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
             .map_err(kvm_error_for_step("read CPUID"))?;
-        let wanted = model::table(processor);
+        let wanted = model::to_kvm_cpuid(processor);
         let has_tsc_deadline = kvm.check_extension(Cap::TscDeadlineTimer);
         let features = model::missing_cpu_features(&wanted, &supported, has_tsc_deadline);
         if !features.is_empty() {
@@ -203,15 +203,15 @@ impl KvmEngine {
         self.quiesce(board)?;
         board.skip_idle_to(self.now());
         if self.controllers == Controllers::Kernel {
-            self.irqchip.forward(&self.vm, board)?;
+            self.irqchip.forward_interrupts(&self.vm, board)?;
         }
-        let mut state = vcpu::read(&self.vm, &self.vcpu)?;
+        let mut state = vcpu::read_state(&self.vm, &self.vcpu)?;
         state.halted |= self.halted;
         let portable = self.portable.as_mut().ok_or(KvmStateError::Unlike)?;
         let blank = portable.engine.processor().save();
-        // One TSC tick is one nanosecond.
+        // Pass the board's clock as the TSC value, because the TSC ticks once per nanosecond.
         let mut cpu = from_kvm(&state, board.now(), blank)?;
-        cpu.pdptes = pdptes(&self.ram, &cpu)?;
+        cpu.pdptes = read_pdptes(&self.ram, &cpu)?;
         let taken = portable.engine.processor().restore(&cpu);
         taken.map_err(|source| MachineStateError::Processor { number: 0, source })?;
 
@@ -221,7 +221,7 @@ impl KvmEngine {
             let tsc_offset = cpu.state[Msr::TscOffset];
             self.save_irqchip(&mut saved, board, &state, tsc_offset)?;
         } else if state.events.nmi.pending != 0 {
-            return Err(KvmStateError::from_kvm("NMI, which is pending").into());
+            return Err(KvmStateError::unsupported_by_snapshot("NMI, which is pending").into());
         }
         let portable = self.portable.as_ref().ok_or(KvmStateError::Unlike)?;
         Ok(SavedState {
@@ -276,7 +276,7 @@ impl KvmEngine {
         if let Some(apics) = &mut controllers.apics {
             apics.ioapic = ioapic_from_kvm(&ioctls::ioapic(&self.vm)?, version, lines);
         }
-        let state = saved.device_mut(TIMER).ok_or_else(no_timer)?;
+        let state = saved.device_mut(TIMER).ok_or_else(missing_pit_error)?;
         *state = Section::new(1, &timer);
         Ok(())
     }
@@ -292,14 +292,16 @@ impl KvmEngine {
         self.complete_pending_io(board)?;
         // Refuse to restore while a PIC vector is queued, because it would be delivered to the
         // restored guest.
-        if self.holds_extint() {
+        if self.may_have_queued_extint() {
             return Err(KvmStateError::Busy.into());
         }
         let portable = self.portable.as_mut().ok_or(KvmStateError::Unlike)?;
         portable.engine.restore(&saved.processors)?;
         let cpu = portable.engine.processor().save();
-        if cpu.pdptes.is_some() && cpu.pdptes != pdptes(&self.ram, &cpu)? {
-            return Err(KvmStateError::to_kvm("PDPTEs, which differ from memory").into());
+        if cpu.pdptes.is_some() && cpu.pdptes != read_pdptes(&self.ram, &cpu)? {
+            return Err(
+                KvmStateError::unsupported_by_kvm("PDPTEs, which differ from memory").into(),
+            );
         }
         portable.port_ns = saved.board.port_time();
         if self.controllers == Controllers::Kernel {
@@ -316,7 +318,7 @@ impl KvmEngine {
             state.sregs.apic_base = own
                 .map_err(kvm_error_for_step("read system registers"))?
                 .apic_base;
-            vcpu::write(&self.vm, &self.vcpu, &state, None)?;
+            vcpu::write_state(&self.vm, &self.vcpu, &state, None)?;
             self.halted = state.halted;
         }
         if let Irqchip::Full { lines } = &mut self.irqchip {
@@ -341,11 +343,11 @@ impl KvmEngine {
         state.sregs.apic_base = lapic.apic_base;
         state.sregs.cr8 = u64::from(lapic.tpr >> 4);
         state.events.nmi.pending = lapic.nmi.into();
-        vcpu::write(&self.vm, &self.vcpu, state, Some(&registers))?;
+        vcpu::write_state(&self.vm, &self.vcpu, state, Some(&registers))?;
         if self.irqchip.is_split() {
             return Ok(());
         }
-        let timer = saved.device(TIMER).ok_or_else(no_timer)?;
+        let timer = saved.device(TIMER).ok_or_else(missing_pit_error)?;
         let timer = pit_to_kvm(&timer.get(1)?)?;
         ioctls::set_pics(&self.vm, pic_to_kvm(pic)?)?;
         ioctls::set_ioapic(&self.vm, &ioapic_to_kvm(&apics.ioapic))?;
@@ -363,7 +365,7 @@ impl KvmEngine {
         for _ in 0..ATTEMPTS {
             self.complete_pending_io(board)?;
             let events = self.vcpu.get_vcpu_events();
-            if !self.holds_extint()
+            if !self.may_have_queued_extint()
                 && !is_delivering(&events.map_err(kvm_error_for_step("read pending events"))?)
             {
                 return Ok(());
@@ -372,7 +374,10 @@ impl KvmEngine {
             board.skip_idle_to(self.now());
             self.deliver_interrupts(board)?;
             if let ExitOutcome::Stopped(Stop::Shutdown) = self.enter(board)? {
-                return Err(KvmStateError::from_kvm("processor, which has shut down").into());
+                return Err(KvmStateError::unsupported_by_snapshot(
+                    "processor, which has shut down",
+                )
+                .into());
             }
         }
         Err(KvmStateError::Busy.into())
@@ -381,7 +386,7 @@ impl KvmEngine {
 
 /// Reads the PDPTEs from memory if the vCPU uses PAE paging. KVM reloads them whenever its system
 /// registers are set.
-fn pdptes(ram: &Ram, cpu: &SavedCpu) -> Result<Option<[u64; 4]>, MachineStateError> {
+fn read_pdptes(ram: &Ram, cpu: &SavedCpu) -> Result<Option<[u64; 4]>, MachineStateError> {
     if !has_pdptes(cpu) {
         return Ok(None);
     }
@@ -390,7 +395,7 @@ fn pdptes(ram: &Ram, cpu: &SavedCpu) -> Result<Option<[u64; 4]>, MachineStateErr
     Ok(Some(read.map_err(crate::EngineError::Memory)?))
 }
 
-fn no_timer() -> StateError {
+fn missing_pit_error() -> StateError {
     StateError::Invalid(format!("it has no {TIMER}"))
 }
 

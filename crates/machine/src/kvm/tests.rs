@@ -69,7 +69,7 @@ fn run(code: &[u8], start: &StartState, chipset: Chipset, controllers: Controlle
 const PRINT_16: &[u8] = &[
     0xba, 0xf8, 0x03, 0xb0, b'o', 0xee, 0xb0, b'k', 0xee, 0xb0, 0x07, 0xe6, 0xf4, 0xf4,
 ];
-/// The same with a 32-bit immediate for EDX.
+/// Like `PRINT_16`, but for 64-bit mode, where the port is loaded into EDX as a 32-bit immediate.
 const PRINT_64: &[u8] = &[
     0xba, 0xf8, 0x03, 0x00, 0x00, 0xb0, b'o', 0xee, 0xb0, b'k', 0xee, 0xb0, 0x07, 0xe6, 0xf4, 0xf4,
 ];
@@ -86,7 +86,7 @@ fn kvm_real_mode_guest_prints_and_exits() {
 }
 
 #[test]
-fn kvm_long_mode_guest_prints_and_exits_under_both_controllers() {
+fn kvm_long_mode_guest_prints_and_exits_with_kernel_or_userspace_irqchip() {
     for controllers in [Controllers::Kernel, Controllers::Board] {
         let start = StartState::linux_64(CODE);
         let Some(run) = run(PRINT_64, &start, Chipset::Acpi, controllers) else {
@@ -133,7 +133,7 @@ fn kvm_masked_interrupt_does_not_wake_hlt() {
 
 #[test]
 fn kvm_triple_fault_is_a_shutdown() {
-    // ud2 with an empty IDT.
+    // Execute UD2 with an empty IDT, which causes a triple fault.
     let mut start = StartState::linux_64(CODE);
     start.idt.limit = 0;
     let Some(run) = run(&[0x0f, 0x0b], &start, Chipset::Legacy, Controllers::Board) else {

@@ -40,7 +40,7 @@ impl Drop for Ticker {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // The thread does nothing that panics.
+            // Ignore the join result, because the ticker thread does not panic.
             let _ = thread.join();
         }
     }

@@ -15,7 +15,7 @@ use kvm_state::processor::{MSRS, VcpuState, reset_value};
 use kvm_state::vectors;
 
 /// Reads the registers. The vCPU must be at an instruction boundary.
-pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
+pub(super) fn read_state(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
     let area = vcpu
         .get_xsave()
         .map_err(kvm_error_for_step("read the x87, SSE and AVX state"))?;
@@ -60,7 +60,7 @@ pub(super) fn read(vm: &VmFd, vcpu: &VcpuFd) -> Result<VcpuState, EngineError> {
 }
 
 /// Writes the registers and the in-kernel local APIC, if any, in dependency order.
-pub(super) fn write(
+pub(super) fn write_state(
     vm: &VmFd,
     vcpu: &VcpuFd,
     state: &VcpuState,
@@ -148,7 +148,7 @@ pub(super) fn set_lapic(vcpu: &VcpuFd, lapic: &LapicRegisters) -> Result<(), Kvm
     Ok(())
 }
 
-/// Returns `None` if KVM does not support the MSR.
+/// Reads an MSR. Returns `None` if KVM does not support it.
 fn read_msr(vcpu: &VcpuFd, index: u32) -> Result<Option<u64>, EngineError> {
     let mut msrs = single_msr(index, 0);
     let read = vcpu
@@ -157,7 +157,7 @@ fn read_msr(vcpu: &VcpuFd, index: u32) -> Result<Option<u64>, EngineError> {
     Ok((read == 1).then(|| msrs.as_slice()[0].data))
 }
 
-/// Returns whether KVM accepted the value.
+/// Writes an MSR. Returns whether KVM accepted the value.
 fn write_msr(vcpu: &VcpuFd, index: u32, value: u64) -> Result<bool, EngineError> {
     let written = vcpu.set_msrs(&single_msr(index, value));
     Ok(written.map_err(kvm_error_for_step("set an MSR"))? == 1)

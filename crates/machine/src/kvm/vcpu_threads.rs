@@ -15,7 +15,7 @@ use pc_board::Board;
 use vmm_sys_util::signal::{Killable, SIGRTMIN};
 
 use super::ticker::{SignalTarget, install_kick_handler};
-use super::{KvmEngine, TICK, kvm_error_for_step, time_since};
+use super::{KvmEngine, TICK, current_guest_ns, kvm_error_for_step};
 use crate::stop::{EngineError, Stop};
 use x86_dbt::{Mmio, PortIo};
 
@@ -28,7 +28,7 @@ pub(super) struct VcpuThreads {
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Keeps vCPUs out of guest mode while the VM is paused.
+/// A barrier that keeps the vCPUs out of guest mode while the VM is paused.
 #[derive(Default)]
 struct PauseBarrier {
     state: Mutex<BarrierState>,
@@ -70,7 +70,7 @@ impl VcpuThreads {
     ) -> Result<Stop, EngineError> {
         install_kick_handler().map_err(EngineError::Signal)?;
         let started = engine.started;
-        let now = || time_since(started);
+        let now = || current_guest_ns(started);
         let (vm, vcpu, irqchip) = (&engine.vm, &mut engine.vcpu, &mut engine.irqchip);
         let Self {
             barrier,
@@ -80,7 +80,7 @@ impl VcpuThreads {
             threads,
         } = self;
         let barrier: &PauseBarrier = barrier;
-        barrier.open();
+        barrier.resume_vcpus();
         thread::scope(|scope| {
             let bsp = scope.spawn(move || {
                 barrier.state().bsp = Some(SignalTarget::current());
@@ -89,7 +89,7 @@ impl VcpuThreads {
             });
             let mut forward = |board: &mut Board| {
                 barrier.set_extint(irqchip.has_extint(board));
-                irqchip.forward(vm, board)
+                irqchip.forward_interrupts(vm, board)
             };
             let mut serve = |board: &mut Board, wait: Duration| {
                 // Reply to the vCPU even after a failure, or its thread would block forever and
@@ -99,7 +99,7 @@ impl VcpuThreads {
                     return forwarded.map(|()| None);
                 };
                 board.skip_idle_to(now());
-                let response = match pending.handle(board)? {
+                let response = match pending.dispatch_to_board(board)? {
                     Ok(response) => response,
                     Err(stop) => return Ok(Some(stop)),
                 };
@@ -124,7 +124,7 @@ impl VcpuThreads {
                     Err(error) => break Err(error),
                 }
             };
-            barrier.close(threads);
+            barrier.pause_vcpus(threads);
             // The BSP may be blocked on a response and must be joined. APs can wait for the next
             // run.
             while !bsp.is_finished() {
@@ -170,7 +170,7 @@ impl VcpuThreads {
 
 impl ExitRequest {
     /// Performs the access and returns the data read, or the reason that the VM stops.
-    fn handle(self, board: &mut Board) -> Result<Result<Vec<u8>, Stop>, EngineError> {
+    fn dispatch_to_board(self, board: &mut Board) -> Result<Result<Vec<u8>, Stop>, EngineError> {
         let mut response = Vec::new();
         match self {
             Self::PortRead(port, length) => {
@@ -227,13 +227,13 @@ impl PauseBarrier {
         state.has_extint
     }
 
-    fn open(&self) {
+    fn resume_vcpus(&self) {
         self.state().is_open = true;
         self.changed.notify_all();
     }
 
-    /// Kicks all vCPUs and waits until they have left guest mode.
-    fn close(&self, threads: &[JoinHandle<()>]) {
+    /// Closes the barrier, then kicks all vCPUs and waits until they have left guest mode.
+    fn pause_vcpus(&self, threads: &[JoinHandle<()>]) {
         let mut state = self.state();
         state.is_open = false;
         let mut backoff = MIN_KICK_INTERVAL;
@@ -253,7 +253,7 @@ impl PauseBarrier {
 
     /// Returns whether the vCPU may enter the guest. With `outlives_run`, blocks while the VM is
     /// paused.
-    fn enter(&self, outlives_run: bool) -> bool {
+    fn try_enter_guest(&self, outlives_run: bool) -> bool {
         let mut state = self.state();
         while outlives_run && !state.is_open && !state.has_ended {
             let waited = self.changed.wait(state);
@@ -264,7 +264,7 @@ impl PauseBarrier {
         enters
     }
 
-    fn leave(&self) {
+    fn leave_guest(&self) {
         self.state().in_guest -= 1;
         self.changed.notify_all();
     }
@@ -282,9 +282,9 @@ struct VcpuChannel {
 
 impl VcpuChannel {
     fn run_vcpu(&self, vcpu: &mut VcpuFd) {
-        while self.inject(vcpu) && self.barrier.enter(self.outlives_run) {
+        while self.inject(vcpu) && self.barrier.try_enter_guest(self.outlives_run) {
             let exit = run(vcpu);
-            self.barrier.leave();
+            self.barrier.leave_guest();
             let is_handled = match exit {
                 Ok((VcpuExit::IoIn(port, data), size)) => {
                     let mut accesses = data.chunks_exact_mut(size);
@@ -316,13 +316,13 @@ impl VcpuChannel {
                     VcpuExit::Shutdown
                     | VcpuExit::SystemEvent(KVM_SYSTEM_EVENT_SHUTDOWN | KVM_SYSTEM_EVENT_RESET, _),
                     _,
-                )) => self.end(Ok(Stop::Shutdown)),
+                )) => self.request_vm_stop(Ok(Stop::Shutdown)),
                 Ok((other, _)) => {
                     let exit = format!("{other:?}");
                     let rip = vcpu.get_regs().map_or(0, |registers| registers.rip);
-                    self.end(Err(EngineError::Exit { exit, rip }))
+                    self.request_vm_stop(Err(EngineError::Exit { exit, rip }))
                 }
-                Err(error) => self.end(Err(kvm_error_for_step("run a vCPU")(error))),
+                Err(error) => self.request_vm_stop(Err(kvm_error_for_step("run a vCPU")(error))),
             };
             if !is_handled {
                 return;
@@ -336,7 +336,9 @@ impl VcpuChannel {
         let acknowledge = || self.request(ExitRequest::AcknowledgePic)?.pop();
         match inject_extint(vcpu, is_pending, acknowledge) {
             Ok(_) => true,
-            Err(error) => self.end(Err(kvm_error_for_step("inject an interrupt")(error))),
+            Err(error) => {
+                self.request_vm_stop(Err(kvm_error_for_step("inject an interrupt")(error)))
+            }
         }
     }
 
@@ -354,8 +356,8 @@ impl VcpuChannel {
         self.responses.recv().ok()
     }
 
-    /// Stops the VM. Returns `false`, which ends this vCPU's loop.
-    fn end(&self, end: Result<Stop, EngineError>) -> bool {
+    /// Asks the board's thread to stop the VM. Always returns `false`, which ends this vCPU's loop.
+    fn request_vm_stop(&self, end: Result<Stop, EngineError>) -> bool {
         let _ = self
             .requests
             .send((self.index, ExitRequest::Terminate(end)));

@@ -121,7 +121,7 @@ impl MachineBuilder {
                 choice: EngineChoice::Dbt,
                 has_iommu: false,
             },
-            make: Box::new(EngineConfig::dbt),
+            make: Box::new(EngineConfig::build_dbt),
             console: None,
             output: None,
             limit: Duration::from_secs(300),
@@ -272,7 +272,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
 
     /// Derives a distinct seed for each machine of a cluster and for each restart.
     #[cfg(feature = "network")]
-    pub(crate) fn seed_for(mut self, number: usize, starts: u64) -> Self {
+    pub(crate) fn derive_node_seed(mut self, number: usize, starts: u64) -> Self {
         let own = number.to_le_bytes().into_iter().chain(starts.to_le_bytes());
         let bytes = self.seed.iter_mut().zip(own);
         bytes.for_each(|(byte, own)| *byte ^= own);
@@ -424,7 +424,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
             Guest::Loaded(ram, start) => (ram.clone(), *start),
             Guest::Kernel(image) => {
                 let ram = kernel::allocate_ram(self.board.memory).map_err(GuestError::from)?;
-                let start = self.load(image, &ram)?;
+                let start = self.load_kernel(image, &ram)?;
                 (ram, start)
             }
         };
@@ -455,7 +455,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
         })
     }
 
-    fn load(&self, image: &KernelImage, ram: &Ram) -> Result<StartState, GuestError> {
+    fn load_kernel(&self, image: &KernelImage, ram: &Ram) -> Result<StartState, GuestError> {
         // Hide an empty PCI bus, because probing it slows the boot.
         let pci = match (&self.board.network, &self.board.devices[..]) {
             (None, []) => PciRoot::Hidden,

@@ -10,7 +10,7 @@ impl Machine {
     ///
     /// If a device cannot be saved.
     pub fn checkpoint(&mut self) -> Result<Checkpoint, MachineStateError> {
-        let mut checkpoint = Checkpoint::take(&self.engine, &mut self.board)?;
+        let mut checkpoint = Checkpoint::capture(&self.engine, &mut self.board)?;
         checkpoint.memory.printed = self.output.len();
         (checkpoint.read, checkpoint.ended) = (self.read, self.ended);
         Ok(checkpoint)
@@ -32,7 +32,7 @@ impl Machine {
     ///
     /// If the checkpoint was discarded or belongs to another machine.
     pub fn go_back(&mut self, to: &Checkpoint) -> Result<(), MachineStateError> {
-        to.go_back(&mut self.engine, &mut self.board)?;
+        to.roll_back(&mut self.engine, &mut self.board)?;
         self.output.truncate(to.memory.printed);
         (self.read, self.ended) = (to.read, to.ended);
         Ok(())
@@ -40,6 +40,6 @@ impl Machine {
 
     /// Discards a checkpoint and frees its page copies.
     pub fn forget(&mut self, checkpoint: &Checkpoint) {
-        checkpoint.forget(&self.engine);
+        checkpoint.discard(&self.engine);
     }
 }

@@ -59,7 +59,7 @@ impl ConsoleLog {
     }
 
     /// Builds the error for expected text that never appeared.
-    pub(crate) fn unfinished(&self, wanted: &str, reason: Reason) -> Unfinished {
+    pub(crate) fn unfinished_error(&self, wanted: &str, reason: Reason) -> Unfinished {
         let text = self.text();
         let lines: Vec<_> = text.lines().collect();
         Unfinished {
@@ -90,7 +90,8 @@ impl ConsoleLog {
         }
     }
 
-    /// Sets or clears the end of output, and wakes all waiters.
+    /// Records why the guest can produce no more output, or clears that reason, and wakes all
+    /// waiters.
     pub(super) fn set_end(&self, end: Option<Reason>) {
         self.lock().end = end;
         self.shared.1.notify_all();
@@ -198,9 +199,10 @@ impl fmt::Debug for ConsoleLog {
     }
 }
 
-/// Lines of output in an error.
+/// The number of trailing console lines to include in an error.
 const ERROR_LINES: usize = 20;
-/// Small in tests, to keep them fast.
+/// The amount of recent console output that is always retained. Tests use a small value to stay
+/// fast.
 const RETAINED_BYTES: usize = if cfg!(test) { 1 << 14 } else { 64 << 20 };
 
 #[cfg(test)]

@@ -36,12 +36,13 @@ impl<E: MachineEngine + 'static> Pretranslator<E> {
         self.is_stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Translates `recent`, whose pages the source should send first, until a pass adds no more
-    /// blocks. Returns `false` if the translation ended earlier.
+    /// Translates the blocks in `recent` repeatedly as their pages arrive, until a pass adds no
+    /// more blocks. The migration source should send those pages first. Returns `false` if the
+    /// translation was stopped or failed before that.
     #[must_use]
     pub fn translate_recent(&self, recent: &HotCode) -> bool {
         let mut has_started = recent.is_empty();
-        while let Some(blocks) = self.translate(recent) {
+        while let Some(blocks) = self.translate_arrived_blocks(recent) {
             if has_started && blocks == 0 {
                 return true;
             }
@@ -53,14 +54,16 @@ impl<E: MachineEngine + 'static> Pretranslator<E> {
 
     /// Translates both lists as their pages arrive, until [`stop`](Self::stop).
     pub fn translate_all(&self, recent: &HotCode, hot: &HotCode) {
-        while self.translate(recent).is_some() && self.translate(hot).is_some() {
+        while self.translate_arrived_blocks(recent).is_some()
+            && self.translate_arrived_blocks(hot).is_some()
+        {
             thread::sleep(HOT_CODE_INTERVAL);
         }
     }
 
     /// Translates the part of `code` that has arrived. Returns the number of new blocks, or `None`
     /// after a stop or a failure.
-    fn translate(&self, code: &HotCode) -> Option<usize> {
+    fn translate_arrived_blocks(&self, code: &HotCode) -> Option<usize> {
         if self.is_stopped.load(Ordering::Relaxed) {
             return None;
         }

@@ -98,7 +98,7 @@ impl<E: MachineEngine + 'static> Running<E> {
 
     /// Lets the guest run until it terminates or is [paused](Self::pause).
     pub fn run(&self) {
-        self.command(|runner| runner.is_running = true);
+        self.send_command(|runner| runner.is_running = true);
     }
 
     /// Stops the guest between two instructions. It has stopped when this returns.
@@ -138,7 +138,7 @@ impl<E: MachineEngine + 'static> Running<E> {
     /// If the engine fails or the machine's thread panicked.
     pub fn wait(&self) -> Result<Stop, RunningError> {
         let (end, ended) = mpsc::channel();
-        self.command(|runner| match &runner.end {
+        self.send_command(|runner| match &runner.end {
             Some(known) => drop(end.send(known.clone())),
             None => runner.waiting.push(end),
         });
@@ -153,7 +153,7 @@ impl<E: MachineEngine + 'static> Running<E> {
     /// lines.
     pub fn wait_for(&self, text: &str, limit: Duration) -> Result<(), Unfinished> {
         let waited = self.output.wait_for(text, limit);
-        waited.map_err(|reason| self.output.unfinished(text, reason))
+        waited.map_err(|reason| self.output.unfinished_error(text, reason))
     }
 
     /// The serial console's output. Output before the last 64 MiB may have been dropped.
@@ -162,13 +162,13 @@ impl<E: MachineEngine + 'static> Running<E> {
         self.output.text()
     }
 
-    /// The guest's memory, which the guest may write meanwhile.
+    /// Returns the guest's memory. A running guest may modify it concurrently.
     #[must_use]
     pub fn ram(&self) -> &Ram {
         &self.ram
     }
 
-    fn command(&self, command: impl FnOnce(&mut Runner<E>) + Send + 'static) {
+    fn send_command(&self, command: impl FnOnce(&mut Runner<E>) + Send + 'static) {
         // If the thread has exited, the caller sees its reply channel close.
         let _ = self.commands.send(Box::new(command));
     }
@@ -178,7 +178,7 @@ impl<E: MachineEngine + 'static> Running<E> {
         request: impl FnOnce(&mut Runner<E>) -> T + Send + 'static,
     ) -> Result<T, RunningError> {
         let (reply, reply_receiver) = mpsc::channel();
-        self.command(move |runner| drop(reply.send(request(runner))));
+        self.send_command(move |runner| drop(reply.send(request(runner))));
         reply_receiver.recv().map_err(|_| RunningError::Gone)
     }
 }
@@ -210,12 +210,12 @@ impl<E: MachineEngine> Runner<E> {
             };
             match command {
                 Some(command) => command(&mut self),
-                None => self.advance(),
+                None => self.run_one_slice(),
             }
         }
     }
 
-    fn advance(&mut self) {
+    fn run_one_slice(&mut self) {
         let machine = &mut self.machine;
         let slice = machine.engine.slice();
         let (end, reason) = match machine.run(slice) {

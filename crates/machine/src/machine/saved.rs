@@ -34,7 +34,7 @@ impl<E: MachineEngine> Machine<E> {
     ///
     /// If a device cannot be saved, such as one in another process.
     pub fn save(&mut self) -> Result<SavedMachine, MachineStateError> {
-        let mut saved = SavedMachine::take(&mut self.engine, &mut self.board)?;
+        let mut saved = SavedMachine::capture(&mut self.engine, &mut self.board)?;
         self.add_run_state(&mut saved);
         Ok(saved)
     }
@@ -80,7 +80,7 @@ impl<E: MachineEngine> Machine<E> {
     ) -> Result<File, MachineStateError> {
         let mut saved = SavedMachine::without_memory(&mut self.engine, &mut self.board)?;
         self.add_run_state(&mut saved);
-        let out = saved.write_to_map(self.engine.guest_ram()?, SparseWriter(file), program)?;
+        let out = saved.write_mappable(self.engine.guest_ram()?, SparseWriter(file), program)?;
         Ok(out.0)
     }
 
@@ -138,8 +138,8 @@ impl<E: MachineEngine> Machine<E> {
         self.engine.translate_ahead(code, max_blocks)
     }
 
-    /// Preallocates about 30 MiB per vCPU, which a [restored](Self::restore_state) guest needs in
-    /// its first milliseconds.
+    /// Preallocates the host memory, about 30 MiB per vCPU, that a [restored](Self::restore_state)
+    /// guest needs in its first milliseconds.
     ///
     /// # Errors
     ///

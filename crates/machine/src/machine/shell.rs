@@ -44,7 +44,7 @@ impl<E: MachineEngine> Machine<E> {
         let printed = self.read_until(&format!("end-{number}-"))?;
         let status = self.read_until("\n")?;
         let digits: String = status.chars().take_while(char::is_ascii_digit).collect();
-        // A shell's status is a byte.
+        // A shell's exit status is at most 255, so -1 can stand for a status that cannot be parsed.
         Ok((printed.replace("\r\n", "\n"), digits.parse().unwrap_or(-1)))
     }
 }

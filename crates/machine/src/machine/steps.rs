@@ -55,12 +55,12 @@ impl Machine {
     /// Runs until the guest clock reaches `ns`, and returns the stop reason if the guest
     /// terminated. Multiple vCPUs finish their round, which may overshoot by some microseconds.
     pub fn run_to(&mut self, ns: u64) -> Option<Stop> {
-        self.go_to(ns);
+        self.run_to_and_check_idle(ns);
         self.ended
     }
 
     /// Like [`run_to`](Self::run_to), but returns whether the guest is idle afterwards.
-    pub(crate) fn go_to(&mut self, ns: u64) -> bool {
+    pub(crate) fn run_to_and_check_idle(&mut self, ns: u64) -> bool {
         let began = Instant::now();
         // A single vCPU stops exactly at the alarm, so it needs no budget. Multiple vCPUs run one
         // round at a time.
@@ -72,7 +72,7 @@ impl Machine {
         let mut sleeps = false;
         self.board.set_alarm(ns);
         while self.ended.is_none() && self.board.now() < ns {
-            let awake = self.engine.run_awake(&mut self.board, budget);
+            let awake = self.engine.run_until_idle(&mut self.board, budget);
             sleeps = awake == SliceOutcome::Idle && !self.engine.processors.is_woken(&self.board);
             match awake {
                 SliceOutcome::Ended(stop) => self.ended = Some(stop),
@@ -101,7 +101,7 @@ impl Machine {
             if left == 0 {
                 return Progress::Paused;
             }
-            let awake = self.engine.run_awake(&mut self.board, left);
+            let awake = self.engine.run_until_idle(&mut self.board, left);
             if let SliceOutcome::Ended(stop) = awake {
                 self.ended = Some(stop);
                 return Progress::Ended(stop);
@@ -121,7 +121,8 @@ impl Machine {
     /// the stop reason if it terminated.
     pub fn run_awake(&mut self, instructions: u64) -> Option<Stop> {
         if self.ended.is_none()
-            && let SliceOutcome::Ended(stop) = self.engine.run_awake(&mut self.board, instructions)
+            && let SliceOutcome::Ended(stop) =
+                self.engine.run_until_idle(&mut self.board, instructions)
         {
             self.ended = Some(stop);
         }

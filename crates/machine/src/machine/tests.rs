@@ -78,7 +78,7 @@ fn pretranslation_preserves_digest() {
         machine
     };
     let mut machine = build();
-    // In the middle of its loop.
+    // Stop the guest in the middle of its loop.
     let stop = machine.engine.run_for(&mut machine.board, 20);
     assert_eq!(stop, None);
     let saved = machine.save().unwrap();
@@ -258,7 +258,7 @@ fn snapshot_engine_section_is_optional() {
     let mut machine = Machine::builder(greeting("one two")).build().unwrap();
     let mut silent = machine.save().unwrap();
     let telling = silent.clone();
-    // Earlier releases did not record the engine.
+    // Remove the engine's name to mimic a snapshot from an earlier release.
     silent.made_by = Default::default();
     let file = silent.write(Vec::new(), &Section::new(1, &())).unwrap();
     let (read, _) = SavedMachine::read(&file[..]).unwrap();
@@ -352,7 +352,7 @@ fn restore_rejects_different_disk_contents() {
         error.starts_with("virtio disk: its image has other contents"),
         "{error}"
     );
-    // Snapshots of earlier releases have no disk hashes.
+    // Remove the disk hashes to mimic a snapshot from an earlier release.
     let mut silent = saved.clone();
     silent.origin = Default::default();
     build(8).restore(&silent).unwrap();
@@ -407,7 +407,7 @@ fn builder_honours_engine_and_time_options() {
     let error = chosen(EngineChoice::Kvm).build().unwrap_err().to_string();
     assert!(error.contains("does not support SVM"), "{error}");
 
-    // The real-time idle policies also honour the board's settings.
+    // Check that the board's settings also apply under the real-time idle policies.
     for time in [IdleTime::CatchUp, IdleTime::WithHost] {
         let builder = builder().time(time);
         let builder = builder.board(|config| config.ns_per_instruction = 5);

@@ -65,15 +65,15 @@ impl NodeStatus {
     }
 
     /// Adds the suspended part of the step from `now` to `until` to the clock lag.
-    pub(super) fn suspend_to(&mut self, now: u64, until: u64) {
+    pub(super) fn add_suspended_time_to_lag(&mut self, now: u64, until: u64) {
         self.clock_lag += self.suspended_until.min(until).saturating_sub(now);
     }
 
-    /// The cluster time of the machine's next event, given its local time `own`.
-    pub(super) fn next_time(&self, own: u64, now: u64) -> u64 {
+    /// The cluster time of the machine's next event, given its local time `local_ns`.
+    pub(super) fn next_event_in_cluster_time(&self, local_ns: u64, now: u64) -> u64 {
         match self.ended {
             None if self.suspended_until > now => self.suspended_until,
-            _ => own.saturating_add(self.clock_lag),
+            _ => local_ns.saturating_add(self.clock_lag),
         }
     }
 }

@@ -25,7 +25,7 @@ pub(super) struct Node {
 
 /// The result of running a machine for one step.
 pub(super) struct StepReport {
-    /// Frames, and when they were sent.
+    /// The frames that the machine sent during the step, each with its send time.
     pub(super) sent: Vec<(u64, Vec<u8>)>,
     /// Local time of the machine's next event.
     pub(super) next: u64,
@@ -36,7 +36,7 @@ impl Node {
     pub(super) fn new(number: usize, builder: MachineBuilder) -> Result<Self, BuildError> {
         let link = NodeLink::default();
         Ok(Self {
-            machine: build(number, builder, &link, 0)?,
+            machine: build_node_machine(number, builder, &link, 0)?,
             link,
             checkpoints: BTreeMap::new(),
             records_history: false,
@@ -54,7 +54,7 @@ impl Node {
         now: u64,
     ) -> Result<(), BuildError> {
         let builder = builder.append_to_output(self.machine.output());
-        let mut machine = build(number, builder, &self.link, restarts)?;
+        let mut machine = build_node_machine(number, builder, &self.link, restarts)?;
         *self.link.frames() = Frames::default();
         machine.board_mut().skip_idle_to(now);
         self.clear_history();
@@ -96,7 +96,7 @@ impl Node {
             // A machine that cannot be saved has no history; `look_back` reports the error.
             let _ = self.start_history();
         }
-        let sleeps = self.machine.go_to(ns);
+        let sleeps = self.machine.run_to_and_check_idle(ns);
         let board = self.machine.board();
         let ended = self.machine.ended();
         let sent = std::mem::take(&mut self.link.frames().sent);
@@ -139,7 +139,7 @@ impl Node {
     }
 }
 
-fn build(
+fn build_node_machine(
     number: usize,
     builder: MachineBuilder,
     link: &NodeLink,
@@ -148,5 +148,5 @@ fn build(
     let [.., high, low] = number.to_be_bytes();
     let address = [0x52, 0x54, 0x00, 0x00, high, low];
     let builder = builder.network_to(link.clone()).network_address(address);
-    builder.seed_for(number, restarts).build()
+    builder.derive_node_seed(number, restarts).build()
 }

@@ -22,7 +22,7 @@ impl Machines {
         saved: SavedMachine,
     ) -> Result<(), ClusterCheckpointError> {
         let now = self.status[number].local_time(self.now);
-        let put = self.with_node(number, move |node| node.put(&saved, now))?;
+        let put = self.with_node(number, move |node| node.restore_snapshot(&saved, now))?;
         let status = &mut self.status[number];
         (status.ended, status.paused_until, status.suspended_until) = (None, 0, 0);
         // Clamp the search offset, because the snapshot's console output may be shorter than the
@@ -55,7 +55,11 @@ impl Machines {
 }
 
 impl Node {
-    fn put(&mut self, saved: &SavedMachine, now: u64) -> Result<(), MachineStateError> {
+    fn restore_snapshot(
+        &mut self,
+        saved: &SavedMachine,
+        now: u64,
+    ) -> Result<(), MachineStateError> {
         self.clear_history();
         let waiting = std::mem::take(&mut self.link.frames().arriving);
         self.machine.restore(saved)?;

@@ -24,7 +24,7 @@ impl Machines {
         number: usize,
         action: impl FnOnce(&mut Machine, Travel) -> T + Send + 'static,
     ) -> Result<T, ClusterCheckpointError> {
-        let looked = self.with_node(number, |node| node.look_back(action))?;
+        let looked = self.with_node(number, |node| node.debug_history(action))?;
         looked.map_err(|source| ClusterCheckpointError::State {
             machine: number,
             source,
@@ -33,7 +33,7 @@ impl Machines {
 }
 
 impl Node {
-    fn look_back<T>(
+    fn debug_history<T>(
         &mut self,
         action: impl FnOnce(&mut Machine, Travel) -> T,
     ) -> Result<T, MachineStateError> {
@@ -51,7 +51,7 @@ impl Node {
         travel.on(&mut self.machine).go_to(ticks)?;
         let answer = action(&mut self.machine, travel);
         self.rewind_history()?;
-        self.machine.go_to(now);
+        self.machine.run_to_and_check_idle(now);
         // Drop the duplicate frames sent during replay.
         self.link.frames().sent = sent;
         Ok(answer)

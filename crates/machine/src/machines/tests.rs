@@ -85,7 +85,7 @@ fn rollback_undoes_restart() {
 }
 
 #[test]
-fn run_until_finds_output_after_put() {
+fn run_until_finds_output_again_after_restoring_a_snapshot() {
     let mut machines = machines(2, 1);
     let limit = Duration::from_millis(1);
     machines.run_until(0, "one", limit).unwrap();

@@ -109,7 +109,7 @@ impl VcpuSet {
             unwakeable: AtomicUsize::new(0),
             busy: Mutex::default(),
         };
-        workers.run(&shared, &mut self.all);
+        workers.run_all_vcpus(&shared, &mut self.all);
         // Resynchronize the board's tick count, in case an instruction-counted run follows.
         board.switch_to(0, self.all[0].cpu.ticks(), 1);
         let stop = lock(&shared.stop).take();
@@ -128,7 +128,7 @@ impl RunState {
         self.is_over.load(Ordering::SeqCst)
     }
 
-    fn finish(&self, stop: Stop) {
+    fn end_run(&self, stop: Stop) {
         lock(&self.stop).get_or_insert(stop);
         self.is_over.store(true, Ordering::SeqCst);
         self.handles.iter().for_each(VcpuHandle::kick);
@@ -142,13 +142,13 @@ impl RunState {
         let board = unsafe { &mut *board.0 };
         board.serve(number, self.now());
         let result = act(board);
-        self.publish(board, number);
+        self.publish_events(board, number);
         result
     }
 
-    /// Publishes pending events and the next deadline. The caller holds the board lock, so there is
-    /// only one writer.
-    fn publish(&self, board: &Board, own: usize) {
+    /// Publishes each vCPU's pending events and the next device deadline to the vCPU threads. The
+    /// caller holds the board lock, so there is only one writer.
+    fn publish_events(&self, board: &Board, own: usize) {
         // The DMA write log is unused here: translated code is revalidated against memory.
         board.forget_written();
         for (number, handle) in self.handles.iter().enumerate() {
@@ -178,17 +178,22 @@ impl RunState {
         if let Some(outcome) = board.outcome()
             && !self.is_over()
         {
-            self.finish(Stop::Outcome(outcome));
+            self.end_run(Stop::Outcome(outcome));
         }
     }
 
     /// Estimates how many instructions fit before the next device deadline.
-    fn budget(&self, budgeter: &mut RealTimeBudget, ticks: u64) -> u64 {
+    fn instructions_until_deadline(&self, budgeter: &mut RealTimeBudget, ticks: u64) -> u64 {
         budgeter.until(self.deadline.load(Ordering::SeqCst), self.now(), ticks)
     }
 
     /// The main loop of a vCPU thread.
-    fn run(&self, number: usize, processor: &mut Vcpu, mut direct: Option<&mut NativePrograms>) {
+    fn run_vcpu_loop(
+        &self,
+        number: usize,
+        processor: &mut Vcpu,
+        mut direct: Option<&mut NativePrograms>,
+    ) {
         let handle = &self.handles[number];
         let (mut pauses, mut polls, mut busy) = (0, false, Duration::ZERO);
         let mut budgeter = RealTimeBudget::default();
@@ -198,7 +203,7 @@ impl RunState {
             .set_pause_exit(self.handles.len() > 1);
         while !self.is_over() {
             if number == 0 && Instant::now() >= self.end {
-                self.finish(Stop::TimeLimit);
+                self.end_run(Stop::TimeLimit);
                 break;
             }
             handle.set_phase(PARKING);
@@ -219,7 +224,7 @@ impl RunState {
             handle.set_phase(IN_GUEST);
             let begun = Instant::now();
             let ticks = processor.cpu.ticks();
-            let budget = self.budget(&mut budgeter, ticks);
+            let budget = self.instructions_until_deadline(&mut budgeter, ticks);
             let mut platform = VcpuPlatform::new((self, number), &mut budgeter, ticks, budget);
             processor.activity = Activity::Runs;
             processor.cpu.mmu_mut().revalidate_code();
@@ -228,7 +233,7 @@ impl RunState {
             handle.set_phase(OUTSIDE_GUEST);
             busy += begun.elapsed();
             match exit {
-                ExitReason::Shutdown => self.finish(Stop::Shutdown),
+                ExitReason::Shutdown => self.end_run(Stop::Shutdown),
                 ExitReason::Halt => {
                     let has_nmi = self.with_board(number, |board| board.lapic(number).has_nmi());
                     processor.activity = Activity::Halted {
@@ -238,8 +243,8 @@ impl RunState {
                         nmi: !has_nmi,
                     };
                 }
-                // Return to the debugger.
-                _ if has_debug_event => self.finish(Stop::TimeLimit),
+                // End the run on a debug event, so that control returns to the debugger.
+                _ if has_debug_event => self.end_run(Stop::TimeLimit),
                 ExitReason::Pause => {
                     pauses += 1;
                     if pauses > PAUSES_BEFORE_YIELD {
@@ -266,7 +271,7 @@ impl RunState {
                     .all(|handle| handle.pending.load(Ordering::SeqCst) & (NMI | INIT_OR_SIPI) == 0)
             };
             if unwakeable == self.handles.len() && nothing_pending() {
-                self.finish(Stop::Halted);
+                self.end_run(Stop::Halted);
             }
         }
         let deadline = self.deadline.load(Ordering::SeqCst);

@@ -68,7 +68,7 @@ impl VcpuSet {
                         return ExitReason::Shutdown;
                     }
                     if let (Some(switches), None) = (&mut self.switches, round.slice_limit) {
-                        switches.push(processor.switch(round));
+                        switches.push(processor.describe_switch(round));
                     }
                     // Charge at least one tick, so that the loop ends even without progress.
                     used += (processor.cpu.ticks() - before).max(1);
@@ -126,7 +126,7 @@ impl Vcpu {
                 board.switch_to(round.number, self.cpu.ticks(), round.runnable);
                 // Exiting on PAUSE helps only if another vCPU can run.
                 self.cpu.vmm_mut().set_pause_exit(round.runnable > 1);
-                turns.end(round.number, self.cpu.ticks(), even)
+                turns.slice_end(round.number, self.cpu.ticks(), even)
             }
         };
         let budget = (end - self.cpu.ticks()).min(left);
@@ -150,7 +150,7 @@ impl Vcpu {
     }
 
     /// Describes the end of this vCPU's slice.
-    fn switch(&self, round: Round) -> Switch {
+    fn describe_switch(&self, round: Round) -> Switch {
         Switch {
             processor: u8::try_from(round.number).expect("eight at most"),
             ticks: self.cpu.ticks(),

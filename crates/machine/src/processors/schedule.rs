@@ -10,7 +10,8 @@ use std::str::FromStr;
 /// schedules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Schedule {
-    /// 5,000 instructions per slice; 50,000 in nondeterministic runs that track the host clock.
+    /// Fixed-length slices of 5,000 instructions, or of 50,000 in nondeterministic runs that track
+    /// the host clock.
     #[default]
     Even,
     /// Pseudorandom lengths. Three in eight seeds give uniform lengths up to 10,000 instructions,
@@ -39,7 +40,7 @@ pub struct Switch {
 impl Schedule {
     /// Returns the tick at which a slice of vCPU `number` that starts at `ticks` ends. `even` is
     /// the length for [`Schedule::Even`].
-    pub(super) fn end(&self, number: usize, ticks: u64, even: u64) -> u64 {
+    pub(super) fn slice_end(&self, number: usize, ticks: u64, even: u64) -> u64 {
         ticks
             + match self {
                 Self::Even => even,
@@ -163,7 +164,7 @@ mod tests {
     fn switch_points_apply_per_vcpu() {
         let turns = Schedule::Until(vec![(0, 15), (1, 20), (0, 700)]);
         let ends = [(0, 0), (0, 15), (1, 0), (0, 700)]
-            .map(|(number, at)| turns.end(number, at, DEFAULT_SLICE));
+            .map(|(number, at)| turns.slice_end(number, at, DEFAULT_SLICE));
         assert_eq!(ends, [15, 700, 20, 700 + MAX_SLICE]);
     }
 
@@ -171,7 +172,7 @@ mod tests {
     fn seeds_vary_slice_lengths() {
         let lengths = |seed| {
             (0..500).map(move |at| {
-                Schedule::Seeded(seed).end(1, at * 10_000, DEFAULT_SLICE) - at * 10_000
+                Schedule::Seeded(seed).slice_end(1, at * 10_000, DEFAULT_SLICE) - at * 10_000
             })
         };
         let is_power = |seed| lengths(seed).all(u64::is_power_of_two);
@@ -182,7 +183,8 @@ mod tests {
             assert!(shortest < Some(200) && longest > Some(9_000), "{seed}");
         }
         // Some seed makes one vCPU slow and the other fast.
-        let both = |seed| [0, 1].map(|number| Schedule::Seeded(seed).end(number, 0, DEFAULT_SLICE));
+        let both =
+            |seed| [0, 1].map(|number| Schedule::Seeded(seed).slice_end(number, 0, DEFAULT_SLICE));
         assert!(
             (0..200)
                 .any(|seed| both(seed)[0] < MAX_SLOW_SLICE && both(seed)[1] == 1 << MAX_SLICE_LOG2)

@@ -208,7 +208,7 @@ fn aps_start_on_first_sipi_only() {
     let first = assemble_code(64, BSP_ENTRY, |a| {
         start_aps(a);
         await_word(a, 0, 2);
-        // A second SIPI, to a page without code.
+        // Send a second SIPI, whose vector points at a page without code. The APs must ignore it.
         asm!(a; mov(dword_ptr(rdi + 0x300), 0xc_460f));
         for _ in 0..10 {
             a.pause().unwrap();
@@ -307,8 +307,8 @@ fn ipis_wake_halted_vcpus() {
         let [taken, answers, nmis, own] =
             [8, 9, 10, 11].map(|number| machine.read_shared_word(number));
         assert_eq!((taken, nmis, own), (100, 1, 1));
-        // The AP replies once more after the NMI. The BSP can receive that only if both run in
-        // parallel.
+        // The AP sends one more reply after the NMI. Allow for that reply when the vCPUs run in
+        // parallel, because only then can the BSP receive it in time.
         let late = u64::from(machine.engine.has_threads());
         assert!((100..=100 + late).contains(&answers), "{answers}");
     }
@@ -338,8 +338,8 @@ fn spinning_vcpu_does_not_starve_others() {
     }
 }
 
-/// One vCPU patches a function that another runs, by the manual's protocol (SDM volume 3, 9.1.3): a
-/// flag, and CPUID.
+/// One vCPU patches a function that another executes. They synchronize as SDM volume 3, 9.1.3
+/// requires: the executing vCPU waits for a flag and then serializes with CPUID.
 #[test]
 fn cross_modifying_code_takes_effect() {
     const ROUNDS: i32 = 40;
@@ -423,7 +423,8 @@ fn spinlock_contention_machine(after: Option<u32>, timer_mode: i32) -> Machine {
 #[test]
 fn spinlock_holds_across_scheduling_modes() {
     for after in [Some(16), Some(1), None] {
-        // Threads follow the host's clock, so a periodic timer would starve them on a slow host.
+        // Use a one-shot timer. vCPU threads follow the host's clock, so a periodic timer would
+        // starve them on a slow host.
         let [_, mut machine] =
             Machine::in_both_scheduling_modes(|| spinlock_contention_machine(after, ONE_SHOT));
         let limit = Duration::from_micros(300);

@@ -29,7 +29,7 @@ impl Output {
 pub(super) struct OutputQueue(Arc<Mutex<Vec<Output>>>);
 
 impl OutputQueue {
-    pub(super) fn put(&self, output: Output) {
+    pub(super) fn push(&self, output: Output) {
         self.with_locked_queue(|given| given.push(output));
     }
 

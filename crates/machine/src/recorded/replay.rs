@@ -17,7 +17,7 @@ use crate::stop::Stop;
 #[derive(Debug)]
 pub struct Replay {
     source: Rc<RefCell<EventLog>>,
-    /// The machine runs on without input after the end of the log.
+    /// Whether the machine keeps running, without input, after the end of the log.
     runs_past_end: bool,
     /// Whether the log was recorded when INVLPG invalidated only 4 KiB of a large page. Replay must
     /// do the same, because TLB contents are part of the digests and the guest may have used the
@@ -37,7 +37,8 @@ pub enum ReplayOutcome {
     Stopped(Stop),
     /// The log ends here.
     End {
-        /// Whether the state matches the recorded digest, if the log has one.
+        /// Whether the machine's state matches the recorded digest, or `None` if the log has no
+        /// digest.
         same: Option<bool>,
     },
     /// Execution diverged from the recording at about this tick.
@@ -140,7 +141,7 @@ impl Replay {
                     ticks: engine.ticks(),
                 });
             }
-            if let Some(compared) = self.play(engine, board)? {
+            if let Some(compared) = self.replay_next_event(engine, board)? {
                 same = Some(compared);
                 if !compared {
                     return Ok(ReplayOutcome::End { same });
@@ -191,7 +192,7 @@ impl Replay {
     }
 
     /// Replays the next event. For a digest, returns whether the machine's state matches.
-    fn play(
+    fn replay_next_event(
         &mut self,
         engine: &mut DbtEngine,
         board: &mut Board,

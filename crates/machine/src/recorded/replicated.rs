@@ -65,7 +65,7 @@ pub struct LogSegment {
 pub enum RunOutcome {
     /// The machine can continue.
     GoesOn,
-    /// The machine has slept, and can continue.
+    /// The guest was idle and the host thread slept. The machine can continue.
     Slept,
     /// The guest has stopped the machine.
     Ended(Stop),
@@ -97,7 +97,7 @@ pub enum Divergence {
     State {
         /// The position of the check.
         at: Pos,
-        /// The check's sequence number.
+        /// The sequence number of the state check that failed.
         check: u64,
         /// The backup's per-component hashes.
         parts: Vec<u32>,
@@ -150,7 +150,7 @@ impl Replicated {
         max_sleep: Duration,
     ) -> RunOutcome {
         engine.assert_can_replay();
-        match engine.run_awake(board, ticks) {
+        match engine.run_until_idle(board, ticks) {
             SliceOutcome::Ended(stop) => RunOutcome::Ended(stop),
             SliceOutcome::Idle if self.output_queue.is_empty() => {
                 engine.sleep_to_deadline(board, Instant::now() + max_sleep);
@@ -183,7 +183,7 @@ impl Replicated {
     ) -> Result<LogSegment, MachineStateError> {
         let outputs = self.output_queue.take();
         if !outputs.is_empty() {
-            self.point.hash = hash(self.point.hash, &outputs);
+            self.point.hash = extend_output_hash(self.point.hash, &outputs);
             let hash = self.point.hash;
             let event = Event::Output { hash };
             self.recording.record(engine, board, &event);
@@ -196,7 +196,7 @@ impl Replicated {
             if self.compared.len() > RETAINED_CHECKS {
                 self.compared.pop_front();
             }
-            self.point.count_check(board.now());
+            self.point.schedule_next_check(board.now());
         }
         let bytes = self.recording.take();
         let pos = position(engine, board);
@@ -223,7 +223,8 @@ impl Replicated {
     /// Becomes a backup at `point`. The machine must have been restored from the primary's snapshot
     /// at that point.
     pub fn join_at(&mut self, point: &SyncPoint) -> Progress {
-        // Discard the events and output from building the board.
+        // Switch to replaying, and discard the events and output that were recorded while the board
+        // was built.
         let replayer = Replayer::joining(&point.header, &point.mark);
         *self.recording.source.borrow_mut() = EventLog::Replayer(Box::new(replayer));
         self.output_queue.take();
@@ -273,7 +274,7 @@ impl Replicated {
             match play_next(&self.recording.source, board) {
                 Some(Hash::Output(expected)) => {
                     let outputs = self.output_queue.take();
-                    self.point.hash = hash(self.point.hash, &outputs);
+                    self.point.hash = extend_output_hash(self.point.hash, &outputs);
                     if self.point.hash != expected {
                         return Err(Divergence::Output(goal));
                     }
@@ -314,7 +315,8 @@ impl Replicated {
         if let EventLog::Replayer(replayer) = &*source {
             let recorder = replayer.take_over();
             *source = EventLog::Recorder(recorder);
-            // The guest clock does not catch up on the failover time.
+            // Resynchronize with the host clock, so that the guest clock does not try to make up
+            // the time that the failover took.
             engine.set_clock(board.now());
         }
         drop(source);
@@ -342,7 +344,7 @@ impl Replicated {
         let check = self.point.checks;
         let parts = StateHashes::from_machine(engine, board, check);
         let parts = parts.map_err(|error| Divergence::Unknown(error.to_string()))?;
-        self.point.count_check(board.now());
+        self.point.schedule_next_check(board.now());
         if parts.hash() != expected {
             return Err(Divergence::State {
                 at: position(engine, board),
@@ -363,7 +365,7 @@ impl Replicated {
 }
 
 impl SyncPoint {
-    fn count_check(&mut self, now: u64) {
+    fn schedule_next_check(&mut self, now: u64) {
         // The values may come from an untrusted snapshot, so avoid overflow panics.
         self.checks = self.checks.wrapping_add(1);
         self.check_at = now.saturating_add(CHECK_NS);
@@ -371,7 +373,7 @@ impl SyncPoint {
 }
 
 /// Extends the running output hash.
-fn hash(before: u64, outputs: &[Output]) -> u64 {
+fn extend_output_hash(before: u64, outputs: &[Output]) -> u64 {
     let next = |hash, output: &Output| XxHash3_64::oneshot_with_seed(hash, output.bytes());
     outputs.iter().fold(before, next)
 }

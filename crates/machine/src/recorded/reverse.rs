@@ -29,9 +29,11 @@ pub struct Travel {
 pub enum ReverseOutcome {
     /// The machine is before the instruction that triggers this stop.
     Stop(StopReason),
-    /// No stop was found; the machine is at the start of the history.
+    /// The search reached the start of the history without finding a stop. The machine is now
+    /// there.
     Begin,
-    /// The search was cancelled. No stop lies between the current position and the search's origin.
+    /// The search was cancelled. It found no stop between its starting point and the current
+    /// position.
     Enough,
 }
 
@@ -176,7 +178,7 @@ impl Travel {
     #[must_use]
     pub fn end(mut self, engine: &DbtEngine) -> Replay {
         for number in 0..self.checkpoints.len() {
-            self.forget(engine, number);
+            self.discard_checkpoint(engine, number);
         }
         self.replay
     }
@@ -193,7 +195,7 @@ impl Travel {
         board: &mut Board,
     ) -> Result<(), MachineStateError> {
         for number in 0..self.checkpoints.len() {
-            self.forget(engine, number);
+            self.discard_checkpoint(engine, number);
         }
         self.checkpoints.clear();
         self.timeline = Timeline::new(Spacing::every(SPACING));
@@ -269,7 +271,7 @@ impl Travel {
             }
             if let Some((ticks, reason, processor)) = found {
                 self.go_to(engine, board, ticks)?;
-                engine.processors.set_stopped(processor);
+                engine.processors.set_last_stopped_vcpu(processor);
                 return Ok(ReverseOutcome::Stop(reason));
             }
             end = from.ticks;
@@ -299,13 +301,13 @@ impl Travel {
         engine: &mut DbtEngine,
         board: &mut Board,
     ) -> Result<(), MachineStateError> {
-        let mut checkpoint = Checkpoint::take(engine, board)?;
+        let mut checkpoint = Checkpoint::capture(engine, board)?;
         checkpoint.memory.printed = self.output.len();
         self.checkpoints
             .push(Some((checkpoint, self.replay.mark())));
         let number = self.checkpoints.len() - 1;
         if let Some(dropped) = self.timeline.add(position(engine, board), number) {
-            self.forget(engine, dropped);
+            self.discard_checkpoint(engine, dropped);
         }
         Ok(())
     }
@@ -319,20 +321,20 @@ impl Travel {
     ) -> Result<(), MachineStateError> {
         // Rolling memory back invalidates later checkpoints.
         for later in self.timeline.forget_after(from) {
-            self.forget(engine, later);
+            self.discard_checkpoint(engine, later);
         }
         let checkpoint = self.checkpoints[number].as_ref();
         let (checkpoint, mark) = checkpoint.expect("the timeline has it");
-        checkpoint.go_back(engine, board)?;
+        checkpoint.roll_back(engine, board)?;
         // Discard console output after the checkpoint, because the replay prints it again.
         self.output.truncate(checkpoint.memory.printed);
         self.replay.go_to(mark);
         Ok(())
     }
 
-    fn forget(&mut self, engine: &DbtEngine, number: usize) {
+    fn discard_checkpoint(&mut self, engine: &DbtEngine, number: usize) {
         if let Some((checkpoint, _)) = self.checkpoints[number].take() {
-            checkpoint.forget(engine);
+            checkpoint.discard(engine);
         }
     }
 }

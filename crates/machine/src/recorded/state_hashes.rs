@@ -23,7 +23,7 @@ impl StateHashes {
     ) -> Result<Self, MachineStateError> {
         let mut parts = Vec::new();
         for (processor, state) in engine.processors.states().enumerate() {
-            for (name, bytes) in registers(&state) {
+            for (name, bytes) in named_register_bytes(&state) {
                 parts.push((format!("{name} of processor {processor}"), hash(&bytes)));
             }
         }
@@ -71,7 +71,7 @@ fn hash(bytes: &[u8]) -> u32 {
     u32::from_le_bytes([a, b, c, d])
 }
 
-fn registers(state: &State) -> Vec<(&'static str, Vec<u8>)> {
+fn named_register_bytes(state: &State) -> Vec<(&'static str, Vec<u8>)> {
     let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect();
     let registers = &state.registers;
     let mut parts: Vec<(_, Vec<u8>)> = GPR
@@ -99,7 +99,7 @@ fn registers(state: &State) -> Vec<(&'static str, Vec<u8>)> {
     parts
 }
 
-/// In encoding order.
+/// The names of the general-purpose registers, in encoding order.
 const GPR: [&str; 16] = [
     "RAX", "RCX", "RDX", "RBX", "RSP", "RBP", "RSI", "RDI", "R8", "R9", "R10", "R11", "R12", "R13",
     "R14", "R15",

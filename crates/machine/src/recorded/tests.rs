@@ -9,7 +9,7 @@ use super::*;
 use crate::dbt::CpuModel;
 use crate::machine::Machine;
 
-/// A guest that mixes what it reads from the serial line into a register.
+/// Builds a machine whose guest polls the serial port and mixes each byte that it reads into RBX.
 fn machine() -> (DbtEngine, Board) {
     machine_with(&[
         0xb9, 0xe8, 0x03, 0x00, 0x00, // poll: mov ecx, 1000
@@ -60,7 +60,7 @@ fn replay_reproduces_console_input() {
     let end = replay.run_to(&mut engine, &mut board, u64::MAX).unwrap();
     assert_eq!(end, ReplayOutcome::End { same: Some(true) });
 
-    // A different initial state is detected.
+    // A replay that starts from a different initial state must not report a match.
     let (mut engine, mut board) = machine();
     board.push_input(b"z");
     let mut replay = Replay::new(log).unwrap();

@@ -83,7 +83,7 @@ impl Wire for RecordedWire {
         // Outgoing frames are deterministic and are not logged. Replies are logged at the next
         // poll.
         if let Some(output_queue) = &self.output_queue {
-            output_queue.put(Output::Frame(frame.to_vec()));
+            output_queue.push(Output::Frame(frame.to_vec()));
         } else if let Some(inner) = &mut self.inner {
             inner.send(frame, now);
         }

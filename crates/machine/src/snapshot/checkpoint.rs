@@ -24,7 +24,10 @@ pub struct Undo {
 }
 
 impl Checkpoint {
-    pub(crate) fn take(engine: &DbtEngine, board: &mut Board) -> Result<Self, MachineStateError> {
+    pub(crate) fn capture(
+        engine: &DbtEngine,
+        board: &mut Board,
+    ) -> Result<Self, MachineStateError> {
         let notice = engine.pinned.write_notice();
         board.tell_before_writes(move |start, length| notice.before_write(start, length));
         let state = SavedState {
@@ -40,7 +43,7 @@ impl Checkpoint {
     }
 
     /// Rolls back to this checkpoint, which invalidates later ones.
-    pub(crate) fn go_back(
+    pub(crate) fn roll_back(
         &self,
         engine: &mut DbtEngine,
         board: &mut Board,
@@ -48,7 +51,7 @@ impl Checkpoint {
         let gone_back = engine.pinned.restore(self.memory.memory);
         gone_back.ok_or(MachineStateError::Moment)?;
         let processors = &mut engine.processors;
-        let restored = processors.go_back(&self.state.processors, self.memory.round);
+        let restored = processors.restore_in_place(&self.state.processors, self.memory.round);
         restored.map_err(|(number, source)| MachineStateError::Processor { number, source })?;
         Ok(board.restore(&self.state.board)?)
     }
@@ -58,7 +61,7 @@ impl Checkpoint {
         self.state.processors[processor].0.ticks
     }
 
-    pub(crate) fn forget(&self, engine: &DbtEngine) {
+    pub(crate) fn discard(&self, engine: &DbtEngine) {
         engine.pinned.remove_checkpoint(self.memory.memory);
     }
 }

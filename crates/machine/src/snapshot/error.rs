@@ -32,7 +32,7 @@ pub enum MachineStateError {
     /// The memory layouts differ.
     #[error("the saved machine and this one have different amounts of memory")]
     Memory,
-    /// The checkpoint was discarded or belongs to another machine.
+    /// Rollback failed, because the checkpoint was discarded or belongs to another machine.
     #[error("this machine has no such checkpoint: it was discarded or belongs to another machine")]
     Moment,
     /// Memory cannot be shared.

@@ -12,7 +12,10 @@ use sha2::{Digest, Sha256};
 use vm_snapshot::{Limits, Memory, PAGE, ReadAt, Snapshot as File, SnapshotId, WriteError, Writer};
 
 use super::memory::{CopiedMemory, KeptMemory, compare_regions};
-use super::pages::{fill, pages_in_byte_range, read_all, whole_pages, write_changes, write_chunk};
+use super::pages::{
+    mark_unwritten_pages_zero, pad_to_page_boundary, pages_in_byte_range, read_all, write_changes,
+    write_chunk,
+};
 use super::{FileError, MachineStateError, MadeBy, Origin, SavedMachine, SavedState, Snapshot};
 use crate::memory::{self, for_each_chunk};
 
@@ -75,7 +78,7 @@ impl SavedMachine {
             None => {
                 let mut chunks = self.memory.chunks();
                 chunks.try_for_each(|(start, bytes)| write_chunk(&mut writer, start, bytes))?;
-                fill(&mut writer, &self.memory.regions)?;
+                mark_unwritten_pages_zero(&mut writer, &self.memory.regions)?;
             }
             Some((before, _)) => write_changes(&self.memory, &mut writer, &before.memory)?,
         }
@@ -93,13 +96,13 @@ impl SavedMachine {
         for_each_chunk(ram, |start, bytes| {
             write_chunk(&mut writer, start, bytes).map_err(MachineStateError::from)
         })?;
-        fill(&mut writer, &self.memory.regions)?;
+        mark_unwritten_pages_zero(&mut writer, &self.memory.regions)?;
         Ok(writer.finish()?.1)
     }
 
     /// Like [`write_with_ram`](Self::write_with_ram), but stores memory contiguously for
     /// [`ForkPoint::open`](super::ForkPoint::open).
-    pub(crate) fn write_to_map<W: Write>(
+    pub(crate) fn write_mappable<W: Write>(
         &self,
         ram: &Ram,
         out: W,
@@ -107,7 +110,7 @@ impl SavedMachine {
     ) -> Result<W, MachineStateError> {
         let mut writer = self.begin_file(out, program, None)?;
         for_each_chunk(ram, |start, bytes| {
-            let written = writer.pages_to_map(start / PAGE as u64, &whole_pages(bytes));
+            let written = writer.pages_to_map(start / PAGE as u64, &pad_to_page_boundary(bytes));
             written.map_err(MachineStateError::from)
         })?;
         Ok(writer.finish()?.1)
@@ -121,12 +124,12 @@ impl SavedMachine {
         parent: Option<SnapshotId>,
     ) -> Result<Writer<W>, WriteError> {
         let mut writer = Writer::new(out, self.configuration(), parent)?;
-        section(&mut writer, PROGRAM, program)?;
+        write_section(&mut writer, PROGRAM, program)?;
         let SavedState { processors, board } = &self.state;
-        section(&mut writer, PROCESSORS, &Section::new(1, processors))?;
-        section(&mut writer, BOARD, &Section::new(1, board))?;
+        write_section(&mut writer, PROCESSORS, &Section::new(1, processors))?;
+        write_section(&mut writer, BOARD, &Section::new(1, board))?;
         let run = (&self.memory.regions, &self.output, self.read, self.ended);
-        section(&mut writer, RUN, &Section::new(1, &run))?;
+        write_section(&mut writer, RUN, &Section::new(1, &run))?;
         // The remaining sections are optional, so that earlier releases skip them.
         if let Some(engine) = self.engine() {
             let named = vm_snapshot::Section::new(ENGINE, 1).optional();
@@ -175,7 +178,8 @@ impl SavedMachine {
         file: S,
         find: impl FnMut(SnapshotId) -> io::Result<S>,
     ) -> Result<(StoredMachine<S>, Section), FileError> {
-        // Sections include the guest's disk writes, so only the file's length bounds their size.
+        // Lift the limit on section size, because sections include the guest's disk writes. The
+        // file's length still bounds them.
         let limits = Limits {
             section: usize::MAX,
             ..Limits::default()
@@ -306,7 +310,7 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
             crate::prepare_memory(ram, &ranges.collect::<Vec<_>>());
         }
         let mut storage = Vec::new();
-        let bytes = run_buffer(&mut storage);
+        let bytes = allocate_aligned_buffer(&mut storage);
         for &(start, length) in &self.regions {
             let all = pages_in_byte_range(start, length);
             // The last page may be partial.
@@ -341,7 +345,7 @@ impl<S> std::fmt::Debug for FileMemory<S> {
 
 /// Allocates a page-aligned buffer for one run of pages. On some AMD processors, file reads take
 /// four times as long if the buffer has the usual 16-byte offset of a large allocation.
-pub(super) fn run_buffer(storage: &mut Vec<u8>) -> &mut [u8] {
+pub(super) fn allocate_aligned_buffer(storage: &mut Vec<u8>) -> &mut [u8] {
     *storage = vec![0; RUN_BYTES + PAGE];
     let start = storage.as_ptr().addr().wrapping_neg() % PAGE;
     &mut storage[start..]
@@ -359,7 +363,7 @@ fn are_sorted_and_disjoint(regions: &[(u64, u64)]) -> bool {
     })
 }
 
-fn section<W: Write>(
+fn write_section<W: Write>(
     writer: &mut Writer<W>,
     name: &str,
     section: &Section,

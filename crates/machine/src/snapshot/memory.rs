@@ -16,7 +16,7 @@ pub trait KeptMemory {
     /// Returns the start address and length of each memory region.
     fn regions(&self) -> &[(u64, u64)];
 
-    /// Restores the saved contents into `ram`.
+    /// Copies the saved memory contents into `ram`.
     ///
     /// # Errors
     ///
@@ -57,7 +57,7 @@ impl CopiedMemory {
         }
     }
 
-    pub(super) fn copy(&mut self, ram: &Ram) -> Result<(), EngineError> {
+    pub(super) fn copy_from_ram(&mut self, ram: &Ram) -> Result<(), EngineError> {
         for_each_chunk(ram, |start, bytes| {
             if !is_zero(bytes) {
                 self.chunks.push((start, ByteBuf::from(bytes)));
@@ -72,7 +72,7 @@ impl CopiedMemory {
             .map(|(start, bytes)| (*start, &bytes[..]))
     }
 
-    /// The first address with different bytes.
+    /// Returns the first address at which the two copies differ, or `None` if they are equal.
     pub(super) fn difference(&self, other: &Self) -> Option<u64> {
         if self == other {
             return None;
@@ -99,7 +99,7 @@ pub(super) fn compare_regions(ram: &Ram, saved: &[(u64, u64)]) -> Result<(), Mac
 }
 
 /// Adds a chunk to a digest. Shared by live and copied memory, so that their digests agree.
-pub(super) fn add_to(digest: &mut XxHash3_64, start: u64, bytes: &[u8]) {
+pub(super) fn add_chunk_to_digest(digest: &mut XxHash3_64, start: u64, bytes: &[u8]) {
     digest.write_u64(start);
     digest.write(bytes);
 }

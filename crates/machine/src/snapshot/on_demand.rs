@@ -6,7 +6,7 @@ use native_programs::LazyMemory;
 use pc_board::Board;
 use vm_snapshot::{PAGE, Pages, ReadError};
 
-use super::file::run_buffer;
+use super::file::allocate_aligned_buffer;
 use super::memory::compare_regions;
 use super::{FileError, MachineStateError, StoredMachine};
 use crate::dbt::DbtEngine;
@@ -21,7 +21,7 @@ impl StoredMachine<File> {
     pub fn verify(&self) -> Result<(), FileError> {
         let mut pages = self.memory.pages.borrow_mut();
         let (mut storage, mut from) = (Vec::new(), 0);
-        let bytes = run_buffer(&mut storage);
+        let bytes = allocate_aligned_buffer(&mut storage);
         while let Some(run) = pages.next_data(from) {
             let count = usize::try_from(run.end - run.start).map_err(|_| FileError::Memory)?;
             pages.read(run.start, &mut bytes[..count * PAGE])?;

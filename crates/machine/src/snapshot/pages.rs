@@ -18,7 +18,7 @@ pub(super) fn pages_in_byte_range(start: u64, length: u64) -> Range<u64> {
     start / page..(start + length).div_ceil(page)
 }
 
-/// Writes a chunk unless it is all zero, in which case [`fill`] covers it.
+/// Writes a chunk unless it is all zero, in which case [`mark_unwritten_pages_zero`] covers it.
 pub(super) fn write_chunk<W: Write>(
     writer: &mut Writer<W>,
     start: u64,
@@ -27,11 +27,11 @@ pub(super) fn write_chunk<W: Write>(
     if is_zero(bytes) {
         return Ok(());
     }
-    writer.pages(start / PAGE as u64, &whole_pages(bytes))
+    writer.pages(start / PAGE as u64, &pad_to_page_boundary(bytes))
 }
 
-/// Marks all unwritten pages as zero.
-pub(super) fn fill<W: Write>(
+/// Marks every page of `regions` that has not been written to the file as a zero page.
+pub(super) fn mark_unwritten_pages_zero<W: Write>(
     writer: &mut Writer<W>,
     regions: &[(u64, u64)],
 ) -> Result<(), WriteError> {
@@ -56,9 +56,12 @@ pub(super) fn write_changes<W: Write>(
                     writer.fill(pages_in_byte_range(at, old.len() as u64), Fill::Zero)?;
                 }
                 (Some(own), old) => {
-                    let (own, old) = (whole_pages(own), old.map(|old| whole_pages(old)));
+                    let (own, old) = (
+                        pad_to_page_boundary(own),
+                        old.map(|old| pad_to_page_boundary(old)),
+                    );
                     let old = old.as_deref().unwrap_or_default();
-                    write_different(writer, at / PAGE as u64, &own, old)?;
+                    write_changed_runs(writer, at / PAGE as u64, &own, old)?;
                 }
                 (None, None) => {}
             }
@@ -69,7 +72,7 @@ pub(super) fn write_changes<W: Write>(
 }
 
 /// Writes each run of changed pages. Pages beyond the end of `old` count as zero.
-fn write_different<W: Write>(
+fn write_changed_runs<W: Write>(
     writer: &mut Writer<W>,
     first: u64,
     own: &[u8],
@@ -95,7 +98,7 @@ fn write_different<W: Write>(
 }
 
 /// Pads a chunk with zeros to a page boundary.
-pub(super) fn whole_pages(bytes: &[u8]) -> Cow<'_, [u8]> {
+pub(super) fn pad_to_page_boundary(bytes: &[u8]) -> Cow<'_, [u8]> {
     let mut bytes = Cow::Borrowed(bytes);
     if !bytes.len().is_multiple_of(PAGE) {
         let length = bytes.len().next_multiple_of(PAGE);

@@ -14,7 +14,7 @@ use vm_memory::{Bytes, GuestAddress};
 use x86_dbt::vmm::{Cluster, ClusterPolicy, ClusterRole};
 use x86_dbt::{Clock, Cpu, Cpuid, Features, InterruptSource, Mmio, PortIo, Vendor};
 
-use super::super::{RFLAGS_IF, board_has_nmi, time_since};
+use super::super::{RFLAGS_IF, board_has_nmi, current_guest_ns};
 use super::ClusterCounters;
 use crate::stop::EngineError;
 
@@ -45,7 +45,7 @@ struct Page {
 /// The location of an exit, and the registers after its access completed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExitState<'a> {
-    /// RIP at the exit, which points at either the exiting instruction or the next one.
+    /// The value of RIP at the exit. It points at either the exiting instruction or the next one.
     pub(super) from: u64,
     pub(super) regs: &'a kvm_regs,
     pub(super) sregs: &'a kvm_sregs,
@@ -92,7 +92,7 @@ impl Clusters {
         clock: (u64, Instant),
     ) -> Option<kvm_regs> {
         let next = left.regs.rip;
-        if left.regs.rflags & RFLAGS_TF != 0 || !self.load(left) {
+        if left.regs.rflags & RFLAGS_TF != 0 || !self.load_registers(left) {
             return None;
         }
         let base = left.sregs.cs.base;
@@ -109,7 +109,8 @@ impl Clusters {
         let is_behind = (1..=LONGEST_INSTRUCTION).contains(&next.wrapping_sub(left.from));
         let start = if is_behind { left.from } else { next };
         let found = self.cluster(left.sregs, start);
-        // Do not count the instruction that has already exited.
+        // A cluster is worth interpreting if it is not too long, and is a loop or contains an exit
+        // other than the one that has already happened.
         let worth = |(_, cluster): &(u64, Cluster)| {
             let length = cluster.rip.end.wrapping_sub(cluster.rip.start);
             let is_more = cluster.exits > usize::from(is_behind) || cluster.is_loop;
@@ -123,7 +124,7 @@ impl Clusters {
                 .insert(base.wrapping_add(left.from), RESCAN_AFTER_EXITS);
             return None;
         };
-        let done = self.run(&cluster, gpa, board, clock);
+        let done = self.interpret_cluster(&cluster, gpa, board, clock);
         if done == 0 {
             return None;
         }
@@ -133,7 +134,7 @@ impl Clusters {
     }
 
     /// Loads the guest's registers. Returns `false` if the interpreter does not support their mode.
-    fn load(&mut self, left: ExitState<'_>) -> bool {
+    fn load_registers(&mut self, left: ExitState<'_>) -> bool {
         let sregs = left.sregs;
         if sregs.cr4 & CR4_KEYS != 0 {
             return false;
@@ -210,7 +211,7 @@ impl Clusters {
     }
 
     /// Interprets the cluster at `gpa` and returns the number of instructions executed.
-    fn run(
+    fn interpret_cluster(
         &mut self,
         cluster: &Cluster,
         gpa: u64,
@@ -280,7 +281,7 @@ struct ClusterPlatform<'a> {
 impl ClusterPlatform<'_> {
     fn begin_access(&mut self) -> &mut Board {
         self.accesses += 1;
-        self.board.skip_idle_to(time_since(self.clock));
+        self.board.skip_idle_to(current_guest_ns(self.clock));
         self.board
     }
 }

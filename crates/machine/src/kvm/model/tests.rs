@@ -19,7 +19,7 @@ fn kvm_cpuid_table_matches_emulator() {
         let mut engine = DbtEngine::new(&ram, &start, Chipset::Acpi, model).unwrap();
         let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(std::io::sink())));
         let begin = engine.processor().registers();
-        for entry in table(engine.cpuid()).as_slice() {
+        for entry in to_kvm_cpuid(engine.cpuid()).as_slice() {
             let mut registers = begin;
             registers.gpr[0] = entry.function.into();
             registers.gpr[1] = entry.index.into();
@@ -40,7 +40,7 @@ fn kvm_cpuid_table_matches_emulator() {
 fn emulator_cpuid_table(model: CpuModel) -> CpuId {
     let ram = allocate_ram(1 << 20).unwrap();
     let engine = DbtEngine::new(&ram, &StartState::reset(), Chipset::Acpi, model);
-    table(engine.unwrap().cpuid())
+    to_kvm_cpuid(engine.unwrap().cpuid())
 }
 
 #[test]
@@ -50,7 +50,8 @@ fn missing_host_features_are_named() {
     let mut host = emulator_cpuid_table(CpuModel::Default);
     for entry in host.as_mut_slice() {
         match entry.function {
-            // KVM supports bits 31, 24 and 21 even if it does not list them.
+            // Clear four bits. Only bit 17 (PCID) must be reported as missing, because KVM supports
+            // bits 31, 24 and 21 even if it does not list them.
             1 => entry.ecx &= !(1 << 31 | 1 << 24 | 1 << 21 | 1 << 17),
             7 => entry.ebx &= !(1 << 24),
             _ => {}

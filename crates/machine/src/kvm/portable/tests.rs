@@ -10,15 +10,16 @@ fn pdptes_are_read_from_cr3() {
     let start = StartState::real_mode(0x1000, 0);
     let mut engine = DbtEngine::new(&ram, &start, Chipset::Acpi, CpuModel::Default).unwrap();
     let mut cpu = engine.processor().save();
-    assert_eq!(pdptes(&ram, &cpu).unwrap(), None);
-    // PAE paging outside of long mode; bits 4 to 0 of CR3 are flags.
+    assert_eq!(read_pdptes(&ram, &cpu).unwrap(), None);
+    // Enable PAE paging outside long mode. The low five bits of CR3 are flags, not part of the
+    // table's address.
     (cpu.state.cr0, cpu.state.cr4) = (0x8000_0011, 1 << 5);
     cpu.state.cr3 = 0x5_0028;
     let entries = [0x1001_u64, 0x2001, 0, 0x4001];
     ram.write_obj(entries, GuestAddress(0x5_0020)).unwrap();
-    assert_eq!(pdptes(&ram, &cpu).unwrap(), Some(entries));
+    assert_eq!(read_pdptes(&ram, &cpu).unwrap(), Some(entries));
     cpu.state.cr3 = 0xffff_ffe0;
-    assert!(pdptes(&ram, &cpu).is_err(), "no memory is there");
+    assert!(read_pdptes(&ram, &cpu).is_err(), "no memory is there");
 }
 
 #[test]

@@ -22,8 +22,9 @@ const ROUNDS: u32 = 2_000_000;
 /// The guest's exit code if its TSC goes backwards.
 const TIME_WENT_BACK: u32 = 0xbad_0003;
 
-/// Accumulates random numbers in a general register, memory and XMM1, and through COM1's scratch
-/// register. Exits with the low bits of the sum.
+/// Builds a guest program that accumulates random numbers in a general register, in memory and in
+/// XMM1, and also passes them through COM1's scratch register. It exits with the low bits of the
+/// sum.
 fn program() -> Vec<u8> {
     let mut a = CodeAssembler::new(64).unwrap();
     let (mut again, mut quiet) = (a.create_label(), a.create_label());
@@ -33,7 +34,7 @@ fn program() -> Vec<u8> {
         a.mov(edi, 0x5_0000)?;
         a.mov(r8, 0x5851_f42d_4c95_7f2d_u64)?;
         a.mov(rax, 1_u64)?;
-        // The boot loader leaves SSE to the kernel: CR4.OSFXSR.
+        // Enable SSE by setting CR4.OSFXSR, which the boot loader leaves clear.
         a.mov(rbx, cr4)?;
         a.or(rbx, 1 << 9)?;
         a.mov(cr4, rbx)?;
@@ -185,7 +186,7 @@ fn kvm_snapshot_restores_on_both_engines() {
     let saved = machine.save();
     assert_eq!(saved.engine(), Some("kvm"));
     let expected = machine.run_to_end();
-    // In the same machine, in a new one, and on the other engine.
+    // Restore the snapshot into the same machine, into a new one, and on the other engine.
     machine.restore(&saved);
     let state = machine.engine.save_state(&mut machine.board).unwrap();
     let restored = machine.engine.restore_state(&mut machine.board, &state);

@@ -12,7 +12,7 @@ use crate::dbt::{CpuModel, DbtEngine};
 
 const EFER_LMA: u64 = 1 << 10;
 const CODE: u64 = 0x1_0000;
-/// The board's clock at the time of conversion.
+/// The board's time, in nanoseconds, at which the tests convert the vCPU state.
 const THEN: u64 = 5_000_000_000;
 
 /// An emulated vCPU in 64-bit mode, about to execute `code`.
@@ -144,7 +144,7 @@ fn sti_and_mov_ss_shadows_are_distinguished() {
 #[test]
 fn cpl_maps_to_ss_dpl() {
     let mut saved = state_with_distinct_registers(engine(&[]).processor());
-    // 64-bit code may have no stack segment at all.
+    // Use a null stack segment, which is allowed in 64-bit mode.
     (saved.state.cpl, saved.state.segments[2]) = (3, Segment::default());
     let kvm = to_kvm(&saved, 0).unwrap();
     let ss = kvm.sregs.ss;

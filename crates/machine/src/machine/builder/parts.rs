@@ -91,7 +91,8 @@ impl BoardParts {
         if let Some((network, count)) = shared {
             board.add_shared_network(network, count)?;
         }
-        // VFs cannot be requested without the `network` feature, which provides their switch.
+        // Without the `network` feature, SR-IOV virtual functions cannot be requested, so `shared`
+        // is unused.
         #[cfg(not(feature = "network"))]
         drop(shared);
         for add in self.devices {
@@ -102,7 +103,7 @@ impl BoardParts {
 }
 
 impl EngineConfig {
-    pub(super) fn dbt(&self, ram: &Ram, start: &StartState) -> Result<DbtEngine, BuildError> {
+    pub(super) fn build_dbt(&self, ram: &Ram, start: &StartState) -> Result<DbtEngine, BuildError> {
         let mut engine =
             DbtEngine::with_processors(self.count, ram, start, Chipset::Acpi, self.cpu)?;
         if self.has_svm {
@@ -141,17 +142,17 @@ impl EngineConfig {
             (choice, _) => choice.decide().kvm,
         };
         if takes_kvm {
-            match self.kvm(ram, start) {
+            match self.build_kvm(ram, start) {
                 Ok(engine) => return Ok(Engine::Kvm(Box::new(engine))),
                 // `Auto` falls back to the software engine.
                 Err(_) if self.choice == EngineChoice::Auto => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Engine::Dbt(Box::new(self.dbt(ram, start)?)))
+        Ok(Engine::Dbt(Box::new(self.build_dbt(ram, start)?)))
     }
 
-    fn kvm(&self, ram: &Ram, start: &StartState) -> Result<KvmEngine, KvmStateError> {
+    fn build_kvm(&self, ram: &Ram, start: &StartState) -> Result<KvmEngine, KvmStateError> {
         let engine = match (self.count > 1, self.has_iommu) {
             (true, false) => KvmEngine::with_processors(self.count, ram, start, Chipset::Acpi),
             (true, true) => KvmEngine::with_split_irqchip(self.count, ram, start),

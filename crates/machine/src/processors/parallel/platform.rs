@@ -12,8 +12,9 @@ pub(super) struct VcpuPlatform<'a> {
     shared: &'a RunState,
     number: usize,
     budgeter: &'a mut RealTimeBudget,
-    /// The vCPU's last reported tick count; its slice ends at `until`.
+    /// The vCPU's last reported tick count.
     now: u64,
+    /// The tick count at which the vCPU's slice ends.
     until: u64,
 }
 
@@ -33,15 +34,17 @@ impl<'a> VcpuPlatform<'a> {
         }
     }
 
-    fn board<T>(&mut self, act: impl FnOnce(&mut pc_board::Board) -> T) -> T {
+    fn access_board<T>(&mut self, act: impl FnOnce(&mut pc_board::Board) -> T) -> T {
         let result = self.shared.with_board(self.number, act);
         // The access may have armed a timer that expires within this slice.
-        let budget = self.shared.budget(self.budgeter, self.now);
+        let budget = self
+            .shared
+            .instructions_until_deadline(self.budgeter, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
         result
     }
 
-    fn pending(&self) -> u8 {
+    fn pending_events(&self) -> u8 {
         self.shared.handles[self.number]
             .pending
             .load(Ordering::SeqCst)
@@ -50,55 +53,55 @@ impl<'a> VcpuPlatform<'a> {
 
 impl PortIo for VcpuPlatform<'_> {
     fn port_read(&mut self, port: u16, data: &mut [u8]) {
-        self.board(|board| board.port_read(port, data));
+        self.access_board(|board| board.port_read(port, data));
     }
 
     fn port_write(&mut self, port: u16, data: &[u8]) {
-        self.board(|board| board.port_write(port, data));
+        self.access_board(|board| board.port_write(port, data));
     }
 }
 
 impl Mmio for VcpuPlatform<'_> {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
-        self.board(|board| board.mmio_read(gpa, data));
+        self.access_board(|board| board.mmio_read(gpa, data));
     }
 
     fn mmio_write(&mut self, gpa: u64, data: &[u8]) {
-        self.board(|board| board.mmio_write(gpa, data));
+        self.access_board(|board| board.mmio_write(gpa, data));
     }
 }
 
 impl InterruptSource for VcpuPlatform<'_> {
     fn interrupt_pending(&mut self) -> bool {
-        self.pending() & MASKABLE != 0
+        self.pending_events() & MASKABLE != 0
     }
 
     fn acknowledge(&mut self) -> Option<u8> {
-        self.board(InterruptSource::acknowledge)
+        self.access_board(InterruptSource::acknowledge)
     }
 
     fn take_nmi(&mut self) -> bool {
-        self.pending() & NMI != 0 && self.board(InterruptSource::take_nmi)
+        self.pending_events() & NMI != 0 && self.access_board(InterruptSource::take_nmi)
     }
 
     fn task_priority(&mut self) -> u8 {
-        self.board(InterruptSource::task_priority)
+        self.access_board(InterruptSource::task_priority)
     }
 
     fn set_task_priority(&mut self, class: u8) {
-        self.board(|board| board.set_task_priority(class));
+        self.access_board(|board| board.set_task_priority(class));
     }
 
     fn apic_enabled(&mut self) -> bool {
-        self.board(InterruptSource::apic_enabled)
+        self.access_board(InterruptSource::apic_enabled)
     }
 
     fn msr_read(&mut self, index: u32) -> Option<u64> {
-        self.board(|board| board.msr_read(index))
+        self.access_board(|board| board.msr_read(index))
     }
 
     fn msr_write(&mut self, index: u32, value: u64) -> bool {
-        self.board(|board| board.msr_write(index, value))
+        self.access_board(|board| board.msr_write(index, value))
     }
 }
 
@@ -130,12 +133,12 @@ impl NativeTime for VcpuPlatform<'_> {
     fn pass(&mut self, _: Duration) {
         // Native code exits every few microseconds, so take the board lock only at a deadline.
         if self.time_left() == Some(Duration::ZERO) {
-            self.board(|_| ());
+            self.access_board(|_| ());
         }
     }
 
     fn is_interrupted(&mut self) -> bool {
-        self.pending() != 0
+        self.pending_events() != 0
     }
 
     fn is_over(&mut self) -> bool {

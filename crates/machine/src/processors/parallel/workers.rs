@@ -88,7 +88,7 @@ impl Workers {
     }
 
     /// Runs all vCPUs until the run is over.
-    pub(super) fn run(&mut self, shared: &RunState, processors: &mut [Vcpu]) {
+    pub(super) fn run_all_vcpus(&mut self, shared: &RunState, processors: &mut [Vcpu]) {
         let (first, others) = processors.split_first_mut().expect("a machine has one");
         for (number, (worker, processor)) in (1..).zip(self.all.iter().zip(others)) {
             let command = Command {
@@ -102,9 +102,9 @@ impl Workers {
             }
         }
         let direct = self.direct.as_mut();
-        let mut ended = catch_unwind(AssertUnwindSafe(|| shared.run(0, first, direct)));
+        let mut ended = catch_unwind(AssertUnwindSafe(|| shared.run_vcpu_loop(0, first, direct)));
         if ended.is_err() {
-            shared.finish(Stop::TimeLimit);
+            shared.end_run(Stop::TimeLimit);
         }
         self.counters = counters(self.direct.as_ref());
         for worker in &self.all {
@@ -140,7 +140,7 @@ impl Worker {
                         .as_ref()
                         .and_then(|config| config.create_for_vcpu(false).ok());
                 }
-                let result = catch_unwind(AssertUnwindSafe(|| command.execute(direct.as_mut())));
+                let result = catch_unwind(AssertUnwindSafe(|| command.run_vcpu(direct.as_mut())));
                 let result = result.map(|()| counters(direct.as_ref()));
                 if reply.send(result).is_err() {
                     break;
@@ -162,16 +162,16 @@ fn counters(direct: Option<&NativePrograms>) -> Counters {
 }
 
 impl Command {
-    fn execute(self, direct: Option<&mut NativePrograms>) {
+    fn run_vcpu(self, direct: Option<&mut NativePrograms>) {
         // SAFETY: the run state lives until this command has been replied to.
         let shared = unsafe { &*self.shared };
         // SAFETY: the vCPU also lives until the reply, and only this thread accesses it until then.
         let processor = unsafe { &mut *self.processor };
-        let run = AssertUnwindSafe(|| shared.run(self.number, processor, direct));
+        let run = AssertUnwindSafe(|| shared.run_vcpu_loop(self.number, processor, direct));
         if let Err(panic) = catch_unwind(run) {
             // End the run before propagating the panic, so that the other vCPUs do not wait for
             // this one.
-            shared.finish(Stop::TimeLimit);
+            shared.end_run(Stop::TimeLimit);
             resume_unwind(panic);
         }
     }

@@ -65,7 +65,7 @@ impl Replica {
         Self::new(&ram, &start)
     }
 
-    /// A serialized snapshot with its sync point.
+    /// Serializes a snapshot of this replica together with its sync point.
     fn copy(&mut self) -> Vec<u8> {
         let point = self.replicated.sync_point(&self.engine, &self.board);
         let saved = SavedMachine::of(&mut self.engine, &mut self.board).unwrap();
@@ -144,14 +144,14 @@ const PARTS: usize = 14;
 /// The replica that continues after the failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Survivor {
-    /// The primary fails.
+    /// The primary fails, and the backup takes over.
     Second,
     /// The link fails, and the arbiter selects the primary.
     First,
 }
 
-/// Returns the client's replies when the replicas lose contact after `parts` segments, of which the
-/// last `unheard` are lost.
+/// Runs a client session in which the replicas lose contact after `parts` log segments, and returns
+/// the replies that the client received. The last `unheard` segments never reach the backup.
 fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
     let mut client = Client::default();
     let mut first = Replica::with_counting_guest();
@@ -216,7 +216,7 @@ fn session(parts: usize, unheard: usize, survivor: Survivor) -> Vec<u8> {
     client.reply_counts()
 }
 
-/// Answers in each session.
+/// The number of replies that the client waits for in each session.
 const ANSWERS: usize = 30;
 
 fn assert_consistent_output(survivor: Survivor) {
@@ -235,7 +235,7 @@ fn output_is_consistent_after_failover() {
 }
 
 #[test]
-fn output_is_consistent_after_partition() {
+fn output_is_consistent_after_network_partition() {
     assert_consistent_output(Survivor::First);
 }
 
@@ -244,7 +244,7 @@ fn divergence_names_changed_register() {
     let mut first = Replica::with_counting_guest();
     first.run(PART);
     let (mut second, _) = Replica::join_from_snapshot(&first.copy());
-    // RBP, which the guest never reads.
+    // Flip a bit in the backup's RBP, a register that the guest never reads.
     let processor = second.engine.processor();
     let mut state = processor.state();
     state.registers.gpr[5] ^= 1;

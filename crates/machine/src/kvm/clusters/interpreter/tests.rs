@@ -73,7 +73,7 @@ impl Random {
     }
 }
 
-/// A program that writes its registers and flags to memory at its end.
+/// Generates a random program from `seed`. It ends by storing its registers and flags in memory.
 fn program(seed: u64) -> Result<Vec<u8>, IcedError> {
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let mut a = CodeAssembler::new(64)?;
@@ -139,7 +139,7 @@ fn step(a: &mut CodeAssembler, random: &mut Random) -> Result<(), IcedError> {
         15 => a.cmovc(one, other),
         16 => a.xchg(dword_ptr(rsi + at), one),
         17 => a.bt(one, 3),
-        // May fault; the handler then points R15 at RAM.
+        // This load faults if R15 is unmapped. The handler then points R15 at RAM.
         18 => a.mov(one, dword_ptr(r15 + at)),
         19 => a.mov(r15, UNMAPPED),
         // Self-modifying code: patches the immediate of a following MOV.
@@ -307,7 +307,7 @@ fn cluster_stops_for_interrupt_or_single_step() {
         let mut clusters = Clusters::new(&ram, ClusterPolicy::default()).unwrap();
         let mut engine = DbtEngine::new(&ram, &start, Chipset::Legacy, CpuModel::Default).unwrap();
         let mut state = processor::to_kvm(&engine.processor().save(), 0).unwrap();
-        // The first OUT is done, and the second raises an interrupt.
+        // Start just after the first OUT. The second OUT raises an interrupt.
         (state.regs.rip, state.regs.rax, state.regs.rflags) = (CODE + 2, 0x99, flags);
         let left = ExitState {
             from: CODE,
@@ -321,7 +321,7 @@ fn cluster_stops_for_interrupt_or_single_step() {
     assert_eq!(run(2 | RFLAGS_IF), Some(4));
     // With IF clear, the pending interrupt does not end the cluster.
     assert_eq!(run(2), Some(6));
-    // A program that is single-stepped traps after each instruction.
+    // With TF set, nothing is interpreted, because the guest must trap after each instruction.
     let (ram, start) = memory(&code);
     let mut clusters = Clusters::new(&ram, ClusterPolicy::default()).unwrap();
     let mut engine = DbtEngine::new(&ram, &start, Chipset::Legacy, CpuModel::Default).unwrap();
