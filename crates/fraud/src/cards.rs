@@ -16,7 +16,7 @@ pub(crate) struct Payment {
 
 /// Generates the payment with the given sequence number; there is one payment per millisecond. In
 /// one of every thousand bursts, a thief makes eight payments within seconds.
-pub(crate) fn payment(number: u64) -> Payment {
+pub(crate) fn generate_payment(number: u64) -> Payment {
     let burst = number / BURST;
     let thief = hash_seed(burst).is_multiple_of(1_000) && number.is_multiple_of(4);
     let by = if thief {

@@ -38,7 +38,7 @@ struct Args {
     /// How many times to kill the process with SIGKILL.
     #[arg(long, default_value_t = 3)]
     kills: u32,
-    /// Time between two kills.
+    /// Seed for choosing when to kill, and which process.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Number of processes that run the job. One of them is killed at a time, and all are
@@ -70,7 +70,7 @@ fn main() -> ExitCode {
     let args: Args = cli_output::arguments();
     let done = match (&args.action, &args.run_in) {
         (Some(Action::Savepoint(savepoint)), _) => savepoint.run(),
-        (None, Some(folder)) => run(&args, folder),
+        (None, Some(folder)) => run_job(&args, folder),
         (None, None) => run_with_kills(&args),
     };
     match done {
@@ -82,14 +82,15 @@ fn main() -> ExitCode {
     }
 }
 
-/// The job: one task reads, and two tasks decide, each with its own output file.
-fn run(args: &Args, folder: &Path) -> Result<()> {
+/// Runs the job in this process. One task reads the payments, and two tasks check them and write
+/// their rejections to separate files.
+fn run_job(args: &Args, folder: &Path) -> Result<()> {
     let storage = Directory::open(&folder.join("snapshots"))?;
     let continuous = Continuous {
         interval: Duration::from_millis(20),
         ..Continuous::new()
     };
-    let (job, stopper) = (job(args.payments, folder), Stopper::default());
+    let (job, stopper) = (build_job(args.payments, folder), Stopper::default());
     let report = if args.addresses.is_empty() {
         continuous.run(&job, storage, &stopper)?
     } else {
@@ -109,12 +110,12 @@ fn run(args: &Args, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-fn job(payments: u64, folder: &Path) -> Job {
+fn build_job(payments: u64, folder: &Path) -> Job {
     let folder = folder.to_owned();
-    let program = Program::new(groups());
+    let program = Program::new(key_groups());
     program
         .source("payments", 1, 512, move |_| {
-            Generator::new(0, 1, payments, cards::payment)
+            Generator::new(0, 1, payments, cards::generate_payment)
         })
         .key_by(|payment| payment.card)
         .stateful(
@@ -126,7 +127,7 @@ fn job(payments: u64, folder: &Path) -> Job {
             },
         )
         .sink(
-            move |task| FileOutput::new(&refusals(&folder, task)),
+            move |task| FileOutput::new(&rejections_path(&folder, task)),
             |(payment, reason), bytes| {
                 bytes.extend(format_rejection(payment, *reason).into_bytes());
             },
@@ -141,7 +142,7 @@ fn run_with_kills(args: &Args) -> Result<()> {
     let began = Instant::now();
     let mut killed = 0;
     loop {
-        let mut children = start(args, &program, folder.path(), killed)?;
+        let mut children = spawn_processes(args, &program, folder.path(), killed)?;
         let random = (args.seed ^ u64::from(killed)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
         let victim = usize::try_from(random / 200)? % children.len();
         let kills = killed < args.kills;
@@ -162,7 +163,7 @@ fn run_with_kills(args: &Args) -> Result<()> {
     let seconds = began.elapsed().as_secs_f64();
     let expected = expected_result(args.payments);
     for (task, expected) in (0..).zip(&expected.files) {
-        let path = refusals(folder.path(), task);
+        let path = rejections_path(folder.path(), task);
         let written = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
         ensure!(
             written == *expected,
@@ -184,7 +185,7 @@ fn run_with_kills(args: &Args) -> Result<()> {
 }
 
 /// Starts all processes of the job.
-fn start(args: &Args, program: &Path, folder: &Path, run: u32) -> Result<Vec<Child>> {
+fn spawn_processes(args: &Args, program: &Path, folder: &Path, run: u32) -> Result<Vec<Child>> {
     // All ports are bound at the same time, so that they differ, and released before the processes
     // bind them.
     let listeners = (0..args.processes).map(|_| TcpListener::bind("127.0.0.1:0"));
@@ -208,7 +209,8 @@ fn start(args: &Args, program: &Path, folder: &Path, run: u32) -> Result<Vec<Chi
                 "--run",
                 &numbers[1],
             ]);
-            // Errors after a kill are expected.
+            // Hide stderr in runs that will be killed, because the surviving processes then report
+            // errors.
             command.stderr(if run < args.kills {
                 Stdio::null()
             } else {
@@ -232,11 +234,11 @@ struct Expected {
 fn expected_result(payments: u64) -> Expected {
     let mut expected = Expected::default();
     let mut cards: HashMap<u32, Recent> = HashMap::new();
-    for payment in (0..payments).map(cards::payment) {
+    for payment in (0..payments).map(cards::generate_payment) {
         expected.stolen += u64::from(payment.stolen);
         if let Some(reason) = cards.entry(payment.card).or_default().decide(payment) {
-            let group = groups().of_hash(chandy_lamport::state::stable_hash(&payment.card));
-            let task = usize::from(groups().owner(group, TASKS) > 0);
+            let group = key_groups().of_hash(chandy_lamport::state::stable_hash(&payment.card));
+            let task = usize::from(key_groups().owner(group, TASKS) > 0);
             expected.files[task].push_str(&format_rejection(&payment, reason));
             expected.refused += 1;
             expected.right += u64::from(payment.stolen);
@@ -254,11 +256,11 @@ fn format_rejection(payment: &Payment, reason: Reason) -> String {
     line
 }
 
-fn refusals(folder: &Path, task: u32) -> PathBuf {
+fn rejections_path(folder: &Path, task: u32) -> PathBuf {
     folder.join(format!("refusals-{task}"))
 }
 
-fn groups() -> KeyGroups {
+fn key_groups() -> KeyGroups {
     KeyGroups::new(128).unwrap_or_else(|| unreachable!("128 is allowed"))
 }
 

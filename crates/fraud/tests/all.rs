@@ -1,4 +1,4 @@
-//! The programs as their users run them.
+//! End-to-end tests that run the `fraud` and `live` binaries.
 
 mod follow;
 mod irregular;

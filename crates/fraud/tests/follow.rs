@@ -1,4 +1,4 @@
-//! Questions about log files that are still being written.
+//! Tests of `live` on log files that are still being written.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -101,7 +101,7 @@ fn silent_machine_is_reported_even_if_no_other_machine_sends() {
     }
 }
 
-/// A job that runs every hour, and finds more lines each time.
+/// Models a periodic job, such as an hourly one, that finds new lines in the log on each run.
 #[test]
 fn runs_resume_from_saved_state() {
     let folder = tempfile::tempdir().expect("a folder");
@@ -127,8 +127,8 @@ fn runs_resume_from_saved_state() {
     assert!(answers.contains("1 have left after 12.0 pages in 11.0 min"));
 }
 
-/// Runs of an earlier release closed all windows at the end of a file; a directory that it created
-/// is continued in the same way.
+/// An earlier release closed all windows at the end of a file. The first run that resumes from its
+/// state directory must do the same.
 #[test]
 fn state_of_earlier_release_still_closes_windows_at_end_of_file() {
     let folder = tempfile::tempdir().expect("a folder");

@@ -1,4 +1,4 @@
-//! Lines in unusual forms, wrong clocks, rotated logs and savepoints.
+//! Tests of `live` with unusually formatted lines, wrong clocks, rotated logs and savepoints.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
@@ -16,7 +16,7 @@ fn path(directory: &TempDir, name: &str) -> String {
     directory.path().join(name).to_str().unwrap().to_owned()
 }
 
-/// The answers and notes for a file with this text.
+/// Runs `live` on a file that contains `text`, and returns the answers and warnings it prints.
 fn run_query(question: &[&str], text: impl AsRef<[u8]>) -> String {
     let directory = tempfile::tempdir().unwrap();
     let log = path(&directory, "log");
@@ -167,7 +167,7 @@ fn monitor_reports_silent_machine_while_its_input_pipe_is_idle() {
 }
 
 #[test]
-fn rotated_log_and_restored_savepoint_match_a_clean_file() {
+fn answers_are_unaffected_by_log_rotation_and_savepoint_restore() {
     let directory = tempfile::tempdir().unwrap();
     let (log, keep) = (path(&directory, "log"), path(&directory, "kept"));
     let run = |options: &[&str]| {
@@ -199,7 +199,7 @@ fn rotated_log_and_restored_savepoint_match_a_clean_file() {
 
 #[test]
 #[ignore = "long test"]
-fn long_hole_is_skipped_and_long_line_is_an_error() {
+fn long_file_hole_is_skipped_but_oversized_line_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
     let log = path(&directory, "log");
     let file = File::create(&log).unwrap();

@@ -1,4 +1,4 @@
-//! Questions about a topic, with librdkafka's mock broker.
+//! Tests of `live` on a Kafka topic, using librdkafka's mock broker.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +15,8 @@ use example_support::cli;
 const PARTITIONS: i32 = 3;
 const TOPICS: usize = 7;
 
-/// Posts of some minutes, and the partition of each. Some are out of order, but within the limit.
+/// Generates posts for the given range of minutes, each with its partition. Some posts are out of
+/// order, but by less than the allowed lateness.
 fn posts(minutes: std::ops::Range<usize>) -> Vec<(i32, String)> {
     let seconds = (minutes.start * 60..minutes.end * 60).flat_map(|second| [second; 50]);
     let post = |(number, second): (usize, usize)| {
@@ -49,7 +50,7 @@ fn follow(topic: &str, keep: &Path) -> Child {
         .expect("it starts")
 }
 
-/// Waits for this many answers, then kills the program.
+/// Waits until `live` has written at least `answers` lines, then kills it and returns them.
 fn kill_after(answers: usize, mut live: Child, keep: &Path) -> String {
     loop {
         let written = fs::read_to_string(keep.join("answers")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Questions about small files, and running them again.
+//! Tests that run `live` on small files, including repeated runs on the same file.
 
 use std::fs;
 
@@ -8,7 +8,7 @@ fn live(arguments: &[&str]) -> String {
     cli::succeed(env!("CARGO_BIN_EXE_live"), arguments)
 }
 
-/// A file with these lines, as Windows saves them.
+/// Writes `lines` to a file with a byte-order mark and CRLF line endings, and returns its path.
 fn file(folder: &tempfile::TempDir, lines: &[String]) -> String {
     let path = folder.path().join("lines");
     fs::write(&path, format!("\u{feff}{}\r\n", lines.join("\r\n"))).expect("a file");

@@ -1,4 +1,4 @@
-//! The program as a user runs it, including wrong usage.
+//! Command-line tests of the `fraud` binary, including invalid arguments.
 
 use std::process::Output;
 

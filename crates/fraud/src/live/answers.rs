@@ -7,11 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use anyhow::{Context, Result};
 use dataflow::{FileOutput, Stopper, Stream};
 
-/// Answers are printed immediately or, if each must appear exactly once, written to a file.
+/// The destination of the answers. They are printed immediately, unless each must appear exactly
+/// once, in which case they are written to a file.
 #[derive(Clone)]
 pub(crate) struct Answers {
     stopper: Stopper,
-    /// The error if the answers cannot be printed.
+    /// The error that occurred while printing the answers, if any.
     failed: Arc<Mutex<Option<io::Error>>>,
 }
 
@@ -24,7 +25,7 @@ impl Answers {
         }
     }
 
-    pub(crate) fn take(&self, answers: Stream<String>, keep: Option<PathBuf>) {
+    pub(crate) fn add_sink(&self, answers: Stream<String>, keep: Option<PathBuf>) {
         let Some(folder) = keep else {
             let to = self.clone();
             answers.for_each(move |_| {
@@ -53,7 +54,7 @@ impl Answers {
     }
 
     /// Succeeds if all answers were printed, or if the reader closed the pipe.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_printed(&self) -> Result<()> {
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         match failed.take() {
             Some(error) if error.kind() != ErrorKind::BrokenPipe => {

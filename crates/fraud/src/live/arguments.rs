@@ -1,4 +1,4 @@
-//! The command line: the possible questions, and the format of the lines for each.
+//! Defines the command line: one subcommand per query, each with its own input format.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use example_fraud::Savepoint;
 use crate::monitor;
 use crate::topic::Topic;
 
-/// Answer questions about current events.
+/// Run streaming queries over log lines.
 #[derive(Debug, Parser)]
 pub(crate) struct Arguments {
     #[command(subcommand)]
@@ -49,10 +49,15 @@ pub(crate) enum Question {
     Monitor {
         #[command(flatten)]
         lines: Lines,
-        /// The limit of a value, on average over a minute.
-        #[arg(long, value_name = "NAME=VALUE", value_parser = monitor::limit, default_value = "cpu=90")]
+        /// Alert when the one-minute average of the measurement NAME exceeds VALUE.
+        #[arg(
+            long,
+            value_name = "NAME=VALUE",
+            value_parser = monitor::parse_limit,
+            default_value = "cpu=90"
+        )]
         above: Vec<(String, f64)>,
-        /// A machine without a line for this many seconds is silent.
+        /// Report a machine as silent after it has sent no line for this many seconds.
         #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
         silent: u64,
     },
@@ -74,13 +79,13 @@ impl Question {
 pub(crate) struct Lines {
     #[command(flatten)]
     pub(crate) from: From,
-    /// Wait for more at the end of the file, also when it is rotated, or of the topic. After an old
-    /// file of a log that was packed, such as `access.log.2.gz`, those after it are read, and the
-    /// log.
+    /// Keep waiting for new lines at the end of the file or Kafka topic, and follow log rotations.
+    /// If the file is a compressed, rotated log such as `access.log.2.gz`, continue with the newer
+    /// rotated files and then with the current log.
     #[arg(long, conflicts_with = "listen")]
     pub(crate) follow: bool,
-    /// Do not wait for a partition without a message for this many seconds: its later messages may
-    /// be ignored.
+    /// Stop waiting for a Kafka partition that has had no message for this many seconds. Its later
+    /// messages may be ignored.
     #[arg(long, value_name = "SECONDS", default_value_t = 30, conflicts_with_all = ["file", "listen"])]
     pub(crate) idle: u64,
     /// Lines may be out of order by this many seconds.
@@ -97,7 +102,7 @@ pub(crate) struct Lines {
     /// not ended yet.
     #[arg(long, requires = "keep", conflicts_with_all = ["follow", "listen"])]
     pub(crate) complete: bool,
-    /// If the next lines have been deleted, continue with those that exist.
+    /// If unread lines have been deleted, continue with the remaining lines instead of failing.
     #[arg(long, conflicts_with = "listen")]
     pub(crate) restart_when_cut: bool,
 }
@@ -105,7 +110,8 @@ pub(crate) struct Lines {
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct From {
-    /// Read this file, also if it is packed (gzip, xz, zstd), or standard input if it is `-`.
+    /// Read this file, or standard input if it is `-`. The input may be compressed with gzip, xz or
+    /// zstd.
     pub(crate) file: Option<PathBuf>,
     /// Read lines from clients that connect to this address, for example `nc`.
     #[arg(long, value_name = "ADDRESS")]

@@ -3,12 +3,13 @@
 use dataflow::{Stream, Time, Windows};
 
 use crate::text::split_first_field;
-use crate::time::{clock, time};
+use crate::time::{format_time, parse_leading_time};
 
-/// A car on a junction: `2026-12-21T10:00:00Z A7/B12 car-5120`. It may be reported again while it
-/// is there.
-pub(crate) fn report(line: &str) -> Option<(Time, (String, String))> {
-    let (time, rest) = time(line)?;
+/// Parses a detector's report that a car is on a junction, such as
+/// `2026-12-21T10:00:00Z A7/B12 car-5120`. The same car may be reported repeatedly while it stays
+/// on the junction.
+pub(crate) fn parse_car_report(line: &str) -> Option<(Time, (String, String))> {
+    let (time, rest) = parse_leading_time(line)?;
     let (junction, rest) = split_first_field(rest)?;
     let (car, rest) = split_first_field(rest)?;
     // Reject a line with extra words, because they could belong to the junction, the car or another
@@ -40,7 +41,7 @@ pub(crate) fn count_cars_per_junction(reports: Stream<(Time, (String, String))>)
         );
     counts.map(|(junction, start, count)| {
         let cars = if count == 1 { "car" } else { "cars" };
-        format!("{}  {junction} {count} {cars}", clock(start + MINUTE))
+        format!("{}  {junction} {count} {cars}", format_time(start + MINUTE))
     })
 }
 

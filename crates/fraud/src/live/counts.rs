@@ -28,7 +28,7 @@ pub(crate) struct Watch {
 }
 
 impl Counts {
-    pub(crate) fn add(&self, line: &str, is_known: bool) {
+    pub(crate) fn count_line(&self, line: &str, is_known: bool) {
         if !is_known {
             self.example
                 .get_or_init(|| line.chars().take(EXAMPLE_MAX).collect());
@@ -37,8 +37,9 @@ impl Counts {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The messages for lines in another format, lines from the future, jumps, and late lines.
-    fn messages(&self, lines: &Lines) -> [(u64, String); 4] {
+    /// Returns a count and a warning for each kind of problem: malformed lines, timestamps that
+    /// jump backwards, future-dated lines and late lines.
+    fn warnings(&self, lines: &Lines) -> [(u64, String); 4] {
         let others = self.others.load(Ordering::Relaxed);
         let example = self.example.get().map_or("", String::as_str);
         let (ahead, late) = (lines.ahead, lines.late);
@@ -70,8 +71,9 @@ impl Counts {
         ]
     }
 
-    /// Prints each number when it has changed, and again after a while.
-    pub(crate) fn watch(&self, lines: &Lines) -> Watch {
+    /// Starts a thread that prints a warning whenever one of the counts has increased. It checks
+    /// every second at first, and every [`PAUSE`] after the first warning.
+    pub(crate) fn start_reporting(&self, lines: &Lines) -> Watch {
         let (end, ended) = mpsc::channel();
         let (counts, lines) = (self.clone(), lines.clone());
         let thread = thread::spawn(move || {
@@ -79,7 +81,7 @@ impl Counts {
             let mut pause = Duration::from_secs(1);
             loop {
                 let is_over = ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-                for ((count, text), said) in counts.messages(&lines).into_iter().zip(&mut said) {
+                for ((count, text), said) in counts.warnings(&lines).into_iter().zip(&mut said) {
                     if count > std::mem::replace(said, count) {
                         eprintln!("live: {count} {text}");
                         pause = PAUSE;
@@ -93,8 +95,9 @@ impl Counts {
         Watch { end, thread }
     }
 
-    /// Fails if there were lines, but none of them is included in an answer.
-    pub(crate) fn check(&self, lines: &Lines) -> Result<()> {
+    /// Fails if the input had lines but none was usable, because they were malformed or dated too
+    /// far in the future.
+    pub(crate) fn ensure_usable_lines(&self, lines: &Lines) -> Result<()> {
         let [known, others] =
             [&self.known, &self.others].map(|count| count.load(Ordering::Relaxed));
         ensure!(
@@ -111,8 +114,8 @@ impl Counts {
 }
 
 impl Watch {
-    /// Prints the remaining messages.
-    pub(crate) fn end(self) {
+    /// Prints the remaining warnings and stops the reporting thread.
+    pub(crate) fn stop(self) {
         drop(self.end);
         // Ignore the join result, because a panic has already been printed.
         _ = self.thread.join();

@@ -19,18 +19,18 @@ use crate::text::normalize_line;
 use crate::time::now;
 use crate::topic::Topic;
 
-/// The source of the lines, and how many of them were events.
+/// The source of the input lines, with counts of the parsed and the ignored lines.
 pub(crate) struct Input {
     lines: Lines,
     origin: Origin,
-    /// Whether event time follows the host's clock while no lines arrive.
+    /// Whether event time advances with the host's clock while the input is idle.
     alone: bool,
     pub(crate) counts: Counts,
 }
 
 enum Origin {
     File(PathBuf),
-    /// A rotated and compressed file of the log that is followed.
+    /// A compressed, rotated log file. Reading starts there and continues up to the current log.
     Old(PathBuf),
     /// Input that can be read only once: standard input, a pipe, or a compressed file.
     Pipe(Pipe),
@@ -69,17 +69,19 @@ impl Socket {
             log: path.join("received"),
             _folder: folder,
         };
-        receive(&socket.listener, &socket.log).with_context(|| socket.log.display().to_string())?;
+        open_tcp_lines(&socket.listener, &socket.log)
+            .with_context(|| socket.log.display().to_string())?;
         Ok(socket)
     }
 }
 
-fn receive(listener: &TcpListener, log: &Path) -> io::Result<TcpLines> {
+fn open_tcp_lines(listener: &TcpListener, log: &Path) -> io::Result<TcpLines> {
     Ok(TcpLines::new(listener.try_clone()?, log)?.plain().lossy())
 }
 
-/// A regular file, or one that can be read only from its beginning.
-fn open(path: &Path, follow: bool) -> Result<Origin> {
+/// Opens `path` and determines how to read it: as a regular file, as a pipe that can be read only
+/// once, or as a compressed, rotated log file to start following from.
+fn open_path(path: &Path, follow: bool) -> Result<Origin> {
     let pipe = |from| Origin::Pipe(Arc::new(Mutex::new(Some(from))));
     if path == Path::new("-") {
         return Ok(pipe(Box::new(Unpacked::new(io::stdin()))));
@@ -107,7 +109,7 @@ fn open(path: &Path, follow: bool) -> Result<Origin> {
     Ok(Origin::Old(path.into()))
 }
 
-/// Determines up to which time a timestamp is plausible.
+/// Checks timestamps for plausibility against the host's clock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     is_of_now: bool,
@@ -115,9 +117,9 @@ pub(crate) struct Clock {
 }
 
 impl Clock {
-    /// The latest plausible time when lines have been read up to `watermark`. A watermark ahead of
-    /// this machine's clock means that all sources' clocks are ahead, for example because of
-    /// another time zone.
+    /// Returns the latest plausible timestamp once lines have been read up to `watermark`. If the
+    /// watermark is ahead of the host's clock, there is no limit, because all senders' clocks must
+    /// then be ahead, for example due to another time zone.
     pub(crate) fn latest_plausible_time(self, watermark: Time) -> Time {
         let now = now().saturating_add(self.late);
         if self.is_of_now && watermark <= now {
@@ -136,7 +138,7 @@ impl Input {
                 Origin::Topic(topic.clone())
             }
             (None, Some(address)) => Origin::Socket(Socket::open(address, lines.keep.as_ref())?),
-            (None, None) => open(
+            (None, None) => open_path(
                 lines.from.file.as_deref().unwrap_or_else(|| Path::new("-")),
                 lines.follow,
             )?,
@@ -150,28 +152,28 @@ impl Input {
     }
 
     /// Lets event time follow the host's clock while no lines arrive, except in an old log.
-    pub(crate) fn advances_alone(self) -> Self {
+    pub(crate) fn advance_time_when_idle(self) -> Self {
         Self {
             alone: true,
             ..self
         }
     }
 
-    /// The events of these lines, with their times.
-    pub(crate) fn events<T: Record>(
+    /// Reads the input lines, and converts them with `parse` to a stream of timestamped events.
+    pub(crate) fn parse_events<T: Record>(
         &self,
         program: &Program,
         parse: impl Fn(&str) -> Option<(Time, T)> + Clone + Send + Sync + 'static,
     ) -> Result<Stream<(Time, T)>> {
-        let timing = self.timing(&parse)?;
+        let timing = self.event_time_config(&parse)?;
         let lines = match &self.origin {
             Origin::Socket(Socket { listener, log, .. }) => {
                 let (listener, log) = (listener.clone(), log.clone());
                 program.source("lines", 1, 256, move |_| {
-                    receive(&listener, &log).expect("this was possible a moment ago")
+                    open_tcp_lines(&listener, &log).expect("this was possible a moment ago")
                 })
             }
-            Origin::Topic(topic) => topic.lines(program, &self.lines),
+            Origin::Topic(topic) => topic.add_source(program, &self.lines),
             Origin::Pipe(from) => {
                 let from = from.clone();
                 program.source("lines", 1, 256, move |_| {
@@ -181,7 +183,7 @@ impl Input {
             }
             Origin::File(path) => {
                 let (path, lines) = (path.clone(), self.lines.clone());
-                program.source("lines", 1, 256, move |_| file(&path, &lines))
+                program.source("lines", 1, 256, move |_| open_file_lines(&path, &lines))
             }
             Origin::Old(path) => {
                 let (path, lines) = (path.clone(), self.lines.clone());
@@ -196,18 +198,19 @@ impl Input {
             let line = normalize_line(&line);
             let event = parse(&line);
             if !line.is_empty() {
-                counts.add(&line, event.is_some());
+                counts.count_line(&line, event.is_some());
             }
             events.extend(event);
         });
         Ok(events.timed(|(time, _)| *time, timing))
     }
 
-    /// Compares the lines with the host's clock.
-    pub(crate) fn clock<T>(&self, parse: Parse<'_, T>) -> Result<Clock> {
+    /// Returns the [`Clock`] for this input. It imposes no limit if the input is a file that is not
+    /// being followed and starts with future-dated events.
+    pub(crate) fn reference_clock<T>(&self, parse: Parse<'_, T>) -> Result<Clock> {
         let is_of_now = match &self.origin {
-            Origin::File(path) if !self.is_live() => {
-                !is_ahead(path, parse, self.lines.ahead * SECOND)?
+            Origin::File(path) if !self.is_live_input() => {
+                !starts_with_future_events(path, parse, self.lines.ahead * SECOND)?
             }
             _ => true,
         };
@@ -216,16 +219,16 @@ impl Input {
     }
 
     /// Returns whether the lines are read as they are written.
-    fn is_live(&self) -> bool {
+    fn is_live_input(&self) -> bool {
         self.lines.follow || self.lines.from.listen.is_some()
     }
 
-    fn timing<T: Record>(&self, parse: Parse<'_, T>) -> Result<Timing> {
-        let (lines, is_live) = (&self.lines, self.is_live());
+    fn event_time_config<T: Record>(&self, parse: Parse<'_, T>) -> Result<Timing> {
+        let (lines, is_live) = (&self.lines, self.is_live_input());
         let mut timing = Timing::new(lines.late * SECOND)
             .confirm_jumps(SECOND, OTHER_ZONE_SPAN)
             .count(&self.counts.left_out);
-        if self.clock(parse)?.is_of_now {
+        if self.reference_clock(parse)?.is_of_now {
             timing = timing.clock(now, lines.ahead * SECOND);
         }
         if is_live && self.alone {
@@ -242,7 +245,7 @@ impl Input {
     }
 }
 
-fn file(path: &Path, lines: &Lines) -> FileLines {
+fn open_file_lines(path: &Path, lines: &Lines) -> FileLines {
     let file = if lines.follow {
         FileLines::follow(path)
     } else if lines.keep.is_some() && !lines.complete {
@@ -264,9 +267,9 @@ fn apply_options(file: FileLines, lines: &Lines) -> FileLines {
     }
 }
 
-/// Returns whether a file starts with events from the future, for example from a simulation: then
-/// the clock cannot be used to check single events.
-fn is_ahead<T>(path: &Path, parse: Parse<'_, T>, allowed: Time) -> Result<bool> {
+/// Returns whether most of the first events in a file are dated in the future, as in the output of
+/// a simulation. The host's clock then cannot be used to check individual events.
+fn starts_with_future_events<T>(path: &Path, parse: Parse<'_, T>, allowed: Time) -> Result<bool> {
     let mut lines = Vec::new();
     let read = FileLines::of(path).lossy().read(&mut lines, SAMPLE);
     read.with_context(|| path.display().to_string())?;

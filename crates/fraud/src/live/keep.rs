@@ -8,9 +8,11 @@ use chandy_lamport::{Directory, Storage};
 
 use crate::arguments::Lines;
 
-/// A marker file which records that runs in this directory leave unfinished windows open at the end
-/// of input. Earlier releases closed all windows. The first run that resumes from an earlier
-/// release's snapshot still closes them, but later runs need not.
+/// Tracks the marker file that allows runs in this directory to leave unfinished windows open at
+/// the end of input. Holds the marker's path if it has yet to be created.
+///
+/// Earlier releases closed all windows at the end of input. The first run that resumes from such a
+/// release's snapshot does the same; later runs need not.
 pub(crate) struct Pauses(Option<PathBuf>);
 
 impl Pauses {
@@ -42,8 +44,8 @@ impl Pauses {
     }
 }
 
-/// Opens the snapshot directory. Fails if another run uses it, before this run opens its input or
-/// changes a file.
+/// Opens the snapshot directory, and fails if another run is using it. Call this before opening the
+/// input or changing any file.
 pub(crate) fn open_snapshots(folder: &Path) -> Result<Directory> {
     let storage =
         Directory::open(&folder.join("snapshots")).with_context(|| folder.display().to_string())?;

@@ -31,7 +31,7 @@ use keep::Pauses;
 
 fn main() -> ExitCode {
     let result = match cli_output::arguments::<Arguments>().command {
-        Command::Question(question) => run(question),
+        Command::Question(question) => run_query(question),
         Command::Savepoint(savepoint) => savepoint.run(),
     };
     match result {
@@ -43,7 +43,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn run(mut question: Question) -> Result<()> {
+fn run_query(mut question: Question) -> Result<()> {
     let storage = question
         .lines()
         .keep
@@ -56,13 +56,16 @@ fn run(mut question: Question) -> Result<()> {
     let (lines, input, answers) = match question {
         Question::Visitors(lines) => {
             let input = Input::new(&lines)?;
-            let answers =
-                visitors::count_visitors(input.events(&program, visitors::parse_access_log_line)?);
+            let answers = visitors::count_visitors(
+                input.parse_events(&program, visitors::parse_access_log_line)?,
+            );
             (lines, input, answers)
         }
         Question::Cars(lines) => {
             let input = Input::new(&lines)?;
-            let answers = cars::count_cars_per_junction(input.events(&program, cars::report)?);
+            let answers = cars::count_cars_per_junction(
+                input.parse_events(&program, cars::parse_car_report)?,
+            );
             (lines, input, answers)
         }
         Question::Trending {
@@ -71,7 +74,7 @@ fn run(mut question: Question) -> Result<()> {
             top,
         } => {
             let input = Input::new(&lines)?;
-            let posts = input.events(&program, trending::post)?;
+            let posts = input.parse_events(&program, trending::parse_post)?;
             (lines, input, trending::rank_topics(posts, minutes, top))
         }
         Question::Monitor {
@@ -81,18 +84,18 @@ fn run(mut question: Question) -> Result<()> {
         } => {
             // Advance event time without input, because all machines may be silent at the same
             // time.
-            let input = Input::new(&lines)?.advances_alone();
+            let input = Input::new(&lines)?.advance_time_when_idle();
             let limited: Vec<_> = above.iter().map(|(name, _)| name.clone()).collect();
-            let parse = move |line: &str| report::parse(line, &limited);
-            let reports = input.events(&program, parse.clone())?;
-            let clock = input.clock(&parse)?;
+            let parse = move |line: &str| report::parse_report(line, &limited);
+            let reports = input.parse_events(&program, parse.clone())?;
+            let clock = input.reference_clock(&parse)?;
             let answers = monitor::detect_alerts(reports, above, silent * 1_000, clock);
             (lines, input, answers)
         }
     };
     let stopper = Stopper::default();
     let printed = Answers::new(&stopper);
-    printed.take(answers, lines.keep.clone());
+    printed.add_sink(answers, lines.keep.clone());
     let mut job = program.job();
     if lines.keep.is_some() && !lines.complete {
         job = job.pause_at_end();
@@ -101,20 +104,20 @@ fn run(mut question: Question) -> Result<()> {
         interval: Duration::from_millis(500),
         ..Continuous::new()
     };
-    let watch = input.counts.watch(&lines);
+    let watch = input.counts.start_reporting(&lines);
     let done = match storage {
         Some(storage) => continuous.run(&job, storage, &stopper),
         None => continuous.run(&job, MemoryStorage::default(), &stopper),
     };
-    watch.end();
-    done.map_err(|error| explain(error, &lines))?;
-    printed.check()?;
+    watch.stop();
+    done.map_err(|error| to_user_error(error, &lines))?;
+    printed.check_printed()?;
     pauses.record_normal_end()?;
-    input.counts.check(&lines)
+    input.counts.ensure_usable_lines(&lines)
 }
 
 /// Replaces the library's error messages with instructions for users.
-fn explain(error: TaskError, lines: &Lines) -> Error {
+fn to_user_error(error: TaskError, lines: &Lines) -> Error {
     let cause = match &error {
         TaskError::Io { source, .. } => source.get_ref(),
         _ => None,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::input::Clock;
 use crate::report::{Report, parse_number};
 use crate::text::normalize_line;
-use crate::time::clock;
+use crate::time::format_time;
 
 /// An alert.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -18,7 +18,7 @@ struct Alert {
     text: String,
 }
 
-pub(crate) fn limit(text: &str) -> Result<(String, f64)> {
+pub(crate) fn parse_limit(text: &str) -> Result<(String, f64)> {
     let (name, value) = text
         .split_once('=')
         .context("expected NAME=VALUE, such as cpu=90")?;
@@ -143,8 +143,8 @@ fn detect_silent_machines(
         )
 }
 
-/// The time and machine of each report, sorted by time: a report that is dated ahead would
-/// otherwise look like the end of a silence.
+/// Returns the time and machine name of each report, sorted by time. Without sorting, a
+/// future-dated report would look like the end of a silence.
 fn in_time_order(reports: Stream<(Time, Report)>) -> Stream<(Time, String)> {
     let reports = reports.map(|(time, report)| (time, report.machine));
     reports.key_by(Clone::clone).process(
@@ -167,7 +167,7 @@ fn in_time_order(reports: Stream<(Time, Report)>) -> Stream<(Time, String)> {
 }
 
 fn silence_message(latest: Time) -> String {
-    format!("is silent since {}", clock(latest))
+    format!("is silent since {}", format_time(latest))
 }
 
 fn format_alert(alert: &Alert) -> String {
@@ -176,7 +176,7 @@ fn format_alert(alert: &Alert) -> String {
         machine,
         text,
     } = alert;
-    format!("{}  {machine} {text}", clock(time + 1))
+    format!("{}  {machine} {text}", format_time(time + 1))
 }
 
 const MINUTE: Time = 60_000;

@@ -4,9 +4,9 @@ use dataflow::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::text::split_first_field;
-use crate::time::time;
+use crate::time::parse_leading_time;
 
-/// A report of a machine.
+/// One input line of `monitor`: a measurement from a machine, or a change made to it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) machine: String,
@@ -14,11 +14,13 @@ pub(crate) struct Report {
     pub(crate) value: String,
 }
 
-/// `2026-12-21T10:00:00Z web-1 cpu 93.5`. A value that is not a number describes a change to the
-/// machine: `... web-1 deploy 2.4.1`. `limited` are the names that have a limit: a line that may
-/// contain such a measurement in another form is refused, because it could hide an alert.
-pub(crate) fn parse(line: &str, limited: &[String]) -> Option<(Time, Report)> {
-    let (time, text) = time(line)?;
+/// Parses a line such as `2026-12-21T10:00:00Z web-1 cpu 93.5`. A non-numeric value describes a
+/// change to the machine, as in `... web-1 deploy 2.4.1`.
+///
+/// `limited` lists the names of the measurements that have a limit. A line that may contain one of
+/// them in another format is rejected, because misreading it could hide an alert.
+pub(crate) fn parse_report(line: &str, limited: &[String]) -> Option<(Time, Report)> {
+    let (time, text) = parse_leading_time(line)?;
     let (machine, rest) = split_first_field(text)?;
     let (name, value) = split_first_field(rest)?;
     let value = value.trim_matches('"');
@@ -44,7 +46,7 @@ fn lowercase(text: &str) -> impl Iterator<Item = char> {
     text.chars().flat_map(char::to_lowercase)
 }
 
-/// Whether `name` is a word of the text, and a later word is a number.
+/// Returns whether `text` contains the word `name`, followed anywhere later by a number.
 fn has_measurement(text: &str, name: &str) -> bool {
     let (text, name) = (text.to_lowercase(), name.to_lowercase());
     let in_word = |c: char| c.is_alphanumeric() || "_-.".contains(c);

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use unicode_normalization::UnicodeNormalization;
 
-/// A line in Unicode's composed form, without invisible marks, and without the zeros that
-/// `copytruncate` can leave before it.
+/// Converts a line to Unicode NFC and removes invisible characters. Also strips the leading NUL
+/// bytes that log rotation with `copytruncate` can leave.
 pub(crate) fn normalize_line(line: &str) -> Cow<'_, str> {
     let line = line.trim_start_matches('\0').trim();
     if line.is_ascii() {

@@ -17,7 +17,7 @@ pub(crate) fn now() -> Time {
 /// Parses the time at the start of a line, in milliseconds since 1970, and returns it with the rest
 /// of the line. Formats: `2026-12-21T10:00:00Z`, with or without time zone and fractions of a
 /// second; the same with spaces between its parts; or a number since 1970.
-pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
+pub(crate) fn parse_leading_time(line: &str) -> Option<(Time, &str)> {
     let (first, rest) = split_first_word(line)?;
     if let Some(time) = parse_unix_time(first) {
         // Reject a short number that precedes a timestamp, because it is a line number or an
@@ -34,17 +34,18 @@ pub(crate) fn time(line: &str) -> Option<(Time, &str)> {
     };
     let (next, after) = split_first_word(rest).unwrap_or_default();
     if let Some(zone) = parse_time_zone(next)
-        && let Some(time) = date_time(&format!("{text}{zone}"))
+        && let Some(time) = parse_date_time(&format!("{text}{zone}"))
     {
         // Skip the name of the time zone, which Go prints after the offset.
-        let name = split_first_word(after).filter(|(name, _)| zone != "Z" && changes_time(name));
+        let name =
+            split_first_word(after).filter(|(name, _)| zone != "Z" && is_zone_or_am_pm(name));
         return Some((time, name.map_or(after, |(_, rest)| rest)));
     }
-    let lacks_zone = || date_time(&format!("{text}Z")).is_some();
-    if changes_time(next) && lacks_zone() {
+    let lacks_zone = || parse_date_time(&format!("{text}Z")).is_some();
+    if is_zone_or_am_pm(next) && lacks_zone() {
         return None;
     }
-    Some((date_time(&text)?, rest))
+    Some((parse_date_time(&text)?, rest))
 }
 
 /// The first word, and the rest.
@@ -53,9 +54,10 @@ fn split_first_word(text: &str) -> Option<(&str, &str)> {
     Some((word, rest.trim_start()))
 }
 
-/// Whether a word after a time may be a time zone or AM/PM. Abbreviations do not determine an
-/// offset: `CST` and `IST` have three each.
-fn changes_time(word: &str) -> bool {
+/// Returns whether `word`, which follows a timestamp, looks like a time zone or AM/PM. Zone
+/// abbreviations are not converted to offsets, because they are ambiguous: `CST` and `IST` have
+/// three meanings each.
+fn is_zone_or_am_pm(word: &str) -> bool {
     let word = word.trim_matches(['(', ')', '[', ']', ',']);
     let is_abbreviation =
         (2..=4).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_uppercase());
@@ -79,7 +81,7 @@ fn is_compact_date(number: &str) -> bool {
         && NaiveDate::parse_from_str(&number[..8], "%Y%m%d").is_ok()
 }
 
-/// A separate time zone: `+0100`, `+01:00` or `UTC`.
+/// Parses a time zone that is written as a separate word: `+0100`, `+01:00` or `UTC`.
 fn parse_time_zone(word: &str) -> Option<&str> {
     if ["UTC", "GMT", "Z"].contains(&word) {
         return Some("Z");
@@ -89,7 +91,7 @@ fn parse_time_zone(word: &str) -> Option<&str> {
     is_zone.then_some(word)
 }
 
-fn date_time(text: &str) -> Option<Time> {
+fn parse_date_time(text: &str) -> Option<Time> {
     // Accept a comma before the fractional seconds, which some programs write.
     let text = text.replace(',', ".");
     let time = DateTime::parse_from_rfc3339(&text).map(|time| time.to_utc());
@@ -125,8 +127,8 @@ fn parse_unix_time(text: &str) -> Option<Time> {
     }
 }
 
-/// Formats a time for answers, in UTC.
-pub(crate) fn clock(time: Time) -> String {
+/// Formats a timestamp as a UTC date and time.
+pub(crate) fn format_time(time: Time) -> String {
     let time = i64::try_from(time)
         .ok()
         .and_then(|time| Utc.timestamp_millis_opt(time).single());

@@ -48,7 +48,7 @@ impl Topic {
     }
 
     #[expect(clippy::unused_self, reason = "as with the feature")]
-    pub(crate) fn lines(&self, _: &Program, _: &Lines) -> Stream<String> {
+    pub(crate) fn add_source(&self, _: &Program, _: &Lines) -> Stream<String> {
         unreachable!("`check` comes first")
     }
 }

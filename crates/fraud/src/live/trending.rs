@@ -8,37 +8,38 @@ use dataflow::{Stream, Time, Windows};
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
 
-use crate::time::{clock, time};
+use crate::time::{format_time, parse_leading_time};
 
 /// The topics of a post, without duplicates: `2026-12-21T10:00:00Z I like #rust`.
-pub(crate) fn post(line: &str) -> Option<(Time, BTreeSet<String>)> {
-    let (time, text) = time(line)?;
+pub(crate) fn parse_post(line: &str) -> Option<(Time, BTreeSet<String>)> {
+    let (time, text) = parse_leading_time(line)?;
     let mut topics = BTreeSet::new();
     for word in text.split_whitespace() {
-        // The fragment of a URL is no topic, and neither is a character reference such as `&#39;`.
+        // Strip URLs, because their fragments are not hashtags. Character references such as
+        // `&#39;` are skipped below.
         let word = word.split_once("://").map_or(word, |(before, _)| before);
         for (start, sign) in word.match_indices(['#', '\u{ff03}']) {
             let after = &word[start + sign.len()..];
             let (topic, rest) =
-                after.split_at(after.find(|c| !is_in_topic(c)).unwrap_or(after.len()));
+                after.split_at(after.find(|c| !is_hashtag_char(c)).unwrap_or(after.len()));
             if rest.starts_with(char::REPLACEMENT_CHARACTER) {
                 return None;
             }
             let is_reference = word[..start].ends_with('&') && rest.starts_with(';');
             if !is_reference && topic.starts_with(|c: char| c.is_alphanumeric() || c == '_') {
-                topics.insert(fold(topic.trim_end_matches(JOINERS)));
+                topics.insert(normalize_topic(topic.trim_end_matches(JOINERS)));
             }
         }
     }
     Some((time, topics))
 }
 
-fn is_in_topic(c: char) -> bool {
+fn is_hashtag_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || is_combining_mark(c) || JOINERS.contains(&c)
 }
 
-/// Normalizes a topic's case and character width.
-fn fold(topic: &str) -> String {
+/// Normalizes a topic's case and character width, so that equivalent spellings match.
+fn normalize_topic(topic: &str) -> String {
     if topic.is_ascii() {
         return topic.to_ascii_lowercase();
     }
@@ -60,8 +61,9 @@ fn fold(topic: &str) -> String {
 /// The most frequent topics first, and those with the same count by name.
 type Ranking = BTreeSet<(Reverse<u64>, String)>;
 
-/// Adds a topic; returns whether it is among the first `top` so far.
-fn rank(best: &mut Ranking, topic: &str, count: u64, top: usize) -> bool {
+/// Inserts a topic into `best` if it is among the `top` most frequent so far, and returns whether
+/// it was inserted.
+fn insert_if_ranked(best: &mut Ranking, topic: &str, count: u64, top: usize) -> bool {
     let beats = |(last, name): &(_, String)| (Reverse(count), topic) < (*last, name);
     let is_ranked = best.len() < top || best.last().is_none_or(beats);
     if is_ranked {
@@ -90,15 +92,16 @@ pub(crate) fn rank_topics(
         || 0u64,
         |count, _| *count += 1,
     );
-    // Drop counts that cannot reach the top, because they would only fill the next task's queue.
-    // This ranking is not saved in snapshots, since losing it only lets more counts through.
+    // Filter out counts that are too low to be ranked, so that they do not fill the next task's
+    // queue. The filter's own ranking is not saved in snapshots, because losing it only lets more
+    // counts through.
     let current = Arc::new(Mutex::new((0, Ranking::new())));
     let counts = counts.filter(move |(topic, start, count)| {
         let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.0 != *start {
             *current = (*start, Ranking::new());
         }
-        rank(&mut current.1, topic, *count, top)
+        insert_if_ranked(&mut current.1, topic, *count, top)
     });
     // Rank together all topic windows that end in the same minute.
     let ranks = counts.key_by(|_| ()).window(
@@ -107,14 +110,14 @@ pub(crate) fn rank_topics(
         Windows::tumbling(MINUTE),
         move |(_, start, _)| start + length - 1,
         Ranking::new,
-        move |best, (topic, _, count)| _ = rank(best, &topic, count, top),
+        move |best, (topic, _, count)| _ = insert_if_ranked(best, &topic, count, top),
     );
     ranks.map(|((), start, best)| {
         let best = best
             .iter()
             .map(|(count, topic)| format!("#{topic} {}", count.0));
         let best: Vec<_> = best.collect();
-        format!("{}  {}", clock(start + MINUTE), best.join(", "))
+        format!("{}  {}", format_time(start + MINUTE), best.join(", "))
     })
 }
 

@@ -6,9 +6,9 @@ use chrono::DateTime;
 use dataflow::{Stream, Time, Windows};
 use serde::{Deserialize, Serialize};
 
-use crate::time::clock;
+use crate::time::format_time;
 
-/// Something to count in a minute.
+/// A visitor event that is counted in the per-minute summary.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Seen {
     /// A visitor who was active within the last five minutes.
@@ -25,13 +25,17 @@ pub(crate) fn parse_access_log_line(line: &str) -> Option<(Time, String)> {
         let parsed = DateTime::parse_and_remainder(&line[start..], "[%d/%b/%Y:%H:%M:%S %z]");
         Some((&line[..start], parsed.ok()?.0))
     })?;
-    Some((time.timestamp_millis().try_into().ok()?, visitor(before)?))
+    Some((
+        time.timestamp_millis().try_into().ok()?,
+        parse_visitor(before)?,
+    ))
 }
 
-/// The visitor, from the fields before the time: an address or a name, followed by two fields for
-/// users. Some logs start with the site and its port, such as Debian's `other_vhosts_access.log`,
-/// and some list proxies after the visitor. `None` if several fields could be the visitor.
-fn visitor(before: &str) -> Option<String> {
+/// Extracts the visitor from the fields that precede the timestamp. These are normally an address
+/// or host name, followed by two user fields. Some logs, such as Debian's
+/// `other_vhosts_access.log`, start with the site and its port, and some list proxies after the
+/// visitor. Returns `None` if several fields could be the visitor.
+fn parse_visitor(before: &str) -> Option<String> {
     let mut fields = Vec::new();
     let mut is_proxy = false;
     for word in before.split_whitespace() {
@@ -41,19 +45,22 @@ fn visitor(before: &str) -> Option<String> {
         is_proxy = word.ends_with(',');
     }
     let is_site = |first, second| {
-        strip_port(first).is_some() && (address(first).is_none() || address(second).is_some())
+        strip_port(first).is_some()
+            && (parse_ip_address(first).is_none() || parse_ip_address(second).is_some())
     };
     let client = match fields[..] {
         [first, second, _, _] if is_site(first, second) => second,
         _ => {
-            let mut addresses = fields.iter().filter(|field| address(field).is_some());
+            let mut addresses = fields
+                .iter()
+                .filter(|field| parse_ip_address(field).is_some());
             match (addresses.next(), addresses.next(), &fields[..]) {
                 (Some(only), None, _) | (None, _, [only] | [only, "-", _]) => only,
                 _ => return None,
             }
         }
     };
-    if let Some(address) = address(client) {
+    if let Some(address) = parse_ip_address(client) {
         return Some(address.to_canonical().to_string());
     }
     let name = strip_port(client).unwrap_or(client);
@@ -63,7 +70,7 @@ fn visitor(before: &str) -> Option<String> {
 }
 
 /// An IP address, with or without a port.
-fn address(field: &str) -> Option<IpAddr> {
+fn parse_ip_address(field: &str) -> Option<IpAddr> {
     let plain = field.trim_matches(['[', ']']).parse().ok();
     plain.or_else(|| Some(field.parse::<SocketAddr>().ok()?.ip()))
 }
@@ -117,7 +124,7 @@ pub(crate) fn count_visitors(hits: Stream<(Time, String)>) -> Stream<String> {
     );
     minutes.map(|((), start, (active, left, pages, stays))| {
         let plural = if active == 1 { "" } else { "s" };
-        let now = format!("{}  {active} visitor{plural}", clock(start + MINUTE));
+        let now = format!("{}  {active} visitor{plural}", format_time(start + MINUTE));
         if left == 0 {
             return now;
         }
@@ -128,5 +135,5 @@ pub(crate) fn count_visitors(hits: Stream<(Time, String)>) -> Stream<String> {
 
 const MINUTE: Time = 60_000;
 const ACTIVE: Time = 5 * MINUTE;
-/// A visitor without a request for this long has left.
+/// The session timeout: a visit ends after this long without a request.
 const PAUSE: Time = 30 * MINUTE;

@@ -1,4 +1,4 @@
-//! Reads a topic, if the program was built with Kafka support.
+//! The Kafka topic reader, which is compiled only with the `kafka` feature.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl Topic {
         Ok(())
     }
 
-    pub(crate) fn lines(&self, program: &Program, lines: &Lines) -> Stream<String> {
+    pub(crate) fn add_source(&self, program: &Program, lines: &Lines) -> Stream<String> {
         // A message that is not text is ignored, like any other invalid line. A message without
         // contents is an empty line.
         let text = |message: &BorrowedMessage<'_>| {
