@@ -1,4 +1,4 @@
-//! The device: virtio 1.3, 5.5.
+//! The memory balloon device, as specified in virtio 1.3, section 5.5.
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
@@ -68,12 +68,12 @@ pub struct BalloonCounters {
 }
 
 impl VirtioBalloon {
-    /// The device id of the specification: 5.5.1.
+    /// The virtio device ID of the memory balloon (section 5.5.1).
     pub const DEVICE_TYPE: u16 = 5;
-    /// Number of queues: for pages added to the balloon, for pages removed, for statistics, and two
-    /// for free pages: 5.5.2.
+    /// Number of virtqueues: inflate, deflate, statistics, free page hinting and free page
+    /// reporting (section 5.5.2).
     pub const QUEUES: u16 = 5;
-    /// Length of the configuration in bytes: 5.5.4.
+    /// Size of the device configuration space in bytes (section 5.5.4).
     pub const CONFIG_LENGTH: u64 = 16;
 
     /// Creates a device. It offers the features in `offered`, limited to [`BalloonFeatures::ALL`].
@@ -170,8 +170,8 @@ impl VirtioBalloon {
         &self.counts
     }
 
-    /// Reads the configuration: the target, the current size, a reserved field, and the value in
-    /// free pages.
+    /// Reads from the configuration space, which holds the target size, the actual size, a reserved
+    /// field and the poison value of free pages.
     pub fn read_config(&self, offset: u64, data: &mut [u8]) {
         data.fill(0);
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -180,7 +180,7 @@ impl VirtioBalloon {
         }
     }
 
-    /// Writes the configuration. The driver may only write the second and the last field.
+    /// Writes to the configuration space. Only the `actual` and `poison_val` fields are writable.
     pub fn write_config(&mut self, offset: u64, data: &[u8]) {
         let mut config = self.config();
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -214,7 +214,7 @@ impl VirtioBalloon {
     ) -> Result<Notify, QueueError> {
         let (numbers, counts) = (&mut self.numbers, &mut self.counts);
         self.server.serve(queue, |chain| {
-            let named = numbers.read(chain, memory);
+            let named = numbers.read_from_chain(chain, memory);
             let mut left = named.map_or(1, <[u32]>::len) as u64;
             for (start, length) in contiguous_ranges(named.unwrap_or_default(), memory) {
                 owner.give_back(start, length);
@@ -239,7 +239,7 @@ impl VirtioBalloon {
     ) -> Result<Notify, QueueError> {
         let (numbers, counts) = (&mut self.numbers, &mut self.counts);
         self.server.serve(queue, |chain| {
-            match numbers.read(chain, memory) {
+            match numbers.read_from_chain(chain, memory) {
                 Some(named) => counts.deflated += named.len() as u64,
                 None => counts.malformed += 1,
             }
@@ -277,7 +277,8 @@ impl VirtioBalloon {
         })
     }
 
-    /// Reads new statistics, or returns their buffer to request others.
+    /// Services the statistics queue: reads any new statistics and, if an update was requested,
+    /// returns the buffer to the driver to be refilled.
     ///
     /// # Errors
     ///
@@ -289,7 +290,7 @@ impl VirtioBalloon {
     ) -> Result<Notify, QueueError> {
         let chain = self.chain.take();
         let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let exchanged = self.figures.exchange(queue, memory, &mut chain);
+        let exchanged = self.figures.service_queue(queue, memory, &mut chain);
         self.chain = Some(chain);
         exchanged?;
         Ok(queue.flush()?)
@@ -297,30 +298,31 @@ impl VirtioBalloon {
 }
 
 impl Figures {
-    /// Returns whether there is work to do without a kick.
-    pub(crate) fn has_request(&self) -> bool {
+    /// Returns whether an update was requested but the buffer has not been returned to the driver
+    /// yet. The queue must then be processed even without a kick.
+    pub(crate) fn has_unsent_request(&self) -> bool {
         self.are_wanted && self.buffer != Buffer::GivenBack
     }
 
-    fn exchange<R: Ring, M: GuestMemory + ?Sized>(
+    fn service_queue<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         memory: &M,
         chain: &mut Chain,
     ) -> Result<(), QueueError> {
         if self.buffer != Buffer::Read {
-            self.read(queue, memory, chain)?;
+            self.read_statistics(queue, memory, chain)?;
         }
         if self.buffer == Buffer::Read && self.are_wanted {
-            self.give_back(queue, chain)?;
+            self.return_buffer_to_driver(queue, chain)?;
             if queue.enable_kicks()? == Pending::More {
-                self.read(queue, memory, chain)?;
+                self.read_statistics(queue, memory, chain)?;
             }
         }
         Ok(())
     }
 
-    fn read<R: Ring, M: GuestMemory + ?Sized>(
+    fn read_statistics<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         memory: &M,
@@ -341,7 +343,7 @@ impl Figures {
         Ok(())
     }
 
-    fn give_back<R: Ring>(
+    fn return_buffer_to_driver<R: Ring>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         chain: &mut Chain,

@@ -4,7 +4,7 @@ virtqueue::feature_set! {
     /// A set of feature bits.
     #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
     pub struct BalloonFeatures {
-        /// The driver reports the size of its memory, and how much is free.
+        /// The driver reports memory statistics, such as the total and the free memory.
         STATS_VQ = 1,
         /// If the guest runs out of memory, it takes pages out of the balloon before it kills a
         /// process.

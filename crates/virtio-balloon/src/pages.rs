@@ -1,4 +1,4 @@
-//! Pages that the guest gives up, merged into contiguous ranges.
+//! Reads the pages that the guest gives up, and merges them into contiguous ranges.
 
 use virtqueue::Chain;
 use virtqueue::vm_memory::{GuestAddress, GuestMemory, Permissions};
@@ -16,7 +16,7 @@ impl<F: FnMut(GuestAddress, u64)> MemoryOwner for F {
     }
 }
 
-/// Size of a page in bytes, regardless of the guest's own page size: 5.5.6.
+/// Size of a balloon page in bytes, regardless of the guest's own page size (section 5.5.6).
 pub const PAGE: u64 = 4096;
 /// Maximum number of pages in one buffer of the balloon's queues. Linux uses 256.
 pub const PAGES_MAX: usize = 4096;
@@ -31,7 +31,7 @@ pub(crate) struct PageNumbers {
 impl PageNumbers {
     /// Reads the page numbers in a buffer, sorted and without duplicates; `None` if the buffer is
     /// not readable or contains too many.
-    pub(crate) fn read<M: GuestMemory + ?Sized>(
+    pub(crate) fn read_from_chain<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
@@ -57,7 +57,7 @@ pub(crate) fn contiguous_ranges<M: GuestMemory + ?Sized>(
     numbers: &[u32],
     memory: &M,
 ) -> impl Iterator<Item = (GuestAddress, u64)> {
-    let is_there = |number: u32| is_memory(memory, u64::from(number) * PAGE, PAGE);
+    let is_there = |number: u32| is_guest_ram_range(memory, u64::from(number) * PAGE, PAGE);
     let adjacent =
         numbers.chunk_by(move |&one, &next| next - one == 1 && is_there(one) == is_there(next));
     adjacent.filter_map(move |pages| {
@@ -75,10 +75,10 @@ pub(crate) fn whole_pages<M: GuestMemory + ?Sized>(
     let first = start.0.checked_next_multiple_of(PAGE)?;
     let end = start.0.checked_add(u64::from(length))? / PAGE * PAGE;
     let length = end.checked_sub(first).filter(|&length| length > 0)?;
-    is_memory(memory, first, length).then_some((GuestAddress(first), length))
+    is_guest_ram_range(memory, first, length).then_some((GuestAddress(first), length))
 }
 
-fn is_memory<M: GuestMemory + ?Sized>(memory: &M, start: u64, length: u64) -> bool {
+fn is_guest_ram_range<M: GuestMemory + ?Sized>(memory: &M, start: u64, length: u64) -> bool {
     usize::try_from(length)
         .is_ok_and(|length| memory.check_range(GuestAddress(start), length, Permissions::ReadWrite))
 }

@@ -1,5 +1,5 @@
-//! A guest's memory statistics: virtio 1.3, 5.5.6.4, and Linux's `virtio_balloon.h` for the later
-//! ones.
+//! The guest's memory statistics, as defined in virtio 1.3, section 5.5.6.4. The newer tags come
+//! from Linux's `virtio_balloon.h`.
 
 /// A value that a guest may report, by its tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -16,8 +16,8 @@ pub enum Statistic {
     MinorFaults = 3,
     /// Unused memory in bytes.
     Free = 4,
-    /// Total memory in bytes, without the balloon unless the driver takes pages back when memory
-    /// runs out.
+    /// Total memory in bytes. This excludes the pages in the balloon, unless the driver deflates
+    /// the balloon when the guest runs out of memory.
     Total = 5,
     /// Memory available for new programs without swapping, in bytes.
     Available = 6,

@@ -84,7 +84,7 @@ impl<O: MemoryOwner> Serve<O> for VirtioBalloon {
     }
 
     fn wants(&self, _: &O) -> u64 {
-        u64::from(self.figures.has_request()) << STATISTICS
+        u64::from(self.figures.has_unsent_request()) << STATISTICS
     }
 
     fn take_configuration_change(&mut self) -> bool {

@@ -165,7 +165,7 @@ fn statistics_arrive_on_request() {
         let memory = memory();
         let mut machine = Machine::new(&memory, layout.with(BalloonFeatures::STATS_VQ));
         let say = |machine: &mut Machine<'_>, free: u64| {
-            // Starts with an unknown entry.
+            // Put an entry with an unknown tag first, which the device must skip.
             let mut bytes = [&999_u16.to_le_bytes()[..], &[7; 8]].concat();
             bytes.extend([&4_u16.to_le_bytes()[..], &free.to_le_bytes()].concat());
             machine
@@ -179,7 +179,8 @@ fn statistics_arrive_on_request() {
             assert_eq!(latest.get(Statistic::Total), None);
             latest.get(Statistic::Free)
         };
-        // Linux reports its first statistics before the device is running, so the kick is lost.
+        // Queue the first statistics without a kick. Linux queues them before the device is
+        // running, so its kick is lost.
         say(&mut machine, 5 << 20);
         assert_eq!(free(&machine), None);
         let nobody = |_: GuestAddress, _: u64| {};
@@ -187,7 +188,8 @@ fn statistics_arrive_on_request() {
             assert_eq!(machine.balloon.wants(&nobody), 0);
             machine.balloon.ask_statistics();
             assert_eq!(machine.balloon.wants(&nobody), 1 << STATISTICS);
-            // While the statistics buffer waits, no chain is in flight that would prevent saving.
+            // The queue must be saveable: no chain is in flight while the statistics buffer waits
+            // in it.
             assert!(machine.queues[2].state().is_ok());
             machine.serve(STATISTICS);
             assert_eq!(free(&machine), Some((megabytes - 1) << 20), "the latest");
