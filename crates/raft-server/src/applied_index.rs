@@ -33,7 +33,10 @@ impl AppliedIndexFile {
         let mut options = File::options();
         let options = options.read(true).write(true).create(true).truncate(false);
         let file = options.open(dir.join("ran")).ok();
-        let previous = file.as_ref().and_then(|file| read(file).ok()).flatten();
+        let previous = file
+            .as_ref()
+            .and_then(|file| read_position(file).ok())
+            .flatten();
         Self {
             file,
             previous,
@@ -66,8 +69,9 @@ impl AppliedIndexFile {
         self.previous = None;
     }
 
-    /// Returns the inclusive range of applied entries that were overwritten, at most once.
-    pub(crate) fn take_overwritten(
+    /// Returns the inclusive range of entries that were applied before the restart and have since
+    /// been overwritten. The range is returned only once.
+    pub(crate) fn take_overwritten_range(
         &mut self,
         log: &Log,
         commit: Index,
@@ -103,7 +107,7 @@ fn encode(at: Position) -> [u8; RECORD_BYTES] {
     bytes
 }
 
-fn read(file: &File) -> io::Result<Option<Position>> {
+fn read_position(file: &File) -> io::Result<Option<Position>> {
     let mut bytes = [0; RECORD_BYTES];
     file.read_exact_at(&mut bytes, 0)?;
     let read_u64 = |at: usize| {
@@ -145,12 +149,12 @@ mod tests {
             AppliedIndexFile::open(dir.path()),
         );
         assert_eq!(
-            kept.take_overwritten(raft.log(), 5, Position::default()),
+            kept.take_overwritten_range(raft.log(), 5, Position::default()),
             None
         );
         assert_eq!(kept.previous, None);
         assert_eq!(
-            lost.take_overwritten(raft.log(), 2, Position::default()),
+            lost.take_overwritten_range(raft.log(), 2, Position::default()),
             None
         );
         // A new leader's log diverges after index 2.
@@ -163,11 +167,11 @@ mod tests {
         raft.receive(1, 2, Message { term: 2, body }).unwrap();
         lost.record_append(3);
         assert_eq!(
-            lost.take_overwritten(raft.log(), 2, Position::default()),
+            lost.take_overwritten_range(raft.log(), 2, Position::default()),
             Some((3, 4))
         );
         assert_eq!(
-            lost.take_overwritten(raft.log(), 2, Position::default()),
+            lost.take_overwritten_range(raft.log(), 2, Position::default()),
             None
         );
         std::fs::write(dir.path().join("ran"), "half").unwrap();

@@ -19,9 +19,9 @@ pub struct Authority {
 pub struct Credentials {
     /// The CA's certificate.
     pub authority: PathBuf,
-    /// The holder's certificate.
+    /// The certificate of the server or client.
     pub certificate: PathBuf,
-    /// The holder's private key.
+    /// The private key of the server or client.
     pub key: PathBuf,
 }
 

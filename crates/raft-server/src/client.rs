@@ -138,7 +138,8 @@ impl<P: Program> Client<P> {
     }
 
     fn submit(&mut self, sequence: u64, operation: P::Operation<'_>) -> Result<Reply, ClientError> {
-        // Servers of earlier releases do not check this.
+        // Reject sequence number 0 in the client, because servers of earlier releases do not check
+        // for it.
         if sequence == 0 {
             return Err(ClientError::Refused(SEQUENCE_ZERO.to_owned()));
         }
@@ -240,7 +241,7 @@ impl<P: Program> Client<P> {
         learners: BTreeSet<NodeId>,
     ) -> Result<bool, ClientError> {
         let id = conditional_id(&seen.voters, &seen.learners);
-        match self.call_as(id, &Request::Members { voters, learners })? {
+        match self.call_with_id(id, &Request::Members { voters, learners })? {
             Reply::Accepted => Ok(true),
             Reply::Effect(Effect::Swapped(false)) => Ok(false),
             other => Err(ClientError::Unexpected(Box::new(other))),
@@ -255,12 +256,12 @@ impl<P: Program> Client<P> {
 
     fn call(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {
         self.request_id += 1;
-        self.call_as(self.request_id, request)
+        self.call_with_id(self.request_id, request)
     }
 
     /// Sends a request with the given ID, and retries it. All attempts can use the same `id`,
     /// because the connection is closed after an attempt that gets no reply.
-    fn call_as(
+    fn call_with_id(
         &mut self,
         id: u64,
         request: &Request<'_, P::Operation<'_>>,
@@ -279,7 +280,7 @@ impl<P: Program> Client<P> {
                 .unwrap_or(SILENCE_TIMEOUT);
             let problem = match self.attempt(id, request, silence, deadline) {
                 Ok(Reply::NotLeader { leader }) => {
-                    self.redirect(leader.map(|(_, address)| address))
+                    self.follow_redirect(leader.map(|(_, address)| address))
                 }
                 Ok(Reply::Busy(reason)) => reason,
                 Ok(Reply::Refused(reason)) => return Err(ClientError::Refused(reason)),
@@ -311,7 +312,7 @@ impl<P: Program> Client<P> {
 
     /// Switches to the hinted leader, or else to the next server. Returns the reason to back off,
     /// or an empty string to retry immediately.
-    fn redirect(&mut self, leader: Option<String>) -> String {
+    fn follow_redirect(&mut self, leader: Option<String>) -> String {
         let Some(address) = leader else {
             self.next_server();
             return format!(

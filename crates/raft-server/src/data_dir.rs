@@ -86,7 +86,7 @@ pub(crate) fn open_or_create<P: Program>(
         identity::write(dir, cluster, id)?;
     }
     let mut boot = recovery.boot.clone();
-    if is_new(&boot) {
+    if is_wal_empty(&boot) {
         reset_log(
             &mut wal,
             &mut boot,
@@ -112,7 +112,7 @@ pub(crate) fn open_or_create<P: Program>(
         );
     }
     durable_files::create_dir_all(&dir.join(SNAPSHOTS))?;
-    boot.applied = reconcile_store(&mut store, &boot, dir).context(
+    boot.applied = reconcile_store_with_log(&mut store, &boot, dir).context(
         "cannot rebuild the state from the snapshot (if it is damaged, remove this server from the \
          cluster, and add it again with an empty data directory)",
     )?;
@@ -139,7 +139,7 @@ pub(crate) fn latest_membership(boot: &PersistentState) -> &Membership {
 }
 
 /// Whether the WAL has no vote, entry or snapshot.
-pub(crate) fn is_new(boot: &PersistentState) -> bool {
+pub(crate) fn is_wal_empty(boot: &PersistentState) -> bool {
     let PersistentState {
         hard_state,
         snapshot,
@@ -223,7 +223,7 @@ fn open_log(
 
 /// Returns the applied index. If the last applied entry is not in the recovered log, first resets
 /// the state machine to the snapshot.
-fn reconcile_store<P: Program>(
+fn reconcile_store_with_log<P: Program>(
     store: &mut Store<P>,
     boot: &PersistentState,
     dir: &Path,

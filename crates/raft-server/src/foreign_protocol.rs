@@ -1,7 +1,7 @@
 //! Detects HTTP and Redis clients that connect by mistake, to send them an error in their own
 //! protocol.
 
-/// A protocol that this server recognizes but does not serve.
+/// A protocol that the server does not speak, but detects in order to send a helpful error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForeignProtocol {
     Http,

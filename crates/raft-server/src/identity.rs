@@ -119,7 +119,8 @@ pub fn owner_of(dir: &Path) -> Result<(String, NodeId), Error> {
     Ok((cluster.to_owned(), id))
 }
 
-/// The rest of an identity file whose cluster name and node ID have been verified.
+/// The contents of an identity file, other than the cluster name and node ID, which have already
+/// been verified.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Identity {
     pub(crate) dir_id: Option<DataDirId>,

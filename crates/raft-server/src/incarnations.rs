@@ -22,8 +22,8 @@ use crate::tls::random;
 pub type IncarnationId = u64;
 
 const FILE: &str = "lives";
-/// Maximum length of the history. A full history may have dropped the registered incarnation, so it
-/// is never considered stale.
+/// Maximum number of incarnations in the history. A history of this length is never considered
+/// stale, because the registered incarnation may have been dropped from it.
 const INCARNATIONS_MAX: usize = 64;
 
 /// Whether a data directory contains all votes and entries that its server has acknowledged.
@@ -99,11 +99,12 @@ pub(crate) struct IncarnationFile {
 }
 
 impl IncarnationFile {
-    /// Appends a new incarnation. `recorded` is the latest one registered in the local log.
+    /// Loads the incarnation history and appends a new incarnation. `recorded` is the latest
+    /// incarnation that is registered in the local log.
     ///
-    /// Without the file, the directory counts as up to date. An operator can therefore delete it to
-    /// lift the fence.
-    pub(crate) fn start(dir: &Path, recorded: RecordedIncarnation) -> Result<Self> {
+    /// If the history file is missing, the directory counts as up to date. An operator can
+    /// therefore unfence the server by deleting the file.
+    pub(crate) fn start_incarnation(dir: &Path, recorded: RecordedIncarnation) -> Result<Self> {
         let path = dir.join(FILE);
         let mut history = IncarnationHistory {
             lives: Vec::new(),
@@ -126,7 +127,8 @@ impl IncarnationFile {
                     history.lives.drain(..index);
                     history.since = at;
                 }
-                // After a readmission the log may still be catching up; never move `since` back.
+                // Never decrease `since`, because the log may still be catching up after a
+                // readmission.
                 None => history.since = history.since.max(at),
             }
         }
@@ -189,7 +191,9 @@ mod tests {
     use super::*;
 
     fn start(dir: &Path, recorded: RecordedIncarnation) -> IncarnationHistory {
-        IncarnationFile::start(dir, recorded).unwrap().history
+        IncarnationFile::start_incarnation(dir, recorded)
+            .unwrap()
+            .history
     }
 
     #[test]
@@ -215,10 +219,10 @@ mod tests {
     #[test]
     fn fenced_state_persists_until_readmission() {
         let dir = tempfile::tempdir().unwrap();
-        let mut file = IncarnationFile::start(dir.path(), None).unwrap();
+        let mut file = IncarnationFile::start_incarnation(dir.path(), None).unwrap();
         for dir_state in [DataDirState::Old, DataDirState::Copy] {
             file.persist_dir_state(dir_state).unwrap();
-            file = IncarnationFile::start(dir.path(), None).unwrap();
+            file = IncarnationFile::start_incarnation(dir.path(), None).unwrap();
             assert_eq!(file.history.standing, dir_state);
         }
         file.readmit(7).unwrap();
@@ -228,9 +232,10 @@ mod tests {
             (next.standing, next.since, next.lives[0]),
             (DataDirState::Whole, 7, incarnation)
         );
-        // The log is still catching up, and its registration predates the readmission.
+        // A registration from before the readmission, as in a log that is still catching up, does
+        // not decrease `since`.
         assert_eq!(start(dir.path(), Some((5, 3))).since, 7);
         fs::write(dir.path().join(FILE), "another release\n").unwrap();
-        assert!(IncarnationFile::start(dir.path(), None).is_err());
+        assert!(IncarnationFile::start_incarnation(dir.path(), None).is_err());
     }
 }

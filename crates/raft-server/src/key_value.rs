@@ -48,7 +48,7 @@ pub enum Operation<'a> {
 }
 
 impl Operation<'_> {
-    /// Whether its key and value are within the limits.
+    /// Whether the operation's key and value are within the size limits.
     pub fn fits(&self) -> bool {
         let (key, value) = match self {
             Self::Put { key, value } | Self::Append { key, value } => (key, value.len()),
@@ -63,8 +63,9 @@ impl Operation<'_> {
     }
 }
 
-/// The program of `raft-kv`: one value per key. It logs to standard error. For another name or
-/// log, call [`KeyValue::run`] from your own [`Program`].
+/// The [`Program`] that `raft-kv` runs, which stores one value per key and logs to standard error.
+/// To use a different name or log destination, implement your own [`Program`] that calls
+/// [`KeyValue::run`].
 #[derive(Clone, Copy, Debug)]
 pub struct KeyValue;
 

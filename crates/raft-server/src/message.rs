@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Envelope(pub Message);
 
-/// A message that earlier releases do not know. They would close the connection, so it is sent only
-/// to a peer whose messages started with `ANNOUNCEMENT`.
+/// A message type that earlier releases cannot decode. They would close the connection on receiving
+/// one, so extensions are sent only to peers that have sent `ANNOUNCEMENT` as their first message.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Extension {
     Read(ReadMessage),
@@ -124,7 +124,7 @@ mod tests {
         );
     }
 
-    /// The expected bytes are those of the first release.
+    /// Compares the encoding of messages with the bytes that the first release produced.
     #[test]
     fn wire_format_is_stable() {
         let expected = [

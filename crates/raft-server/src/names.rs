@@ -75,7 +75,7 @@ pub(crate) fn resolve_with_timeout(
     }
     let (sender, receiver) = mpsc::channel();
     resolve_in_background(address.to_owned(), move |resolved| {
-        // The caller may have timed out and dropped the receiver.
+        // Ignore send errors, because the caller may have timed out and dropped the receiver.
         let _late = sender.send(resolved).is_err();
     });
     let timeout_message = || format!("DNS lookup of {address} timed out");

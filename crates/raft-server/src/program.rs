@@ -23,7 +23,8 @@ pub trait Program: Debug + 'static {
     /// The program's name, used in messages and as the prefix of metric names.
     const NAME: &'static str;
 
-    /// Names the supported clients in the message that is logged when a Redis client connects.
+    /// A description of the supported clients, for the message that is logged when a Redis client
+    /// connects by mistake.
     const CLIENTS: &'static str = "its own clients";
 
     /// See [`StateMachine::VERSION`](crate::state_machine::StateMachine::VERSION).

@@ -26,7 +26,7 @@ pub enum Hello {
     },
     /// A client. Its requests follow.
     Client {
-        /// The name of the cluster that it expects; empty for any.
+        /// The name of the cluster that the client expects. An empty name matches any cluster.
         cluster: String,
     },
     /// The legacy peer handshake, without incarnations. Raft messages follow. The reply is an

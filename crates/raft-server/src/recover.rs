@@ -63,7 +63,7 @@ impl<P: Program> RecoverySource<P> {
             dir.display()
         );
         ensure!(
-            log.boot.snapshot.last().index > 0 || starts_at_one(&log.boot),
+            log.boot.snapshot.last().index > 0 || log_starts_at_index_one(&log.boot),
             "the log in {} lacks its first entries: use another server's data directory, or an \
              older backup",
             dir.display()
@@ -83,7 +83,7 @@ impl<P: Program> RecoverySource<P> {
 
     /// The last intact entry of the log. A new cluster keeps at least the entries up to it.
     pub fn last(&self) -> Position {
-        last(&self.log.boot)
+        last_log_position(&self.log.boot)
     }
 
     /// The latest term that the server knew.
@@ -103,9 +103,10 @@ impl<P: Program> RecoverySource<P> {
         (first <= floor).then_some(Lost { first, last: floor })
     }
 
-    /// Copies the database to `path` and opens the copy, because opening modifies the file. Returns
-    /// the store if it is intact, and either the log continues from it or it holds the results of
-    /// entries that the log has lost.
+    /// Copies the database to `path` and opens the copy, because opening modifies the file.
+    ///
+    /// Returns the store only if it is intact and useful: either the log continues from its last
+    /// applied entry, or it holds the results of entries that are missing from the log.
     fn copy_database(&self, path: &Path) -> Result<Option<Store<P>>> {
         let Ok(mut source) = File::open(self.dir.join(data_dir::DATABASE)) else {
             return Ok(None);
@@ -141,7 +142,8 @@ impl<P: Program> RecoverySource<P> {
             .entries
             .partition_point(|entry| entry.at.index <= store.applied().index);
         store.run(&boot.entries[first_unapplied..], |_, _| {})?;
-        // The database may bridge a gap in the log, such as a corrupt snapshot record.
+        // Also apply the entries after a gap in the log, such as a corrupt snapshot record, if the
+        // database already covers the gap.
         while let Some((_, Some(entry))) = boot.beyond.get(&(store.applied().index + 1)) {
             store.run(std::slice::from_ref(entry), |_, _| {})?;
         }
@@ -234,11 +236,11 @@ pub(crate) fn write_log(
     Ok(())
 }
 
-fn starts_at_one(boot: &PersistentState) -> bool {
+fn log_starts_at_index_one(boot: &PersistentState) -> bool {
     boot.entries.first().is_none_or(|entry| entry.at.index == 1)
 }
 
-fn last(boot: &PersistentState) -> Position {
+fn last_log_position(boot: &PersistentState) -> Position {
     let entry = boot.entries.last().map(|entry| entry.at);
     let snapshot_last = boot.snapshot.last();
     entry.map_or(snapshot_last, |at| at.max(snapshot_last))
@@ -257,7 +259,7 @@ fn lock(dir: &Path) -> Result<Option<File>> {
             "a server uses {}: stop it first, or use a copy made while it was stopped",
             dir.display()
         ),
-        // Some network file systems have no locks.
+        // Ignore other errors, because some network file systems do not support locks.
         _ => Ok(Some(file)),
     }
 }

@@ -138,7 +138,7 @@ const REOPEN_BACKOFF: Duration = Duration::from_secs(1);
 /// How long a restart waits for another process to release the database lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Idle time before the WAL syncs its redundant record headers (`Wal::sync_headers`).
-const SETTLE_AFTER: Duration = Duration::from_millis(20);
+const HEADER_SYNC_DELAY: Duration = Duration::from_millis(20);
 
 /// A server that is ready to run.
 #[derive(Debug)]
@@ -218,10 +218,12 @@ impl<P: Program> Server<P> {
         log.driver
             .set_diverged(health::is_marked_diverged(&settings.folder));
         let registry = opened.store.registry_after(settings.id, &opened.boot)?;
-        let mut incarnations =
-            IncarnationFile::start(&settings.folder, registry.incarnation(settings.id))?;
+        let mut incarnations = IncarnationFile::start_incarnation(
+            &settings.folder,
+            registry.incarnation(settings.id),
+        )?;
         let (is_new, dir_state) = (
-            data_dir::is_new(&opened.boot),
+            data_dir::is_wal_empty(&opened.boot),
             incarnations.history.standing,
         );
         let admission = Admission::new(others, settings.join, is_new, dir_state);
@@ -324,11 +326,12 @@ impl<P: Program> Server<P> {
             };
             // Syncing the WAL's redundant headers delays the next sync, so wait for a longer idle
             // period on a slow disk.
-            let settle_delay =
-                SETTLE_AFTER.max(Duration::from_micros(self.log.raft().write_time()));
-            let should_settle = !self.log.wal_writer.is_settled() && wait >= settle_delay;
-            let idle = if should_settle {
-                settle_delay
+            let header_sync_delay =
+                HEADER_SYNC_DELAY.max(Duration::from_micros(self.log.raft().write_time()));
+            let should_sync_headers =
+                self.log.wal_writer.needs_header_sync() && wait >= header_sync_delay;
+            let idle = if should_sync_headers {
+                header_sync_delay
             } else {
                 COMMIT_INTERVAL
             };
@@ -341,15 +344,15 @@ impl<P: Program> Server<P> {
             if self.stopper.is_stopped() {
                 return self.shut_down();
             }
-            if should_settle && events.is_empty() {
-                self.log.wal_writer.settle(self.sync_timeout())?;
+            if should_sync_headers && events.is_empty() {
+                self.log.wal_writer.sync_headers(self.sync_timeout())?;
             }
             let mut should_accept = self.sockets.accept_pending();
             for event in &events {
                 match event.token() {
                     LISTENER => should_accept = true,
                     WAKER => {
-                        self.poll_state()?;
+                        self.poll_background_work()?;
                         for error in self.peers.links.poll_dns(self.started.elapsed()) {
                             self.report_once(&error);
                         }
@@ -373,7 +376,7 @@ impl<P: Program> Server<P> {
         self.log.wal_writer.wait_for_wal()?.sync_headers()?;
         if !self.is_restoring() {
             self.state.wait()?;
-            self.state.store.delta_start = self.snapshots.delta_start(self.log.raft())?;
+            self.state.store.delta_start = self.snapshots.delta_start_index(self.log.raft())?;
             self.state.store.commit()?;
         }
         Ok(())

@@ -49,8 +49,9 @@ pub trait StateMachine: Default + Send + Sync + 'static {
     /// run a version, lower ones can no longer serve.
     const VERSION: u32 = 0;
 
-    /// The first [`VERSION`](Self::VERSION) that can apply this command. It is refused until all
-    /// members run that. Variants appended to `Command` itself are recognized without this.
+    /// The lowest [`VERSION`](Self::VERSION) that can apply this command. The command is refused
+    /// until all members run at least that version. Variants that are appended to `Command` itself
+    /// are detected automatically, and do not need this method.
     fn required_version(_command: &Self::Command) -> u32 {
         0
     }
@@ -114,16 +115,17 @@ pub fn digest_value<T: Serialize + DeserializeOwned>(value: &T) -> Option<u64> {
 pub(crate) fn encode_checked<T: Serialize + DeserializeOwned>(
     value: &T,
 ) -> Result<Vec<u8>, String> {
-    let bytes = postcard::to_allocvec(value).map_err(|_| unsupported(type_name::<T>()))?;
-    decode_named::<T>(&bytes)?;
+    let bytes =
+        postcard::to_allocvec(value).map_err(|_| unsupported_type_message(type_name::<T>()))?;
+    decode_with_error_message::<T>(&bytes)?;
     Ok(bytes)
 }
 
-pub(crate) fn decode_named<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    decode(bytes).map_err(|_| unsupported(type_name::<T>()))
+pub(crate) fn decode_with_error_message<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    decode(bytes).map_err(|_| unsupported_type_message(type_name::<T>()))
 }
 
-fn unsupported(name: &str) -> String {
+fn unsupported_type_message(name: &str) -> String {
     format!(
         "`{name}` cannot be decoded: use the same type for writing and reading, without untagged \
          enums, flattened fields or conditionally skipped fields"
@@ -181,7 +183,7 @@ impl<M: StateMachine> Program for Replicated<M> {
 #[doc(hidden)]
 pub trait Instance: Send + Sync {
     fn apply(&mut self, command: &[u8], values: &mut Values<'_>) -> Result<Vec<u8>, StoreError>;
-    /// Returns `None` if the query cannot be decoded.
+    /// Answers an encoded query. Returns `None` if the query cannot be decoded.
     fn query(&self, query: &[u8], values: &Values<'_>) -> Result<Option<Vec<u8>>, StoreError>;
     fn save(&self, output: &mut dyn Write) -> io::Result<()>;
     fn load(&mut self, input: &mut dyn Read) -> io::Result<()>;
@@ -217,8 +219,10 @@ impl<M: StateMachine> Instance for Encoded<M> {
     }
 }
 
-/// A result that cannot be encoded becomes empty, so that the client fails to decode it and names
-/// the type. An error here would stop every server at the same entry.
+/// Encodes the result of a command or query.
+///
+/// If encoding fails, returns no bytes, so that the client fails to decode them and reports the
+/// type's name. Returning an error instead would stop every server at the same entry.
 fn encode_result(result: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(result).unwrap_or_default()
 }

@@ -150,11 +150,11 @@ impl<P: Program> Store<P> {
             delta_start: None,
             program: PhantomData,
         };
-        store.load()?;
+        store.load_from_database()?;
         Ok(store)
     }
 
-    fn load(&mut self) -> Result<(), StoreError> {
+    fn load_from_database(&mut self) -> Result<(), StoreError> {
         let transaction = self.take_transaction()?;
         transaction.open_table(VALUES)?;
         transaction.open_table(SESSIONS)?;
@@ -208,7 +208,7 @@ impl<P: Program> Store<P> {
 
     /// Moves the state out, for a background thread. Until the result is assigned back, `self`
     /// provides only the applied index, the addresses and the registry.
-    pub(crate) fn detach(&mut self) -> Self {
+    pub(crate) fn take_for_background(&mut self) -> Self {
         Self {
             transaction: self.transaction.take(),
             database: self.database.clone(),
@@ -322,7 +322,8 @@ impl<P: Program> Store<P> {
                 Payload::Command(bytes) => {
                     let mut rest = &**bytes;
                     let _clock: u64 = decode_next(&mut rest, ENTRY)?;
-                    // A command of a later release ends the entry; it is reported when applied.
+                    // Stop at a command that only a later release can decode. The error is reported
+                    // when the entry is applied.
                     while let Ok(command) =
                         decode_next::<Command<'_, P::Operation<'_>>>(&mut rest, ENTRY)
                     {
@@ -408,8 +409,9 @@ impl<P: Program> Store<P> {
             .open_table(ADDRESSES)?
             .retain(|node, address| release::from_record(node, address).is_some())?;
         self.addresses.clear();
-        // Clients may hold session IDs from lost entries. If a new session reused one, the two
-        // clients' writes would be mistaken for each other's retries.
+        // Skip a range of session IDs, because clients may still hold IDs from lost entries. If a
+        // new session reused such an ID, the two clients' writes would be mistaken for each other's
+        // retries.
         self.apply_state.sessions += RECOVERY_SESSION_ID_GAP;
         self.transaction = Some(transaction);
         Ok(())

@@ -40,7 +40,7 @@ impl Stream {
     ///
     /// If the socket or the TLS session cannot be created.
     pub fn connect(name: &str, address: SocketAddr, tls: Option<&Tls>) -> io::Result<Self> {
-        let tls = tls.map(|tls| tls.dial(name)).transpose()?;
+        let tls = tls.map(|tls| tls.client_session(name)).transpose()?;
         let socket = TcpStream::connect(address)?;
         Ok(Self::new(socket, tls.map(Into::into)))
     }
@@ -76,7 +76,7 @@ impl Stream {
     }
 
     fn new(socket: TcpStream, tls: Option<Connection>) -> Self {
-        // Nagle's algorithm would delay small frames.
+        // Disable Nagle's algorithm, which would delay small frames.
         let _slow = socket.set_nodelay(true).is_err();
         Self {
             socket,
@@ -218,7 +218,8 @@ impl Stream {
                 tls.write_tls(&mut self.socket)?;
                 return Ok(true);
             }
-            // rustls accepts only as much as fits its buffer.
+            // This may be a partial write, because rustls accepts only as much as fits in its
+            // buffer.
             Some(tls) => tls.writer().write(unsent)?,
         };
         self.sent += bytes;

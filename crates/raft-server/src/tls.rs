@@ -25,7 +25,7 @@ impl Tls {
     ///
     /// If a file cannot be used. The message names it.
     pub fn from_pem(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, Error> {
-        Ok(Self::read(authority, certificate, key)?)
+        Ok(Self::read_pem_files(authority, certificate, key)?)
     }
 
     /// Like [`from_pem`](Self::from_pem), but returns an `anyhow` error.
@@ -35,10 +35,10 @@ impl Tls {
     /// As `from_pem`.
     #[deprecated(since = "0.1.0", note = "use `from_pem`")]
     pub fn load(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
-        Self::read(authority, certificate, key)
+        Self::read_pem_files(authority, certificate, key)
     }
 
-    fn read(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
+    fn read_pem_files(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
         let tls = raft_node::tls::Tls::from_pem(authority, certificate, key)?;
         Ok(Self(tls))
     }
@@ -48,8 +48,9 @@ impl Tls {
         ServerConnection::new(self.0.server_config()).map_err(io::Error::other)
     }
 
-    /// Creates a client-side TLS session that verifies the host in `address`.
-    pub(crate) fn dial(&self, address: &str) -> io::Result<ClientConnection> {
+    /// Creates a client-side TLS session, which verifies that the server's certificate is valid for
+    /// the host in `address`.
+    pub(crate) fn client_session(&self, address: &str) -> io::Result<ClientConnection> {
         ClientConnection::new(self.0.client_config(), server_name(address)?)
             .map_err(io::Error::other)
     }

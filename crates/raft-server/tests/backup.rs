@@ -79,7 +79,7 @@ fn backup_from_a_server_without_quorum_fails() {
 }
 
 #[test]
-fn interrupted_backups_are_dropped_and_not_continued() {
+fn disconnecting_drops_a_backup_and_it_cannot_be_resumed() {
     let cluster = Cluster::new("127.0.98.3", 1, 64 << 20);
     put(&mut cluster.client(1), b"a", &vec![7; VALUE_MAX]);
     let request_and_disconnect = |chunk: u64| {

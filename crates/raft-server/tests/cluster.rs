@@ -19,7 +19,7 @@ pub(crate) struct Cluster<P> {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) peers: BTreeMap<u64, String>,
     host: &'static str,
-    /// Servers with higher IDs join.
+    /// The number of initial members. Servers with higher IDs join the existing cluster.
     initial: u64,
     snapshot_bytes: u64,
     running: BTreeMap<u64, (Stopper, JoinHandle<Result<(), Error>>)>,

@@ -59,7 +59,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// Flips a bit of the first balance in each page.
+/// Corrupts the file by flipping one bit of the first `balance=0` value in each page.
 fn flip_balances(path: &Path) {
     let file = File::options().write(true).open(path).unwrap();
     for (number, page) in used_pages(&fs::read(path).unwrap()) {
@@ -162,8 +162,8 @@ fn recovery_survives_corruption_of_database_snapshot_or_log() {
     }
 }
 
-/// Damages a file of the data directory. The server has no peer, so nothing can hide a wrong
-/// answer.
+/// For each seed, damages a random file of the data directory. The server has no peers, so
+/// replication cannot mask a wrong answer.
 fn damage_any_file(host: &'static str, seeds: Range<u64>) {
     let mut cluster = populated_server(host);
     cluster.stop(1);
@@ -191,7 +191,8 @@ fn damage_any_file(host: &'static str, seeds: Range<u64>) {
         }
         let mut state = seed;
         let mut below = |end: usize| usize::try_from(splitmix64(&mut state) % end as u64).unwrap();
-        // The database, which sorts last, has the most structure and gets a third of the seeds.
+        // Pick the database, which sorts last, for about a third of the seeds, because it has the
+        // most complex structure.
         let (bytes, path) = &originals[below(originals.len() * 3 / 2).min(originals.len() - 1)];
         let pages: Vec<_> = used_pages(bytes)
             .filter(|(_, page)| *page != [255; 4096])

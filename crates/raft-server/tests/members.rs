@@ -1,4 +1,4 @@
-//! Addresses, registrations and lists of members that have become outdated.
+//! Tests of how servers handle outdated addresses, registrations and member lists.
 
 use std::fs;
 use std::io::{self, Write};
@@ -40,7 +40,7 @@ fn added_members_can_restart_at_new_addresses() {
 }
 
 #[test]
-fn restarted_server_follows_a_member_replaced_while_it_was_down() {
+fn restarted_server_accepts_a_leader_that_was_replaced_during_its_downtime() {
     let mut cluster = Cluster::new("127.0.96.2", 4, 1 << 20);
     put_empty_value(&cluster, b"a");
     cluster.converge();
@@ -90,9 +90,10 @@ fn membership_change_based_on_stale_status_is_declined() {
 }
 
 /// While a follower installs a snapshot, its keepalives report a current commit index together with
-/// the leader's old, replaced data directory ID.
+/// the data directory ID that the leader had before it was replaced. The leader must not conclude
+/// that it has been removed.
 #[test]
-fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
+fn leader_ignores_outdated_directory_id_in_follower_keepalive() {
     let cluster = Cluster::new("127.0.96.4", 1, 1 << 20);
     put_empty_value(&cluster, b"a");
     let follower = TcpListener::bind("127.0.96.4:0").unwrap();
@@ -108,7 +109,8 @@ fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
         .change_members(&cluster.status(1), [1].into(), [2].into())
         .unwrap();
     let current = cluster.status(1).last;
-    // Returns whether the leader has read a reply with each commit index.
+    // Sends the leader one handshake reply for each index in `commits`. Returns whether the leader
+    // has read them.
     let reply = |commits: &[u64]| {
         let mut frames = Vec::new();
         for &commit in commits {
@@ -132,8 +134,8 @@ fn keepalive_of_a_lagging_follower_does_not_depose_a_replaced_leader() {
     wait_until(|| reply(&[1, current]));
     assert_eq!(cluster.status(1).role, "leader");
     put_empty_value(&cluster, b"b");
-    // If the same answer is the first reply on a connection, the server concludes that it has been
-    // replaced.
+    // If the same answer arrives as the first reply on a connection, instead of as a keepalive, the
+    // server concludes that it has been replaced.
     wait_until(|| {
         reply(&[current]);
         cluster.status(1).role == "removed"

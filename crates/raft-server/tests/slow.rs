@@ -85,8 +85,8 @@ fn send(stream: &mut TcpStream, value: &impl serde::Serialize) -> io::Result<()>
     stream.write_all(&bytes)
 }
 
-/// Answers a request only after six probes, which together take longer than the client's timeout
-/// for a silent server.
+/// Acts as a slow server that replies to a request only after it has answered six probes. That
+/// takes longer than the client would wait for a silent server.
 fn answer_slowly(mut stream: TcpStream) -> io::Result<()> {
     receive(&mut stream)?;
     let request = postcard::from_bytes(&receive(&mut stream)?).unwrap();
@@ -110,7 +110,7 @@ fn answer_slowly(mut stream: TcpStream) -> io::Result<()> {
 }
 
 #[test]
-fn client_waits_for_a_server_that_answers_probes() {
+fn client_keeps_waiting_while_a_slow_server_answers_probes() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = [listener.local_addr().unwrap().to_string()];
     thread::spawn(move || {
@@ -137,7 +137,7 @@ fn large_request_to_a_frozen_server_times_out() {
 }
 
 #[test]
-fn progress_of_a_long_message_is_confirmed_to_its_sender() {
+fn server_sends_keepalive_while_a_message_is_partly_received() {
     let cluster = Cluster::<KeyValue>::new("127.0.97.2", 1, 1 << 20);
     cluster
         .client(1)

@@ -19,7 +19,8 @@ use serde_bytes::{ByteBuf, Bytes};
 
 use crate::cluster::{TIMEOUT, assert_refused, wait_until};
 
-/// Makes the saved state span several chunks, and snapshots use files.
+/// Padding for the saved state. It makes the state span several chunks, and makes snapshots large
+/// enough to be stored in files.
 const PADDING: [u8; 1_000] = [7; 1_000];
 
 /// A queue whose items are on disk, and whose next key is in memory.
@@ -85,7 +86,8 @@ impl StateMachine for Queue {
     }
 }
 
-/// The sequential specification. `None` is the query.
+/// The sequential model of the queue, for the linearizability check. An input of `None` stands for
+/// a query.
 struct QueueModel;
 
 impl Model for QueueModel {
@@ -160,7 +162,8 @@ fn queue_is_linearizable_across_follower_reads_and_restarts() {
                 == [1]
         });
     }
-    // A read that is redirected leaves the client at the leader.
+    // Wait until a follower serves a read itself. If the read had been redirected, the client would
+    // now be connected to the leader.
     wait_until(|| {
         (1..=3).any(|id| {
             let mut client = cluster.client(id);
@@ -200,7 +203,7 @@ fn queue_is_linearizable_across_follower_reads_and_restarts() {
 }
 
 #[test]
-fn snapshot_files_carry_state_and_cached_replies() {
+fn snapshot_files_include_the_state_and_cached_replies() {
     let mut cluster = Cluster::new("127.0.92.2", 3, 30_000);
     let (mut client, mut filler) = (cluster.client(1), cluster.client(1));
     client.execute(&Command::Push(1)).unwrap();
@@ -332,7 +335,7 @@ fn long_largest_request_is_replicated() {
 }
 
 #[test]
-fn type_that_cannot_be_read_back_fails_when_saved() {
+fn saving_a_value_that_cannot_be_decoded_fails() {
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
     enum Untagged {

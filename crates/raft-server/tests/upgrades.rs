@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, assert_refused, wait_until};
 
-/// Charges `FEE` for each deposit from `VERSION` on, and keeps the receipts of the last ten.
+/// A bank account that charges `FEE` for each deposit once the cluster version has reached
+/// `VERSION`. It keeps the receipts of the last ten deposits.
 #[derive(Default)]
 struct Account<const FEE: u64, const VERSION: u32>(u64);
 
@@ -179,7 +180,8 @@ trait Stored: Default + Serialize + DeserializeOwned + Send + Sync + 'static {}
 
 impl<T: Default + Serialize + DeserializeOwned + Send + Sync + 'static> Stored for T {}
 
-/// Each command of type `C` appends 1,000 to a collection of type `S`.
+/// A state machine that appends the number 1000 to a collection of type `S` for each command of
+/// type `C`.
 #[derive(Default)]
 struct Appender<C, S>(S, PhantomData<C>);
 
@@ -236,7 +238,7 @@ fn state_without_a_schema_still_loads() {
 }
 
 #[test]
-fn new_command_is_refused_until_all_members_have_it() {
+fn new_command_is_refused_until_all_members_are_upgraded() {
     let mut cluster = Cluster::<List<OldCommand>>::new("127.0.94.4", 3, 1 << 20);
     let mut client = cluster.client_as::<List<NewCommand>>(1);
     client.execute(&NewCommand::Add).unwrap();

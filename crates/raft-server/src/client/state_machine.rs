@@ -5,7 +5,7 @@ use serde_bytes::Bytes;
 
 use super::{Client, ClientError};
 use crate::protocol::{ReadConsistency, Reply, Request};
-use crate::state_machine::{Replicated, StateMachine, decode_named, encode_checked};
+use crate::state_machine::{Replicated, StateMachine, decode_with_error_message, encode_checked};
 
 impl<M: StateMachine> Client<Replicated<M>> {
     /// Submits a command, which is applied at most once regardless of retries.
@@ -54,6 +54,6 @@ fn decode_result<T: DeserializeOwned>(reply: Reply) -> Result<T, ClientError> {
     let Reply::Value(Some(bytes)) = reply else {
         return Err(ClientError::Unexpected(Box::new(reply)));
     };
-    decode_named(&bytes)
+    decode_with_error_message(&bytes)
         .map_err(|reason| ClientError::Refused(format!("the request was executed, but {reason}")))
 }

@@ -45,8 +45,8 @@ pub(super) enum Decision {
     Warn(String),
     /// Exit with this message, so that clients are not served another cluster's data.
     Stop(String),
-    /// Discard the local state and participate again. Holds the index of the readmitting entry, and
-    /// the peer's term, in which this server may already have voted.
+    /// Discard the local state and rejoin the cluster. The fields are the index of the entry that
+    /// readmitted this server, and the peer's term, in which this server may already have voted.
     Rejoin(Index, Term),
     /// Stop participating because the data directory is stale or cloned, and log this message.
     Fence(DataDirState, String),
@@ -258,7 +258,7 @@ impl Admission {
         }
         let may_be_clone = matches!(self.phase, Phase::Probing | Phase::Fenced)
             && history.standing != DataDirState::Copy;
-        if may_be_clone && self.confirm_duplicate(from, view.elsewhere.is_some(), now) {
+        if may_be_clone && self.track_duplicate_report(from, view.elsewhere.is_some(), now) {
             let address = view.elsewhere.as_deref().unwrap_or_default();
             let reason = format!(
                 "server {from} sees another server with the same data directory ID at {address}: \
@@ -283,7 +283,7 @@ impl Admission {
 
     /// Tracks reports of a second live incarnation. Returns whether they have outlasted the grace
     /// period.
-    fn confirm_duplicate(&mut self, from: NodeId, is_reported: bool, now: Duration) -> bool {
+    fn track_duplicate_report(&mut self, from: NodeId, is_reported: bool, now: Duration) -> bool {
         match self.suspected_duplicate {
             None if is_reported => self.suspected_duplicate = Some((from, now)),
             Some((reporter, _)) if reporter == from && !is_reported => {

@@ -22,8 +22,8 @@ use crate::store::StateView;
 
 const CHUNK_BYTES: usize = 1 << 20;
 const BACKUPS_MAX: usize = 4;
-/// The time after which an idle client's backup is dropped, because its view keeps the database
-/// from reusing pages.
+/// The time after which the backup of an idle client is dropped. A backup holds a read view of the
+/// database, which prevents the database from reusing pages.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backup in progress.

@@ -41,7 +41,8 @@ pub(super) struct BatchResults {
 }
 
 impl Batch {
-    /// Whether the batch commits the database, which a view requires.
+    /// Whether running the batch commits the database. It does so if a backup has requested a view,
+    /// which can only be taken of committed state.
     pub(super) fn commits_database(&self) -> bool {
         self.work.reads.iter().any(|read| read.query == Query::View)
     }
@@ -69,7 +70,10 @@ impl Batch {
         }
         let mut replies = Vec::new();
         let on_reply = &mut |at, reply| replies.push((at, reply));
-        let (before, after) = self.work.entries.split_at(self.digest_point(store.clock()));
+        let (before, after) = self
+            .work
+            .entries
+            .split_at(self.entries_before_digest(store.clock()));
         if !before.is_empty() {
             store.apply(before, on_reply)?;
             results.digest = Some(store.digest());
@@ -101,9 +105,9 @@ impl Batch {
         Ok(results)
     }
 
-    /// Returns the number of entries up to and including the last entry that starts a new digest
-    /// period, or 0 if no entry does.
-    fn digest_point(&self, mut clock: u64) -> usize {
+    /// Returns how many entries to apply before the digest is taken: all entries up to and
+    /// including the last one that starts a new digest period. Returns 0 if no entry starts one.
+    fn entries_before_digest(&self, mut clock: u64) -> usize {
         let mut point = 0;
         for (count, entry) in (1..).zip(&self.work.entries) {
             if let Payload::Command(bytes) = &entry.payload

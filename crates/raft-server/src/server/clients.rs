@@ -1,4 +1,4 @@
-//! Identifies requests, and batches commands into the next entry.
+//! Reply handles for client requests, and the batching of commands into the next log entry.
 
 use std::mem;
 use std::sync::Arc;
@@ -61,9 +61,9 @@ impl Clients {
         millis: impl FnOnce() -> u64,
     ) -> bool {
         if self.batch.is_empty() {
-            self.extend(&millis());
+            self.append_to_batch(&millis());
         }
-        self.extend(command);
+        self.append_to_batch(command);
         self.waiters.push(reply_to);
         self.batch.len() >= BATCH_BYTES
     }
@@ -72,7 +72,7 @@ impl Clients {
         self.batch.len()
     }
 
-    fn extend(&mut self, value: &impl Serialize) {
+    fn append_to_batch(&mut self, value: &impl Serialize) {
         postcard::to_io(value, &mut self.batch).expect("serializing to a Vec cannot fail");
     }
 

@@ -48,7 +48,7 @@ impl LogClock {
     }
 
     /// Advances the clock to at least the timestamp of an applied entry.
-    pub(super) fn observe(&mut self, log_time: u64, since_start: Duration) {
+    pub(super) fn advance_to(&mut self, log_time: u64, since_start: Duration) {
         self.at_start = self
             .at_start
             .max(log_time.saturating_sub(millis(since_start)));
@@ -67,7 +67,8 @@ fn millis(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    /// `/proc/uptime` includes suspended time, and `Instant` does not.
+    /// Uses `/proc/uptime` as the reference because, unlike `Instant`, it includes the time spent
+    /// in suspend.
     #[test]
     fn boot_clock_matches_proc_uptime() {
         let uptime = || {
@@ -75,7 +76,7 @@ mod tests {
             let seconds = text.split(' ').next().unwrap().parse().unwrap();
             Duration::from_secs_f64(seconds)
         };
-        // `/proc/uptime` has a resolution of 10 ms.
+        // Allow 10 ms of tolerance, which is the resolution of `/proc/uptime`.
         let (before, now, after) = (uptime(), since_boot(), uptime());
         assert!(before <= now && now < after + Duration::from_millis(10));
     }
@@ -86,10 +87,10 @@ mod tests {
         let mut clock = LogClock::new(5_000);
         assert_eq!(clock.log_time_after(second(1)), 6_000);
         // Applying an entry with an older timestamp does not set the clock back.
-        clock.observe(6_000, second(2));
+        clock.advance_to(6_000, second(2));
         assert_eq!(clock.log_time_after(second(2)), 7_000);
         // Another leader's clock is ahead: this server continues from there.
-        clock.observe(90_000, second(3));
+        clock.advance_to(90_000, second(3));
         assert_eq!(clock.log_time_after(second(4)), 91_000);
         assert!(LogClock::new(0).log_time_after(second(0)) > 1_700_000_000_000);
     }

@@ -155,7 +155,8 @@ impl<P: Program> Server<P> {
         }
         match *remote {
             Remote::Unknown => self.handle_hello(slot, remote, payload),
-            // A refused peer may be accepted later on the same connection.
+            // Record the announcement even for a refused peer, because that peer may be accepted
+            // later on the same connection.
             Remote::InboundPeer(_) | Remote::Refused if payload == Extension::ANNOUNCEMENT => {
                 if let Some(connection) = self.sockets.get_mut(slot) {
                     connection.has_extensions = true;

@@ -40,7 +40,7 @@ impl<P: Program> Server<P> {
         let applied = self.state.store.applied().index;
         self.maybe_start_commit()?;
         if !self.is_restoring() {
-            self.snapshots.clean_up(self.log.raft())?;
+            self.snapshots.remove_unused_files(self.log.raft())?;
         }
         self.metrics.observe(self.log.raft(), applied);
         Ok(())
@@ -52,7 +52,7 @@ impl<P: Program> Server<P> {
         }
         let is_disk_low = self.log.is_disk_low();
         let raft = self.log.raft();
-        self.snapshots.replace_commands(raft)?;
+        self.snapshots.replace_if_command_deltas(raft)?;
         let plan = self.snapshots.plan(
             raft,
             self.state.store.applied().index,
@@ -60,7 +60,7 @@ impl<P: Program> Server<P> {
             is_disk_low,
         );
         if plan.is_some() || self.state.is_commit_due() {
-            self.state.store.delta_start = self.snapshots.delta_start(raft)?;
+            self.state.store.delta_start = self.snapshots.delta_start_index(raft)?;
             self.state.start_commit(plan)?;
         }
         Ok(())
@@ -83,7 +83,8 @@ impl<P: Program> Server<P> {
                     self.compact_log()?;
                     self.process_events()?;
                 }
-                // The thread has just finished settling; sync the writes queued meanwhile.
+                // The sync thread has just finished syncing the headers. Loop again to sync the
+                // writes that were queued in the meantime.
                 None if self.log.wal_writer.needs_sync() => {}
                 None => return Ok(()),
             }
@@ -182,7 +183,8 @@ impl<P: Program> Server<P> {
         self.log.driver.must_restore() || self.state.is_installing()
     }
 
-    /// Starts the driver's work, if the store is free. Returns its results if it has ended already.
+    /// Starts a batch with the driver's pending work, unless the store is busy. Returns the batch's
+    /// results if it has completed synchronously.
     fn run_batch(&mut self) -> Result<Option<BatchResults>> {
         if self.state.is_busy() {
             return Ok(None);
@@ -203,7 +205,7 @@ impl<P: Program> Server<P> {
             wants_digest,
         };
         if batch.commits_database() {
-            self.state.store.delta_start = self.snapshots.delta_start(self.log.raft())?;
+            self.state.store.delta_start = self.snapshots.delta_start_index(self.log.raft())?;
         }
         self.state.run(batch, &self.snapshots.dir)
     }
@@ -211,7 +213,7 @@ impl<P: Program> Server<P> {
     fn finish_batch(&mut self, results: BatchResults) {
         self.state
             .clock
-            .observe(self.state.store.clock(), self.started.elapsed());
+            .advance_to(self.state.store.clock(), self.started.elapsed());
         self.snapshots.record_applied(&results.applied);
         if let Some(had_cluster) = results.registry_change {
             self.handle_registry_change(had_cluster);
@@ -253,8 +255,8 @@ impl<P: Program> Server<P> {
         self.peers.links.update_addresses(&changed);
     }
 
-    /// Handles finished work of the background thread.
-    pub(super) fn poll_state(&mut self) -> Result<()> {
+    /// Handles the results of the store's background work, if that work has finished.
+    pub(super) fn poll_background_work(&mut self) -> Result<()> {
         let Some((work, results)) = self.state.poll()? else {
             return Ok(());
         };
@@ -325,7 +327,7 @@ impl<P: Program> Server<P> {
 
     /// Logs applied entries that the cluster has lost.
     fn report_overwritten(&mut self) {
-        if let Some((first, last)) = self.log.take_overwritten() {
+        if let Some((first, last)) = self.log.take_overwritten_range() {
             self.report(&format!(
                 "entries {first} to {last}, which this server had applied, were overwritten. A \
                  majority of the servers has lost them, for example by restoring backups. The \

@@ -145,10 +145,12 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Accepts a peer whose data directory differs from the registered one, if its message proves
-    /// that the local registry is outdated. The proof is that the peer is the leader or has a later
-    /// log. A wiped server can achieve that only by being added again, and a replaced server lacks
-    /// the entries that removed it.
+    /// Accepts a peer whose data directory ID differs from the registered one, if its message
+    /// proves that the local registry is outdated.
+    ///
+    /// The message proves this if it shows that the peer is the leader, or has a more up-to-date
+    /// log. A wiped server can reach either state only by being added to the cluster again, and a
+    /// replaced server lacks the entries that removed it.
     pub(super) fn accept_replacement(&mut self, slot: usize, payload: &[u8]) -> Option<NodeId> {
         let (greeting, identity) = (
             &self.inbound_peer(slot)?.greeting,
@@ -179,7 +181,7 @@ impl<P: Program> Server<P> {
             elsewhere: self.duplicate_address(peer).map(str::to_owned),
             term: self.log.raft().term(),
         });
-        (self.answer_to(node), view)
+        (self.build_answer(node), view)
     }
 
     fn send_handshake_reply(&mut self, slot: usize, answer: (Answer, Option<PeerView>)) {
@@ -245,8 +247,9 @@ impl<P: Program> Server<P> {
             .then(|| "its data directory is a stale copy".to_owned())
     }
 
-    /// Returns this server's view of the membership and registration of `node`.
-    fn answer_to(&self, node: NodeId) -> Answer {
+    /// Builds the `Answer` to a handshake from `node`, which tells that peer whether this server
+    /// knows it as a member, and with which data directory ID.
+    fn build_answer(&self, node: NodeId) -> Answer {
         let (log, identity, commit) = (
             self.log.raft().log(),
             &self.state.registry().identity,
@@ -284,7 +287,9 @@ impl<P: Program> Server<P> {
         if is_repeated && self.log.driver.is_leader() && !self.peers.partitioned.contains(&from) {
             let now = self.log.now();
             self.log.raft_mut().record_progress(now, from);
-            // A follower's registry lags behind its commit index while it installs a snapshot.
+            // Ignore a repeated reply that has a different directory ID for this server. The ID may
+            // be outdated, because a follower's registry lags behind its commit index while it
+            // installs a snapshot.
             if answer
                 .folder
                 .is_some_and(|dir_id| dir_id != self.peers.dir_id)

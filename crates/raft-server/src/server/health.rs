@@ -23,8 +23,8 @@ pub(super) fn is_marked_diverged(dir: &Path) -> bool {
     dir.join(DIVERGED).exists()
 }
 
-/// Requests a digest once the applied index has stopped advancing, because it is then equal on all
-/// servers.
+/// A timer that requests a state digest once the applied index has stopped advancing. All servers
+/// then have the same applied index, so their digests can be compared.
 #[derive(Debug, Default)]
 pub(super) struct DigestTimer {
     check_after: Duration,

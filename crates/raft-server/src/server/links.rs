@@ -68,7 +68,8 @@ struct Link {
 }
 
 impl Link {
-    /// Moves `address` to the position `rank`, unless it already ranks at least that high.
+    /// Inserts `address` at index `rank` of the endpoint list, or moves it up to that index. Does
+    /// nothing if it is already at that index or an earlier one.
     fn insert(&mut self, address: &str, rank: usize) {
         let known = self.endpoints.iter().position(|it| it.address == address);
         let dialed = self
@@ -321,7 +322,7 @@ impl Links {
                 let (dns_sender, waker) = (self.dns_sender.clone(), self.waker.clone());
                 let address = endpoint.address.clone();
                 resolve_in_background(address.clone(), move |resolved| {
-                    // The server may have stopped.
+                    // Ignore errors, because the server may have stopped.
                     let _gone = dns_sender.send((node, address, resolved)).is_err()
                         || waker.wake().is_err();
                 });
@@ -358,7 +359,7 @@ mod tests {
     use crate::incarnations::DataDirState;
 
     #[test]
-    fn an_announced_address_causes_a_redial_only_if_it_has_worked() {
+    fn announced_address_triggers_reconnect_only_if_peer_has_replied_there() {
         let bind = || TcpListener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let listeners = [bind(), bind(), bind()];
         let [own, old, new] = listeners

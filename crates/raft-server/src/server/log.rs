@@ -40,8 +40,8 @@ pub(super) struct Log {
     pub(super) disk: Disk,
     /// Acknowledged entries that were corrupt or missing at startup.
     pub(super) lost: Option<Lost>,
-    /// A cache for `committed_bytes`: the snapshot index, the commit index and the result of its
-    /// last call.
+    /// A cache for `committed_bytes`: the snapshot index and commit index at its last call, and the
+    /// value that it returned.
     counted: (Index, Index, u64),
 }
 
@@ -54,7 +54,7 @@ impl Log {
         started: Uptime,
         waker: Arc<Waker>,
     ) -> Result<Self> {
-        let mut driver = Driver::new(options(settings)?, boot, 0)?;
+        let mut driver = Driver::new(raft_options(settings)?, boot, 0)?;
         keep_history(&mut wal, boot.snapshot.data())?;
         driver
             .raft_mut()
@@ -121,7 +121,8 @@ impl Log {
     pub(super) fn fetch_entries(&mut self) -> Option<u64> {
         let wanted = self.raft().entry_request()?;
         let mut entries = self.wal_writer.wal()?.entries(wanted.first, wanted.bytes);
-        // The WAL may exceed the requested size by one entry, which could overflow the frame.
+        // Drop the last entry if the total exceeds the requested size. The WAL may return one entry
+        // too many, which could overflow the frame.
         if entries.len() > 2 && entries.iter().map(Entry::size).sum::<u64>() > wanted.bytes {
             entries.pop();
         }
@@ -131,11 +132,12 @@ impl Log {
         Some(count)
     }
 
-    /// Returns the inclusive range of applied entries that were overwritten, at most once.
-    pub(super) fn take_overwritten(&mut self) -> Option<(Index, Index)> {
+    /// Returns the inclusive range of entries that were applied before the restart and have since
+    /// been overwritten. The range is returned only once.
+    pub(super) fn take_overwritten_range(&mut self) -> Option<(Index, Index)> {
         let (log, floor) = (self.driver.raft().log(), self.raft().hard_state().floor);
         self.applied_index
-            .take_overwritten(log, self.driver.raft().commit(), floor)
+            .take_overwritten_range(log, self.driver.raft().commit(), floor)
     }
 
     /// Compacts the log up to `last` with the snapshot `data`. Returns `false` if `last` is no
@@ -178,7 +180,8 @@ impl Log {
             };
         }
         data_dir::reset_log(self.wal_writer.wait_for_wal()?, &mut boot, initial)?;
-        self.driver.reset(options(settings)?, &boot, self.now())?;
+        self.driver
+            .reset(raft_options(settings)?, &boot, self.now())?;
         self.counted = (0, 0, 0);
         Ok(())
     }
@@ -194,7 +197,7 @@ fn keep_history(wal: &mut Wal<Files>, snapshot: &[u8]) -> Result<()> {
     wal.keep_history(bytes).context("cannot trim the WAL")
 }
 
-fn options(settings: &Settings) -> Result<Options> {
+fn raft_options(settings: &Settings) -> Result<Options> {
     let timeout = u64::try_from(settings.election_timeout.as_micros()).unwrap_or(u64::MAX);
     Ok(Options {
         election_timeout: timeout,

@@ -60,7 +60,7 @@ impl Metrics {
     }
 
     /// Renders all metrics, with the program's name as prefix.
-    fn text(&self, program: &str) -> String {
+    fn render(&self, program: &str) -> String {
         let program = program.replace('-', "_");
         let counters = [
             ("requests", "Client requests received.", &self.requests),
@@ -157,7 +157,7 @@ fn handle_request(mut stream: TcpStream, metrics: &Metrics, program: &str) -> io
         let mut parsed = httparse::Request::new(&mut headers);
         match parsed.parse(&request) {
             Ok(status) if status.is_complete() => match (parsed.method, parsed.path) {
-                (Some("GET"), Some("/metrics")) => break ("200 OK", metrics.text(program)),
+                (Some("GET"), Some("/metrics")) => break ("200 OK", metrics.render(program)),
                 (Some("GET"), _) => break ("404 Not Found", "only /metrics\n".to_owned()),
                 _ => break ("405 Method Not Allowed", "only GET\n".to_owned()),
             },

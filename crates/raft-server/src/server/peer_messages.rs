@@ -124,8 +124,8 @@ impl<P: Program> Server<P> {
         }
         peers.links.record_message(from, self.started.elapsed());
         if peers.admission.may_bootstrap(true) || peers.admission.was_removed() {
-            // A Raft message means that the peer has already bootstrapped, or that this server was
-            // added again.
+            // Start participating. Receiving a Raft message means that the peer has already
+            // bootstrapped the cluster, or that this server was added to it again.
             peers.admission.activate();
         }
         peers.admission.is_active()
@@ -172,7 +172,7 @@ impl<P: Program> Server<P> {
             Ok(None) => {}
             Err(error @ FileError::Damaged(_)) => {
                 self.report_once(&format!("{error}; taking a new snapshot"));
-                self.snapshots.replace_damaged();
+                self.snapshots.request_replacement();
             }
             Err(FileError::Step(error)) => self.handle_invalid_message(from, error)?,
             Err(error @ FileError::Storage(_)) => {

@@ -21,7 +21,8 @@ pub(super) struct Peers {
     pub(super) partitioned: BTreeSet<NodeId>,
     /// For each server, whether its release supports follower reads and snapshot files.
     pub(super) has_extensions: BTreeMap<NodeId, bool>,
-    /// The release of each server that was heard; `None` if it predates announcements.
+    /// The release of each server that this server has heard from. The value is `None` if the
+    /// server is too old to announce its release.
     pub(super) releases: BTreeMap<NodeId, Option<Release>>,
     /// The earliest time to propose the agreed release again.
     pub(super) propose_release_after: Duration,

@@ -51,8 +51,10 @@ impl<P: Program> Server<P> {
         (incarnation != 0 && !is_known).then_some(incarnation)
     }
 
-    /// Whether a fenced peer may be readmitted. The readmitting entry commits without that peer, so
-    /// a quorum of the other servers then has every committed entry that it may have forgotten.
+    /// Whether a fenced peer may be readmitted.
+    ///
+    /// Readmission is safe because its log entry commits without the fenced peer. A quorum of the
+    /// other servers then has every committed entry that the peer may have lost.
     fn may_readmit(&self, peer: &InboundPeer) -> bool {
         let node = peer.greeting.from;
         let registry = self.state.registry();

@@ -130,7 +130,7 @@ impl<P: Program> Server<P> {
             Request::Snapshot => match backup_chunk(number) {
                 Some(chunk) => self.handle_backup(reply_to, chunk),
                 None => {
-                    self.snapshots.request();
+                    self.snapshots.request_snapshot();
                     self.reply(reply_to, Reply::Accepted);
                 }
             },
@@ -149,7 +149,7 @@ impl<P: Program> Server<P> {
     }
 
     /// Whether a request may use the reserved disk space. Deletions and the session requests that
-    /// they need may do so, as long as the cleanup reserve is free.
+    /// they depend on may use it, as long as the free space is not below `Reserve::Cleanup`.
     fn may_use_reserve(&self, request: &Request<'_, P::Operation<'_>>) -> bool {
         let grows = match request {
             Request::Write { operation, .. } => !P::frees_space(operation),

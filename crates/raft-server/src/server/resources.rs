@@ -22,7 +22,7 @@ const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub fn raise_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // If the system rejects this, the old limit stays.
+    // Ignore errors: if the call fails, the old limit remains in effect.
     let _kept = setrlimit(Resource::Nofile, limit).is_err();
 }
 

@@ -25,12 +25,12 @@ use crate::data_dir;
 use crate::store::{SnapshotWriter, StateView, StoreError, has_command_deltas};
 use crate::tls::random;
 
-/// Number of files at which the base is rewritten regardless of their size.
+/// The number of snapshot files at which the base is rewritten, even if the deltas are small.
 const FILES_MAX: usize = 1_000;
 /// During a transfer, the base is rewritten only once the deltas exceed their limit by this factor,
 /// because a new base would restart the transfer.
 const TRANSFER_GRACE_FACTOR: u64 = 4;
-/// A transfer counts as active for this long after a block.
+/// A snapshot transfer counts as active for this long after its last message.
 const TRANSFER_IDLE: Duration = Duration::from_secs(10);
 /// Bytes between checks for cancellation and free space.
 const CHECK_BYTES: usize = 256 << 10;
@@ -73,18 +73,19 @@ pub(super) struct Snapshots {
     /// Whether the current snapshot cannot be sent to followers. If so, the next snapshot must not
     /// be a delta on top of it.
     is_unusable: bool,
-    /// The index of the last inspected snapshot, and whether its deltas hold commands.
+    /// The index of the snapshot that was last checked for command deltas, and whether it has any.
     inspected: (Index, bool),
     wants_legacy: bool,
     /// The size of the values, and its maximum since space was last reclaimed.
     value_bytes: u64,
     peak_bytes: u64,
-    /// The last index of the latest inline snapshot of which a chunk has arrived.
+    /// The last included index of the most recent inline snapshot that this server has started to
+    /// receive.
     pub(super) inline_download: Index,
     /// The index of the latest snapshot taken as `Plan::Legacy`.
     pub(super) legacy_index: Option<Index>,
     failed_at: Option<Instant>,
-    /// The job that the next compaction waits for.
+    /// The job that is writing the snapshot for the next log compaction.
     next: Option<Job>,
     /// A new base, which a later compaction adopts.
     rewrite: Option<Job>,
@@ -124,7 +125,8 @@ impl Snapshots {
             inspected: (0, false),
             wants_legacy: false,
             value_bytes: 0,
-            // redb rounds both its pages and its file up to a power of two.
+            // Estimate the peak size of the values as a quarter of the file size, because redb
+            // rounds both its pages and its file up to a power of two.
             peak_bytes: fs::metadata(settings.folder.join(data_dir::DATABASE))?.len() / 4,
             inline_download: 0,
             legacy_index: None,
@@ -152,22 +154,23 @@ impl Snapshots {
             .is_some_and(|last| last.elapsed() < TRANSFER_IDLE)
     }
 
-    pub(super) fn request(&mut self) {
+    pub(super) fn request_snapshot(&mut self) {
         self.is_requested = true;
     }
 
     /// Requests a snapshot that uses none of the current files.
-    pub(super) fn replace_damaged(&mut self) {
+    pub(super) fn request_replacement(&mut self) {
         self.is_requested |= !self.is_unusable;
         self.is_unusable = true;
     }
 
-    pub(super) fn request_legacy(&mut self) {
+    pub(super) fn request_legacy_snapshot(&mut self) {
         self.wants_legacy = true;
     }
 
-    /// Whether the snapshot has deltas with commands. If so, requests its replacement.
-    pub(super) fn replace_commands(&mut self, raft: &Raft) -> Result<bool> {
+    /// Returns whether the current snapshot has deltas in the old format, which holds commands
+    /// instead of changed rows. If so, also requests a new snapshot to replace it.
+    pub(super) fn replace_if_command_deltas(&mut self, raft: &Raft) -> Result<bool> {
         let snapshot = raft.log().snapshot();
         if self.inspected.0 != snapshot.last().index {
             let found = has_command_deltas(
@@ -176,14 +179,15 @@ impl Snapshots {
             );
             self.inspected = (snapshot.last().index, found);
             if found {
-                self.replace_damaged();
+                self.request_replacement();
             }
         }
         Ok(self.inspected.1)
     }
 
-    /// The index after which changed keys must be stored, if a delta may follow.
-    pub(super) fn delta_start(&self, raft: &Raft) -> Result<Option<Index>> {
+    /// Returns the index on which the next delta would be based, so that the store tracks the keys
+    /// that change after it. Returns `None` if the next snapshot cannot be a delta.
+    pub(super) fn delta_start_index(&self, raft: &Raft) -> Result<Option<Index>> {
         let snapshot = raft.log().snapshot();
         let may_follow =
             self.is_building() || !manifest_snapshot_files(snapshot.data())?.is_empty();
@@ -226,6 +230,7 @@ impl Snapshots {
         // snapshot.
         let is_due =
             std::mem::take(&mut self.is_requested) || self.applied_bytes >= self.interval_bytes;
+        // Deleted data is worth reclaiming only if it is at least as large as the remaining data.
         // Reclaiming rewrites the state, and redb truncates its file only if half of it is free.
         let deleted = self.peak_bytes - value_bytes;
         let may_reclaim =
@@ -257,7 +262,8 @@ impl Snapshots {
         view: StateView,
         plan: Plan,
     ) -> Result<()> {
-        // A snapshot from the leader may have arrived during the database commit.
+        // Check again, because a snapshot from the leader may have arrived during the database
+        // commit.
         if !self.may_start_at(raft, last.index) {
             self.is_requested |= self.is_unusable;
             return Ok(());
@@ -275,8 +281,8 @@ impl Snapshots {
         let is_small = previous
             .first()
             .is_none_or(|base| base.size() <= self.interval_bytes);
-        // Drop deleted values only if the new base snapshot fits on the disk. A failed attempt
-        // would use up the space that deletions need.
+        // Write a new base without the deleted values only if it fits on the disk. A failed attempt
+        // would use up the space that is reserved for deletions.
         let drops_deleted = plan == Plan::Reclaim
             && Disk::new(&self.dir).has_space_for(self.value_bytes, Reserve::Cleanup);
         let reserve = if drops_deleted {
@@ -329,7 +335,8 @@ impl Snapshots {
             let (SpaceCheckedWriter { writer, .. }, _) = output.into_parts();
             let data = written.and_then(|()| Ok(writer.finish()?));
             if data.is_err() && !cancelled.load(Ordering::Relaxed) {
-                // Free the space now. On a full disk, no compaction would trigger a cleanup.
+                // Remove the partial file now, because on a full disk there would be no later
+                // compaction to trigger a cleanup.
                 let _missing = storage.remove(&SnapshotFile::name_of(file_id)).is_err();
             }
             Ok(data?)
@@ -357,7 +364,8 @@ impl Snapshots {
         if !self.is_transferring() || deltas_exceed(&files, TRANSFER_GRACE_FACTOR) {
             match take_finished(&mut self.rewrite) {
                 None => {}
-                // The delta is enough to compact the log. The next snapshot retries the rewrite.
+                // Ignore a rewrite that ran out of resources. The delta is enough to compact the
+                // log, and the next snapshot retries the rewrite.
                 Some((_, Err(error))) if caused_by_exhaustion(&error) => {}
                 Some((rewrite, base)) => {
                     files.retain(|file| file.last().index > rewrite.last.index);
@@ -370,7 +378,7 @@ impl Snapshots {
 
     /// Removes unused files, if the snapshot or the download has changed. Must not be called while
     /// a snapshot is being installed.
-    pub(super) fn clean_up(&mut self, raft: &Raft) -> Result<()> {
+    pub(super) fn remove_unused_files(&mut self, raft: &Raft) -> Result<()> {
         if let Some(removed) = self.removal.as_ref().and_then(Task::poll) {
             self.removal = None;
             removed?;
@@ -421,7 +429,8 @@ pub(super) fn manifest_snapshot_files(data: &[u8]) -> Result<Vec<SnapshotFile>> 
     Ok(Manifest::decode(data)?.unwrap_or_default().files)
 }
 
-/// Whether the deltas have reached `factor` times the size or number that justifies a new base.
+/// Whether the total size or the number of the deltas has reached `factor` times the threshold for
+/// writing a new base.
 fn deltas_exceed(files: &[SnapshotFile], factor: u64) -> bool {
     files.split_first().is_some_and(|(base, deltas)| {
         deltas.iter().map(SnapshotFile::size).sum::<u64>() / factor >= base.size()
@@ -429,8 +438,8 @@ fn deltas_exceed(files: &[SnapshotFile], factor: u64) -> bool {
     })
 }
 
-/// A writer that fails on cancellation, and before the snapshot takes the disk space that the WAL
-/// needs.
+/// A snapshot writer that fails if the job is cancelled, or if a write would use disk space that is
+/// reserved for the WAL.
 struct SpaceCheckedWriter<'a> {
     writer: SnapshotWriter<'a>,
     disk: Disk,

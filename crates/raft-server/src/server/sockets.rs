@@ -111,8 +111,8 @@ impl Sockets {
         self.slots.len() - self.free.len()
     }
 
-    /// Returns the oldest idle, evictable connection. The idle time lets a new connection send its
-    /// handshake.
+    /// Returns the slot of the oldest connection that is evictable and idle. Only idle connections
+    /// qualify, so that a new connection has time to send its handshake.
     fn eviction_candidate(&self, now: Duration) -> Option<usize> {
         let all = self.slots.iter().enumerate();
         let occupied = all.filter_map(|(slot, connection)| Some((slot, connection.as_ref()?)));
@@ -324,7 +324,7 @@ impl Sockets {
         self.free.push(slot);
         self.clients -= usize::from(connection.remote == Remote::Client);
         self.buffer_bytes -= connection.buffer_bytes;
-        // Dropping the connection closes it, whether this succeeds or not.
+        // Ignore errors, because dropping the connection closes the socket in any case.
         let _gone = connection.stream.deregister(&self.registry).is_err();
         match connection.remote {
             Remote::OutboundPeer(peer) => Some(peer),

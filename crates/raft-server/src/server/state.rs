@@ -76,7 +76,8 @@ impl<P: Program> State<P> {
         })
     }
 
-    /// Whether this server started with an empty log, and no client has written yet.
+    /// Whether the cluster is new: this server started with an empty log, and no client has written
+    /// yet.
     pub(super) fn is_new_cluster(&self) -> bool {
         self.at_start.0 == 0 && !self.store.has_had_clients()
     }
@@ -118,18 +119,18 @@ impl<P: Program> State<P> {
             }
         };
         let dir = snapshot_dir.to_path_buf();
-        self.start(work, move |store, cancelled| {
+        self.start_in_background(work, move |store, cancelled| {
             batch.run(store, &dir, cancelled)
         })?;
         Ok(None)
     }
 
-    fn start(
+    fn start_in_background(
         &mut self,
         work: Work,
         run: impl FnOnce(&mut Store<P>, &AtomicBool) -> Result<BatchResults> + Send + 'static,
     ) -> Result<()> {
-        let mut store = self.store.detach();
+        let mut store = self.store.take_for_background();
         let task = self.worker.submit(&self.waker, move |cancelled| {
             run(&mut store, cancelled).map(|results| (store, results))
         })?;
@@ -161,7 +162,7 @@ impl<P: Program> State<P> {
     pub(super) fn start_commit(&mut self, snapshot: Option<Plan>) -> Result<()> {
         let work = snapshot.map_or(Work::Commit, Work::CommitForSnapshot);
         self.last_commit = (Instant::now(), self.store.applied());
-        self.start(work, move |store, _| {
+        self.start_in_background(work, move |store, _| {
             match snapshot {
                 Some(Plan::Legacy) => without_schemas(|| store.commit())?,
                 Some(Plan::Reclaim) => store.commit_and_shrink()?,

@@ -22,7 +22,7 @@ impl Stopper {
     pub fn stop(&self) {
         self.0.is_stopped.store(true, Ordering::SeqCst);
         if let Some(waker) = &*self.waker() {
-            // The server may have stopped already.
+            // Ignore errors, because the server may have stopped already.
             let _gone = waker.wake().is_err();
         }
     }

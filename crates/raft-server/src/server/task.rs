@@ -35,13 +35,13 @@ impl Worker {
         })
     }
 
-    /// Like [`Task::spawn`], but runs the work on this thread.
+    /// Like [`Task::spawn`], but runs `work` on the worker's thread instead of a new thread.
     pub(super) fn submit<T: Send + 'static>(
         &self,
         waker: &Arc<Waker>,
         work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
     ) -> Result<Task<T>> {
-        let (task, job) = Task::prepare(waker, work);
+        let (task, job) = Task::new_with_job(waker, work);
         let sent = self.jobs.as_ref().and_then(|jobs| jobs.send(job).ok());
         sent.map(|()| task)
             .context("a background thread has exited")
@@ -65,17 +65,18 @@ pub(super) struct Task<T> {
 }
 
 impl<T: Send + 'static> Task<T> {
-    /// Starts `work`, which should return soon after its argument is set.
+    /// Runs `work` on a new thread. `work` receives a cancellation flag, and should return soon
+    /// after that flag is set.
     pub(super) fn spawn(
         waker: &Arc<Waker>,
         work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
     ) -> Result<Self> {
-        let (mut task, job) = Self::prepare(waker, work);
+        let (mut task, job) = Self::new_with_job(waker, work);
         task.thread = Some(thread::Builder::new().spawn(job)?);
         Ok(task)
     }
 
-    fn prepare(
+    fn new_with_job(
         waker: &Arc<Waker>,
         work: impl FnOnce(&AtomicBool) -> Result<T> + Send + 'static,
     ) -> (Self, Job) {
@@ -85,7 +86,7 @@ impl<T: Send + 'static> Task<T> {
         let job: Job = Box::new(move || {
             let result = catch_unwind(AssertUnwindSafe(|| work(&flag)));
             let result = result.unwrap_or_else(|_| Err(anyhow!("a background thread panicked")));
-            // The server may have stopped.
+            // Ignore errors, because the server may have stopped.
             let _gone = sender.send(result).is_err() || waker.wake().is_err();
         });
         let task = Self {

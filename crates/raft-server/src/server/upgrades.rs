@@ -13,14 +13,15 @@ use crate::protocol::{Command, Numbered, Reply, Request};
 use crate::release::{self, RECORD_NODE};
 
 impl<P: Program> Server<P> {
-    /// On the leader, proposes a new release record if all members support more than the current
-    /// record.
+    /// If this server is the leader, proposes a new release record once all members support a later
+    /// release than the one that is currently recorded.
     pub(super) fn propose_release(&mut self) {
         let (agreed, now) = (self.state.store.agreed, self.started.elapsed());
         if !self.log.driver.is_leader() || now < self.peers.propose_release_after {
             return;
         }
-        // A new cluster must not wait for a member that has never started.
+        // In a new cluster, skip members that have not been heard from, so that a member that has
+        // never started does not block the first release record.
         let skips_unheard = agreed.is_none() && self.state.is_new_cluster();
         let releases = self
             .log
@@ -36,7 +37,8 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Returns the leader's reply to a write that some member may be unable to apply.
+    /// Checks on the leader whether all members can apply a write. Returns the error reply if some
+    /// member may be unable to, or `None` if the write may proceed.
     pub(super) fn unsupported_command(
         &self,
         operation: &P::Operation<'_>,
@@ -87,8 +89,9 @@ impl<P: Program> Server<P> {
         else {
             return Ok(false);
         };
-        // A state machine's snapshot requires this server's version, because the in-memory state is
-        // saved with this version's types even before the cluster has agreed on it.
+        // To load the snapshot of a `StateMachine`, the follower needs at least this server's
+        // version. The in-memory state is saved with this version's types, even before the cluster
+        // has agreed on the version.
         let required = match P::STATE_MACHINE {
             Some(_) => P::VERSION,
             None => self.state.store.cluster_version(),
@@ -103,15 +106,15 @@ impl<P: Program> Server<P> {
             && self.snapshots.legacy_index != Some(last.index)
             && (P::STATE_MACHINE.is_some()
                 || manifest_snapshot_files(chunk).is_ok_and(|files| files.len() > 1));
-        if !needs_legacy && !self.snapshots.replace_commands(self.log.raft())? {
+        if !needs_legacy && !self.snapshots.replace_if_command_deltas(self.log.raft())? {
             return Ok(true);
         }
         if last != self.log.raft().log().snapshot().last() {
             self.log.raft_mut().restart_snapshot(to);
         } else if !self.snapshots.is_transferring() && !self.snapshots.is_building() {
             match needs_legacy {
-                true => self.snapshots.request_legacy(),
-                false => self.snapshots.request(),
+                true => self.snapshots.request_legacy_snapshot(),
+                false => self.snapshots.request_snapshot(),
             }
             self.ensure_entry_after_snapshot();
         }

@@ -20,8 +20,9 @@ type SyncResult = Result<Option<Ticket>, WalError>;
 #[derive(Clone, Copy, Debug)]
 enum Task {
     Sync,
-    /// Syncs the redundant record headers, which let recovery tell corruption from a torn write.
-    Settle,
+    /// Syncs the redundant record headers, which recovery uses to distinguish corruption from a
+    /// torn write.
+    SyncHeaders,
 }
 
 /// The event loop's handle to the WAL and its sync thread.
@@ -50,7 +51,7 @@ impl WalWriter {
             for (mut wal, task) in task_receiver {
                 let synced = match task {
                     Task::Sync => wal.sync(),
-                    Task::Settle => wal.sync_headers().map(|()| None),
+                    Task::SyncHeaders => wal.sync_headers().map(|()| None),
                 };
                 // Send the result before checking the flag; `wait` does the reverse.
                 let is_disconnected = done_sender.send((wal, synced)).is_err();
@@ -102,21 +103,23 @@ impl WalWriter {
     }
 
     /// Syncs the redundant record headers, if any are unsynced.
-    pub(super) fn settle(&mut self, timeout: Duration) -> Result<()> {
+    pub(super) fn sync_headers(&mut self, timeout: Duration) -> Result<()> {
         if self
             .wal
             .as_ref()
             .is_some_and(|wal| !wal.are_headers_synced())
         {
-            self.submit(Task::Settle)?;
+            self.submit(Task::SyncHeaders)?;
             self.wait(timeout)?;
         }
         Ok(())
     }
 
-    /// Whether the redundant record headers are synced, or the sync thread owns the WAL.
-    pub(super) fn is_settled(&self) -> bool {
-        self.wal.as_ref().is_none_or(FileWal::are_headers_synced)
+    /// Whether there are unsynced redundant record headers and the sync thread is idle.
+    pub(super) fn needs_header_sync(&self) -> bool {
+        self.wal
+            .as_ref()
+            .is_some_and(|wal| !wal.are_headers_synced())
     }
 
     /// Whether there are unsynced writes and the sync thread is idle.
@@ -154,8 +157,9 @@ impl WalWriter {
         }
         let mut done = match self.done.recv_timeout(timeout) {
             Err(RecvTimeoutError::Timeout) => {
-                // A swap synchronizes with the thread's swap. A store could be reordered with the
-                // check below, and both sides would miss each other.
+                // Use `swap`, which synchronizes with the sync thread's `swap`. A plain store could
+                // be reordered with the check below, and then neither thread would see the other's
+                // update.
                 self.needs_wakeup.swap(true, Ordering::AcqRel);
                 // Check again to avoid a lost wakeup: the thread may have finished after the
                 // timeout, but before the flag was set.

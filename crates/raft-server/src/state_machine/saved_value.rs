@@ -9,7 +9,7 @@ use schema_codec::SchemaError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{decode_named, encode_checked};
+use super::{decode_with_error_message, encode_checked};
 
 /// Set in the length if the value has a schema. Otherwise it is in postcard's format.
 const HAS_SCHEMA: u64 = 1 << 63;
@@ -58,7 +58,8 @@ pub fn restore_value<T: Serialize + DeserializeOwned>(input: &mut dyn Read) -> i
     read(input, schema_codec::from_bytes)
 }
 
-/// Like [`restore_value`], but does not notice if a changed type merges elements, as a set does.
+/// Like [`restore_value`], but does not detect data loss in a migration, such as when the new type
+/// is a set that merges elements.
 ///
 /// # Errors
 ///
@@ -77,7 +78,7 @@ fn read<T: DeserializeOwned>(
     let header = u64::from_le_bytes(header);
     input.take(header & !HAS_SCHEMA).read_to_end(&mut bytes)?;
     if header & HAS_SCHEMA == 0 {
-        return decode_named(&bytes).map_err(io::Error::other);
+        return decode_with_error_message(&bytes).map_err(io::Error::other);
     }
     let mut values = decode(&bytes)
         .map_err(|error| io::Error::other(format!("`{}`: {error}", type_name::<T>())))?;

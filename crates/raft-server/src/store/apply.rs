@@ -42,7 +42,7 @@ impl<P: Program> Store<P> {
         })
     }
 
-    /// Whether each command of the entry can be decoded and satisfies `test`.
+    /// Whether every command in `entry` can be decoded and satisfies the predicate `test`.
     pub(crate) fn all_commands(
         entry: &Entry,
         test: impl for<'a> Fn(&Command<'a, P::Operation<'a>>) -> bool,
@@ -58,7 +58,7 @@ impl<P: Program> Store<P> {
         holds
     }
 
-    /// Like `run`, with the replies for the clients.
+    /// Applies entries like `run`, but calls `on_reply` with the reply to send to each client.
     pub(crate) fn apply(
         &mut self,
         entries: &[Entry],

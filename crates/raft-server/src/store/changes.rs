@@ -11,8 +11,8 @@ use super::{StoreError, VALUES};
 /// changed in between. After a gap between rows, the next snapshot must be a base.
 pub(super) const CHANGED_KEYS: TableDefinition<'_, (Index, Index), &[u8]> =
     TableDefinition::new("changed keys");
-/// The maximum size of the changed keys that are tracked between two commits. Exceeding it leaves a
-/// gap.
+/// The maximum total size of the changed keys that are tracked between two commits. If it is
+/// exceeded, no row is stored for that commit, which leaves a gap in `CHANGED_KEYS`.
 const KEY_BYTES_MAX: usize = 32 << 20;
 
 /// A summary of the values. It depends only on the current rows, not on the order of changes.
@@ -60,7 +60,8 @@ impl ChangeTracker {
         });
     }
 
-    /// Stores the changed keys, and drops those that a delta after `snapshot` does not need.
+    /// Stores the keys that changed since the last commit, and deletes the rows that are not needed
+    /// for a delta on top of the snapshot at index `snapshot`.
     pub(super) fn commit(
         &mut self,
         transaction: &WriteTransaction,
@@ -79,8 +80,8 @@ impl ChangeTracker {
     }
 }
 
-/// Returns a superset of the encoded keys that changed after `from` and up to `to`, if they are
-/// known.
+/// Returns the encoded keys that changed after index `from` and up to index `to`, possibly along
+/// with other keys. Returns `None` if the stored rows do not cover that range.
 pub(super) fn changed_keys(
     transaction: &ReadTransaction,
     mut from: Index,

@@ -1,8 +1,9 @@
 //! Opens the database so that every page is verified before it is used.
 //!
-//! redb stores a checksum for each page, but verifies them only after a crash. So each opening is
-//! made to look like one, which reads all live pages. From then on, a page that is read again must
-//! match a checksum in memory. The file format is unchanged.
+//! redb stores a checksum for each page, but verifies the checksums only after a crash. This module
+//! therefore always presents the file as if redb had crashed, which makes redb read and verify all
+//! live pages when it opens the file. From then on, a page that is read again must match a checksum
+//! that is kept in memory. The file format is unchanged.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -30,21 +31,21 @@ const FLAGS_OFFSET: usize = 9;
 const RECOVERY_REQUIRED: u8 = 2;
 const TWO_PHASE_COMMIT: u8 = 4;
 
-/// A flag that is set once a page has failed its check. Unlike an error, an application cannot
-/// discard it.
+/// A flag that is set once a page has failed verification. It complements the returned error, which
+/// the application could ignore.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CorruptionFlag(Arc<AtomicBool>);
 
 impl CorruptionFlag {
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         match self.0.load(Ordering::Relaxed) {
-            true => Err(corrupt("a page has changed on disk")),
+            true => Err(corruption_error("a page has changed on disk")),
             false => Ok(()),
         }
     }
 }
 
-fn corrupt(reason: &str) -> StoreError {
+fn corruption_error(reason: &str) -> StoreError {
     redb::Error::Corrupted(reason.to_owned()).into()
 }
 
@@ -77,7 +78,7 @@ pub(super) fn open(path: &Path) -> Result<(Database, CorruptionFlag), StoreError
             .create_with_backend(file)
     };
     let database = catch_unwind(AssertUnwindSafe(open))
-        .map_err(|_| corrupt("the file is truncated, or its header is invalid"))??;
+        .map_err(|_| corruption_error("the file is truncated, or its header is invalid"))??;
     Ok((database, corruption))
 }
 
@@ -121,7 +122,8 @@ impl CheckedFile {
     }
 
     fn read_verified(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
-        // A corrupt page number must not cause a huge allocation.
+        // Reject a read that is larger than the file, so that a corrupt page number cannot cause a
+        // huge allocation.
         if length > PAGE_BYTES && length as u64 > self.file.len()? {
             return Err(ErrorKind::UnexpectedEof.into());
         }

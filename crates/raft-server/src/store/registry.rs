@@ -57,8 +57,9 @@ impl MemberRegistry {
         self.identity.write(transaction)
     }
 
-    /// Registers `id` as the member's directory ID if it has none, or else as its latest
-    /// incarnation. Returns whether an ID changed.
+    /// Registers `id` for the member `node`. If the member has no directory ID yet, `id` becomes
+    /// its directory ID; any different `id` becomes its latest incarnation. Returns whether an ID
+    /// changed.
     pub(super) fn record(&mut self, node: NodeId, id: u64, at: Index) -> bool {
         let dir_id = self.identity.folders.get(&node);
         if dir_id.is_none_or(|dir_id| *dir_id == id) {

@@ -68,7 +68,8 @@ impl Write for ChunkWriter<'_> {
         let length = bytes.len().min(CHUNK_BYTES);
         match self.push(&bytes[..length]) {
             Ok(()) => Ok(length),
-            // The server recognizes a full disk by the error number.
+            // Pass I/O errors through unchanged, because the server detects a full disk by the
+            // errno.
             Err(redb::StorageError::Io(error)) => Err(error),
             Err(error) => Err(io::Error::other(error)),
         }

@@ -12,7 +12,8 @@ use crate::protocol::{Effect, Reply};
 pub(super) struct ApplyContext<'t> {
     pub(super) values: Values<'t>,
     pub(super) sessions: Table<'t, u64, (u64, u64, u8)>,
-    /// `None` for a plain `Program`, whose outcomes fit into `sessions`.
+    /// The cached replies of a state machine. This is `None` for a plain `Program`, whose outcomes
+    /// are stored in `sessions`.
     pub(super) replies: Option<Table<'t, &'static [u8], &'static [u8]>>,
     pub(super) apply_state: ApplyState,
 }

@@ -46,9 +46,9 @@ pub(crate) struct StateView {
 
 impl StateView {
     pub(crate) fn write(&self, output: &mut dyn Write) -> Result<(), StoreError> {
-        self.write_head(output)?;
+        self.write_sections_before_values(output)?;
         self.write_table(VALUES, output)?;
-        self.write_tail(output)
+        self.write_sections_after_values(output)
     }
 
     /// Returns the encoded keys that changed after entry `index`, for `write_delta`. Returns `None`
@@ -69,7 +69,7 @@ impl StateView {
         keys.sort_unstable();
         keys.dedup();
         output.write_all(DELTA_HEADER)?;
-        self.write_head(output)?;
+        self.write_sections_before_values(output)?;
         write_length(keys.len() as u64, output)?;
         let values = self.transaction.open_table(VALUES)?;
         for key in keys {
@@ -80,10 +80,10 @@ impl StateView {
                 write_bytes(value.value(), output)?;
             }
         }
-        self.write_tail(output)
+        self.write_sections_after_values(output)
     }
 
-    fn write_head(&self, output: &mut dyn Write) -> Result<(), StoreError> {
+    fn write_sections_before_values(&self, output: &mut dyn Write) -> Result<(), StoreError> {
         write_value(&(self.apply_state, &self.addresses), output)?;
         let sessions = self.transaction.open_table(SESSIONS)?;
         write_length(sessions.len()?, output)?;
@@ -94,7 +94,7 @@ impl StateView {
         Ok(())
     }
 
-    fn write_tail(&self, output: &mut dyn Write) -> Result<(), StoreError> {
+    fn write_sections_after_values(&self, output: &mut dyn Write) -> Result<(), StoreError> {
         write_value(&self.registry.identity, output)?;
         write_value(&self.registry.incarnations, output)?;
         self.write_table(REPLIES, output)?;
@@ -114,8 +114,8 @@ impl StateView {
 }
 
 impl<P: Program> Store<P> {
-    /// Writes the state to the disk, and returns a function that serializes it in memory, for
-    /// example on another thread. The state can be used meanwhile.
+    /// Commits the state to disk, and returns a function that serializes the committed state to a
+    /// byte vector. The function may run on another thread while the store remains in use.
     ///
     /// # Errors
     ///
@@ -271,7 +271,8 @@ fn write_bytes(bytes: &[u8], output: &mut dyn Write) -> Result<(), StoreError> {
     Ok(output.write_all(bytes)?)
 }
 
-/// Reads a value that contains no strings.
+/// Reads a postcard-encoded value. The value must not contain strings, because the decoder is given
+/// no scratch buffer.
 fn read_value<T: DeserializeOwned>(input: &mut dyn BufRead) -> Result<T, StoreError> {
     let (value, _) = postcard::from_io((input, &mut [])).map_err(|_| MALFORMED)?;
     Ok(value)

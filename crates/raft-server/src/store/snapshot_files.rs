@@ -43,12 +43,13 @@ impl<'a> SnapshotWriter<'a> {
         }
     }
 
-    /// Returns the written bytes themselves, or a manifest with their file.
+    /// Finishes the snapshot. Returns its bytes if it is small enough to be stored inline, or else
+    /// an encoded manifest that lists its file.
     pub(crate) fn finish(self) -> io::Result<Arc<[u8]>> {
         if self.size <= self.inline_max {
             return Ok(self.inline.into());
         }
-        let files = vec![self.file.finish().map_err(os_error)?];
+        let files = vec![self.file.finish().map_err(to_io_error)?];
         Ok(Manifest { files }.encode())
     }
 }
@@ -61,8 +62,8 @@ impl Write for SnapshotWriter<'_> {
         }
         self.file
             .append(&mem::take(&mut self.inline))
-            .map_err(os_error)?;
-        self.file.append(bytes).map_err(os_error)?;
+            .map_err(to_io_error)?;
+        self.file.append(bytes).map_err(to_io_error)?;
         Ok(bytes.len())
     }
 
@@ -72,7 +73,7 @@ impl Write for SnapshotWriter<'_> {
 }
 
 /// Restores the error number, by which the server recognizes exhausted resources.
-fn os_error(error: StorageError) -> io::Error {
+fn to_io_error(error: StorageError) -> io::Error {
     match error {
         StorageError::NotFound => Errno::NOENT.into(),
         StorageError::NoSpace => Errno::NOSPC.into(),
@@ -80,9 +81,11 @@ fn os_error(error: StorageError) -> io::Error {
     }
 }
 
-/// Whether the snapshot's deltas are unreadable, or hold commands instead of changed rows. The
-/// results of commands depend on the release that replays them. Only the first delta is checked,
-/// because the two kinds are never mixed.
+/// Whether the snapshot's deltas are in the old format, which holds commands instead of changed
+/// rows, or cannot be read. The old format is a problem because the result of a command depends on
+/// the release that replays it.
+///
+/// Only the first delta is checked, because a snapshot never mixes the two formats.
 pub(crate) fn has_command_deltas(files: &[SnapshotFile], storage: &Files) -> bool {
     files.get(1).is_some_and(|delta| {
         !delta
@@ -143,8 +146,8 @@ impl<P: Program> Store<P> {
         while !input.fill_buf()?.is_empty() {
             read_bytes(input, &mut bytes)?;
             let entry: Entry = frame::decode(&bytes).map_err(|_| MALFORMED)?;
-            // Skip entries that are already applied, because a rewritten base may include the start
-            // of the delta.
+            // Skip entries that are already applied, because a rewritten base may already include
+            // the first entries of the delta.
             match entry.at.index.saturating_sub(self.applied().index) {
                 0 => {}
                 1 => self.apply(&[entry], &mut |_, _| {})?,

@@ -140,7 +140,7 @@ fn snapshot_restores_values_sessions_and_applied_index() {
 }
 
 #[test]
-fn snapshot_deltas_in_released_command_format_are_restored() {
+fn snapshot_with_old_command_deltas_is_restored() {
     let dir = tempfile::tempdir().unwrap();
     let mut store = Store::open(&dir.path().join("state")).unwrap();
     run(&mut store, entry(1, 1, &[Command::Open, append(1, 1)]));
@@ -172,6 +172,7 @@ proptest::proptest! {
     }
 }
 
+/// Applies `steps` to a store, and checks that a copy that receives only deltas stays identical.
 /// Each step sets or deletes a key, and is sometimes followed by a commit or a delta.
 fn follow_by_deltas(steps: &[(u8, Option<u8>, u8)]) {
     let dir = tempfile::tempdir().unwrap();
