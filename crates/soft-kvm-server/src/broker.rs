@@ -70,7 +70,7 @@ pub(crate) struct Broker {
     finish: PipeWriter,
 }
 
-/// The state that system calls act on.
+/// The broker's state that intercepted system calls read and modify.
 #[derive(Debug)]
 struct State {
     threads: BTreeMap<Thread, Tracee>,
@@ -82,7 +82,7 @@ struct State {
 
 #[derive(Debug)]
 struct Tracee {
-    /// The main thread of its process.
+    /// The main thread of the process to which this thread belongs.
     process: Thread,
     /// The thread's `fd` directory in `/proc`, which stays open after the first ioctl.
     descriptors: Option<File>,
@@ -106,7 +106,7 @@ impl State {
                 paths::serve(call)
             }
             _ => match self.vmms.get_mut(&call.process) {
-                Some(vmm) => vmm.mapping_call(call),
+                Some(vmm) => vmm.serve_mapping_call(call),
                 None => Ok(Outcome::Pass),
             },
         }
@@ -184,13 +184,13 @@ impl Broker {
             }
         }
         for (process, error) in failures {
-            self.fail(process, &error);
+            self.kill_vmm_if_fatal(process, &error);
         }
         if ready[1] {
             self.on_timer()?;
         }
         if ready[0] {
-            self.tracer.collect();
+            self.tracer.collect_events();
         }
         Ok(())
     }
@@ -211,24 +211,24 @@ impl Broker {
             return self.on_exit(thread, signal);
         }
         let Some(process) = self.state.threads.get(&thread).map(|known| known.process) else {
-            return self.adopt(thread, event);
+            return self.on_new_thread(thread, event);
         };
         match event {
             Event::Seccomp => return self.on_call(thread, process),
             Event::Syscall => {
                 let parked = self.state.vcpus().find(|vcpu| vcpu.is_run_by(thread));
                 if let Some(result) = parked.map(Vcpu::interrupt) {
-                    return result.inspect_err(|error| self.fail(process, error));
+                    return result.inspect_err(|error| self.kill_vmm_if_fatal(process, error));
                 }
             }
             Event::Fork => {
-                // The parent waits until the child has its copy of guest memory.
+                // Keep the parent stopped until the child has its own copy of guest memory.
                 let child = thread.event_thread()?;
                 if self.state.vmms.contains_key(&process)
                     && !self.state.threads.contains_key(&child)
                     && let Ok(first) = self.tracer.wait_for(child)
                 {
-                    let _ = self.adopt(child, first);
+                    let _ = self.on_new_thread(child, first);
                 }
             }
             Event::Exec => {
@@ -247,9 +247,13 @@ impl Broker {
         event.resume(thread)
     }
 
-    /// Handles the first stop of a new thread or process.
-    fn adopt(&mut self, thread: Thread, event: Event) -> Result<()> {
-        let process = Thread(thread.status("Tgid", 0).map_or(thread.0, |id| id as i32));
+    /// Starts tracking a new thread or process at its first ptrace stop.
+    fn on_new_thread(&mut self, thread: Thread, event: Event) -> Result<()> {
+        let process = Thread(
+            thread
+                .read_status_field("Tgid", 0)
+                .map_or(thread.0, |id| id as i32),
+        );
         self.state.threads.insert(
             thread,
             Tracee {
@@ -257,8 +261,8 @@ impl Broker {
                 descriptors: None,
             },
         );
-        let parent =
-            (process == thread && !self.state.vmms.is_empty()).then(|| thread.status("PPid", 0));
+        let parent = (process == thread && !self.state.vmms.is_empty())
+            .then(|| thread.read_status_field("PPid", 0));
         let Some(vmm) = parent.and_then(|id| self.state.vmms.get(&Thread(id.ok()? as i32))) else {
             return event.resume(thread);
         };
@@ -278,8 +282,10 @@ impl Broker {
     }
 
     fn on_call(&mut self, thread: Thread, process: Thread) -> Result<()> {
-        let Some(mut call) = Call::intercepted(&mut self.tracer, thread, process)? else {
-            // The program's own seccomp filter returned `SECCOMP_RET_TRACE`, and expects no tracer.
+        let Some(mut call) = Call::at_seccomp_stop(&mut self.tracer, thread, process)? else {
+            // The stop came from the program's own seccomp filter, which returned
+            // `SECCOMP_RET_TRACE`. Fail the call with `ENOSYS`, as the kernel does when there is no
+            // tracer.
             return thread.return_from_call(&Err(libc::ENOSYS.into()));
         };
         match self.state.dispatch(&mut call) {
@@ -292,7 +298,7 @@ impl Broker {
                 Ok(())
             }
             Err(error @ Error::Fatal(_)) => {
-                self.fail(process, &error);
+                self.kill_vmm_if_fatal(process, &error);
                 Ok(())
             }
             Err(error) => {
@@ -320,7 +326,7 @@ impl Broker {
             .iter()
             .find(|(_, vmm)| vmm.vms.iter().any(|vm| vm.process.id() == thread.0));
         if let Some((&owner, _)) = owner {
-            self.fail(owner, &Error::Fatal("the VM's process has died".into()));
+            self.kill_vmm_if_fatal(owner, &Error::Fatal("the VM's process has died".into()));
         }
         if thread == self.program && !IS_DETACHED.swap(true, Ordering::Relaxed) {
             redirect_to_null(2)?;
@@ -330,7 +336,7 @@ impl Broker {
     }
 
     /// Ends a VMM and its VMs if `error` is fatal.
-    fn fail(&mut self, process: Thread, error: &Error) {
+    fn kill_vmm_if_fatal(&mut self, process: Thread, error: &Error) {
         if let Error::Fatal(text) = error
             && self.state.vmms.remove(&process).is_some()
         {
@@ -350,7 +356,7 @@ fn report(process: Thread, text: &str) {
     let line = format!("soft-kvm: {text}\n");
     if !IS_DETACHED.load(Ordering::Relaxed) {
         let _ = io::stderr().write_all(line.as_bytes());
-    } else if let Ok(file) = process.duplicate(2) {
+    } else if let Ok(file) = process.duplicate_fd(2) {
         let _ = File::from(file).write_all(line.as_bytes());
     }
 }

@@ -64,7 +64,8 @@ pub(crate) enum Request {
     },
 }
 
-/// A value and the length of the payload. A reply's value is its result; a request's is unused.
+/// A message header: a value, followed by the length of the payload. In a reply, the value is the
+/// result. In a request, it is unused.
 type Header = [u64; 2];
 /// The size of the first read of a message, which is enough for most messages.
 const FIRST_READ: usize = 1024;
@@ -82,11 +83,12 @@ pub(crate) fn send_request(
     scm_rights::send(socket, &message, files).map_err(|error| vm_process_lost_error(&error))
 }
 
-/// Returns `None` once the broker has gone.
+/// Receives the next request, with its payload and descriptors. Returns `None` once the broker has
+/// exited.
 pub(crate) fn receive_request(socket: &UnixStream) -> Option<(Request, Vec<u8>, Vec<OwnedFd>)> {
     let mut first = [0; FIRST_READ];
     let (length, files) = scm_rights::receive(socket, &mut first).ok()?;
-    let (_, bytes) = read_rest(socket, &first[..length], usize::MAX).ok()?;
+    let (_, bytes) = read_rest_of_message(socket, &first[..length], usize::MAX).ok()?;
     let (request, payload) = postcard::take_from_bytes(&bytes).ok()?;
     Some((request, payload.to_vec(), files))
 }
@@ -109,7 +111,7 @@ pub(crate) fn receive_reply(
             result => break result.map_err(|error| vm_process_lost_error(&error))?,
         }
     };
-    let (value, payload) = read_rest(socket, &first[..length], limit)?;
+    let (value, payload) = read_rest_of_message(socket, &first[..length], limit)?;
     // Reject errno values above `EHWPOISON`, which are internal to the kernel.
     if !(-i64::from(libc::EHWPOISON)..=c_int::MAX.into()).contains(&value.cast_signed()) {
         return Err(Error::invalid_reply());
@@ -117,7 +119,7 @@ pub(crate) fn receive_reply(
     Ok((from_register(value), payload))
 }
 
-fn read_rest(socket: &UnixStream, first: &[u8], limit: usize) -> Result<(u64, Vec<u8>)> {
+fn read_rest_of_message(socket: &UnixStream, first: &[u8], limit: usize) -> Result<(u64, Vec<u8>)> {
     let mut input = first.chain(socket);
     let mut header = Header::default();
     input

@@ -33,17 +33,19 @@ pub fn serve_vm() -> ! {
 
 fn serve() -> Result<()> {
     let requests = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    // SAFETY: standard output, which is the library's file, stays open as a copy of standard error.
+    // SAFETY: this closes the library's file, which was passed as standard output, but the
+    // descriptor stays open as a copy of standard error.
     check_libc_result(unsafe { libc::dup2(2, 1) })?;
     rustix::thread::set_name(c"soft-kvm vm")?;
     let Some((Request::Confine { uid, gid }, _, files)) = receive_request(&requests) else {
         return Err(libc::EPROTO.into());
     };
-    let [replies, signals] = sockets(files)?;
+    let [replies, signals] = into_two_sockets(files)?;
     confine::drop_privileges(uid, gid)?;
-    // A guest that has compromised this process must not be able to supply code to other VMs.
+    // Open the translation store without write access by default. A guest that has compromised this
+    // process must not be able to supply code to other VMs.
     soft_kvm_core::translations::open(false);
-    confine::restrict(vmm_sandbox::Landlock::of_host(), signals.into())?;
+    confine::enter_sandbox(vmm_sandbox::Landlock::of_host(), signals.into())?;
     send_reply(&replies, &Ok(0), &[]);
     let vm = Vm::new();
     let mut server = Server {
@@ -71,13 +73,13 @@ struct Vcpu {
     cancelled: AtomicU64,
 }
 
-fn sockets(files: Vec<OwnedFd>) -> Result<[UnixStream; 2]> {
+fn into_two_sockets(files: Vec<OwnedFd>) -> Result<[UnixStream; 2]> {
     Ok(<[_; 2]>::try_from(files)
         .map_err(|_| libc::EPROTO)?
         .map(UnixStream::from))
 }
 
-fn widen(result: IoctlResult) -> Result<u64> {
+fn to_syscall_result(result: IoctlResult) -> Result<u64> {
     Ok(result?.cast_unsigned().into())
 }
 
@@ -104,10 +106,10 @@ impl Server {
                         .ioctl(code, Argument::new(&copy, value)),
                 };
                 *payload = copy.into_bytes();
-                return widen(result);
+                return to_syscall_result(result);
             }
             Request::CreateVcpu { id } => {
-                let ([requests, replies], page) = (sockets(files)?, RunPage::anonymous()?);
+                let ([requests, replies], page) = (into_two_sockets(files)?, RunPage::anonymous()?);
                 let file = self.vm.create_vcpu(id, Arc::clone(&page))?;
                 let vcpu = Arc::new(Vcpu {
                     file,
@@ -164,7 +166,7 @@ impl Vcpu {
             let is_io = result.is_ok() && message[REASON..].starts_with(KVM_EXIT_IO.as_bytes());
             message.resize(RUN_STATE + if is_io { self.pio_length() } else { 0 }, 0);
             self.page.read_bytes(PIO, &mut message[RUN_STATE..]);
-            send_reply(replies, &widen(result), &message);
+            send_reply(replies, &to_syscall_result(result), &message);
         }
     }
 

@@ -44,14 +44,14 @@ fn start(library: &Path) -> Result<()> {
     })?);
     drop(other);
     let reply = |socket| receive_reply(socket, 0).map_err(|_| libc::ENOSYS)?.0;
-    reply(&socket).map_err(|error| explain_filter(&error))?;
+    reply(&socket).map_err(|error| explain_filter_error(&error))?;
 
     let library = File::open(library)?;
     let (socket, other) = UnixStream::pair()?;
     // Fork twice, so that the broker is not a child of the launched program.
     wait(fork(|| {
-        // Leave the terminal's process group to avoid its signals. Stay in the session, which
-        // determines the CPU share.
+        // Leave the terminal's process group, so that terminal signals do not reach the broker.
+        // Stay in the same session, because the scheduler assigns CPU shares by session.
         process::setpgid(None, None)?;
         fork(|| supervise(own, other, library)).map(drop)
     })?);
@@ -60,8 +60,8 @@ fn start(library: &Path) -> Result<()> {
         let _ = process::set_ptracer(PTracer::ProcessID(broker));
     }
     (&socket).write_all(&[0])?;
-    reply(&socket).map_err(|error| explain_ptrace(&error, own))?;
-    let listener = filter::install().map_err(|error| explain_filter(&error))?;
+    reply(&socket).map_err(|error| explain_ptrace_error(&error, own))?;
+    let listener = filter::install().map_err(|error| explain_filter_error(&error))?;
     Ok(scm_rights::send(&socket, &[0], &[listener.as_fd()])?)
 }
 
@@ -80,9 +80,9 @@ fn wait(child: Pid) {
     let _ = process::waitpid(Some(child), WaitOptions::empty());
 }
 
-/// Forks the broker, and reports if that dies before `program`.
+/// Forks the broker, and prints an error if the broker dies before `program` has exited.
 fn supervise(program: Thread, socket: UnixStream, library: File) -> Result<()> {
-    release_inherited(&[socket.as_raw_fd(), library.as_raw_fd()])?;
+    release_inherited_resources(&[socket.as_raw_fd(), library.as_raw_fd()])?;
     rustix::thread::set_name(c"soft-kvm")?;
     let (mut finished, mut finish) = io::pipe()?;
     fork(move || {
@@ -104,7 +104,7 @@ fn supervise(program: Thread, socket: UnixStream, library: File) -> Result<()> {
 
 /// Releases the inherited descriptors, except `keep`, and the working directory. The broker may
 /// outlive the program, and must not keep its pipes, locks or directory in use.
-fn release_inherited(keep: &[i32]) -> Result<()> {
+fn release_inherited_resources(keep: &[i32]) -> Result<()> {
     let entries = fs::read_dir("/proc/self/fd")?.flatten();
     let open: Vec<i32> = entries
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -134,7 +134,7 @@ fn release_inherited(keep: &[i32]) -> Result<()> {
     Ok(process::chdir("/")?)
 }
 
-fn explain_filter(error: &Error) -> Error {
+fn explain_filter_error(error: &Error) -> Error {
     Error::Refused(match error.errno() {
         libc::EBUSY => "another seccomp listener supervises this process: start it outside that \
             supervisor; on WSL2, turn off mirrored networking"
@@ -146,9 +146,11 @@ fn explain_filter(error: &Error) -> Error {
     })
 }
 
-fn explain_ptrace(error: &Error, own: Thread) -> Error {
+fn explain_ptrace_error(error: &Error, own: Thread) -> Error {
     let scope = fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
-    let is_traced = own.status("TracerPid", 0).is_ok_and(|tracer| tracer != 0);
+    let is_traced = own
+        .read_status_field("TracerPid", 0)
+        .is_ok_and(|tracer| tracer != 0);
     Error::Refused(match scope.trim() {
         _ if is_traced => "a debugger traces this process: run it without one".into(),
         scope @ ("2" | "3") => format!("kernel.yama.ptrace_scope is {scope}: set it to 1"),

@@ -1,6 +1,7 @@
-//! Copies an ioctl's argument to the VM's process, and the validated output back.
+//! Copies an ioctl's argument to the VM's process, and copies the validated output back to the VMM.
 //!
-//! The address and length of the output follow from the VMM's request alone.
+//! The address and length of the output are derived only from the VMM's request, never from the
+//! reply.
 
 use std::mem::offset_of;
 use std::ops::Range;
@@ -87,7 +88,8 @@ impl Marshalled {
         start..self.bytes.len()
     }
 
-    /// Replaces the descriptor number at `offset` with an index.
+    /// Attaches the eventfd whose descriptor number is at `offset`, and replaces that number with
+    /// the eventfd's index in `self.eventfds`.
     fn attach_eventfd(
         &mut self,
         offset: usize,
@@ -101,8 +103,13 @@ impl Marshalled {
         Ok(())
     }
 
-    /// Adds the buffers and eventfds to which the structure of a VM ioctl refers.
-    fn follow_references(&mut self, call: &Call<'_>, vm: &Vm, eventfds: &Eventfds) -> Result<()> {
+    /// Attaches the buffers and eventfds that the argument of a VM ioctl refers to.
+    fn attach_buffers_and_eventfds(
+        &mut self,
+        call: &Call<'_>,
+        vm: &Vm,
+        eventfds: &Eventfds,
+    ) -> Result<()> {
         match call.arguments[1] as u32 {
             codes::IOEVENTFD => {
                 self.attach_eventfd(offset_of!(kvm_ioeventfd, fd), call, eventfds)?;
@@ -144,8 +151,9 @@ impl Marshalled {
         Ok(())
     }
 
-    /// Checks each value of a successful reply that a VMM uses as a length, index or descriptor.
-    fn accepts(&self, code: u32, result: u64, reply: &[u8]) -> bool {
+    /// Validates a successful reply from the VM's process, by checking each value that a VMM uses
+    /// as a length, index or descriptor.
+    fn is_valid_reply(&self, code: u32, result: u64, reply: &[u8]) -> bool {
         let count = |bytes| u64::from(read_field_at::<u32>(bytes, 0));
         reply.len() == self.bytes.len()
             && match code {
@@ -184,7 +192,7 @@ impl Vm {
         let code = call.arguments[1] as u32;
         let mut argument = Marshalled::read(call)?;
         if target == THE_VM {
-            argument.follow_references(call, self, eventfds)?;
+            argument.attach_buffers_and_eventfds(call, self, eventfds)?;
         }
         let value = if argument.bytes.is_empty() {
             call.arguments[2]
@@ -204,7 +212,7 @@ impl Vm {
             Some(Some(reply)) => (0, reply),
             _ => self.process.request(request, &argument.bytes, &files)?,
         };
-        if !argument.accepts(code, result, &reply) {
+        if !argument.is_valid_reply(code, result, &reply) {
             return Err(Error::invalid_reply());
         }
         self.low_lines.record(code, &argument.bytes, &reply);
@@ -243,7 +251,7 @@ mod tests {
             (0xaece, 0, &[2, 0], false),
         ] {
             assert_eq!(
-                sent.accepts(code, result, reply.as_bytes()),
+                sent.is_valid_reply(code, result, reply.as_bytes()),
                 expected,
                 "{code:#x} {result} {reply:?}"
             );

@@ -1,4 +1,5 @@
-//! A system call in which a thread is stopped, and the injection of other calls in its place.
+//! Represents the system call at which a traced thread is stopped, and injects other system calls
+//! into that thread.
 
 use std::os::fd::BorrowedFd;
 
@@ -11,7 +12,8 @@ use crate::error::{Error, Result, from_register};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outcome {
-    /// Let the kernel execute the call. This is not possible after an injection.
+    /// Let the kernel execute the original call. This is not possible once another call has been
+    /// injected.
     Pass,
     Return(u64),
     /// The thread waits in `KVM_RUN`.
@@ -30,7 +32,7 @@ pub(super) struct Call<'a> {
 
 impl<'a> Call<'a> {
     /// Returns the system call at a seccomp stop, or `None` if another filter has caused the stop.
-    pub(super) fn intercepted(
+    pub(super) fn at_seccomp_stop(
         tracer: &'a mut Tracer,
         thread: Thread,
         process: Thread,
@@ -79,10 +81,11 @@ impl<'a> Call<'a> {
 
     /// Makes the thread execute a system call, subject to its own seccomp filter.
     pub(super) fn inject(&mut self, number: i64, arguments: &[u64]) -> Result<u64> {
-        self.enter(number, arguments)?;
+        self.enter_syscall(number, arguments)?;
         self.wait_for_syscall_stop()?;
         let result = self.thread.registers()?.rax;
-        // A seccomp filter that traps or kills leaves the call's number in the result register.
+        // Detect a call that the thread's seccomp filter has blocked. A filter that traps or kills
+        // leaves the system call number in the result register.
         if result == number.cast_unsigned() {
             return Err(seccomp_forbids_call_error());
         }
@@ -93,13 +96,14 @@ impl<'a> Call<'a> {
     pub(super) fn install(&mut self, file: BorrowedFd<'_>, closes_on_exec: bool) -> Result<u64> {
         const ERESTARTSYS: i32 = 512;
         loop {
-            self.enter(libc::SYS_close, &[u64::MAX, 0, 0, 0, 0, NOTIFY])?;
+            self.enter_syscall(libc::SYS_close, &[u64::MAX, 0, 0, 0, 0, NOTIFY])?;
             let number = self.tracer.install(self.thread, file, closes_on_exec);
             self.wait_for_syscall_stop()?;
             match from_register(self.thread.registers()?.rax) {
                 _ if number.is_ok() => return number,
                 Ok(0) if number == Err(libc::EMFILE.into()) => return number,
-                // `SIGSTOP` and io_uring interrupt the wait despite the signal mask.
+                // Retry, because `SIGSTOP` and io_uring can interrupt the wait even though all
+                // signals are blocked.
                 Err(Error::Errno(ERESTARTSYS)) => {}
                 _ => return Err(seccomp_forbids_call_error()),
             }
@@ -107,7 +111,7 @@ impl<'a> Call<'a> {
     }
 
     /// Repeats the thread's SYSCALL instruction with other registers, and lets the call start.
-    fn enter(&mut self, number: i64, arguments: &[u64]) -> Result<()> {
+    fn enter_syscall(&mut self, number: i64, arguments: &[u64]) -> Result<()> {
         const SYSCALL_LENGTH: u64 = 2;
         let (saved, _) = match self.saved {
             Some(saved) => saved,

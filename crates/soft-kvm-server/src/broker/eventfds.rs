@@ -21,13 +21,14 @@ pub(super) struct Eventfds {
     in_use: usize,
 }
 
-/// Returns the kernel's ID of an eventfd. Fails with `EINVAL` for another kind of file.
-fn id(thread: Thread, fd: i32) -> Result<u64> {
+/// Returns the kernel's ID for the eventfd `fd` of `thread`. Fails with `EINVAL` if the descriptor
+/// is not an eventfd.
+fn eventfd_id(thread: Thread, fd: i32) -> Result<u64> {
     thread.read_proc_number(&format!("fdinfo/{fd}"), "eventfd-id", 0, 10)
 }
 
-fn own_id(file: &OwnedFd) -> Result<u64> {
-    id(Thread(std::process::id().cast_signed()), file.as_raw_fd())
+fn own_eventfd_id(file: &OwnedFd) -> Result<u64> {
+    eventfd_id(Thread(std::process::id().cast_signed()), file.as_raw_fd())
 }
 
 impl Eventfds {
@@ -42,13 +43,14 @@ impl Eventfds {
         }
         let flags = EventfdFlags::from_bits_retain(call.arguments[1] as u32);
         let event = eventfd(call.arguments[0] as u32, flags | EventfdFlags::CLOEXEC)?;
-        let id = own_id(&event)?;
+        let id = own_eventfd_id(&event)?;
         let number = call.install(event.as_fd(), flags.contains(EventfdFlags::CLOEXEC))?;
         self.created.insert(id, event);
         Ok(Outcome::Return(number))
     }
 
-    /// Closes the eventfds that no traced process has open.
+    /// Closes the broker's duplicates of the eventfds that are no longer open in any traced
+    /// process.
     fn sweep(&mut self, threads: &BTreeMap<Thread, Tracee>) {
         let mut open = BTreeSet::new();
         for (&process, _) in threads
@@ -60,7 +62,7 @@ impl Eventfds {
                 .flatten()
                 .flatten();
             let numbers = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-            open.extend(numbers.flat_map(|fd| id(process, fd)));
+            open.extend(numbers.flat_map(|fd| eventfd_id(process, fd)));
         }
         self.created.retain(|id, _| open.contains(id));
         self.in_use = self.created.len();
@@ -68,19 +70,20 @@ impl Eventfds {
 
     /// Duplicates the caller's descriptor `fd`, if it is an eventfd.
     pub(super) fn get(&self, call: &Call<'_>, fd: i32) -> Result<OwnedFd> {
-        let id = match id(call.thread, fd) {
+        let id = match eventfd_id(call.thread, fd) {
             Err(Error::Errno(libc::ENOENT)) => Err(libc::EBADF.into()),
             result => result,
         }?;
         if let Some(event) = self.created.get(&id) {
             return Ok(event.try_clone()?);
         }
-        let event = call.process.duplicate(fd).map_err(|error| {
+        let event = call.process.duplicate_fd(fd).map_err(|error| {
             Error::Refused(format!(
                 "cannot take the VMM's eventfd ({error}): allow the system call pidfd_getfd"
             ))
         })?;
-        // Another thread may have replaced the descriptor with a file that the VM must not get.
-        own_id(&event).map(|_| event)
+        // Check again that the file is an eventfd, because another thread may have replaced the
+        // descriptor with a file that the VM must not get.
+        own_eventfd_id(&event).map(|_| event)
     }
 }

@@ -17,8 +17,8 @@ use crate::error::Result;
 /// The `SECCOMP_RET_DATA` value that distinguishes this filter's stops from those of a program's
 /// own filter.
 pub(super) const TAG: u32 = 0xae01;
-/// A marker for the unused sixth argument of `ioctl` or `close`, which sends the call to the
-/// seccomp listener.
+/// A magic value for the unused sixth argument of `ioctl` or `close`. The filter sends calls that
+/// carry this value to the seccomp listener.
 pub(super) const NOTIFY: u64 = 0x9b1d_73e6_5ac4_f082;
 pub(super) const UFFDIO_REGISTER: i32 = 0xc020_aa00_u32.cast_signed();
 
@@ -49,8 +49,8 @@ pub(crate) fn install() -> Result<OwnedFd> {
     for flag in [libc::MAP_FIXED, libc::MAP_FIXED_NOREPLACE] {
         trace(libc::SYS_mmap, &[masked(3, flag, flag)]);
     }
-    // Match the mappings of a vCPU that include the coalesced MMIO ring: the whole file, or only
-    // that page.
+    // Intercept each `mmap` of a vCPU that includes the coalesced MMIO ring. Such a call maps
+    // either the whole file or only the ring's page.
     let is_shared = || masked(3, libc::MAP_SHARED, libc::MAP_SHARED);
     for (argument, value) in [(1, RUN_BYTES), (5, RING_OFFSET)] {
         trace(
@@ -61,26 +61,28 @@ pub(crate) fn install() -> Result<OwnedFd> {
     for advice in mapping_calls::ADVICE {
         trace(libc::SYS_madvise, &[equal(2, advice)]);
     }
-    // Docker's default profile denies `pidfd_getfd`.
+    // If `pidfd_getfd` is denied, as in Docker's default profile, intercept `eventfd2` so that the
+    // broker creates the eventfds itself.
     if Thread(std::process::id().cast_signed())
-        .duplicate(2)
+        .duplicate_fd(2)
         .is_err()
     {
         trace(libc::SYS_eventfd2, &[]);
     }
-    listen(filter)
+    install_with_listener(filter)
 }
 
-/// Checks that a listener can install descriptors. Leaves a filter on this thread.
+/// Checks that the kernel lets a seccomp listener install descriptors. As a side effect, this
+/// leaves a seccomp filter installed on the calling thread.
 pub(crate) fn probe() -> Result<()> {
-    let listener = listen(Filter::new(SECCOMP_RET_ALLOW))?;
+    let listener = install_with_listener(Filter::new(SECCOMP_RET_ALLOW))?;
     match tracer::add_descriptor(&listener, 0, listener.as_fd(), true) {
         Err(error) if error.errno() != libc::ENOENT => Err(error),
         _ => Ok(()),
     }
 }
 
-fn listen(filter: Filter) -> Result<OwnedFd> {
+fn install_with_listener(filter: Filter) -> Result<OwnedFd> {
     let listener = filter.install(libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)?;
     // SAFETY: the descriptor was just created, and has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(listener as i32) })

@@ -48,7 +48,7 @@ impl State {
     fn system_ioctl(&mut self, call: &mut Call<'_>) -> Result<u64> {
         // Only the default VM type, 0, is supported.
         if (call.arguments[1] as u32, call.arguments[2]) != (codes::CREATE_VM, 0) {
-            return query(call);
+            return serve_system_query(call);
         }
         refuse_gvisor(call)?;
         let vmm = self.vmms.entry(call.process).or_default();
@@ -59,7 +59,8 @@ impl State {
     }
 }
 
-/// gVisor would fail later, at a seccomp filter that its users cannot change.
+/// Fails with an explanation if the caller is gVisor. Without this check, gVisor would fail later,
+/// because of a seccomp filter that its users cannot change.
 fn refuse_gvisor(call: &Call<'_>) -> Result<()> {
     let command = std::fs::read(call.thread.path("cmdline")).unwrap_or_default();
     if !command.starts_with(b"runsc-sandbox\0") {
@@ -73,7 +74,7 @@ fn refuse_gvisor(call: &Call<'_>) -> Result<()> {
 }
 
 /// Serves a request that does not depend on a VM. VMMs size buffers by some of these results.
-fn query(call: &Call<'_>) -> Result<u64> {
+fn serve_system_query(call: &Call<'_>) -> Result<u64> {
     let argument = Argument::new(&call.thread, call.arguments[2]);
     Ok(system_ioctl(call.arguments[1] as u32, argument)?
         .cast_unsigned()
@@ -81,7 +82,8 @@ fn query(call: &Call<'_>) -> Result<u64> {
 }
 
 impl Vmm {
-    /// Returns the kind of the descriptor and the result; `None` if this VMM does not own `inode`.
+    /// Serves an ioctl on the VM or vCPU whose file has the given `inode`. Returns the kind of
+    /// descriptor, for logging, and the result. Returns `None` if this VMM does not own the file.
     fn ioctl(
         &mut self,
         call: &mut Call<'_>,
@@ -92,7 +94,7 @@ impl Vmm {
         for vm in &mut self.vms {
             if vm.handle.inode == inode {
                 let result = match code {
-                    codes::CHECK_EXTENSION => query(call),
+                    codes::CHECK_EXTENSION => serve_system_query(call),
                     codes::CREATE_VCPU => vm.create_vcpu(call),
                     codes::SET_USER_MEMORY_REGION => vm.set_slot(call, &mut self.moved),
                     codes::REGISTER_COALESCED_MMIO => vm.change_zone(call, true),

@@ -1,12 +1,12 @@
-//! Answers requests that lower an interrupt line which is already low. QEMU's serial port makes
-//! more such requests than it causes exits.
+//! Uses a cache to answer requests that lower an interrupt line that is already low. With QEMU's
+//! serial port, such requests are more frequent than VM exits.
 
 use soft_kvm_core::codes;
 
 use super::arguments::read_field_at;
 
-/// A cache of the last request that lowered an interrupt line: its code, argument and reply. It is
-/// valid until the next VM ioctl.
+/// A cache of the last request that lowered an interrupt line. It holds the request's code,
+/// argument and reply, and any different VM ioctl invalidates it.
 #[derive(Debug, Default)]
 pub(super) struct LowLines(Option<(u32, Vec<u8>, Vec<u8>)>);
 

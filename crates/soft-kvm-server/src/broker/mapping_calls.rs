@@ -26,8 +26,9 @@ pub(super) const ADVICE: [i32; 6] = [
     MADV_GUARD_INSTALL,
 ];
 
-/// The pages that a call affects; none if the kernel refuses the address.
-fn pages(start: u64, length: u64) -> Range<u64> {
+/// Returns the page-aligned address range that a system call affects. The range is empty if the
+/// kernel would reject the address.
+fn page_range(start: u64, length: u64) -> Range<u64> {
     let end = start
         .checked_add(length)
         .and_then(|end| end.checked_next_multiple_of(PAGE));
@@ -35,7 +36,7 @@ fn pages(start: u64, length: u64) -> Range<u64> {
 }
 
 impl Vmm {
-    pub(super) fn mapping_call(&mut self, call: &mut Call<'_>) -> Result<Outcome> {
+    pub(super) fn serve_mapping_call(&mut self, call: &mut Call<'_>) -> Result<Outcome> {
         if call.number == libc::SYS_mmap {
             if let Some(start) = self.map_vcpu(call)? {
                 return Ok(Outcome::Return(start));
@@ -47,11 +48,11 @@ impl Vmm {
         let [first, second, third, ..] = call.arguments;
         let range = match call.number {
             libc::SYS_mremap => return self.remap(call),
-            libc::SYS_ioctl => pages(
+            libc::SYS_ioctl => page_range(
                 call.thread.read_word(third)?,
                 call.thread.read_word(third + 8)?,
             ),
-            _ => pages(first, second),
+            _ => page_range(first, second),
         };
         if !self.is_watched(&range) {
             return Ok(Outcome::Pass);
@@ -59,8 +60,8 @@ impl Vmm {
         self.free_closed_vms();
         match call.number {
             libc::SYS_ioctl => Err(Error::unsupported(USERFAULTFD)),
-            libc::SYS_madvise => self.advise(&range, third as i32),
-            libc::SYS_mmap if self.only_discards(call, &range)? => {
+            libc::SYS_madvise => self.serve_madvise(&range, third as i32),
+            libc::SYS_mmap if self.is_discarding_mmap(call, &range)? => {
                 self.moved.discard(&range).map(|()| Outcome::Return(first))
             }
             libc::SYS_mmap | libc::SYS_munmap => {
@@ -69,15 +70,18 @@ impl Vmm {
                 Ok(Outcome::Return(result))
             }
             _ => {
-                // A failed `mprotect` may have changed a part of the range.
+                // Update the VMs even if the call fails, because a failed `mprotect` may have
+                // changed part of the range.
                 let result = call.execute();
-                self.update(call, &range)?;
+                self.mirror_change_in_vms(call, &range)?;
                 result.map(Outcome::Return)
             }
         }
     }
 
-    /// Serves an `mmap` of a vCPU other than the first, whose file has the coalesced MMIO ring.
+    /// Serves an `mmap` of any vCPU but the first. The coalesced MMIO ring is stored in the first
+    /// vCPU's file, so that page is mapped over the corresponding page of the new mapping. Returns
+    /// `None` if the call is not such an `mmap`.
     fn map_vcpu(&self, call: &mut Call<'_>) -> Result<Option<u64>> {
         let [_, length, protection, flags, fd, offset] = call.arguments;
         let is_shared = flags as i32 & (libc::MAP_SHARED | libc::MAP_ANONYMOUS) == libc::MAP_SHARED;
@@ -120,14 +124,14 @@ impl Vmm {
             && (self.moved.overlaps(range) || self.vms.iter().any(|vm| vm.watched.overlaps(range)))
     }
 
-    fn advise(&mut self, range: &Range<u64>, advice: i32) -> Result<Outcome> {
+    fn serve_madvise(&mut self, range: &Range<u64>, advice: i32) -> Result<Outcome> {
         let parts = self.moved.private_parts(range);
         match advice {
             libc::MADV_WIPEONFORK | MADV_GUARD_INSTALL => Err(Error::unsupported(
                 "MADV_WIPEONFORK or guard pages in guest memory",
             )),
             _ if parts.is_empty() => Ok(Outcome::Pass),
-            // Fail as the call would on private memory.
+            // Fail with `EINVAL`, as `MADV_REMOVE` does on private memory.
             libc::MADV_REMOVE => Err(libc::EINVAL.into()),
             _ if self.moved.has_origin(range, Origin::PrivateFile) => Err(Error::unsupported(
                 "reverting guest memory to a privately mapped file",
@@ -145,8 +149,9 @@ impl Vmm {
         }
     }
 
-    /// Whether an `mmap` replaces moved memory with an equivalent empty mapping, as balloons do.
-    fn only_discards(&self, call: &Call<'_>, range: &Range<u64>) -> Result<bool> {
+    /// Whether an `mmap` only discards memory that was moved to a memfd, by replacing it with an
+    /// equivalent empty mapping. Balloon devices free memory this way.
+    fn is_discarding_mmap(&self, call: &Call<'_>, range: &Range<u64>) -> Result<bool> {
         let (protection, flags) = (call.arguments[2] as i32, call.arguments[3] as i32);
         if protection != READ_WRITE
             || flags & !libc::MAP_NORESERVE
@@ -167,8 +172,8 @@ impl Vmm {
         let [start, length, new_length, flags, target, _] = call.arguments;
         let is_fixed = flags as i32 & libc::MREMAP_FIXED != 0;
         let (old, new) = (
-            pages(start, length),
-            pages(if is_fixed { target } else { start }, new_length),
+            page_range(start, length),
+            page_range(if is_fixed { target } else { start }, new_length),
         );
         if !self.is_watched(&old) && !self.is_watched(&new) {
             return Ok(Outcome::Pass);
@@ -184,11 +189,11 @@ impl Vmm {
         // Move the memory back to an anonymous mapping first, because the memfd cannot grow or move
         // with it.
         self.moved
-            .copy_out(call, &old)
-            .map_err(fatal_mirror_error)?;
+            .copy_to_anonymous_memory(call, &old)
+            .map_err(make_mirror_error_fatal)?;
         let result = call.execute();
         let mut changed = rangemap::RangeSet::from([old]);
-        changed.extend(result.as_ref().map(|&start| pages(start, new_length)));
+        changed.extend(result.as_ref().map(|&start| page_range(start, new_length)));
         changed
             .iter()
             .try_for_each(|range| self.on_mappings_replaced(call, range))?;
@@ -200,25 +205,25 @@ impl Vmm {
         if range.is_empty() {
             return Ok(());
         }
-        let mut old = self.moved.take(range);
+        let mut old = self.moved.take_range(range);
         // Update the VMs before discarding the old pages, which guests use until then.
-        self.update(call, range)?;
+        self.mirror_change_in_vms(call, range)?;
         old.discard(range)
     }
 
-    fn update(&mut self, call: &mut Call<'_>, range: &Range<u64>) -> Result<()> {
+    fn mirror_change_in_vms(&mut self, call: &mut Call<'_>, range: &Range<u64>) -> Result<()> {
         self.vms
             .iter_mut()
-            .try_for_each(|vm| vm.update(call, &mut self.moved, range))
-            .map_err(fatal_mirror_error)
+            .try_for_each(|vm| vm.mirror_change(call, &mut self.moved, range))
+            .map_err(make_mirror_error_fatal)
     }
 }
 
 /// Makes a failure to mirror a mapping change fatal. The VMM's mapping has already changed, so the
 /// guest would see other memory than the VMM.
-fn fatal_mirror_error(error: Error) -> Error {
+fn make_mirror_error_fatal(error: Error) -> Error {
     match error {
-        // The VMM is exiting.
+        // These errors are not fatal, because they only mean that the VMM is exiting.
         Error::Errno(libc::ESRCH | libc::ENOENT) => error,
         _ => Error::Fatal(format!("cannot follow a change of guest memory: {error}")),
     }

@@ -31,7 +31,8 @@ impl Vmm {
 }
 
 impl Vm {
-    /// `KVM_SET_USER_MEMORY_REGION`. The memory is in place before a vCPU can see the slot.
+    /// Serves `KVM_SET_USER_MEMORY_REGION`. The memory is mapped in the VM's process before the
+    /// slot becomes visible to any vCPU.
     pub(super) fn set_slot(&mut self, call: &mut Call<'_>, moved: &mut MovedMemory) -> Result<u64> {
         let bytes = call
             .thread
@@ -47,7 +48,7 @@ impl Vm {
         if !range.is_empty() {
             self.process.request(Request::CheckSlot, &bytes, &[])?;
             for gap in self.mirrored.gaps(&range).collect::<Vec<_>>() {
-                self.mirror(call, moved, &gap)?;
+                self.mirror_mappings(call, moved, &gap)?;
             }
         }
         self.process.request(Request::SetSlot, &bytes, &[])?;
@@ -60,7 +61,7 @@ impl Vm {
     }
 
     /// Mirrors a change of the VMM's mappings in `range`.
-    pub(super) fn update(
+    pub(super) fn mirror_change(
         &mut self,
         call: &mut Call<'_>,
         moved: &mut MovedMemory,
@@ -76,10 +77,10 @@ impl Vm {
         in_slots.gaps(range).try_for_each(|gap| self.unmap(&gap))?;
         in_slots
             .iter()
-            .try_for_each(|part| self.mirror(call, moved, part))
+            .try_for_each(|part| self.mirror_mappings(call, moved, part))
     }
 
-    fn mirror(
+    fn mirror_mappings(
         &mut self,
         call: &mut Call<'_>,
         moved: &mut MovedMemory,
@@ -97,7 +98,7 @@ impl Vm {
             .collect();
         readable.gaps(range).try_for_each(|gap| self.unmap(&gap))?;
         for mapping in mappings {
-            let file = share(call, moved, &mapping)?;
+            let file = ensure_backing_file(call, moved, &mapping)?;
             let Range { start, end } = mapping.range;
             let is_writable = mapping.protection & libc::PROT_WRITE != 0;
             self.process.request(
@@ -136,7 +137,11 @@ impl Vm {
 }
 
 /// Returns the file behind `mapping`, after moving the memory to one if necessary.
-fn share(call: &mut Call<'_>, moved: &mut MovedMemory, mapping: &Mapping) -> Result<MappedFile> {
+fn ensure_backing_file(
+    call: &mut Call<'_>,
+    moved: &mut MovedMemory,
+    mapping: &Mapping,
+) -> Result<MappedFile> {
     if let Some(file) = moved.backing_file(mapping) {
         return Ok(file);
     }
@@ -144,11 +149,12 @@ fn share(call: &mut Call<'_>, moved: &mut MovedMemory, mapping: &Mapping) -> Res
         .contains(&&*mapping.name)
         || mapping.name.starts_with("[anon_shmem:");
     if !mapping.is_shared || is_anonymous {
-        return moved.move_in(call, mapping);
+        return moved.move_to_memfd(call, mapping);
     }
-    // A less privileged VMM could forge a path, to make the broker open a file for it.
+    // If the VMM runs as another user, check the file's device. A less privileged VMM could forge a
+    // path to make the broker open a file on its behalf.
     let is_same_user =
-        call.thread.status("Uid", 1)? == u64::from(rustix::process::geteuid().as_raw());
+        call.thread.read_status_field("Uid", 1)? == u64::from(rustix::process::geteuid().as_raw());
     let file = mapping
         .open(&call.thread.path(""))
         .filter(|file| is_same_user || mapping.has_device_of(file));

@@ -37,7 +37,7 @@ pub(super) enum Origin {
 #[derive(Debug, Default)]
 pub(super) struct MovedMemory(RangeMap<u64, (MappedFile, Origin)>);
 
-fn register(value: i32) -> u64 {
+fn to_syscall_argument(value: i32) -> u64 {
     value.cast_unsigned().into()
 }
 
@@ -56,7 +56,7 @@ impl MovedMemory {
         matches!(self.0.get(&address), Some((_, Origin::Heap)))
     }
 
-    /// The file of `mapping`, if that is moved memory.
+    /// Returns the memfd that backs `mapping`, or `None` if the mapping is not moved memory.
     pub(super) fn backing_file(&self, mapping: &Mapping) -> Option<MappedFile> {
         let (file, _) = self.0.get(&mapping.range.start)?;
         mapping.is_of(file.file()).then(|| file.clone())
@@ -73,25 +73,31 @@ impl MovedMemory {
             .collect()
     }
 
-    /// Copies `mapping` to a new file, and makes the caller map that in its place.
-    pub(super) fn move_in(&mut self, call: &mut Call<'_>, mapping: &Mapping) -> Result<MappedFile> {
+    /// Copies the contents of `mapping` to a new memfd, and makes the calling thread map the memfd
+    /// at the same address.
+    pub(super) fn move_to_memfd(
+        &mut self,
+        call: &mut Call<'_>,
+        mapping: &Mapping,
+    ) -> Result<MappedFile> {
         let (start, length) = (mapping.range.start, mapping.range.end - mapping.range.start);
-        // Huge pages need the same alignment in the file as in memory.
+        // Choose a file offset with the same huge page alignment as the address, so that huge pages
+        // can be used.
         let offset = start % HUGE_PAGE;
         let file = MappedFile::new(
             Arc::new(sealed_file(c"guest-memory", offset + length)?),
             start,
             offset,
         );
-        copy_in(call.thread, mapping, &file)?;
+        copy_nonzero_pages(call.thread, mapping, &file)?;
         let fd = call.install(file.file().as_fd(), true)?;
-        let flags = register(libc::MAP_SHARED | libc::MAP_FIXED);
+        let flags = to_syscall_argument(libc::MAP_SHARED | libc::MAP_FIXED);
         let mapped = call.inject(
             libc::SYS_mmap,
             &[
                 start,
                 length,
-                register(mapping.protection),
+                to_syscall_argument(mapping.protection),
                 flags,
                 fd,
                 offset,
@@ -116,7 +122,11 @@ impl MovedMemory {
     }
 
     /// Replaces the caller's moved private memory in `range` with an anonymous copy.
-    pub(super) fn copy_out(&self, call: &mut Call<'_>, range: &Range<u64>) -> Result<()> {
+    pub(super) fn copy_to_anonymous_memory(
+        &self,
+        call: &mut Call<'_>,
+        range: &Range<u64>,
+    ) -> Result<()> {
         if self.private_parts(range).is_empty() {
             return Ok(());
         }
@@ -128,16 +138,23 @@ impl MovedMemory {
                 continue;
             };
             let (start, length) = (mapping.range.start, mapping.range.end - mapping.range.start);
-            let flags = register(libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
+            let flags =
+                to_syscall_argument(libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED);
             call.inject(
                 libc::SYS_mmap,
-                &[start, length, register(READ_WRITE), flags, u64::MAX],
+                &[
+                    start,
+                    length,
+                    to_syscall_argument(READ_WRITE),
+                    flags,
+                    u64::MAX,
+                ],
             )?;
             write_used_pages(&file, call.thread, &mapping.range)?;
             if mapping.protection != READ_WRITE {
                 call.inject(
                     libc::SYS_mprotect,
-                    &[start, length, register(mapping.protection)],
+                    &[start, length, to_syscall_argument(mapping.protection)],
                 )?;
             }
             restore_advice(call, &mapping);
@@ -163,7 +180,7 @@ impl MovedMemory {
     }
 
     /// Removes the records for `range`, which the VMM no longer maps, and returns them.
-    pub(super) fn take(&mut self, range: &Range<u64>) -> Self {
+    pub(super) fn take_range(&mut self, range: &Range<u64>) -> Self {
         let parts = self
             .0
             .overlapping(range)
@@ -174,9 +191,10 @@ impl MovedMemory {
     }
 }
 
-/// Gives a new process its own copy of the moved memory that it has inherited.
+/// Gives a forked child process a private copy of the moved memory that it has inherited from the
+/// VMM.
 pub(super) fn copy_for_child(call: &mut Call<'_>, moved: &MovedMemory) -> Result<()> {
-    let shares_memory = |flags| flags & register(libc::CLONE_VM) != 0;
+    let shares_memory = |flags| flags & to_syscall_argument(libc::CLONE_VM) != 0;
     let is_fork = match call.number {
         libc::SYS_fork => true,
         libc::SYS_clone => !shares_memory(call.arguments[0]),
@@ -187,7 +205,7 @@ pub(super) fn copy_for_child(call: &mut Call<'_>, moved: &MovedMemory) -> Result
         _ => false,
     };
     if is_fork {
-        moved.copy_out(call, &(0..u64::MAX))
+        moved.copy_to_anonymous_memory(call, &(0..u64::MAX))
     } else {
         Ok(())
     }
@@ -197,12 +215,15 @@ fn restore_advice(call: &mut Call<'_>, mapping: &Mapping) {
     let Range { start, end } = mapping.range;
     for advice in mapping.advice() {
         // Ignore errors, because the memory is usable without the advice.
-        let _ = call.inject(libc::SYS_madvise, &[start, end - start, register(advice)]);
+        let _ = call.inject(
+            libc::SYS_madvise,
+            &[start, end - start, to_syscall_argument(advice)],
+        );
     }
 }
 
 /// Copies the pages of `mapping` that are not zero.
-fn copy_in(thread: Thread, mapping: &Mapping, file: &MappedFile) -> Result<()> {
+fn copy_nonzero_pages(thread: Thread, mapping: &Mapping, file: &MappedFile) -> Result<()> {
     const PRESENT_OR_SWAPPED: u64 = 3 << 62;
     const SIZE: usize = PAGE as usize;
     let is_sparse = mapping.is_private_anonymous();
@@ -236,7 +257,8 @@ fn copy_in(thread: Thread, mapping: &Mapping, file: &MappedFile) -> Result<()> {
 fn write_used_pages(file: &MappedFile, thread: Thread, range: &Range<u64>) -> Result<()> {
     let (first, end) = (file.offset(range.start), file.offset(range.end));
     let (mut next, mut page) = (first, [0; PAGE as usize]);
-    // `SEEK_DATA` fails if the rest of the file is a hole.
+    // Copy only the pages that hold data. `SEEK_DATA` fails, which ends the loop, if the rest of
+    // the file is a hole.
     while let Ok(offset) = seek(file.file(), SeekFrom::Data(next))
         && offset < end
     {

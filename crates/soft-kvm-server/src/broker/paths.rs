@@ -42,13 +42,13 @@ pub(super) fn serve(call: &mut Call<'_>) -> Result<Outcome> {
         }
         libc::SYS_stat | libc::SYS_lstat | libc::SYS_newfstatat => {
             let mut status = [0; size_of::<libc::stat>()];
-            // SAFETY: the buffer has the size of the call's structure.
+            // SAFETY: `status` has the size of the `struct stat` that the kernel writes.
             check_libc_result(unsafe { libc::syscall(libc::SYS_stat, null, &raw mut status) })?;
             call.thread.write(next, &status)?;
         }
         libc::SYS_statx => {
             let (mut status, mask) = ([0; size_of::<libc::statx>()], call.arguments[3]);
-            // SAFETY: the buffer has the size of the call's structure.
+            // SAFETY: `status` has the size of the `struct statx` that the kernel writes.
             check_libc_result(unsafe {
                 libc::syscall(
                     libc::SYS_statx,

@@ -28,7 +28,7 @@ pub(super) struct SyscallInfo {
 
 impl Thread {
     /// Makes a ptrace request whose arguments are integers.
-    fn control(self, request: c_uint, address: usize, data: u64) -> Result<()> {
+    fn ptrace(self, request: c_uint, address: usize, data: u64) -> Result<()> {
         // SAFETY: these requests access no memory of this process.
         check_libc_result(unsafe { libc::ptrace(request, self.0, address, data) }).map(drop)
     }
@@ -36,7 +36,7 @@ impl Thread {
     /// # Safety
     ///
     /// `request` must read or write one `T`.
-    unsafe fn transfer<T>(self, request: c_uint, mut data: T) -> Result<T> {
+    unsafe fn ptrace_with_data<T>(self, request: c_uint, mut data: T) -> Result<T> {
         // SAFETY: the caller upholds this function's contract.
         check_libc_result(unsafe { libc::ptrace(request, self.0, size_of::<T>(), &raw mut data) })?;
         Ok(data)
@@ -51,26 +51,26 @@ impl Thread {
             | libc::PTRACE_O_TRACEFORK
             | libc::PTRACE_O_TRACEVFORK
             | libc::PTRACE_O_TRACEEXEC;
-        self.control(libc::PTRACE_SEIZE, 0, options.cast_unsigned().into())
+        self.ptrace(libc::PTRACE_SEIZE, 0, options.cast_unsigned().into())
     }
 
     /// Resumes the thread. `how` is `PTRACE_CONT`, `PTRACE_SYSCALL` or `PTRACE_LISTEN`.
     pub(super) fn resume(self, how: c_uint, signal: c_int) -> Result<()> {
-        self.control(how, 0, signal.cast_unsigned().into())
+        self.ptrace(how, 0, signal.cast_unsigned().into())
     }
 
     pub(super) fn interrupt(self) -> Result<()> {
-        self.control(libc::PTRACE_INTERRUPT, 0, 0)
+        self.ptrace(libc::PTRACE_INTERRUPT, 0, 0)
     }
 
     /// Skips the current system call, or replaces its result, and resumes the thread.
     pub(super) fn return_from_call(self, result: &Result<u64>) -> Result<()> {
-        self.control(
+        self.ptrace(
             libc::PTRACE_POKEUSER,
             offset_of!(user_regs_struct, orig_rax),
             u64::MAX,
         )?;
-        self.control(
+        self.ptrace(
             libc::PTRACE_POKEUSER,
             offset_of!(user_regs_struct, rax),
             to_register(result),
@@ -79,7 +79,7 @@ impl Thread {
     }
 
     pub(super) fn set_sixth_argument(self, value: u64) -> Result<()> {
-        self.control(
+        self.ptrace(
             libc::PTRACE_POKEUSER,
             offset_of!(user_regs_struct, r9),
             value,
@@ -89,34 +89,35 @@ impl Thread {
     pub(super) fn registers(self) -> Result<user_regs_struct> {
         // SAFETY: all zeros is a valid value of this C structure.
         let registers = unsafe { zeroed() };
-        // SAFETY: the request writes this structure.
-        unsafe { self.transfer(libc::PTRACE_GETREGS, registers) }
+        // SAFETY: `PTRACE_GETREGS` writes one `user_regs_struct`.
+        unsafe { self.ptrace_with_data(libc::PTRACE_GETREGS, registers) }
     }
 
     pub(super) fn set_registers(self, registers: &user_regs_struct) -> Result<()> {
-        // SAFETY: the request reads this structure.
-        unsafe { self.transfer(libc::PTRACE_SETREGS, *registers) }.map(drop)
+        // SAFETY: `PTRACE_SETREGS` reads one `user_regs_struct`.
+        unsafe { self.ptrace_with_data(libc::PTRACE_SETREGS, *registers) }.map(drop)
     }
 
     pub(super) fn syscall_info(self) -> Result<SyscallInfo> {
-        // SAFETY: the request writes at most the given size.
-        unsafe { self.transfer(libc::PTRACE_GET_SYSCALL_INFO, SyscallInfo::default()) }
+        // SAFETY: `PTRACE_GET_SYSCALL_INFO` writes at most the size that is passed to it, which is
+        // that of `SyscallInfo`.
+        unsafe { self.ptrace_with_data(libc::PTRACE_GET_SYSCALL_INFO, SyscallInfo::default()) }
     }
 
     /// The new thread of a fork event, or the former ID of an exec event.
     pub(super) fn event_thread(self) -> Result<Self> {
-        // SAFETY: the request writes eight bytes.
-        unsafe { self.transfer(libc::PTRACE_GETEVENTMSG, 0_u64) }.map(|id| Self(id as i32))
+        // SAFETY: `PTRACE_GETEVENTMSG` writes one `u64`.
+        unsafe { self.ptrace_with_data(libc::PTRACE_GETEVENTMSG, 0_u64) }.map(|id| Self(id as i32))
     }
 
     /// Sets the signal mask, and returns the old one.
     pub(super) fn replace_signal_mask(self, mask: u64) -> Result<u64> {
         const GET: c_uint = 0x420a;
         const SET: c_uint = 0x420b;
-        // SAFETY: the request writes eight bytes.
-        let old = unsafe { self.transfer(GET, 0_u64) }?;
-        // SAFETY: the request reads eight bytes.
-        unsafe { self.transfer(SET, mask) }.map(|_| old)
+        // SAFETY: `PTRACE_GETSIGMASK` writes one `u64`.
+        let old = unsafe { self.ptrace_with_data(GET, 0_u64) }?;
+        // SAFETY: `PTRACE_SETSIGMASK` reads one `u64`.
+        unsafe { self.ptrace_with_data(SET, mask) }.map(|_| old)
     }
 
     pub(super) fn path(self, name: &str) -> String {
@@ -142,7 +143,7 @@ impl Thread {
             .ok_or(libc::EINVAL)?)
     }
 
-    pub(crate) fn status(self, key: &str, column: usize) -> Result<u64> {
+    pub(crate) fn read_status_field(self, key: &str, column: usize) -> Result<u64> {
         self.read_proc_number("status", key, column, 10)
     }
 
@@ -151,8 +152,9 @@ impl Thread {
             | self.read_proc_number("status", "ShdPnd", 0, 16)?)
     }
 
-    /// Duplicates a descriptor of the process whose main thread this is.
-    pub(super) fn duplicate(self, fd: c_int) -> Result<OwnedFd> {
+    /// Duplicates the descriptor `fd` of a traced process into this process. `self` must be the
+    /// main thread of the traced process.
+    pub(super) fn duplicate_fd(self, fd: c_int) -> Result<OwnedFd> {
         let process = pidfd_open(
             Pid::from_raw(self.0).ok_or(libc::ESRCH)?,
             PidfdFlags::empty(),
@@ -175,7 +177,7 @@ impl Thread {
     /// # Safety
     ///
     /// `local` must be valid for `number`, which is `process_vm_readv` or `process_vm_writev`.
-    unsafe fn copy(
+    unsafe fn copy_memory(
         self,
         number: i64,
         local: *mut [u8],
@@ -198,13 +200,13 @@ impl Thread {
 impl Caller for Thread {
     fn read(&self, address: u64, bytes: &mut [u8]) -> std::result::Result<(), c_int> {
         // SAFETY: `bytes` is writable.
-        unsafe { self.copy(libc::SYS_process_vm_readv, bytes, address) }
+        unsafe { self.copy_memory(libc::SYS_process_vm_readv, bytes, address) }
     }
 
     fn write(&self, address: u64, bytes: &[u8]) -> std::result::Result<(), c_int> {
         let bytes = ptr::from_ref(bytes).cast_mut();
         // SAFETY: `bytes` is only read.
-        unsafe { self.copy(libc::SYS_process_vm_writev, bytes, address) }
+        unsafe { self.copy_memory(libc::SYS_process_vm_writev, bytes, address) }
     }
 
     /// The broker itself serves only system ioctls, which take no descriptors.

@@ -55,7 +55,7 @@ impl Event {
 #[derive(Debug)]
 pub(super) struct Tracer {
     listener: OwnedFd,
-    /// A signalfd for `SIGCHLD`. Call `collect` when it is readable.
+    /// A signalfd for `SIGCHLD`. Call `collect_events` when it is readable.
     pub(super) signals: OwnedFd,
     events: VecDeque<(Thread, Event)>,
     has_children: bool,
@@ -65,7 +65,7 @@ impl Tracer {
     pub(super) fn new(listener: OwnedFd) -> Result<Self> {
         let mask = 1_u64 << (libc::SIGCHLD - 1);
         let (mask, flags) = (&raw const mask, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK);
-        // SAFETY: the kernel reads eight bytes.
+        // SAFETY: `mask` points to the eight bytes that the kernel reads.
         check_libc_result(unsafe {
             libc::syscall(
                 libc::SYS_rt_sigprocmask,
@@ -75,7 +75,7 @@ impl Tracer {
                 8_u64,
             )
         })?;
-        // SAFETY: the kernel reads eight bytes.
+        // SAFETY: `mask` points to the eight bytes that the kernel reads.
         let signals = check_libc_result(unsafe {
             libc::syscall(libc::SYS_signalfd4, -1, mask, 8_u64, flags)
         })?;
@@ -87,7 +87,7 @@ impl Tracer {
             events: VecDeque::new(),
             has_children: true,
         };
-        tracer.collect();
+        tracer.collect_events();
         Ok(tracer)
     }
 
@@ -101,13 +101,13 @@ impl Tracer {
     }
 
     /// Queues all pending events.
-    pub(super) fn collect(&mut self) {
+    pub(super) fn collect_events(&mut self) {
         let _ = rustix::io::read(&self.signals, &mut [0; size_of::<libc::signalfd_siginfo>()]);
-        while self.wait(-1, libc::WNOHANG) == Ok(true) {}
+        while self.queue_next_event(-1, libc::WNOHANG) == Ok(true) {}
     }
 
-    /// Queues an event, and returns whether there was one.
-    fn wait(&mut self, pid: c_int, flags: c_int) -> Result<bool> {
+    /// Calls `waitpid`, and queues the event that it reports. Returns whether there was an event.
+    fn queue_next_event(&mut self, pid: c_int, flags: c_int) -> Result<bool> {
         let mut status = 0;
         // SAFETY: the call writes to `status`.
         let id = unsafe { libc::waitpid(pid, &raw mut status, flags | libc::__WALL) };
@@ -133,9 +133,10 @@ impl Tracer {
                 self.events.remove(index);
                 return Ok(event);
             }
-            // Block on all threads: a main thread's exit is reported only after the others'.
-            if !self.wait(thread.0, libc::WNOHANG)? {
-                self.wait(-1, 0)?;
+            // Block on any thread instead of only this one, because the kernel reports the exit of
+            // a main thread only after the exits of the other threads.
+            if !self.queue_next_event(thread.0, libc::WNOHANG)? {
+                self.queue_next_event(-1, 0)?;
             }
         }
     }
@@ -149,7 +150,7 @@ impl Tracer {
         }
         // SAFETY: all zeros is a valid value of this C structure.
         let mut notification: libc::seccomp_notif = unsafe { zeroed() };
-        // SAFETY: the request writes this structure.
+        // SAFETY: the ioctl writes one `seccomp_notif`, which is the type of `notification`.
         let result = unsafe {
             libc::ioctl(
                 self.listener.as_raw_fd(),
@@ -160,8 +161,9 @@ impl Tracer {
         (result == 0).then_some(notification)
     }
 
-    /// Answers the next notification of `thread` by installing `file`. Fails with `ENOENT` or
-    /// `ESRCH` if the thread's call ends first.
+    /// Waits for the next seccomp notification from `thread`, and answers it by installing `file`
+    /// in the thread's descriptor table. Fails with `ENOENT` or `ESRCH` if the thread's system call
+    /// ends first.
     pub(super) fn install(
         &mut self,
         thread: Thread,
@@ -183,7 +185,8 @@ impl Tracer {
                     error: 0,
                     flags: 0,
                 };
-                // SAFETY: the request reads this structure.
+                // SAFETY: the ioctl reads one `seccomp_notif_resp`, which is the type of
+                // `response`.
                 unsafe {
                     libc::ioctl(
                         self.listener.as_raw_fd(),
@@ -193,7 +196,7 @@ impl Tracer {
                 };
                 return number;
             }
-            self.collect();
+            self.collect_events();
         }
         Err(libc::ENOENT.into())
     }
@@ -216,7 +219,7 @@ pub(super) fn add_descriptor(
             0
         },
     };
-    // SAFETY: the request reads this structure.
+    // SAFETY: the ioctl reads one `seccomp_notif_addfd`, which is the type of `request`.
     check_libc_result(unsafe {
         libc::ioctl(
             listener.as_raw_fd(),

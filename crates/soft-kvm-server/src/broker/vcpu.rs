@@ -53,8 +53,8 @@ struct Run {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Stopped,
-    /// The thread waits in the seccomp listener. Holds its own signal mask if the vCPU's mask has
-    /// replaced it.
+    /// The thread is waiting in the seccomp listener. The field is the thread's original signal
+    /// mask, if the vCPU's mask has replaced it.
     Parked(Option<u64>),
     /// The thread is stopped with a pending signal.
     Cancelled,

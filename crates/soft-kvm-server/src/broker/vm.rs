@@ -21,9 +21,9 @@ use super::vcpu::Vcpu;
 use super::vm_process::VmProcess;
 use crate::error::{Error, Result};
 
-/// Arbitrary file lengths that identify our descriptors: one for `/dev/kvm`, and one for VMs and
-/// vCPUs, which has room for `kvm_run`. They differ from the preloaded library's, which passes
-/// these descriptors to the kernel.
+/// Arbitrary file lengths by which the broker recognizes its descriptors. The first is for
+/// `/dev/kvm`. The second is for VMs and vCPUs, and is large enough for `kvm_run`. The preloaded
+/// library uses different lengths, so it passes calls on these descriptors to the kernel.
 pub(super) const SYSTEM_LENGTH: u64 = 0x2ae;
 pub(super) const OBJECT_LENGTH: u64 = 0x32ae;
 
@@ -58,8 +58,9 @@ impl Handle {
         })
     }
 
-    /// Installs a descriptor of this file in the caller. The descriptor holds a lock until its last
-    /// duplicate or mapping is gone, which shows whether it is still open.
+    /// Installs a descriptor for this file in the calling process. The descriptor holds a `flock`
+    /// lock until its last duplicate or mapping is gone, which lets `is_open` detect whether it is
+    /// still in use.
     pub(super) fn install(&self, call: &mut Call<'_>) -> Result<u64> {
         let path = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         let reopened = File::options().read(true).write(true).open(path)?;
@@ -78,11 +79,13 @@ pub(super) struct Vm {
     pub(super) handle: Handle,
     pub(super) process: Rc<VmProcess>,
     pub(super) vcpus: Vec<Vcpu>,
-    /// The coalesced MMIO zones. The broker fills the ring itself, because VMMs trust its indices.
+    /// The coalesced MMIO zones. The broker, not the untrusted VM process, writes to the coalesced
+    /// MMIO ring, because VMMs trust the ring's indices.
     pub(super) zones: CoalescedZones,
     pub(super) low_lines: LowLines,
     pub(super) slots: BTreeMap<u32, Range<u64>>,
-    /// The address ranges of current slots, and of deleted ones, which VMMs often add again.
+    /// The address ranges in which the broker tracks mapping changes. They cover the current slots,
+    /// and also deleted slots, because VMMs often add those again.
     pub(super) watched: RangeSet<u64>,
     /// The part of `watched` that the VM's process has mapped, and whose changes the broker is
     /// certain to intercept.

@@ -58,8 +58,9 @@ impl VmProcess {
             .chain(&soft_kvm_core::translations::VARIABLES)
             .any(|kept| name == kept)
         });
-        // Unlike a fork, this leaves none of the broker's memory in the process. The library is
-        // passed as an open descriptor, because an upgrade may have replaced its path.
+        // Execute a new program instead of only forking, so that the process has none of the
+        // broker's memory. The library is passed as an open descriptor, because an upgrade may have
+        // replaced the file at its path.
         let child = Command::new("/proc/self/exe")
             .arg0("soft-kvm")
             .args(["/proc/self/fd/1", "vm"])
@@ -78,14 +79,14 @@ impl VmProcess {
             relays: Vec::new(),
         };
         let (signals, other) = UnixStream::pair()?;
-        process.relay(output, move |socket| relay_output(socket, vmm))?;
-        process.relay(signals, move |socket| relay_signals(socket, pid))?;
+        process.spawn_relay(output, move |socket| relay_output(socket, vmm))?;
+        process.spawn_relay(signals, move |socket| relay_signals(socket, pid))?;
         join_cgroups(call.thread, pid)?;
         copy_limits(call.thread, pid)?;
         // The second column has the effective IDs.
         let (uid, gid) = (
-            call.thread.status("Uid", 1)? as u32,
-            call.thread.status("Gid", 1)? as u32,
+            call.thread.read_status_field("Uid", 1)? as u32,
+            call.thread.read_status_field("Gid", 1)? as u32,
         );
         send_request(
             &process.requests,
@@ -100,7 +101,7 @@ impl VmProcess {
         Ok(process)
     }
 
-    fn relay(
+    fn spawn_relay(
         &mut self,
         socket: UnixStream,
         serve: impl FnOnce(&UnixStream) + Send + 'static,
@@ -116,7 +117,8 @@ impl VmProcess {
         self.pid.as_raw_pid()
     }
 
-    /// Returns the result and the reply's payload, which is at most as long as `payload`.
+    /// Sends a request to the VM's process and waits for the reply. Returns the result and the
+    /// reply's payload, which is at most as long as `payload`.
     pub(super) fn request(
         &self,
         request: Request,

@@ -48,7 +48,7 @@ pub(super) fn drop_privileges(uid: u32, gid: u32) -> Result<()> {
 /// Enters a sandbox without file system access. If `landlock` is too old to confine signals, this
 /// process cannot signal its stubs directly, and asks the broker to do so through the `signals`
 /// socket.
-pub(super) fn restrict(landlock: Landlock, signals: OwnedFd) -> Result<()> {
+pub(super) fn enter_sandbox(landlock: Landlock, signals: OwnedFd) -> Result<()> {
     native::probe_host();
     let mut sandbox = Sandbox::with_landlock(landlock);
     if landlock == Landlock::NONE {

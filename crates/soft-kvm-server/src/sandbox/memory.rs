@@ -31,7 +31,7 @@ pub(super) struct Memory {
 }
 
 struct Window {
-    /// The VMM's addresses.
+    /// The range of the VMM's address space that this window mirrors.
     range: Range<u64>,
     /// The address of `range.start` in this process.
     start: u64,
@@ -78,26 +78,32 @@ impl Window {
         })
     }
 
-    fn local(&self, range: &Range<u64>) -> Range<u64> {
+    fn local_range(&self, range: &Range<u64>) -> Range<u64> {
         let local = |address| self.start + (address - self.range.start);
         local(range.start)..local(range.end)
     }
 
-    /// Maps `files` in `range`. `layout` is accurate even after an error.
+    /// Maps the parts of `files` that lie in `range` into the window, and records the mappings in
+    /// `layout`. `layout` stays accurate even if an error occurs.
     ///
     /// # Safety
     ///
     /// No vCPU may be accessing the window.
-    unsafe fn fill(&self, range: &Range<u64>, files: &Files, layout: &mut Layout) -> Result<()> {
+    unsafe fn map_files(
+        &self,
+        range: &Range<u64>,
+        files: &Files,
+        layout: &mut Layout,
+    ) -> Result<()> {
         let range = intersection(range, &self.range);
         if range.is_empty() {
             return Ok(());
         }
-        layout.insert(self.local(&range), Backing::Inaccessible);
+        layout.insert(self.local_range(&range), Backing::Inaccessible);
         // SAFETY: the caller upholds this function's contract.
         unsafe {
             mmap(
-                &self.local(&range),
+                &self.local_range(&range),
                 libc::PROT_NONE,
                 RESERVE | libc::MAP_FIXED,
                 -1,
@@ -106,8 +112,11 @@ impl Window {
         }?;
         for (part, (mapped, is_writable)) in files.overlapping(&range) {
             let part = intersection(part, &range);
-            let (local, offset, file) =
-                (self.local(&part), mapped.offset(part.start), mapped.file());
+            let (local, offset, file) = (
+                self.local_range(&part),
+                mapped.offset(part.start),
+                mapped.file(),
+            );
             let (protection, backing) = match is_writable {
                 true => (
                     READ_WRITE,
@@ -162,7 +171,8 @@ impl Memory {
                 None => self.local_address_for(address..address + length)?,
             };
         }
-        // SAFETY: the slot is in a window, which the layout describes and only `map` changes.
+        // SAFETY: the slot's memory lies within a window. `self.layout` describes the window's
+        // mappings, and only `map` changes them.
         unsafe { self.vm.set_slot(&region, |_| self.layout.clone()) }?;
         match length {
             0 => self.slots.remove(&region.slot),
@@ -180,7 +190,7 @@ impl Memory {
             .iter()
             .find(|window| intersection(&window.range, &range) == range)
         {
-            return Ok(window.local(&range).start);
+            return Ok(window.local_range(&range).start);
         }
         // Align the window to the largest page size of its files, which hugetlbfs reports as the
         // block size.
@@ -192,8 +202,8 @@ impl Memory {
             .map(|status| status.f_bsize.cast_unsigned().next_power_of_two())
             .fold(HUGE_PAGE, u64::max);
         let window = Window::new(range, alignment)?;
-        // SAFETY: the window is in no slot yet.
-        unsafe { window.fill(&window.range, &self.files, &mut self.layout) }?;
+        // SAFETY: no slot uses the window yet, so no vCPU can access it.
+        unsafe { window.map_files(&window.range, &self.files, &mut self.layout) }?;
         let start = window.start;
         self.windows.push(window);
         Ok(start)
@@ -221,11 +231,12 @@ impl Memory {
         let change = || {
             self.release_empty_windows();
             // SAFETY: the vCPUs are stopped.
-            let fill =
-                |window: &Window| unsafe { window.fill(&range, &self.files, &mut self.layout) };
+            let fill = |window: &Window| unsafe {
+                window.map_files(&range, &self.files, &mut self.layout)
+            };
             (self.windows.iter().try_for_each(fill), self.layout.clone())
         };
-        // SAFETY: `fill` records each change in the layout.
+        // SAFETY: `map_files` records each change in the layout.
         unsafe { vm.change_mappings(change) }
     }
 
@@ -251,7 +262,7 @@ impl Memory {
                     .any(|(_, local)| window.reserved.contains(local))
         };
         for Window { reserved, .. } in self.windows.extract_if(.., is_empty) {
-            // SAFETY: the window is in no slot.
+            // SAFETY: no slot uses the window, so no vCPU can access it.
             unsafe {
                 libc::syscall(
                     libc::SYS_munmap,

@@ -65,7 +65,7 @@ fn try_access(landlock: u64) -> ! {
     let has_stubs = Stub::new(&[]).is_ok();
     assert!(Path::new("file").exists() && UnixStream::connect("socket").is_ok());
     confine::drop_privileges(process::getuid().as_raw(), process::getgid().as_raw()).unwrap();
-    confine::restrict(
+    confine::enter_sandbox(
         Landlock::new(landlock),
         io::stdin().as_fd().try_clone_to_owned().unwrap(),
     )
@@ -101,7 +101,7 @@ fn try_access(landlock: u64) -> ! {
     // the parent survives.
     let killed = process::kill_process(parent, Signal::KILL);
     assert_eq!(killed.is_ok(), landlock == 1);
-    // Create and drop a stub, which checks that the sandbox can kill and reap it.
+    // Create and drop a stub process, to check that the sandboxed process can kill and reap it.
     assert_eq!(Stub::new(&[]).is_ok(), has_stubs && landlock != 0);
     std::process::exit(PASSED)
 }
