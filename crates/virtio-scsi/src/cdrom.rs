@@ -47,7 +47,7 @@ pub(crate) fn query_data(disk: &ScsiDisk, query: MmcQuery) -> Result<Vec<u8>, Se
             let length = u8::try_from(tracks.len() + 2).unwrap_or(u8::MAX);
             Ok([&[0, length, 1, 1][..], &tracks].concat())
         }
-        // The first track of the last session.
+        // Format 1 (session information) reports the first track of the last session.
         MmcQuery::ReadToc {
             is_msf, format: 1, ..
         } => {
@@ -63,12 +63,12 @@ pub(crate) fn query_data(disk: &ScsiDisk, query: MmcQuery) -> Result<Vec<u8>, Se
         }
         // There is no event, and a disc is in the drive.
         MmcQuery::Events { .. } => Ok(vec![0, 6, MEDIA, MEDIA_EVENTS, 0, DISC_PRESENT, 0, 0]),
-        MmcQuery::Features { only_one, first } => Ok(features(disk, only_one, first)),
+        MmcQuery::Features { only_one, first } => Ok(get_configuration_data(disk, only_one, first)),
     }
 }
 
 /// Lists the CD and DVD profiles. The image's size selects the current one.
-fn features(disk: &ScsiDisk, only_one: bool, first: u16) -> Vec<u8> {
+fn get_configuration_data(disk: &ScsiDisk, only_one: bool, first: u16) -> Vec<u8> {
     let is_dvd = disk.sectors > CD_SECTORS_MAX;
     let current = if is_dvd { DVD_ROM } else { CD_ROM };
     let mut data = vec![0, 0, 0, 4, 0, 0, 0, current];

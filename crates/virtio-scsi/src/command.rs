@@ -196,8 +196,8 @@ impl BlockRange {
         let (first, count) = match bytes[0] >> 5 {
             0 => {
                 let count = number(4, 5);
-                // "A TRANSFER LENGTH field set to zero specifies that 256 logical blocks shall be"
-                // transferred.
+                // The specification says: "A TRANSFER LENGTH field set to zero specifies that 256
+                // logical blocks shall be" transferred.
                 let count = if count == 0 { 256 } else { count };
                 (number(1, 4) & 0x1f_ffff, count)
             }

@@ -101,7 +101,7 @@ fn to_printable_ascii(text: &str, length: usize) -> impl Iterator<Item = char> {
     })
 }
 
-/// The driver-configurable field sizes: 5.6.4.
+/// The field sizes that the driver can configure (virtio 1.3, 5.6.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FieldSizes {
     /// `cdb_size`: the size of a request's CDB field.

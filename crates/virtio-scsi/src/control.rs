@@ -8,7 +8,11 @@ use crate::device::VirtioScsi;
 
 impl VirtioScsi {
     /// Handles one control request, and returns the number of bytes written.
-    pub(crate) fn control<M: GuestMemory + ?Sized>(&mut self, chain: &Chain, memory: &M) -> u32 {
+    pub(crate) fn handle_control_request<M: GuestMemory + ?Sized>(
+        &mut self,
+        chain: &Chain,
+        memory: &M,
+    ) -> u32 {
         let mut request = [0; TASK_REQUEST];
         let length = chain.read(memory, 0, &mut request).unwrap_or(0);
         let (words, _) = request.as_chunks();

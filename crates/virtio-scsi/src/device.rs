@@ -47,7 +47,7 @@ pub struct ScsiCounters {
 }
 
 impl VirtioScsi {
-    /// The virtio device ID: 5.6.1.
+    /// The virtio device ID (virtio 1.3, 5.6.1).
     pub const DEVICE_TYPE: u16 = 8;
     /// The size of the configuration space in bytes.
     pub const CONFIG_LENGTH: u64 = CONFIG_LENGTH as u64;
@@ -101,7 +101,7 @@ impl VirtioScsi {
         self.lengths = FieldSizes::default();
     }
 
-    /// Reads the configuration: 5.6.4. Bytes past it read as 0.
+    /// Reads the configuration space (virtio 1.3, 5.6.4). Bytes past its end read as 0.
     pub fn read_config(&self, offset: u64, data: &mut [u8]) {
         let config = encode(self.disks.len(), self.lengths);
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -155,8 +155,8 @@ impl VirtioScsi {
         }
         let mut server = std::mem::take(&mut self.server);
         let served = server.serve(queue, |chain| match index {
-            CONTROL => self.control(chain, memory),
-            _ => self.command(chain, memory, &mut *disks),
+            CONTROL => self.handle_control_request(chain, memory),
+            _ => self.handle_command_request(chain, memory, &mut *disks),
         });
         self.server = server;
         served

@@ -19,7 +19,7 @@ pub(crate) fn inquiry(disk: &ScsiDisk, page: Option<u8>) -> Result<Vec<u8>, Sens
             [&[0x00, 0x80, 0x83, 0xb0, 0xb1], thin].concat()
         }
         0x80 => disk.serial.clone().into_bytes(),
-        0x83 => identification(disk),
+        0x83 => device_identification_page(disk),
         0xb0 if !disk.is_cdrom => block_limits_page(disk),
         // Block device characteristics: a non-rotating medium.
         0xb1 if !disk.is_cdrom => [&[0, 1][..], &[0; 58]].concat(),
@@ -41,7 +41,7 @@ fn peripheral_device_type(disk: &ScsiDisk) -> u8 {
 }
 
 /// The INQUIRY data for a nonexistent LUN.
-pub(crate) fn no_unit() -> Vec<u8> {
+pub(crate) fn missing_lun_inquiry_data() -> Vec<u8> {
     standard_inquiry_data(NO_UNIT, &NAMES)
 }
 
@@ -51,8 +51,8 @@ fn standard_inquiry_data(kind: u8, names: &[u8]) -> Vec<u8> {
     data
 }
 
-/// The device identification VPD page.
-fn identification(disk: &ScsiDisk) -> Vec<u8> {
+/// Builds the contents of the device identification VPD page.
+fn device_identification_page(disk: &ScsiDisk) -> Vec<u8> {
     let (kind, name) = match &disk.id {
         Some(id) => (VENDOR_SPECIFIC, id.clone().into_bytes()),
         None => {
@@ -84,7 +84,8 @@ fn block_limits_page(disk: &ScsiDisk) -> Vec<u8> {
 const DIRECT_ACCESS: u8 = 0;
 const CD_ROM: u8 = 5;
 const REMOVABLE: u8 = 0x80;
-/// "Not capable of supporting a peripheral device connected to this logical unit."
+/// The first byte of the INQUIRY data for a nonexistent LUN: "Not capable of supporting a
+/// peripheral device connected to this logical unit."
 const NO_UNIT: u8 = 0x7f;
 const SPC_3: u8 = 5;
 const RESPONSE_FORMAT: u8 = 2;
@@ -92,7 +93,7 @@ const COMMAND_QUEUES: u8 = 2;
 /// Designator types.
 const VENDOR_SPECIFIC: u8 = 0;
 const BY_VENDOR: u8 = 1;
-/// The optimal unmap granularity, in sectors.
+/// The size of a physical block in sectors, which is reported as the optimal unmap granularity.
 const PHYSICAL_BLOCK: u32 = 8;
 /// Maximum sectors per UNMAP range.
 pub(crate) const UNMAP_SECTORS_MAX: u32 = 1 << 16;

@@ -5,13 +5,13 @@ use disk_image::SECTOR;
 use crate::cdrom::capabilities;
 use crate::command::ModeSense;
 use crate::config::ScsiDisk;
-use crate::queries::capacity;
+use crate::queries::read_capacity_data;
 use crate::sense::Sense;
 
 /// MODE SENSE: the requested pages, or their masks of changeable bits.
-pub(crate) fn sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> {
+pub(crate) fn mode_sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> {
     let mut requested = Vec::new();
-    for (code, mut content) in pages(disk) {
+    for (code, mut content) in mode_pages(disk) {
         if !matches!(mode.page, ALL) && mode.page != code {
             continue;
         }
@@ -27,7 +27,7 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> 
         return Err(Sense::INVALID_FIELD);
     }
     let blocks = if mode.has_block_descriptor {
-        let mut blocks = capacity(disk, false);
+        let mut blocks = read_capacity_data(disk, false);
         let last = u32::from_be_bytes([blocks[0], blocks[1], blocks[2], blocks[3]]);
         blocks[..4].copy_from_slice(&last.saturating_add(1).to_be_bytes());
         blocks
@@ -63,8 +63,9 @@ pub(crate) fn sense(disk: &ScsiDisk, mode: ModeSense) -> Result<Vec<u8>, Sense> 
     Ok([header, blocks, requested].concat())
 }
 
-/// MODE SELECT, with pages in the format of [`sense`]. Fails without effect if a fixed bit differs.
-pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<(), Sense> {
+/// Applies a MODE SELECT parameter list, whose pages have the format that [`mode_sense`] returns.
+/// Fails without changing anything if the list changes a bit that is not changeable.
+pub(crate) fn mode_select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<(), Sense> {
     // An empty parameter list is not an error.
     if list.is_empty() {
         return Ok(());
@@ -90,7 +91,7 @@ pub(crate) fn select(disk: &mut ScsiDisk, is_long: bool, list: &[u8]) -> Result<
         let (content, next) = split_parameter_list(content, start[1].into())?;
         // Ignore the PS bit, which only MODE SENSE defines.
         let code = start[0] & 0x7f;
-        let mut own = pages(disk).into_iter();
+        let mut own = mode_pages(disk).into_iter();
         let (_, now) = own
             .find(|(own, _)| *own == code)
             .ok_or(Sense::INVALID_PARAMETER)?;
@@ -123,7 +124,7 @@ fn length_byte(length: usize) -> u8 {
 }
 
 /// Each page's code and contents, without its header.
-fn pages(disk: &ScsiDisk) -> Vec<(u8, Vec<u8>)> {
+fn mode_pages(disk: &ScsiDisk) -> Vec<(u8, Vec<u8>)> {
     let cache = if disk.is_cached { WRITE_CACHE } else { 0 };
     let padded = |start: &[u8], length| {
         let mut content = start.to_vec();
@@ -138,10 +139,10 @@ fn pages(disk: &ScsiDisk) -> Vec<(u8, Vec<u8>)> {
     }
     vec![
         (ERROR_RECOVERY, padded(&[REALLOCATES_WRITES], 10)),
-        (RIGID_DISK, rigid_disk(disk)),
-        (FLEXIBLE_DISK, flexible_disk(disk)),
+        (RIGID_DISK, rigid_disk_page(disk)),
+        (FLEXIBLE_DISK, flexible_disk_page(disk)),
         (CACHING, padded(&[cache], 18)),
-        // Commands may be reordered.
+        // The control page tells the driver that commands may be reordered.
         (CONTROL, padded(&[0, ANY_ORDER], 10)),
     ]
 }
@@ -157,14 +158,15 @@ fn changeable_bits(page: u8, at: usize) -> u8 {
 
 /// The obsolete rigid disk geometry page, which some partitioning tools read. Its values, like
 /// those of the flexible disk page, match QEMU's.
-fn rigid_disk(disk: &ScsiDisk) -> Vec<u8> {
+fn rigid_disk_page(disk: &ScsiDisk) -> Vec<u8> {
     let [_, cylinders @ ..] = cylinders(disk).to_be_bytes();
     let steps = 200_u16.to_be_bytes();
     let landing_zone = [0xff; 3];
     [
         &cylinders[..],
         &[HEADS],
-        // Write precompensation and reduced current start past the last cylinder.
+        // The starting cylinders for write precompensation and for reduced write current, both of
+        // which are past the last cylinder.
         &cylinders,
         &cylinders,
         &steps,
@@ -177,7 +179,7 @@ fn rigid_disk(disk: &ScsiDisk) -> Vec<u8> {
 }
 
 /// The flexible disk page: floppy-style geometry.
-fn flexible_disk(disk: &ScsiDisk) -> Vec<u8> {
+fn flexible_disk_page(disk: &ScsiDisk) -> Vec<u8> {
     let [_, _, cylinders @ ..] = cylinders(disk).to_be_bytes();
     let [_, _, sector @ ..] = u32::try_from(SECTOR).unwrap_or(0).to_be_bytes();
     let kilobits = 5000_u16.to_be_bytes();

@@ -12,10 +12,10 @@ use crate::sense::Sense;
 /// Builds the data-in payload for a query.
 pub(crate) fn query_data(disk: &ScsiDisk, query: Query) -> Result<Vec<u8>, Sense> {
     Ok(match query {
-        Query::Sense => Sense::NONE.bytes().to_vec(),
+        Query::Sense => Sense::NONE.to_bytes().to_vec(),
         Query::Inquiry(page) => inquiry(disk, page)?,
-        Query::ModeSense(mode) => modes::sense(disk, mode)?,
-        Query::Capacity { is_long } => capacity(disk, is_long),
+        Query::ModeSense(mode) => modes::mode_sense(disk, mode)?,
+        Query::Capacity { is_long } => read_capacity_data(disk, is_long),
         Query::ReportLuns { well_known } => report_luns(well_known),
         Query::MmcQuery(query) => cdrom::query_data(disk, query)?,
     })
@@ -29,7 +29,7 @@ pub(crate) fn report_luns(well_known: bool) -> Vec<u8> {
     [&[0, 0, 0, 8][..], &[0; 12]].concat()
 }
 
-pub(crate) fn capacity(disk: &ScsiDisk, is_long: bool) -> Vec<u8> {
+pub(crate) fn read_capacity_data(disk: &ScsiDisk, is_long: bool) -> Vec<u8> {
     let sectors = disk.block_sectors();
     let last = (disk.sectors / sectors).saturating_sub(1);
     let block = u32::try_from(SECTOR as u64 * sectors).unwrap_or(u32::MAX);

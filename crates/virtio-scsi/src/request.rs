@@ -8,14 +8,15 @@ use crate::command::{COMMAND_LENGTH, Command, Query};
 use crate::control::BAD_TARGET;
 use crate::data::{CommandBuffers, CommandError, REQUEST, RESPONSE};
 use crate::device::VirtioScsi;
-use crate::inquiry::no_unit;
+use crate::inquiry::missing_lun_inquiry_data;
 use crate::queries::report_luns;
 use crate::sense::{SENSE_LENGTH, Sense};
 use crate::unit::LogicalUnit;
 
 impl VirtioScsi {
-    /// Handles one request, and returns its used length.
-    pub(crate) fn command<M: GuestMemory + ?Sized>(
+    /// Handles one request from the request queue, and returns the length to report in the used
+    /// ring.
+    pub(crate) fn handle_command_request<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
@@ -26,7 +27,7 @@ impl VirtioScsi {
             let done = self.execute(&request, &data, disks);
             let moved = *done.as_ref().unwrap_or(&0);
             let residual = (data.data_out_len + data.data_in_len).saturating_sub(moved);
-            let response = self.response(done, residual);
+            let response = self.build_response(done, residual);
             data.respond(&response).ok()?;
             u32::try_from(response.len() as u64 + data.data_in_length()).ok()
         });
@@ -54,7 +55,7 @@ impl VirtioScsi {
         if (header[2] & 0x3f, header[3]) != (0, 0) {
             return match command {
                 Ok(Command::Query(Query::Inquiry(None), length)) => {
-                    data.write_payload(length, &no_unit())
+                    data.write_payload(length, &missing_lun_inquiry_data())
                 }
                 Ok(Command::Query(Query::ReportLuns { well_known }, length)) => {
                     data.write_payload(length, &report_luns(well_known))
@@ -72,7 +73,7 @@ impl VirtioScsi {
     }
 
     /// Builds the response header, with `residual` untransferred bytes.
-    fn response(&mut self, done: Result<u64, CommandError>, residual: u64) -> Vec<u8> {
+    fn build_response(&mut self, done: Result<u64, CommandError>, residual: u64) -> Vec<u8> {
         let sense_length = usize::from(self.lengths.sense);
         let mut response = vec![0; RESPONSE + sense_length];
         let residual = u32::try_from(residual).unwrap_or(u32::MAX);
@@ -96,7 +97,7 @@ impl VirtioScsi {
         let length = sense_length.min(SENSE_LENGTH);
         response[0] = u8::try_from(length).unwrap_or(0);
         response[10] = CHECK_CONDITION;
-        response[RESPONSE..RESPONSE + length].copy_from_slice(&sense.bytes()[..length]);
+        response[RESPONSE..RESPONSE + length].copy_from_slice(&sense.to_bytes()[..length]);
         response
     }
 }

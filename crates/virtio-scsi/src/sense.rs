@@ -22,16 +22,16 @@ impl Sense {
     /// Space allocation failed on a thinly provisioned disk.
     pub(crate) const NO_SPACE: Self = Self(DATA_PROTECT, 0x27, 7);
 
-    /// The sense data for a failed host write.
-    pub(crate) fn of_write(error: &io::Error) -> Self {
+    /// Returns the sense data to report for a failed write on the host.
+    pub(crate) fn from_write_error(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::NO_SPACE,
             _ => Self::WRITE_ERROR,
         }
     }
 
-    /// Fixed format: 4.5.3.
-    pub(crate) fn bytes(self) -> [u8; SENSE_LENGTH] {
+    /// Encodes the sense data in the fixed format (SPC-4, 4.5.3).
+    pub(crate) fn to_bytes(self) -> [u8; SENSE_LENGTH] {
         let Self(key, code, qualifier) = self;
         let mut bytes = [0; SENSE_LENGTH];
         (bytes[0], bytes[2], bytes[7]) = (0x70, key, 10);

@@ -34,10 +34,10 @@ impl<D: Disk> LogicalUnit<'_, D> {
             Command::Query(query, length) => {
                 data.write_payload(length, &query_data(self.config, query)?)?
             }
-            Command::Read(blocks) => return self.read(self.sectors(blocks)?, data),
+            Command::Read(blocks) => return self.read(self.blocks_to_sectors(blocks)?, data),
             Command::Write { blocks, fua } => return self.write(blocks, fua, data),
             Command::Verify(blocks) => {
-                self.check_block_range(self.sectors(blocks)?)?;
+                self.check_block_range(self.blocks_to_sectors(blocks)?)?;
                 0
             }
             Command::Flush => {
@@ -45,7 +45,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
                 self.counts.flushes += 1;
                 return Ok(0);
             }
-            Command::ModeSelect { is_long, length } => self.select(is_long, length, data)?,
+            Command::ModeSelect { is_long, length } => self.mode_select(is_long, length, data)?,
             Command::Unmap(length) => self.unmap(length, data)?,
             Command::WriteSame {
                 blocks,
@@ -70,7 +70,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
         let length = self.check_block_range(blocks)?;
         data.check_data_in(length)?;
         for (sector, at, count) in split_chunks(blocks) {
-            let chunk = chunk(self.buffer, count);
+            let chunk = grow_and_slice(self.buffer, count);
             let read = self.disk.read(sector, chunk);
             read.map_err(|error| CommandError::Host(Sense::READ_ERROR, error))?;
             data.write(at, chunk)?;
@@ -89,7 +89,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
         let length = self.check_write(blocks)?;
         data.check_data_out(length)?;
         for (sector, at, count) in split_chunks(blocks) {
-            let chunk = chunk(self.buffer, count);
+            let chunk = grow_and_slice(self.buffer, count);
             data.read(at, chunk)?;
             self.disk.write(sector, chunk).map_err(write_failure)?;
         }
@@ -111,8 +111,8 @@ impl<D: Disk> LogicalUnit<'_, D> {
         Ok(())
     }
 
-    /// Applies MODE SELECT. Disabling the write cache flushes it.
-    fn select<M: GuestMemory + ?Sized>(
+    /// Executes MODE SELECT. If the write cache is disabled afterwards, also flushes the disk.
+    fn mode_select<M: GuestMemory + ?Sized>(
         &mut self,
         is_long: bool,
         length: u16,
@@ -121,7 +121,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
         data.check_data_out(length.into())?;
         let mut list = vec![0; length.into()];
         data.read(0, &mut list)?;
-        modes::select(self.config, is_long, &list)?;
+        modes::mode_select(self.config, is_long, &list)?;
         self.flush_if_needed(false)?;
         Ok(length.into())
     }
@@ -187,7 +187,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
             return Ok(block as u64);
         }
         for (sector, _, count) in split_chunks(blocks) {
-            let chunk = chunk(self.buffer, count);
+            let chunk = grow_and_slice(self.buffer, count);
             for block in chunk.as_chunks_mut().0 {
                 *block = pattern;
             }
@@ -204,7 +204,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
     }
 
     /// Converts logical blocks to sectors. They differ only on CD-ROMs, which are never written.
-    fn sectors(&self, blocks: BlockRange) -> Result<BlockRange, Sense> {
+    fn blocks_to_sectors(&self, blocks: BlockRange) -> Result<BlockRange, Sense> {
         let sectors = |number: u64| {
             let sectors = number.checked_mul(self.config.block_sectors());
             sectors.ok_or(Sense::OUT_OF_RANGE)
@@ -218,7 +218,8 @@ impl<D: Disk> LogicalUnit<'_, D> {
     /// Checks that the range is within the disk, and returns its size in bytes.
     fn check_block_range(&self, blocks: BlockRange) -> Result<u64, Sense> {
         let end = blocks.first.checked_add(blocks.count);
-        // The backing disk may be smaller than advertised.
+        // Check against both sizes, because the backing disk may be smaller than the advertised
+        // size.
         let sectors = self.config.sectors.min(self.disk.sectors());
         let is_there = end.is_some_and(|end| end <= sectors);
         let length = blocks.count.checked_mul(SECTOR as u64);
@@ -227,7 +228,7 @@ impl<D: Disk> LogicalUnit<'_, D> {
 }
 
 fn write_failure(error: std::io::Error) -> CommandError {
-    CommandError::Host(Sense::of_write(&error), error)
+    CommandError::Host(Sense::from_write_error(&error), error)
 }
 
 /// Splits a range into chunks, each as first sector, data offset and byte length.
@@ -239,7 +240,7 @@ fn split_chunks(blocks: BlockRange) -> impl Iterator<Item = (u64, u64, usize)> {
     })
 }
 
-fn chunk(buffer: &mut Vec<u8>, length: usize) -> &mut [u8] {
+fn grow_and_slice(buffer: &mut Vec<u8>, length: usize) -> &mut [u8] {
     if buffer.len() < length {
         buffer.resize(length, 0);
     }

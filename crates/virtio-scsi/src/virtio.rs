@@ -30,7 +30,7 @@ impl VirtioDevice for VirtioScsi {
     }
 }
 
-/// The disks must be in target order.
+/// Serves the queues with the given disks, which must be ordered by target ID.
 impl<D: Disk> Serve<Vec<D>> for VirtioScsi {
     fn identity(&self) -> Identity {
         Identity {

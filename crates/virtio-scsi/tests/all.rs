@@ -16,7 +16,7 @@ const RESPONSE: u64 = 0x1_1000;
 const DATA: u64 = 0x2_0000;
 const SECTORS: u64 = 64;
 
-/// A disk whose sectors hold their numbers, and that can fail.
+/// A test disk in which each sector is filled with its own number. It can be set to fail.
 struct Numbered {
     bytes: Vec<u8>,
     fails: Option<io::ErrorKind>,
@@ -293,14 +293,15 @@ fn failures_report_sense_data() {
     );
     let error = host.scsi.take_error().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-    // The response buffer is too small to report an error.
+    // A request whose response buffer is too small for an error report gets no response, and is
+    // counted as malformed.
     let readable = [segment(REQUEST, size_of::<Request>())];
     assert_eq!(host.send(2, &readable, &[segment(RESPONSE, 100)]), 0);
     assert_eq!(host.scsi.counts().malformed, 1);
 }
 
 #[test]
-fn unmap_and_write_same_work() {
+fn unmap_discards_ranges_and_write_same_fills_blocks() {
     let memory = memory();
     let mut host = Host::new(&memory);
     let range =
@@ -379,7 +380,7 @@ fn inquiry_and_capacity_commands_describe_the_disk() {
 fn cdrom_reports_and_reads_disc() {
     let memory = memory();
     let mut host = Host::new(&memory);
-    // The last two of the 62 sectors do not fill a block.
+    // The disc has 62 sectors: 15 blocks, and two sectors that do not fill another block.
     host.scsi = VirtioScsi::new(vec![ScsiDisk::new(62).cdrom(), ScsiDisk::new(62)]);
     let data = |host: &mut Host<'_>, command: &[u8]| {
         let end = host.query(0, command, 252);
@@ -413,7 +414,7 @@ fn cdrom_reports_and_reads_disc() {
     assert_eq!(features.len(), 28);
     let drive = data(&mut host, &[0x5a, 8, 0x2a, 0, 0, 0, 0, 0, 252, 0]);
     assert_eq!((drive[8], drive[9], drive.len()), (0x2a, 20, 30));
-    // Blocks of four sectors each.
+    // Read block 3, which consists of sectors 12 to 15.
     let read = [0x28, 0, 0, 0, 0, 3, 0, 0, 1, 0];
     let block = host.query(0, &read, 2048);
     assert_eq!(block.data, [12, 13, 14, 15].map(|n| [n; SECTOR]).concat());
@@ -434,7 +435,8 @@ fn cdrom_reports_and_reads_disc() {
     );
 }
 
-/// The current values are what `sg_modes -H` shows of QEMU 7.2's `scsi-hd` with a disk of 10 MiB.
+/// The expected current values are the output of `sg_modes -H` for a 10 MiB `scsi-hd` disk in QEMU
+/// 7.2.
 #[test]
 fn mode_pages_match_qemu() {
     let memory = memory();
