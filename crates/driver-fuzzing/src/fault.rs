@@ -28,11 +28,16 @@ pub enum Fault {
 ///
 /// If this kernel's driver differs from the expected one.
 pub fn plant(target: &mut Target, fault: Fault) -> Result<()> {
-    let function = target.function("receive_buf")?;
-    let patch_address = target.function(NAME)?;
-    let allocate = target.function("__kmalloc");
-    let allocate = allocate.or_else(|_| target.function("__kmalloc_noprof"))?;
-    let code = assemble_fault_code(fault, patch_address, allocate, target.function("kfree")?)?;
+    let function = target.function_address("receive_buf")?;
+    let patch_address = target.function_address(NAME)?;
+    let allocate = target.function_address("__kmalloc");
+    let allocate = allocate.or_else(|_| target.function_address("__kmalloc_noprof"))?;
+    let code = assemble_fault_code(
+        fault,
+        patch_address,
+        allocate,
+        target.function_address("kfree")?,
+    )?;
     let processor = target.machine.processor();
     let mut found = [0xcc; PATCH_SIZE];
     let read = processor.read_linear(patch_address, &mut found);
@@ -48,14 +53,14 @@ pub fn plant(target: &mut Target, fault: Fault) -> Result<()> {
     );
     ensure!(
         processor.write_linear(patch_address, &code) == code.len()
-            && processor.write_linear(function, &call(function, patch_address)?) == 5,
+            && processor.write_linear(function, &encode_call(function, patch_address)?) == 5,
         "the driver's code is not in memory"
     );
     target.replace_checkpoint()
 }
 
-/// A call instruction at address `from`.
-fn call(from: u64, to: u64) -> Result<[u8; 5]> {
+/// Encodes an x86 `call` instruction that is located at address `from` and jumps to `to`.
+fn encode_call(from: u64, to: u64) -> Result<[u8; 5]> {
     let distance = i32::try_from(to.wrapping_sub(from + 5).cast_signed())?;
     let [a, b, c, d] = distance.to_le_bytes();
     Ok([0xe8, a, b, c, d])
@@ -76,7 +81,7 @@ fn assemble_fault_code(fault: Fault, at: u64, allocate: u64, free: u64) -> Resul
         return Ok(code);
     }
     let call = |code: &mut Vec<u8>, to| {
-        let call = call(at + code.len() as u64, to)?;
+        let call = encode_call(at + code.len() as u64, to)?;
         code.extend(call);
         anyhow::Ok(())
     };

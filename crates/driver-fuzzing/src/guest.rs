@@ -100,7 +100,7 @@ impl Target {
             "this kernel does not describe its types"
         );
         let kernel = Arc::new(kernel.watching([DRIVER]));
-        // Runs until the guest sleeps.
+        // Run the guest until it is idle.
         for _ in 0..10 {
             machine.run_awake(LIMIT);
         }
@@ -149,7 +149,7 @@ impl Target {
         self.machine.processor().profile().edges()
     }
 
-    /// The first bytes of the blocks that ran for the first time.
+    /// Returns the first 16 bytes of each newly executed basic block, concatenated.
     #[must_use]
     pub fn new_code(&mut self) -> Vec<u8> {
         let processor = self.machine.processor();
@@ -163,7 +163,7 @@ impl Target {
     }
 
     /// The address of a kernel function.
-    pub(crate) fn function(&self, name: &str) -> Result<u64> {
+    pub(crate) fn function_address(&self, name: &str) -> Result<u64> {
         let address = self.kernel.symbols().address(name);
         address.with_context(|| format!("this kernel has no function called {name}"))
     }
