@@ -16,7 +16,8 @@ pub struct Builder {
     workspace: PathBuf,
     target_dir: PathBuf,
     has_lto: bool,
-    /// An explicit target keeps the static-linking flags away from build scripts.
+    /// The target triple. Passing it explicitly keeps cargo from applying the static-linking flags
+    /// to build scripts.
     triple: Option<&'static str>,
 }
 

@@ -37,7 +37,7 @@ impl Image {
     ///
     /// When the image is not a 64-bit ELF file.
     pub fn stripped(&self) -> Result<Vec<u8>> {
-        stripped(&self.elf)
+        strip_elf(&self.elf)
     }
 
     /// The image's functions and variables, sorted by address.
@@ -64,8 +64,9 @@ impl Image {
         Ok(symbols)
     }
 
-    /// The source location of the last fault on the guest's console, whose address follows " at
-    /// 0x". `None` if there is no fault, or `addr2line` is missing.
+    /// Returns the source location of the last fault in the guest's `console` output. The fault's
+    /// address is the number after the last " at 0x". Returns `None` if there is no fault, or if
+    /// `addr2line` is not installed.
     #[must_use]
     pub fn fault_location(&self, console: &str) -> Option<String> {
         let (_, rest) = console.rsplit_once(" at 0x")?;
@@ -92,7 +93,7 @@ impl Image {
 }
 
 /// Truncates an ELF file after its last segment, and drops its section table.
-fn stripped(elf: &[u8]) -> Result<Vec<u8>> {
+fn strip_elf(elf: &[u8]) -> Result<Vec<u8>> {
     let u16_at = |at: usize| Some(u16::from_le_bytes(elf.get(at..at + 2)?.try_into().ok()?));
     let u64_at = |at: usize| Some(u64::from_le_bytes(elf.get(at..at + 8)?.try_into().ok()?));
     let end = || {
