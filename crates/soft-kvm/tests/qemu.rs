@@ -22,7 +22,7 @@ macro_rules! on_each_qemu {
             #[test]
             #[ignore = $tier]
             fn $debian13() {
-                let directory = test_support::require!("qemu-10", crate::qemu::debian13("qemu"));
+                let directory = test_support::require!("qemu-10", test_support::debian13("qemu"));
                 super::$test(directory.join(QEMU).to_str().unwrap());
             }
         }
@@ -35,21 +35,9 @@ mod options;
 mod tools;
 mod vm;
 
-use std::env;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 const QEMU: &str = "qemu-system-x86_64";
-
-/// The directory that `.ci/debian13 PART` has filled.
-fn debian13(part: &str) -> Result<PathBuf, String> {
-    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    cache
-        .or_else(|| Some(env::home_dir()?.join(".cache")))
-        .map(|cache| cache.join("softmetal-debian13").join(part))
-        .filter(|directory| directory.join("installed").exists())
-        .ok_or_else(|| format!("run `.ci/debian13 {part}`"))
-}
 
 fn command(program: &str, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_softmetal-kvm"));

@@ -1,8 +1,6 @@
 //! Tests the e1000 with firmware drivers, and in the QEMU-compatible mode of `softmetal qemu`.
 
-use std::env;
 use std::io::{BufReader, Read, Write};
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use e1000::registers::*;
@@ -66,22 +64,12 @@ fn u_boot_gets_an_address_by_dhcp() {
     }
 }
 
-/// The files of Debian 13's QEMU, which include SeaBIOS and iPXE.
-fn debian13() -> Result<PathBuf, &'static str> {
-    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    cache
-        .or_else(|| Some(env::home_dir()?.join(".cache")))
-        .map(|cache| cache.join("softmetal-debian13/qemu"))
-        .filter(|directory| directory.join("installed").exists())
-        .ok_or("run `.ci/debian13 qemu`")
-}
-
 /// This also exercises the RTC, because iPXE gathers entropy by busy-waiting for thousands of RTC
 /// interrupts.
 #[test]
 #[ignore = "system test"]
 fn ipxe_gets_an_address_by_dhcp() {
-    let root = require!("qemu-10", debian13());
+    let root = require!("qemu-10", test_support::debian13("qemu"));
     let mut command = boot(&["--net", "e1000"]);
     command.arg("--firmware");
     command.arg(root.join("usr/share/seabios/bios-256k.bin"));

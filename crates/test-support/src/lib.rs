@@ -85,6 +85,20 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
+/// Returns the directory that `.ci/debian13 PART` has filled.
+///
+/// # Errors
+///
+/// Names the command to run if `part` is not installed.
+pub fn debian13(part: &str) -> Result<PathBuf, String> {
+    let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    cache
+        .or_else(|| Some(env::home_dir()?.join(".cache")))
+        .map(|cache| cache.join("softmetal-debian13").join(part))
+        .filter(|directory| directory.join("installed").exists())
+        .ok_or_else(|| format!("run `.ci/debian13 {part}`"))
+}
+
 /// Reports a skip like [`require!`], but does not return from the test. Use this to skip one case
 /// of a test, or to skip only on one kind of error.
 ///

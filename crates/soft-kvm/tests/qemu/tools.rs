@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 /// Runs a script of `tools/`, which must print all of `expected`.
 fn assert_prints(script: &str, expected: &[&str]) {
-    let root = test_support::require!("debian13-tools", super::debian13("tools"));
+    let root = test_support::require!("debian13-tools", test_support::debian13("tools"));
     test_support::require!(program "unshare");
     let probe = Command::new("unshare").args(["--mount", "true"]).output();
     test_support::require!("root", probe.unwrap().status.success());
