@@ -13,7 +13,11 @@ mod iommu;
 mod layout;
 mod lost_wakeups;
 mod no_allocation;
+mod requests;
 mod serving;
+mod serving_loop;
 mod streams;
 mod suppression;
 mod virtio_queue_peer;
+#[cfg(target_os = "linux")]
+mod vring;

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use virtqueue::ring::PluggableMemory;
+use virtqueue::vm_memory::bitmap::{AtomicBitmap, Bitmap};
 use virtqueue::vm_memory::{
-    Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryMmap, GuestRegionMmap,
+    Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap,
+    GuestRegionMmap,
 };
-use virtqueue::{Chain, Config, DeviceQueue, HostRing, Layout, RingFeatures, Segment};
+use virtqueue::{Chain, Config, DeviceQueue, HostRing, Layout, RingFeatures, Segment, testing};
 
 #[test]
 fn indirect_table_works_in_hotplugged_memory() {
@@ -51,4 +53,18 @@ fn indirect_table_works_in_hotplugged_memory() {
     queue.complete(head, 4).unwrap();
     let _ = queue.flush().unwrap();
     assert_eq!(memory.read_obj::<u16>(GuestAddress(0x3002)).unwrap(), 1);
+}
+
+#[test]
+fn used_ring_is_marked_in_the_bitmap_of_the_current_map() {
+    let map = || GuestMemoryMmap::<AtomicBitmap>::from_ranges(&[(GuestAddress(0), 0x10000)]);
+    let (space, config) = (
+        GuestMemoryAtomic::new(map().unwrap()),
+        testing::config(0, 8, 0x1000),
+    );
+    let ring = HostRing::new(&config, PluggableMemory::new(space.clone())).unwrap();
+    space.lock().unwrap().replace(map().unwrap());
+    DeviceQueue::new(&config, ring).disable_kicks().unwrap();
+    let memory = space.memory();
+    assert!((**memory.iter().next().unwrap()).bitmap().dirty_at(0x1000));
 }

@@ -1,0 +1,304 @@
+//! Requests that own their memory, under an `AsyncServer`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Wake;
+use std::thread;
+
+use proptest::prelude::*;
+use virtqueue::features::{EVENT_IDX, IN_ORDER, RING_PACKED};
+use virtqueue::testing::{self, segment};
+use virtqueue::vm_memory::bitmap::{AtomicBitmap, Bitmap};
+use virtqueue::vm_memory::{
+    Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap,
+};
+use virtqueue::{
+    AsyncServer, DeviceQueue, DriverQueue, HostRing, Identity, Notify, QueueError, Request,
+    RequestQueue, Serve, ServeAsync, VirtioDevice,
+};
+
+type Map = GuestMemoryMmap<AtomicBitmap>;
+type Memory = GuestMemoryAtomic<Map>;
+
+/// A device that only keeps its queue.
+#[derive(Default)]
+struct Owner(Option<RequestQueue<Memory>>);
+
+impl VirtioDevice for Owner {
+    fn offered(&self) -> u64 {
+        0
+    }
+
+    fn negotiate(&mut self, _: u64) -> bool {
+        true
+    }
+
+    fn read_config(&self, _: u64, _: &mut [u8]) {}
+
+    fn reset(&mut self) {}
+}
+
+impl ServeAsync<Memory> for Owner {
+    fn identity(&self) -> Identity {
+        Identity {
+            device_type: 4,
+            class: [0xff, 0, 0],
+            queues: 1,
+            queue_size: 8,
+            config_length: 0,
+        }
+    }
+
+    fn notify(&mut self, _: u16, queue: &RequestQueue<Memory>) {
+        self.0 = Some(queue.clone());
+    }
+}
+
+#[derive(Default)]
+struct Wakes(AtomicUsize);
+
+impl Wake for Wakes {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+struct Setup {
+    memory: Memory,
+    driver: DriverQueue<HostRing<Arc<Map>>>,
+    queue: DeviceQueue<HostRing<Arc<Map>>>,
+    server: AsyncServer<Owner, Memory>,
+    wakes: Arc<Wakes>,
+}
+
+fn new_map() -> Map {
+    Map::from_ranges(&[(GuestAddress(0), 0x8000), (GuestAddress(0x8000), 0x8000)]).unwrap()
+}
+
+impl Setup {
+    fn new(features: u64) -> Self {
+        let (memory, config) = (Memory::new(new_map()), testing::config(features, 8, 0x1000));
+        let ring = || HostRing::new(&config, memory.memory().into_inner()).unwrap();
+        let (mut server, wakes) = (
+            AsyncServer::new(Owner::default(), &memory),
+            Arc::<Wakes>::default(),
+        );
+        server.set_waker(Arc::clone(&wakes).into());
+        let driver = DriverQueue::new(&config, ring(), None).unwrap();
+        Self {
+            driver,
+            queue: DeviceQueue::new(&config, ring()),
+            memory,
+            server,
+            wakes,
+        }
+    }
+
+    fn serve(&mut self) -> Result<Notify, QueueError> {
+        self.server
+            .serve(0, &mut self.queue, &*self.memory.memory(), &mut (), 0)
+    }
+
+    fn drain(&mut self) {
+        let _ = self
+            .server
+            .drain(0, &mut self.queue, &*self.memory.memory(), &mut ())
+            .unwrap();
+    }
+
+    fn pop(&self) -> Option<Request<Memory>> {
+        self.server.device().0.as_ref()?.pop()
+    }
+
+    /// Sends a request with a header, and with writable buffers that span both regions.
+    fn request(&mut self) -> Request<Memory> {
+        let writable = [segment(0x7ff0, 0x20), segment(0xc000, 1)];
+        self.driver.add(&[segment(0x4000, 16)], &writable).unwrap();
+        let _ = self.driver.publish().unwrap();
+        let _ = self.serve().unwrap();
+        self.pop().unwrap()
+    }
+
+    fn take_wakes(&self) -> usize {
+        self.wakes.0.swap(0, Ordering::Relaxed)
+    }
+}
+
+#[test]
+fn mapped_ranges_are_the_hosts_addresses_of_the_buffers() {
+    let mut setup = Setup::new(0);
+    let (mut request, memory) = (setup.request(), setup.memory.memory());
+    let host = |address| {
+        memory
+            .get_host_address(GuestAddress(address))
+            .unwrap()
+            .cast()
+    };
+    let pairs = |list: &[virtqueue::iovec::IoVec]| -> Vec<_> {
+        list.iter()
+            .map(|iovec| (iovec.base, iovec.length))
+            .collect()
+    };
+    let expected = [(host(0x7ff4), 12), (host(0x8000), 16), (host(0xc000), 1)];
+    assert_eq!(pairs(request.map_writable(4..33).unwrap()), expected);
+    assert_eq!(
+        pairs(request.map_readable(8..16).unwrap()),
+        [(host(0x4008), 8)]
+    );
+    assert!(request.map_writable(0..34).is_err() && request.map_readable(17..17).is_err());
+    request.complete(0);
+}
+
+#[test]
+fn request_keeps_unplugged_memory_mapped_and_dirties_the_current_map() {
+    let mut setup = Setup::new(0);
+    let mut request = setup.request();
+    setup
+        .memory
+        .memory()
+        .write_obj(7_u8, GuestAddress(0x4000))
+        .unwrap();
+    request.map_writable(0..32).unwrap();
+    setup.memory.lock().unwrap().replace(new_map());
+    let dirty_pages = || -> Vec<_> {
+        let memory = setup.memory.memory();
+        let is_dirty = |page: &u64| {
+            let (region, offset) = memory.to_region_addr(GuestAddress(page << 12)).unwrap();
+            (**region).bitmap().dirty_at(offset.0.try_into().unwrap())
+        };
+        (0..16).filter(is_dirty).collect()
+    };
+    assert!(dirty_pages().is_empty());
+    let worker = thread::spawn(move || {
+        assert_eq!(
+            request
+                .memory()
+                .read_obj::<u8>(GuestAddress(0x4000))
+                .unwrap(),
+            7
+        );
+        request.complete(33);
+    });
+    worker.join().unwrap();
+    assert_eq!(dirty_pages(), [7, 8, 12]);
+}
+
+#[test]
+fn batch_wakes_the_transport_once() {
+    let mut setup = Setup::new(0);
+    let requests = [setup.request(), setup.request()];
+    let queue = setup.server.device().0.clone().unwrap();
+    queue.batch(|| {
+        requests.into_iter().for_each(|request| request.complete(1));
+        assert_eq!((setup.take_wakes(), setup.server.wants(&())), (0, 0));
+    });
+    assert_eq!((setup.take_wakes(), setup.server.wants(&())), (1, 1));
+    assert_eq!(setup.serve(), Ok(Notify::Send));
+    assert_eq!((setup.queue.outstanding(), setup.server.wants(&())), (0, 0));
+}
+
+#[test]
+fn dropped_or_overlong_request_stops_the_queue_after_earlier_completions() {
+    for finish in [drop, |request: Request<Memory>| request.complete(34)] {
+        let mut setup = Setup::new(0);
+        let (good, bad) = (setup.request(), setup.request());
+        let head = bad.id();
+        good.complete(33);
+        finish(bad);
+        assert_eq!(setup.serve(), Ok(Notify::Send));
+        assert_eq!(setup.server.wants(&()), 1);
+        assert_eq!(setup.serve(), Err(QueueError::HeadInFlight { head }));
+        assert_eq!(setup.server.wants(&()), 0);
+        assert_eq!(setup.driver.take_used().unwrap().unwrap().written, 33);
+        assert_eq!(setup.driver.take_used().unwrap(), None);
+    }
+}
+
+#[test]
+fn reset_lasts_until_cancelled_requests_are_returned() {
+    let mut setup = Setup::new(0);
+    let (first, second) = (setup.request(), setup.request());
+    setup.server.reset_queue(0);
+    assert!(first.is_cancelled());
+    first.complete(1);
+    assert_eq!(
+        (setup.server.resetting_queues(), setup.take_wakes()),
+        (1, 1)
+    );
+    second.put_back().unwrap();
+    assert_eq!(
+        (setup.server.resetting_queues(), setup.take_wakes()),
+        (0, 1)
+    );
+    assert_eq!(
+        (setup.server.wants(&()), setup.driver.take_used().unwrap()),
+        (0, None)
+    );
+}
+
+#[test]
+fn only_the_newest_request_can_be_put_back() {
+    let mut setup = Setup::new(0);
+    let (first, second) = (setup.request(), setup.request());
+    let (id, first) = (first.id(), first.put_back().unwrap_err());
+    second.put_back().unwrap();
+    first.put_back().unwrap();
+    setup.drain();
+    assert!(setup.pop().is_none());
+    assert_eq!(setup.queue.state().unwrap().next_avail, 0);
+    let _ = setup.serve().unwrap();
+    assert_eq!(setup.pop().unwrap().id(), id);
+}
+
+proptest! {
+    /// A step is an action, and a number that selects one of the held requests.
+    #[test]
+    fn each_request_returns_once_across_stops_and_restores(
+        features in prop::sample::select(vec![0, RING_PACKED, IN_ORDER | EVENT_IDX, RING_PACKED | IN_ORDER | EVENT_IDX]),
+        steps in prop::collection::vec((0..12_u8, any::<prop::sample::Index>()), 0..120),
+    ) {
+        let mut setup = Setup::new(features);
+        let (mut held, mut outstanding) = (Vec::<Request<Memory>>::new(), BTreeSet::new());
+        // The length of a request's buffer identifies it, and comes back as the used length.
+        let complete = |request: Request<Memory>| {
+            let length = request.writable_bytes();
+            request.complete(length.try_into().unwrap());
+        };
+        for (length, (action, index)) in (1..).zip(steps) {
+            match action {
+                0..3 if setup.driver.add(&[], &[segment(0x4000, length)]).is_ok() => {
+                    outstanding.insert(length);
+                    let _ = setup.driver.publish().unwrap();
+                }
+                3..5 => _ = setup.serve().unwrap(),
+                5..8 => held.extend(setup.pop()),
+                8..10 if !held.is_empty() => complete(held.swap_remove(index.index(held.len()))),
+                10 if !held.is_empty() => {
+                    let request = held.swap_remove(index.index(held.len()));
+                    held.extend(request.put_back().err());
+                }
+                11 => {
+                    setup.drain();
+                    prop_assert!(setup.pop().is_none());
+                    held.drain(..).for_each(complete);
+                    setup.drain();
+                    let memory = setup.memory.memory().into_inner();
+                    let state = setup.queue.state().unwrap();
+                    setup.queue = state.restore(|config| HostRing::new(config, memory)).unwrap();
+                }
+                _ => {}
+            }
+            while let Some(used) = setup.driver.take_used().unwrap() {
+                prop_assert!(outstanding.remove(&used.written));
+            }
+        }
+        let _ = setup.serve().unwrap();
+        held.into_iter().chain(std::iter::from_fn(|| setup.pop())).for_each(complete);
+        let _ = setup.serve().unwrap();
+        while let Some(used) = setup.driver.take_used().unwrap() {
+            prop_assert!(outstanding.remove(&used.written));
+        }
+        prop_assert!(outstanding.is_empty());
+    }
+}

@@ -1,0 +1,400 @@
+//! `Vring` in a daemon of `vhost-user-backend`, driven by the front end of rust-vmm's `vhost`.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileExt;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use vhost::vhost_user::{
+    Frontend, Listener, VhostUserFrontend, VhostUserProtocolFeatures, VhostUserVirtioFeatures,
+};
+use vhost::{VhostBackend, VhostUserDirtyLogRegion, VhostUserMemoryRegionInfo, VringConfigData};
+use vhost_user_backend::{VhostUserBackendMut, VhostUserDaemon, VringT};
+use virtqueue::features::{EVENT_IDX, IN_ORDER, RING_PACKED, VERSION_1};
+use virtqueue::testing::{self, segment};
+use virtqueue::vm_memory::{Bytes, FileOffset, GuestAddress, GuestAddressSpace, GuestMemoryMmap};
+use virtqueue::vring::{DirtyLog, Memory, Request, Vring, VringError};
+use virtqueue::{DriverQueue, HostRing};
+use vmm_sys_util::epoll::EventSet;
+use vmm_sys_util::event::{self, EventConsumer, EventFlag, EventNotifier};
+use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
+
+const REGION_BYTES: u64 = 0x1_0000;
+const VHOST_FEATURES: u64 =
+    VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() | VhostUserVirtioFeatures::LOG_ALL.bits();
+
+/// A backend that leaves its ring to the test.
+struct Backend {
+    vrings: Sender<Vring<DirtyLog>>,
+    stops: Sender<()>,
+}
+
+impl VhostUserBackendMut for Backend {
+    type Bitmap = DirtyLog;
+    type Vring = Vring<DirtyLog>;
+
+    fn num_queues(&self) -> usize {
+        1
+    }
+
+    fn max_queue_size(&self) -> usize {
+        8
+    }
+
+    fn features(&self) -> u64 {
+        VERSION_1 | EVENT_IDX | RING_PACKED | IN_ORDER | VHOST_FEATURES
+    }
+
+    fn protocol_features(&self) -> VhostUserProtocolFeatures {
+        VhostUserProtocolFeatures::LOG_SHMFD
+    }
+
+    fn set_event_idx(&mut self, _: bool) {}
+
+    fn update_memory(&mut self, _: Memory<DirtyLog>) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn exit_event(&self, _: usize) -> Option<(EventConsumer, EventNotifier)> {
+        event::new_event_consumer_and_notifier(EventFlag::NONBLOCK).ok()
+    }
+
+    fn stop_vring(&mut self, _: u32) -> io::Result<()> {
+        let _ = self.stops.send(());
+        Ok(())
+    }
+
+    fn handle_event(
+        &mut self,
+        _: u16,
+        _: EventSet,
+        vrings: &[Self::Vring],
+        _: usize,
+    ) -> io::Result<()> {
+        let _ = self.vrings.send(vrings[0].clone());
+        Ok(())
+    }
+}
+
+struct Session {
+    front_end: Frontend,
+    _daemon: VhostUserDaemon<Arc<Mutex<Backend>>>,
+    vring: Vring<DirtyLog>,
+    stops: Receiver<()>,
+    file: File,
+    memory: Arc<GuestMemoryMmap>,
+    driver: DriverQueue<HostRing<Arc<GuestMemoryMmap>>>,
+    call: EventFd,
+    error: EventFd,
+}
+
+impl Session {
+    fn start(features: u64) -> Self {
+        let ((vrings, started), (stop_sender, stops)) = (mpsc::channel(), mpsc::channel());
+        let backend = Arc::new(Mutex::new(Backend {
+            vrings,
+            stops: stop_sender,
+        }));
+        let empty = Memory::new(GuestMemoryMmap::new());
+        let mut daemon = VhostUserDaemon::new("test".into(), backend, empty.clone()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
+        let mut listener = Listener::new(&socket, true).unwrap();
+        let mut front_end = Frontend::connect(&socket, 1).unwrap();
+        daemon.start(&mut listener).unwrap();
+        front_end.set_owner().unwrap();
+        front_end.get_features().unwrap();
+        front_end
+            .set_features(VERSION_1 | VHOST_FEATURES | features)
+            .unwrap();
+        front_end
+            .set_protocol_features(VhostUserProtocolFeatures::LOG_SHMFD)
+            .unwrap();
+
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(2 * REGION_BYTES).unwrap();
+        let range = (
+            GuestAddress(0),
+            0x2_0000,
+            Some(FileOffset::new(file.try_clone().unwrap(), 0)),
+        );
+        let memory = Arc::new(GuestMemoryMmap::from_ranges_with_files([range]).unwrap());
+        let mut session = Self {
+            front_end,
+            _daemon: daemon,
+            vring: Vring::new(empty, 8).unwrap(),
+            stops,
+            file,
+            driver: new_driver(&memory, features, 0x1000),
+            memory,
+            call: EventFd::new(EFD_NONBLOCK).unwrap(),
+            error: EventFd::new(EFD_NONBLOCK).unwrap(),
+        };
+        session.set_regions(1);
+        session.start_ring(if features & RING_PACKED == 0 {
+            0
+        } else {
+            0x8000
+        });
+        session.vring = started.recv().unwrap();
+        session.vring.set_features(features);
+        session
+    }
+
+    /// Returns when the daemon has handled all earlier messages.
+    fn synchronize(&self) {
+        self.front_end.get_features().unwrap();
+    }
+
+    fn set_regions(&self, count: u64) {
+        let region = |index| VhostUserMemoryRegionInfo {
+            guest_phys_addr: index * REGION_BYTES,
+            memory_size: REGION_BYTES,
+            userspace_addr: index * REGION_BYTES,
+            mmap_offset: index * REGION_BYTES,
+            mmap_handle: self.file.as_raw_fd(),
+        };
+        let regions: Vec<_> = (0..count).map(region).collect();
+        self.front_end.set_mem_table(&regions).unwrap();
+        self.synchronize();
+    }
+
+    fn set_addresses(&self) {
+        let config = self.driver.config().config();
+        let addresses = VringConfigData {
+            queue_max_size: 8,
+            queue_size: 8,
+            desc_table_addr: config.descriptors,
+            avail_ring_addr: config.driver,
+            used_ring_addr: config.device,
+            ..VringConfigData::default()
+        };
+        self.front_end.set_vring_addr(0, &addresses).unwrap();
+        self.synchronize();
+    }
+
+    fn start_ring(&mut self, base: u16) {
+        self.front_end.set_vring_num(0, 8).unwrap();
+        self.front_end.set_vring_base(0, base).unwrap();
+        self.set_addresses();
+        self.front_end.set_vring_err(0, &self.error).unwrap();
+        self.front_end.set_vring_call(0, &self.call).unwrap();
+        self.front_end
+            .set_vring_kick(0, &EventFd::new(0).unwrap())
+            .unwrap();
+        self.front_end.set_vring_enable(0, true).unwrap();
+        self.synchronize();
+    }
+
+    fn stop_ring(&self) -> u16 {
+        self.front_end
+            .get_vring_base(0)
+            .unwrap()
+            .try_into()
+            .unwrap()
+    }
+
+    /// Starts the dirty log, and returns a function that takes its dirty pages.
+    fn start_log(&self) -> impl Fn() -> Vec<u64> + use<> {
+        let log = tempfile::tempfile().unwrap();
+        log.set_len(8).unwrap();
+        let region = VhostUserDirtyLogRegion {
+            mmap_size: 8,
+            mmap_offset: 0,
+            mmap_handle: log.as_raw_fd(),
+        };
+        self.front_end.set_log_base(0, Some(region)).unwrap();
+        move || {
+            let mut bits = [0; 8];
+            log.read_exact_at(&mut bits, 0).unwrap();
+            log.write_all_at(&[0; 8], 0).unwrap();
+            (0..64)
+                .filter(|page| u64::from_le_bytes(bits) >> page & 1 == 1)
+                .collect()
+        }
+    }
+
+    fn add(&mut self, address: u64) {
+        self.driver.add(&[], &[segment(address, 4)]).unwrap();
+        let _ = self.driver.publish().unwrap();
+    }
+
+    fn request(&mut self, address: u64) -> Request<DirtyLog> {
+        self.add(address);
+        self.vring.pop().unwrap()
+    }
+
+    fn used_lengths(&mut self) -> Vec<u32> {
+        let used = std::iter::from_fn(|| self.driver.take_used().unwrap());
+        used.map(|used| used.written).collect()
+    }
+}
+
+fn new_driver(
+    memory: &Arc<GuestMemoryMmap>,
+    features: u64,
+    at: u64,
+) -> DriverQueue<HostRing<Arc<GuestMemoryMmap>>> {
+    let config = testing::config(features, 8, at);
+    let ring = HostRing::new(&config, Arc::clone(memory)).unwrap();
+    DriverQueue::new(&config, ring, None).unwrap()
+}
+
+#[test]
+fn pause_waits_for_requests_in_flight_and_leaves_the_others_in_the_ring() {
+    for features in [0, EVENT_IDX, RING_PACKED, RING_PACKED | IN_ORDER] {
+        let mut session = Session::start(features);
+        for round in 1..=10 {
+            session.add(0x8000);
+            let request = session.request(0x8000);
+            let front_end = session.front_end.clone();
+            let pause = thread::spawn(move || front_end.get_vring_base(0).unwrap());
+            session.stops.recv().unwrap();
+            assert!(session.vring.pop().is_none());
+            request.complete(3);
+            let base = pause.join().unwrap();
+            assert_eq!(base % 8, (2 * round - 1) % 8);
+            assert_eq!(session.used_lengths(), [3]);
+            assert!(session.vring.pop().is_none());
+
+            session.start_ring(base.try_into().unwrap());
+            session.vring.pop().unwrap().complete(4);
+            assert_eq!(session.used_lengths(), [4]);
+            assert!(session.call.read().is_ok());
+        }
+    }
+}
+
+#[test]
+fn ring_that_is_not_set_up_touches_no_memory() {
+    let memory = Memory::new(testing::memory(0x1000));
+    memory
+        .memory()
+        .write_slice(&[0xff; 64], GuestAddress(0))
+        .unwrap();
+    let vring: Vring = Vring::new(memory.clone(), 8).unwrap();
+    for is_started in [false, true] {
+        vring.set_queue_ready(is_started);
+        vring.set_enabled(is_started);
+        vring.disable_notification().unwrap();
+        assert!(vring.pop().is_none() && !vring.enable_notification().unwrap());
+    }
+    assert_eq!(
+        memory
+            .memory()
+            .read_obj::<[u64; 8]>(GuestAddress(0))
+            .unwrap(),
+        [u64::MAX; 8]
+    );
+}
+
+#[test]
+fn disabled_ring_yields_no_request() {
+    let mut session = Session::start(0);
+    session.add(0x8000);
+    session.request(0x8000).complete(0);
+    for is_enabled in [false, true] {
+        session.front_end.set_vring_enable(0, is_enabled).unwrap();
+        session.synchronize();
+        assert_eq!(session.vring.pop().is_some(), is_enabled);
+    }
+}
+
+#[test]
+fn ring_follows_the_driver_to_new_addresses_after_a_reboot() {
+    let mut session = Session::start(0);
+    session.request(0x8000).complete(1);
+    assert_eq!(session.stop_ring(), 1);
+    session.driver = new_driver(&session.memory, 0, 0x4000);
+    session.start_ring(0);
+    session.request(0x8000).complete(2);
+    assert_eq!(session.used_lengths(), [2]);
+}
+
+#[test]
+fn reset_cancels_requests_until_the_ring_is_set_up_again() {
+    let mut session = Session::start(0);
+    let request = session.request(0x8000);
+    session.vring.reset();
+    assert!(request.is_cancelled() && session.vring.pop().is_none());
+    session.driver = new_driver(&session.memory, 0, 0x1000);
+    session.start_ring(0);
+    let successor = session.request(0x8000);
+    request.complete(1);
+    successor.complete(2);
+    assert_eq!(session.used_lengths(), [2]);
+}
+
+#[test]
+fn suppressed_interrupts_are_not_sent() {
+    let mut session = Session::start(EVENT_IDX);
+    for _ in 0..100 {
+        session.request(0x8000).complete(0);
+        let _ = session.driver.disable_interrupts();
+        assert_eq!(session.used_lengths(), [0]);
+    }
+    // The first completion after a start always interrupts.
+    assert_eq!(session.call.read().unwrap(), 1);
+}
+
+#[test]
+fn repeated_settings_do_not_disturb_requests_in_flight() {
+    let mut session = Session::start(EVENT_IDX);
+    let (first, second) = (session.request(0x8000), session.request(0x8000));
+    let vring = session.vring.clone();
+    vring.batch(|| {
+        first.complete(1);
+        let features = VERSION_1 | VHOST_FEATURES | EVENT_IDX;
+        session.front_end.set_features(features).unwrap();
+        session.set_addresses();
+        second.complete(2);
+    });
+    assert_eq!(session.used_lengths(), [1, 2]);
+}
+
+#[test]
+fn request_from_before_hot_plug_is_logged_with_its_used_ring() {
+    let mut session = Session::start(0);
+    let request = session.request(0x8000);
+    session.set_regions(2);
+    let take_dirty_pages = session.start_log();
+    request.write(request.memory(), 0, b"data").unwrap();
+    request.complete(4);
+    assert_eq!(take_dirty_pages(), [1, 8]);
+    session.request(0x1_9000).complete(4);
+    assert_eq!(take_dirty_pages(), [1, 0x19]);
+}
+
+#[test]
+fn log_continues_after_a_new_memory_table_during_migration() {
+    let mut session = Session::start(0);
+    let request = session.request(0x8000);
+    let take_dirty_pages = session.start_log();
+    session.set_regions(2);
+    request.complete(4);
+    let dirty = take_dirty_pages();
+    assert!(dirty.contains(&1) && dirty.contains(&8), "{dirty:?}");
+    session.request(0x1_9000).complete(4);
+    assert_eq!(take_dirty_pages(), [1, 0x19]);
+}
+
+#[test]
+fn errors_are_signalled_and_end_with_a_restart() {
+    let mut session = Session::start(0);
+    drop(session.request(0x8000));
+    assert!(matches!(session.vring.error(), Some(VringError::Queue(_))));
+    assert_eq!(session.error.read().unwrap(), 1);
+    // The base is past a chain that the driver has not got back.
+    let base = session.stop_ring();
+    session.start_ring(base);
+    assert!(session.vring.pop().is_none());
+    assert!(matches!(session.vring.error(), Some(VringError::Start(_))));
+    assert_eq!(session.error.read().unwrap(), 1);
+    session.stop_ring();
+    session.start_ring(0);
+    session.vring.pop().unwrap().complete(1);
+    assert_eq!(session.used_lengths(), [1]);
+}
