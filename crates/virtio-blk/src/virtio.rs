@@ -1,9 +1,12 @@
 //! Implements the traits through which virtio transports use the device.
 
+use std::ops::Range;
+
 use disk_image::Disk;
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{DeviceQueue, Identity, Notify, QueueError, Ring, Serve, VirtioDevice};
 
+use crate::config::WRITEBACK;
 use crate::device::VirtioBlk;
 use crate::features::BlkFeatures;
 
@@ -24,8 +27,17 @@ impl VirtioDevice for VirtioBlk {
         self.write_config(offset, data);
     }
 
+    fn plain_config(&self) -> Range<u64> {
+        let is_writable = self.features().contains(BlkFeatures::CONFIG_WCE);
+        WRITEBACK as u64..WRITEBACK as u64 + u64::from(is_writable)
+    }
+
     fn reset(&mut self) {
         self.reset();
+    }
+
+    fn can_reset_queues(&self) -> bool {
+        true
     }
 }
 

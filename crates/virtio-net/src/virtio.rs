@@ -45,6 +45,23 @@ impl VirtioDevice for VirtioNet {
     fn reset(&mut self) {
         self.reset();
     }
+
+    fn can_reset_queues(&self) -> bool {
+        true
+    }
+
+    fn reset_queue(&mut self, index: u16) {
+        let is_control = index == self.control_queue();
+        match self.pairs.get_mut(usize::from(index / 2)) {
+            Some(_) if is_control => {}
+            Some(pair) if index % 2 == 1 => pair.transmit_pending = false,
+            Some(pair) => {
+                pair.stash.clear();
+                pair.waits_for_buffers = true;
+            }
+            None => {}
+        }
+    }
 }
 
 impl<C: Cable> Serve<C> for VirtioNet {
@@ -83,6 +100,19 @@ impl<C: Cable> Serve<C> for VirtioNet {
             let notify = self.flush_receive(queue)?;
             delivered.map(|()| notify)
         }
+    }
+
+    fn drain<R: Ring, M: GuestMemory + ?Sized>(
+        &mut self,
+        index: u16,
+        queue: &mut DeviceQueue<R>,
+        _: &M,
+        _: &mut C,
+    ) -> Result<Notify, QueueError> {
+        if index != self.control_queue() && index.is_multiple_of(2) && index / 2 < self.pairs() {
+            self.put_back_on(index / 2, queue);
+        }
+        Ok(Notify::Idle)
     }
 
     /// Returns the transmit queues with pending packets, and the receive queue for the first
