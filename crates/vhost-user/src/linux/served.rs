@@ -1,12 +1,15 @@
 //! Serves any virtio device that implements `Serve` on a vhost-user socket.
 
 use std::io;
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
+use std::os::fd::{BorrowedFd, OwnedFd};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, poll};
-use rustix::io::{read, retry_on_intr, write};
-use virtqueue::{DeviceQueue, HostRing, Notify, Serve};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{read, retry_on_intr};
+use virtqueue::serving::serve_queues;
+use virtqueue::{HostRing, Pending, Serve};
+use vm_memory::{GuestAddressSpace, GuestMemoryAtomic};
 
 use super::ConnectionError;
 use super::config_space::{GET_CONFIG, Part, SET_CONFIG, hide, offer};
@@ -14,6 +17,11 @@ use super::memory::{Memory, map};
 use super::ring::{base, queue_state};
 use super::socket::{Message, Socket};
 use crate::{Backend, Effect, Outcome, RingSetup, VHOST_USER_F_PROTOCOL_FEATURES};
+use rings::{Ring, Running, ServedQueues};
+use waker::EventFdWaker;
+
+mod rings;
+mod waker;
 
 type Result<T> = std::result::Result<T, ConnectionError>;
 
@@ -23,7 +31,7 @@ type Result<T> = std::result::Result<T, ConnectionError>;
 pub struct Served<V, B> {
     socket: Socket,
     session: Backend<OwnedFd>,
-    memory: Arc<Memory>,
+    memory: GuestMemoryAtomic<Memory>,
     /// The virtio device model.
     pub device: V,
     /// The device's backing resource, such as a disk.
@@ -32,6 +40,10 @@ pub struct Served<V, B> {
     features: Option<u64>,
     rings: Vec<Ring>,
     passed: Notifications,
+    /// The device's waker, which is created by the first poll.
+    waker: Option<Arc<EventFdWaker>>,
+    /// The origin of the device's time.
+    start: Instant,
 }
 
 /// Counters of the notifications.
@@ -43,33 +55,35 @@ pub struct Notifications {
     pub calls: u64,
 }
 
-/// The state of one ring. Its eventfd for interrupts may arrive before the ring is started.
-#[derive(Debug, Default)]
-struct Ring {
-    running: Option<Running>,
-    call: Option<OwnedFd>,
-}
-
-#[derive(Debug)]
-struct Running {
-    queue: DeviceQueue<HostRing<Arc<Memory>>>,
-    kick: OwnedFd,
-}
-
 impl<V: Serve<B>, B> Served<V, B> {
     /// Creates a device for the front end that is connected to `socket`.
     #[must_use]
     pub fn new(socket: Socket, device: V, behind: B) -> Self {
+        Self::with_memory(socket, |_| device, behind)
+    }
+
+    /// Like [`new`](Self::new), for a device that keeps a handle to guest memory, such as a
+    /// [`virtqueue::AsyncServer`]. The handle follows the front end's memory tables.
+    #[must_use]
+    pub fn with_memory(
+        socket: Socket,
+        make_device: impl FnOnce(&GuestMemoryAtomic<Memory>) -> V,
+        behind: B,
+    ) -> Self {
+        let memory = GuestMemoryAtomic::new(Memory::default());
+        let device = make_device(&memory);
         let queues = device.identity().queues;
         Self {
             socket,
             session: Backend::new(queues.into(), device.offered()),
-            memory: Arc::new(Memory::default()),
+            memory,
             device,
             behind,
             features: None,
             rings: (0..queues).map(|_| Ring::default()).collect(),
             passed: Notifications::default(),
+            waker: None,
+            start: Instant::now(),
         }
     }
 
@@ -85,71 +99,119 @@ impl<V: Serve<B>, B> Served<V, B> {
     ///
     /// If the front end made an error.
     pub fn run(&mut self) -> Result<()> {
-        loop {
-            let (has_message, kicked) = self.wait()?;
-            for ring in kicked {
-                self.take_kick(ring)?;
-                self.work(ring)?;
-            }
-            if !has_message {
-                continue;
-            }
-            let Some(message) = self.socket.message()? else {
-                return Ok(());
-            };
-            self.handle(message)?;
-        }
+        while self.poll(&[])? {}
+        Ok(())
     }
 
-    /// Waits for events. Returns whether there is a message, and which rings were kicked.
-    fn wait(&self) -> Result<(bool, Vec<usize>)> {
-        let running = self.rings.iter().enumerate();
-        let running = running.filter_map(|(index, ring)| Some((index, ring.running.as_ref()?)));
+    /// Serves the device's pending work, and then waits for one event and handles it. The call also
+    /// returns when one of `sources` is readable, such as a TAP device whose frames the caller adds
+    /// to [`behind`](Self::behind). Returns `false` once the front end has disconnected.
+    ///
+    /// # Errors
+    ///
+    /// If the front end made an error.
+    pub fn poll(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
+        let waker = self.waker()?;
+        let timeout = match self.serve()? {
+            Pending::More => Some(Duration::ZERO),
+            Pending::None => (self.device.next_deadline())
+                .map(|deadline| Duration::from_nanos(deadline.saturating_sub(self.now()))),
+        };
         // Kicks of a disabled ring are handled when the ring is enabled.
-        let (indices, mut fds): (Vec<_>, Vec<_>) = running
+        let rings = self.rings.iter().enumerate();
+        let (indices, mut fds): (Vec<_>, Vec<_>) = rings
             .filter(|(index, _)| self.session.is_enabled(*index))
+            .filter_map(|(index, ring)| Some((index, ring.running.as_ref()?)))
             .map(|(index, ring)| (index, PollFd::new(&ring.kick, PollFlags::IN)))
             .unzip();
         fds.push(PollFd::new(&self.socket, PollFlags::IN));
-        retry_on_intr(|| poll(&mut fds, None)).map_err(io::Error::from)?;
-        let ready = |fd: &PollFd| !fd.revents().is_empty();
-        let kicked = indices.into_iter().zip(&fds);
-        let kicked = kicked.filter(|(_, fd)| ready(fd)).map(|(index, _)| index);
-        Ok((fds.last().is_some_and(ready), kicked.collect()))
+        fds.push(PollFd::new(&*waker, PollFlags::IN));
+        fds.extend(sources.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        retry_on_intr(|| poll(&mut fds, timeout.as_ref())).map_err(io::Error::from)?;
+        let ready: Vec<_> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
+        let (has_message, is_woken) = (ready[indices.len()], ready[indices.len() + 1]);
+        if is_woken {
+            waker.clear();
+        }
+        for (index, _) in indices.into_iter().zip(ready).filter(|(_, ready)| *ready) {
+            self.take_kick(index)?;
+        }
+        if has_message {
+            // The message may stop a ring that has just been kicked.
+            let _ = self.serve()?;
+            let Some(message) = self.socket.message()? else {
+                return Ok(false);
+            };
+            self.handle(message)?;
+        }
+        Ok(true)
+    }
+
+    fn waker(&mut self) -> Result<Arc<EventFdWaker>> {
+        if let Some(waker) = &self.waker {
+            return Ok(Arc::clone(waker));
+        }
+        let waker = Arc::new(EventFdWaker::new()?);
+        self.device.set_waker(Arc::clone(&waker).into());
+        Ok(Arc::clone(self.waker.insert(waker)))
+    }
+
+    /// Waits until the device wakes the transport. Returns `false` at once if it never will,
+    /// because it has not kept its waker.
+    fn wait_for_device(&self) -> Result<bool> {
+        // This session holds one reference, and the running `poll` another.
+        let Some(waker) = (self.waker.as_ref()).filter(|waker| Arc::strong_count(waker) > 2) else {
+            return Ok(false);
+        };
+        waker.wait()?;
+        Ok(true)
+    }
+
+    fn now(&self) -> u64 {
+        u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     fn take_kick(&mut self, ring: usize) -> Result<()> {
-        if let Some(running) = &mut self.rings[ring].running {
+        let ring = &mut self.rings[ring];
+        if let Some(running) = &mut ring.running {
             read(&running.kick, &mut [0; 8]).map_err(io::Error::from)?;
             running.queue.count_kick();
+            ring.is_kicked = true;
             self.passed.kicks += 1;
         }
         Ok(())
     }
 
-    /// Handles the requests in a ring, and interrupts the driver if it has requested this.
-    fn work(&mut self, ring: usize) -> Result<()> {
-        let enabled = self.session.is_enabled(ring);
-        let Ring { running, call } = &mut self.rings[ring];
-        let Some(running) = running.as_mut().filter(|_| enabled) else {
-            return Ok(());
+    /// Serves the rings that were kicked, and those that the device wants.
+    fn serve(&mut self) -> Result<Pending> {
+        let (now, memory) = (self.now(), self.memory.memory());
+        let mut queues = ServedQueues {
+            served: self,
+            memory: &memory,
+            error: None,
+        };
+        let kicked = queues.take_kicked(now);
+        let pending = serve_queues(&mut queues, kicked, now);
+        queues.error.map_or(Ok(pending), Err)
+    }
+
+    /// Stops a ring once the device has returned its chains. Returns its position and its eventfd.
+    fn stop(&mut self, ring: usize) -> Result<Option<(u32, OwnedFd)>> {
+        let Some(Running { mut queue, kick }) = self.rings[ring].running.take() else {
+            return Ok(None);
         };
         let index = u16::try_from(ring).expect("a device has at most 256 rings");
-        let (device, behind) = (&mut self.device, &mut self.behind);
-        serve_while_wanted(
-            device,
-            behind,
-            index,
-            &mut running.queue,
-            &self.memory,
-            || {
-                if let Some(call) = call {
-                    write(call, &1_u64.to_ne_bytes()).map_err(io::Error::from)?;
-                    self.passed.calls += 1;
-                }
-                Ok(())
-            },
-        )
+        loop {
+            let memory = self.memory.memory();
+            let notify = (self.device).drain(index, &mut queue, &*memory, &mut self.behind)?;
+            if notify.is_due() {
+                self.rings[ring].interrupt(&mut self.passed)?;
+            }
+            if queue.outstanding() == 0 || !self.wait_for_device()? {
+                return Ok(Some((base(&queue.state()?), kick)));
+            }
+        }
     }
 
     fn handle(&mut self, mut message: Message) -> Result<()> {
@@ -198,21 +260,18 @@ impl<V: Serve<B>, B> Served<V, B> {
                 self.start(ring, &setup, kick)?;
             }
             Effect::Stop { ring } => {
-                let stopped = self.rings[ring].running.take();
-                let base = match stopped {
-                    Some(running) => base(&running.queue.state()?),
-                    None => 0,
-                };
+                let base = self.stop(ring)?.map_or(0, |(base, _)| base);
                 return Ok(Some(self.session.stopped(ring, base)));
             }
-            Effect::Call { ring, call } => self.rings[ring].call = call,
-            Effect::Enable { ring, .. } => self.work(ring)?,
+            Effect::Call { ring, call } => self.rings[ring].set_call(call, &mut self.passed)?,
+            Effect::Enable { ring, .. } => self.rings[ring].is_kicked = true,
             Effect::Reset => {
                 self.device.reset();
                 self.features = None;
                 for ring in &mut self.rings {
-                    ring.running = None;
+                    ring.reset();
                 }
+                while self.device.resetting_queues() != 0 && self.wait_for_device()? {}
             }
         }
         Ok(None)
@@ -226,97 +285,34 @@ impl<V: Serve<B>, B> Served<V, B> {
         if self.features.replace(features) != Some(features) && !self.device.negotiate(features) {
             return Err(ConnectionError::Features { features });
         }
-        let memory = &self.memory;
-        let queue = queue_state(setup).restore(|config| HostRing::new(config, Arc::clone(memory)));
+        let memory = self.memory.memory().into_inner();
+        let queue = queue_state(setup).restore(|config| HostRing::new(config, memory));
         let queue = queue.map_err(|source| ConnectionError::Ring { ring, source })?;
         self.rings[ring].running = Some(Running { queue, kick });
-        self.work(ring)
-    }
-
-    /// Changes the memory mapping of the running rings.
-    fn remap(&mut self, memory: Arc<Memory>) -> Result<()> {
-        self.memory = memory;
-        for ring in 0..self.rings.len() {
-            let Some(old) = self.rings[ring].running.take() else {
-                continue;
-            };
-            let setup = RingSetup {
-                base: base(&old.queue.state()?),
-                ..self.session.ring(ring)?
-            };
-            self.start(ring, &setup, old.kick)?;
-        }
+        self.rings[ring].is_kicked = true;
         Ok(())
     }
-}
 
-/// Serves a queue until the device has no more work or stops making progress. The loop is needed
-/// because the driver does not kick again for requests that the device leaves in the ring.
-fn serve_while_wanted<V: Serve<B>, B>(
-    device: &mut V,
-    behind: &mut B,
-    index: u16,
-    queue: &mut DeviceQueue<impl virtqueue::Ring>,
-    memory: &Memory,
-    mut interrupt: impl FnMut() -> Result<()>,
-) -> Result<()> {
-    // Stop only after two idle rounds. In a single round, the device may find the queue empty and
-    // then notice a new request while re-enabling kicks.
-    let mut idle_rounds = 0;
-    while idle_rounds < 2 {
-        let popped = queue.counters().chains;
-        // Pass a time of 0, because the devices served over vhost-user do not use it.
-        let notify = device.serve(index, queue, memory, behind, 0)?;
-        if notify.is_due() {
-            interrupt()?;
-        }
-        if device.wants(behind).checked_shr(index.into()).unwrap_or(0) & 1 == 0 {
-            break;
-        }
-        let is_idle = notify == Notify::Idle && queue.counters().chains == popped;
-        idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::{Cell, RefCell};
-
-    use virtio_rng::{RngFeatures, VirtioRng};
-    use virtqueue::testing::{self, Interleaved};
-    use virtqueue::{VirtioDevice, features};
-
-    use super::*;
-
-    /// The driver adds a request at each possible point while the device serves a stale kick.
-    #[test]
-    fn request_after_a_stale_kick_is_served_or_causes_a_new_kick() {
-        let memory = testing::memory(0x1_0000);
-        for layout in [0, features::RING_PACKED] {
-            for moment in 0..5 {
-                let features = features::VERSION_1 | layout;
-                let mut device = VirtioRng::new(RngFeatures::ALL);
-                assert!(VirtioDevice::negotiate(&mut device, features));
-                let (driver, queue) = testing::driver_and_device(&memory, features, 8, 0x1000);
-                let (driver, config) = (RefCell::new(driver), *queue.config());
-                let (kicked, accesses) = (Cell::new(true), Cell::new(0));
-                let ring = Interleaved::new(HostRing::new(&config, &memory).unwrap(), || {
-                    if accesses.replace(accesses.get() + 1) == moment {
-                        let mut driver = driver.borrow_mut();
-                        driver.add(&[], &[testing::segment(0x8000, 4)]).unwrap();
-                        kicked.set(driver.publish().unwrap().is_due());
-                    }
-                });
-                let mut queue = DeviceQueue::new(&config, ring);
-                let mut source = |bytes: &mut [u8]| bytes.fill(1);
-                while kicked.take() {
-                    serve_while_wanted(&mut device, &mut source, 0, &mut queue, &memory, || Ok(()))
-                        .unwrap();
-                }
-                let used = driver.borrow_mut().take_used().unwrap();
-                assert_eq!(used.map(|used| used.written), Some(4), "{layout} {moment}");
+    /// Moves the running rings to a new memory map. Chains may stay in flight, unless the ring's
+    /// guest-physical addresses have changed too.
+    fn remap(&mut self, memory: Arc<Memory>) -> Result<()> {
+        let current = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        current.replace(Memory::clone(&memory));
+        for ring in 0..self.rings.len() {
+            let Some(Running { queue, .. }) = &mut self.rings[ring].running else {
+                continue;
+            };
+            let setup = self.session.ring(ring)?;
+            if queue_state(&setup).config == *queue.config().config() {
+                let moved = HostRing::new(queue.config(), Arc::clone(&memory));
+                queue.set_ring(moved.map_err(|source| ConnectionError::Ring {
+                    ring,
+                    source: source.into(),
+                })?);
+            } else if let Some((base, kick)) = self.stop(ring)? {
+                self.start(ring, &RingSetup { base, ..setup }, kick)?;
             }
         }
+        Ok(())
     }
 }

@@ -1,0 +1,118 @@
+//! A session's rings, and how they are presented to `virtqueue`'s serving loop.
+
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::{io, mem};
+
+use rustix::io::write;
+use virtqueue::serving::{Queues, observe};
+use virtqueue::{DeviceQueue, HostRing, Serve};
+
+use super::{ConnectionError, Memory, Notifications, Result, Served};
+
+/// The state of one ring. Its eventfd for interrupts may arrive before or after it is started.
+#[derive(Debug, Default)]
+pub(super) struct Ring {
+    pub(super) running: Option<Running>,
+    /// Whether the ring may have requests that the device has not seen.
+    pub(super) is_kicked: bool,
+    call: Option<OwnedFd>,
+    /// Whether an interrupt was due while there was no eventfd for it.
+    is_call_due: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Running {
+    pub(super) queue: DeviceQueue<HostRing<Arc<Memory>>>,
+    pub(super) kick: OwnedFd,
+}
+
+impl Ring {
+    pub(super) fn interrupt(&mut self, passed: &mut Notifications) -> Result<()> {
+        self.is_call_due = self.call.is_none();
+        if let Some(call) = &self.call {
+            write(call, &1_u64.to_ne_bytes()).map_err(io::Error::from)?;
+            passed.calls += 1;
+        }
+        Ok(())
+    }
+
+    pub(super) fn set_call(
+        &mut self,
+        call: Option<OwnedFd>,
+        passed: &mut Notifications,
+    ) -> Result<()> {
+        self.call = call;
+        if self.is_call_due {
+            self.interrupt(passed)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn reset(&mut self) {
+        self.running = None;
+        self.is_call_due = false;
+    }
+}
+
+pub(super) struct ServedQueues<'s, V, B> {
+    pub(super) served: &'s mut Served<V, B>,
+    pub(super) memory: &'s Memory,
+    /// The first error, which ends the session.
+    pub(super) error: Option<ConnectionError>,
+}
+
+impl<V: Serve<B>, B> ServedQueues<'_, V, B> {
+    /// Returns the bitmask of the kicked rings. Rings that it has no bit for are served at once.
+    pub(super) fn take_kicked(&mut self, now: u64) -> u64 {
+        let mut kicked = 0;
+        for index in 0..self.count() {
+            if mem::take(&mut self.served.rings[usize::from(index)].is_kicked) {
+                match 1_u64.checked_shl(index.into()) {
+                    Some(bit) => kicked |= bit,
+                    None => _ = self.serve(index, now),
+                }
+            }
+        }
+        kicked
+    }
+}
+
+impl<V: Serve<B>, B> Queues for ServedQueues<'_, V, B> {
+    fn count(&self) -> u16 {
+        u16::try_from(self.served.rings.len()).unwrap_or(u16::MAX)
+    }
+
+    fn wants(&self) -> u64 {
+        self.served.device.wants(&self.served.behind)
+    }
+
+    fn next_deadline(&self) -> Option<u64> {
+        self.served.device.next_deadline()
+    }
+
+    fn serve(&mut self, index: u16, now: u64) -> bool {
+        let Served {
+            session,
+            device,
+            behind,
+            rings,
+            passed,
+            ..
+        } = self.served;
+        let ring = &mut rings[usize::from(index)];
+        let can_serve = session.is_enabled(index.into()) && self.error.is_none();
+        let Some(running) = ring.running.as_mut().filter(|_| can_serve) else {
+            return false;
+        };
+        let (served, has_progressed) = observe(&mut running.queue, |queue| {
+            device.serve(index, queue, self.memory, behind, now)
+        });
+        self.error = match served {
+            Ok(notify) if notify.is_due() => ring.interrupt(passed).err(),
+            Ok(_) => None,
+            Err(error) => Some(error.into()),
+        };
+        has_progressed
+    }
+}
