@@ -1,0 +1,13 @@
+//! The tests of the asynchronous disk.
+
+#[path = "common/daemon.rs"]
+mod daemon;
+#[path = "common/front_end.rs"]
+mod front_end;
+#[path = "guest/pattern.rs"]
+mod pattern;
+mod qemu;
+mod requests;
+mod vm;
+
+const DISK: &str = env!("CARGO_BIN_EXE_async-disk");

@@ -1,0 +1,205 @@
+//! Debian's Linux under QEMU verifies the disk while the VM is paused, rebooted, given more memory
+//! and migrated, in an order that depends on a seed.
+
+use std::fs;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use linux_images::initramfs::{Addressing, RamDisk};
+use linux_images::{Flavour, Packed, debian, kernel};
+use seeded_rng::splitmix64;
+use serde_json::json;
+use test_support::require;
+
+use crate::pattern::{self, EXTENTS, WORDS, WORKERS};
+use crate::vm::{Settings, Vm};
+
+const LOAD: &str = env!("CARGO_BIN_EXE_disk-load");
+const RINGS: [&str; 4] = [
+    "packed=off",
+    "packed=on",
+    "packed=off,in_order=on,event_idx=off,indirect_desc=off",
+    "packed=on,in_order=on,event_idx=off",
+];
+/// The longest delay of a request on a slow disk.
+const SLOW_MS: u32 = 40;
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Pause,
+    Reboot,
+    HotPlug,
+    Migration,
+}
+
+/// What the guest's workers have reported.
+#[derive(Default)]
+struct Progress {
+    /// The last round that each worker has finished. Its writes have been acknowledged.
+    rounds: [u64; WORKERS as usize],
+    /// The number of reports of a start, by all workers.
+    starts: u64,
+}
+
+impl Progress {
+    fn take(&mut self, line: &str) {
+        for sign in ["panicked", "I/O error", "BUG", "virtio"] {
+            assert!(!line.contains(sign), "the guest reports: {line}");
+        }
+        // A reboot or a migration may cut a line.
+        let words: Vec<_> = line.strip_suffix(';').unwrap_or("").split(' ').collect();
+        let [kind @ ("started" | "finished"), worker, round] = words[..] else {
+            return eprintln!("guest: {line}");
+        };
+        let (last, round) = (
+            &mut self.rounds[worker.parse::<usize>().unwrap()],
+            round.parse().unwrap(),
+        );
+        assert!(round >= *last, "the disk has lost round {last}: {line}");
+        *last = round;
+        self.starts += u64::from(kind == "started");
+    }
+
+    /// Waits until all workers have started `boots` times, and have then verified a whole round.
+    fn wait(&mut self, vm: &Vm, boots: u64) {
+        vm.pending_lines().iter().for_each(|line| self.take(line));
+        while self.starts < boots * WORKERS {
+            self.take(&vm.line());
+        }
+        let targets = self.rounds.map(|round| round + 2);
+        while self
+            .rounds
+            .iter()
+            .zip(&targets)
+            .any(|(round, target)| round < target)
+        {
+            self.take(&vm.line());
+        }
+    }
+}
+
+/// Writes the kernel and the initramfs to `directory`.
+fn prepare_guest(qemu: PathBuf, directory: &Path) -> Settings {
+    let files = debian::obtain(Flavour::Cloud, None).unwrap();
+    let busybox = fs::read(&files.busybox).unwrap();
+    let modules = files.modules(&["virtio_pci", "virtio_blk"]).unwrap();
+    let mut packed = Packed::default();
+    packed.add_program(Path::new("/"), LOAD).unwrap();
+    let (programs, _) = packed.files();
+    let ram_disk = RamDisk::new(&busybox, Addressing::Manual)
+        .with_disk(&modules)
+        .with_programs(&programs)
+        .with_commands(Some(LOAD));
+    let [kernel, initramfs, image] =
+        ["kernel", "initramfs", "image"].map(|name| directory.join(name));
+    fs::write(&kernel, kernel::read(&files.kernel).unwrap().bytes).unwrap();
+    fs::write(&initramfs, ram_disk.build().unwrap()).unwrap();
+    Settings {
+        qemu,
+        kernel,
+        initramfs,
+        image,
+        ring: "",
+        dimms: 0,
+    }
+}
+
+fn run(mut settings: Settings, seed: u64) {
+    let mut state = seed;
+    let mut events = [
+        Event::Pause,
+        Event::Pause,
+        Event::Reboot,
+        Event::HotPlug,
+        Event::Migration,
+        Event::Migration,
+    ];
+    events.sort_by_cached_key(|_| splitmix64(&mut state));
+    settings.ring = RINGS[usize::try_from(seed % 4).unwrap()];
+    // Each migration changes the speed of the disk, so that every run has a slow and a fast one.
+    let mut is_slow = splitmix64(&mut state).is_multiple_of(2);
+    eprintln!(
+        "seed {seed}: {}, slow at first: {is_slow}, {events:?}",
+        settings.ring
+    );
+    let extents = 0..WORKERS * EXTENTS;
+    let words = extents.clone().flat_map(|extent| pattern::words(extent, 0));
+    fs::write(
+        &settings.image,
+        words.flat_map(u64::to_le_bytes).collect::<Vec<_>>(),
+    )
+    .unwrap();
+
+    let mut vm = Vm::start(settings.clone(), SLOW_MS * u32::from(is_slow), false);
+    let (mut progress, mut boots) = (Progress::default(), 1);
+    progress.wait(&vm, boots);
+    for event in events {
+        match event {
+            Event::Pause => {
+                vm.execute("stop", &json!({}));
+                let image = fs::read(&settings.image).unwrap();
+                // A second command gives a daemon that has not stopped the time to write.
+                vm.execute("query-status", &json!({}));
+                assert!(
+                    fs::read(&settings.image).unwrap() == image,
+                    "a paused VM's disk changed"
+                );
+                vm.execute("cont", &json!({}));
+            }
+            Event::Reboot => {
+                vm.execute("system_reset", &json!({}));
+                boots += 1;
+            }
+            Event::HotPlug => vm.plug_dimm(),
+            Event::Migration => {
+                is_slow = !is_slow;
+                let mut destination =
+                    Vm::start(vm.settings.clone(), SLOW_MS * u32::from(is_slow), true);
+                vm.migrate_to(&mut destination);
+                let source = std::mem::replace(&mut vm, destination);
+                source.quit().iter().for_each(|line| progress.take(line));
+            }
+        }
+        eprintln!("{event:?} at rounds {:?}", progress.rounds);
+        progress.wait(&vm, boots);
+    }
+    vm.quit().iter().for_each(|line| progress.take(line));
+
+    let image = fs::read(&settings.image).unwrap();
+    let words: Vec<_> = image
+        .as_chunks()
+        .0
+        .iter()
+        .copied()
+        .map(u64::from_le_bytes)
+        .collect();
+    for extent in extents {
+        let index = usize::try_from(extent).unwrap();
+        let round = pattern::round_of(extent, &words[index * WORDS..][..WORDS]);
+        let acknowledged = progress.rounds[usize::try_from(extent / EXTENTS).unwrap()];
+        assert!(
+            round >= Some(acknowledged),
+            "extent {extent} has round {round:?}, not {acknowledged}"
+        );
+    }
+}
+
+fn run_seeds(seeds: Range<u64>) {
+    require!(program "apt-get");
+    // Under TCG, QEMU 7.2 loses the guest's own writes in a live migration, with any disk.
+    let qemu = require!("qemu-10", test_support::debian13("qemu")).join("qemu-system-x86_64");
+    let directory = tempfile::tempdir().unwrap();
+    let settings = prepare_guest(qemu, directory.path());
+    seeds.for_each(|seed| run(settings.clone(), seed));
+}
+
+#[test]
+fn data_survives_pause_reboot_hot_plug_and_migration() {
+    run_seeds(0..2);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_data_survives_a_hundred_orders_of_events() {
+    run_seeds(0..100);
+}

@@ -1,0 +1,67 @@
+//! Valid and invalid requests from a front end without a guest.
+
+use std::fs;
+use std::process::Command;
+
+use virtqueue::vm_memory::{Bytes, GuestAddress};
+
+use crate::DISK;
+use crate::daemon::start_listener;
+use crate::front_end::{DATA, FrontEnd};
+
+// Request types and statuses: virtio 1.3, 5.2.6.
+const READ: u32 = 0;
+const WRITE: u32 = 1;
+const FLUSH: u32 = 4;
+const GET_ID: u32 = 8;
+const OK: u8 = 0;
+const IO_ERROR: u8 = 1;
+const UNSUPPORTED: u8 = 2;
+
+#[test]
+fn valid_requests_move_data_and_invalid_ones_fail_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
+    fs::write(&image, [[1; 4096], [2; 4096]].concat()).unwrap();
+    let mut daemon = start_listener(Command::new(DISK).args([&socket, &image]), &socket);
+    let mut front_end = FrontEnd::connect(&socket);
+
+    assert_eq!(front_end.run(&[(READ, 8, 4096)]), [OK]);
+    assert_eq!(
+        front_end
+            .memory
+            .read_obj::<u8>(GuestAddress(DATA + 4095))
+            .unwrap(),
+        2
+    );
+    assert_eq!(front_end.run(&[(WRITE, 1, 512), (FLUSH, 0, 0)]), [OK, OK]);
+    let invalid = [
+        (WRITE, 15, 1024),
+        (WRITE, u64::MAX, 512),
+        (WRITE, 0, 100),
+        (READ, 0, 1 << 20),
+    ];
+    assert_eq!(front_end.run(&invalid), [IO_ERROR; 4]);
+    assert_eq!(front_end.run(&[(GET_ID, 0, 20)]), [UNSUPPORTED]);
+    let expected = [&[1; 512][..], &[2; 512], &[1; 3072], &[2; 4096]].concat();
+    assert!(fs::read(&image).unwrap() == expected);
+
+    fs::write(&image, [1; 512]).unwrap();
+    assert_eq!(
+        front_end.run(&[(READ, 0, 1024)]),
+        [IO_ERROR],
+        "the image has shrunk"
+    );
+    drop(front_end);
+    assert!(daemon.0.wait().unwrap().success());
+}
+
+#[test]
+fn missing_image_is_named() {
+    let output = Command::new(DISK)
+        .args(["socket", "no-such-image"])
+        .output()
+        .unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot open no-such-image"));
+}
