@@ -135,10 +135,7 @@ fn exchange_frames(optional: NetFeatures, is_vectorized: bool) {
     let mut served = Served::new(Socket::new(listener.accept().unwrap().0), net, verifier);
     while served.behind.returned < FRAMES {
         let returned = served.behind.returned;
-        assert!(
-            served.poll(&[]).unwrap() || served.behind.returned == FRAMES,
-            "only {returned} frames returned"
-        );
+        assert!(served.poll(&[]).unwrap(), "only {returned} frames returned");
     }
     // DPDK 22.11 polls, and does not accept `EVENT_IDX`.
     let accepted = served.device.features().without(NetFeatures::EVENT_IDX);

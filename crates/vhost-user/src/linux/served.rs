@@ -103,9 +103,9 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(())
     }
 
-    /// Serves the device's pending work, and then waits for one event and handles it. The call also
-    /// returns when one of `sources` is readable, such as a TAP device whose frames the caller adds
-    /// to [`behind`](Self::behind). Returns `false` once the front end has disconnected.
+    /// Serves the device's pending work or, if there is none, waits for an event and handles it. The
+    /// call also returns when one of `sources` is readable, such as a TAP device whose frames the
+    /// caller adds to [`behind`](Self::behind). Returns `false` once the front end has disconnected.
     ///
     /// # Errors
     ///
@@ -113,8 +113,8 @@ impl<V: Serve<B>, B> Served<V, B> {
     pub fn poll(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
         let waker = self.waker()?;
         let timeout = match self.serve()? {
-            Pending::More => Some(Duration::ZERO),
-            Pending::None => (self.device.next_deadline())
+            true => Some(Duration::ZERO),
+            false => (self.device.next_deadline())
                 .map(|deadline| Duration::from_nanos(deadline.saturating_sub(self.now()))),
         };
         // Kicks of a disabled ring are handled when the ring is enabled.
@@ -139,7 +139,7 @@ impl<V: Serve<B>, B> Served<V, B> {
         }
         if has_message {
             // The message may stop a ring that has just been kicked.
-            let _ = self.serve()?;
+            self.serve()?;
             let Some(message) = self.socket.message()? else {
                 return Ok(false);
             };
@@ -183,17 +183,20 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(())
     }
 
-    /// Serves the rings that were kicked, and those that the device wants.
-    fn serve(&mut self) -> Result<Pending> {
+    /// Serves the rings that were kicked, and those that the device wants. Returns whether any made
+    /// progress, or has more work.
+    fn serve(&mut self) -> Result<bool> {
         let (now, memory) = (self.now(), self.memory.memory());
         let mut queues = ServedQueues {
             served: self,
             memory: &memory,
+            has_progressed: false,
             error: None,
         };
         let kicked = queues.take_kicked(now);
         let pending = serve_queues(&mut queues, kicked, now);
-        queues.error.map_or(Ok(pending), Err)
+        let is_busy = queues.has_progressed || pending == Pending::More;
+        queues.error.map_or(Ok(is_busy), Err)
     }
 
     /// Stops a ring once the device has returned its chains. Returns its position and its eventfd.

@@ -58,6 +58,7 @@ impl Ring {
 pub(super) struct ServedQueues<'s, V, B> {
     pub(super) served: &'s mut Served<V, B>,
     pub(super) memory: &'s Memory,
+    pub(super) has_progressed: bool,
     /// The first error, which ends the session.
     pub(super) error: Option<ConnectionError>,
 }
@@ -113,6 +114,7 @@ impl<V: Serve<B>, B> Queues for ServedQueues<'_, V, B> {
             Ok(_) => None,
             Err(error) => Some(error.into()),
         };
+        self.has_progressed |= has_progressed;
         has_progressed
     }
 }
