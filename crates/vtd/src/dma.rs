@@ -1,10 +1,14 @@
 //! Guest memory as seen by a device behind an IOMMU.
 
+mod maps;
+#[cfg(feature = "virtqueue")]
+pub(crate) mod pinned;
+
 use std::fmt;
 use std::iter::FusedIterator;
 use std::sync::Arc;
 
-use vm_memory::bitmap::{BS, BitmapSlice};
+use vm_memory::bitmap::{BS, Bitmap, BitmapSlice};
 use vm_memory::guest_memory::GuestMemorySliceIterator;
 use vm_memory::iommu::{Error, IovaRange};
 use vm_memory::{
@@ -12,9 +16,11 @@ use vm_memory::{
 };
 
 use crate::fault::{AccessKind, Fault};
-use crate::requesters::Requester;
-use crate::requesters::in_flight::Ticket;
+use crate::requesters::in_flight::{Access, Ticket};
+use crate::requesters::{Requester, thread_slot};
 use crate::shared::SharedUnit;
+use crate::unit::Unit;
+use maps::Maps;
 
 /// Maximum number of pages in one access. The guest controls the length of an access, so the work
 /// must be bounded.
@@ -29,15 +35,18 @@ pub(crate) const PAGES_MAX: usize = 1 << 14;
 ///   copied, and the fault is reported to the guest. `check_range` reports faults too. A range may
 ///   span up to 16,384 pages.
 /// - **Dirty pages.** Writes are recorded in the dirty bitmap of `M` by guest-physical address.
-/// - **Caching.** A hit in the device's TLB takes no lock and allocates nothing.
-/// - **Draining.** An invalidation of the device's domain completes only after the accesses that
-///   were in flight have ended. An access lasts for one call of [`Bytes`](vm_memory::Bytes), or
-///   while the iterator of `get_slices` exists. Code that keeps slices or pointers for longer, such
-///   as `virtio-queue`'s `Reader` and `Writer`, needs [`begin_access`](Self::begin_access).
-#[derive(Clone)]
+/// - **Caching.** A hit in the device's TLB takes no lock and allocates nothing, while the device
+///   has at most 16 accesses in flight.
+/// - **Draining.** An invalidation completes only after the accesses to its pages that were in
+///   flight have ended. An access lasts for one call of [`Bytes`](vm_memory::Bytes), or while the
+///   iterator of `get_slices` exists. Code that keeps slices or pointers for longer needs a
+///   `virtqueue::Request` (with the feature `virtqueue`) or [`begin_access`](Self::begin_access).
+/// - **Hotplug.** The view follows [`SharedUnit::set_memory`].
 pub struct DmaMemory<M> {
     unit: SharedUnit<M>,
-    memory: M,
+    maps: Maps<M>,
+    /// This is `M::clone`, which `GuestMemory` needs without having the bound.
+    clone_memory: fn(&M) -> M,
     requester: Arc<Requester>,
 }
 
@@ -50,20 +59,25 @@ pub struct AccessGuard<'a, M: GuestMemory> {
 }
 
 impl<M: GuestMemory> DmaMemory<M> {
-    pub(crate) fn new(unit: SharedUnit<M>, memory: M, requester: Arc<Requester>) -> Self {
+    /// The unit must be locked, so that `memory` has the requester's current version.
+    pub(crate) fn new(unit: SharedUnit<M>, memory: &M, requester: Arc<Requester>) -> Self
+    where
+        M: Clone,
+    {
         Self {
             unit,
-            memory,
+            maps: Maps::new(requester.memory_version(), memory.clone()),
+            clone_memory: M::clone,
             requester,
         }
     }
 
-    /// Begins a DMA access. Invalidations do not complete until the guard is dropped, so slices
-    /// obtained in the meantime stay valid.
+    /// Begins a DMA access to any address. Invalidations of the device's domain do not complete
+    /// until the guard is dropped, so slices obtained in the meantime stay valid.
     ///
-    /// Holding the guard does not block any VMM thread. However, a guest that unmaps one of this
-    /// device's buffers spins until the guard is dropped. Hold it for bounded work such as a disk
-    /// request, but not while waiting for a packet.
+    /// Holding the guard does not block any VMM thread. However, a guest that unmaps any of this
+    /// device's buffers spins until the guard is dropped, so do not hold it during host I/O. An
+    /// iterator of `get_slices` and a `virtqueue::Request` hold back only their own pages.
     ///
     /// ```
     /// use vtd::vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryMmap, Permissions};
@@ -82,17 +96,46 @@ impl<M: GuestMemory> DmaMemory<M> {
     /// ```
     #[inline]
     pub fn begin_access(&self) -> AccessGuard<'_, M> {
-        let in_flight = &self.requester.in_flight;
-        loop {
-            let guard = AccessGuard {
-                dma: self,
-                ticket: in_flight.begin(),
-            };
-            // Retry if a drain started in the meantime, because it may not have seen this access.
-            if in_flight.is_current(guard.ticket) {
-                return guard;
-            }
+        let ticket = self.requester.in_flight.begin_everywhere(thread_slot());
+        AccessGuard { dma: self, ticket }
+    }
+
+    /// Returns the current guest-physical memory.
+    #[inline]
+    fn memory(&self) -> &M {
+        if self.maps.version == self.requester.memory_version() {
+            return &self.maps.memory;
         }
+        self.replaced_memory()
+    }
+
+    #[cold]
+    fn replaced_memory(&self) -> &M {
+        let version = || self.requester.memory_version();
+        let fetch = |_: &mut Unit, memory: &M| Maps::new(version(), (self.clone_memory)(memory));
+        let current = || self.unit.with_unit(fetch);
+        &self.maps.at_least(version(), current).memory
+    }
+
+    /// Finishes an access that the unit has flagged, and resumes the invalidation queue.
+    #[cold]
+    fn end_flagged(&self, access: &Access) {
+        self.unit.with_unit(|unit, memory| {
+            let (mut iova, end) = (access.range.start, access.range.end);
+            while access.has_marked_old_memory() && iova < end {
+                let request = self.requester.request(iova, AccessKind::Write);
+                let found = if unit.is_translation_enabled() {
+                    unit.translate_uncached(memory, &request)
+                } else {
+                    unit.translate(memory, &request)
+                };
+                let Ok(found) = found else { break };
+                let bytes = found.contiguous().min(end - iova);
+                mark_dirty(memory, found.address, bytes);
+                iova += bytes;
+            }
+            unit.process(memory);
+        });
     }
 
     #[inline]
@@ -109,8 +152,6 @@ impl<M: GuestMemory> DmaMemory<M> {
             .with_unit(|unit, memory| unit.fill(memory, &self.requester, iova, kind))
     }
 
-    /// Returns the address and length of the longest physically contiguous prefix of `range`. If
-    /// `check_all` is set, also checks that the rest of the range is accessible.
     #[inline(never)]
     fn first_extent(
         &self,
@@ -118,26 +159,56 @@ impl<M: GuestMemory> DmaMemory<M> {
         kind: AccessKind,
         check_all: bool,
     ) -> GuestMemoryResult<(u64, usize)> {
-        let (mut start, mut length, mut is_contiguous) = (0, 0, true);
-        let extend = |address, bytes| {
-            if length == 0 {
-                start = address;
-            }
-            is_contiguous &= address == start + length as u64;
-            length += if is_contiguous { bytes } else { 0 };
-            is_contiguous || check_all
+        first_extent(range, |iova| self.translate(iova, kind), check_all)
+    }
+}
+
+/// Returns the address and length of the longest physically contiguous prefix of `range`. If
+/// `check_all` is set, also checks that the rest of the range is accessible.
+#[inline]
+fn first_extent<E: fmt::Display>(
+    range: IovaRange,
+    translate: impl FnMut(u64) -> Result<(u64, u64), E>,
+    check_all: bool,
+) -> GuestMemoryResult<(u64, usize)> {
+    let (mut start, mut length, mut is_contiguous) = (0, 0, true);
+    let extend = |address, bytes| {
+        if length == 0 {
+            start = address;
+        }
+        is_contiguous &= address == start + length as u64;
+        length += if is_contiguous { bytes } else { 0 };
+        is_contiguous || check_all
+    };
+    for_each_page(range, translate, extend).map_err(GuestMemoryError::IommuError)?;
+    Ok((start, length))
+}
+
+/// Marks `bytes` bytes from `address` on as dirty.
+///
+/// After an address without memory, such as an unplugged one, marking continues with the next page.
+/// At most `PAGES_MAX` pages are skipped, because the guest chooses the range.
+pub(crate) fn mark_dirty<M: GuestMemory>(memory: &M, mut address: u64, bytes: u64) {
+    let end = address.saturating_add(bytes);
+    for _ in 0..=PAGES_MAX {
+        let Some(left @ 1..) = end.checked_sub(address) else {
+            return;
         };
-        for_each_page(range, |iova| self.translate(iova, kind), extend)
-            .map_err(GuestMemoryError::IommuError)?;
-        Ok((start, length))
+        let left = usize::try_from(left).unwrap_or(usize::MAX);
+        let slices = memory.get_slices(GuestAddress(address), left, Permissions::Write);
+        for slice in slices.into_iter().flatten().flatten() {
+            slice.bitmap().mark_dirty(0, slice.len());
+            address += slice.len() as u64;
+        }
+        address = (address | 0xfff).saturating_add(1);
     }
 }
 
 /// Translates `range` page by page, and calls `visit` with each guest-physical address and length.
 /// Stops early if `visit` returns `false`.
-pub(crate) fn for_each_page(
+pub(crate) fn for_each_page<E: fmt::Display>(
     range: IovaRange,
-    mut translate: impl FnMut(u64) -> Result<(u64, u64), Fault>,
+    mut translate: impl FnMut(u64) -> Result<(u64, u64), E>,
     mut visit: impl FnMut(u64, usize) -> bool,
 ) -> Result<(), Error> {
     let (mut iova, mut left) = (range.base.0, range.length);
@@ -189,7 +260,7 @@ impl<M: GuestMemory> GuestMemory for DmaMemory<M> {
         let translate = |iova| self.translate(iova, access_kind(access));
         let translated = for_each_page(IovaRange { base, length }, translate, |address, bytes| {
             is_backed &= self
-                .memory
+                .memory()
                 .check_range(GuestAddress(address), bytes, access);
             true
         });
@@ -205,7 +276,9 @@ impl<M: GuestMemory> GuestMemory for DmaMemory<M> {
     ) -> GuestMemoryResult<impl GuestMemorySliceIterator<'a, BS<'a, Self::Bitmap>>> {
         // Register the access before the TLB lookup. A concurrent invalidation then either waits
         // for the access, or has already flushed the entry.
-        let guard = self.begin_access();
+        let in_flight = &self.requester.in_flight;
+        let ticket = in_flight.begin(thread_slot(), base.0, length as u64, access.has_write());
+        let guard = AccessGuard { dma: self, ticket };
         let kind = access_kind(access);
         let (address, bytes) = match self.requester.tlb.lookup(base.0, kind) {
             Some((address, contiguous)) if length as u64 <= contiguous => (address, length),
@@ -216,11 +289,12 @@ impl<M: GuestMemory> GuestMemory for DmaMemory<M> {
             let base = GuestAddress(base.0 + (length - left) as u64);
             let (address, bytes) =
                 self.first_extent(IovaRange { base, length: left }, kind, false)?;
-            self.memory.get_slices(GuestAddress(address), bytes, access)
+            self.memory()
+                .get_slices(GuestAddress(address), bytes, access)
         };
         Ok(Slices {
             extent: self
-                .memory
+                .memory()
                 .get_slices(GuestAddress(address), bytes, access)?,
             next_extent,
             left: length,
@@ -232,8 +306,20 @@ impl<M: GuestMemory> GuestMemory for DmaMemory<M> {
 impl<M: GuestMemory> Drop for AccessGuard<'_, M> {
     #[inline]
     fn drop(&mut self) {
-        if self.dma.requester.in_flight.end(self.ticket) {
-            self.dma.unit.resume();
+        if let Some(access) = self.dma.requester.in_flight.end(self.ticket) {
+            self.dma.end_flagged(&access);
+        }
+    }
+}
+
+impl<M: Clone> Clone for DmaMemory<M> {
+    fn clone(&self) -> Self {
+        let newest = self.maps.newest();
+        Self {
+            unit: self.unit.clone(),
+            maps: Maps::new(newest.version, newest.memory.clone()),
+            clone_memory: self.clone_memory,
+            requester: Arc::clone(&self.requester),
         }
     }
 }

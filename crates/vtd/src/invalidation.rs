@@ -1,5 +1,7 @@
 //! Invalidation through the queue and through registers (VT-d 6.5).
 
+use std::ops::Range;
+
 use guest_paging::{Gpa, SearchedMemory, TableMemory};
 use vm_memory::{Bytes, GuestAddress, GuestMemory};
 
@@ -8,13 +10,14 @@ use crate::descriptor::{Descriptor, QueueError, Wait, decode, decode_device_tlb_
 use crate::event::{DeviceTlbInvalidation, EVENTS_MAX, Event, PageResponse, Scope};
 use crate::ids::{Iova, SourceId, u16_at};
 use crate::registers::*;
+use crate::requesters::in_flight::EVERYTHING;
 use crate::route::ALL_ROUTES;
 use crate::unit::Unit;
 
 impl Unit {
     /// Returns whether `descriptor` cannot be executed yet. The queue then stalls until
     /// [`process`](Self::process) retries it.
-    fn must_stall(&mut self, descriptor: &Descriptor) -> bool {
+    fn must_stall<M: GuestMemory + ?Sized>(&mut self, memory: &M, descriptor: &Descriptor) -> bool {
         if self.events.len() >= EVENTS_MAX {
             return true;
         }
@@ -23,10 +26,13 @@ impl Unit {
         // of mappings and routes, and until DMA that uses old translations has finished.
         let outstanding =
             |event: &Event| matches!(event, Event::DeviceTlb(_) | Event::MappingsChanged(_));
-        matches!(descriptor, Descriptor::Wait(_))
-            && (self.events.iter().any(outstanding)
-                || self.stale_routes.is_some()
-                || !self.requesters.poll_drained())
+        if !matches!(descriptor, Descriptor::Wait(_)) {
+            return false;
+        }
+        self.compare_pins(memory);
+        self.events.iter().any(outstanding)
+            || self.stale_routes.is_some()
+            || !self.requesters.poll_drained()
     }
 
     /// Executes the queued descriptors from the head (IQH) to the tail (IQT). Stops early on an
@@ -50,7 +56,7 @@ impl Unit {
             let head = self.registers.get_u64(IQH) % size;
             match self.fetch(memory, (address & !0xfff).wrapping_add(head), wide) {
                 // The head does not advance, so the descriptor is fetched again on resumption.
-                Ok(descriptor) if self.must_stall(&descriptor) => return,
+                Ok(descriptor) if self.must_stall(memory, &descriptor) => return,
                 Ok(descriptor) => self.execute(memory, descriptor),
                 Err(error) => return self.stop_queue(error),
             }
@@ -130,15 +136,18 @@ impl Unit {
                 pages,
             } => {
                 let (domain_number, number) = (domain.0, pasid.number());
-                match pages {
-                    None => self.iotlb.invalidate_pasid(domain_number, number),
-                    Some(word) => {
-                        let (address, mask) = decode_page_range(word);
+                let range = match pages.map(decode_page_range) {
+                    None => {
+                        self.iotlb.invalidate_pasid(domain_number, number);
+                        EVERYTHING
+                    }
+                    Some((address, mask)) => {
                         self.iotlb
                             .invalidate_first_pages(domain_number, number, address, mask);
+                        page_range(address, mask)
                     }
-                }
-                self.mappings_changed(Scope::Process(domain, pasid));
+                };
+                self.range_changed(Scope::Process(domain, pasid), &range);
             }
             Descriptor::PasidCache {
                 granularity,
@@ -239,14 +248,15 @@ impl Unit {
                     return None;
                 }
                 self.iotlb.invalidate_second_pages(domain.0, address, mask);
-                self.mappings_changed(match 1_u64.checked_shl(12 + u32::from(mask)) {
+                let scope = match 1_u64.checked_shl(12 + u32::from(mask)) {
                     Some(bytes) => Scope::Pages {
                         domain,
                         address: Iova(address),
                         bytes,
                     },
                     None => Scope::Domain(domain),
-                });
+                };
+                self.range_changed(scope, &page_range(address, mask));
             }
             _ => return None,
         }
@@ -262,7 +272,12 @@ impl Unit {
 
     /// Propagates an invalidation to per-device TLBs and, in caching mode, to the VMM.
     pub(crate) fn mappings_changed(&mut self, scope: Scope) {
-        self.requesters.invalidate(scope);
+        self.range_changed(scope, &EVERYTHING);
+    }
+
+    /// Like [`mappings_changed`](Self::mappings_changed), for only the addresses `range`.
+    fn range_changed(&mut self, scope: Scope, range: &Range<u64>) {
+        self.requesters.invalidate(scope, range);
         if !self.capabilities.has(Features::CACHING_MODE) {
             return;
         }
@@ -296,4 +311,10 @@ fn decode_page_range(word: u64) -> (u64, u8) {
         !0
     };
     (word & !0xfff & !offset_mask, mask)
+}
+
+/// Returns the addresses of the `1 << mask` pages from `address` on.
+fn page_range(address: u64, mask: u8) -> Range<u64> {
+    let bytes = 1_u64.checked_shl(12 + u32::from(mask));
+    address..address.saturating_add(bytes.unwrap_or(u64::MAX))
 }

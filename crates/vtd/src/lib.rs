@@ -24,6 +24,7 @@ mod invalidation;
 pub mod iotlb;
 mod page_request;
 mod posted;
+mod probe;
 mod register_file;
 pub mod registers;
 mod requesters;
@@ -38,6 +39,8 @@ mod walk;
 
 pub use capabilities::{Capabilities, Features};
 pub use compat::*;
+#[cfg(feature = "virtqueue")]
+pub use dma::pinned::PinnedDma;
 #[cfg(feature = "iommu")]
 pub use dma::{AccessGuard, DmaMemory};
 pub use event::{EVENTS_MAX, Event, Message, Scope};

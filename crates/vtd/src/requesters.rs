@@ -4,26 +4,49 @@
     expect(dead_code, reason = "only that feature attaches requesters")
 )]
 
+mod footprint;
 pub(crate) mod in_flight;
+pub(crate) mod pins;
 mod tlb;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::sync::Arc;
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize, fence};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{fmt, mem};
 
 use vm_memory::GuestMemory;
 
-use crate::context::TranslationType;
 use crate::event::Scope;
 use crate::fault::{AccessKind, Fault};
-use crate::ids::{DomainId, Iova, Pasid, SourceId};
-use crate::translate::Request;
+use crate::ids::{Iova, Pasid, SourceId};
+use crate::translate::{Request, Translation};
 use crate::unit::Unit;
+use footprint::Footprint;
 use in_flight::InFlight;
+use pins::Pins;
 use tlb::Tlb;
 
 /// Once this many requesters are attached, attaching another first frees all unused requesters.
 const RETAINED_MAX: usize = 64;
+
+/// Number of entries in a device's TLB.
+const TLB_ENTRIES: u64 = 1024;
+
+/// Number of accesses that a device can have in flight without taking a lock.
+const SLOTS: usize = 16;
+
+/// The work that one register write can cause for the comparison of pins, in extents and walks.
+const COMPARISON_STEPS_MAX: u32 = 1 << 18;
+
+/// Returns the slot that this thread tries first, so that threads do not share cache lines.
+#[inline]
+pub(crate) fn thread_slot() -> usize {
+    static THREAD_COUNT: AtomicUsize = AtomicUsize::new(0);
+    thread_local!(static SLOT: usize = THREAD_COUNT.fetch_add(1, Relaxed));
+    SLOT.with(|slot| *slot)
+}
 
 /// The DMA state that a device shares with the unit. There is one instance per source ID and PASID.
 pub(crate) struct Requester {
@@ -31,6 +54,28 @@ pub(crate) struct Requester {
     pasid: Option<Pasid>,
     pub(crate) tlb: Tlb,
     pub(crate) in_flight: InFlight,
+    /// This lock is taken after the unit's.
+    pins: Mutex<Pins>,
+    /// Counts the replacements of guest memory. Accesses see it in the same way as the TLB.
+    memory_version: AtomicU64,
+}
+
+impl Requester {
+    pub(crate) fn pins(&self) -> MutexGuard<'_, Pins> {
+        self.pins.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[inline]
+    pub(crate) fn memory_version(&self) -> u64 {
+        self.memory_version.load(Relaxed)
+    }
+
+    pub(crate) fn request(&self, iova: u64, kind: AccessKind) -> Request {
+        Request {
+            pasid: self.pasid,
+            ..Request::new(self.source_id, Iova(iova), kind)
+        }
+    }
 }
 
 impl fmt::Debug for Requester {
@@ -48,6 +93,10 @@ pub(crate) struct Requesters {
     /// Whether a `SharedUnit` owns this unit. New and cloned units have the flag clear, which lets
     /// `SharedUnit` detect that its unit was replaced.
     pub(crate) is_shared: bool,
+    /// Whether pins must be compared with the tables.
+    has_suspects: bool,
+    /// What the last register write has left of `COMPARISON_STEPS_MAX`.
+    comparison_steps: u32,
 }
 
 /// A cloned unit starts without attached devices.
@@ -60,23 +109,9 @@ impl Clone for Requesters {
 #[derive(Debug)]
 struct AttachedRequester {
     requester: Arc<Requester>,
-    cached_domains: CachedDomains,
-    /// Whether another drain must be started, because accesses in the current epoch may be using
-    /// invalidated translations.
-    needs_drain: bool,
-    /// Whether the unit is waiting for accesses from the previous epoch to finish.
+    footprint: Footprint,
+    /// Whether an invalidation may be waiting for this requester.
     is_draining: bool,
-}
-
-/// The domains whose translations a requester has cached since the last global invalidation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CachedDomains {
-    None,
-    /// The TLB holds only 4 KiB second-stage pages from this domain, so pages can be invalidated
-    /// individually.
-    SmallPages(DomainId),
-    Domain(DomainId),
-    SeveralDomains,
 }
 
 impl Requesters {
@@ -94,21 +129,42 @@ impl Requesters {
             pasid,
             tlb: Tlb::default(),
             in_flight: InFlight::default(),
+            pins: Mutex::default(),
+            memory_version: AtomicU64::new(0),
         });
         let attached = AttachedRequester {
             requester: Arc::clone(&requester),
-            cached_domains: CachedDomains::None,
-            needs_drain: false,
+            footprint: Footprint::default(),
             is_draining: false,
         };
         self.attached.insert((source_id, pasid), attached);
         requester
     }
 
-    pub(crate) fn invalidate(&mut self, scope: Scope) {
+    /// Invalidates the addresses `range` in `scope`, and starts to drain the accesses to them.
+    pub(crate) fn invalidate(&mut self, scope: Scope, range: &Range<u64>) {
         for attached in self.attached.values_mut() {
-            attached.invalidate(scope);
+            let Some(range) = attached.footprint.invalidate(scope, range) else {
+                continue;
+            };
+            let requester = &attached.requester;
+            requester.tlb.invalidate(&range);
+            requester.in_flight.await_range(&range);
+            self.has_suspects |= requester.pins().suspect(&range);
+            attached.is_draining = true;
         }
+    }
+
+    /// Makes all devices fetch the unit's guest memory before their next access.
+    pub(crate) fn memory_replaced(&mut self) {
+        for AttachedRequester { requester, .. } in self.attached.values() {
+            requester.memory_version.fetch_add(1, Relaxed);
+            requester.in_flight.flag_writes();
+        }
+    }
+
+    pub(crate) fn renew_comparison_budget(&mut self) {
+        self.comparison_steps = COMPARISON_STEPS_MAX;
     }
 
     /// Returns whether every access that may use an invalidated translation has ended.
@@ -122,47 +178,11 @@ impl Requesters {
 }
 
 impl AttachedRequester {
-    fn invalidate(&mut self, scope: Scope) {
-        let tlb = &self.requester.tlb;
-        match (self.cached_domains, scope) {
-            (_, Scope::All) => {
-                tlb.flush();
-                self.cached_domains = CachedDomains::None;
-            }
-            // Skip devices that have cached nothing from the invalidated domain, so that a slow
-            // device does not delay other domains.
-            (CachedDomains::None, _) => return,
-            (CachedDomains::SmallPages(domain) | CachedDomains::Domain(domain), _)
-                if !scope.covers(domain) =>
-            {
-                return;
-            }
-            // A guest in strict IOMMU mode invalidates after every request. Remove only the
-            // invalidated pages, so that the device's descriptor rings stay cached.
-            (CachedDomains::SmallPages(_), Scope::Pages { address, bytes, .. })
-                if bytes >> 12 < tlb::ENTRIES =>
-            {
-                (0..bytes >> 12).for_each(|page| tlb.remove(address.0 + (page << 12)));
-            }
-            _ => tlb.flush(),
-        }
-        self.needs_drain = true;
-        // Start draining now, so that accesses that begin later do not delay this invalidation.
-        self.poll_drained();
-    }
-
     fn poll_drained(&mut self) -> bool {
-        let in_flight = &self.requester.in_flight;
-        // At most two epochs can have accesses in flight. If an invalidation arrives during a
-        // drain, the next epoch therefore cannot start until that drain has finished.
-        while !self.is_draining || in_flight.has_previous_epoch_ended() {
-            self.is_draining = std::mem::take(&mut self.needs_drain);
-            if !self.is_draining {
-                return true;
-            }
-            in_flight.start_epoch();
-        }
-        false
+        let requester = &self.requester;
+        self.is_draining = self.is_draining
+            && !(requester.in_flight.is_drained() && requester.pins().is_drained());
+        !self.is_draining
     }
 }
 
@@ -177,38 +197,52 @@ impl Unit {
         kind: AccessKind,
     ) -> Result<(u64, u64), Fault> {
         let (source_id, pasid) = (requester.source_id, requester.pasid);
-        let request = Request {
-            pasid,
-            ..Request::new(source_id, Iova(iova), kind)
-        };
-        let translation = self.translate(memory, &request)?;
+        let translation = self.translate(memory, &requester.request(iova, kind))?;
         if self.is_translation_enabled() {
-            let context = self
-                .contexts
-                .get(source_id, pasid)
-                .expect("it was just used");
-            let domain = context.domain;
-            // A large page that overlaps the interrupt range (in the fourth GiB) is reported as 4
-            // KiB pages, but must still be invalidated as a large page.
-            let is_small = matches!(context.translation, TranslationType::Second(_))
-                && translation.inside_bits == 12
-                && !(translation.address >> 30 == 3 && self.iotlb.has_large_pages());
+            let page_bits = self.invalidated_page_bits(&translation);
+            let context = self.contexts.get(source_id, pasid);
             let attached = self.requesters.attached.get_mut(&(source_id, pasid));
-            let cached_domains = &mut attached
-                .expect("a handle keeps its requester attached")
-                .cached_domains;
-            *cached_domains = match *cached_domains {
-                CachedDomains::SmallPages(old) | CachedDomains::Domain(old) if old != domain => {
-                    CachedDomains::SeveralDomains
-                }
-                CachedDomains::SeveralDomains => CachedDomains::SeveralDomains,
-                CachedDomains::None | CachedDomains::SmallPages(_) if is_small => {
-                    CachedDomains::SmallPages(domain)
-                }
-                _ => CachedDomains::Domain(domain),
-            };
+            let attached = attached.expect("a handle keeps its requester attached");
+            let context = context.expect("it was just used");
+            attached.footprint.add(context, iova, page_bits);
         }
         requester.tlb.insert(iova, &translation);
         Ok((translation.address, translation.contiguous()))
+    }
+
+    /// Returns the base-2 logarithm of the size in which `translation` must be invalidated. A large
+    /// page that overlaps the interrupt range (in the fourth GiB) is reported as 4 KiB pages.
+    fn invalidated_page_bits(&self, translation: &Translation) -> u8 {
+        match translation.inside_bits {
+            12 if translation.address >> 30 == 3 && self.iotlb.has_large_pages() => 30,
+            bits => bits,
+        }
+    }
+
+    /// Lets invalidations complete in spite of the pins whose translations have not changed.
+    #[inline]
+    pub(crate) fn compare_pins<M: GuestMemory + ?Sized>(&mut self, memory: &M) {
+        if mem::take(&mut self.requesters.has_suspects) {
+            self.compare_suspects(memory);
+        }
+    }
+
+    #[inline(never)]
+    fn compare_suspects<M: GuestMemory + ?Sized>(&mut self, memory: &M) {
+        let mut budget = self.requesters.comparison_steps;
+        let mut all = mem::take(&mut self.requesters.attached);
+        for attached in all.values_mut().filter(|attached| attached.is_draining) {
+            let (requester, footprint) = (&attached.requester, &mut attached.footprint);
+            requester.pins().compare(&mut budget, |iova, kind| {
+                if !self.is_translation_enabled() {
+                    return Some((iova, u64::MAX));
+                }
+                let (context, found) = self.probe(memory, &requester.request(iova, kind))?;
+                // The pin now depends on this walk, so later invalidations of it must find the pin.
+                footprint.add(&context, iova, self.invalidated_page_bits(&found));
+                Some((found.address, found.contiguous()))
+            });
+        }
+        (self.requesters.attached, self.requesters.comparison_steps) = (all, budget);
     }
 }

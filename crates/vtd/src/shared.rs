@@ -98,13 +98,18 @@ impl<M: GuestMemory> SharedUnit<M> {
     {
         let mut inner = self.lock();
         let requester = inner.unit.requesters.attach(source_id, pasid);
-        DmaMemory::new(self.clone(), inner.memory.clone(), requester)
+        DmaMemory::new(self.clone(), &inner.memory, requester)
     }
 
-    /// Replaces the guest memory after a hotplug. An existing [`DmaMemory`] keeps its clone of the
-    /// old memory, so give each device a new `DmaMemory`.
+    /// Replaces the guest memory after a hotplug. Every [`DmaMemory`] uses the new memory from its
+    /// next access on, and writes that are in flight mark the new dirty bitmaps when they end.
+    ///
+    /// Slices may outlive an access, so a `DmaMemory` keeps each map that it has used until it is
+    /// dropped. To free unplugged memory, replace the `DmaMemory` with a new one.
     pub fn set_memory(&self, memory: M) {
-        self.lock().memory = memory;
+        let inner = &mut *self.lock();
+        inner.memory = memory;
+        inner.unit.requesters.memory_replaced();
     }
 
     /// Reads registers; see [`Unit::read`].

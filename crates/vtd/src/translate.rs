@@ -185,32 +185,13 @@ impl Unit {
         self.cache_context(memory, request)?;
         let cached = self.contexts.get(request.source_id, request.pasid);
         let context = cached.expect("it was just cached");
-        let memory = &SearchedMemory(memory);
-        let fault = |reason| request.fault(reason, context.unrecorded);
-        let width_fault = context.address_width_fault();
-        if request.pasid.is_none() && in_interrupt_range(request.address.0) {
-            return Err(fault(context.interrupt_range_fault()));
+        let (memory, walks) = (&SearchedMemory(memory), &mut self.counters.walks);
+        let (translation, entry) = context
+            .translate(memory, host_address_bits, request, walks)
+            .map_err(|reason| request.fault(reason, context.unrecorded))?;
+        if let (Some(space), Some(entry)) = (context.space, entry) {
+            self.iotlb.insert(space, request.address.0, entry);
         }
-        if request.privileged && request.pasid.is_some() && !context.privileged {
-            return Err(fault(Reason::PrivilegeDisabled));
-        }
-        if !context.is_valid_address(request.address.0) {
-            return Err(fault(width_fault));
-        }
-        let Some(space) = context.space else {
-            if in_interrupt_range(request.address.0) {
-                return Err(fault(context.interrupt_range_fault()));
-            }
-            let passed = pass_through(host_address_bits, request.address.0);
-            return passed.ok_or_else(|| fault(width_fault));
-        };
-        self.counters.walks += 1;
-        let entry = context.walk(memory, request).map_err(fault)?;
-        let translation = to_translation(&entry, request);
-        if in_interrupt_range(translation.address) {
-            return Err(fault(context.interrupt_range_fault()));
-        }
-        self.iotlb.insert(space, request.address.0, entry);
         Ok(translation)
     }
 }
@@ -225,6 +206,41 @@ fn pass_through(host_address_bits: u8, address: u64) -> Option<Translation> {
 }
 
 impl Context {
+    /// Translates a request without any cache, and counts a walk in `walks`. Unless the context
+    /// passes requests through, also returns the entry for the IOTLB.
+    #[inline]
+    pub(crate) fn translate<M: GuestMemory + ?Sized>(
+        &self,
+        memory: &SearchedMemory<'_, M>,
+        host_address_bits: u8,
+        request: &Request,
+        walks: &mut u64,
+    ) -> Result<(Translation, Option<Entry>), Reason> {
+        if request.pasid.is_none() && in_interrupt_range(request.address.0) {
+            return Err(self.interrupt_range_fault());
+        }
+        if request.privileged && request.pasid.is_some() && !self.privileged {
+            return Err(Reason::PrivilegeDisabled);
+        }
+        if !self.is_valid_address(request.address.0) {
+            return Err(self.address_width_fault());
+        }
+        if self.space.is_none() {
+            if in_interrupt_range(request.address.0) {
+                return Err(self.interrupt_range_fault());
+            }
+            let passed = pass_through(host_address_bits, request.address.0);
+            return Ok((passed.ok_or_else(|| self.address_width_fault())?, None));
+        }
+        *walks += 1;
+        let entry = self.walk(memory, request)?;
+        let translation = to_translation(&entry, request);
+        if in_interrupt_range(translation.address) {
+            return Err(self.interrupt_range_fault());
+        }
+        Ok((translation, Some(entry)))
+    }
+
     /// Returns whether an address fits the input width or, for a first stage, is canonical.
     #[inline]
     fn is_valid_address(&self, address: u64) -> bool {

@@ -17,6 +17,7 @@ use crate::iotlb::{Iotlb, IotlbCounters};
 use crate::register_file::{CCMD_HIGH, IOTLB_HIGH, RegisterFile};
 use crate::registers::*;
 use crate::requesters::Requesters;
+use crate::requesters::in_flight::EVERYTHING;
 use crate::route::ALL_ROUTES;
 
 /// IOMMU statistics, counted since the unit was created or reset.
@@ -150,7 +151,7 @@ impl Unit {
     pub(crate) fn replace(&mut self, other: Self) {
         let old = std::mem::replace(self, other);
         (self.requesters, self.tracks_routes) = (old.requesters, old.tracks_routes);
-        self.requesters.invalidate(Scope::All);
+        self.requesters.invalidate(Scope::All, &EVERYTHING);
         self.invalidate_routes(ALL_ROUTES);
     }
 
@@ -226,9 +227,11 @@ impl Unit {
             return;
         }
         self.complete_commands();
+        self.requesters.renew_comparison_budget();
         for (at, word) in (offset..).step_by(4).zip(data.as_chunks::<4>().0) {
             self.write_word(memory, at, u32::from_le_bytes(*word));
         }
+        self.compare_pins(memory);
     }
 
     fn complete_commands(&mut self) {

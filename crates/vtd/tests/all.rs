@@ -9,6 +9,7 @@ mod interrupts;
 mod legacy;
 mod qemu_oracle;
 mod registers;
+mod requests;
 mod routes;
 mod scalable;
 mod shadow;

@@ -20,19 +20,19 @@ use vtd::{Capabilities, DmaMemory, DomainId, Event, Iova, Message, SharedUnit, U
 
 use crate::common::{CONTEXTS, NIC, QUEUE, ROOT, STATUS};
 
-type Ram = GuestMemoryMmap<AtomicBitmap>;
+pub(crate) type Ram = GuestMemoryMmap<AtomicBitmap>;
 
-const DOMAIN: DomainId = DomainId(1);
+pub(crate) const DOMAIN: DomainId = DomainId(1);
 const TOP_LEVEL_TABLE: u64 = 0x5000;
-const DIRECTORY: u64 = 0x6000;
-const PAGE_TABLE: u64 = 0x7000;
-const DATA: u64 = 0x20_0000;
-const RW: u64 = READ | WRITE;
+pub(crate) const DIRECTORY: u64 = 0x6000;
+pub(crate) const PAGE_TABLE: u64 = 0x7000;
+pub(crate) const DATA: u64 = 0x20_0000;
+pub(crate) const RW: u64 = READ | WRITE;
 
-struct Vm {
-    ram: Ram,
-    iommu: SharedUnit<Ram>,
-    dma: DmaMemory<Ram>,
+pub(crate) struct Vm {
+    pub(crate) ram: Ram,
+    pub(crate) iommu: SharedUnit<Ram>,
+    pub(crate) dma: DmaMemory<Ram>,
     events: Receiver<Event>,
 }
 
@@ -62,11 +62,11 @@ fn enabled_unit(capabilities: Capabilities) -> (Unit, Ram) {
 }
 
 impl Vm {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::with(Capabilities::legacy())
     }
 
-    fn with(capabilities: Capabilities) -> Self {
+    pub(crate) fn with(capabilities: Capabilities) -> Self {
         let ((unit, ram), (sender, events)) = (enabled_unit(capabilities), channel());
         let iommu = SharedUnit::new(unit, ram.clone(), move |event| sender.send(event).unwrap());
         Self {
@@ -77,22 +77,22 @@ impl Vm {
         }
     }
 
-    fn store(&self, address: u64, value: u64) {
+    pub(crate) fn store(&self, address: u64, value: u64) {
         self.ram.store(value, At(address), SeqCst).unwrap();
     }
 
-    fn load(&self, address: u64) -> u64 {
+    pub(crate) fn load(&self, address: u64) -> u64 {
         self.ram.load(At(address), SeqCst).unwrap()
     }
 
-    fn register(&self, offset: u64) -> u64 {
+    pub(crate) fn register(&self, offset: u64) -> u64 {
         let mut data = [0; 8];
         self.iommu.read(offset, &mut data);
         u64::from_le_bytes(data)
     }
 
     /// Submits `descriptor` and a wait descriptor.
-    fn invalidate(&self, descriptor: [u64; 2]) {
+    pub(crate) fn invalidate(&self, descriptor: [u64; 2]) {
         let tail = self.register(IQT);
         self.store(STATUS, 0);
         self.ram.write_obj(descriptor, At(QUEUE + tail)).unwrap();
@@ -102,12 +102,22 @@ impl Vm {
         self.iommu.write(IQT, &((tail + 32) % 0x1000).to_le_bytes());
     }
 
-    fn is_complete(&self) -> bool {
+    /// Gives the unit a copy of the memory that has twice the size, and new dirty bitmaps.
+    pub(crate) fn hotplug(&self) -> Ram {
+        let new = Ram::from_ranges(&[(At(0), 8 << 20), (At(8 << 20), 8 << 20)]).unwrap();
+        let mut tables = vec![0; 0x1_0000];
+        self.ram.read_slice(&mut tables, At(0)).unwrap();
+        new.write_slice(&tables, At(0)).unwrap();
+        self.iommu.set_memory(new.clone());
+        new
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
         self.load(STATUS) == 1
     }
 }
 
-fn dirty_data_pages(ram: &Ram) -> [bool; 2] {
+pub(crate) fn dirty_data_pages(ram: &Ram) -> [bool; 2] {
     let region = vm_memory::GuestMemoryBackend::find_region(ram, At(0)).unwrap();
     [0x20_0000, 0x20_1000].map(|address| region.bitmap().dirty_at(address))
 }
@@ -214,6 +224,87 @@ fn access_does_not_delay_other_domains() {
     let _access = vm.dma.get_slices(At(0), 8, Permissions::Write).unwrap();
     vm.invalidate(format::invalidate_domain(DomainId(2)));
     assert!(vm.is_complete());
+}
+
+#[test]
+fn page_invalidation_waits_only_for_accesses_to_its_pages() {
+    // With 40 other accesses, the access finds no slot.
+    for others in [0, 40] {
+        for (start, length, page, order, waits) in [
+            (0, 0x1000, 0x1000, 0, false),
+            (0, 0x1001, 0x1000, 0, true),
+            (0xfff, 2, 0x1000, 0, true),
+            (0x1000, 1, 0, 0, false),
+            (0x1000, 1, 0, 1, true),
+            (0x1fff, 1, 0x2000, 1, false),
+        ] {
+            let vm = Vm::new();
+            vm.store(PAGE_TABLE + 8 * 9, DATA | RW);
+            let access = |at, length| vm.dma.get_slices(At(at), length, Permissions::Write);
+            let _others: Vec<_> = (0..others).map(|_| access(0x9000, 8).unwrap()).collect();
+            let slices = access(start, length).unwrap();
+            vm.invalidate(format::invalidate_pages(DOMAIN, Iova(page), order));
+            assert_eq!(vm.is_complete(), !waits, "{start:#x}, {length:#x}");
+            drop(slices);
+            assert!(vm.is_complete());
+        }
+    }
+}
+
+#[test]
+fn invalidating_part_of_a_large_page_waits_for_all_of_it() {
+    let vm = Vm::new();
+    vm.store(DIRECTORY + 16, DATA | LARGE_PAGE | RW);
+    let slices = vm.dma.get_slices(At(0x40_5000), 8, Permissions::Read);
+    vm.invalidate(format::invalidate_pages(DOMAIN, Iova(0), 0));
+    assert!(vm.is_complete());
+    vm.invalidate(format::invalidate_pages(DOMAIN, Iova(0x40_0000), 0));
+    assert!(!vm.is_complete());
+    drop(slices);
+    assert!(vm.is_complete());
+}
+
+#[test]
+fn access_of_a_gibibyte_delays_only_its_own_pages() {
+    let vm = Vm::new();
+    vm.store(TOP_LEVEL_TABLE + 8, LARGE_PAGE | RW);
+    let slices = vm.dma.get_slices(At(1 << 30), 1 << 30, Permissions::Read);
+    vm.invalidate(format::invalidate_pages(DOMAIN, Iova(2 << 30), 0));
+    assert!(slices.is_ok() && vm.is_complete());
+    vm.invalidate(format::invalidate_pages(
+        DOMAIN,
+        Iova((2 << 30) - 0x1000),
+        0,
+    ));
+    assert!(!vm.is_complete());
+    drop(slices);
+    assert!(vm.is_complete());
+}
+
+#[test]
+fn guard_delays_the_invalidation_of_any_page() {
+    let vm = Vm::new();
+    let guard = vm.dma.begin_access();
+    vm.dma.write_obj(1_u8, At(0)).unwrap();
+    vm.invalidate(format::invalidate_pages(DOMAIN, Iova(0x7000), 0));
+    assert!(!vm.is_complete());
+    drop(guard);
+    assert!(vm.is_complete());
+}
+
+#[test]
+fn accesses_mark_the_memory_that_is_current_when_they_end() {
+    let vm = Vm::new();
+    let clone = vm.dma.clone();
+    for _ in 0..3 {
+        let read = vm.dma.get_slices(At(0x1000), 8, Permissions::Read).unwrap();
+        let write = vm.dma.get_slices(At(0), 8, Permissions::Write).unwrap();
+        let new = vm.hotplug();
+        drop((read, write));
+        assert_eq!(dirty_data_pages(&new), [false, true]);
+        clone.write_obj(7_u8, At(0x1000)).unwrap();
+        assert_eq!(dirty_data_pages(&new), [true, true]);
+    }
 }
 
 #[test]

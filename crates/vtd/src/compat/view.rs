@@ -6,14 +6,13 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use vm_memory::bitmap::Bitmap;
 use vm_memory::iommu::{Error, Iotlb, IotlbIterator, IovaRange};
 use vm_memory::{GuestAddress, GuestMemory, Iommu, Permissions};
 
-use crate::dma::{PAGES_MAX, access_kind, for_each_page};
+use crate::dma::{PAGES_MAX, access_kind, for_each_page, mark_dirty};
 use crate::ids::{Pasid, SourceId};
-use crate::requesters::Requester;
 use crate::requesters::in_flight::Ticket;
+use crate::requesters::{Requester, thread_slot};
 use crate::unit::Unit;
 
 #[deprecated(since = "0.1.1", note = "`DmaMemory` states its limit")]
@@ -83,9 +82,9 @@ impl<M: GuestMemory + Send + Sync> Iommu for DeviceView<M> {
             at.0 += bytes as u64;
             mapped.is_ok()
         })?;
-        // There is no need to check `is_current`, because no drain can start while the unit is
-        // locked.
-        let ticket = requester.in_flight.begin();
+        // The access can begin after its translation, because the unit is still locked.
+        let in_flight = &requester.in_flight;
+        let ticket = in_flight.begin(thread_slot(), iova.0, length as u64, access.has_write());
         drop(unit);
         let guard = ViewGuard {
             view: self,
@@ -127,12 +126,9 @@ impl<M: GuestMemory> Drop for ViewGuard<'_, M> {
         let IovaRange { base, length } = self.range;
         let written = Iotlb::lookup(&self.pieces, base, length, Permissions::Write);
         for piece in written.into_iter().flatten() {
-            let slices = memory.get_slices(piece.base, piece.length, Permissions::Write);
-            for slice in slices.into_iter().flatten().flatten() {
-                slice.bitmap().mark_dirty(0, slice.len());
-            }
+            mark_dirty(memory, piece.base.0, piece.length as u64);
         }
-        if self.requester.in_flight.end(self.ticket) {
+        if self.requester.in_flight.end(self.ticket).is_some() {
             unit.lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .process(memory);

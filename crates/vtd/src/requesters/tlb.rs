@@ -2,20 +2,19 @@
 //!
 //! Each entry is protected by a seqlock. Writers need exclusive access to the unit, so there is
 //! only one writer at a time.
+//!
+//! `tests/loom.rs` compiles this file too, so it takes its atomics and sizes from `super`.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU64, fence};
 
-use crate::fault::AccessKind;
-use crate::translate::Translation;
-
-/// Number of entries. The TLB is direct-mapped by 4 KiB page number.
-pub(super) const ENTRIES: u64 = 1024;
+use super::{AccessKind, AtomicU64, TLB_ENTRIES, Translation, fence};
 
 const PAGE_OFFSET_MASK: u64 = 0xfff;
 const READ: u64 = 1 << 8;
 const WRITE: u64 = 1 << 9;
 
+/// The TLB is direct-mapped by 4 KiB page number.
 #[derive(Debug)]
 pub(crate) struct Tlb {
     /// The sequence number of the last insertion.
@@ -43,7 +42,7 @@ impl Default for Tlb {
         Self {
             inserted: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
-            entries: (0..ENTRIES).map(|_| Entry::default()).collect(),
+            entries: (0..TLB_ENTRIES).map(|_| Entry::default()).collect(),
         }
     }
 }
@@ -89,24 +88,24 @@ impl Tlb {
             .store(self.inserted.fetch_add(1, Relaxed) + 1, Release);
     }
 
-    /// Invalidates the entry for one 4 KiB page. See [`flush`](Self::flush) for the memory
-    /// ordering.
-    pub(super) fn remove(&self, iova: u64) {
-        self.entry(iova).sequence.store(0, Relaxed);
-    }
-
-    /// Invalidates all entries.
+    /// Invalidates at least the entries in `range`, which must start at a page boundary.
     ///
-    /// A `Relaxed` store is sufficient, because the unit advances the `InFlight` epoch afterwards.
-    /// Accesses that begin in the new epoch see this store. Older accesses may not, but the
-    /// invalidation waits for them to finish.
-    pub(super) fn flush(&self) {
-        self.flushed.store(self.inserted.load(Relaxed), Relaxed);
+    /// `Relaxed` stores are sufficient, because the unit calls `InFlight::await_range` afterwards.
+    /// Later accesses see the stores. Earlier ones may not, but the invalidation waits for them.
+    pub(super) fn invalidate(&self, range: &Range<u64>) {
+        if (range.end - range.start) >> 12 >= TLB_ENTRIES {
+            return self.flushed.store(self.inserted.load(Relaxed), Relaxed);
+        }
+        // A guest in strict IOMMU mode invalidates after every request. Remove only the invalidated
+        // pages, so that the device's descriptor rings stay cached.
+        for iova in range.clone().step_by(1 << 12) {
+            self.entry(iova).sequence.store(0, Relaxed);
+        }
     }
 
     #[inline]
     fn entry(&self, iova: u64) -> &Entry {
-        &self.entries[usize::try_from((iova >> 12) % ENTRIES).expect("ten bits")]
+        &self.entries[usize::try_from((iova >> 12) % TLB_ENTRIES).expect("ten bits")]
     }
 }
 
