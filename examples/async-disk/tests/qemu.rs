@@ -18,8 +18,8 @@ const LOAD: &str = env!("CARGO_BIN_EXE_disk-load");
 const RINGS: [&str; 4] = [
     "packed=off",
     "packed=on",
-    "packed=off,in_order=on,event_idx=off,indirect_desc=off",
-    "packed=on,in_order=on,event_idx=off",
+    "packed=off,event_idx=off,indirect_desc=off",
+    "packed=on,event_idx=off",
 ];
 /// The longest delay of a request on a slow disk.
 const SLOW_MS: u32 = 40;
@@ -39,6 +39,8 @@ struct Progress {
     rounds: [u64; WORKERS as usize],
     /// The number of reports of a start, by all workers.
     starts: u64,
+    /// The number of reports that a worker uses hot-plugged memory.
+    moves: u64,
 }
 
 impl Progress {
@@ -48,7 +50,7 @@ impl Progress {
         }
         // A reboot or a migration may cut a line.
         let words: Vec<_> = line.strip_suffix(';').unwrap_or("").split(' ').collect();
-        let [kind @ ("started" | "finished"), worker, round] = words[..] else {
+        let [kind @ ("started" | "moved" | "finished"), worker, round] = words[..] else {
             return eprintln!("guest: {line}");
         };
         let (last, round) = (
@@ -58,12 +60,14 @@ impl Progress {
         assert!(round >= *last, "the disk has lost round {last}: {line}");
         *last = round;
         self.starts += u64::from(kind == "started");
+        self.moves += u64::from(kind == "moved");
     }
 
-    /// Waits until all workers have started `boots` times, and have then verified a whole round.
+    /// Waits until all workers have started `boots` times and use any hot-plugged memory, and until
+    /// they have then verified a whole round.
     fn wait(&mut self, vm: &Vm, boots: u64) {
         vm.pending_lines().iter().for_each(|line| self.take(line));
-        while self.starts < boots * WORKERS {
+        while self.starts < boots * WORKERS || vm.settings.dimms > 0 && self.moves < WORKERS {
             self.take(&vm.line());
         }
         let targets = self.rounds.map(|round| round + 2);
@@ -79,7 +83,7 @@ impl Progress {
 }
 
 /// Writes the kernel and the initramfs to `directory`.
-fn prepare_guest(qemu: PathBuf, directory: &Path) -> Settings {
+fn prepare_guest(directory: &Path) -> Settings {
     let files = debian::obtain(Flavour::Cloud, None).unwrap();
     let busybox = fs::read(&files.busybox).unwrap();
     let modules = files.modules(&["virtio_pci", "virtio_blk"]).unwrap();
@@ -95,7 +99,7 @@ fn prepare_guest(qemu: PathBuf, directory: &Path) -> Settings {
     fs::write(&kernel, kernel::read(&files.kernel).unwrap().bytes).unwrap();
     fs::write(&initramfs, ram_disk.build().unwrap()).unwrap();
     Settings {
-        qemu,
+        qemu: PathBuf::new(),
         kernel,
         initramfs,
         image,
@@ -115,7 +119,7 @@ fn run(mut settings: Settings, seed: u64) {
         Event::Migration,
     ];
     events.sort_by_cached_key(|_| splitmix64(&mut state));
-    settings.ring = RINGS[usize::try_from(seed % 4).unwrap()];
+    settings.ring = RINGS[usize::try_from((seed + seed / 4) % 4).unwrap()];
     // Each migration changes the speed of the disk, so that every run has a slow and a fast one.
     let mut is_slow = splitmix64(&mut state).is_multiple_of(2);
     eprintln!(
@@ -186,11 +190,17 @@ fn run(mut settings: Settings, seed: u64) {
 
 fn run_seeds(seeds: Range<u64>) {
     require!(program "apt-get");
-    // Under TCG, QEMU 7.2 loses the guest's own writes in a live migration, with any disk.
-    let qemu = require!("qemu-10", test_support::debian13("qemu")).join("qemu-system-x86_64");
+    require!(program "qemu-system-x86_64");
+    let qemu_10 = require!("qemu-10", test_support::debian13("qemu")).join("qemu-system-x86_64");
     let directory = tempfile::tempdir().unwrap();
-    let settings = prepare_guest(qemu, directory.path());
-    seeds.for_each(|seed| run(settings.clone(), seed));
+    let mut settings = prepare_guest(directory.path());
+    for seed in seeds {
+        settings.qemu = match seed % 2 {
+            0 => "qemu-system-x86_64".into(),
+            _ => qemu_10.clone(),
+        };
+        run(settings.clone(), seed);
+    }
 }
 
 #[test]

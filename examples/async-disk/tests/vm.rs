@@ -15,6 +15,13 @@ use crate::daemon::{Process, start_listener};
 
 /// The time after which a silent QEMU counts as hung.
 const TIMEOUT: Duration = Duration::from_secs(120);
+const COMMAND_LINE: &str =
+    "console=ttyS0 quiet mitigations=off cryptomgr.notests memhp_default_state=online_movable";
+
+// Under TCG, QEMU 7.2 and 10 lose some of the guest's own writes in a live migration, also with
+// QEMU's own disk. This affects RAM blocks whose size is a multiple of 64 pages. The main block
+// therefore has another size, and DIMMs are in a NUMA node to which only the disk writes.
+const RAM_SIZE: &str = "163848K";
 const DIMM_BYTES: u64 = 128 << 20;
 
 /// What the source and the destination of a migration have in common.
@@ -52,14 +59,25 @@ impl Vm {
         let daemon = start_listener(daemon.arg(format!("--max-delay={max_delay_ms}")), &disk);
 
         let mut qemu = Command::new(&settings.qemu);
-        qemu.args(["-nodefaults", "-display", "none", "-serial", "stdio", "-accel", "tcg"])
-            .args(["-m", "160M,slots=4,maxmem=1G", "-machine", "memory-backend=ram"])
-            .args(["-object", "memory-backend-memfd,id=ram,size=160M,share=on"])
-            .args(["-append", "console=ttyS0 quiet mitigations=off cryptomgr.notests memhp_default_state=online_movable"])
-            .args([Path::new("-kernel"), &settings.kernel, Path::new("-initrd"), &settings.initramfs])
-            .args(["-chardev", &format!("socket,id=disk,path={}", disk.display())])
-            .args(["-device", &format!("vhost-user-blk-pci,chardev=disk,{}", settings.ring)])
-            .args(["-qmp", &format!("unix:{},server=on,wait=off", qmp.display())])
+        let options = format!(
+            "-nodefaults -display none -serial stdio -accel tcg -m {RAM_SIZE},slots=4,maxmem=1G \
+             -object memory-backend-memfd,id=ram,size={RAM_SIZE},share=on \
+             -numa node,nodeid=0,cpus=0,memdev=ram -numa node,nodeid=1 \
+             -device vhost-user-blk-pci,chardev=disk,{}",
+            settings.ring
+        );
+        qemu.args(options.split(' '))
+            .args(["-append", COMMAND_LINE])
+            .args([Path::new("-kernel"), &settings.kernel])
+            .args([Path::new("-initrd"), &settings.initramfs])
+            .args([
+                "-chardev",
+                &format!("socket,id=disk,path={}", disk.display()),
+            ])
+            .args([
+                "-qmp",
+                &format!("unix:{},server=on,wait=off", qmp.display()),
+            ])
             .stdin(Stdio::null())
             .stdout(Stdio::piped());
         for dimm in 0..settings.dimms {
@@ -69,7 +87,7 @@ impl Vm {
             ]);
             qemu.args([
                 "-device",
-                &format!("pc-dimm,id=dimm{dimm},memdev=ram{dimm}"),
+                &format!("pc-dimm,id=dimm{dimm},memdev=ram{dimm},node=1"),
             ]);
         }
         if is_incoming {
@@ -136,7 +154,7 @@ impl Vm {
         self.execute("object-add", &backend);
         self.execute(
             "device_add",
-            &json!({ "driver": "pc-dimm", "id": id, "memdev": memdev }),
+            &json!({ "driver": "pc-dimm", "id": id, "memdev": memdev, "node": 1 }),
         );
         self.settings.dimms += 1;
     }
