@@ -98,6 +98,7 @@ impl VirtioNet {
         // Process at most one ring size of requests, so that a driver that keeps adding requests
         // cannot keep the device in this loop.
         let limit = queue.config().config().size;
+        queue.treat_tables_as_readable();
         queue.disable_kicks()?;
         queue.serve(chain, limit, |chain| {
             self.send_packet(pair, chain, memory, sink);

@@ -222,6 +222,15 @@ impl<R: Ring> DeviceQueue<R> {
         }
     }
 
+    /// Makes all buffers in the indirect tables of a packed queue readable, whatever their flags.
+    /// Call this before serving a queue that the device only reads, such as a transmit queue,
+    /// because DPDK's driver leaves `WRITE` set in those tables. The setting is not saved.
+    pub fn treat_tables_as_readable(&mut self) {
+        if let DeviceSide::Packed(side) = &mut self.side {
+            side.table_write_flag = 0;
+        }
+    }
+
     /// Pops the next chain into `chain`; returns `None` if there is none.
     ///
     /// # Errors

@@ -32,6 +32,8 @@ pub(crate) struct PackedDevice<R> {
     pending_used: Option<PendingUsed>,
     /// In-flight flags, indexed by buffer id. Ids may exceed the queue size.
     in_flight: Box<[bool; 1 << 16]>,
+    /// The descriptor flag that makes a buffer of an indirect table writable, or 0 to ignore it.
+    pub(crate) table_write_flag: u16,
     pub(crate) kicks_enabled: bool,
     pub(crate) counters: DeviceCounters,
 }
@@ -60,6 +62,7 @@ impl<R: Ring> PackedDevice<R> {
             in_flight: vec![false; 1 << 16]
                 .try_into()
                 .expect("an entry for each id"),
+            table_write_flag: WRITE,
             kicks_enabled: true,
             counters: DeviceCounters::default(),
         }
@@ -180,7 +183,7 @@ impl<R: Ring> PackedDevice<R> {
         chain.clear();
         let table = (first.address, first.length);
         let (table, buffers) = chain.append_table(&self.ring, table, self.size)?;
-        walk_table(table, buffers)
+        walk_table(table, self.table_write_flag, buffers)
     }
 
     /// Loads one of a descriptor's two words. Word 1 contains the flags, and `Acquire` keeps later
@@ -419,10 +422,14 @@ fn flags_word_index(slot: u16) -> usize {
 /// Appends every entry of an indirect table to the chain, in order. All flags except `WRITE` are
 /// ignored (virtio 1.3, 2.8.7).
 #[inline(always)]
-fn walk_table(table: &[[u64; 2]], mut buffers: Appender<'_>) -> Result<(), ChainError> {
+fn walk_table(
+    table: &[[u64; 2]],
+    write_flag: u16,
+    mut buffers: Appender<'_>,
+) -> Result<(), ChainError> {
     for entry in table {
         let descriptor = PackedDescriptor::decode(*entry);
-        let write = descriptor.flags & WRITE != 0;
+        let write = descriptor.flags & write_flag != 0;
         buffers.push(descriptor.address, descriptor.length, write)?;
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! Tests that the device accepts unusual descriptor chains.
 
+use testing::{make_available, used_elements, write_descriptors};
 use virtqueue::descriptor::RawDescriptor;
 use virtqueue::descriptor::{
     AVAIL, INDIRECT, NEXT, PackedDescriptor, SplitDescriptor, USED, WRITE,
 };
-use virtqueue::testing::{make_available, used_elements, write_descriptors};
 use virtqueue::vm_memory::GuestMemoryMmap;
 use virtqueue::{ActiveConfig, Chain, Layout, QueueError, Ring, features, testing};
 
@@ -160,4 +160,37 @@ fn packed_buffer_ids_may_exceed_the_queue_size() {
         used,
         [u16::MAX, 4, 1].map(|id| descriptor(id, 2, AVAIL | USED | WRITE))
     );
+}
+
+#[test]
+fn write_flags_in_packed_tables_are_ignored_on_request() {
+    use virtqueue::descriptor::{INDIRECT, PackedDescriptor, WRITE};
+    use virtqueue::features::{INDIRECT_DESC, RING_PACKED};
+    const AVAILABLE: u16 = 1 << 7;
+
+    let descriptor = |address, length, flags| {
+        let id = 0;
+        PackedDescriptor {
+            address,
+            length,
+            id,
+            flags,
+        }
+        .encode()
+    };
+    for is_requested in [false, true] {
+        let memory = testing::memory(0x1_0000);
+        let features = RING_PACKED | INDIRECT_DESC;
+        let (_, mut queue) = testing::driver_and_device(&memory, features, 8, 0x1000);
+        let table = [descriptor(0x8000, 12, WRITE), descriptor(0x9000, 60, 0)];
+        testing::write_descriptors(&memory, 0x4000, &table);
+        let head = [descriptor(0x4000, 32, INDIRECT | AVAILABLE)];
+        testing::write_descriptors(&memory, 0x1000, &head);
+        if is_requested {
+            queue.treat_tables_as_readable();
+        }
+        let mut chain = Chain::new(queue.config());
+        let readable = queue.pop(&mut chain).map(|_| chain.readable_bytes());
+        assert_eq!(readable.ok(), is_requested.then_some(72));
+    }
 }
