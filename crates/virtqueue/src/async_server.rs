@@ -147,7 +147,7 @@ impl<D: ServeAsync<M>, M: RequestMemory> Serve for AsyncServer<D, M> {
     }
 
     fn wants(&self, (): &()) -> u64 {
-        self.mask(RequestQueue::has_completions)
+        self.mask(RequestQueue::needs_serving)
     }
 
     fn take_configuration_change(&mut self) -> bool {
@@ -174,5 +174,11 @@ impl<D: ServeAsync<M>, M: RequestMemory> Serve for AsyncServer<D, M> {
         for queue in &self.queues {
             queue.set_waker(waker.clone());
         }
+    }
+}
+
+impl<D, M> Drop for AsyncServer<D, M> {
+    fn drop(&mut self) {
+        self.queues.iter().for_each(RequestQueue::reset);
     }
 }

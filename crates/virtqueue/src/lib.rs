@@ -72,3 +72,11 @@ struct Guide;
 #[cfg(doctest)]
 #[doc = include_str!("../doc/reference.md")]
 struct Reference;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/asynchronous.md")]
+struct Asynchronous;
+
+#[cfg(all(doctest, target_os = "linux"))]
+#[doc = include_str!("../doc/vhost-user-backend.md")]
+struct Porting;

@@ -183,10 +183,10 @@ impl<M> RequestQueue<M> {
         }
     }
 
-    /// Returns whether [`publish`](Self::publish) has work that no batch defers.
-    pub(crate) fn has_completions(&self) -> bool {
+    /// Returns whether there are completions that no batch defers, or a stop that must be ended.
+    pub(crate) fn needs_serving(&self) -> bool {
         let state = self.lock();
-        state.batches == 0 && state.is_publish_due
+        state.is_stopped || state.batches == 0 && state.is_publish_due
     }
 
     /// Keeps the device from popping requests until the next [`fill`](Self::fill).
@@ -275,8 +275,8 @@ impl<M: RequestMemory> Request<M> {
         self.map(bytes, Permissions::Write)
     }
 
-    /// Returns whether the driver has reset the queue. The device should then drop the request as
-    /// soon as no I/O uses its buffers.
+    /// Returns whether the queue has been reset, or its transport dropped. The device should then
+    /// drop the request as soon as no I/O uses its buffers.
     #[must_use]
     pub fn is_cancelled(&self) -> bool {
         self.parts().0.is_cancelled()

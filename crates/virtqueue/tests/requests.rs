@@ -238,6 +238,12 @@ fn reset_lasts_until_cancelled_requests_are_returned() {
 }
 
 #[test]
+fn dropping_the_server_cancels_its_requests() {
+    let request = Setup::new(0).request();
+    assert!(request.is_cancelled());
+}
+
+#[test]
 fn only_the_newest_request_can_be_put_back() {
     let mut setup = Setup::new(0);
     let (first, second) = (setup.request(), setup.request());
@@ -247,6 +253,8 @@ fn only_the_newest_request_can_be_put_back() {
     setup.drain();
     assert!(setup.pop().is_none());
     assert_eq!(setup.queue.state().unwrap().next_avail, 0);
+    // The driver does not kick again if the VM continues after its snapshot.
+    assert_eq!(setup.server.wants(&()), 1);
     let _ = setup.serve().unwrap();
     assert_eq!(setup.pop().unwrap().id(), id);
 }

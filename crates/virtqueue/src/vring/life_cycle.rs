@@ -231,6 +231,12 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 }
 
+impl<B: VringBitmap> Drop for LifeCycle<B> {
+    fn drop(&mut self) {
+        self.requests.reset();
+    }
+}
+
 fn signal(mut eventfd: &File) -> io::Result<()> {
     match eventfd.write_all(&1_u64.to_ne_bytes()) {
         // The counter or pipe is full, so the reader has a notification pending.
