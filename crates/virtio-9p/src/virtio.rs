@@ -22,6 +22,10 @@ impl VirtioDevice for Virtio9p {
     fn reset(&mut self) {
         self.reset();
     }
+
+    fn can_reset_queues(&self) -> bool {
+        true
+    }
 }
 
 impl<S: Server> Serve<S> for Virtio9p {

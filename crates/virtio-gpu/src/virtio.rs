@@ -26,6 +26,10 @@ impl VirtioDevice for VirtioGpu {
     fn reset(&mut self) {
         self.reset();
     }
+
+    fn can_reset_queues(&self) -> bool {
+        true
+    }
 }
 
 /// Observes the screen while the guest is running; `()` does nothing.

@@ -34,6 +34,10 @@ impl VirtioDevice for VirtioRng {
     fn reset(&mut self) {
         self.reset();
     }
+
+    fn can_reset_queues(&self) -> bool {
+        true
+    }
 }
 
 impl<S: Source> Serve<S> for VirtioRng {

@@ -28,6 +28,10 @@ impl VirtioDevice for VirtioScsi {
     fn reset(&mut self) {
         self.reset();
     }
+
+    fn can_reset_queues(&self) -> bool {
+        true
+    }
 }
 
 /// Serves the queues with the given disks, which must be ordered by target ID.
