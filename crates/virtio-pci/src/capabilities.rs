@@ -2,6 +2,7 @@
 //! drivers that cannot map memory.
 
 use pci_config::{BarKind, ConfigSpace, Header, MsixTable, add_integrated_express};
+use virtqueue::features::RING_RESET;
 use virtqueue::{ActiveConfig, ConfigError, Identity, Ring, VirtioDevice};
 
 use crate::transport::{
@@ -12,10 +13,12 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     /// Creates the function's PCI configuration space, with one capability for each virtio
     /// structure and one for the configuration access window (4.1.4). Returns the space and the
     /// window's offset. If `messages` is set, the function also has an MSI-X table.
+    /// `features` are those that the transport offers.
     pub(crate) fn function(
         identity: &Identity,
         sriov_role: SriovRole,
         messages: bool,
+        features: u64,
     ) -> (ConfigSpace, u8, Option<MsixTable>) {
         let header = Header {
             vendor: 0x1af4,
@@ -35,8 +38,10 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
                 space
             }
         };
+        // Linux refuses queue reset unless the structure includes its register.
+        let common_length = if features & RING_RESET == 0 { 56 } else { 60 };
         let structures = [
-            (1, COMMON, 56),
+            (1, COMMON, common_length),
             (3, ISR, 1),
             (4, DEVICE, identity.config_length.into()),
             (2, NOTIFY, NOTIFY_MULTIPLIER * u32::from(identity.queues)),

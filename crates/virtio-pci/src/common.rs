@@ -1,73 +1,62 @@
 //! The common configuration structure: virtio 1.3, 4.1.4.3.
 
-use virtqueue::{ActiveConfig, Config, ConfigError, Layout, Ring, RingFeatures, VirtioDevice};
+use virtqueue::features::{RING_PACKED, RING_RESET};
+use virtqueue::{ActiveConfig, ConfigError, Ring, VirtioDevice};
 
-use crate::transport::{
-    DRIVER_OK, FEATURES_OK, NO_VECTOR, Programmed, STATUS_WRITABLE, SriovRole, VirtioPci,
-};
+use crate::transport::{NO_VECTOR, VirtioPci};
+
+// The offsets of the fields.
+const DEVICE_FEATURE_SELECT: u64 = 0x00;
+const DEVICE_FEATURE: u64 = 0x04;
+const DRIVER_FEATURE_SELECT: u64 = 0x08;
+const DRIVER_FEATURE: u64 = 0x0c;
+const CONFIG_MSIX_VECTOR: u64 = 0x10;
+const NUM_QUEUES: u64 = 0x12;
+const DEVICE_STATUS: u64 = 0x14;
+const CONFIG_GENERATION: u64 = 0x15;
+const QUEUE_SELECT: u64 = 0x16;
+const QUEUE_SIZE: u64 = 0x18;
+const QUEUE_MSIX_VECTOR: u64 = 0x1a;
+const QUEUE_ENABLE: u64 = 0x1c;
+const QUEUE_NOTIFY_OFF: u64 = 0x1e;
+const QUEUE_RESET: u64 = 0x3a;
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
-    /// Returns the configuration generation, which changes whenever the configuration has changed
-    /// (4.1.4.3.1).
-    fn generation(&mut self, device: &(impl VirtioDevice + ?Sized)) -> u8 {
-        let mut now = vec![0; self.identity.config_length.into()];
-        device.read_config(0, &mut now);
-        if now != self.configuration {
-            // Increment the generation, except when the configuration is read for the first time.
-            self.generation = self
-                .generation
-                .wrapping_add(u8::from(!self.configuration.is_empty()));
-            self.configuration = now;
-        }
-        self.generation
-    }
-
-    fn offered(&self, device: &(impl VirtioDevice + ?Sized)) -> u64 {
-        device.offered() | self.own_features()
-    }
-
-    /// Features offered by the transport.
-    fn own_features(&self) -> u64 {
-        let platform = if self.translated { ACCESS_PLATFORM } else { 0 };
-        let has_virtual = self.sriov_role == SriovRole::Physical;
-        platform | if has_virtual { SR_IOV } else { 0 }
-    }
-
     pub(crate) fn read_common(
         &mut self,
         offset: u64,
         device: &(impl VirtioDevice + ?Sized),
     ) -> u64 {
-        if offset == 0x15 {
-            return self.generation(device).into();
-        }
-        let queue = self.programmed.get(usize::from(self.queue_select));
-        let address = |index: usize| queue.map_or(0, |queue| queue.addresses[index]);
-        let half = |bits: u64, select: u32| match select {
-            0 => bits & 0xffff_ffff,
-            1 => bits >> 32,
-            _ => 0,
-        };
+        let transport = &mut self.transport;
         match offset {
-            0x00 => self.device_feature_select.into(),
-            0x04 => half(self.offered(device), self.device_feature_select),
-            0x08 => self.driver_feature_select.into(),
-            0x0c => half(self.driver_features, self.driver_feature_select),
-            0x10 => self.config_vector.into(),
-            0x12 => self.identity.queues.into(),
-            0x14 => self.status.into(),
-            0x16 => self.queue_select.into(),
-            0x18 => queue.map_or(0, |queue| queue.size.into()),
-            0x1a => queue.map_or(NO_VECTOR, |queue| queue.vector).into(),
-            0x1c => queue.is_some_and(|queue| queue.enabled).into(),
-            0x1e => self.queue_select.into(),
-            0x20 => address(0),
-            0x24 => address(0) >> 32,
-            0x28 => address(1),
-            0x2c => address(1) >> 32,
-            0x30 => address(2),
-            0x34 => address(2) >> 32,
-            _ => 0,
+            DEVICE_FEATURE_SELECT => transport.device_feature_select.into(),
+            DEVICE_FEATURE => transport.device_features(device).into(),
+            DRIVER_FEATURE_SELECT => transport.driver_feature_select.into(),
+            DRIVER_FEATURE => transport.driver_features().into(),
+            CONFIG_MSIX_VECTOR => self.config_vector.into(),
+            NUM_QUEUES => transport.identity().queues.into(),
+            DEVICE_STATUS => transport.status().into(),
+            CONFIG_GENERATION => transport.generation(device).into(),
+            QUEUE_SELECT | QUEUE_NOTIFY_OFF => transport.queue_select.into(),
+            QUEUE_SIZE => {
+                // 4.1.4.3.1: a size that a split queue cannot have is never presented.
+                let is_packed = transport.negotiated() & RING_PACKED != 0;
+                let size = transport.settings().map(|settings| settings.size);
+                let size = size.filter(|size| is_packed || size.is_power_of_two());
+                size.unwrap_or(0).into()
+            }
+            QUEUE_MSIX_VECTOR => {
+                let vector = self.queue_vectors.get(usize::from(transport.queue_select));
+                vector.copied().unwrap_or(NO_VECTOR).into()
+            }
+            QUEUE_ENABLE => transport.is_queue_enabled().into(),
+            QUEUE_RESET if transport.negotiated() & RING_RESET != 0 => {
+                transport.is_queue_resetting().into()
+            }
+            _ => match (transport.settings(), address_field(offset)) {
+                (Some(settings), Some((area, shift))) => settings.addresses[area] >> shift,
+                _ => 0,
+            },
         }
     }
 
@@ -78,148 +67,85 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         length: usize,
         device: &mut (impl VirtioDevice + ?Sized),
     ) {
-        let low = u32::try_from(value & 0xffff_ffff).unwrap_or(0);
-        let [byte, second, ..] = value.to_le_bytes();
-        let word = u16::from_le_bytes([byte, second]);
+        let [a, b, c, d, ..] = value.to_le_bytes();
+        let (word, low) = (u16::from_le_bytes([a, b]), u32::from_le_bytes([a, b, c, d]));
         match offset {
-            0x00 => self.device_feature_select = low,
-            0x08 => self.driver_feature_select = low,
-            0x0c => self.write_features(low),
-            0x10 => self.config_vector = self.vector(word),
-            0x14 => self.write_status(byte, device),
-            0x16 => self.queue_select = word,
-            _ => self.write_queue(offset, value, length),
+            DEVICE_FEATURE_SELECT => self.transport.device_feature_select = low,
+            DRIVER_FEATURE_SELECT => self.transport.driver_feature_select = low,
+            DRIVER_FEATURE => self.transport.set_driver_features(low),
+            CONFIG_MSIX_VECTOR => self.config_vector = self.vector(word),
+            DEVICE_STATUS => self.write_status(a, device),
+            QUEUE_SELECT => self.transport.queue_select = word,
+            QUEUE_SIZE => {
+                if let Some(settings) = self.transport.settings_mut() {
+                    settings.size = word;
+                }
+            }
+            // The vector is not one of the settings, so it can change while the queue runs.
+            QUEUE_MSIX_VECTOR => {
+                let (index, vector) = (self.transport.queue_select, self.vector(word));
+                if let Some(own) = self.queue_vectors.get_mut(usize::from(index)) {
+                    *own = vector;
+                }
+            }
+            QUEUE_ENABLE if value & 1 != 0 => self.transport.enable_queue(device),
+            QUEUE_RESET if word == 1 => self.reset_queue(device),
+            _ => {
+                let field = self.transport.settings_mut().zip(address_field(offset));
+                if let Some((settings, (area, shift))) = field {
+                    let mask = if length == 8 { u64::MAX } else { 0xffff_ffff } << shift;
+                    let address = &mut settings.addresses[area];
+                    *address = *address & !mask | value << shift & mask;
+                }
+            }
         }
-    }
-
-    fn write_features(&mut self, low: u32) {
-        // 3.1.1: features are fixed once FEATURES_OK is set.
-        if self.status & FEATURES_OK != 0 {
-            return;
-        }
-        let (kept, value) = match self.driver_feature_select {
-            0 => (self.driver_features & !0xffff_ffff, u64::from(low)),
-            1 => (self.driver_features & 0xffff_ffff, u64::from(low) << 32),
-            _ => return,
-        };
-        self.driver_features = kept | value;
     }
 
     /// Returns `vector` if it exists in the MSI-X table, and `NO_VECTOR` otherwise (4.1.5.1.2.1).
     pub(crate) fn vector(&self, vector: u16) -> u16 {
-        if self.msix.is_some() && vector <= self.identity.queues {
+        if self.msix.is_some() && vector <= self.transport.identity().queues {
             vector
         } else {
             NO_VECTOR
         }
     }
 
-    fn write_queue(&mut self, offset: u64, value: u64, length: usize) {
-        let index = usize::from(self.queue_select);
-        let [a, b, ..] = value.to_le_bytes();
-        let word = u16::from_le_bytes([a, b]);
-        let vector = self.vector(word);
-        let Some(queue) = self.programmed.get_mut(index) else {
-            return;
-        };
-        // The interrupt vector is not part of a queue's configuration.
-        if offset == 0x1a {
-            queue.vector = vector;
-        }
-        if queue.enabled {
-            return;
-        }
-        match offset {
-            0x18 => queue.size = word,
-            0x1c => {
-                queue.enabled = value & 1 != 0;
-                self.configure(index);
-            }
-            0x20 | 0x24 | 0x28 | 0x2c | 0x30 | 0x34 => {
-                let which = if offset < 0x28 {
-                    0
-                } else if offset < 0x30 {
-                    1
-                } else {
-                    2
-                };
-                let address = &mut queue.addresses[which];
-                *address = match (offset & 4, length) {
-                    (0, 8) => value,
-                    (0, _) => *address & !0xffff_ffff | value & 0xffff_ffff,
-                    _ => *address & 0xffff_ffff | value << 32,
-                };
-            }
-            _ => {}
-        }
-    }
-
-    pub(crate) fn configure(&mut self, index: usize) {
-        let queue = self.programmed[index];
-        let [descriptors, driver, device] = queue.addresses;
-        let config = Config {
-            layout: Layout::from_features(self.driver_features),
-            size: queue.size,
-            descriptors,
-            driver,
-            device,
-            features: RingFeatures::from_features(self.driver_features),
-        };
-        if queue.enabled {
-            let index = u16::try_from(index).unwrap_or(u16::MAX);
-            // Ignore the error for a queue that is already running, whose configuration can no
-            // longer change.
-            let _ = self.queues.configure(index, config);
-        }
-    }
-
-    /// Writes the device status. Drivers set its bits one after the other, and writing 0 resets the
-    /// device (2.1).
-    fn write_status(&mut self, status: u8, device: &mut (impl VirtioDevice + ?Sized)) {
+    pub(crate) fn write_status(&mut self, status: u8, device: &mut (impl VirtioDevice + ?Sized)) {
+        self.transport.set_status(status, device);
         if status == 0 {
-            return self.reset(device);
-        }
-        let set = status & !self.status;
-        self.status |= status & STATUS_WRITABLE;
-        if set & FEATURES_OK != 0 && !self.negotiate(device) {
-            self.status &= !FEATURES_OK;
-        }
-        if set & DRIVER_OK != 0 && self.status & FEATURES_OK != 0 {
-            let make_ring = &self.make_ring;
-            let started = self.queues.start(|config| make_ring(config));
-            if let Err((queue, _)) = started {
-                self.after(queue, None);
+            self.isr = 0;
+            self.queue_vectors.fill(NO_VECTOR);
+            self.config_vector = NO_VECTOR;
+            // 2.4.1: no notification follows a reset, not even when a vector is unmasked.
+            if let Some(msix) = &mut self.msix {
+                msix.clear_pending();
             }
         }
     }
 
-    fn negotiate(&self, device: &mut (impl VirtioDevice + ?Sized)) -> bool {
-        let chosen = self.driver_features;
-        // Reject a driver that does not accept a required `ACCESS_PLATFORM`, as section 6.1
-        // permits.
-        let platform = chosen & ACCESS_PLATFORM != 0;
-        platform == self.translated && device.negotiate(chosen & !self.own_features())
-    }
-
-    pub(crate) fn reset(&mut self, device: &mut (impl VirtioDevice + ?Sized)) {
-        device.reset();
-        self.queues.reset();
-        self.programmed.fill(Programmed::reset(&self.identity));
-        self.queue_select = 0;
-        self.driver_features = 0;
-        self.status = 0;
-        self.isr = 0;
-        self.config_vector = NO_VECTOR;
-        // 2.4.1: no notification follows a reset, not even when a vector is unmasked.
-        if let Some(msix) = &mut self.msix {
-            msix.clear_pending();
+    fn reset_queue(&mut self, device: &mut (impl VirtioDevice + ?Sized)) {
+        if !self.transport.reset_queue(device) {
+            return;
         }
-        self.due = 0;
-        self.kicked = 0;
+        let index = usize::from(self.transport.queue_select);
+        let vector = std::mem::replace(&mut self.queue_vectors[index], NO_VECTOR);
+        // 2.6.1.1: no notification for the queue follows. A message that is pending for a shared
+        // vector may have another cause, and stays.
+        let is_shared = vector == self.config_vector || self.queue_vectors.contains(&vector);
+        if let Some(msix) = &mut self.msix
+            && vector != NO_VECTOR
+            && !is_shared
+        {
+            let mut state = msix.state();
+            state.pending[usize::from(vector / 64)] &= !(1 << (vector % 64));
+            msix.restore(state).expect("the state is the table's own");
+        }
     }
 }
 
-// The transport's feature bits (virtio 1.3, chapter 6): `ACCESS_PLATFORM` for IOMMU translation,
-// and `SR_IOV` for virtual functions.
-const ACCESS_PLATFORM: u64 = 1 << 33;
-const SR_IOV: u64 = 1 << 37;
+/// Returns the queue area and the first bit of the half of its address at `offset`.
+fn address_field(offset: u64) -> Option<(usize, u32)> {
+    let fields = [0x20, 0x24, 0x28, 0x2c, 0x30, 0x34];
+    let index = fields.iter().position(|&field| field == offset)?;
+    Some((index / 2, if index % 2 == 0 { 0 } else { 32 }))
+}

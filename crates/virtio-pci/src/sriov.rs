@@ -7,6 +7,9 @@ use virtqueue::{Identity, Ring, VirtioDevice};
 use crate::capabilities::MEMORY;
 use crate::transport::{MakeRing, SriovRole, VirtioPci, WINDOW};
 
+/// `VIRTIO_F_SR_IOV`.
+const SR_IOV: u64 = 1 << 37;
+
 impl<R: Ring> VirtioPci<R> {
     /// Maximum number of virtual functions: functions 1 to 7 of the device in which the physical
     /// function is number 0.
@@ -31,14 +34,15 @@ impl<R: Ring> VirtioPci<R> {
             (1..=Self::MAX_VIRTUAL_FUNCTIONS).contains(&count),
             "{count} virtual functions"
         );
-        let (registers, space) = Self::shared(identity, SriovRole::Physical, true, make_ring);
+        let (registers, space) =
+            Self::shared(identity, SriovRole::Physical, true, SR_IOV, make_ring);
         let config = SriovConfig {
             total: count,
             first_offset: 1,
             stride: 1,
-            device: Self::device_id(&registers.identity),
+            device: Self::device_id(&identity),
             bars: [Some((MEMORY, WINDOW)), None, None, None, None, None],
-            template: Self::function(&registers.identity, SriovRole::Virtual, true).0,
+            template: Self::function(&identity, SriovRole::Virtual, true, 0).0,
         };
         let function = PhysicalFunction::new(space, config);
         (registers, function.expect("functions 1 to 7 of a device"))
@@ -52,14 +56,15 @@ impl<R: Ring> VirtioPci<R> {
     /// If `identity` exceeds its limits.
     #[must_use]
     pub fn new_virtual(identity: Identity, make_ring: MakeRing<R>) -> Self {
-        Self::shared(identity, SriovRole::Virtual, true, make_ring).0
+        Self::shared(identity, SriovRole::Virtual, true, 0, make_ring).0
     }
 
     /// Must be called when the guest has reset the function, or has enabled or disabled a virtual
     /// one.
     pub fn reset_function(&mut self, device: &mut (impl VirtioDevice + ?Sized)) {
-        self.reset(device);
+        self.write_status(0, device);
+        let (identity, features) = (self.transport.identity(), self.transport.own_features());
         let has_messages = self.msix.is_some();
-        (_, _, self.msix) = Self::function(&self.identity, self.sriov_role, has_messages);
+        (_, _, self.msix) = Self::function(identity, self.sriov_role, has_messages, features);
     }
 }

@@ -2,9 +2,10 @@
 
 use pci_config::{MsixError, MsixState};
 use virtqueue::state::{RestoreError, Undrained};
+use virtqueue::transport::{self, QueueSettings, TransportState};
 use virtqueue::{ActiveConfig, ConfigError, QueueState, Ring};
 
-use crate::transport::{Programmed, VirtioPci};
+use crate::transport::VirtioPci;
 
 /// Saved registers and queues; untrusted until [`VirtioPci::restore`] accepts them. Counters are
 /// not saved, and configuration space has its own state.
@@ -95,6 +96,9 @@ pub enum InvalidState {
         /// Why the queue cannot be restored.
         source: RestoreError,
     },
+    /// The driver has negotiated queue reset, which this function does not offer.
+    #[error("the saved driver uses queue reset: create the function with `with_queue_reset`")]
+    QueueReset,
 }
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
@@ -102,37 +106,29 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     ///
     /// # Errors
     ///
-    /// Returns a queue with chains that the device has not returned.
+    /// Returns a queue with chains that the device has not returned, or whose reset was pending at
+    /// the last register access or [`poll_resets`](transport::Transport::poll_resets).
     pub fn state(&self) -> Result<VirtioPciState, Unsaved> {
-        let saved = |(index, queue): (u16, &Programmed)| {
-            let running = self.queues.get(index).map(virtqueue::DeviceQueue::state);
-            let running = running.transpose();
-            Ok(SavedQueue {
-                size: queue.size,
-                enabled: queue.enabled,
-                vector: queue.vector,
-                addresses: queue.addresses,
-                running: running.map_err(|source| Unsaved {
-                    queue: index,
-                    source,
-                })?,
-            })
-        };
-        let queues: Result<Vec<_>, _> = (0..).zip(&self.programmed).map(saved).collect();
+        let shared = (self.transport.state())
+            .map_err(|transport::Unsaved { queue, source }| Unsaved { queue, source })?;
+        let queues = shared.queues.iter().zip(&self.queue_vectors);
+        let queues = queues.map(|(queue, &vector)| SavedQueue {
+            size: queue.settings.size,
+            enabled: queue.is_enabled,
+            vector,
+            addresses: queue.settings.addresses,
+            running: queue.running,
+        });
         Ok(VirtioPciState {
-            selected: (
-                self.queue_select,
-                self.device_feature_select,
-                self.driver_feature_select,
-            ),
-            features: self.driver_features,
-            status: self.status,
+            selected: shared.selected,
+            features: shared.features,
+            status: shared.status,
             isr: self.isr,
             config_vector: self.config_vector,
-            configuration: (self.generation, self.configuration.clone()),
-            pending: (self.due, self.kicked),
+            configuration: shared.configuration,
+            pending: (shared.notifications, shared.kicked),
             msix: self.msix.as_ref().map(pci_config::MsixTable::state),
-            queues: queues?,
+            queues: queues.collect(),
         })
     }
 
@@ -142,16 +138,9 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     ///
     /// Returns the first rule that is violated. The function must then be reset before it is used.
     pub fn restore(&mut self, state: &VirtioPciState) -> Result<(), InvalidState> {
-        let (given, own) = (state.queues.len(), self.programmed.len());
-        if given != own {
-            return Err(InvalidState::Queues { given, own });
-        }
-        let (due, kicked) = state.pending;
-        if due >> self.identity.queues > 1 || kicked >> self.identity.queues != 0 {
-            return Err(InvalidState::Pending);
-        }
-        let vectors = state.queues.iter().map(|queue| queue.vector);
-        let mut vectors = vectors.chain([state.config_vector]);
+        self.transport.restore(&state.shared()).map_err(convert)?;
+        let queue_vectors: Vec<_> = state.queues.iter().map(|queue| queue.vector).collect();
+        let mut vectors = queue_vectors.iter().copied().chain([state.config_vector]);
         if let Some(vector) = vectors.find(|&vector| self.vector(vector) != vector) {
             return Err(InvalidState::Vector { vector });
         }
@@ -160,35 +149,40 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
             (None, None) => {}
             _ => return Err(InvalidState::Messages),
         }
-        self.driver_features = state.features;
-        self.queues.reset();
-        for (index, saved) in (0..).zip(&state.queues) {
-            self.programmed[usize::from(index)] = Programmed {
-                size: saved.size,
-                enabled: saved.enabled,
-                vector: saved.vector,
-                addresses: saved.addresses,
-            };
-            if let Some(running) = &saved.running {
-                let make_ring = &self.make_ring;
-                let queue = running.restore(|config| make_ring(config));
-                let queue = queue.map_err(|source| InvalidState::Queue {
-                    queue: index,
-                    source,
-                })?;
-                self.queues.resume(index, queue);
-            } else if saved.enabled {
-                self.configure(index.into());
-            }
-        }
-        let (queue, device, driver) = state.selected;
-        self.queue_select = queue;
-        (self.device_feature_select, self.driver_feature_select) = (device, driver);
-        self.status = state.status;
+        (self.queue_vectors, self.config_vector) = (queue_vectors, state.config_vector);
         self.isr = state.isr;
-        self.config_vector = state.config_vector;
-        (self.generation, self.configuration) = state.configuration.clone();
-        (self.due, self.kicked) = (due, kicked);
         Ok(())
+    }
+}
+
+impl VirtioPciState {
+    /// Returns the part that does not depend on PCI.
+    fn shared(&self) -> TransportState {
+        let queues = self.queues.iter().map(|queue| transport::SavedQueue {
+            settings: QueueSettings {
+                size: queue.size,
+                addresses: queue.addresses,
+            },
+            is_enabled: queue.enabled,
+            running: queue.running,
+        });
+        TransportState {
+            selected: self.selected,
+            features: self.features,
+            status: self.status,
+            configuration: self.configuration.clone(),
+            notifications: self.pending.0,
+            kicked: self.pending.1,
+            queues: queues.collect(),
+        }
+    }
+}
+
+fn convert(error: transport::InvalidState) -> InvalidState {
+    match error {
+        transport::InvalidState::Queues { given, own } => InvalidState::Queues { given, own },
+        transport::InvalidState::Pending => InvalidState::Pending,
+        transport::InvalidState::QueueReset => InvalidState::QueueReset,
+        transport::InvalidState::Queue { queue, source } => InvalidState::Queue { queue, source },
     }
 }

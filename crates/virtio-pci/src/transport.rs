@@ -3,9 +3,9 @@
 use std::fmt;
 
 use pci_config::{ConfigSpace, MsiMessage, MsixTable};
-use virtqueue::{
-    ActiveConfig, ConfigError, DeviceQueue, Identity, Notify, QueueSet, Ring, VirtioDevice,
-};
+use virtqueue::features::{ACCESS_PLATFORM, RING_RESET};
+use virtqueue::transport::Transport;
+use virtqueue::{ActiveConfig, ConfigError, DeviceQueue, Identity, Notify, Ring, VirtioDevice};
 
 /// Creates a queue's ring in the memory that the device accesses.
 pub type MakeRing<R> = Box<dyn Fn(&ActiveConfig) -> Result<R, ConfigError>>;
@@ -29,32 +29,16 @@ pub struct VirtioPciCounters {
 ///
 /// `F` creates rings; the transport is `Send` if it and they are.
 pub struct VirtioPci<R, F = MakeRing<R>> {
-    pub(crate) identity: Identity,
-    pub(crate) make_ring: F,
-    pub(crate) queues: QueueSet<R>,
-    pub(crate) programmed: Vec<Programmed>,
-    pub(crate) queue_select: u16,
-    pub(crate) device_feature_select: u32,
-    pub(crate) driver_feature_select: u32,
-    pub(crate) driver_features: u64,
-    /// Whether the device's addresses are translated by the platform, which the driver must accept.
-    pub(crate) translated: bool,
+    pub(crate) transport: Transport<R, F>,
     pub(crate) sriov_role: SriovRole,
-    pub(crate) status: u8,
     pub(crate) isr: u8,
     /// `None` if the device only uses INTA#.
     pub(crate) msix: Option<MsixTable>,
+    /// The MSI-X vector of each queue.
+    pub(crate) queue_vectors: Vec<u16>,
     pub(crate) config_vector: u16,
     /// Offset of the window to the registers in configuration space.
     pub(crate) window: u8,
-    /// The configuration generation, which is incremented when the device configuration changes.
-    pub(crate) generation: u8,
-    pub(crate) configuration: Vec<u8>,
-    /// Causes of interrupts that were not delivered yet: one bit per queue, and one for the
-    /// configuration.
-    pub(crate) due: u64,
-    /// Kicks that were not processed yet, as one bit per queue.
-    pub(crate) kicked: u64,
     pub(crate) counters: VirtioPciCounters,
 }
 
@@ -68,15 +52,6 @@ pub(crate) enum SriovRole {
     Virtual,
 }
 
-/// The driver's settings for a queue.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Programmed {
-    pub(crate) size: u16,
-    pub(crate) enabled: bool,
-    pub(crate) vector: u16,
-    pub(crate) addresses: [u64; 3],
-}
-
 impl<R: Ring> VirtioPci<R> {
     /// Creates the registers of a device, and the configuration space of its function. Without
     /// `messages` there is no MSI-X.
@@ -86,14 +61,14 @@ impl<R: Ring> VirtioPci<R> {
     /// If `identity` exceeds its limits.
     #[must_use]
     pub fn new(identity: Identity, messages: bool, make_ring: MakeRing<R>) -> (Self, ConfigSpace) {
-        Self::shared(identity, SriovRole::Alone, messages, make_ring)
+        Self::shared(identity, SriovRole::Alone, messages, 0, make_ring)
     }
 
     /// Creates the configuration space of a standalone function with MSI-X, the same as
     /// [`new`](Self::new) returns.
     #[must_use]
     pub fn configuration(identity: &Identity) -> ConfigSpace {
-        Self::function(identity, SriovRole::Alone, true).0
+        Self::function(identity, SriovRole::Alone, true, 0).0
     }
 }
 
@@ -105,7 +80,28 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     /// As `new`.
     #[must_use]
     pub fn with_rings(identity: Identity, messages: bool, make_ring: F) -> (Self, ConfigSpace) {
-        Self::shared(identity, SriovRole::Alone, messages, make_ring)
+        Self::shared(identity, SriovRole::Alone, messages, 0, make_ring)
+    }
+
+    /// Like [`with_rings`](Self::with_rings), and offers `VIRTIO_F_RING_RESET` if the device
+    /// [can reset queues](VirtioDevice::can_reset_queues). The common configuration is then longer.
+    ///
+    /// # Panics
+    ///
+    /// As `new`.
+    #[must_use]
+    pub fn with_queue_reset(
+        identity: Identity,
+        messages: bool,
+        make_ring: F,
+    ) -> (Self, ConfigSpace) {
+        Self::shared(identity, SriovRole::Alone, messages, RING_RESET, make_ring)
+    }
+
+    /// Returns the part that all transports share, to serve a queue on another thread or to poll
+    /// a pending reset.
+    pub fn transport_mut(&mut self) -> &mut Transport<R, F> {
+        &mut self.transport
     }
 
     /// The offset in the BAR at which the driver kicks `queue`, for an ioeventfd.
@@ -118,35 +114,21 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         identity: Identity,
         sriov_role: SriovRole,
         messages: bool,
+        features: u64,
         make_ring: F,
     ) -> (Self, ConfigSpace) {
-        assert!(
-            (1..=Identity::MAX_QUEUES).contains(&identity.queues),
-            "{} queues",
-            identity.queues
-        );
-        let (function, window, msix) = Self::function(&identity, sriov_role, messages);
+        let mut transport = Transport::new(identity, make_ring);
+        transport.offer(features);
+        let (function, window, msix) = Self::function(&identity, sriov_role, messages, features);
         let count = usize::from(identity.queues);
         let transport = Self {
-            identity,
-            make_ring,
-            queues: QueueSet::new(identity.queues),
-            programmed: vec![Programmed::reset(&identity); count],
-            queue_select: 0,
-            device_feature_select: 0,
-            driver_feature_select: 0,
-            driver_features: 0,
-            translated: false,
+            transport,
             sriov_role,
-            status: 0,
             isr: 0,
             msix,
+            queue_vectors: vec![NO_VECTOR; count],
             config_vector: NO_VECTOR,
             window,
-            generation: 0,
-            configuration: Vec::new(),
-            due: 0,
-            kicked: 0,
             counters: VirtioPciCounters {
                 kicks: vec![0; count],
                 ..VirtioPciCounters::default()
@@ -159,7 +141,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     /// IOMMU.
     #[must_use]
     pub fn translated(mut self) -> Self {
-        self.translated = true;
+        self.transport.offer(ACCESS_PLATFORM);
         self
     }
 
@@ -177,6 +159,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         device: &mut (impl VirtioDevice + ?Sized),
     ) {
         data.fill(0);
+        self.transport.poll_resets(device);
         match offset {
             TABLE..PENDING => {
                 if let Some(msix) = &self.msix {
@@ -197,7 +180,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
             }
             DEVICE..NOTIFY => {
                 self.counters.device += 1;
-                device.read_config(offset - DEVICE, data);
+                self.transport.read_config(offset - DEVICE, data, device);
             }
             COMMON..ISR => {
                 self.counters.common += 1;
@@ -212,6 +195,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
 
     /// Writes to the function's MMIO BAR. Kicks are returned by [`take_kicked`](Self::take_kicked).
     pub fn write(&mut self, offset: u64, data: &[u8], device: &mut (impl VirtioDevice + ?Sized)) {
+        self.transport.poll_resets(device);
         let mut bytes = [0; 8];
         let length = data.len().min(8);
         bytes[..length].copy_from_slice(&data[..length]);
@@ -225,7 +209,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
             }
             DEVICE..NOTIFY => {
                 self.counters.device += 1;
-                device.write_config(offset - DEVICE, data);
+                self.transport.write_config(offset - DEVICE, data, device);
             }
             COMMON..ISR => {
                 self.counters.common += 1;
@@ -238,66 +222,54 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     /// Records a kick. 4.1.4.4: the address of the write identifies the queue, regardless of the
     /// value.
     fn kick(&mut self, offset: u64) {
-        let index = u32::try_from(offset / u64::from(NOTIFY_MULTIPLIER)).unwrap_or(u32::MAX);
-        let Some(queue) = self.queues.running(index) else {
-            return;
-        };
-        queue.count_kick();
-        self.kicked |= 1 << index;
-        let count = usize::try_from(index).ok();
-        if let Some(count) = count.and_then(|index| self.counters.kicks.get_mut(index)) {
-            *count += 1;
+        let index = u16::try_from(offset / u64::from(NOTIFY_MULTIPLIER)).unwrap_or(u16::MAX);
+        if self.transport.kick(index) {
+            self.counters.kicks[usize::from(index)] += 1;
         }
     }
 
     /// Queues that were kicked, as one bit each.
     #[must_use]
     pub fn kicked(&self) -> u64 {
-        self.kicked
+        self.transport.kicked()
     }
 
     /// Returns the kicked queues and clears them.
     pub fn take_kicked(&mut self) -> u64 {
-        std::mem::take(&mut self.kicked)
+        self.transport.take_kicked()
     }
 
     /// Returns a running queue, to pass it to the device.
     pub fn queue(&mut self, index: u16) -> Option<&mut DeviceQueue<R>> {
-        self.queues.running(index.into())
+        self.transport.queue(index)
     }
 
     /// Handles the result of serving a queue, and interrupts the driver if `served` says so. `None`
     /// means that the driver broke the queue, and the device then requests a reset (2.1.1).
     pub fn after(&mut self, queue: u16, served: Option<Notify>) {
-        match served {
-            Some(notify) if notify.is_due() => self.due |= 1 << queue,
-            Some(_) => {}
-            None if self.status & NEEDS_RESET != 0 => {}
-            None => {
-                self.status |= NEEDS_RESET;
-                self.due |= self.configuration_due();
-            }
-        }
+        self.transport.after(queue, served);
     }
 
     /// Notifies the driver that the device configuration has changed.
     pub fn configuration_changed(&mut self) {
-        if self.status & DRIVER_OK != 0 {
-            self.due |= self.configuration_due();
-        }
+        self.transport.configuration_changed();
     }
 
     /// Delivers pending interrupts. With MSI-X enabled, each message is passed to `send`. Returns
     /// the level of INTA#.
     pub fn interrupt(&mut self, space: &ConfigSpace, send: &mut dyn FnMut(MsiMessage)) -> bool {
-        let due = std::mem::take(&mut self.due);
-        let configuration_due = self.configuration_due();
+        let (queues, is_config_due) = self.transport.take_notifications();
+        let was_clear = self.isr == 0;
+        // 4.1.4.5.1: unlike the queues' bit, this one is also set with MSI-X.
+        if is_config_due {
+            self.isr |= ISR_CONFIGURATION;
+        }
         match &mut self.msix {
             Some(msix) if msix.is_enabled(space) => {
-                let queues = self.programmed.iter().map(|queue| queue.vector);
-                let vectors = queues.chain([self.config_vector]);
-                for (bit, vector) in vectors.enumerate() {
-                    if due & 1 << bit != 0 && vector != NO_VECTOR {
+                let vectors = self.queue_vectors.iter().enumerate();
+                let vectors = vectors.map(|(index, &vector)| (queues >> index & 1 != 0, vector));
+                for (is_due, vector) in vectors.chain([(is_config_due, self.config_vector)]) {
+                    if is_due && vector != NO_VECTOR {
                         let message = msix.raise(space, vector);
                         self.counters.interrupts += u64::from(message.is_some());
                         message.map(&mut *send);
@@ -310,33 +282,13 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
                 false
             }
             _ => {
-                self.counters.interrupts += u64::from(due != 0 && self.isr == 0);
-                if due & !configuration_due != 0 {
+                if queues != 0 {
                     self.isr |= ISR_QUEUE;
                 }
-                if due & configuration_due != 0 {
-                    self.isr |= ISR_CONFIGURATION;
-                }
+                self.counters.interrupts += u64::from(was_clear && self.isr != 0);
                 // A virtual function has no interrupt pin.
                 self.isr != 0 && self.sriov_role != SriovRole::Virtual
             }
-        }
-    }
-
-    /// Returns the pending-interrupt bit for configuration changes, which follows the bits of the
-    /// queues.
-    fn configuration_due(&self) -> u64 {
-        1 << self.identity.queues
-    }
-}
-
-impl Programmed {
-    pub(crate) fn reset(identity: &Identity) -> Self {
-        Self {
-            size: identity.queue_size,
-            enabled: false,
-            vector: NO_VECTOR,
-            addresses: [0; 3],
         }
     }
 }
@@ -344,8 +296,7 @@ impl Programmed {
 impl<R, F> fmt::Debug for VirtioPci<R, F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("VirtioPci")
-            .field("identity", &self.identity)
-            .field("status", &self.status)
+            .field("transport", &self.transport)
             .finish_non_exhaustive()
     }
 }
@@ -364,8 +315,3 @@ pub(crate) const NOTIFY_MULTIPLIER: u32 = 4;
 pub(crate) const NO_VECTOR: u16 = 0xffff;
 const ISR_QUEUE: u8 = 1 << 0;
 const ISR_CONFIGURATION: u8 = 1 << 1;
-// Device status, 2.1.
-pub(crate) const DRIVER_OK: u8 = 1 << 2;
-pub(crate) const FEATURES_OK: u8 = 1 << 3;
-pub(crate) const NEEDS_RESET: u8 = 1 << 6;
-pub(crate) const STATUS_WRITABLE: u8 = !NEEDS_RESET;

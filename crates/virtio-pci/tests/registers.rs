@@ -1,5 +1,7 @@
 //! A driver's accesses to the registers of a small device, and its saved state.
 
+mod conformance;
+
 use std::sync::Arc;
 
 use virtio_pci::pci_config::{self, ConfigSpace};
@@ -52,6 +54,10 @@ impl VirtioDevice for Echo {
 
     fn reset(&mut self) {
         self.features = 0;
+    }
+
+    fn can_reset_queues(&self) -> bool {
+        true
     }
 }
 
@@ -339,18 +345,7 @@ fn pf_offers_sriov_and_vfs_lack_intx() {
 #[test]
 fn reset_clears_pending_msix_interrupt() {
     let mut machine = Machine::new();
-    // Enables MSI-X, whose vectors start masked.
-    let byte = |function: &mut ConfigSpace, offset: u8| {
-        let mut data = [0];
-        function.read(offset.into(), &mut data);
-        data[0]
-    };
-    let mut capability = byte(&mut machine.function, 0x34);
-    while byte(&mut machine.function, capability) != 0x11 {
-        capability = byte(&mut machine.function, capability + 1);
-    }
-    machine.function.write(4, &[6]);
-    machine.function.write(u16::from(capability) + 3, &[0x80]);
+    machine.enable_msix();
     assert!(machine.start(VERSION_1));
     machine.set(0x1a, 0, 2);
     machine.transport.after(1, Some(Notify::Send));

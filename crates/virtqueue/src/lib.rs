@@ -36,6 +36,7 @@ mod split_device;
 mod split_driver;
 pub mod state;
 pub mod testing;
+pub mod transport;
 mod virtio_device;
 #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
 pub mod vring;

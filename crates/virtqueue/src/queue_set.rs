@@ -102,6 +102,18 @@ impl<R: Ring> QueueSet<R> {
         }
     }
 
+    /// Removes queue `index` if it is running, which leaves it in the reset state.
+    pub(crate) fn take(&mut self, index: u16) -> Option<DeviceQueue<R>> {
+        let slot = self.slots.get_mut(usize::from(index))?;
+        match std::mem::replace(slot, Slot::Configuring(None)) {
+            Slot::Running(queue) => Some(queue),
+            configuring => {
+                *slot = configuring;
+                None
+            }
+        }
+    }
+
     /// Returns the number of queues.
     #[must_use]
     pub fn count(&self) -> usize {

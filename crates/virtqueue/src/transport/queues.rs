@@ -1,0 +1,144 @@
+//! Configuring, starting and serving the queues.
+
+use super::{DRIVER_OK, FEATURES_OK, NEEDS_RESET, QueueSettings, Transport};
+use crate::{
+    ActiveConfig, Config, ConfigError, DeviceQueue, Layout, Notify, Ring, RingFeatures,
+    VirtioDevice,
+};
+
+impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
+    /// Returns the settings of the selected queue, if it exists.
+    pub fn settings(&self) -> Option<&QueueSettings> {
+        let queue = self.queues.get(usize::from(self.queue_select))?;
+        Some(&queue.settings)
+    }
+
+    /// Returns the settings of the selected queue, if it exists and is not enabled.
+    pub fn settings_mut(&mut self) -> Option<&mut QueueSettings> {
+        let queue = self.queues.get_mut(usize::from(self.queue_select))?;
+        (!queue.is_enabled).then_some(&mut queue.settings)
+    }
+
+    /// Returns whether the selected queue reads as enabled, which it does until its own reset has
+    /// finished.
+    pub fn is_queue_enabled(&self) -> bool {
+        let queue = self.queues.get(usize::from(self.queue_select));
+        queue.is_some_and(|queue| queue.is_enabled) || self.is_queue_resetting()
+    }
+
+    /// Enables the selected queue. It runs as soon as the driver has set `DRIVER_OK`. If its
+    /// settings are invalid, the device then asks for a reset.
+    pub fn enable_queue(&mut self, device: &(impl VirtioDevice + ?Sized)) {
+        if let Some(queue) = self.queues.get_mut(usize::from(self.queue_select)) {
+            queue.is_enabled = true;
+            self.start_queues(device);
+        }
+    }
+
+    /// Records the driver's kick for queue `index`. Returns `false`, without effect, if there is no
+    /// such running queue.
+    pub fn kick(&mut self, index: u16) -> bool {
+        let is_taken = self.taken & !self.resetting & self.bit(index) != 0;
+        match self.running.running(index.into()) {
+            Some(queue) => queue.count_kick(),
+            None if is_taken => {}
+            None => return false,
+        }
+        self.kicked |= self.bit(index);
+        true
+    }
+
+    /// Returns a bitmask of the queues that were kicked.
+    pub fn kicked(&self) -> u64 {
+        self.kicked
+    }
+
+    /// Returns a bitmask of the queues that were kicked, and clears it.
+    pub fn take_kicked(&mut self) -> u64 {
+        std::mem::take(&mut self.kicked)
+    }
+
+    /// Returns a running queue, to pass it to the device. Then call [`after`](Self::after).
+    pub fn queue(&mut self, index: u16) -> Option<&mut DeviceQueue<R>> {
+        self.running.running(index.into())
+    }
+
+    /// Handles the result of serving queue `index`, and notifies the driver if `served` says so.
+    ///
+    /// `None` means that the queue has failed, and the device then asks for a reset. The driver
+    /// still receives the chains that were completed before the failure, with their interrupt.
+    pub fn after(&mut self, index: u16, served: Option<Notify>) {
+        let mut is_due = served.is_some_and(Notify::is_due);
+        if let Some(queue) = self.running.running(index.into()) {
+            let reported = &mut self.queues[usize::from(index)].interrupts;
+            if served.is_none() {
+                // The counter also includes an interrupt that the device dropped with its result.
+                // A fault of the ring adds nothing to the failure that is reported below.
+                let _ = queue.flush();
+                let _ = queue.needs_interrupt();
+                is_due = queue.counters().interrupts.sent != *reported;
+            }
+            *reported = queue.counters().interrupts.sent;
+        }
+        if is_due {
+            self.due |= self.bit(index);
+        }
+        if served.is_none() {
+            self.fail();
+        }
+    }
+
+    /// Removes a running queue, so that the device can use it while other threads access the
+    /// registers. No reset of it is confirmed before [`return_queue`](Self::return_queue).
+    pub fn take_queue(&mut self, index: u16) -> Option<DeviceQueue<R>> {
+        let queue = self.running.take(index)?;
+        self.taken |= self.bit(index);
+        Some(queue)
+    }
+
+    /// Puts back a queue from [`take_queue`](Self::take_queue), and handles the result like
+    /// [`after`](Self::after). If the driver has reset the queue meanwhile, both are dropped.
+    ///
+    /// # Panics
+    ///
+    /// Panics if queue `index` was not taken.
+    pub fn return_queue(&mut self, index: u16, queue: DeviceQueue<R>, served: Option<Notify>) {
+        let bit = self.bit(index);
+        assert!(self.taken & bit != 0, "queue {index} was not taken");
+        self.taken &= !bit;
+        if self.resetting & bit == 0 {
+            self.running.resume(index, queue);
+            self.after(index, served);
+        }
+    }
+
+    /// Starts each enabled queue that may run and does not yet.
+    pub(super) fn start_queues(&mut self, device: &(impl VirtioDevice + ?Sized)) {
+        let is_live = !self.status & (DRIVER_OK | FEATURES_OK) == 0;
+        // A failed device that cannot reset a queue may still hold chains of an earlier ring.
+        if !is_live || self.status & NEEDS_RESET != 0 && !device.can_reset_queues() {
+            return;
+        }
+        for index in 0..self.identity.queues {
+            let queue = &mut self.queues[usize::from(index)];
+            let is_in_use = (self.taken | self.resetting) >> index & 1 != 0;
+            let [descriptors, driver, device] = queue.settings.addresses;
+            let config = Config {
+                layout: Layout::from_features(self.driver_features),
+                size: queue.settings.size,
+                descriptors,
+                driver,
+                device,
+                features: RingFeatures::from_features(self.driver_features),
+            };
+            if !queue.is_enabled || is_in_use || !self.running.configure(index, config) {
+                continue;
+            }
+            queue.interrupts = 0;
+            if self.running.start(&self.make_ring).is_err() {
+                self.running.reset_queue(index);
+                self.fail();
+            }
+        }
+    }
+}
