@@ -22,7 +22,7 @@ pub const DRIVER_OK: u8 = 1 << 2;
 /// The status bit that ends feature negotiation.
 pub const FEATURES_OK: u8 = 1 << 3;
 /// The status bit with which the device asks for a reset.
-pub const NEEDS_RESET: u8 = 1 << 6;
+const NEEDS_RESET: u8 = 1 << 6;
 
 /// The features that need a transport's support, so that a device cannot offer them by itself:
 /// `ACCESS_PLATFORM`, `SR_IOV`, `NOTIF_CONFIG_DATA`, `RING_RESET` and `ADMIN_VQ` (chapter 6).
