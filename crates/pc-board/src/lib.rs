@@ -27,10 +27,10 @@ pub use guest_boot;
 pub use pc_chipset::describe;
 pub use pc_chipset::{
     APIC_TIMER_HZ, BoardError, BusMemory, BusRing, Chipset, Claimed, Claims, Console, Context,
-    Device, DeviceFailure, DeviceKind, Exits, GenerationId, HostSide, Outcome, PciFunction, Place,
-    PlugError, SaveError, Saved, SavedApics, SavedBoard, SavedInterrupts, Section, SerialPort,
-    Signal, SlotDevice, Socket, StateError, TSC_HZ, VirtioFunction, VirtioSlot, Waiting, layout,
-    memory,
+    Device, DeviceFailure, DeviceKind, Exits, GenerationId, HostSide, Outcome, PciFunction,
+    PinnedBusMemory, Place, PlugError, SaveError, Saved, SavedApics, SavedBoard, SavedInterrupts,
+    Section, SerialPort, Signal, SlotDevice, Socket, StateError, TSC_HZ, VirtioFunction,
+    VirtioSlot, Waiting, layout, memory,
 };
 #[cfg(feature = "iommu")]
 pub use pc_chipset::{

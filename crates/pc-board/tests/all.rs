@@ -1,3 +1,4 @@
 //! The integration tests, linked into one executable.
 
+mod serving;
 mod slot_device;

@@ -12,6 +12,8 @@ mod history;
 mod interrupts;
 mod kinds;
 mod pci;
+#[cfg(feature = "virtio")]
+mod pinned_memory;
 mod platform;
 mod plug;
 #[cfg_attr(not(feature = "iommu"), path = "board/no_remapping.rs")]
@@ -55,6 +57,8 @@ pub use device::{Claimed, Device, HostSide, PciFunction, Saved};
 pub use failures::DeviceFailure;
 pub use interrupts::{SavedApics, SavedInterrupts};
 pub use kinds::DeviceKind;
+#[cfg(feature = "virtio")]
+pub use pinned_memory::PinnedBusMemory;
 pub use plug::{PlugError, Socket};
 pub use remapping::IommuConfig;
 pub(crate) use remapping::Remapping;

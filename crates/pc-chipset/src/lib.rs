@@ -11,14 +11,14 @@ mod section;
 
 #[cfg(feature = "boot")]
 pub use acpi::describe;
-#[cfg(feature = "virtio")]
-pub use board::BusRing;
 pub use board::{
     APIC_TIMER_HZ, Board, BoardConfig, BoardError, BusMemory, Chipset, Claimed, Claims, Context,
     Device, DeviceFailure, DeviceKind, Exits, HostSide, IommuConfig, Outcome, PciFunction, Place,
     PlugError, SaveError, Saved, SavedApics, SavedBoard, SavedInterrupts, Signal, SlotDevice,
     Socket, TSC_HZ, Waiting,
 };
+#[cfg(feature = "virtio")]
+pub use board::{BusRing, PinnedBusMemory};
 #[cfg(feature = "iommu")]
 pub use devices::{
     AssignError, AssignedConfig, AssignedCounts, AssignedDevice, CONFIGURATION, DeviceMemory,

@@ -17,10 +17,10 @@ use crate::memory::Ram;
 use crate::memory::{PageReclaimer, clear};
 
 /// RAM as one device sees it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct BusMemory {
-    physical: LoggedRam,
-    translated: Option<TranslatedRam>,
+    pub(super) physical: LoggedRam,
+    pub(super) translated: Option<TranslatedRam>,
 }
 
 /// Guest-physical memory that logs its writes.
@@ -227,7 +227,7 @@ impl GuestMemory for BusMemory {
     }
 }
 
-enum Slices<P, T> {
+pub(super) enum Slices<P, T> {
     Physical(P),
     Translated(T),
 }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use pci_config::MsiMessage;
 use serde::{Deserialize, Serialize};
-use virtio_pci::virtqueue::{DeviceQueue, Notify, QueueError};
+use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues};
+use virtio_pci::virtqueue::{DeviceQueue, Notify, Pending, QueueError};
 use virtio_pci::{Identity, VirtioDevice, VirtioPci, VirtioPciState};
 
 use crate::board::{
@@ -55,7 +56,7 @@ pub trait VirtioFunction: VirtioDevice + 'static {
     }
 
     /// The next timer deadline, in nanoseconds of board time. At that time, the board serves the
-    /// queues that [`wants`](Self::wants) names, so name each queue with a deferred request there.
+    /// queues that [`wants`](Self::wants) names, and all queues if the deadline is then still due.
     fn next_deadline(&self) -> Option<u64> {
         None
     }
@@ -109,7 +110,7 @@ pub trait VirtioFunction: VirtioDevice + 'static {
 pub struct VirtioSlot<D> {
     device: D,
     transport: VirtioTransport,
-    /// The time of the next poll for host input.
+    /// The time of the next poll for host input or for remaining requests.
     next_poll_ns: Option<u64>,
     /// Whether the queues were processed since the board last collected interrupts.
     is_served: bool,
@@ -167,21 +168,43 @@ impl<D: VirtioFunction> VirtioSlot<D> {
         if !board.is_bus_master() {
             return;
         }
-        let (device, now) = (&mut self.device, board.now());
-        let mut asked = self.transport.registers.take_kicked() | device.wants();
-        for _ in 0..ROUNDS {
-            if asked == 0 {
-                break;
-            }
-            self.transport.serve(asked, |index, queue, memory| {
-                device.serve(index, queue, memory, now)
-            });
-            // A request on one queue may produce a response on another.
-            asked = device.wants();
+        let kicked = self.transport.registers.take_kicked();
+        let pending = serve_queues(&mut SlotQueues(self), kicked, board.now());
+        // A device with a timer is served again anyway, and recordings depend on when that happens.
+        if pending == Pending::More && self.next_deadline().is_none() {
+            self.next_poll_ns = Some(board.now());
         }
         if self.device.take_configuration_change() {
             self.transport.registers.configuration_changed();
         }
+    }
+}
+
+/// Presents a slot to the serving loop.
+struct SlotQueues<'s, D>(&'s mut VirtioSlot<D>);
+
+impl<D: VirtioFunction> Queues for SlotQueues<'_, D> {
+    fn count(&self) -> u16 {
+        self.0.device.identity().queues
+    }
+
+    fn wants(&self) -> u64 {
+        self.0.device.wants()
+    }
+
+    fn next_deadline(&self) -> Option<u64> {
+        self.0.device.next_deadline()
+    }
+
+    fn serve(&mut self, index: u16, now: u64) -> bool {
+        let (device, mut has_progressed) = (&mut self.0.device, false);
+        self.0.transport.serve(1 << index, |index, queue, memory| {
+            let served;
+            (served, has_progressed) =
+                observe(queue, |queue| device.serve(index, queue, memory, now));
+            served
+        });
+        has_progressed
     }
 }
 
@@ -292,6 +315,3 @@ impl<D: VirtioFunction> Saved for VirtioSlot<D> {
         restored.map_err(StateError::invalid)
     }
 }
-
-/// Maximum number of passes over the queues per access.
-const ROUNDS: usize = 3;

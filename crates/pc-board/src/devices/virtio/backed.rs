@@ -12,6 +12,7 @@ pub struct Backed<V, B = ()> {
     name: &'static str,
     pub(super) device: V,
     pub(super) behind: B,
+    poll_interval_ns: Option<u64>,
 }
 
 /// The board's interface to the backend of a device `V`: host errors and snapshots.
@@ -70,7 +71,16 @@ impl<V, B> Backed<V, B> {
             name,
             device,
             behind,
+            poll_interval_ns: None,
         }
+    }
+
+    /// Makes the board check for the device's work at this interval of board time. The board has no
+    /// thread that could be woken, so an `AsyncServer` needs this to have its completions published.
+    #[must_use]
+    pub fn with_poll_interval(mut self, nanoseconds: u64) -> Self {
+        self.poll_interval_ns = Some(nanoseconds.max(1));
+        self
     }
 
     /// The device.
@@ -106,6 +116,18 @@ impl<V: Serve<B>, B> VirtioDevice for Backed<V, B> {
     fn reset(&mut self) {
         self.device.reset();
     }
+
+    fn can_reset_queues(&self) -> bool {
+        self.device.can_reset_queues()
+    }
+
+    fn reset_queue(&mut self, index: u16) {
+        self.device.reset_queue(index);
+    }
+
+    fn resetting_queues(&self) -> u64 {
+        self.device.resetting_queues()
+    }
 }
 
 impl<V: Serve<B> + 'static, B: Backend<V>> VirtioFunction for Backed<V, B> {
@@ -133,7 +155,7 @@ impl<V: Serve<B> + 'static, B: Backend<V>> VirtioFunction for Backed<V, B> {
     }
 
     fn look_every(&self) -> Option<u64> {
-        self.behind.look_every()
+        self.poll_interval_ns.or_else(|| self.behind.look_every())
     }
 
     fn next_deadline(&self) -> Option<u64> {

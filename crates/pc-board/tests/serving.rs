@@ -1,0 +1,178 @@
+//! Tests how the board serves virtio devices that have a backlog or complete requests later.
+
+use std::io;
+use std::sync::mpsc::{self, Sender};
+
+use pc_board::guest_boot::kernel::allocate_ram;
+use pc_board::memory::Ram;
+use pc_board::virtio::Backed;
+use pc_board::virtio_pci::virtqueue::features::VERSION_1;
+use pc_board::virtio_pci::virtqueue::testing::{self, segment};
+use pc_board::virtio_pci::virtqueue::vm_memory::GuestMemory;
+use pc_board::virtio_pci::virtqueue::{
+    AsyncServer, Chain, DeviceQueue, DriverQueue, HostRing, Identity, Notify, Pending, QueueError,
+    Request, RequestQueue, Ring, Serve, ServeAsync, VirtioDevice,
+};
+use pc_board::{Board, BoardConfig, BusMemory, Mmio, PortIo, Socket, VirtioFunction, VirtioSlot};
+
+const IDENTITY: Identity = Identity {
+    device_type: 0x3f,
+    class: [0xff, 0, 0],
+    queues: 1,
+    queue_size: 16,
+    config_length: 0,
+};
+// Offsets in the function's BAR.
+const STATUS: u64 = 0x14;
+const NOTIFY: u64 = 0x3000;
+
+/// A device that is either synchronous and serves one request at a time, or asynchronous.
+#[derive(Default)]
+struct TestDevice {
+    has_more: bool,
+    requests: Option<Sender<Request<BusMemory>>>,
+}
+
+impl VirtioDevice for TestDevice {
+    fn offered(&self) -> u64 {
+        VERSION_1
+    }
+
+    fn negotiate(&mut self, _: u64) -> bool {
+        true
+    }
+
+    fn read_config(&self, _: u64, _: &mut [u8]) {}
+
+    fn reset(&mut self) {}
+}
+
+impl Serve for TestDevice {
+    fn identity(&self) -> Identity {
+        IDENTITY
+    }
+
+    fn serve<R: Ring, M: GuestMemory + ?Sized>(
+        &mut self,
+        _: u16,
+        queue: &mut DeviceQueue<R>,
+        _: &M,
+        (): &mut (),
+        _: u64,
+    ) -> Result<Notify, QueueError> {
+        queue.serve(&mut Chain::new(queue.config()), 1, |_| 0)?;
+        self.has_more = queue.enable_kicks()? == Pending::More;
+        Ok(queue.flush()?)
+    }
+
+    fn wants(&self, (): &()) -> u64 {
+        self.has_more.into()
+    }
+}
+
+impl ServeAsync<BusMemory> for TestDevice {
+    fn identity(&self) -> Identity {
+        IDENTITY
+    }
+
+    fn notify(&mut self, _: u16, queue: &RequestQueue<BusMemory>) {
+        while let (Some(requests), Some(request)) = (&self.requests, queue.pop()) {
+            requests.send(request).unwrap();
+        }
+    }
+}
+
+struct Guest<'r> {
+    board: Board,
+    bar: u64,
+    driver: DriverQueue<HostRing<&'r Ram>>,
+}
+
+impl<'r> Guest<'r> {
+    /// Plugs the device in at 00:06.0, and starts it as a driver does.
+    fn start<D: VirtioFunction>(ram: &'r Ram, device: impl FnOnce(&Socket) -> D) -> Self {
+        let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(io::sink())));
+        board
+            .plug(|socket| VirtioSlot::new(device(socket), ram, socket))
+            .unwrap();
+        board.port_write(0xcf8, &0x8000_3004_u32.to_le_bytes());
+        board.port_write(0xcfc, &[6, 0]);
+        board.port_write(0xcf8, &0x8000_3010_u32.to_le_bytes());
+        let mut bar = [0; 4];
+        board.port_read(0xcfc, &mut bar);
+        let bar = u64::from(u32::from_le_bytes(bar) & !0xf);
+        let config = testing::config(0, 16, 0x1000);
+        let driver = DriverQueue::new(&config, HostRing::new(&config, ram).unwrap(), None).unwrap();
+        let rings = config.config();
+        for (offset, value, length) in [
+            (STATUS, 3, 1),
+            (0x08, 1, 4),
+            (0x0c, 1, 4),
+            (STATUS, 11, 1),
+            (0x20, rings.descriptors, 8),
+            (0x28, rings.driver, 8),
+            (0x30, rings.device, 8),
+            (0x1c, 1, 2),
+            (STATUS, 15, 1),
+        ] {
+            board.mmio_write(bar + offset, &u64::to_le_bytes(value)[..length]);
+        }
+        Self { board, bar, driver }
+    }
+
+    fn send(&mut self, count: usize) {
+        for _ in 0..count {
+            self.driver.add(&[], &[segment(0x8000, 4)]).unwrap();
+        }
+        let _ = self.driver.publish().unwrap();
+        self.board.mmio_write(self.bar + NOTIFY, &[0; 2]);
+    }
+
+    /// Lets a millisecond pass without any access by the guest, and returns the used lengths.
+    fn wait(&mut self) -> Vec<u32> {
+        let end = self.board.now() + 1_000_000;
+        self.board.skip_idle_until(|board| board.now() >= end);
+        let used = std::iter::from_fn(|| self.driver.take_used().unwrap());
+        used.map(|used| used.written).collect()
+    }
+
+    fn status(&mut self) -> u8 {
+        let mut status = [0];
+        self.board.mmio_read(self.bar + STATUS, &mut status);
+        status[0]
+    }
+}
+
+#[test]
+fn backlog_is_served_without_another_kick() {
+    let ram = allocate_ram(1 << 20).unwrap();
+    let mut guest = Guest::start(&ram, |_| Backed::over("test", TestDevice::default(), ()));
+    guest.send(16);
+    assert_eq!(guest.wait().len(), 16);
+}
+
+#[test]
+fn asynchronous_device_completes_later_and_delays_its_reset() {
+    let (ram, (requests, popped)) = (allocate_ram(1 << 20).unwrap(), mpsc::channel());
+    let mut guest = Guest::start(&ram, |socket| {
+        let device = TestDevice {
+            requests: Some(requests),
+            ..TestDevice::default()
+        };
+        let server = AsyncServer::new(device, &*socket.memory(&ram));
+        Backed::over("test", server, ()).with_poll_interval(100_000)
+    });
+    guest.send(2);
+    let (first, second) = (popped.try_recv().unwrap(), popped.try_recv().unwrap());
+    assert!(guest.wait().is_empty());
+    std::thread::spawn(move || second.complete(4))
+        .join()
+        .unwrap();
+    assert_eq!(guest.wait(), [4]);
+
+    guest.board.mmio_write(guest.bar + STATUS, &[0]);
+    assert!(first.is_cancelled());
+    assert_ne!(guest.status(), 0);
+    drop(first);
+    assert_eq!(guest.status(), 0);
+}
