@@ -112,20 +112,20 @@ impl Channel {
                 self.last = byte % BUFFERS;
                 // A halted engine continues when a new buffer becomes valid.
                 if self.control & RUN != 0 && self.status & HALTED != 0 {
-                    self.begin();
+                    self.start();
                 }
             }
             6 => self.status &= !(u16::from(byte) & STATUS),
-            11 => self.control(byte),
+            11 => self.write_control(byte),
             _ => {}
         }
     }
 
-    fn control(&mut self, byte: u8) {
+    fn write_control(&mut self, byte: u8) {
         let ran = self.control & RUN != 0;
         self.control = byte & CONTROL;
         match (ran, self.control & RUN != 0) {
-            (false, true) => self.begin(),
+            (false, true) => self.start(),
             (true, false) => self.status |= HALTED,
             _ => {}
         }
@@ -139,13 +139,13 @@ impl Channel {
         }
     }
 
-    fn begin(&mut self) {
+    fn start(&mut self) {
         self.status &= !(HALTED | AT_END);
-        self.restart();
+        self.restart_frame_count();
     }
 
     /// Restarts the frame count. Call this after the sample rate has changed.
-    pub(crate) fn restart(&mut self) {
+    pub(crate) fn restart_frame_count(&mut self) {
         (self.since, self.frames) = (None, 0);
     }
 
@@ -176,7 +176,7 @@ impl Channel {
         let due = frames_in(now.saturating_sub(since), rate);
         // Bound the loop: each buffer, including the last valid one, is processed at most once.
         for _ in 0..=BUFFERS {
-            if self.is_between && !self.fetch(memory) {
+            if self.is_between && !self.fetch_descriptor(memory) {
                 break;
             }
             let frames = self.frames_left(width).min(due.saturating_sub(self.frames));
@@ -193,14 +193,15 @@ impl Channel {
                 self.left -= samples;
                 self.address = self.address.wrapping_add(2 * u32::from(samples));
             }
-            if self.left > 0 || !self.finish() {
+            if self.left > 0 || !self.complete_buffer() {
                 break;
             }
         }
     }
 
-    /// Reads the descriptor of the next buffer.
-    fn fetch<M: GuestMemory + ?Sized>(&mut self, memory: &M) -> bool {
+    /// Reads the descriptor of the next buffer. Halts the engine and returns `false` if the
+    /// descriptor cannot be read.
+    fn fetch_descriptor<M: GuestMemory + ?Sized>(&mut self, memory: &M) -> bool {
         self.current = self.next;
         self.next = (self.next + 1) % BUFFERS;
         let place = GuestAddress(u64::from(self.list) + 8 * u64::from(self.current));
@@ -218,7 +219,7 @@ impl Channel {
     }
 
     /// Completes the current buffer. Returns whether another valid buffer follows.
-    fn finish(&mut self) -> bool {
+    fn complete_buffer(&mut self) -> bool {
         self.is_between = true;
         if self.interrupts {
             self.status |= BUFFER_DONE;

@@ -102,14 +102,14 @@ impl Ac97 {
             let (rate, played) = (mixer.rate(register), &mut self.played);
             let channel = &mut self.core.channels[index];
             channel.advance(now, (rate, width), memory, |piece| match played {
-                _ if index != OUT => silence(piece, memory),
+                _ if index != OUT => write_silence(piece, memory),
                 Some(played) => append_played(
                     played,
                     Played {
                         at: piece.at,
                         rate,
                         continues: piece.continues,
-                        frames: samples(piece, memory),
+                        frames: read_frames(piece, memory),
                     },
                 ),
                 None => {}
@@ -150,7 +150,7 @@ impl Ac97 {
         for ((channel, before), (register, _)) in core.channels.iter_mut().zip(before).zip(ENGINES)
         {
             if core.mixer.rate(register) != before {
-                channel.restart();
+                channel.restart_frame_count();
             }
         }
     }
@@ -160,9 +160,9 @@ impl Ac97 {
         let core = &mut self.core;
         for (at, byte) in (offset..=u64::MAX).zip(data) {
             *byte = match at {
-                0..CONTROL => core.channels[index(at / 16)].registers()[index(at % 16)],
-                CONTROL..STATUS => core.control.to_le_bytes()[index(at - CONTROL)],
-                STATUS..SEMAPHORE => core.status().to_le_bytes()[index(at - STATUS)],
+                0..CONTROL => core.channels[to_index(at / 16)].registers()[to_index(at % 16)],
+                CONTROL..STATUS => core.control.to_le_bytes()[to_index(at - CONTROL)],
+                STATUS..SEMAPHORE => core.status().to_le_bytes()[to_index(at - STATUS)],
                 // Reading the codec semaphore takes it. A driver that reads 0 may access the codec
                 // (13.2.10).
                 SEMAPHORE => std::mem::replace(&mut core.is_taken, true).into(),
@@ -177,8 +177,8 @@ impl Ac97 {
         let mut control = core.control.to_le_bytes();
         for (at, &byte) in (offset..=u64::MAX).zip(data) {
             match at {
-                0..CONTROL => core.channels[index(at / 16)].write(at % 16, byte),
-                CONTROL..=0x2f => control[index(at - CONTROL)] = byte,
+                0..CONTROL => core.channels[to_index(at / 16)].write(at % 16, byte),
+                CONTROL..=0x2f => control[to_index(at - CONTROL)] = byte,
                 TIMED_OUT => core.timed_out &= byte & 0x80 == 0,
                 _ => {}
             }
@@ -202,7 +202,9 @@ impl Core {
     fn set_control(&mut self, control: u32) {
         if control & RUNNING == 0 && self.control & RUNNING != 0 {
             self.mixer = Mixer::new();
-            self.channels.iter_mut().for_each(Channel::restart);
+            self.channels
+                .iter_mut()
+                .for_each(Channel::restart_frame_count);
         }
         self.control = control & (INTERRUPTS | RUNNING | LINK_OFF);
     }
@@ -210,7 +212,7 @@ impl Core {
 
 /// Reads the stereo frames of `piece` from guest memory. Samples outside guest memory read as
 /// silence.
-fn samples<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) -> Vec<[i16; 2]> {
+fn read_frames<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) -> Vec<[i16; 2]> {
     // An incomplete frame at the end of a buffer counts as a frame.
     let mut bytes = vec![0; 4 * usize::from(piece.samples.div_ceil(2))];
     let _ = memory.read_slice(&mut bytes[..2 * usize::from(piece.samples)], piece.address);
@@ -219,7 +221,7 @@ fn samples<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) -> Vec<[i16; 2]> 
     frames.map(frame).collect()
 }
 
-fn silence<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) {
+fn write_silence<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) {
     let zeros = [0; 4096];
     let mut left = 2 * u64::from(piece.samples);
     let GuestAddress(mut at) = piece.address;
@@ -234,7 +236,7 @@ fn silence<M: GuestMemory + ?Sized>(piece: &Piece, memory: &M) {
 }
 
 /// Converts a small number to an index.
-fn index(number: u64) -> usize {
+fn to_index(number: u64) -> usize {
     usize::try_from(number).unwrap_or(usize::MAX)
 }
 

@@ -5,7 +5,7 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Mixer {
-    /// The values of [`REGISTERS`], in the same order.
+    /// The current value of each register in [`REGISTERS`], in the same order.
     values: Vec<u16>,
 }
 
@@ -28,7 +28,7 @@ impl Mixer {
     pub(crate) fn read(&self, register: u64) -> u16 {
         match register {
             POWER => {
-                // Sections that are not powered down are ready.
+                // Report each section of the codec as ready unless it is powered down.
                 let off = self.get(POWER) >> 8;
                 self.get(POWER) | !off & 0xf
             }
@@ -111,7 +111,7 @@ const CONTROL: u64 = 0x2a;
 pub(crate) const DAC_RATE: u64 = 0x2c;
 pub(crate) const ADC_RATE: u64 = 0x32;
 pub(crate) const MICROPHONE_RATE: u64 = 0x34;
-/// The vendor id of a STAC9700, which all guests support.
+/// The vendor ID registers. They identify the codec as a STAC9700, which all guests support.
 const VENDOR: u64 = 0x7c;
 const DEVICE: u64 = 0x7e;
 const MUTED: u16 = 1 << 15;

@@ -16,8 +16,8 @@ pub struct Played {
     pub frames: Vec<[i16; 2]>,
 }
 
-/// Appends a part to the recorded output, and merges it with the previous part if `continues` is
-/// set.
+/// Appends `piece` to the recorded output. It is merged into the previous entry if it continues
+/// that entry at the same sample rate.
 pub(crate) fn append_played(played: &mut Vec<Played>, piece: Played) {
     match played.last_mut() {
         Some(last) if piece.continues && last.rate == piece.rate => {

@@ -114,7 +114,8 @@ fn position_registers_track_playback() {
     assert_eq!((machine.read(CURRENT), machine.read(LEFT)), (0, 48));
     machine.now += 600_000;
     assert_eq!((machine.read(CURRENT), machine.read(NEXT)), (1, 2));
-    // 52 complete frames after 1.1 ms.
+    // After 1.1 ms, 52 frames are complete: 48 of the first buffer, and 4 (8 samples) of the
+    // second.
     assert_eq!(machine.read(LEFT), 96 - 8);
     let frames = |machine: &mut Machine| {
         machine
