@@ -3,7 +3,9 @@
 use alloc::borrow::Cow;
 use alloc::string::String;
 
-use crate::{HEAD_BYTES, TextError, UTF8_MARK, ends_in_carriage_returns, refuse_binary, utf8};
+use crate::{
+    HEAD_BYTES, TextError, UTF8_MARK, decode_utf8, has_cr_line_endings, reject_binary_or_compressed,
+};
 
 /// A file's encoding and line endings, detected from its first bytes, for line-by-line readers that
 /// track byte offsets.
@@ -34,7 +36,7 @@ impl Format {
     /// A compressed file, UTF-32, and UTF-16 without a byte-order mark.
     pub fn of(head: &[u8]) -> Result<Self, TextError> {
         Self::detect_encoding(head).map(|format| match format.kind {
-            Kind::Utf8 if ends_in_carriage_returns(head) => Self {
+            Kind::Utf8 if has_cr_line_endings(head) => Self {
                 kind: Kind::CarriageReturns,
                 ..format
             },
@@ -57,8 +59,8 @@ impl Format {
     }
 
     fn detect_encoding(head: &[u8]) -> Result<Self, TextError> {
-        refuse_binary(head)?;
-        let (mark, kind) = match crate::utf16_or_32(head) {
+        reject_binary_or_compressed(head)?;
+        let (mark, kind) = match crate::detect_utf16_or_utf32(head) {
             Some((_, Some(_))) if head[0] == 0xff => (2, Kind::Utf16Little),
             Some((_, Some(_))) => (2, Kind::Utf16Big),
             Some((encoding, None)) => return Err(TextError::Encoding { encoding }),
@@ -109,18 +111,19 @@ impl Format {
     ///
     /// If the bytes are invalid in this encoding; includes the offset if known.
     pub fn line(self, bytes: &[u8], offset: u64) -> Result<Cow<'_, str>, TextError> {
-        let Some(order) = self.order() else {
-            return utf8(self.without_end(bytes), offset).map(Cow::Borrowed);
+        let Some(order) = self.utf16_byte_order() else {
+            return decode_utf8(self.strip_line_ending(bytes), offset).map(Cow::Borrowed);
         };
-        let text = crate::utf16(bytes, order).ok_or(TextError::Encoding { encoding: "UTF-16" })?;
-        Ok(Cow::Owned(without_utf16_end(text)))
+        let text =
+            crate::decode_utf16(bytes, order).ok_or(TextError::Encoding { encoding: "UTF-16" })?;
+        Ok(Cow::Owned(strip_decoded_line_ending(text)))
     }
 
     /// Like [`line`](Self::line), but replaces invalid sequences.
     #[must_use]
     pub fn line_lossy(self, bytes: &[u8]) -> Cow<'_, str> {
-        let Some(order) = self.order() else {
-            return String::from_utf8_lossy(self.without_end(bytes));
+        let Some(order) = self.utf16_byte_order() else {
+            return String::from_utf8_lossy(self.strip_line_ending(bytes));
         };
         let (pairs, rest) = bytes.as_chunks();
         let units = pairs.iter().map(|pair| order(*pair));
@@ -128,10 +131,10 @@ impl Format {
             char::decode_utf16(units).map(|unit| unit.unwrap_or(char::REPLACEMENT_CHARACTER));
         let mut text: String = letters.collect();
         text.extend(rest.iter().map(|_| char::REPLACEMENT_CHARACTER));
-        Cow::Owned(without_utf16_end(text))
+        Cow::Owned(strip_decoded_line_ending(text))
     }
 
-    fn order(self) -> Option<crate::Order> {
+    fn utf16_byte_order(self) -> Option<crate::Order> {
         match self.kind {
             Kind::Utf16Little => Some(u16::from_le_bytes),
             Kind::Utf16Big => Some(u16::from_be_bytes),
@@ -139,7 +142,7 @@ impl Format {
         }
     }
 
-    fn without_end(self, line: &[u8]) -> &[u8] {
+    fn strip_line_ending(self, line: &[u8]) -> &[u8] {
         match (line, self.kind) {
             ([line @ .., b'\r', b'\n'] | [line @ .., b'\n'], Kind::Utf8) => line,
             ([line @ .., b'\r'], Kind::CarriageReturns) => line,
@@ -148,7 +151,7 @@ impl Format {
     }
 }
 
-fn without_utf16_end(mut text: String) -> String {
+fn strip_decoded_line_ending(mut text: String) -> String {
     if text.ends_with('\n') {
         text.pop();
         if text.ends_with('\r') {

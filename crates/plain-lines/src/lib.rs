@@ -18,8 +18,8 @@ pub use format::Format;
 #[cfg(feature = "unpack")]
 pub use unpack::Unpacked;
 
-/// The number of leading bytes that [`opening`] should be given. It is enough for nearly every
-/// first line, even one with a progress bar.
+/// The number of leading bytes of a file to pass to [`opening`]. This is enough to contain the
+/// first line of nearly every file, even if that line is a progress bar.
 pub const HEAD_BYTES: usize = 64 << 10;
 
 /// Why the input cannot be read as text. The message suggests a remedy.
@@ -78,11 +78,11 @@ pub enum TextError {
 /// If the first bytes show that [`line()`] could not read the file, because it has another
 /// encoding, is compressed, or has CR line endings.
 pub fn opening(head: &[u8]) -> Result<usize, TextError> {
-    refuse_binary(head)?;
-    if let Some((encoding, _)) = utf16_or_32(head) {
+    reject_binary_or_compressed(head)?;
+    if let Some((encoding, _)) = detect_utf16_or_utf32(head) {
         return Err(TextError::Encoding { encoding });
     }
-    if ends_in_carriage_returns(head) {
+    if has_cr_line_endings(head) {
         return Err(TextError::CarriageReturns);
     }
     Ok(if head.starts_with(UTF8_MARK) {
@@ -102,7 +102,7 @@ pub fn line(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
     let bytes = bytes
         .strip_suffix(b"\n")
         .map_or(bytes, |bytes| bytes.strip_suffix(b"\r").unwrap_or(bytes));
-    utf8(bytes, offset)
+    decode_utf8(bytes, offset)
 }
 
 /// Decodes a whole text. Removes the byte-order mark, and converts CR-only line endings to LF.
@@ -111,10 +111,10 @@ pub fn line(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
 ///
 /// If the input is neither UTF-8 nor UTF-16 with a byte-order mark.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
-    refuse_binary(bytes)?;
-    let text = match utf16_or_32(bytes) {
+    reject_binary_or_compressed(bytes)?;
+    let text = match detect_utf16_or_utf32(bytes) {
         Some((encoding, Some(order))) => {
-            Cow::Owned(utf16(&bytes[2..], order).ok_or(TextError::Encoding { encoding })?)
+            Cow::Owned(decode_utf16(&bytes[2..], order).ok_or(TextError::Encoding { encoding })?)
         }
         Some((encoding, None)) => return Err(TextError::Encoding { encoding }),
         None => {
@@ -123,10 +123,10 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
             } else {
                 0
             };
-            Cow::Borrowed(utf8(&bytes[begin..], begin as u64)?)
+            Cow::Borrowed(decode_utf8(&bytes[begin..], begin as u64)?)
         }
     };
-    Ok(if ends_in_carriage_returns(text.as_bytes()) {
+    Ok(if has_cr_line_endings(text.as_bytes()) {
         Cow::Owned(text.replace('\r', "\n"))
     } else {
         text
@@ -143,7 +143,7 @@ pub fn decode_lossy(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     match decode(bytes) {
         Err(TextError::NotUtf8 { .. }) => {
             let text = String::from_utf8_lossy(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes));
-            Ok(if ends_in_carriage_returns(bytes) {
+            Ok(if has_cr_line_endings(bytes) {
                 Cow::Owned(text.replace('\r', "\n"))
             } else {
                 text
@@ -153,7 +153,7 @@ pub fn decode_lossy(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     }
 }
 
-fn utf8(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
+fn decode_utf8(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
     core::str::from_utf8(bytes).map_err(|error| TextError::NotUtf8 {
         offset: offset + error.valid_up_to() as u64,
     })
@@ -162,14 +162,14 @@ fn utf8(bytes: &[u8], offset: u64) -> Result<&str, TextError> {
 /// Decodes a UTF-16 code unit in one byte order.
 type Order = fn([u8; 2]) -> u16;
 
-fn utf16(bytes: &[u8], order: Order) -> Option<String> {
+fn decode_utf16(bytes: &[u8], order: Order) -> Option<String> {
     let (pairs, rest) = bytes.as_chunks();
     let units: Vec<u16> = pairs.iter().map(|pair| order(*pair)).collect();
     String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }
 
 /// Detects UTF-16 or UTF-32. Returns the name, and the byte order for UTF-16 with a BOM.
-fn utf16_or_32(head: &[u8]) -> Option<(&'static str, Option<Order>)> {
+fn detect_utf16_or_utf32(head: &[u8]) -> Option<(&'static str, Option<Order>)> {
     match head {
         [0xff, 0xfe, 0, 0, ..] => Some(("UTF-32LE", None)),
         [0, 0, 0xfe, 0xff, ..] => Some(("UTF-32BE", None)),
@@ -182,12 +182,12 @@ fn utf16_or_32(head: &[u8]) -> Option<(&'static str, Option<Order>)> {
     }
 }
 
-fn ends_in_carriage_returns(head: &[u8]) -> bool {
+fn has_cr_line_endings(head: &[u8]) -> bool {
     let inside = head.strip_suffix(b"\r").unwrap_or(head);
     inside.contains(&b'\r') && !head.contains(&b'\n')
 }
 
-fn refuse_binary(head: &[u8]) -> Result<(), TextError> {
+fn reject_binary_or_compressed(head: &[u8]) -> Result<(), TextError> {
     if let Some(why) = detect_binary_file(head) {
         return Err(why);
     }

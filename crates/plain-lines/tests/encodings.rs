@@ -114,7 +114,8 @@ fn line_reader_rejects_whole_file_encodings() {
     let encoding = TextError::Encoding { encoding: "UTF-16" };
     assert_eq!(opening(&utf16(TEXT, u16::to_le_bytes)), Err(encoding));
     assert_eq!(opening(b"one\rtwo\r"), Err(TextError::CarriageReturns));
-    // A progress bar, and a first line that may still get its LF.
+    // These are not CR line endings: a progress bar that is redrawn with CR, and a first line whose
+    // LF may still be written.
     assert_eq!(opening(b"10 %\r20 %\r\nnext"), Ok(0));
     assert_eq!(opening(b"one\r"), Ok(0));
 }
