@@ -1,6 +1,6 @@
 //! Reads integers from bytes, in order.
 
-/// The rest of a payload.
+/// A cursor over the unread bytes of a payload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 

@@ -87,7 +87,7 @@ impl DmaTable {
             size,
             offset,
         };
-        let last = last(address, size).ok_or(range)?;
+        let last = last_address(address, size).ok_or(range)?;
         let end = offset.checked_add(size).ok_or(range)?;
         if i64::try_from(end).is_err() {
             return Err(range);
@@ -121,9 +121,10 @@ impl DmaTable {
             size,
             offset: 0,
         };
-        let end = last(address, size).ok_or(range)?;
+        let end = last_address(address, size).ok_or(range)?;
         let regions: Vec<_> = self.overlapping(address, end).copied().collect();
-        let inside = |region: &&DmaRegion| region.address >= address && region.last() <= end;
+        let inside =
+            |region: &&DmaRegion| region.address >= address && region.last_address() <= end;
         if let Some(part) = regions.iter().find(|region| !inside(region)) {
             let address = part.address;
             return Err(DmaError::Part { address });
@@ -146,7 +147,7 @@ impl DmaTable {
 
     /// Returns whether the device may access a whole range, which may span several regions.
     pub(crate) fn allows(&self, address: u64, size: u64, write: bool) -> bool {
-        let Some(end) = last(address, size) else {
+        let Some(end) = last_address(address, size) else {
             return size == 0;
         };
         let mut next = address;
@@ -159,10 +160,10 @@ impl DmaTable {
             if region.address > next || !permitted {
                 return false;
             }
-            if region.last() >= end {
+            if region.last_address() >= end {
                 return true;
             }
-            next = region.last() + 1;
+            next = region.last_address() + 1;
         }
         false
     }
@@ -170,7 +171,7 @@ impl DmaTable {
     /// Returns the regions that overlap the range, in ascending order.
     fn overlapping(&self, first: u64, last: u64) -> impl Iterator<Item = &DmaRegion> {
         let before = self.0.range(..first).next_back();
-        let before = before.filter(|(_, region)| region.last() >= first);
+        let before = before.filter(|(_, region)| region.last_address() >= first);
         before
             .into_iter()
             .chain(self.0.range(first..=last))
@@ -179,13 +180,13 @@ impl DmaTable {
 }
 
 impl DmaRegion {
-    fn last(&self) -> u64 {
+    fn last_address(&self) -> u64 {
         self.address + (self.size - 1)
     }
 }
 
 /// Returns the last address of a range; `None` if it is empty or exceeds the address space.
-fn last(address: u64, size: u64) -> Option<u64> {
+fn last_address(address: u64, size: u64) -> Option<u64> {
     address.checked_add(size.checked_sub(1)?)
 }
 
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_regions_are_unmapped_and_parts_are_not() {
+    fn unmap_range_must_cover_whole_regions() {
         let table = table(&[(0x1000, 0x1000), (0x3000, 0x1000)]);
         assert_eq!(table.regions_in_range(0, 0x10000).unwrap().len(), 2);
         assert_eq!(table.regions_in_range(0x1000, 0x1000).unwrap().len(), 1);

@@ -5,7 +5,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, transmute};
 
 use crate::DATA_MAX;
 
-/// Maximum payload of a message in bytes: the maximum amount of data, and its destination.
+/// Maximum payload of a message in bytes: the maximum amount of data, plus the 16 bytes that give
+/// its location and length.
 pub const PAYLOAD_MAX: usize = DATA_MAX + 16;
 
 /// The header before the payload. The protocol uses the host's byte order; all hosts that this

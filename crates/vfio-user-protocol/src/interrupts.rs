@@ -162,7 +162,7 @@ impl<F> Interrupts<F> {
             flags,
             ..
         } = irqs;
-        let (action, data) = split(irqs, descriptors)?;
+        let (action, data) = parse_action_and_data(irqs, descriptors)?;
         let range = IrqError::Range {
             index,
             start,
@@ -226,7 +226,10 @@ impl<F> Vector<F> {
     }
 }
 
-fn split<F>(irqs: &SetIrqs, descriptors: Vec<F>) -> Result<(Action, Data<F>), IrqError> {
+fn parse_action_and_data<F>(
+    irqs: &SetIrqs,
+    descriptors: Vec<F>,
+) -> Result<(Action, Data<F>), IrqError> {
     let flags = irqs.flags;
     let data = match flags & DATA {
         SetIrqs::NONE => Data::None,

@@ -40,7 +40,7 @@ pub enum Request {
         /// The interrupt type (VFIO IRQ index).
         index: u32,
     },
-    /// Change interrupts.
+    /// Configure, mask, unmask or trigger interrupts, as in `VFIO_DEVICE_SET_IRQS`.
     SetIrqs(SetIrqs),
     /// Read a region.
     RegionRead(Access),
@@ -191,7 +191,7 @@ impl Request {
         if !reader.0.is_empty() && !request.may_be_longer() {
             return Err(short);
         }
-        if !request.has_descriptors(descriptors) {
+        if !request.accepts_descriptor_count(descriptors) {
             let count = descriptors;
             return Err(RequestError::Descriptors { command, count });
         }
@@ -207,7 +207,7 @@ impl Request {
             kind: Kind::Command { wants_reply },
             size: 0,
         };
-        header.message(&self.payload())
+        header.message(&self.encode_payload())
     }
 
     /// The command's number.
@@ -238,7 +238,7 @@ impl Request {
         )
     }
 
-    fn has_descriptors(&self, count: usize) -> bool {
+    fn accepts_descriptor_count(&self, count: usize) -> bool {
         match self {
             Self::DmaMap(_) => count <= 1,
             // A request without descriptors is valid, and removes the existing eventfds.
@@ -249,7 +249,7 @@ impl Request {
         }
     }
 
-    fn payload(&self) -> Vec<u8> {
+    fn encode_payload(&self) -> Vec<u8> {
         match self {
             Self::Version(version) => version.encode(),
             Self::DmaMap(map) => {
@@ -281,9 +281,9 @@ impl Request {
             Self::RegionRead(access) => access.encode(),
             Self::RegionWrite(access, data) => [access.encode().as_slice(), data].concat(),
             Self::Reset => Vec::new(),
-            Self::DmaRead { address, count } => dma(*address, *count),
+            Self::DmaRead { address, count } => encode_range(*address, *count),
             Self::DmaWrite { address, data } => {
-                [dma(*address, data.len() as u64).as_slice(), data].concat()
+                [encode_range(*address, data.len() as u64).as_slice(), data].concat()
             }
         }
     }
@@ -293,18 +293,18 @@ impl Request {
 fn read(command: u16, reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
     Ok(match command {
         VERSION => Version::decode(reader.rest()).map(Request::Version),
-        DMA_MAP => dma_map(reader)?,
-        DMA_UNMAP => dma_unmap(reader)?,
+        DMA_MAP => read_dma_map(reader)?,
+        DMA_UNMAP => read_dma_unmap(reader)?,
         DEVICE_INFO => read_struct_size(reader, 16).and_then(|_| {
             let (_flags, _regions, _irqs) = (reader.u32()?, reader.u32()?, reader.u32()?);
             Some(Request::DeviceInfo)
         }),
-        REGION_INFO => region_info(reader),
+        REGION_INFO => read_region_info(reader),
         IRQ_INFO => read_struct_size(reader, 16).and_then(|_| {
             let (_flags, index, _count) = (reader.u32()?, reader.u32()?, reader.u32()?);
             Some(Request::IrqInfo { index })
         }),
-        SET_IRQS => set_irqs(reader),
+        SET_IRQS => read_set_irqs(reader),
         REGION_READ => match Access::read(reader) {
             Some(access) => Some(Request::RegionRead(access.check_count_limit()?)),
             None => None,
@@ -333,7 +333,7 @@ fn read(command: u16, reader: &mut Reader<'_>) -> Result<Option<Request>, Reques
     })
 }
 
-fn dma_map(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
+fn read_dma_map(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
     let Some(flags) = read_struct_size(reader, 32).and_then(|_| reader.u32()) else {
         return Ok(None);
     };
@@ -357,7 +357,7 @@ fn dma_map(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
     })))
 }
 
-fn dma_unmap(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
+fn read_dma_unmap(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
     let Some(flags) = read_struct_size(reader, 24).and_then(|_| reader.u32()) else {
         return Ok(None);
     };
@@ -374,14 +374,14 @@ fn dma_unmap(reader: &mut Reader<'_>) -> Result<Option<Request>, RequestError> {
     Ok(consistent.then_some(Request::DmaUnmap { all, address, size }))
 }
 
-fn region_info(reader: &mut Reader<'_>) -> Option<Request> {
+fn read_region_info(reader: &mut Reader<'_>) -> Option<Request> {
     let room = read_struct_size(reader, 32)?;
     let (_flags, index, _cap) = (reader.u32()?, reader.u32()?, reader.u32()?);
     let (_size, _offset) = (reader.u64()?, reader.u64()?);
     Some(Request::RegionInfo { index, room })
 }
 
-fn set_irqs(reader: &mut Reader<'_>) -> Option<Request> {
+fn read_set_irqs(reader: &mut Reader<'_>) -> Option<Request> {
     read_struct_size(reader, 20)?;
     let flags = reader.u32()?;
     let (index, start, count) = (reader.u32()?, reader.u32()?, reader.u32()?);
@@ -403,7 +403,7 @@ fn read_struct_size(reader: &mut Reader<'_>, least: u32) -> Option<u32> {
     reader.u32().filter(|&size| size >= least)
 }
 
-fn dma(address: u64, count: u64) -> Vec<u8> {
+fn encode_range(address: u64, count: u64) -> Vec<u8> {
     [address, count].map(u64::to_le_bytes).concat()
 }
 

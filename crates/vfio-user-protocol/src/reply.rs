@@ -1,4 +1,4 @@
-//! Replies, for both ends.
+//! Encoding and decoding of replies, used by both the client and the server.
 
 use crate::bytes::{Reader, encode_u32s};
 use crate::header::{Header, Kind};
@@ -12,7 +12,7 @@ pub enum Reply {
     Done,
     /// The server's version and capabilities.
     Version(Version),
-    /// The number of regions and of interrupt kinds.
+    /// Information about the device, including its numbers of regions and interrupt types.
     Device(DeviceInfo),
     /// Information about a region.
     Region(RegionInfo),
@@ -116,7 +116,7 @@ impl Reply {
     }
 
     /// Encodes the payload for a reply to `asked`.
-    pub(crate) fn payload(&self, asked: &Request) -> Vec<u8> {
+    pub(crate) fn encode_payload(&self, asked: &Request) -> Vec<u8> {
         match (self, asked) {
             (Self::Version(version), _) => version.encode(),
             (Self::Device(device), _) => device.encode(),
@@ -152,7 +152,7 @@ impl Reply {
             kind: Kind::Reply { error: None },
             size: 0,
         };
-        header.message(&self.payload(asked))
+        header.message(&self.encode_payload(asked))
     }
 }
 

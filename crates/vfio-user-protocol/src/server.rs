@@ -117,7 +117,7 @@ pub struct Answer {
     then: StateChange,
 }
 
-/// The change of the session's state after the effect has succeeded.
+/// A change to the session's state, which is applied only after the effect has succeeded.
 #[derive(Debug, PartialEq, Eq)]
 enum StateChange {
     Nothing,
@@ -194,9 +194,12 @@ impl<F> Server<F> {
     #[must_use]
     pub fn new(device: Device) -> Self {
         let regions = device.regions.iter().map(|region| region.index);
-        assert!(regions.eq(0..count(&device.regions)), "regions in order");
+        assert!(
+            regions.eq(0..len_as_u32(&device.regions)),
+            "regions in order"
+        );
         let irqs = device.irqs.iter().map(|irq| irq.index);
-        assert!(irqs.eq(0..count(&device.irqs)), "interrupts in order");
+        assert!(irqs.eq(0..len_as_u32(&device.irqs)), "interrupts in order");
         Self {
             interrupts: Interrupts::new(&device.irqs),
             device,
@@ -341,8 +344,8 @@ impl<F> Server<F> {
             Request::DeviceInfo => says(Reply::Device(DeviceInfo {
                 resets: self.device.resets,
                 pci: true,
-                regions: count(&self.device.regions),
-                irqs: count(&self.device.irqs),
+                regions: len_as_u32(&self.device.regions),
+                irqs: len_as_u32(&self.device.irqs),
             })),
             &Request::RegionInfo { index, .. } => says(Reply::Region(self.region(index)?)),
             &Request::IrqInfo { index } => {
@@ -398,7 +401,7 @@ impl<F> Server<F> {
     }
 }
 
-fn count<T>(items: &[T]) -> u32 {
+fn len_as_u32<T>(items: &[T]) -> u32 {
     u32::try_from(items.len()).expect("a device has few of anything")
 }
 

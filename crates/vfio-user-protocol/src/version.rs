@@ -44,7 +44,8 @@ impl Default for Capabilities {
 }
 
 impl Capabilities {
-    /// Maximum amount of data in a message to this end, in bytes: never more than this crate sends.
+    /// Returns the maximum amount of data to send in one message to the peer with these
+    /// capabilities, in bytes. The result is capped at this crate's own limit.
     #[must_use]
     pub fn data_max(&self) -> usize {
         usize::try_from(self.max_data_xfer_size).map_or(DATA_MAX, |size| size.min(DATA_MAX))

@@ -96,7 +96,8 @@ impl DmaMemory for Memory {
 
 type Served = Result<(u64, u64, Vec<String>), ConnectionError>;
 
-/// Returns how many accesses to memory failed, how many requests were rejected, and why.
+/// Runs a server on a new thread. The thread returns the number of failed memory accesses, the
+/// number of rejected requests, and the reasons for the rejections.
 fn serve(stream: UnixStream) -> JoinHandle<Served> {
     thread::spawn(move || {
         let mut session = Session::new(stream, Doubler::default())?;

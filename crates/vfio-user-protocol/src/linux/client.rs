@@ -95,7 +95,7 @@ impl Client {
         data: &mut [u8],
         memory: &dyn DmaMemory,
     ) -> Result<()> {
-        let request = Request::RegionRead(access(region, offset, data.len())?);
+        let request = Request::RegionRead(region_access(region, offset, data.len())?);
         match self.call(&request, &[], memory)? {
             Reply::Data(read) => data.copy_from_slice(&read),
             _ => unreachable!("a read is answered with data"),
@@ -115,7 +115,7 @@ impl Client {
         data: &[u8],
         memory: &dyn DmaMemory,
     ) -> Result<()> {
-        let access = access(region, offset, data.len())?;
+        let access = region_access(region, offset, data.len())?;
         let request = Request::RegionWrite(access, data.to_vec());
         self.call(&request, &[], memory).map(drop)
     }
@@ -151,7 +151,8 @@ impl Client {
         Ok(())
     }
 
-    /// Unmasks the interrupt pin: the function masks it when it signals it.
+    /// Unmasks the interrupt pin (INTx), which the function masks automatically each time it
+    /// signals an interrupt.
     ///
     /// # Errors
     ///
@@ -175,7 +176,7 @@ impl Client {
         while self.link.wait(Some(Duration::ZERO))? {
             let message = self.link.next()?;
             let message = message.ok_or(ConnectionError::Disconnected)?;
-            serve(self.link.socket(), &message, memory)?;
+            handle_dma_request(self.link.socket(), &message, memory)?;
         }
         if let Some((_, events)) = &self.interrupts {
             let raised = (0u16..)
@@ -272,7 +273,7 @@ impl Client {
         memory: &dyn DmaMemory,
     ) -> Result<Reply> {
         self.link.call(request, descriptors, |socket, message| {
-            serve(socket, &message, memory).map(|()| None)
+            handle_dma_request(socket, &message, memory).map(|()| None)
         })
     }
 
@@ -295,8 +296,13 @@ impl Client {
     }
 }
 
-/// Handles the function's memory requests.
-fn serve(socket: &mut Socket, message: &Received, memory: &dyn DmaMemory) -> Result<()> {
+/// Handles one DMA read or write request from the function, and sends the reply. Other requests are
+/// rejected.
+fn handle_dma_request(
+    socket: &mut Socket,
+    message: &Received,
+    memory: &dyn DmaMemory,
+) -> Result<()> {
     let Received {
         header,
         payload,
@@ -323,7 +329,7 @@ fn serve(socket: &mut Socket, message: &Received, memory: &dyn DmaMemory) -> Res
     Ok(socket.send(&answer, &[])?)
 }
 
-fn access(region: u32, offset: u64, length: usize) -> Result<Access> {
+fn region_access(region: u32, offset: u64, length: usize) -> Result<Access> {
     match u32::try_from(length) {
         Ok(count) if length <= DATA_MAX => Ok(Access {
             region,

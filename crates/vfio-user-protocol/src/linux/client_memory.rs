@@ -38,7 +38,7 @@ pub struct DmaCounts {
     pub mapped: u64,
     /// Reads and writes of files.
     pub files: u64,
-    /// Requests to the client.
+    /// Accesses that were sent to the client as DMA requests.
     pub messages: u64,
     /// Accesses that failed.
     pub refused: u64,
@@ -57,7 +57,7 @@ enum Backing {
     /// The client could truncate the file at any time. Reads and writes would then fail, but
     /// accessing a mapping would kill this process.
     File(File),
-    /// There is no file; the client must be asked.
+    /// There is no file, so each access is sent to the client as a DMA request.
     Client,
 }
 
@@ -113,47 +113,52 @@ impl ClientMemory {
         }
     }
 
-    /// Sends the data that the device has written to the client.
+    /// Flushes the device's pending writes from the bounce buffer to the client's memory.
     pub(super) fn flush(&self) {
         let pending = self.bounce.pending.take();
         for (address, at, length) in pending {
             let mut data = vec![0; length];
             let slice = self.bounce.room.get_slice(at, length);
             let copied = slice.map(|slice| slice.copy_to(&mut data[..]));
-            if copied.is_err() || self.put(address, &data).is_err() {
-                self.count(|counts| counts.refused += 1);
+            if copied.is_err() || self.write_to_backing(address, &data).is_err() {
+                self.update_counts(|counts| counts.refused += 1);
             }
         }
     }
 
-    fn put(&self, address: u64, data: &[u8]) -> Result<(), ConnectionError> {
+    fn write_to_backing(&self, address: u64, data: &[u8]) -> Result<(), ConnectionError> {
         // The region may have been unmapped meanwhile.
         let (mapped, offset) = self
-            .region(address)
+            .find_region(address)
             .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         match &mapped.backing {
             Backing::Memory(_) => unreachable!("mapped memory does not bounce"),
             Backing::File(file) => {
-                self.count(|counts| counts.files += 1);
+                self.update_counts(|counts| counts.files += 1);
                 Ok(file.write_all_at(data, mapped.region.offset + offset)?)
             }
             Backing::Client => {
-                self.count(|counts| counts.messages += 1);
+                self.update_counts(|counts| counts.messages += 1);
                 let data = data.to_vec();
                 self.call(&Request::DmaWrite { address, data }).map(drop)
             }
         }
     }
 
-    fn fetch(&self, mapped: &Mapped, offset: u64, data: &mut [u8]) -> Result<(), ConnectionError> {
+    fn read_from_backing(
+        &self,
+        mapped: &Mapped,
+        offset: u64,
+        data: &mut [u8],
+    ) -> Result<(), ConnectionError> {
         match &mapped.backing {
             Backing::Memory(_) => unreachable!("mapped memory does not bounce"),
             Backing::File(file) => {
-                self.count(|counts| counts.files += 1);
+                self.update_counts(|counts| counts.files += 1);
                 Ok(file.read_exact_at(data, mapped.region.offset + offset)?)
             }
             Backing::Client => {
-                self.count(|counts| counts.messages += 1);
+                self.update_counts(|counts| counts.messages += 1);
                 let address = mapped.region.address + offset;
                 let count = data.len() as u64;
                 match self.call(&Request::DmaRead { address, count })? {
@@ -172,7 +177,7 @@ impl ClientMemory {
         link.call(request, &[], |_, message| Ok(Some(message)))
     }
 
-    fn region(&self, address: u64) -> Option<(&Mapped, u64)> {
+    fn find_region(&self, address: u64) -> Option<(&Mapped, u64)> {
         let (_, mapped) = self.regions.range(..=address).next_back()?;
         let offset = address - mapped.region.address;
         (offset < mapped.region.size).then_some((mapped, offset))
@@ -185,13 +190,13 @@ impl ClientMemory {
         count: usize,
         access: Permissions,
     ) -> GuestMemoryResult<VolatileSlice<'_>> {
-        let found = self.region(address);
+        let found = self.find_region(address);
         let (mapped, offset) =
             found.ok_or(GuestMemoryError::InvalidGuestAddress(GuestAddress(address)))?;
         let left = usize::try_from(mapped.region.size - offset).unwrap_or(usize::MAX);
         let count = count.min(left);
         if let Backing::Memory(memory) = &mapped.backing {
-            self.count(|counts| counts.mapped += 1);
+            self.update_counts(|counts| counts.mapped += 1);
             let offset = usize::try_from(offset).expect("mapped, so it fits");
             return Ok(memory.get_slice(offset, count)?);
         }
@@ -200,11 +205,11 @@ impl ClientMemory {
         if reads(access) || !self.bounce.has_capacity(count) {
             self.flush();
         }
-        let at = self.bounce.take(count);
+        let at = self.bounce.allocate(count);
         let slice = self.bounce.room.get_slice(at, count)?;
         if reads(access) {
             let mut data = vec![0; count];
-            let fetched = self.fetch(mapped, offset, &mut data);
+            let fetched = self.read_from_backing(mapped, offset, &mut data);
             fetched.map_err(|error| GuestMemoryError::IOError(io::Error::other(error)))?;
             slice.copy_from(&data);
         }
@@ -218,7 +223,7 @@ impl ClientMemory {
     fn permits(&self, address: u64, count: usize, access: Permissions) -> bool {
         let (mut address, mut left) = (address, count as u64);
         while left > 0 {
-            let Some((mapped, offset)) = self.region(address) else {
+            let Some((mapped, offset)) = self.find_region(address) else {
                 return false;
             };
             let direction = mapped.region.direction;
@@ -236,7 +241,7 @@ impl ClientMemory {
         true
     }
 
-    fn count(&self, change: impl FnOnce(&mut DmaCounts)) {
+    fn update_counts(&self, change: impl FnOnce(&mut DmaCounts)) {
         let mut counts = self.counts.get();
         change(&mut counts);
         self.counts.set(counts);
@@ -250,7 +255,7 @@ impl Bounce {
 
     /// Allocates `count` bytes of the bounce buffer, wrapping around when it is full. Reuse is safe
     /// because each allocation is needed only until its data is copied.
-    fn take(&self, count: usize) -> usize {
+    fn allocate(&self, count: usize) -> usize {
         let at = if self.has_capacity(count) {
             self.used.get()
         } else {
@@ -276,7 +281,7 @@ impl GuestMemory for ClientMemory {
         access: Permissions,
     ) -> GuestMemoryResult<impl GuestMemorySliceIterator<'a, ()>> {
         if !self.permits(start.0, count, access) {
-            self.count(|counts| counts.refused += 1);
+            self.update_counts(|counts| counts.refused += 1);
             return Err(GuestMemoryError::InvalidGuestAddress(start));
         }
         Ok(Slices {

@@ -30,8 +30,8 @@ pub trait Function {
     /// Resets the function.
     fn reset(&mut self);
 
-    /// Does pending work, with the client's memory. Called after each request, and when
-    /// [`idle`](Self::idle) has passed.
+    /// Performs pending work, which may access the client's memory. Called after each request, and
+    /// when the time returned by [`idle`](Self::idle) has elapsed.
     fn work(&mut self, memory: &ClientMemory);
 
     /// Returns the time until the device next has work to do on its own, or `None` if it acts only
@@ -117,8 +117,8 @@ impl<D: Function> Session<D> {
         self.refused
     }
 
-    /// Waits for a message or for the function, and handles it. Returns `false` when the client has
-    /// disconnected.
+    /// Waits until a message arrives or the function has work to do, then handles the message, if
+    /// any, and runs the function's pending work. Returns `false` when the client has disconnected.
     fn step(&mut self) -> Result<bool> {
         let ready = self.link.borrow().wait(self.function.idle())?;
         if ready {
@@ -129,14 +129,14 @@ impl<D: Function> Session<D> {
             };
             self.handle(message)?;
         }
-        self.work();
+        self.run_pending_work();
         Ok(true)
     }
 
-    fn work(&mut self) {
+    fn run_pending_work(&mut self) {
         self.function.work(&self.memory);
         self.memory.flush();
-        self.interrupt();
+        self.signal_interrupt();
     }
 
     fn handle(&mut self, message: Received) -> Result<()> {
@@ -152,7 +152,7 @@ impl<D: Function> Session<D> {
         }
         let answer = match self.server.handle(&header, &payload, descriptors) {
             Ok(Outcome { effect, answer }) => {
-                let result = self.effect(effect);
+                let result = self.apply_effect(effect);
                 self.server.answer(answer, result)
             }
             Err((error, answer)) => {
@@ -167,7 +167,7 @@ impl<D: Function> Session<D> {
         }
     }
 
-    fn effect(&mut self, effect: Effect<OwnedFd>) -> std::result::Result<Vec<u8>, u32> {
+    fn apply_effect(&mut self, effect: Effect<OwnedFd>) -> std::result::Result<Vec<u8>, u32> {
         match effect {
             Effect::None => {}
             Effect::Map(region, file) => {
@@ -188,7 +188,7 @@ impl<D: Function> Session<D> {
                 self.function.write(access.region, access.offset, &data);
                 // Let the device work before replying, so that an action started by a register
                 // write has completed when the write returns.
-                self.work();
+                self.run_pending_work();
             }
             Effect::Interrupts(InterruptAction::Raise { index, vectors }) => {
                 let interrupts = self.server.interrupts_mut();
@@ -204,9 +204,9 @@ impl<D: Function> Session<D> {
         Ok(Vec::new())
     }
 
-    /// Signals the function's interrupt: a message when the level rises, or the pin as long as the
-    /// level is high.
-    fn interrupt(&mut self) {
+    /// Signals the function's interrupt. With MSI, it is signalled on a rising edge of the level.
+    /// With INTx, it is raised whenever the level is high.
+    fn signal_interrupt(&mut self) {
         let level = self.function.level();
         let rise = level && !self.level;
         self.level = level;

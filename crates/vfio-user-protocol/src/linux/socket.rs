@@ -59,7 +59,8 @@ impl Socket {
         }))
     }
 
-    /// Waits for the start of a message, for at most `limit` if there is one.
+    /// Waits until the socket is readable, or until `limit` has elapsed if it is set. Returns
+    /// whether the socket is readable.
     pub(super) fn wait(&self, limit: Option<Duration>) -> io::Result<bool> {
         let limit = limit.map(|limit| Timespec {
             tv_sec: i64::try_from(limit.as_secs()).unwrap_or(i64::MAX),

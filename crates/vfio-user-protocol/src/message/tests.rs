@@ -73,7 +73,8 @@ proptest! {
         prop_assume!(!payload.is_empty());
         let kept = &payload[..keep.index(payload.len())];
         let header = Header::decode(*message.first_chunk().unwrap()).unwrap();
-        // The text of a version message is optional.
+        // The only valid truncation is a version message cut after its two version numbers, because
+        // its JSON text is optional.
         let bare = matches!(request, Request::Version(_)) && kept.len() == 4;
         prop_assert_eq!(Request::decode(&header, kept, 0).is_ok(), bare);
     }
