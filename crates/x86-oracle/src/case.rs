@@ -114,7 +114,7 @@ pub trait Subject {
 }
 
 impl State {
-    /// The outcome of an instruction without any effect.
+    /// Returns the outcome of an instruction that retires and leaves this state unchanged.
     pub fn unchanged(&self) -> Outcome {
         Outcome {
             event: Event::Retired,
@@ -175,7 +175,7 @@ impl State {
         match (self.mode, register) {
             (Mode::Long, Register::GS) => self.gs_base,
             (Mode::Long, _) => 0,
-            _ => segments::base(self.selector(register)),
+            _ => segments::base_address(self.selector(register)),
         }
     }
 

@@ -34,9 +34,9 @@ pub fn differences(state: &State, host: &Outcome, subject: &Outcome) -> Vec<Stri
             host.event, subject.event
         ));
     }
-    registers(state, &instruction, &host, &subject, &mut found);
-    flags(&instruction, &host, &subject, &mut found);
-    floating_point(state.mode, &host, &subject, &mut found);
+    compare_registers(state, &instruction, &host, &subject, &mut found);
+    compare_flags(&instruction, &host, &subject, &mut found);
+    compare_floating_point_state(state.mode, &host, &subject, &mut found);
     let registers = if state.mode == Mode::Long { 16 } else { 8 };
     let [left, right] = [&host, &subject].map(|outcome| outcome.ymm_upper.chunks(16));
     for (i, (left, right)) in left.zip(right).enumerate().take(registers) {
@@ -81,7 +81,7 @@ pub fn describe(state: &State) -> String {
     out
 }
 
-fn registers(
+fn compare_registers(
     state: &State,
     instruction: &Instruction,
     host: &Outcome,
@@ -139,7 +139,12 @@ fn undefined_register(instruction: &Instruction, host: &Outcome) -> (usize, u64)
     (instruction.op0_register().full_register().number(), bits)
 }
 
-fn flags(instruction: &Instruction, host: &Outcome, subject: &Outcome, found: &mut Vec<String>) {
+fn compare_flags(
+    instruction: &Instruction,
+    host: &Outcome,
+    subject: &Outcome,
+    found: &mut Vec<String>,
+) {
     let undefined = if host.event == Event::Retired {
         undefined_flags(instruction)
     } else {
@@ -171,7 +176,12 @@ pub fn undefined_flags(instruction: &Instruction) -> u64 {
         .fold(0, |mask, (_, flag)| mask | flag)
 }
 
-fn floating_point(mode: Mode, host: &Outcome, subject: &Outcome, found: &mut Vec<String>) {
+fn compare_floating_point_state(
+    mode: Mode,
+    host: &Outcome,
+    subject: &Outcome,
+    found: &mut Vec<String>,
+) {
     if host.fx == subject.fx {
         return;
     }
@@ -245,7 +255,7 @@ fn without_tolerated_differences(
         } if !crate::host::is_the_one_followed() => {
             outcome.fx[MXCSR] &= !tolerated_simd_flags(instruction, &outcome);
         }
-        Event::Exception { ref mut cr2, .. } if is_several_accesses(instruction) => {
+        Event::Exception { ref mut cr2, .. } if makes_multiple_accesses(instruction) => {
             *cr2 = 0;
             if instruction.mnemonic() == Mnemonic::Maskmovq {
                 clear_x87(&mut outcome);
@@ -265,7 +275,7 @@ fn clear_x87(outcome: &mut Outcome) {
     outcome.fx[32..160].fill(0);
 }
 
-fn is_several_accesses(instruction: &Instruction) -> bool {
+fn makes_multiple_accesses(instruction: &Instruction) -> bool {
     matches!(
         instruction.mnemonic(),
         Mnemonic::Fldenv

@@ -6,7 +6,7 @@ use crate::case::Mode;
 use crate::forms::{Form, Template};
 use crate::rng::Rng;
 
-/// A decoded encoding.
+/// The bytes of an instruction, together with the result of decoding them.
 pub(crate) struct Encoded {
     pub(crate) bytes: [u8; 16],
     pub(crate) instruction: Instruction,
@@ -14,8 +14,8 @@ pub(crate) struct Encoded {
 }
 
 impl Encoded {
-    /// Decodes again, after a change of `bytes`.
-    pub(crate) fn refresh(&mut self, mode: Mode, rip: u64) {
+    /// Updates `instruction` by decoding `bytes` again. Call this after changing `bytes`.
+    pub(crate) fn decode_again(&mut self, mode: Mode, rip: u64) {
         let mut decoder = Decoder::with_ip(mode.bitness(), &self.bytes, rip, DecoderOptions::NONE);
         self.instruction = decoder.decode();
     }

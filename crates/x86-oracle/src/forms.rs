@@ -79,7 +79,7 @@ impl Catalogue {
             }
         }
         Self {
-            left_out: left_out(&forms),
+            left_out: excluded_codes_by_reason(&forms),
             forms,
         }
     }
@@ -96,7 +96,7 @@ impl Form {
     }
 }
 
-/// Decodes the bytes followed by an absolute or small displacement and immediates.
+/// Decodes `bytes`, padded with zeros that serve as the displacement and immediates.
 fn decode(mode: Mode, bytes: &[u8]) -> Instruction {
     let mut buffer = [0; 20];
     buffer[..bytes.len()].copy_from_slice(bytes);
@@ -140,7 +140,9 @@ fn vex_prefixes() -> impl Iterator<Item = Vec<u8>> {
     all.chain([1, 5, 9, 13].map(|bits| prefix(2, bits, 15)))
 }
 
-fn left_out(forms: &BTreeMap<Form, Vec<Template>>) -> BTreeMap<&'static str, BTreeSet<Code>> {
+fn excluded_codes_by_reason(
+    forms: &BTreeMap<Form, Vec<Template>>,
+) -> BTreeMap<&'static str, BTreeSet<Code>> {
     let covered: BTreeSet<Code> = forms.keys().map(|form| form.code).collect();
     let mut left_out: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for code in Code::values().filter(|code| !covered.contains(code)) {
@@ -153,7 +155,8 @@ fn left_out(forms: &BTreeMap<Form, Vec<Template>>) -> BTreeMap<&'static str, BTr
     left_out
 }
 
-/// Why an instruction cannot be compared with the host.
+/// Returns the reason why an instruction cannot be compared with the host, or `None` if there is no
+/// such reason.
 pub fn reason_left_out(code: Code) -> Option<&'static str> {
     use Mnemonic as M;
     let op_code = code.op_code();

@@ -8,7 +8,7 @@ use iced_x86::{
 use crate::case::{CODE, DATA, Mode, PAGE, RSP, STACK, State};
 use crate::encode::{Encoded, encode};
 use crate::forms::{Form, Template};
-use crate::operands::{self, register_mask, special_operands};
+use crate::operands::{self, register_mask, set_special_operands};
 use crate::rng::Rng;
 use crate::segments::{FLAT_CS, FLAT_DS, LONG_CS, SHORT_CS, WORD_CS};
 use crate::values;
@@ -28,17 +28,18 @@ impl Generator {
         }
     }
 
-    /// A case of `form`, or `None` if none was found within a limited number of attempts.
-    pub(crate) fn case(
+    /// Generates a random case of `form`. Returns `None` if no acceptable case was found within a
+    /// limited number of attempts.
+    pub(crate) fn generate_case(
         &mut self,
         form: Form,
         templates: &[Template],
         rng: &mut Rng,
     ) -> Option<Box<State>> {
-        (0..ATTEMPTS_MAX).find_map(|attempt| self.attempt(form, templates, attempt, rng))
+        (0..ATTEMPTS_MAX).find_map(|attempt| self.try_generate_case(form, templates, attempt, rng))
     }
 
-    fn attempt(
+    fn try_generate_case(
         &mut self,
         form: Form,
         templates: &[Template],
@@ -51,10 +52,11 @@ impl Generator {
         let mut state = Box::new(random_state(form.mode, self.ldt, rng));
         let mut encoded = encode(form, &template, vary, state.rip, rng)?;
         self.aim_addresses_at_mapped_pages(&mut encoded, &mut state, rng);
-        special_operands(&encoded.instruction, &mut state, rng);
+        set_special_operands(&encoded.instruction, &mut state, rng);
         state.code = encoded.bytes;
         state.len = encoded.instruction.len();
-        // TF also stops a gather between two elements.
+        // Treat a gather like a repeated string instruction, because the trap flag also stops it
+        // between two elements.
         state.repeats = is_repeated(&encoded.instruction)
             || encoded.instruction.memory_index().is_vector_register();
         if form.mode != Mode::Long {
@@ -78,7 +80,7 @@ impl Generator {
             let high = if rng.chance(50) {
                 0
             } else {
-                !address_mask(&instruction)
+                !string_address_mask(&instruction)
             };
             state.gpr[RCX] = rng.next() & high | rng.below(20);
         }
@@ -88,7 +90,7 @@ impl Generator {
                 continue;
             }
             let size = memory.memory_size().size() as u64;
-            let offset = target(size, memory.segment(), state, rng)
+            let offset = random_target_address(size, memory.segment(), state, rng)
                 .wrapping_sub(state.segment_base(memory.segment()));
             let rest = offset.wrapping_sub(memory.displacement());
             let scale = u64::from(memory.scale());
@@ -106,9 +108,9 @@ impl Generator {
             };
             state.gpr[base.full_register().number()] = value & mask;
         }
-        if let Some(op) = memory_operand(&instruction) {
+        if let Some(op) = memory_operand_index(&instruction) {
             let size = instruction.memory_size().size() as u64;
-            let target = target(size, instruction.memory_segment(), state, rng);
+            let target = random_target_address(size, instruction.memory_segment(), state, rng);
             let offset = target.wrapping_sub(state.segment_base(instruction.memory_segment()));
             place_displacement(encoded, op, offset, state);
             place_index(&instruction, offset, state);
@@ -141,13 +143,13 @@ fn random_state(mode: Mode, ldt: bool, rng: &mut Rng) -> State {
         code: [0; 16],
         len: 0,
         repeats: false,
-        gpr: std::array::from_fn(|_| values::integer(rng)),
+        gpr: std::array::from_fn(|_| values::random_integer(rng)),
         rip: 0,
-        rflags: values::rflags(rng),
-        selectors: selectors(mode, ldt, rng),
+        rflags: values::random_rflags(rng),
+        selectors: random_selectors(mode, ldt, rng),
         gs_base: DATA + rng.below(PAGE as u64) / 16 * 16,
-        fx: values::fx(rng),
-        ymm_upper: values::ymm_upper(rng),
+        fx: values::random_fxsave_image(rng),
+        ymm_upper: values::random_ymm_upper(rng),
         data: [0; PAGE],
         stack: [0; PAGE],
     };
@@ -173,8 +175,8 @@ fn random_state(mode: Mode, ldt: bool, rng: &mut Rng) -> State {
     state
 }
 
-/// CS, SS, DS, ES, FS, GS: all of them are valid.
-fn selectors(mode: Mode, ldt: bool, rng: &mut Rng) -> [u16; 6] {
+/// Returns random valid selectors for CS, SS, DS, ES, FS and GS, in this order.
+fn random_selectors(mode: Mode, ldt: bool, rng: &mut Rng) -> [u16; 6] {
     if mode == Mode::Long {
         return [LONG_CS, FLAT_DS, FLAT_DS, FLAT_DS, 0, 0];
     }
@@ -191,7 +193,7 @@ fn selectors(mode: Mode, ldt: bool, rng: &mut Rng) -> [u16; 6] {
     [cs, ss, data(), data(), data(), data()]
 }
 
-fn memory_operand(instruction: &Instruction) -> Option<u32> {
+fn memory_operand_index(instruction: &Instruction) -> Option<u32> {
     (0..instruction.op_count()).find(|&op| instruction.op_kind(op) == OpKind::Memory)
 }
 
@@ -214,7 +216,7 @@ fn place_displacement(encoded: &mut Encoded, op: u32, offset: u64, state: &State
     let at = encoded.offsets.displacement_offset();
     let size = encoded.offsets.displacement_size();
     encoded.bytes[at..at + size].copy_from_slice(&value.to_le_bytes()[..size]);
-    encoded.refresh(state.mode, state.rip);
+    encoded.decode_again(state.mode, state.rip);
 }
 
 /// Sets the index register of an operand without a base register, so that the operand addresses
@@ -231,7 +233,7 @@ fn place_index(instruction: &Instruction, offset: u64, state: &mut State) {
 
 /// A linear address for `size` bytes: mostly aligned and inside the segment's page, sometimes
 /// across its boundaries or elsewhere.
-fn target(size: u64, segment: Register, state: &State, rng: &mut Rng) -> u64 {
+fn random_target_address(size: u64, segment: Register, state: &State, rng: &mut Rng) -> u64 {
     let page = PAGE as u64;
     let room = page - size.min(page);
     let home = match state.segment_base(segment) {
@@ -255,7 +257,7 @@ fn is_repeated(instruction: &Instruction) -> bool {
         && (instruction.has_rep_prefix() || instruction.has_repne_prefix())
 }
 
-fn address_mask(instruction: &Instruction) -> u64 {
+fn string_address_mask(instruction: &Instruction) -> u64 {
     let pointer = (0..instruction.op_count())
         .map(|op| instruction.op_kind(op))
         .find_map(|kind| {
@@ -288,7 +290,7 @@ fn is_model_specific(instruction: &Instruction, state: &State) -> bool {
     if source.full_register() == Register::RSP {
         return true;
     }
-    let Some(op) = memory_operand(instruction) else {
+    let Some(op) = memory_operand_index(instruction) else {
         return false;
     };
     let address = instruction.virtual_address(op, 0, value).unwrap_or(0);
@@ -297,14 +299,16 @@ fn is_model_specific(instruction: &Instruction, state: &State) -> bool {
     // On AMD, the SHA instructions accept unaligned addresses; on Intel they raise #GP.
     let sha = features.contains(&CpuidFeature::SHA);
     let on_stack = instruction.memory_segment() == Register::SS;
-    // #AC or #GP, #SS or #GP: SDM volume 2, FXSAVE and FXRSTOR.
+    // For a misaligned FXSAVE or FXRSTOR, processors may raise either #AC or #GP, and either #SS or
+    // #GP (SDM volume 2, FXSAVE and FXRSTOR).
     let fx = features.contains(&CpuidFeature::FXSR) && (alignment_check || on_stack);
-    // AMD reads four bytes here.
+    // AMD reads four bytes for this form of MOVSXD, although its operand has only two.
     let movsxd = instruction.code() == Code::Movsxd_r16_rm16;
     // Models differ in whether CVTPI2PS from memory counts as an MMX instruction, and therefore
     // raises a pending x87 exception.
     let pending = instruction.mnemonic() == Mnemonic::Cvtpi2ps && state.fx[2] & 0x80 != 0;
-    // Models differ in which of the accesses to an x87 environment they check first.
+    // An x87 environment is read or written in several accesses, and processor models differ in
+    // which one they check first.
     let environment = matches!(
         instruction.mnemonic(),
         Mnemonic::Fldenv | Mnemonic::Fnstenv | Mnemonic::Frstor | Mnemonic::Fnsave
@@ -327,7 +331,7 @@ fn switches_to_16_bit_stack(instruction: &Instruction, state: &State) -> bool {
         Mnemonic::Retf | Mnemonic::Iret | Mnemonic::Iretd | Mnemonic::Iretq => {
             state.peek(state.stack_top().wrapping_add(operand))
         }
-        Mnemonic::Call | Mnemonic::Jmp => match memory_operand(instruction) {
+        Mnemonic::Call | Mnemonic::Jmp => match memory_operand_index(instruction) {
             Some(op) => {
                 let offset = instruction.memory_size().size() as u64 - 2;
                 let value = |register, _, _| Some(state.value(register));

@@ -74,9 +74,9 @@ pub fn run(states: &[&State]) -> Result<Vec<Outcome>, Unavailable> {
     // locks.
     match unsafe { libc::fork() } {
         -1 => Err(io::Error::last_os_error().into()),
-        0 => child(&shared),
+        0 => run_child(&shared),
         pid => {
-            shared.wait(pid, states);
+            shared.wait_for_child(pid, states);
             Ok(shared.outcomes())
         }
     }
@@ -134,7 +134,7 @@ impl Shared {
             .cast()
     }
 
-    fn wait(&self, pid: libc::pid_t, states: &[&State]) {
+    fn wait_for_child(&self, pid: libc::pid_t, states: &[&State]) {
         let mut status = 0;
         // SAFETY: `pid` is our child and `status` a local.
         let waited = unsafe { libc::waitpid(pid, &mut status, 0) };
@@ -155,8 +155,8 @@ impl Shared {
     fn outcomes(&self) -> Vec<Outcome> {
         // SAFETY: the child is gone, so the slots are this thread's alone.
         let slot = |i| unsafe { &*self.slot(i) };
-        // SAFETY: `wait` saw `current == count`, and the child writes an outcome before it counts
-        // it.
+        // SAFETY: `wait_for_child` saw `current == count`, and the child initializes each outcome
+        // before it increments `current`.
         let outcome = |i| unsafe { slot(i).outcome.assume_init_ref() };
         (0..self.count).map(|i| outcome(i).clone()).collect()
     }
@@ -164,7 +164,7 @@ impl Shared {
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        // SAFETY: the mapping is this value's own and no reference into it is left.
+        // SAFETY: `self` owns the mapping, and no references into it remain.
         unsafe { libc::munmap(self.header.cast(), self.len) };
     }
 }
@@ -173,7 +173,7 @@ impl Drop for Shared {
 struct Child<'a> {
     shared: &'a Shared,
     started: bool,
-    /// The code page, writable.
+    /// A writable alias of the code page.
     code: *mut u8,
     fs_base: u64,
     steps: u32,
@@ -181,7 +181,7 @@ struct Child<'a> {
 
 static CHILD: AtomicPtr<Child<'static>> = AtomicPtr::new(ptr::null_mut());
 
-fn child(shared: &Shared) -> ! {
+fn run_child(shared: &Shared) -> ! {
     // Ignore errors, because cases use the LDT only if `offers_ldt` returned `true`.
     let _ = install_ldt();
     if let Ok(code) = map_pages() {
@@ -193,8 +193,9 @@ fn child(shared: &Shared) -> ! {
             steps: 0,
         };
         CHILD.store((&raw mut child).cast(), Ordering::Relaxed);
-        if install().is_ok() {
-            // SAFETY: raises the signal whose handler takes over; it never returns here.
+        if install_signal_handler().is_ok() {
+            // SAFETY: `raise` has no preconditions. The signal handler takes over and never returns
+            // here.
             unsafe { libc::raise(libc::SIGTRAP) };
         }
     }
@@ -227,7 +228,7 @@ fn map_pages() -> io::Result<*mut u8> {
     }
     // SAFETY: the name is a NUL-terminated literal.
     let fd = unsafe { libc::memfd_create(c"oracle".as_ptr(), 0) };
-    // SAFETY: two numbers; an invalid descriptor only causes an error.
+    // SAFETY: `ftruncate` takes no pointers, and an invalid descriptor only causes an error.
     if unsafe { libc::ftruncate(fd, PAGE as libc::off_t) } != 0 {
         return Err(io::Error::last_os_error());
     }
@@ -254,7 +255,7 @@ fn map(at: u64, len: usize, protection: i32, flags: i32, fd: i32) -> io::Result<
     }
 }
 
-fn install() -> io::Result<()> {
+fn install_signal_handler() -> io::Result<()> {
     let size = 256 << 10;
     let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
     let stack = map(0, size, libc::PROT_READ | libc::PROT_WRITE, flags, -1)?;
@@ -283,15 +284,17 @@ fn install() -> io::Result<()> {
             return Err(io::Error::last_os_error());
         }
     }
-    // An endless instruction must not hang the test. SAFETY: one number.
+    // Set a timeout, so that an instruction that never completes cannot hang the test.
+    // SAFETY: `alarm` takes no pointers.
     unsafe { libc::alarm(SECONDS_MAX) };
     Ok(())
 }
 
 extern "C" fn handler(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::c_void) {
-    let segments = Segments::take();
-    // SAFETY: `child` stored its local, which lives as long as the process; the handler is not
-    // re-entered while it holds this, since its own code raises no signal.
+    let segments = Segments::capture();
+    // SAFETY: `run_child` stored a pointer to its local variable, which lives as long as the
+    // process. The handler is not re-entered while it holds this reference, because its own code
+    // raises no signal.
     let child = unsafe { &mut *CHILD.load(Ordering::Relaxed) };
     restore_fs(child.fs_base);
     // SAFETY: the kernel passes the frame's ucontext to an SA_SIGINFO handler.
@@ -308,7 +311,8 @@ extern "C" fn handler(_signal: i32, _info: *mut libc::siginfo_t, context: *mut l
             set_segments(&slot.state);
             return;
         }
-        slot.outcome.write(capture(context, &segments, &slot.state));
+        slot.outcome
+            .write(capture_outcome(context, &segments, &slot.state));
         header.current += 1;
     }
     if header.current == child.shared.count {
@@ -318,7 +322,7 @@ extern "C" fn handler(_signal: i32, _info: *mut libc::siginfo_t, context: *mut l
     child.steps = 0;
     // SAFETY: `current < count`, since the child exits when `current` reaches `count`.
     let slot = unsafe { &*child.shared.slot(header.current) };
-    load(context, &slot.state, child.code);
+    load_case(context, &slot.state, child.code);
 }
 
 /// TF stops a repeated string instruction after each iteration, with RIP still on it.
@@ -327,7 +331,7 @@ fn is_mid_repeat(context: &libc::ucontext_t, state: &State) -> bool {
     gregs[libc::REG_TRAPNO as usize] == 1 && gregs[libc::REG_RIP as usize] as u64 == state.rip
 }
 
-fn capture(context: &libc::ucontext_t, segments: &Segments, state: &State) -> Outcome {
+fn capture_outcome(context: &libc::ucontext_t, segments: &Segments, state: &State) -> Outcome {
     let gregs = &context.uc_mcontext.gregs;
     let greg = |register: i32| gregs[register as usize] as u64;
     let vector = greg(libc::REG_TRAPNO) as u8;
@@ -366,8 +370,8 @@ fn capture(context: &libc::ucontext_t, segments: &Segments, state: &State) -> Ou
     let mut ymm_upper = [0; 256];
     let upper = (context.uc_mcontext.fpregs.cast::<u8>()).wrapping_add(YMM_UPPER);
     if is_x86_feature_detected!("avx") {
-        // SAFETY: with AVX the frame is an XSAVE image in the standard format, which has them
-        // there.
+        // SAFETY: with AVX, the frame is an XSAVE image in the standard format, which has the upper
+        // halves of the YMM registers at offset `YMM_UPPER`.
         unsafe { ptr::copy_nonoverlapping(upper, ymm_upper.as_mut_ptr(), 256) };
     }
     Outcome {
@@ -379,12 +383,12 @@ fn capture(context: &libc::ucontext_t, segments: &Segments, state: &State) -> Ou
         gs_base: segments.gs_base,
         fx,
         ymm_upper,
-        data: page(DATA),
-        stack: page(STACK),
+        data: read_page(DATA),
+        stack: read_page(STACK),
     }
 }
 
-fn load(context: &mut libc::ucontext_t, state: &State, code: *mut u8) {
+fn load_case(context: &mut libc::ucontext_t, state: &State, code: *mut u8) {
     let gregs = &mut context.uc_mcontext.gregs;
     for (value, register) in state.gpr.iter().zip(GREGS) {
         gregs[register as usize] = *value as i64;
@@ -395,8 +399,8 @@ fn load(context: &mut libc::ucontext_t, state: &State, code: *mut u8) {
     gregs[libc::REG_CSGSFS as usize] = (ss << 48 | cs) as i64;
     context.uc_flags |= UC_STRICT_RESTORE_SS;
     let fpregs = context.uc_mcontext.fpregs.cast::<u8>();
-    // SAFETY: the frame's fpstate begins with an FXSAVE image. Its last 48 bytes are the kernel's
-    // own.
+    // SAFETY: the frame's fpstate begins with a 512-byte FXSAVE image. The copy does not reach the
+    // image's last 48 bytes, which belong to the kernel.
     unsafe { ptr::copy_nonoverlapping(state.fx.as_ptr(), fpregs, 416) };
     // Bits 0 and 1 of XSTATE_BV, in the XSAVE header after the image, make the kernel load the x87
     // and SSE parts.
@@ -407,7 +411,7 @@ fn load(context: &mut libc::ucontext_t, state: &State, code: *mut u8) {
     unsafe { xstate_bv.write(components | 3) };
     if is_x86_feature_detected!("avx") {
         let upper = fpregs.wrapping_add(YMM_UPPER);
-        // SAFETY: as in `capture`.
+        // SAFETY: as in `capture_outcome`.
         unsafe { ptr::copy_nonoverlapping(state.ymm_upper.as_ptr(), upper, 256) };
         // SAFETY: `xstate_bv` is in the signal frame's XSAVE header. Bit 2 is AVX.
         unsafe { xstate_bv.write(components | 7) };
@@ -426,7 +430,7 @@ fn load(context: &mut libc::ucontext_t, state: &State, code: *mut u8) {
     set_segments(state);
 }
 
-fn page(at: u64) -> [u8; PAGE] {
+fn read_page(at: u64) -> [u8; PAGE] {
     let mut bytes = [0; PAGE];
     let page = ptr::without_provenance::<u8>(at as usize);
     // SAFETY: `map_pages` mapped a readable page there.
@@ -434,18 +438,19 @@ fn page(at: u64) -> [u8; PAGE] {
     bytes
 }
 
-/// DS, ES, FS and GS are not in a 64-bit signal frame: they are still in the registers.
+/// The values of DS, ES, FS and GS after a case. A 64-bit signal frame does not save them, so they
+/// are read directly from the registers.
 struct Segments {
     selectors: [u16; 4],
     gs_base: u64,
 }
 
 impl Segments {
-    fn take() -> Self {
+    fn capture() -> Self {
         let (ds, es, fs, gs): (u16, u16, u16, u16);
         let gs_base: u64;
-        // SAFETY: clears what the case left in EFLAGS (AC, NT, ID; the kernel clears TF and DF),
-        // then only reads.
+        // SAFETY: this clears the flags that the case left in EFLAGS (AC, NT and ID; the kernel
+        // clears TF and DF), and otherwise only reads registers.
         unsafe {
             asm!("push 0x202", "popfq", "mov {0:x}, ds", "mov {1:x}, es", "mov {2:x}, fs", "mov {3:x}, gs",
                 "rdgsbase {4}", out(reg) ds, out(reg) es, out(reg) fs, out(reg) gs, out(reg) gs_base);
@@ -465,9 +470,9 @@ fn restore_fs(base: u64) {
 
 fn set_segments(state: &State) {
     let [_, _, ds, es, fs, gs] = state.selectors.map(u32::from);
-    // SAFETY: 64-bit code does not use DS and ES, nothing here uses GS, and thread-local storage
-    // behind FS is not used again before the handler restores it. The selectors are null or of
-    // `segments`, so they load.
+    // SAFETY: 64-bit code does not use DS and ES, nothing here uses GS, and thread-local storage is
+    // not accessed through FS again before the handler restores FS. Each selector is null or
+    // defined in `segments`, so loading it does not fault.
     unsafe {
         asm!("mov ds, {0:x}", "mov es, {1:x}", "mov fs, {2:x}", "mov gs, {3:x}",
             in(reg) ds, in(reg) es, in(reg) fs, in(reg) gs);
@@ -490,7 +495,8 @@ struct UserDesc {
 /// Returns whether the kernel allows programs to have an LDT with 16-bit segments, which
 /// [`Mode::Word`] needs.
 pub fn offers_ldt() -> bool {
-    // This also gives the test's own process an LDT, which it does not use.
+    // Probe by installing the LDT in the calling process. This is harmless, because that process
+    // does not use it.
     install_ldt().is_ok()
 }
 
@@ -521,7 +527,7 @@ fn install_ldt() -> io::Result<()> {
 
 fn fs_base() -> u64 {
     let base: u64;
-    // SAFETY: only reads.
+    // SAFETY: RDFSBASE only reads a register.
     unsafe { asm!("rdfsbase {}", out(reg) base) };
     base
 }

@@ -9,28 +9,28 @@ use crate::segments;
 use crate::values;
 
 /// Sets the operands of `instruction` to values that random bytes would rarely produce.
-pub(crate) fn special_operands(instruction: &Instruction, state: &mut State, rng: &mut Rng) {
+pub(crate) fn set_special_operands(instruction: &Instruction, state: &mut State, rng: &mut Rng) {
     let memory = (0..instruction.op_count()).find(|&op| instruction.op_kind(op) == OpKind::Memory);
     let address = memory.and_then(|op| {
         instruction.virtual_address(op, 0, |register, _, _| Some(state.value(register)))
     });
     if let Some(address) = address {
-        memory_operand(instruction, address, state, rng);
+        fill_memory_operand(instruction, address, state, rng);
     }
     if let Some(register) = selector_source(instruction) {
-        selector_register(register, state, rng);
+        set_selector_in_register(register, state, rng);
     }
     match instruction.mnemonic() {
         Mnemonic::Pop => {
-            let selector = selector(rng);
+            let selector = random_selector(rng);
             state.poke(state.stack_top(), &selector.to_le_bytes());
         }
         Mnemonic::Ret if rng.chance(70) => {
-            let target = code_target(rng);
+            let target = random_branch_target(rng);
             state.poke(state.stack_top(), &target.to_le_bytes());
         }
         Mnemonic::Retf | Mnemonic::Iret | Mnemonic::Iretd | Mnemonic::Iretq => {
-            far_frame(instruction.code(), state, rng);
+            write_far_return_frame(instruction.code(), state, rng);
         }
         Mnemonic::Bt | Mnemonic::Bts | Mnemonic::Btr | Mnemonic::Btc
             if memory.is_some() && instruction.op1_kind() == OpKind::Register =>
@@ -41,9 +41,9 @@ pub(crate) fn special_operands(instruction: &Instruction, state: &mut State, rng
             let mask = register_mask(register);
             state.gpr[number] = state.gpr[number] & !mask | value & mask;
         }
-        Mnemonic::Cmpxchg if rng.chance(50) => equal_accumulator(instruction, address, state),
+        Mnemonic::Cmpxchg if rng.chance(50) => make_cmpxchg_succeed(instruction, address, state),
         Mnemonic::Cmpxchg8b | Mnemonic::Cmpxchg16b if rng.chance(50) => {
-            equal_pair(instruction, address, state);
+            make_cmpxchg_pair_succeed(instruction, address, state);
         }
         Mnemonic::Xsave
         | Mnemonic::Xsave64
@@ -52,12 +52,12 @@ pub(crate) fn special_operands(instruction: &Instruction, state: &mut State, rng
         | Mnemonic::Xsavec
         | Mnemonic::Xsavec64
         | Mnemonic::Xrstor
-        | Mnemonic::Xrstor64 => save_area(instruction, address, state, rng),
+        | Mnemonic::Xrstor64 => set_up_xsave_area(instruction, address, state, rng),
         _ if instruction.memory_index().is_vector_register() => {
-            near_indices(state, rng);
+            set_gather_indices(state, rng);
             let mask = instruction.op2_register().number();
-            state.fx[160 + 16 * mask..][..16].copy_from_slice(&values::vector(rng));
-            state.ymm_upper[16 * mask..][..16].copy_from_slice(&values::vector(rng));
+            state.fx[160 + 16 * mask..][..16].copy_from_slice(&values::random_vector(rng));
+            state.ymm_upper[16 * mask..][..16].copy_from_slice(&values::random_vector(rng));
         }
         Mnemonic::Div | Mnemonic::Idiv if rng.chance(60) => {
             state.gpr[RDX] = if rng.chance(70) {
@@ -70,14 +70,20 @@ pub(crate) fn special_operands(instruction: &Instruction, state: &mut State, rng
     }
 }
 
-/// Sets up an area that XRSTOR accepts in most cases, and components that both the host and the
-/// tested implementation have enabled.
-fn save_area(instruction: &Instruction, address: Option<u64>, state: &mut State, rng: &mut Rng) {
+/// Prepares an XSAVE or XRSTOR instruction. It requests only state components that both the host
+/// and the tested implementation have enabled, and writes a save area that XRSTOR accepts in most
+/// cases.
+fn set_up_xsave_area(
+    instruction: &Instruction,
+    address: Option<u64>,
+    state: &mut State,
+    rng: &mut Rng,
+) {
     const COMPONENTS: u64 = 7;
     state.gpr[RAX] &= COMPONENTS;
     state.gpr[RDX] = 0;
     let Some(address) = address else { return };
-    // Sets some of the registers to their values after a reset.
+    // Sometimes put the XMM registers and MXCSR into their initial state.
     if rng.chance(30) {
         state.fx[160..416].fill(0);
     }
@@ -85,8 +91,8 @@ fn save_area(instruction: &Instruction, address: Option<u64>, state: &mut State,
         state.fx[24..28].copy_from_slice(&0x1f80u32.to_le_bytes());
     }
     let mut area = [0; 832];
-    area[..512].copy_from_slice(&values::fx(rng));
-    area[576..].copy_from_slice(&values::ymm_upper(rng));
+    area[..512].copy_from_slice(&values::random_fxsave_image(rng));
+    area[576..].copy_from_slice(&values::random_ymm_upper(rng));
     let present = rng.next() & if rng.chance(90) { COMPONENTS } else { 15 };
     let is_packed = rng.chance(40) && instruction.mnemonic() != Mnemonic::Xsave;
     let layout = match is_packed {
@@ -110,7 +116,7 @@ fn save_area(instruction: &Instruction, address: Option<u64>, state: &mut State,
 }
 
 /// Sets the indices of a gather so that its addresses are in or near the page.
-fn near_indices(state: &mut State, rng: &mut Rng) {
+fn set_gather_indices(state: &mut State, rng: &mut Rng) {
     let wide = rng.chance(50);
     let mut index = || {
         let value = rng.below(600) as i64 - if rng.chance(20) { 500 } else { 0 };
@@ -141,21 +147,21 @@ pub(crate) fn selector_source(instruction: &Instruction) -> Option<Register> {
     }
 }
 
-fn memory_operand(instruction: &Instruction, address: u64, state: &mut State, rng: &mut Rng) {
+fn fill_memory_operand(instruction: &Instruction, address: u64, state: &mut State, rng: &mut Rng) {
     match instruction.memory_size() {
         MemorySize::SegPtr16 | MemorySize::SegPtr32 | MemorySize::SegPtr64 => {
             let size = instruction.memory_size().size() as u64 - 2;
-            let target = code_target(rng).to_le_bytes();
+            let target = random_branch_target(rng).to_le_bytes();
             state.poke(address, &target[..size as usize]);
-            let selector = selector(rng);
+            let selector = random_selector(rng);
             state.poke(address.wrapping_add(size), &selector.to_le_bytes());
         }
         MemorySize::UInt16 if selector_source(instruction).is_some() || rng.chance(50) => {
-            let selector = selector(rng);
+            let selector = random_selector(rng);
             state.poke(address, &selector.to_le_bytes());
         }
         MemorySize::QwordOffset | MemorySize::DwordOffset if rng.chance(70) => {
-            let target = code_target(rng).to_le_bytes();
+            let target = random_branch_target(rng).to_le_bytes();
             state.poke(address, &target[..instruction.memory_size().size()]);
         }
         MemorySize::Float80 | MemorySize::Bcd => {
@@ -166,31 +172,36 @@ fn memory_operand(instruction: &Instruction, address: u64, state: &mut State, rn
         | MemorySize::FpuEnv28
         | MemorySize::FpuState94
         | MemorySize::FpuState108 => {
-            environment(instruction, address, state, rng);
+            write_x87_environment(instruction, address, state, rng);
         }
         MemorySize::Fxsave_512Byte | MemorySize::Fxsave64_512Byte => {
-            let image = values::fx(rng);
+            let image = values::random_fxsave_image(rng);
             state.poke(address, &image);
         }
         MemorySize::UInt32 if instruction.mnemonic() == Mnemonic::Ldmxcsr && rng.chance(80) => {
-            let image = values::fx(rng);
+            let image = values::random_fxsave_image(rng);
             state.poke(address, &image[24..28]);
         }
         size if rng.chance(60) => {
-            let value = values::vector(rng);
+            let value = values::random_vector(rng);
             state.poke(address, &value[..size.size().min(16)]);
         }
         _ => {}
     }
 }
 
-fn environment(instruction: &Instruction, address: u64, state: &mut State, rng: &mut Rng) {
+fn write_x87_environment(
+    instruction: &Instruction,
+    address: u64,
+    state: &mut State,
+    rng: &mut Rng,
+) {
     let wide = matches!(
         instruction.memory_size(),
         MemorySize::FpuEnv28 | MemorySize::FpuState108
     );
     let (step, length) = if wide { (4, 28) } else { (2, 14) };
-    let image = values::fx(rng);
+    let image = values::random_fxsave_image(rng);
     state.poke(address, &image[..2]);
     state.poke(address.wrapping_add(step), &image[2..4]);
     if matches!(
@@ -204,24 +215,24 @@ fn environment(instruction: &Instruction, address: u64, state: &mut State, rng: 
     }
 }
 
-fn far_frame(code: Code, state: &mut State, rng: &mut Rng) {
+fn write_far_return_frame(code: Code, state: &mut State, rng: &mut Rng) {
     let size = match code.op_code().operand_size() {
         16 => 2,
         64 => 8,
         _ => 4,
     };
-    let target = code_target(rng);
+    let target = random_branch_target(rng);
     // Combine an out-of-range target only with valid selectors, because processors differ in which
     // of several faults they report.
     let canonical = target < 1 << 47;
     let within_limits = target < PAGE as u64;
     let cs = if canonical {
-        selector(rng)
+        random_selector(rng)
     } else {
         segments::LONG_CS
     };
     let ss = if within_limits && rng.chance(40) {
-        selector(rng)
+        random_selector(rng)
     } else {
         segments::FLAT_DS
     };
@@ -238,7 +249,7 @@ fn far_frame(code: Code, state: &mut State, rng: &mut Rng) {
     }
 }
 
-fn equal_accumulator(instruction: &Instruction, address: Option<u64>, state: &mut State) {
+fn make_cmpxchg_succeed(instruction: &Instruction, address: Option<u64>, state: &mut State) {
     let size = instruction.op1_register().size();
     let mut bytes = state.gpr[RAX].to_le_bytes();
     match address {
@@ -255,7 +266,7 @@ fn equal_accumulator(instruction: &Instruction, address: Option<u64>, state: &mu
     }
 }
 
-fn equal_pair(instruction: &Instruction, address: Option<u64>, state: &mut State) {
+fn make_cmpxchg_pair_succeed(instruction: &Instruction, address: Option<u64>, state: &mut State) {
     let half = instruction.memory_size().size() / 2;
     let Some(address) = address else { return };
     let (low, high) = (state.gpr[RAX].to_le_bytes(), state.gpr[RDX].to_le_bytes());
@@ -263,16 +274,16 @@ fn equal_pair(instruction: &Instruction, address: Option<u64>, state: &mut State
     state.poke(address.wrapping_add(half as u64), &high[..half]);
 }
 
-fn selector_register(register: Register, state: &mut State, rng: &mut Rng) {
+fn set_selector_in_register(register: Register, state: &mut State, rng: &mut Rng) {
     if register.is_gpr() && register.full_register() != Register::RSP {
         let number = register.full_register().number();
-        state.gpr[number] = state.gpr[number] & !0xffff | u64::from(selector(rng));
+        state.gpr[number] = state.gpr[number] & !0xffff | u64::from(random_selector(rng));
     }
 }
 
-/// Null, the user's and the kernel's segments with several RPLs, those of the LDT, and selectors
-/// outside the tables' limits.
-fn selector(rng: &mut Rng) -> u16 {
+/// Returns a random selector: null, a user or kernel segment with one of several RPLs, an LDT
+/// segment, or a selector beyond the limit of its table.
+fn random_selector(rng: &mut Rng) -> u16 {
     match rng.below(4) {
         0 => rng.pick(&segments::LDT).selector & !rng.pick(&[0, 0, 0, 3]),
         1 => rng.pick(&segments::GDT).selector ^ rng.pick(&[0, 0, 1, 3]),
@@ -281,8 +292,9 @@ fn selector(rng: &mut Rng) -> u16 {
     }
 }
 
-/// An offset in the flat code segment, or in one that starts at the page.
-fn code_target(rng: &mut Rng) -> u64 {
+/// Returns a random branch target. It is usually an offset into the code page, relative to either
+/// the flat code segment or a segment based at that page.
+fn random_branch_target(rng: &mut Rng) -> u64 {
     match rng.below(16) {
         0 => rng.next(),
         1 => rng.pick(&[1 << 47, 1 << 63, 0x1234]),

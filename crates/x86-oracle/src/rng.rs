@@ -1,6 +1,6 @@
 //! `SplitMix64`, so that a seed gives the same run on every machine.
 
-/// A sequence of random numbers that depends only on its seed.
+/// A deterministic pseudo-random number generator.
 #[derive(Clone, Debug)]
 pub(crate) struct Rng(u64);
 
@@ -9,7 +9,7 @@ impl Rng {
         Self(seed)
     }
 
-    /// A separate sequence for item `n`.
+    /// Derives a separate generator for item `n`, without advancing this one.
     pub(crate) fn fork(&self, n: u64) -> Self {
         let mut fork = Self(self.0 ^ n.wrapping_mul(0xd134_2543_de82_ef95));
         fork.next();

@@ -10,7 +10,7 @@ use crate::generate::Generator;
 use crate::host::{self, Unavailable};
 use crate::rng::Rng;
 
-/// Number of cases, and seed.
+/// The parameters of a run: how many cases to generate, and from which seed.
 #[derive(Clone, Copy, Debug)]
 pub struct Effort {
     /// Number of random cases of each form.
@@ -77,7 +77,7 @@ impl Report {
         assert!(self.failures.is_empty(), "{differ}");
     }
 
-    fn add(&mut self, form: Form, state: &State, found: &[String]) {
+    fn record_case(&mut self, form: Form, state: &State, found: &[String]) {
         self.cases += 1;
         self.forms.insert(form);
         if found.is_empty() {
@@ -121,20 +121,23 @@ pub fn compare_cases(
             }
         }
         if batch.len() == BATCH {
-            finish(&mut batch, &mut report)?;
+            compare_batch_with_host(&mut batch, &mut report)?;
         }
     }
-    finish(&mut batch, &mut report)?;
+    compare_batch_with_host(&mut batch, &mut report)?;
     Ok(report)
 }
 
 type Pending = (Form, Box<State>, Outcome);
 
-fn finish(batch: &mut Vec<Pending>, report: &mut Report) -> Result<(), Unavailable> {
+fn compare_batch_with_host(
+    batch: &mut Vec<Pending>,
+    report: &mut Report,
+) -> Result<(), Unavailable> {
     let states: Vec<&State> = batch.iter().map(|(_, state, _)| &**state).collect();
     let outcomes = host::run(&states)?;
     for ((form, state, subject), host) in batch.drain(..).zip(outcomes) {
-        report.add(form, &state, &differences(&state, &host, &subject));
+        report.record_case(form, &state, &differences(&state, &host, &subject));
     }
     Ok(())
 }
@@ -150,7 +153,7 @@ pub fn cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
         .flat_map(move |(n, (&form, templates))| {
             let rng = seed.fork(n as u64);
             let made: Vec<_> = (0..effort.cases_per_form)
-                .filter_map(|case| generator.case(form, templates, &mut rng.fork(case)))
+                .filter_map(|case| generator.generate_case(form, templates, &mut rng.fork(case)))
                 .collect();
             made.into_iter().map(move |state| (form, state))
         })
@@ -177,8 +180,8 @@ pub fn range_cases(effort: Effort) -> impl Iterator<Item = (Form, Box<State>)> {
     forms
         .flat_map(move |form| (0..effort.cases_per_form).map(move |_| form))
         .filter_map(move |(form, templates, is_double)| {
-            let mut state = generator.case(form, templates, &mut rng)?;
-            crate::values::near_range_ends(&mut state, is_double, &mut rng);
+            let mut state = generator.generate_case(form, templates, &mut rng)?;
+            crate::values::set_operands_near_range_limits(&mut state, is_double, &mut rng);
             // With RFLAGS.AC set, AMD raises #AC for a misaligned operand of 16 bytes or more, and
             // Intel does not. That would hide the SIMD exceptions that these cases compare.
             if !host::is_the_one_followed() {

@@ -1,11 +1,12 @@
-//! The segments that cases use: Linux's own in the GDT, and an LDT that the child installs.
+//! The segments that cases use: those in Linux's GDT, and those in an LDT that the child process
+//! installs.
 
 use crate::case::{CODE, DATA, STACK};
 
 /// A descriptor with privilege level 3 (except for the kernel's).
 #[derive(Clone, Copy, Debug)]
 pub struct Segment {
-    /// With RPL 3 for user segments.
+    /// The selector, which has RPL 3 for user segments.
     pub selector: u16,
     /// The base address.
     pub base: u32,
@@ -56,7 +57,8 @@ impl Segment {
             3
         };
         let long = matches!(self.kind, Kind::LongCode | Kind::KernelCode);
-        // Linux sets AVL for an LDT entry that is `useable`.
+        // Set AVL for LDT entries, because Linux sets it for an entry that is installed as
+        // `useable`.
         let available = self.selector & 4 != 0;
         let pages = self.limit > 0xf_ffff;
         let limit = u64::from(if pages { self.limit >> 12 } else { self.limit });
@@ -115,7 +117,7 @@ pub fn segment(selector: u16) -> Option<&'static Segment> {
     GDT.iter().chain(&LDT).find(named)
 }
 
-pub(crate) fn base(selector: u16) -> u64 {
+pub(crate) fn base_address(selector: u16) -> u64 {
     segment(selector).map_or(0, |segment| u64::from(segment.base))
 }
 

@@ -1,10 +1,10 @@
-//! Operand values: edge cases first, then random values.
+//! Generates random operand values, biased towards edge cases.
 
 use crate::case::FLAGS;
 use crate::case::State;
 use crate::rng::Rng;
 
-pub(crate) fn integer(rng: &mut Rng) -> u64 {
+pub(crate) fn random_integer(rng: &mut Rng) -> u64 {
     match rng.below(8) {
         0 => rng.pick(&[0, 1, u64::MAX, 1 << 63, i64::MAX as u64]),
         1 => rng.pick(&[
@@ -24,7 +24,7 @@ pub(crate) fn integer(rng: &mut Rng) -> u64 {
     }
 }
 
-pub(crate) fn rflags(rng: &mut Rng) -> u64 {
+pub(crate) fn random_rflags(rng: &mut Rng) -> u64 {
     let mut flags = rng.next() & FLAGS;
     if !rng.chance(10) {
         flags &= !DF;
@@ -36,7 +36,7 @@ pub(crate) fn rflags(rng: &mut Rng) -> u64 {
 }
 
 /// Eight bytes that are interesting as one double, two singles or integers.
-pub(crate) fn vector_half(rng: &mut Rng) -> u64 {
+pub(crate) fn random_vector_half(rng: &mut Rng) -> u64 {
     match rng.below(4) {
         0 => rng.pick(&DOUBLES),
         1 => u64::from(rng.pick(&SINGLES)) << 32 | u64::from(rng.pick(&SINGLES)),
@@ -45,8 +45,8 @@ pub(crate) fn vector_half(rng: &mut Rng) -> u64 {
     }
 }
 
-pub(crate) fn vector(rng: &mut Rng) -> [u8; 16] {
-    let (low, high) = (vector_half(rng), vector_half(rng));
+pub(crate) fn random_vector(rng: &mut Rng) -> [u8; 16] {
+    let (low, high) = (random_vector_half(rng), random_vector_half(rng));
     (u128::from(high) << 64 | u128::from(low)).to_le_bytes()
 }
 
@@ -84,8 +84,9 @@ pub(crate) fn random_f80(rng: &mut Rng) -> [u8; 10] {
     bytes
 }
 
-/// An FXSAVE64 image with a consistent x87 exception summary.
-pub(crate) fn fx(rng: &mut Rng) -> [u8; 512] {
+/// Returns a random FXSAVE64 image, whose x87 exception summary bit is consistent with its
+/// exception flags and masks.
+pub(crate) fn random_fxsave_image(rng: &mut Rng) -> [u8; 512] {
     let mut image = [0; 512];
     let masks = if rng.chance(70) {
         0x3f
@@ -104,30 +105,31 @@ pub(crate) fn fx(rng: &mut Rng) -> [u8; 512] {
     image[..2].copy_from_slice(&fcw.to_le_bytes());
     image[2..4].copy_from_slice(&fsw.to_le_bytes());
     image[4] = if rng.chance(60) { 0xff } else { rng.byte() };
-    image[24..28].copy_from_slice(&mxcsr(rng).to_le_bytes());
+    image[24..28].copy_from_slice(&random_mxcsr(rng).to_le_bytes());
     image[28..32].copy_from_slice(&0xffffu32.to_le_bytes());
     for i in 0..8 {
         image[32 + 16 * i..][..10].copy_from_slice(&random_f80(rng));
     }
     for i in 0..16 {
-        image[160 + 16 * i..][..16].copy_from_slice(&vector(rng));
+        image[160 + 16 * i..][..16].copy_from_slice(&random_vector(rng));
     }
     image
 }
 
 /// The upper halves of the YMM registers: sometimes all zero, as in most programs.
-pub(crate) fn ymm_upper(rng: &mut Rng) -> [u8; 256] {
+pub(crate) fn random_ymm_upper(rng: &mut Rng) -> [u8; 256] {
     let mut upper = [0; 256];
     if !rng.chance(10) {
         for half in upper.chunks_exact_mut(16) {
-            half.copy_from_slice(&vector(rng));
+            half.copy_from_slice(&random_vector(rng));
         }
     }
     upper
 }
 
-/// Replaces MXCSR and all possible operands, for [`range_cases`](crate::run::range_cases).
-pub(crate) fn near_range_ends(state: &mut State, is_double: bool, rng: &mut Rng) {
+/// Sets all possible SIMD operands to values near the limits of the floating-point range, and
+/// unmasks overflow, underflow or both in MXCSR. Used by [`range_cases`](crate::run::range_cases).
+pub(crate) fn set_operands_near_range_limits(state: &mut State, is_double: bool, rng: &mut Rng) {
     let (size, fraction_bits, bias) = if is_double {
         (8, 52, 1023)
     } else {
@@ -163,11 +165,12 @@ pub(crate) fn near_range_ends(state: &mut State, is_double: bool, rng: &mut Rng)
         }
     }
     let unmasked = (1 + rng.next() as u32 % 3) << 10;
-    state.fx[24..28].copy_from_slice(&(mxcsr(rng) & !unmasked & !0x3f).to_le_bytes());
+    state.fx[24..28].copy_from_slice(&(random_mxcsr(rng) & !unmasked & !0x3f).to_le_bytes());
 }
 
-/// Any rounding mode, DAZ, FTZ and flags; in three of four cases all exceptions are masked.
-fn mxcsr(rng: &mut Rng) -> u32 {
+/// Returns an MXCSR value with a random rounding mode, DAZ, FTZ and exception flags. In three of
+/// four cases, all exceptions are masked.
+fn random_mxcsr(rng: &mut Rng) -> u32 {
     let masks = if rng.chance(75) {
         0x1f80
     } else {
