@@ -41,7 +41,7 @@ impl Memory {
         }
     }
 
-    fn touch(&self, index: usize) {
+    fn record_access(&self, index: usize) {
         let page = (index / WORDS) as u64;
         let mut trace = self.trace.borrow_mut();
         match trace.last_mut() {
@@ -51,12 +51,12 @@ impl Memory {
     }
 
     fn get(&self, index: usize) -> u64 {
-        self.touch(index);
+        self.record_access(index);
         self.numbers[index]
     }
 
     fn set(&mut self, index: usize, number: u64) {
-        self.touch(index);
+        self.record_access(index);
         self.numbers[index] = number;
     }
 }
@@ -110,7 +110,7 @@ fn quicksort(memory: &mut Memory) {
 }
 
 /// Multiplies some matrix rows by all columns, so one operand has a stride of one row.
-fn matrix(memory: &mut Memory) {
+fn multiply_matrix(memory: &mut Memory) {
     let (size, out) = (1024, LEN / 2);
     for row in 0..2 {
         for column in 0..size {
@@ -126,7 +126,7 @@ fn matrix(memory: &mut Memory) {
 }
 
 /// Pops the smallest numbers from a binary heap.
-fn heap(memory: &mut Memory) {
+fn pop_heap(memory: &mut Memory) {
     memory.numbers.sort_unstable();
     for end in (LEN - 60_000..LEN).rev() {
         let (last, mut at) = (memory.get(end), 0);
@@ -148,8 +148,8 @@ fn heap(memory: &mut Memory) {
     }
 }
 
-/// A hash join: the list is read sequentially, and the table randomly.
-fn join(memory: &mut Memory) {
+/// Performs a hash join, which reads the input sequentially and the hash table randomly.
+fn hash_join(memory: &mut Memory) {
     for index in 0..LEN / 8 {
         let key = memory.get(index);
         let bucket = LEN / 2 + usize::try_from(key % (LEN as u64 / 2)).unwrap_or(0);
@@ -158,8 +158,9 @@ fn join(memory: &mut Memory) {
     }
 }
 
-/// Returns the numbers of requested and of accessed pages.
-fn faults(trace: &[(u64, u64)], policy: Prepaging, around: u32) -> f64 {
+/// Simulates post-copy for `trace`, and returns the number of page requests divided by the number
+/// of distinct pages accessed.
+fn simulate_fault_ratio(trace: &[(u64, u64)], policy: Prepaging, around: u32) -> f64 {
     let (mut left, mut here) = (PageSet::full(PAGES), PageSet::new(PAGES));
     let mut touched = PageSet::new(PAGES);
     let mut prepager = Prepager::new(policy, around);
@@ -207,9 +208,9 @@ fn main() {
         ("scan down", scan_down),
         ("merge", merge),
         ("quicksort", quicksort),
-        ("matrix", matrix),
-        ("heap", heap),
-        ("hash join", join),
+        ("matrix", multiply_matrix),
+        ("heap", pop_heap),
+        ("hash join", hash_join),
     ];
     let bubble = |pivots| Prepaging::Bubble { pivots };
     let policies = [
@@ -233,7 +234,7 @@ fn main() {
     let rows = policies.map(|(name, policy, around)| {
         let shares = traces
             .each_ref()
-            .map(|(_, trace)| faults(trace, policy.clone(), around));
+            .map(|(_, trace)| simulate_fault_ratio(trace, policy.clone(), around));
         (name, shares)
     });
     for (name, shares) in &rows {

@@ -26,7 +26,7 @@ type Error = Box<dyn std::error::Error>;
 #[derive(Default)]
 struct Guest {
     stop: AtomicBool,
-    /// The number of pages written: the state of its vCPU.
+    /// The number of page writes so far, which stands in for the vCPU's state.
     written: AtomicU64,
     /// The time of the guest's last step, in microseconds since the program started.
     last: AtomicU64,
@@ -302,7 +302,7 @@ fn migrate(config: Config, mebibytes: u64, rate: u64) -> Result<Row, Error> {
         down: guest.gap.load(Ordering::Relaxed),
         guess: match &rounds[..] {
             [.., before, last] if last.pages > 0 => Some(before.downtime),
-            // There was no prediction, or the guest did not wait for the remaining pages.
+            // Either no earlier round made a prediction, or the last round sent no pages.
             _ => None,
         },
         rounds: rounds.len(),

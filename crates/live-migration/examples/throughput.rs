@@ -56,7 +56,7 @@ struct Cost {
 }
 
 /// The processor time of this process, in hundredths of a second.
-fn ticks() -> Result<u64, Error> {
+fn cpu_ticks() -> Result<u64, Error> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     // The program's name may have spaces, and ends with the last parenthesis.
     let (_, fields) = stat.rsplit_once(") ").ok_or("no fields")?;
@@ -65,23 +65,23 @@ fn ticks() -> Result<u64, Error> {
 }
 
 fn measure(what: impl FnOnce() -> Result<(), Error>) -> Result<Cost, Error> {
-    let (began, before) = (Instant::now(), ticks()?);
+    let (began, before) = (Instant::now(), cpu_ticks()?);
     what()?;
     Ok(Cost {
         time: began.elapsed(),
-        ticks: ticks()? - before,
+        ticks: cpu_ticks()? - before,
     })
 }
 
-fn connection() -> Result<(TcpStream, TcpStream), Error> {
+fn loopback_connection() -> Result<(TcpStream, TcpStream), Error> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let near = TcpStream::connect(listener.local_addr()?)?;
     Ok((near, listener.accept()?.0))
 }
 
-/// Sends all of `here` in pieces of 1 MiB.
-fn stream(here: &[u8], there: &mut [u8]) -> Result<(), Error> {
-    let (mut near, mut far) = connection()?;
+/// Copies `here` to `there` over a loopback connection, in chunks of 1 MiB.
+fn copy_over_tcp(here: &[u8], there: &mut [u8]) -> Result<(), Error> {
+    let (mut near, mut far) = loopback_connection()?;
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| far.read_exact(there));
         here.chunks(1 << 20)
@@ -117,7 +117,7 @@ fn migrate(
 ) -> Result<(), Error> {
     let receiver = Receiver::new(Accepts::new(there.layout(0)), there, Memory);
     let mut sender = Sender::new(config.clone(), here.clone(), Memory, 0, turn)?;
-    let (near, far) = connection()?;
+    let (near, far) = loopback_connection()?;
     let mut far = Some(far);
     let end = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -165,7 +165,7 @@ fn main() -> Result<(), Error> {
     let mut streams = Vec::new();
     let mut moves = vec![Vec::new(); ways.len()];
     for turn in 0..turns {
-        streams.push(measure(|| stream(&near, &mut far))?);
+        streams.push(measure(|| copy_over_tcp(&near, &mut far))?);
         for (costs, (_, prepare)) in moves.iter_mut().zip(ways) {
             let turn = turn.into();
             let cost = measure(|| migrate(&here, &there, &config, turn, *prepare))?;

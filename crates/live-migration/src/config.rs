@@ -81,14 +81,14 @@ pub enum ConfigError {
     /// The number of pages in a frame is 0, or too large.
     #[error("a batch of {0} pages: it takes one page at least, and 2 MiB at most")]
     Batch(u32),
-    /// The window must hold between 1 and 128 frames. The upper limit ensures that all
+    /// The send window holds less than 1 or more than 128 frames. The upper limit ensures that all
     /// acknowledgements fit into a socket buffer, so that peers which alternate between reading and
     /// writing cannot deadlock.
     #[error("a window of {window} pages, for batches of {batch}: it takes 1 to 128 batches")]
     Window {
-        /// `window_pages` or `push_window_pages`.
+        /// The configured value of `window_pages` or `push_window_pages`.
         window: u32,
-        /// `batch_pages` or `push_batch_pages`.
+        /// The configured value of `batch_pages` or `push_batch_pages`.
         batch: u32,
     },
     /// The `zstd` feature is off.

@@ -51,7 +51,12 @@ fn sending_time(round: &Round, page_size: u32, pages: u64) -> u64 {
 
 /// Predicts the downtime as the time to send the remaining pages at the last round's speed, plus
 /// the device time and the message round trips.
-pub(crate) fn downtime(config: &Config, round: &Round, page_size: u32, round_trip: u64) -> u64 {
+pub(crate) fn predict_downtime(
+    config: &Config,
+    round: &Round,
+    page_size: u32,
+    round_trip: u64,
+) -> u64 {
     sending_time(round, page_size, round.left)
         .saturating_add(config.device_time)
         .saturating_add(round_trip * 3 / 2)
@@ -90,8 +95,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// Builds a round that sent `pages` at 1000 pages of 4 KiB per millisecond, while the guest
-    /// dirtied `left`.
+    /// Builds a round that sent `pages` pages of 4 KiB at 1000 pages per millisecond, while the
+    /// guest dirtied `left` pages.
     fn round(config: &Config, number: u32, pages: u64, left: u64) -> Round {
         let mut round = Round {
             number,
@@ -101,7 +106,7 @@ mod tests {
             left,
             downtime: 0,
         };
-        round.downtime = downtime(config, &round, 4096, 2 * MS);
+        round.downtime = predict_downtime(config, &round, 4096, 2 * MS);
         round
     }
 

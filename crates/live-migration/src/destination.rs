@@ -90,7 +90,7 @@ pub enum DestinationEvent {
     Fence(bool),
     /// The migration is cancelled. Ignored once the guest was given to this side.
     Cancel,
-    /// Time has passed: see [`Destination::next_deadline`].
+    /// A timer tick. Send this at the time returned by [`Destination::next_deadline`].
     Tick,
 }
 
@@ -117,9 +117,9 @@ pub enum DestinationAction {
     /// Load these devices, which replace any loaded before, and answer with
     /// [`DestinationEvent::Loaded`].
     Load(Vec<Section>),
-    /// Ask the fence to give the guest to this side, or acquire its exclusive resources (see
-    /// [`Destination::taking_over`]). Answer with [`DestinationEvent::Fence`]. The answer may take
-    /// any amount of time.
+    /// Ask the fence to give the guest to this side, or acquire the guest's exclusive resources
+    /// (see [`Destination::taking_over`]). Answer with [`DestinationEvent::Fence`]. The answer may
+    /// take any amount of time.
     AskFence,
     /// Run the guest. It belongs to this side.
     Run,
@@ -151,9 +151,10 @@ pub enum DestinationPhase {
     Failed(Failure),
 }
 
-/// The destination's side of one migration.
+/// The state machine for the destination's side of one migration.
 ///
-/// Its state is plain data, which can be compared and hashed: model checkers use this type itself.
+/// Its state is plain data that can be compared and hashed, so a model checker can use this type
+/// directly.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Destination {
     accepts: Accepts,
@@ -242,14 +243,14 @@ impl Destination {
         if !matches!(event, DestinationEvent::Fault(_)) || self.awaited.is_empty() {
             self.deadline = now.saturating_add(self.accepts.patience);
         }
-        if let Err(error) = self.take(event, &mut out) {
+        if let Err(error) = self.handle_event(event, &mut out) {
             self.close(error, &mut out);
         }
-        self.finish(&mut out);
+        self.report_result_if_finished(&mut out);
         out
     }
 
-    fn take(
+    fn handle_event(
         &mut self,
         event: DestinationEvent,
         out: &mut Vec<DestinationAction>,
@@ -257,7 +258,9 @@ impl Destination {
         match event {
             DestinationEvent::Message { epoch, message } => match message {
                 Message::Hello(hello) => self.handle_hello(&hello, out)?,
-                message if self.connected && epoch == self.epoch => self.message(message, out)?,
+                message if self.connected && epoch == self.epoch => {
+                    self.handle_message(message, out)?;
+                }
                 _ => {}
             },
             DestinationEvent::LinkDown => self.connection_lost(),
@@ -272,8 +275,8 @@ impl Destination {
             DestinationEvent::Written { epoch, batch } if epoch == self.epoch => {
                 self.on_batch_written(batch, out);
             }
-            DestinationEvent::Loaded(fine) => self.on_state_loaded(fine, out),
-            DestinationEvent::Fault(page) => self.fault(page, out),
+            DestinationEvent::Loaded(succeeded) => self.on_state_loaded(succeeded, out),
+            DestinationEvent::Fault(page) => self.on_page_fault(page, out),
             DestinationEvent::Fence(won) => self.on_fence_result(won, out),
             DestinationEvent::Cancel => self.give_up(Failure::Cancelled, out),
             _ => {}
@@ -281,23 +284,23 @@ impl Destination {
         Ok(())
     }
 
-    fn message(
+    fn handle_message(
         &mut self,
         message: Message,
         out: &mut Vec<DestinationAction>,
     ) -> Result<(), LinkError> {
         match message {
-            Message::Switch => self.switch()?,
+            Message::Switch => self.on_switch()?,
             Message::Missing(part) => {
-                self.before_load()?;
+                self.check_load_not_requested()?;
                 part.add_to(&mut self.missing)?;
             }
             Message::State(bytes) => self.handle_state(&bytes)?,
             Message::Load { pages } => {
-                self.before_load()?;
+                self.check_load_not_requested()?;
                 self.load_after = Some(pages);
-                self.discard(out);
-                self.load(out)?;
+                self.discard_missing_pages(out);
+                self.load_devices_if_ready(out)?;
             }
             Message::Commit => self.on_commit(out)?,
             Message::Cancel => self.give_up(Failure::GaveUp, out),

@@ -64,13 +64,13 @@ impl Disks {
     ///
     /// When one of the disks cannot be opened.
     pub fn open(files: impl IntoIterator<Item = (PathBuf, Access)>) -> Result<Self, DiskError> {
-        Self::make(files, |file| {
+        Self::open_with(files, |file| {
             Ok(MovableImage::new(DiskImage::open(file, Access::Write)?))
         })
     }
 
-    /// Opens the disks of an incoming guest. Those that the guest writes in place are not opened
-    /// yet, because the source uses them; only their size is read.
+    /// Opens the disks of an incoming guest. For disks that the guest writes in place, only the
+    /// size is read, because the source still has them open.
     ///
     /// # Errors
     ///
@@ -78,16 +78,18 @@ impl Disks {
     pub fn of_another(
         files: impl IntoIterator<Item = (PathBuf, Access)>,
     ) -> Result<Self, DiskError> {
-        Self::make(files, |file| Ok(MovableImage::detached(sectors(file)?)))
+        Self::open_with(files, |file| {
+            Ok(MovableImage::detached(read_sector_count(file)?))
+        })
     }
 
-    fn make(
+    fn open_with(
         files: impl IntoIterator<Item = (PathBuf, Access)>,
-        in_place: impl Fn(&Path) -> Result<MovableImage, DiskError>,
+        open_in_place: impl Fn(&Path) -> Result<MovableImage, DiskError>,
     ) -> Result<Self, DiskError> {
         let disks = files.into_iter().map(|(file, access)| {
             let image = match access {
-                Access::Write => in_place(&file)?,
+                Access::Write => open_in_place(&file)?,
                 access => MovableImage::new(DiskImage::open(&file, access)?),
             };
             Ok(Disk { file, image })
@@ -100,7 +102,7 @@ impl Disks {
         self.0.iter().map(|disk| &disk.image)
     }
 
-    fn in_place(&self) -> impl Iterator<Item = &Disk> {
+    fn written_in_place(&self) -> impl Iterator<Item = &Disk> {
         let disks = self.0.iter();
         disks.filter(|disk| disk.image.access() == Access::Write)
     }
@@ -108,8 +110,8 @@ impl Disks {
     /// Makes the host write its cached data to the disks while the guest continues to use them.
     /// This leaves less to write when the guest is paused.
     pub fn flush_ahead(&self) {
-        for disk in self.in_place() {
-            // Errors are reported by the later flush.
+        for disk in self.written_in_place() {
+            // Ignore errors, because the later call to `flush` reports them.
             let _ = File::open(&disk.file).and_then(|file| file.sync_data());
         }
     }
@@ -120,12 +122,13 @@ impl Disks {
     ///
     /// If the storage reports an I/O error.
     pub fn flush(&self) -> io::Result<()> {
-        self.in_place().try_for_each(|disk| disk.image.flush())
+        self.written_in_place()
+            .try_for_each(|disk| disk.image.flush())
     }
 
     /// Closes the disks that are written in place, so that the destination can open them.
     pub fn close(&self) {
-        self.in_place().for_each(|disk| disk.image.close());
+        self.written_in_place().for_each(|disk| disk.image.close());
     }
 
     /// Opens the disks that are written in place, if they are not open yet.
@@ -134,7 +137,7 @@ impl Disks {
     ///
     /// When another process still has a disk open, or it is not the same disk.
     pub fn take(&self) -> Result<(), DiskError> {
-        for Disk { file, image } in self.in_place().filter(|disk| !disk.image.is_open()) {
+        for Disk { file, image } in self.written_in_place().filter(|disk| !disk.image.is_open()) {
             let opened = image.open(DiskImage::open(file, Access::Write)?);
             opened.map_err(|source| DiskError::Changed {
                 path: file.clone(),
@@ -144,14 +147,15 @@ impl Disks {
         Ok(())
     }
 
-    /// Checks that another process has these disks open for writing, as the source does until the
-    /// hand-over. Otherwise they cannot be the source's files.
+    /// Checks that another process has the disks open for writing, as the source does until the
+    /// hand-over. Otherwise they cannot be the source's files. Only disks that are written in place
+    /// are checked.
     ///
     /// # Errors
     ///
     /// When no other process writes one of the disks.
     pub fn are_in_use(&self) -> Result<(), DiskError> {
-        for Disk { file, .. } in self.in_place() {
+        for Disk { file, .. } in self.written_in_place() {
             match DiskImage::open(file, Access::Read) {
                 Err(OpenError::Written { .. }) => {}
                 Err(error) => return Err(error.into()),
@@ -164,7 +168,7 @@ impl Disks {
 
 /// Returns a disk's size in sectors without opening it as an image, because another process holds
 /// its lock.
-fn sectors(file: &Path) -> Result<u64, DiskError> {
+fn read_sector_count(file: &Path) -> Result<u64, DiskError> {
     let length = || -> io::Result<u64> {
         let mut disk = File::open(file)?;
         let mut header = [0; 32];
@@ -193,12 +197,12 @@ mod tests {
         let path = folder.path().join("disk");
         std::fs::write(&path, [0; 1025]).unwrap();
         let _user = DiskImage::open(&path, Access::Write).unwrap();
-        assert_eq!(sectors(&path).unwrap(), 3);
+        assert_eq!(read_sector_count(&path).unwrap(), 3);
         let mut header = [0; 512];
         header[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
         header[24..32].copy_from_slice(&(1_u64 << 30).to_be_bytes());
         std::fs::write(&path, header).unwrap();
-        assert_eq!(sectors(&path).unwrap(), 1 << 21);
+        assert_eq!(read_sector_count(&path).unwrap(), 1 << 21);
     }
 
     #[test]

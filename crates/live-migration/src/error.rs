@@ -10,7 +10,8 @@ pub enum LinkError {
     /// A message that is not valid in this state.
     #[error("unexpected message: {0}")]
     Unexpected(&'static str),
-    /// An answer to a batch of pages that was not sent, or was already answered.
+    /// The batch number is invalid: an acknowledgement names a batch that is not in flight, or a
+    /// received batch has the number of one that is still being written.
     #[error("batch {0} is not in flight")]
     Batch(u32),
     /// An invalid set of pages.

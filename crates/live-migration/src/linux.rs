@@ -27,7 +27,8 @@ use crate::Failure;
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The migration is over: the guest and all its memory have moved, or it stays.
+    /// The migration is over. On success, the guest and all its memory have moved. On failure, the
+    /// guest stays at the source.
     Finished(Result<(), Failure>),
     /// The connection was lost. The migration continues over another one.
     LinkLost,

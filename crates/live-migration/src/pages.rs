@@ -18,7 +18,7 @@ impl PageRange {
         self.first..self.end()
     }
 
-    /// The page after the last.
+    /// Returns the page number just past the end of the range.
     pub fn end(self) -> u64 {
         self.first.saturating_add(u64::from(self.count))
     }

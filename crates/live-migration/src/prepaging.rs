@@ -7,7 +7,7 @@ use crate::{PageRange, PageSet};
 pub enum Prepaging {
     /// From the first page to the last.
     Sequential,
-    /// Continues after the page that was requested last.
+    /// Pushes pages in ascending order, starting from the most recently requested page.
     ForwardFrom,
     /// Pushes pages round-robin from the most recent fault locations (pivots), each in the
     /// direction of the guest's accesses.
@@ -25,12 +25,12 @@ const NEAR: u64 = 64;
 /// A location of recent page faults, from which pages are pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Pivot {
-    /// The page that was requested last.
+    /// The page of the most recent fault at this pivot.
     asked: u64,
     /// The next page to send.
     next: u64,
     down: bool,
-    /// No page is left in the pivot's direction.
+    /// Whether no pages are left to send in the pivot's direction.
     over: bool,
 }
 
@@ -79,7 +79,9 @@ impl Prepager {
         }
     }
 
-    /// Moves the pivot near `page` to the front.
+    /// Records a fault on `page` as the most recent pivot, keeping at most `max` pivots. If an
+    /// existing pivot is nearby, the new one replaces it and points in the direction in which the
+    /// faults moved.
     fn update_pivot(&mut self, page: u64, max: usize) {
         let near = |pivot: &Pivot| {
             let (low, high) = (pivot.asked.min(pivot.next), pivot.asked.max(pivot.next));

@@ -19,13 +19,13 @@ use crate::wire::{NO_SECRET, OTHER_SECRET, SEAL};
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; 32]);
 
-/// Why there is no encrypted connection.
+/// Why an encrypted connection could not be established, or has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SealError {
     /// The secret is too short: an observer of the handshake could guess it.
     #[error("a secret needs at least {MIN} random bytes")]
     Short,
-    /// The destination has another secret.
+    /// The destination has a different secret.
     #[error("the destination has a different secret")]
     Refused,
     /// The destination has no secret.
@@ -95,8 +95,8 @@ impl Handshake {
         (Self(Box::new(state)), out)
     }
 
-    /// Checks the length field of the destination's answer for a rejection. Call this before
-    /// reading the record.
+    /// Interprets the length field of the destination's answer. Returns the record's length, or an
+    /// error if the field signals a rejection. Call this before reading the record.
     pub fn answered(length: u16) -> Result<usize, SealError> {
         match length {
             OTHER_SECRET => Err(SealError::Refused),

@@ -54,7 +54,7 @@ pub enum SourceEvent {
     PostCopyNow,
     /// The migration is cancelled. Ignored once the guest was handed over.
     Cancel,
-    /// Time has passed: see [`Source::next_deadline`].
+    /// A timer tick. Send this at the time returned by [`Source::next_deadline`].
     Tick,
 }
 
@@ -302,7 +302,7 @@ impl Source {
             self.tick(now, &mut out);
         } else {
             self.deadline = now.saturating_add(self.config.patience);
-            if let Err(error) = self.take(event, now, &mut out) {
+            if let Err(error) = self.handle_event(event, now, &mut out) {
                 self.close(error, &mut out);
             }
         }
@@ -313,7 +313,7 @@ impl Source {
         out
     }
 
-    fn take(
+    fn handle_event(
         &mut self,
         event: SourceEvent,
         now: u64,
@@ -325,10 +325,10 @@ impl Source {
             SourceEvent::Message { epoch, message } => {
                 if epoch == self.epoch && self.link != Link::Down {
                     self.lost_at = None;
-                    self.message(message, now, out)?;
+                    self.handle_message(message, now, out)?;
                 }
             }
-            SourceEvent::Dirty(dirty) => self.round_over(&dirty, now, out),
+            SourceEvent::Dirty(dirty) => self.finish_round(&dirty, now, out),
             SourceEvent::Paused { dirty, state } => self.on_guest_paused(&dirty, &state, now, out),
             SourceEvent::Fence(won) => self.on_fence_result(won, out),
             SourceEvent::PostCopyNow => {
@@ -340,7 +340,7 @@ impl Source {
         Ok(())
     }
 
-    fn message(
+    fn handle_message(
         &mut self,
         message: Message,
         now: u64,
@@ -368,15 +368,15 @@ impl Source {
             Message::LoadFailed => self.fail(Failure::LoadFailed, out),
             Message::GaveUp => self.keep_guest(Failure::GaveUp, out),
             Message::State(bytes) if bytes.is_empty() && self.preparation.is_requested() => {
-                self.prepared_ahead(now, out);
+                self.end_preparation_wait(now, out);
             }
             _ => return Err(LinkError::Unexpected("a message of a source")),
         }
         Ok(())
     }
 
-    /// When to call [`step`](Self::step) with [`SourceEvent::Tick`], if no other event occurs
-    /// before.
+    /// Returns the time at which to call [`step`](Self::step) with [`SourceEvent::Tick`], unless
+    /// another event occurs first.
     pub fn next_deadline(&self) -> Option<u64> {
         let give_up = self
             .lost_at

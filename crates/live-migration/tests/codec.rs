@@ -92,7 +92,8 @@ fn resent_page_is_delta_encoded() {
     assert_eq!(frame.len(), 32 + 8 + 3 + 8 + (1 + 1 + 8) + (2 + 1 + 8));
     let frame = frame.to_vec();
     let mut reader = FrameReader::new();
-    // This is the second frame of its channel: the reader must have seen the first.
+    // The delta is the second frame of its channel, so feed the reader a dummy first frame to
+    // advance its sequence number.
     let mut before = Vec::new();
     FrameWriter::new(1).message(&live_migration::Message::Switch, &mut before);
     reader.take(&mut &before[..]).unwrap();
@@ -102,10 +103,11 @@ fn resent_page_is_delta_encoded() {
     let mut scratch = vec![0; 4096];
     let content = record.content(&mut scratch, |bytes| bytes.copy_from_slice(&old));
     assert_eq!(content.unwrap(), new);
-    // The delta is rejected against any other version of the page.
+    // Applying the delta to a different version of the page fails.
     let content = record.content(&mut scratch, |bytes| bytes.copy_from_slice(&new));
     assert_eq!(content, Err(PageError::Delta(9)));
-    // After a lost connection, the destination's versions are unknown.
+    // After a reset, as for a lost connection, the page is sent in full, because the destination's
+    // version of it is unknown.
     encoder.reset();
     let frame = encoder.encode(&mut writer, &first, |_, bytes| bytes.copy_from_slice(&new));
     assert!(frame.len() > 4096);

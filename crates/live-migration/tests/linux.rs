@@ -25,7 +25,8 @@ fn probe_write_log() -> io::Result<()> {
     WriteLog::start(&GuestRam::new(&memory).unwrap()).map(drop)
 }
 
-/// Reports a skip unless this user may log writes, and handle the kernel's page faults.
+/// Checks that this user may log writes and handle kernel-mode page faults with userfaultfd.
+/// Otherwise it reports that the test is skipped.
 fn can_post_copy() -> bool {
     test_support::require!("userfaultfd-wp-async", probe_write_log());
     let device = File::options()

@@ -341,7 +341,7 @@ fn source_protocol_error_closes_connection() {
     }
 }
 
-/// A destination whose guest runs without pages 90 to 99.
+/// Returns a destination that already runs the guest, with pages 90 to 99 still missing.
 fn running_destination() -> Destination {
     let mut destination = Destination::new(Accepts::new(LAYOUT));
     destination.step(from_source(1, hello(1, 1, Features::POST_COPY)), 0);
@@ -453,7 +453,8 @@ fn preparation_data_is_not_mistaken_for_device_state() {
     destination.step(from_source(2, state(&section)), 0);
     let actions = destination.step(from_source(2, Message::Load { pages: 0 }), 0);
     assert_eq!(actions, [DestinationAction::Load(ahead)]);
-    // The connection is lost before the guest is handed over: it is paused again.
+    // The connection is lost before the hand-over. Data sent over the next connection must be
+    // treated as preparation data, not as input for the guest.
     destination.step(DestinationEvent::Loaded(true), 0);
     destination.step(from_source(3, hello(1, 3, Features::default())), 0);
     destination.step(from_source(3, state(&section)), 0);

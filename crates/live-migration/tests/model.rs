@@ -9,7 +9,7 @@ use explore::{Found, explore};
 use live_migration::{Config, PostCopy};
 use world::{Budget, World};
 
-/// Small limits, so that all orders can be tried.
+/// Reduces the limits in `config`, so that every order of events can be explored.
 fn with_small_limits(config: Config) -> Config {
     Config {
         live_rounds: config.live_rounds.min(2),

@@ -63,7 +63,7 @@ fn bubble_prepaging_follows_access_direction() {
     assert_eq!(prepager.ask(5010, &mut left), [range(5010, 4)]);
     assert_eq!(prepager.take(&mut left, 8), [range(979, 8)]);
     assert_eq!(prepager.take(&mut left, 8), [range(5014, 8)]);
-    // A fault on a page in transit sends nothing, but turns its pivot upwards again.
+    // A fault on a page in transit sends nothing, but makes its pivot point upwards again.
     assert_eq!(prepager.ask(1000, &mut left), []);
     // A third pivot evicts the least recently used one, and has no pages ahead of it.
     assert_eq!(prepager.ask(9999, &mut left), [range(9999, 1)]);

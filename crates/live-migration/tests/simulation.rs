@@ -5,7 +5,7 @@ mod hosts;
 
 use hosts::{LinkFault, Outcome, Simulation};
 
-/// Runs a seed, and prints it if the run fails.
+/// Runs the simulation with `seed`, and reports the seed if the run fails.
 fn run(seed: u64, accident: LinkFault) -> Outcome {
     let result = std::panic::catch_unwind(|| Simulation::new(seed, accident).run());
     result.unwrap_or_else(|_| panic!("seed {seed}, {accident:?}"))
@@ -23,8 +23,8 @@ fn memory_and_devices_arrive_intact() {
     assert!(moved > seeds / 2, "{moved} of {seeds} guests moved");
 }
 
-/// One session of a few kilobytes for each strategy, cut at each of its bytes, and with each byte
-/// changed.
+/// Runs a session of a few kilobytes for each strategy. For each of its bytes, the session is
+/// repeated once with a disconnect at that byte and once with that byte corrupted.
 #[test]
 fn session_survives_disconnect_or_corruption_at_every_byte() {
     for seed in 0..4 {

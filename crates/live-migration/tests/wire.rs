@@ -172,7 +172,7 @@ fn oversized_payload_is_rejected_before_allocation() {
     };
     assert_eq!(reader.frame(), Some(frame));
 
-    // A valid header of a peer that exceeds the limit.
+    // Forge a header with a valid checksum and a length above the limit.
     let mut header = writer.header(Kind::Pages, &[]);
     header[..4].copy_from_slice(&u32::MAX.to_le_bytes());
     let sum = twox_hash::XxHash3_64::oneshot(&header[..24]);

@@ -131,7 +131,7 @@ impl<'a> PageBatch<'a> {
     /// Returns the batch number and page range of a batch that is a single range of raw pages.
     /// `records` is the payload without the page data.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
-    pub(crate) fn of_one_range(records: &[u8]) -> Option<(u32, PageRange)> {
+    pub(crate) fn parse_single_raw_range(records: &[u8]) -> Option<(u32, PageRange)> {
         let (rest, length) = records.split_last_chunk()?;
         let (rest, number) = rest.split_last_chunk()?;
         let mut walk = Walk {
@@ -162,7 +162,7 @@ impl<'a> PageBatch<'a> {
                 return Err(BatchError::Outside(run.first));
             }
             for _ in 0..run.count {
-                walk.body(run.form).ok_or(BatchError::Short)?;
+                walk.read_body(run.form).ok_or(BatchError::Short)?;
             }
         }
         match walk.data.len() {
@@ -193,8 +193,8 @@ impl<'a> PageBatch<'a> {
         ranges
     }
 
-    /// Like [`records`](Self::records), but consecutive raw and zero pages are merged: their
-    /// [`Body::Raw`] is as long as all of them.
+    /// Like [`records`](Self::records), but yields each run of consecutive raw pages or zero pages
+    /// as one item. For a raw run, the [`Body::Raw`] contains the data of all its pages.
     pub fn runs(&self) -> impl Iterator<Item = (PageRange, Body<'a>)> + use<'a> {
         let mut walk = self.walk();
         let mut rest: Option<Run> = None;
@@ -208,7 +208,7 @@ impl<'a> PageBatch<'a> {
                     let length = usize::try_from(count).ok()?.checked_mul(walk.page_size)?;
                     Body::Raw(walk.data(length)?)
                 }
-                form => walk.body(form)?,
+                form => walk.read_body(form)?,
             };
             rest = (count < run.count).then(|| Run {
                 first: first + 1,
@@ -232,7 +232,7 @@ impl<'a> PageBatch<'a> {
             let page = run.first;
             run.first += 1;
             run.count -= 1;
-            let body = walk.body(run.form)?;
+            let body = walk.read_body(run.form)?;
             Some(Record { page, body })
         })
     }
@@ -272,7 +272,7 @@ impl<'a> Walk<'a> {
         Some(run)
     }
 
-    fn body(&mut self, form: Form) -> Option<Body<'a>> {
+    fn read_body(&mut self, form: Form) -> Option<Body<'a>> {
         let length = match form {
             Form::Zero => return Some(Body::Zero),
             Form::Raw => self.page_size,

@@ -1,4 +1,4 @@
-//! Pages as deltas against the version that the other side has.
+//! Delta encoding of a page against the version that the destination already has.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -40,7 +40,7 @@ impl DeltaCache {
         if self.max == 0 {
             return;
         }
-        // The memory of the evicted page is reused for the new one.
+        // If the cache is full, evict the oldest page and reuse its buffer for the new one.
         let room = if self.pages.len() < self.max {
             None
         } else {

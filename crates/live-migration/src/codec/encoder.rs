@@ -117,7 +117,7 @@ impl PageEncoder {
                 self.compress,
                 &mut self.packed,
             );
-            runs.add(page, form, length, &mut self.records);
+            runs.add_page(page, form, length, &mut self.records);
             end += length;
         }
         runs.flush(&mut self.records);
@@ -134,7 +134,7 @@ impl PageEncoder {
     /// from guest memory. The pages must not change meanwhile. `read` copies a page for inspection.
     /// Returns the header, the raw pages to send and the trailer.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
-    pub(crate) fn frame_around(
+    pub(crate) fn encode_header_and_trailer(
         &mut self,
         writer: &mut FrameWriter,
         batch: &Batch,
@@ -154,7 +154,7 @@ impl PageEncoder {
                 PageRange::append(&mut raw, page);
                 Form::Raw
             };
-            runs.add(page, form, 0, &mut self.records);
+            runs.add_page(page, form, 0, &mut self.records);
         }
         runs.flush(&mut self.records);
         self.end_records(batch.number);
@@ -247,7 +247,7 @@ fn is_zero(page: &[u8]) -> bool {
 /// Merges consecutive pages of one form into a record.
 #[derive(Default)]
 struct Runs {
-    /// The page after the last record.
+    /// The page number just past the end of the last record that was written.
     written: u64,
     first: u64,
     count: u64,
@@ -256,7 +256,7 @@ struct Runs {
 }
 
 impl Runs {
-    fn add(&mut self, page: u64, form: Form, length: usize, out: &mut Vec<u8>) {
+    fn add_page(&mut self, page: u64, form: Form, length: usize, out: &mut Vec<u8>) {
         if self.form != Some(form) || page != self.first + self.count {
             self.flush(out);
             self.first = page;

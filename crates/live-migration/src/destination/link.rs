@@ -27,9 +27,9 @@ impl Destination {
         self.connected = true;
         let holds = match self.phase {
             // Report `Nothing` until pages arrive. This destination may have replaced an earlier
-            // one, and the source must not assume that it holds that one's pages. Once the source
-            // has sent pages, it has completed a handshake and knows that this destination started
-            // empty.
+            // one, and the source must not assume that the pages it sent earlier are here. Once the
+            // source has sent pages, it has completed a handshake and knows that this destination
+            // started empty.
             DestinationPhase::Receiving if !self.has_pages => Holds::Nothing,
             DestinationPhase::Receiving | DestinationPhase::Loading => Holds::Pages,
             DestinationPhase::Prepared | DestinationPhase::Fencing => Holds::Prepared,
@@ -101,8 +101,9 @@ impl Destination {
         }
     }
 
-    /// Reports the result once.
-    pub(super) fn finish(&mut self, out: &mut Vec<DestinationAction>) {
+    /// Emits [`DestinationAction::Finished`] if the migration has ended and this was not reported
+    /// yet.
+    pub(super) fn report_result_if_finished(&mut self, out: &mut Vec<DestinationAction>) {
         let result = match self.phase {
             DestinationPhase::Running if self.missing.is_empty() => Ok(()),
             DestinationPhase::Failed(failure) => Err(failure),

@@ -1,4 +1,4 @@
-//! Received pages, and pages for which the guest waits.
+//! Handles received page batches and the guest's faults on missing pages.
 
 use super::{Destination, DestinationAction, DestinationPhase, Writing};
 use crate::{LinkError, Message, PageRange};
@@ -61,23 +61,23 @@ impl Destination {
         if self.connected {
             out.push(DestinationAction::Send(Message::Ack { batch, bytes }));
         }
-        if let Err(error) = self.load(out) {
+        if let Err(error) = self.load_devices_if_ready(out) {
             self.close(error, out);
         }
     }
 
     /// Discards the pages that the source has listed as missing. Faults that are still pending from
     /// an earlier device load are handled again.
-    pub(super) fn discard(&mut self, out: &mut Vec<DestinationAction>) {
+    pub(super) fn discard_missing_pages(&mut self, out: &mut Vec<DestinationAction>) {
         if !self.missing.is_empty() {
             out.push(DestinationAction::Discard);
         }
         for page in std::mem::take(&mut self.awaited) {
-            self.fault(page, out);
+            self.on_page_fault(page, out);
         }
     }
 
-    pub(super) fn fault(&mut self, page: u64, out: &mut Vec<DestinationAction>) {
+    pub(super) fn on_page_fault(&mut self, page: u64, out: &mut Vec<DestinationAction>) {
         if !self.missing.contains(page) {
             out.push(DestinationAction::Wake(page));
         } else if self.awaited.insert(page) && self.connected {

@@ -1,4 +1,4 @@
-//! Receiving the guest, such that it never runs on both sides.
+//! The destination's side of the switchover, which ensures that the guest never runs on both sides.
 
 use super::{Destination, DestinationAction, DestinationPhase};
 use crate::{Failure, LinkError, Message, section};
@@ -6,7 +6,7 @@ use crate::{Failure, LinkError, Message, section};
 impl Destination {
     /// Handles the source's notice that the guest is paused, and discards the data of any earlier
     /// pause.
-    pub(super) fn switch(&mut self) -> Result<(), LinkError> {
+    pub(super) fn on_switch(&mut self) -> Result<(), LinkError> {
         match self.phase {
             DestinationPhase::Receiving | DestinationPhase::Prepared => {}
             _ => return Err(LinkError::Unexpected("another pause")),
@@ -19,7 +19,7 @@ impl Destination {
         Ok(())
     }
 
-    pub(super) fn before_load(&self) -> Result<(), LinkError> {
+    pub(super) fn check_load_not_requested(&self) -> Result<(), LinkError> {
         if self.phase == DestinationPhase::Receiving && self.load_after.is_none() {
             Ok(())
         } else {
@@ -32,10 +32,10 @@ impl Destination {
             // Buffer the data as input for the guest. It may instead be preparation data, if the
             // source resumed the guest after a disconnect.
             DestinationPhase::Prepared => &mut self.arrivals,
-            // The source hands the guest over a second time, after a lost connection.
+            // Ignore the data. The source is repeating the hand-over after a lost connection.
             DestinationPhase::Fencing | DestinationPhase::Running => return Ok(()),
             _ => {
-                self.before_load()?;
+                self.check_load_not_requested()?;
                 &mut self.state
             }
         };
@@ -52,7 +52,10 @@ impl Destination {
 
     /// Loads the devices, once their state and the pages before them have arrived and no earlier
     /// load is in progress.
-    pub(super) fn load(&mut self, out: &mut Vec<DestinationAction>) -> Result<(), LinkError> {
+    pub(super) fn load_devices_if_ready(
+        &mut self,
+        out: &mut Vec<DestinationAction>,
+    ) -> Result<(), LinkError> {
         let ready = self.load_after.is_some_and(|pages| self.written >= pages);
         if !ready || self.phase != DestinationPhase::Receiving || self.loading {
             return Ok(());
@@ -64,17 +67,17 @@ impl Destination {
         Ok(())
     }
 
-    pub(super) fn on_state_loaded(&mut self, fine: bool, out: &mut Vec<DestinationAction>) {
+    pub(super) fn on_state_loaded(&mut self, succeeded: bool, out: &mut Vec<DestinationAction>) {
         self.loading = false;
         if self.phase == DestinationPhase::Loading {
-            if fine {
+            if succeeded {
                 self.phase = DestinationPhase::Prepared;
                 out.push(DestinationAction::Send(Message::Prepared));
             } else {
                 self.phase = DestinationPhase::Failed(Failure::LoadFailed);
                 out.push(DestinationAction::Send(Message::LoadFailed));
             }
-        } else if let Err(error) = self.load(out) {
+        } else if let Err(error) = self.load_devices_if_ready(out) {
             self.close(error, out);
         }
     }
@@ -86,7 +89,7 @@ impl Destination {
                 self.phase = DestinationPhase::Fencing;
                 out.push(DestinationAction::AskFence);
             }
-            DestinationPhase::Prepared => self.run(out),
+            DestinationPhase::Prepared => self.start_guest(out),
             // A duplicate commit, resent after a reconnect.
             DestinationPhase::Fencing | DestinationPhase::Running => {}
             DestinationPhase::Failed(_) => out.push(DestinationAction::Send(Message::GaveUp)),
@@ -97,7 +100,7 @@ impl Destination {
 
     pub(super) fn on_fence_result(&mut self, won: bool, out: &mut Vec<DestinationAction>) {
         match self.phase {
-            DestinationPhase::Fencing | DestinationPhase::Prepared if won => self.run(out),
+            DestinationPhase::Fencing | DestinationPhase::Prepared if won => self.start_guest(out),
             DestinationPhase::Fencing => {
                 self.phase = DestinationPhase::Failed(if self.fence {
                     Failure::Fenced
@@ -112,7 +115,7 @@ impl Destination {
         }
     }
 
-    fn run(&mut self, out: &mut Vec<DestinationAction>) {
+    fn start_guest(&mut self, out: &mut Vec<DestinationAction>) {
         self.phase = DestinationPhase::Running;
         out.push(DestinationAction::Run);
         if self.connected {

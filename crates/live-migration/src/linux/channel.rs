@@ -61,7 +61,7 @@ impl Channel {
         let (reader, closer) = (stream.try_clone()?, stream.try_clone()?);
         let socket = Some(stream.try_clone()?.into());
         let channel = Self::new(reader, stream, move |how| {
-            // An error means that it was already closed.
+            // Ignore errors, which mean that the socket is already closed.
             let _ = closer.shutdown(how);
         });
         Ok(Self { socket, ..channel })

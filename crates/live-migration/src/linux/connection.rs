@@ -1,4 +1,4 @@
-//! Frames over streams, for both sides.
+//! Reads and writes frames on byte streams. Used by both the sender and the receiver.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
@@ -28,7 +28,7 @@ pub(super) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The next frame. `None` if the stream ended after a complete frame.
+/// Reads the next frame. Returns `None` if the stream ends first.
 pub(super) fn read_frame<'a>(
     stream: &mut dyn Read,
     frames: &'a mut FrameReader,
@@ -41,8 +41,8 @@ pub(super) fn read_frame<'a>(
     Ok(None)
 }
 
-/// Reads the next bytes of a frame, up to the end of its header or of the frame. Returns whether it
-/// is complete; `None` at the stream's end.
+/// Reads the next bytes of a frame, up to the end of its header or of the frame. Returns whether
+/// the frame is complete, or `None` at the end of the stream.
 pub(super) fn read_some(
     stream: &mut dyn Read,
     frames: &mut FrameReader,
@@ -50,7 +50,7 @@ pub(super) fn read_some(
     loop {
         match stream.read(frames.buffer()) {
             Ok(0) => return Ok(None),
-            Ok(count) => return frames.filled(count).map(Some).map_err(invalid),
+            Ok(count) => return frames.filled(count).map(Some).map_err(invalid_data_error),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -66,7 +66,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn message(&mut self, message: &Message) -> io::Result<()> {
+    pub(super) fn send_message(&mut self, message: &Message) -> io::Result<()> {
         let mut bytes = Vec::new();
         self.frames.message(message, &mut bytes);
         self.stream.write_all(&bytes)?;
@@ -74,6 +74,8 @@ impl Writer {
     }
 }
 
-pub(super) fn invalid(error: impl std::error::Error + Send + Sync + 'static) -> io::Error {
+pub(super) fn invalid_data_error(
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

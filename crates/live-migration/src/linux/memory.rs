@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use twox_hash::XxHash3_64;
 
-use super::connection::{invalid, lock};
+use super::connection::{invalid_data_error, lock};
 use super::sys::{Faults, populated_pages};
 use super::{GuestRam, socket};
 use crate::{Body, PageBatch, PageRange, PageSet};
@@ -94,8 +94,9 @@ impl Memory {
         if let Some(new) = &watched {
             *faults = Some(Arc::clone(new));
         }
-        // Discard all missing pages, even those never written here. With transparent huge pages,
-        // writing a neighbour populates them with zeros, and they would not fault.
+        // Discard all missing pages, even those never written here. With transparent huge pages, a
+        // write to a neighbouring page may have populated them with zeros, and accesses to them
+        // would then not fault.
         let mut touched = lock(&self.touched);
         for range in missing.ranges() {
             self.ram.discard(range)?;
@@ -176,7 +177,7 @@ impl Memory {
                 let page = pages.first;
                 let record = crate::Record { page, body };
                 let old = |bytes: &mut [u8]| self.ram.read(page, bytes);
-                let content = record.content(scratch, old).map_err(invalid)?;
+                let content = record.content(scratch, old).map_err(invalid_data_error)?;
                 lock(&self.touched).insert(page);
                 match faults {
                     None => self.ram.write(page, content),
@@ -198,7 +199,8 @@ impl Memory {
         }
     }
 
-    /// Fills pages, some of which may already be present.
+    /// Copies `bytes` into consecutive pages from `page` on. Pages that are already present are
+    /// overwritten only if `replace` is set.
     fn fill_pages(
         &self,
         mut page: u64,

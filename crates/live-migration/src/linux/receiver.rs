@@ -1,4 +1,4 @@
-//! The destination, over streams.
+//! Runs the destination's state machine over byte streams.
 
 use std::hash::Hasher;
 use std::io::{self, Read};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use twox_hash::XxHash3_64;
 
 use super::channel::{Close, HANDSHAKE_TIMEOUT};
-use super::connection::{Clock, Writer, invalid, lock, read_frame, read_some};
+use super::connection::{Clock, Writer, invalid_data_error, lock, read_frame, read_some};
 use super::memory::Memory;
 use super::sys::Faults;
 use super::{Channel, End, GuestRam};
@@ -23,10 +23,12 @@ use crate::{
 
 /// The operations of the VMM at the destination.
 pub trait DestinationVmm: Send + Sync + 'static {
-    /// Load devices and vCPUs, which replace any loaded before. Returns whether the guest can run.
-    /// Guest memory that this reads may first have to be requested from the source. If the
-    /// connection is lost meanwhile, memory changes during the call, its result is ignored, and it
-    /// will be called again.
+    /// Load the state of the devices and vCPUs, replacing any state loaded before. Returns whether
+    /// the guest can run.
+    ///
+    /// Reads of guest memory during this call may block until the page is fetched from the source.
+    /// If the connection is lost meanwhile, guest memory can change during the call. The result is
+    /// then ignored, and this method is called again later.
     fn load(&self, state: Vec<Section>) -> bool;
     /// Prepare for the guest while it still runs at the source, using the data from
     /// [`SourceVmm::ahead`](super::SourceVmm::ahead). This is called on a thread of its own for
@@ -128,7 +130,7 @@ impl<V: DestinationVmm> Receiver<V> {
         &self.0.vmm
     }
 
-    /// Cancels the migration, if the guest was not given to this side.
+    /// Cancels the migration, unless the guest was already handed over to this side.
     pub fn cancel(&self) {
         self.0.handle_event(DestinationEvent::Cancel, Pages::None);
     }
@@ -182,7 +184,7 @@ impl<V: DestinationVmm> Receiver<V> {
             let (over, is_over) = mpsc::channel();
             scope.spawn(move || shared.run_timer(&is_over));
             let threads = readers.into_iter().map(|(stream, socket, frames)| {
-                scope.spawn(move || shared.read(stream, socket.as_ref(), frames))
+                scope.spawn(move || shared.receive_frames(stream, socket.as_ref(), frames))
             });
             let threads: Vec<_> = threads.collect();
             for thread in threads {
@@ -272,7 +274,8 @@ impl<V: DestinationVmm> Shared<V> {
             let mut destination = lock(&self.destination);
             for action in destination.step(event, self.clock.now()) {
                 if self.perform(action, &destination, &mut writes).is_err() {
-                    // Close the connection. The reader thread notices that and reports it.
+                    // Close the connection. The reader thread then sees the end of the stream and
+                    // reports the lost connection.
                     lock(&self.link).close(Shutdown::Both);
                 }
             }
@@ -299,7 +302,7 @@ impl<V: DestinationVmm> Shared<V> {
             && let Some(writer) = &mut lock(&self.link).writer
         {
             // If the connection is lost, the thread that reads from it notices that too.
-            let _ = writer.message(&message);
+            let _ = writer.send_message(&message);
         }
     }
 
@@ -315,7 +318,7 @@ impl<V: DestinationVmm> Shared<V> {
                     self.vmm.waits_for(page);
                 }
                 if let Some(writer) = &mut lock(&self.link).writer {
-                    writer.message(&message)?;
+                    writer.send_message(&message)?;
                 }
             }
             DestinationAction::Write {
@@ -332,12 +335,12 @@ impl<V: DestinationVmm> Shared<V> {
             // Load on another thread, because loading may block on a page that this thread has to
             // receive.
             DestinationAction::Load(state) => {
-                self.answer(move |shared| DestinationEvent::Loaded(shared.vmm.load(state)));
+                self.spawn_vmm_call(move |shared| DestinationEvent::Loaded(shared.vmm.load(state)));
             }
             DestinationAction::AskFence => {
                 let fence = destination.has_fence();
                 let arrivals = destination.arrivals().to_vec();
-                self.answer(move |shared| {
+                self.spawn_vmm_call(move |shared| {
                     let vmm = &shared.vmm;
                     if !arrivals.is_empty() {
                         vmm.arrived(arrivals);
@@ -348,7 +351,7 @@ impl<V: DestinationVmm> Shared<V> {
             DestinationAction::Discard => {
                 if let Some(faults) = self.memory.discard(destination.missing())? {
                     let shared = Arc::clone(self);
-                    std::thread::spawn(move || shared.watch(&faults));
+                    std::thread::spawn(move || shared.forward_page_faults(&faults));
                 }
             }
             DestinationAction::Run => self.vmm.run(),
@@ -362,11 +365,14 @@ impl<V: DestinationVmm> Shared<V> {
         Ok(())
     }
 
-    /// Runs `find` on a separate thread, and passes the resulting event to the state machine.
-    fn answer(self: &Arc<Self>, find: impl FnOnce(&Self) -> DestinationEvent + Send + 'static) {
+    /// Runs `call` on a separate thread, and passes the resulting event to the state machine.
+    fn spawn_vmm_call(
+        self: &Arc<Self>,
+        call: impl FnOnce(&Self) -> DestinationEvent + Send + 'static,
+    ) {
         let shared = Arc::clone(self);
         std::thread::spawn(move || {
-            let event = find(&shared);
+            let event = call(&shared);
             shared.handle_event(event, Pages::None);
         });
     }
@@ -390,7 +396,7 @@ impl<V: DestinationVmm> Shared<V> {
     }
 
     /// Reports page faults to the state machine until no page is missing.
-    fn watch(self: &Arc<Self>, faults: &Faults) {
+    fn forward_page_faults(self: &Arc<Self>, faults: &Faults) {
         while let Ok(Some(pages)) = faults.wait() {
             for page in pages {
                 self.handle_event(DestinationEvent::Fault(page), Pages::None);
@@ -398,8 +404,8 @@ impl<V: DestinationVmm> Shared<V> {
         }
     }
 
-    /// Reads a channel to its end.
-    fn read(
+    /// Receives and handles the frames of one channel until its stream ends or an error occurs.
+    fn receive_frames(
         self: &Arc<Self>,
         mut stream: Box<dyn Read + Send>,
         socket: Option<&OwnedFd>,
@@ -407,14 +413,16 @@ impl<V: DestinationVmm> Shared<V> {
     ) {
         loop {
             let place = frames
-                .pages_due()
+                .pending_pages_payload_len()
                 .and_then(|length| self.memory.predict_pages(length));
             let result = match (socket, place) {
                 (Some(socket), Some(place)) => {
-                    self.take_in_place(&mut stream, socket, &mut frames, place)
+                    self.receive_pages_in_place(&mut stream, socket, &mut frames, place)
                 }
                 _ => match read_some(&mut stream, &mut frames) {
-                    Ok(Some(true)) => frames.frame().map_or(Ok(()), |frame| self.take(&frame)),
+                    Ok(Some(true)) => frames
+                        .frame()
+                        .map_or(Ok(()), |frame| self.handle_frame(&frame)),
                     Ok(Some(false)) => Ok(()),
                     Ok(None) => return,
                     Err(error) => Err(error),
@@ -426,22 +434,25 @@ impl<V: DestinationVmm> Shared<V> {
         }
     }
 
-    /// Reads a payload with pages, whose header was already received, into the guest's memory.
-    fn take_in_place(
+    /// Reads the payload of a page batch directly into guest memory at the predicted pages `place`.
+    /// The frame's header must already have been received.
+    fn receive_pages_in_place(
         self: &Arc<Self>,
         stream: &mut dyn Read,
         socket: &OwnedFd,
         frames: &mut FrameReader,
         place: PageRange,
     ) -> io::Result<()> {
-        let length = frames.pages_due().unwrap_or(0);
+        let length = frames.pending_pages_payload_len().unwrap_or(0);
         let mut sum = XxHash3_64::new();
         self.memory.receive(socket, place, &mut sum)?;
         let mut records = vec![0; length % self.accepts.layout.page_size as usize];
         stream.read_exact(&mut records)?;
         sum.write(&records);
-        let epoch = frames.read_elsewhere(sum.finish()).map_err(invalid)?;
-        match PageBatch::of_one_range(&records) {
+        let epoch = frames
+            .complete_external_read(sum.finish())
+            .map_err(invalid_data_error)?;
+        match PageBatch::parse_single_raw_range(&records) {
             Some((batch, pages)) if pages == place => {
                 self.memory.mark_received(&[pages]);
                 let event = DestinationEvent::Pages {
@@ -456,26 +467,26 @@ impl<V: DestinationVmm> Shared<V> {
             _ => {
                 let mut payload = self.memory.copy_misplaced_bytes(place);
                 payload.append(&mut records);
-                self.take_pages(epoch, &payload)
+                self.handle_page_batch(epoch, &payload)
             }
         }
     }
 
-    fn take(self: &Arc<Self>, frame: &Frame<'_>) -> io::Result<()> {
+    fn handle_frame(self: &Arc<Self>, frame: &Frame<'_>) -> io::Result<()> {
         let epoch = frame.epoch;
         match frame.kind {
             Kind::Message => {
-                let message = Message::decode(frame.payload).map_err(invalid)?;
+                let message = Message::decode(frame.payload).map_err(invalid_data_error)?;
                 self.handle_event(DestinationEvent::Message { epoch, message }, Pages::None);
             }
-            Kind::Pages => self.take_pages(epoch, frame.payload)?,
+            Kind::Pages => self.handle_page_batch(epoch, frame.payload)?,
         }
         Ok(())
     }
 
-    fn take_pages(self: &Arc<Self>, epoch: u32, payload: &[u8]) -> io::Result<()> {
+    fn handle_page_batch(self: &Arc<Self>, epoch: u32, payload: &[u8]) -> io::Result<()> {
         let batch = PageBatch::parse(payload, &self.accepts.layout);
-        let batch = batch.map_err(invalid)?;
+        let batch = batch.map_err(invalid_data_error)?;
         let pages = batch.ranges();
         self.memory.mark_received(&pages);
         let event = DestinationEvent::Pages {

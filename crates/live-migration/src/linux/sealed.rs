@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 
 use super::Channel;
 use super::channel::HANDSHAKE_TIMEOUT;
-use super::connection::{invalid, read_frame};
+use super::connection::{invalid_data_error, read_frame};
 use crate::Message;
 use crate::sealed::{Handshake, Opener, RECORD_MAX, SealError, Sealer, Secret, answer, refusal};
 use crate::wire::{FrameReader, FrameWriter, Refusal, SEAL, SEALED_VERSION};
@@ -129,7 +129,8 @@ struct Reader {
     stream: io::BufReader<Box<dyn Read + Send>>,
     opener: Opener,
     body: Vec<u8>,
-    /// The contents of the last record, and the number of bytes that were read.
+    /// The decrypted contents of the last record. The bytes in `taken..length` have not been read
+    /// yet.
     plain: Vec<u8>,
     taken: usize,
     length: usize,
@@ -157,7 +158,10 @@ impl Reader {
         self.stream.read_exact(&mut length[1..])?;
         let body = &mut self.body[..u16::from_le_bytes(length).into()];
         self.stream.read_exact(body)?;
-        self.length = self.opener.open(body, &mut self.plain).map_err(invalid)?;
+        self.length = self
+            .opener
+            .open(body, &mut self.plain)
+            .map_err(invalid_data_error)?;
         self.taken = 0;
         Ok(true)
     }

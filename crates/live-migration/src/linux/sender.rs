@@ -1,4 +1,4 @@
-//! The source, over streams.
+//! Runs the source's state machine over byte streams.
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::Shutdown;
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::channel::Close;
-use super::connection::{Clock, Writer, invalid, lock, read_frame};
+use super::connection::{Clock, Writer, invalid_data_error, lock, read_frame};
 use super::{Channel, End, GuestRam, socket};
 use crate::source::STATE_BYTES;
 use crate::wire::{FrameReader, FrameWriter, Holds};
@@ -29,15 +29,15 @@ pub trait SourceVmm: Send {
     fn ahead(&mut self) -> Vec<Section> {
         Vec::new()
     }
-    /// The guest-physical addresses of pages that the destination needs for its preparation, which
-    /// are sent before others. Called after [`ahead`](Self::ahead).
+    /// Return the guest-physical addresses of the pages that the destination needs for its
+    /// preparation. These pages are sent before all others. Called after [`ahead`](Self::ahead).
     fn first(&mut self) -> Vec<u64> {
         Vec::new()
     }
     /// Stop the guest and its devices, and save them. Pages that are written during this call must
     /// be reported by the [`read_dirty`](Self::read_dirty) call that follows it.
     fn pause(&mut self) -> io::Result<Vec<Section>>;
-    /// Run the guest again, with all resources that [`give_away`](Self::give_away) released.
+    /// Resume the guest, and reacquire any resources that [`give_away`](Self::give_away) released.
     fn resume(&mut self);
     /// Hand the paused guest over to the destination: release exclusive resources, such as disks
     /// that are written in place. [`pause`](Self::pause) must already have flushed all writes to
@@ -51,7 +51,8 @@ pub trait SourceVmm: Send {
     fn arrivals(&mut self) -> Vec<u8> {
         Vec::new()
     }
-    /// Throttle the guest's writing by this many thousandths of its time.
+    /// Throttle the guest to slow its memory writes. The argument is the fraction of the guest's
+    /// time to take away, in thousandths.
     fn throttle(&mut self, _thousandths: u16) {}
     /// Ask the fence, an atomic test-and-set, whether this side keeps the guest. Only called with
     /// [`Config::fence`].
@@ -145,13 +146,13 @@ struct Link<'a> {
 impl Link<'_> {
     /// Sends the preparation data. Does nothing once the guest is paused, because the destination
     /// would mistake the data for device state.
-    fn send_ahead(&self) -> io::Result<()> {
+    fn send_preparation_data(&self) -> io::Result<()> {
         let writer = &mut lock(&self.first).0;
         if self.ahead.is_empty() || self.has_switched.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut parts = self.ahead.chunks(STATE_BYTES).chain([&[][..]]);
-        parts.try_for_each(|bytes| writer.message(&Message::State(bytes.to_vec())))
+        parts.try_for_each(|bytes| writer.send_message(&Message::State(bytes.to_vec())))
     }
 
     fn close(&self, how: Shutdown) {
@@ -202,9 +203,10 @@ impl<V: SourceVmm> Sender<V> {
         self
     }
 
-    /// Leaves the guest running until [`DestinationVmm::prepare`](super::DestinationVmm::prepare)
-    /// has returned, if [`SourceVmm::ahead`] returned any data. This delays the switchover by at
-    /// most `most`, plus up to one second.
+    /// Keeps the guest running at the source until
+    /// [`DestinationVmm::prepare`](super::DestinationVmm::prepare) has returned, if
+    /// [`SourceVmm::ahead`] returned any data. The switchover is delayed by no longer than `most`
+    /// plus one second.
     #[must_use]
     pub fn with_preparation(mut self, most: Duration) -> Self {
         self.shared.preparation = saturating_nanos(most);
@@ -262,7 +264,9 @@ impl<V: SourceVmm> Sender<V> {
                 let (batches, wanted) = mpsc::channel();
                 others.push(batches);
                 let encoder = encoder();
-                scope.spawn(move || shared.serve(channel, writer, encoder, &wanted, close));
+                scope.spawn(move || {
+                    shared.run_page_channel(channel, writer, encoder, &wanted, close);
+                });
             }
             let link = Arc::new(Link {
                 first,
@@ -289,7 +293,7 @@ impl<V: SourceVmm> Sender<V> {
             drop(over);
             let _ = self.control.send(None);
         });
-        self.end()
+        self.outcome()
     }
 
     /// Waits between connections, and ends the migration if it times out. Call this repeatedly
@@ -303,8 +307,8 @@ impl<V: SourceVmm> Sender<V> {
             .saturating_add(saturating_nanos(time));
         loop {
             let now = self.shared.clock.now();
-            if self.end() != End::LinkLost || now >= until {
-                return self.end();
+            if self.outcome() != End::LinkLost || now >= until {
+                return self.outcome();
             }
             let deadline = lock(&self.shared.source).next_deadline();
             let next = deadline.map_or(until, |deadline| deadline.min(until));
@@ -315,8 +319,8 @@ impl<V: SourceVmm> Sender<V> {
         }
     }
 
-    fn end(&self) -> End {
-        self.shared.end()
+    fn outcome(&self) -> End {
+        self.shared.outcome()
     }
 }
 
@@ -376,12 +380,12 @@ impl<V: SourceVmm> Shared<V> {
                 }
                 let writer = &mut lock(&link.first).0;
                 for bytes in arrivals.chunks(STATE_BYTES) {
-                    writer.message(&Message::State(bytes.to_vec()))?;
+                    writer.send_message(&Message::State(bytes.to_vec()))?;
                 }
                 if message == Message::Switch {
                     link.has_switched.store(true, Ordering::Release);
                 }
-                writer.message(&message)?;
+                writer.send_message(&message)?;
             }
             SourceAction::SendPages { channel, batch } => match usize::from(channel) {
                 0 => {
@@ -401,7 +405,7 @@ impl<V: SourceVmm> Shared<V> {
             | SourceAction::Pause
             | SourceAction::AskFence => {
                 // If a VMM operation fails, the migration is cancelled and the guest stays here.
-                let answer = lock(&self.vmm).answer(&action, &self.ram);
+                let answer = lock(&self.vmm).perform_vmm_action(&action, &self.ram);
                 let is_quiescent = matches!(answer, Ok(Some(SourceEvent::Paused { .. })));
                 self.is_quiescent.fetch_or(is_quiescent, Ordering::Release);
                 return Ok(answer.unwrap_or_else(|error| {
@@ -436,7 +440,7 @@ impl<V: SourceVmm> Shared<V> {
             && encoder.is_plain()
             && self.is_quiescent.load(Ordering::Acquire)
         {
-            let frame = encoder.frame_around(&mut writer.frames, batch, read);
+            let frame = encoder.encode_header_and_trailer(&mut writer.frames, batch, read);
             return socket::send(socket, &self.ram, frame);
         }
         let frame = encoder.encode(&mut writer.frames, batch, read);
@@ -444,8 +448,9 @@ impl<V: SourceVmm> Shared<V> {
         writer.stream.flush()
     }
 
-    /// Sends the pages that the state machine requests over one of the other channels.
-    fn serve(
+    /// Sends the handshake on an additional channel (any but channel 0), followed by each batch
+    /// that the state machine assigns to that channel.
+    fn run_page_channel(
         &self,
         channel: u16,
         mut writer: Writer,
@@ -454,7 +459,7 @@ impl<V: SourceVmm> Shared<V> {
         close: &[Close],
     ) {
         let hello = Message::Hello(lock(&self.source).hello(channel));
-        let mut result = writer.message(&hello);
+        let mut result = writer.send_message(&hello);
         while let (Ok(()), Ok(batch)) = (&result, wanted.recv()) {
             result = self.send_pages(&mut writer, &mut encoder, &batch);
         }
@@ -467,11 +472,11 @@ impl<V: SourceVmm> Shared<V> {
         let mut frames = FrameReader::new();
         while let Some(frame) = read_frame(stream, &mut frames)? {
             let epoch = frame.epoch;
-            let message = Message::decode(frame.payload).map_err(invalid)?;
+            let message = Message::decode(frame.payload).map_err(invalid_data_error)?;
             let is_begun = matches!(message, Message::Accept(Holds::Nothing | Holds::Pages));
             self.handle_event(SourceEvent::Message { epoch, message }, link);
             if is_begun {
-                link.send_ahead()?;
+                link.send_preparation_data()?;
             }
         }
         Ok(())
@@ -511,7 +516,7 @@ impl<V: SourceVmm> Shared<V> {
                 return;
             }
             self.handle_event(SourceEvent::Tick, link);
-            let over = !matches!(self.end(), End::LinkLost);
+            let over = !matches!(self.outcome(), End::LinkLost);
             if over && std::mem::replace(&mut last, over) {
                 // Close the connection one tick after the migration has ended, so that the peer has
                 // had time to read the last message.
@@ -520,7 +525,7 @@ impl<V: SourceVmm> Shared<V> {
         }
     }
 
-    fn end(&self) -> End {
+    fn outcome(&self) -> End {
         match lock(&self.source).phase() {
             SourcePhase::Done => End::Finished(Ok(())),
             SourcePhase::Failed(failure) => End::Finished(Err(failure)),
@@ -530,8 +535,12 @@ impl<V: SourceVmm> Shared<V> {
 }
 
 impl<V: SourceVmm> Tracked<V> {
-    /// Executes an action of the VMM; returns the event that answers it, if there is one.
-    fn answer(&mut self, action: &SourceAction, ram: &GuestRam) -> io::Result<Option<SourceEvent>> {
+    /// Performs an action on the VMM, and returns the resulting event, if there is one.
+    fn perform_vmm_action(
+        &mut self,
+        action: &SourceAction,
+        ram: &GuestRam,
+    ) -> io::Result<Option<SourceEvent>> {
         Ok(match action {
             SourceAction::TrackDirty => {
                 self.vmm.track_dirty()?;

@@ -19,7 +19,7 @@ use userfault::{Pages, Userfaultfd};
 
 use ram::Region;
 
-fn pages(region: &Region) -> Pages {
+fn region_pages(region: &Region) -> Pages {
     Pages {
         start: region.address(0),
         len: region.len() as u64,
@@ -29,9 +29,9 @@ fn pages(region: &Region) -> Pages {
 /// Registers all of `ram` with `fd` for faults of kind `mode`.
 fn register(fd: &Userfaultfd, ram: &GuestRam, mode: u32) -> io::Result<()> {
     for region in ram.regions() {
-        // SAFETY: the region stays mapped as long as it exists. Threads that access it may wait,
-        // but will find its contents unchanged.
-        unsafe { fd.register(pages(region), mode) }?;
+        // SAFETY: the memory stays mapped as long as `region` exists. Registration may make
+        // accesses block, but does not change the memory's contents.
+        unsafe { fd.register(region_pages(region), mode) }?;
     }
     Ok(())
 }

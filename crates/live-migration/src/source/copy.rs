@@ -1,7 +1,8 @@
-//! Copying memory: rounds, and the limit on pages in transit.
+//! Sends guest memory in pre-copy rounds and during post-copy, limiting the number of pages in
+//! transit.
 
 use super::{Link, Source, SourceAction, SourcePhase, VmmRequest};
-use crate::convergence::{Decision, Round, decide, downtime};
+use crate::convergence::{Decision, Round, decide, predict_downtime};
 use crate::{Batch, Failure, LinkError, PageRange, PageSet, PostCopy};
 
 impl Source {
@@ -18,7 +19,7 @@ impl Source {
         match self.phase {
             SourcePhase::Live => self.copy_live(now, out),
             SourcePhase::Switching { post_copy: false } => self.fill_window(out),
-            SourcePhase::Serving => self.push(out),
+            SourcePhase::Serving => self.push_pages(out),
             _ => {}
         }
     }
@@ -59,8 +60,8 @@ impl Source {
         self.cursor = 0;
     }
 
-    /// Ends a round in which all pages were sent. Those in `dirty` must be sent again.
-    pub(super) fn round_over(&mut self, dirty: &PageSet, now: u64, out: &mut Vec<SourceAction>) {
+    /// Ends a round in which all pages were sent. The pages in `dirty` must be sent again.
+    pub(super) fn finish_round(&mut self, dirty: &PageSet, now: u64, out: &mut Vec<SourceAction>) {
         self.left.union_with(dirty);
         if self.asked != Some(VmmRequest::Dirty) {
             return;
@@ -71,7 +72,7 @@ impl Source {
             return;
         }
         self.round.left = self.left.len();
-        self.round.downtime = downtime(
+        self.round.downtime = predict_downtime(
             &self.config,
             &self.round,
             self.layout.page_size,
@@ -79,7 +80,7 @@ impl Source {
         );
         out.push(SourceAction::Report(self.round));
         match decide(&self.config, &self.round, self.throttle) {
-            Decision::StopAndCopy if self.preparation.wait(now) => return,
+            Decision::StopAndCopy if self.preparation.delay_switchover(now) => return,
             Decision::StopAndCopy => return self.request_pause(false, out),
             Decision::PostCopy => return self.request_pause(true, out),
             Decision::Fail => return self.fail(Failure::NotConverging, out),
@@ -98,7 +99,7 @@ impl Source {
         let config = &self.config;
         let (batch, window) = (config.batch_pages, config.window_pages);
         while !self.left.is_empty() && self.pages_in_flight + batch <= window {
-            let mut pages = self.take_first(batch);
+            let mut pages = self.take_priority_pages(batch);
             if pages.is_empty() {
                 pages = self.left.take_from(self.cursor, batch);
                 if pages.is_empty() {
@@ -112,7 +113,7 @@ impl Source {
     }
 
     /// Takes the prioritized pages that have not been sent yet.
-    fn take_first(&mut self, most: u32) -> Vec<PageRange> {
+    fn take_priority_pages(&mut self, most: u32) -> Vec<PageRange> {
         let mut pages = Vec::new();
         while pages.is_empty() && !self.first.is_empty() {
             let first = self.first.take_from(0, most);
@@ -125,9 +126,9 @@ impl Source {
         pages
     }
 
-    /// Pushes pages during post-copy. With several channels, it avoids the one that carries
-    /// requested pages.
-    fn push(&mut self, out: &mut Vec<SourceAction>) {
+    /// Pushes unrequested pages during post-copy. If there are several channels, channel 0 is left
+    /// free for requested pages.
+    fn push_pages(&mut self, out: &mut Vec<SourceAction>) {
         let config = &self.config;
         let (batch, window) = (config.push_batch_pages, config.push_window_pages);
         while !self.left.is_empty() && self.pages_in_flight + batch <= window {

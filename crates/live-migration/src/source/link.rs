@@ -18,12 +18,12 @@ impl Source {
         self.sent = 0;
         self.next_batch = 0;
         self.reported_missing.clear();
-        self.preparation.begin();
+        self.preparation.reset();
         out.push(SourceAction::Send(Message::Hello(self.hello(0))));
     }
 
-    /// Returns the handshake message for a channel of the current connection. Channel 0's is
-    /// emitted as an action.
+    /// Returns the handshake message for a channel of the current connection. The state machine
+    /// emits the message for channel 0 as an action; the caller sends those for other channels.
     pub fn hello(&self, channel: u16) -> Hello {
         let mut features = Features::default();
         if self.config.post_copy != PostCopy::Never {
@@ -106,7 +106,7 @@ impl Source {
             self.left.insert_range(range);
         }
         self.pages_in_flight = 0;
-        self.preparation.begin();
+        self.preparation.reset();
         if let SourcePhase::Switching { .. } = self.phase {
             self.phase = SourcePhase::Live;
             self.resume(out);
@@ -147,7 +147,7 @@ impl Source {
         }
         if self.preparation.switchover_deadline().is_some() {
             self.deadline = now.saturating_add(self.config.patience);
-            self.prepared_ahead(now, out);
+            self.end_preparation_wait(now, out);
         } else if self.link != Link::Down {
             self.close(LinkError::Silent, out);
         } else if self.phase == SourcePhase::Committed {

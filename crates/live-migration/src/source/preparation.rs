@@ -1,5 +1,5 @@
-//! Delays the switchover until the destination has prepared, because the guest would be slow there
-//! before that.
+//! Delays the switchover until the destination has finished preparing, because the guest would run
+//! slowly on an unprepared destination.
 
 use super::{Source, SourceAction};
 
@@ -10,10 +10,11 @@ pub(super) struct Preparation {
     most: u64,
     /// The destination does not support reporting that it has prepared.
     is_refused: bool,
-    /// The destination has reported that it has prepared over this connection, or has exceeded the
-    /// time limit.
+    /// Whether the wait is over for this connection, because the destination has reported that it
+    /// has prepared or the time limit has expired.
     is_over: bool,
-    /// Deadline for the switchover, set once only the preparation delays it.
+    /// The deadline for the switchover. It is set when the preparation is the only thing that still
+    /// delays the switchover.
     until: Option<u64>,
 }
 
@@ -26,8 +27,9 @@ impl Preparation {
         self.is_refused = true;
     }
 
-    /// Resets the state after a connect, a disconnect or a pause of the guest.
-    pub(super) fn begin(&mut self) {
+    /// Resets the wait. Called when a connection is established or lost, and when the guest is
+    /// about to be paused.
+    pub(super) fn reset(&mut self) {
         (self.is_over, self.until) = (false, None);
     }
 
@@ -36,8 +38,9 @@ impl Preparation {
         self.until
     }
 
-    /// Called when the switchover is possible; returns whether to delay it for the preparation.
-    pub(super) fn wait(&mut self, now: u64) -> bool {
+    /// Returns whether the switchover must wait for the destination's preparation, and sets the
+    /// deadline if so. Called when the switchover is otherwise possible.
+    pub(super) fn delay_switchover(&mut self, now: u64) -> bool {
         let waits = self.is_requested() && !self.is_over;
         self.until = waits.then(|| now.saturating_add(self.most));
         waits
@@ -54,7 +57,7 @@ impl Source {
 
     /// Ends the delay, because the destination has prepared or timed out. Pages that the guest has
     /// written meanwhile are sent before it is paused.
-    pub(super) fn prepared_ahead(&mut self, now: u64, out: &mut Vec<SourceAction>) {
+    pub(super) fn end_preparation_wait(&mut self, now: u64, out: &mut Vec<SourceAction>) {
         self.preparation.is_over = true;
         if self.preparation.until.take().is_some() {
             self.round.number += 1;

@@ -1,4 +1,4 @@
-//! Handing the guest over, such that it never runs on both sides.
+//! The source's side of the switchover, which ensures that the guest never runs on both sides.
 
 use super::{Link, Source, SourceAction, SourcePhase, VmmRequest};
 use crate::wire::SetPart;
@@ -9,7 +9,7 @@ pub(crate) const STATE_BYTES: usize = 1 << 20;
 
 impl Source {
     pub(super) fn request_pause(&mut self, post_copy: bool, out: &mut Vec<SourceAction>) {
-        self.preparation.begin();
+        self.preparation.reset();
         self.asked = Some(VmmRequest::Pause { post_copy });
         out.push(SourceAction::Pause);
     }
@@ -75,7 +75,7 @@ impl Source {
         match self.phase {
             SourcePhase::Committed => {}
             // Nothing to do, because the fence or the reconnect handshake has already shown that
-            // the guest runs there.
+            // the guest runs at the destination.
             SourcePhase::Serving => return Ok(()),
             _ => return Err(LinkError::Unexpected("that the guest runs")),
         }

@@ -69,7 +69,7 @@ pub enum FrameError {
     },
 }
 
-// The fields of a header, little endian.
+// Byte offsets of the header's fields. Their values are little-endian.
 const LENGTH: std::ops::Range<usize> = 0..4;
 const KIND: usize = 4;
 const EPOCH: std::ops::Range<usize> = 8..12;
@@ -162,7 +162,7 @@ impl FrameReader {
     /// The buffer for the next bytes of the channel; its length is that of the rest of a header or
     /// a frame, and never 0. This invalidates the last [`frame`](Self::frame).
     pub fn buffer(&mut self) -> &mut [u8] {
-        if self.is_whole() {
+        if self.is_frame_complete() {
             self.have = 0;
             self.announced = None;
         }
@@ -184,7 +184,7 @@ impl FrameReader {
         if self.announced.is_none() && self.have == HEADER_LEN {
             self.read_header()?;
         }
-        if !self.is_whole() {
+        if !self.is_frame_complete() {
             return Ok(false);
         }
         let payload = self.frame().map_or(&[][..], |frame| frame.payload);
@@ -202,11 +202,11 @@ impl FrameReader {
         Ok(())
     }
 
-    /// Returns the payload length if this is a frame with pages and only its header has been
+    /// Returns the payload length if the current frame contains pages and only its header has been
     /// received. If the payload is then read into a buffer other than [`buffer`](Self::buffer),
-    /// call [`read_elsewhere`](Self::read_elsewhere).
+    /// call [`complete_external_read`](Self::complete_external_read).
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
-    pub(crate) fn pages_due(&self) -> Option<usize> {
+    pub(crate) fn pending_pages_payload_len(&self) -> Option<usize> {
         let (length, kind) = self.announced?;
         (kind == Kind::Pages && self.have == HEADER_LEN && length > 0).then_some(length)
     }
@@ -223,7 +223,7 @@ impl FrameReader {
     /// Completes a frame whose payload was read into another buffer and has this checksum. Returns
     /// the frame's connection epoch.
     #[cfg_attr(not(feature = "linux"), expect(dead_code))]
-    pub(crate) fn read_elsewhere(&mut self, sum: u64) -> Result<u32, FrameError> {
+    pub(crate) fn complete_external_read(&mut self, sum: u64) -> Result<u32, FrameError> {
         self.verify_checksum_and_advance(sum)?;
         self.have = 0;
         self.announced = None;
@@ -232,7 +232,7 @@ impl FrameReader {
 
     /// Returns the frame that was just completed, if any.
     pub fn frame(&self) -> Option<Frame<'_>> {
-        let (length, kind) = self.announced.filter(|_| self.is_whole())?;
+        let (length, kind) = self.announced.filter(|_| self.is_frame_complete())?;
         Some(Frame {
             kind,
             epoch: self.epoch?,
@@ -258,10 +258,10 @@ impl FrameReader {
 
     /// Whether the reader is between two frames, which is the only place where a channel may end.
     pub fn at_boundary(&self) -> bool {
-        self.have == 0 || self.is_whole()
+        self.have == 0 || self.is_frame_complete()
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_frame_complete(&self) -> bool {
         self.announced
             .is_some_and(|(length, _)| self.have == HEADER_LEN + length)
     }

@@ -54,11 +54,11 @@ impl Features {
     pub const ZSTD: Self = Self(2);
     /// The destination only runs the guest after it has won the fence.
     pub const FENCE: Self = Self(4);
-    /// [`Message::State`](super::Message::State) may also be sent with the hand-over, with the data
-    /// that reached the guest while it was paused.
+    /// During the hand-over, the source may send [`Message::State`](super::Message::State) with the
+    /// input that reached the guest while it was paused.
     pub const ARRIVALS: Self = Self(8);
-    /// The destination reports by an empty [`Message::State`](super::Message::State) that it has
-    /// prepared: the source waits for that.
+    /// The source delays the switchover until the destination reports that it has prepared, by
+    /// sending an empty [`Message::State`](super::Message::State).
     pub const PREPARED_AHEAD: Self = Self(16);
 
     /// The union of both sets.

@@ -30,22 +30,26 @@ pub enum Message {
     /// The guest is paused. The destination must drop the missing pages and device state of any
     /// earlier pause.
     Switch,
-    /// Pages that the destination lacks, or has in an old version. The destination also sends this
-    /// when a connection begins while the guest runs there.
+    /// Lists pages that the destination lacks, or has in an old version. The source sends this
+    /// during the switchover. The destination sends it after a reconnect if the guest already runs
+    /// there.
     Missing(SetPart),
-    /// The next bytes of the devices' state. Before [`Switch`](Self::Switch): data by which the
-    /// destination can prepare, ended by an empty message; destinations that do not prepare ignore
-    /// it. Between [`Prepared`](Self::Prepared) and [`Commit`](Self::Commit), with
-    /// [`Features::ARRIVALS`](super::Features::ARRIVALS): data that reached the guest while it was
-    /// paused. An empty one from the destination, with
-    /// [`Features::PREPARED_AHEAD`](super::Features::PREPARED_AHEAD): it has prepared.
+    /// The next chunk of the device state. This message also has three other uses:
+    ///
+    /// - Before [`Switch`](Self::Switch), it carries preparation data, which ends with an empty
+    ///   message. Destinations that do not prepare ignore it.
+    /// - Between [`Prepared`](Self::Prepared) and [`Commit`](Self::Commit), with
+    ///   [`Features::ARRIVALS`](super::Features::ARRIVALS), it carries input that reached the guest
+    ///   while it was paused.
+    /// - With [`Features::PREPARED_AHEAD`](super::Features::PREPARED_AHEAD), the destination sends
+    ///   an empty one to report that it has prepared.
     State(Vec<u8>),
     /// The state is complete. Load it once `pages` pages have arrived over this connection.
     Load {
         /// Number of pages that the source has sent over all channels of this connection.
         pages: u64,
     },
-    /// The guest belongs to the destination.
+    /// Hands the guest over. From now on, it belongs to the destination.
     Commit,
     /// The guest stays with the source.
     Cancel,
@@ -113,7 +117,7 @@ impl Fields<'_> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    fn rest(&mut self) -> Vec<u8> {
+    fn take_remaining(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.0).to_vec()
     }
 }
@@ -201,9 +205,9 @@ impl Message {
             2 => Self::Switch,
             3 => Self::Missing(SetPart {
                 first_word: fields.u64()?,
-                bytes: fields.rest(),
+                bytes: fields.take_remaining(),
             }),
-            4 => Self::State(fields.rest()),
+            4 => Self::State(fields.take_remaining()),
             5 => Self::Load {
                 pages: fields.u64()?,
             },

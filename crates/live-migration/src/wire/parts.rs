@@ -7,7 +7,7 @@ use crate::PageSet;
 pub const PART_PAGES: u64 = PART_WORDS as u64 * 64;
 const PART_WORDS: usize = 1 << 15;
 
-// The kind of a run of words: the two lowest bits of its first number.
+// The kinds of run, stored in the low two bits of the varint that starts each run.
 const ZEROS: u64 = 0;
 const ONES: u64 = 1;
 const LITERAL: u64 = 2;
@@ -17,12 +17,12 @@ const LITERAL: u64 = 2;
 pub struct SetPart {
     /// The number of the part's first page, divided by 64.
     pub first_word: u64,
-    /// Runs of words. They are decoded into an existing set, so that a forged run length cannot
-    /// cause an allocation.
+    /// The run-length encoded words of the bitmap. They are decoded into an existing set, so that a
+    /// forged run length cannot cause an allocation.
     pub bytes: Vec<u8>,
 }
 
-/// Why a part is invalid.
+/// Why a [`SetPart`] is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum PartError {
     /// The part covers pages that the guest does not have, or too many at once.

@@ -103,7 +103,7 @@ impl Processor {
         assert_eq!(found, [expected; 3], "page {page}");
     }
 
-    /// Returns the actual and the expected contents of three places in the page.
+    /// Returns the words at three offsets in the page, and the value that each of them should have.
     fn sample_page(&self, memory: &GuestMemoryMmap, page: u64) -> ([u64; 3], u64) {
         let version = self.versions[usize::try_from(page).unwrap()];
         let expected = if version == 0 {

@@ -1,4 +1,4 @@
-//! A guest that waits at the source until its destination has prepared.
+//! Tests that the guest keeps running at the source until the destination has prepared.
 
 use std::io;
 use std::os::unix::net::UnixStream;

@@ -32,7 +32,7 @@ fn secret_ignores_byte_order_mark_and_line_ending() {
 fn records_resist_replay_reordering_and_tampering() {
     let known = secret("correct horse battery staple");
     let (handshake, first) = Handshake::new(&known);
-    // The seal and a length precede the body.
+    // Skip the 8-byte `SEAL` prefix and the 2-byte length that precede the record's body.
     let (reply, mut sealer, _) = answer(&known, &first[10..]).unwrap();
     let (_, mut opener) = handshake.finish(&reply[2..]).unwrap();
     let mut record = |text: &[u8]| {

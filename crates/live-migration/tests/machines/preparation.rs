@@ -51,7 +51,7 @@ fn the_guest_is_not_paused_before_the_destination_has_prepared() {
         );
         assert_eq!(source.next_deadline(), Some(11 * MS));
         assert_eq!(source.step(SourceEvent::Tick, 10 * MS), []);
-        // Pages written meanwhile are sent first.
+        // Pages that were dirtied during the wait are sent before the guest is paused.
         let actions = match comes {
             true => source.step(from_destination(1, HAS_PREPARED), 10 * MS),
             false => source.step(SourceEvent::Tick, 11 * MS),
@@ -83,7 +83,7 @@ fn ready_destination_migrates_immediately() {
     assert_eq!(source.step(paused, MS), [SourceAction::Resume]);
     source.step(SourceEvent::LinkUp { channels: 1 }, MS);
     assert_eq!(run_pre_copy_round(2, &mut source, MS).len(), 1);
-    // If the guest must move immediately, it does not wait.
+    // A request for immediate post-copy does not wait for the preparation.
     let mut source = Source::new(Config::AUTOMATIC, LAYOUT, 5).unwrap();
     source.wait_for_preparation(10 * MS);
     source.step(SourceEvent::LinkUp { channels: 1 }, 0);

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use super::world::World;
 
-/// The result of a search.
+/// Statistics from exploring the state space.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) states: usize,
@@ -15,15 +15,15 @@ pub(crate) struct Found {
     pub(crate) stayed: usize,
 }
 
-/// Visits every state, and checks that each is consistent and that from each the guest can reach a
-/// state in which it runs permanently.
+/// Visits every reachable state, and checks two properties: the state is consistent, and it can
+/// lead to a state in which the guest runs permanently.
 ///
 /// States are identified by their hash: with a hundred thousand states, a collision occurs once in
 /// four billion searches.
 pub(crate) fn explore(start: World) -> Found {
     let hasher = RandomState::new();
     let mut numbers = HashMap::from([(hasher.hash_one(&start), 0)]);
-    // The change by which each state was first reached, and its predecessor.
+    // For each state: its predecessor, and the index of the transition that first reached it.
     let mut from = vec![(0, 0)];
     let mut before: Vec<Vec<usize>> = vec![vec![]];
     let mut queue = VecDeque::from([(0, start.clone())]);
@@ -53,7 +53,8 @@ pub(crate) fn explore(start: World) -> Found {
         }
     }
     found.states = before.len();
-    // Liveness: search backwards from the states where the guest runs for good or is lost.
+    // Check liveness by searching backwards from the states in which the guest runs permanently or
+    // is lost. Every state must be reached.
     let mut fine = vec![false; before.len()];
     let mut stack = [good, lost].concat();
     while let Some(number) = stack.pop() {

@@ -1,5 +1,5 @@
-//! Two hosts, a connection, a fence and a guest. The contents of a page are the number of its last
-//! write.
+//! A model of two hosts, a connection, a fence and a guest. Each page holds the sequence number of
+//! the last write to it.
 
 use std::collections::VecDeque;
 use std::fmt::Arguments;
@@ -10,7 +10,7 @@ use live_migration::{
     SourcePhase,
 };
 
-/// How often each event may still occur.
+/// How many more times each kind of event may occur. This keeps the state space finite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Budget {
     pub(crate) cuts: u8,
@@ -47,7 +47,7 @@ pub(crate) struct World {
     accepts: Accepts,
     source: Option<Source>,
     destination: Option<Destination>,
-    /// Whether the connection transfers data.
+    /// Whether the connection is actually up.
     link: bool,
     /// Whether each side believes that it is connected.
     told: [bool; 2],
@@ -71,7 +71,7 @@ pub(crate) struct World {
     ran_there: bool,
     /// The destination was killed, though another may have replaced it.
     killed: bool,
-    /// The latest connection over which the destination reported that it has prepared.
+    /// The epoch of the latest connection over which the destination reported that it has prepared.
     prepared: u32,
     budget: Budget,
 }
@@ -339,7 +339,8 @@ impl World {
             });
         }
         let deadline = self.source.as_ref().and_then(Source::next_deadline);
-        // A lost connection may stay down indefinitely.
+        // Only timeouts of a connected source count against the budget. A disconnected source may
+        // always time out, because a lost connection may stay down indefinitely.
         let patient = self.told[0] && self.budget.ticks == 0;
         if let Some(deadline) = deadline.filter(|_| !patient) {
             add(format_args!("source loses patience"), &|world| {

@@ -18,7 +18,7 @@ pub(crate) enum LinkFault {
     Random,
     /// The connection is lost before this byte.
     Cut(u64),
-    /// A bit of this byte is changed.
+    /// One bit of the byte at this offset is flipped.
     Flip(u64),
 }
 
@@ -197,7 +197,7 @@ impl Simulation {
         }
     }
 
-    /// The guest reads or writes at a random place, often near the beginning.
+    /// Makes the guest read or write a random page, with a bias towards the first few pages.
     fn guest(&mut self) {
         let side = match self.runs {
             [true, _] => 0,

@@ -9,7 +9,7 @@ use userfault::{
     Accesses, Pages, UFFD_FEATURE_MISSING_SHMEM, UFFDIO_REGISTER_MODE_MISSING, Userfaultfd,
 };
 
-use super::{GuestRam, pages, register};
+use super::{GuestRam, region_pages, register};
 use crate::PageRange;
 
 /// Catches accesses to missing pages with userfaultfd.
@@ -60,7 +60,7 @@ impl Faults {
     /// read as zero.
     pub(in crate::linux) fn stop(&self) -> io::Result<()> {
         for region in self.ram.regions() {
-            self.fd.unregister(pages(region))?;
+            self.fd.unregister(region_pages(region))?;
         }
         rustix::io::write(&self.stop, &1_u64.to_ne_bytes())?;
         Ok(())
@@ -76,7 +76,7 @@ impl Faults {
         let page_size = self.ram.layout(0).page_size as usize;
         let count = u32::try_from(bytes.len() / page_size).expect("few");
         let mut done = 0;
-        for (region, offset, len, _) in self.ram.pieces(PageRange { first: page, count }) {
+        for (region, offset, len, _) in self.ram.split_by_region(PageRange { first: page, count }) {
             let start = region.address(offset);
             // SAFETY: the destination is a registered range of the same length. The call fills only
             // missing pages, which no thread has read yet, and leaves present pages unchanged.

@@ -1,4 +1,4 @@
-//! Guest memory by page number.
+//! Access to guest memory by page number.
 
 use std::any::Any;
 use std::io;
@@ -54,7 +54,8 @@ impl Region {
         self.shared
     }
 
-    /// The address of the region's byte `offset`, in the kernel's type.
+    /// Returns the host address of the byte at `offset` in the region, as the `u64` that kernel
+    /// interfaces take.
     pub(super) fn address(&self, offset: usize) -> u64 {
         (self.start.as_ptr().addr() + offset) as u64
     }
@@ -147,7 +148,7 @@ impl GuestRam {
 
     /// Splits a range of pages at region boundaries. Returns the region, offset, length and first
     /// page of each part.
-    pub(super) fn pieces(
+    pub(super) fn split_by_region(
         &self,
         range: PageRange,
     ) -> impl Iterator<Item = (&Region, usize, usize, u64)> {
@@ -194,12 +195,13 @@ impl GuestRam {
         &self,
         range: PageRange,
     ) -> impl Iterator<Item = (u64, VolatileSlice<'_>)> {
-        self.pieces(range).map(|(region, offset, len, page)| {
-            // SAFETY: `at` has checked that the mapping has this many bytes there, and it exists as
-            // long as `self`. A volatile slice creates no reference to them.
-            let slice = unsafe { VolatileSlice::new(region.pointer_at(offset, len), len) };
-            (page, slice)
-        })
+        self.split_by_region(range)
+            .map(|(region, offset, len, page)| {
+                // SAFETY: `pointer_at` checks that the range lies within the mapping, which lives
+                // as long as `self`. A volatile slice creates no reference to the memory.
+                let slice = unsafe { VolatileSlice::new(region.pointer_at(offset, len), len) };
+                (page, slice)
+            })
     }
 
     /// Copies whole pages into guest memory, starting at `page`.
@@ -211,7 +213,7 @@ impl GuestRam {
         assert_eq!(bytes.len() % self.page_size, 0, "not whole pages");
         let count = u32::try_from(bytes.len() / self.page_size).expect("few");
         let mut rest = bytes;
-        for (region, offset, len, _) in self.pieces(PageRange { first: page, count }) {
+        for (region, offset, len, _) in self.split_by_region(PageRange { first: page, count }) {
             let (now, later) = rest.split_at(len);
             // SAFETY: both have the same length, and `now` is not guest memory.
             unsafe {
@@ -223,14 +225,15 @@ impl GuestRam {
 
     /// Returns the pages to the kernel: they read as zero, or cause a fault if they are watched.
     pub fn discard(&self, range: PageRange) -> io::Result<()> {
-        for (region, offset, len, _) in self.pieces(range) {
+        for (region, offset, len, _) in self.split_by_region(range) {
             let advice = if region.shared {
                 Advice::LinuxRemove
             } else {
                 Advice::LinuxDontNeed
             };
             let start = region.pointer_at(offset, len);
-            // SAFETY: whole pages of the mapping. No Rust reference points into guest memory.
+            // SAFETY: the range consists of whole pages within the mapping, and no Rust reference
+            // points into guest memory.
             unsafe { madvise(start.cast(), len, advice) }?;
         }
         Ok(())

@@ -37,7 +37,7 @@ const POPULATED: Wanted = Wanted {
     any_of: PAGE_IS_PRESENT | PAGE_IS_SWAPPED,
 };
 
-pub(super) fn pagemap() -> io::Result<File> {
+pub(super) fn open_pagemap() -> io::Result<File> {
     File::open("/proc/self/pagemap")
 }
 
@@ -46,7 +46,7 @@ pub(super) fn pagemap() -> io::Result<File> {
 /// processes.
 pub(in crate::linux) fn populated_pages(ram: &GuestRam) -> PageSet {
     let mut pages = PageSet::new(ram.layout(0).pages);
-    let scanned = pagemap().is_ok_and(|pagemap| {
+    let scanned = open_pagemap().is_ok_and(|pagemap| {
         let mut regions = ram.regions().iter();
         regions.all(|region| {
             !region.is_shared() && scan(&pagemap, ram, region, &POPULATED, &mut pages).is_ok()

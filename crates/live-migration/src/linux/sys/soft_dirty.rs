@@ -40,8 +40,10 @@ impl DirtyLog {
         Ok(Self::SoftDirty(Arc::new(older)))
     }
 
-    /// The pages written since the last call. `at_rest` must pause the guest while it calls its
-    /// argument. It is needed only for soft-dirty bits.
+    /// Returns the pages written since the last call.
+    ///
+    /// `at_rest` is called only if the log uses soft-dirty bits. It must keep the guest paused
+    /// while it runs the closure that it is given.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use userfault::{
 };
 
 use super::scan::{WRITTEN, scan};
-use super::{GuestRam, pages, register};
+use super::{GuestRam, region_pages, register};
 use crate::PageSet;
 
 /// A dirty log for any VMM: it records the writes of the whole process to guest memory by vCPUs,
@@ -33,7 +33,7 @@ impl WriteLog {
         register(&fd, ram, UFFDIO_REGISTER_MODE_WP)?;
         let mut log = Self {
             fd,
-            pagemap: super::scan::pagemap()?,
+            pagemap: super::scan::open_pagemap()?,
             ram: ram.clone(),
         };
         // The first scan write-protects all pages. Discard its result, which has the earlier
@@ -56,7 +56,7 @@ impl Drop for WriteLog {
     fn drop(&mut self) {
         for region in self.ram.regions() {
             // Ignore errors, because closing the descriptor also unregisters the memory.
-            let _ = self.fd.unregister(pages(region));
+            let _ = self.fd.unregister(region_pages(region));
         }
     }
 }
