@@ -18,7 +18,9 @@ pub fn include_cdylib(crate_name: TokenStream) -> TokenStream {
     expansion.parse().expect("the expansion is an expression")
 }
 
-/// A macro runs in the compiler's process, whose arguments include `--extern NAME=PATH.rlib`.
+/// Returns the path of the shared library next to the named crate's rlib. The path is taken from
+/// the compiler's `--extern NAME=PATH.rlib` argument, which is visible because a macro runs in the
+/// compiler's process.
 fn library_path(crate_name: &str) -> Option<String> {
     std::env::args_os().find_map(|argument| {
         let rlib = argument
