@@ -12,7 +12,8 @@ pub(crate) const ADDRESS_MAX: usize = 260;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// The node's ID. It belongs to one data directory for ever: a new disk needs a new ID.
+    /// The node's ID. It is permanently tied to one data directory, so a node with a new disk needs
+    /// a new ID.
     pub id: NodeId,
     /// The cluster's name. Nodes and clients that name another one are refused.
     pub cluster: String,
@@ -44,9 +45,10 @@ pub struct Config {
     /// How long a command may be delayed so that it shares a sync with others. This applies only
     /// with eight or more concurrent commands. Default: 5 ms.
     pub commit_delay: Duration,
-    /// Whether Raft and the transport run on the runtime that calls `Node::start`, instead of a
-    /// thread of their own. That saves two thread switches for each request, but a task that blocks
-    /// delays heartbeats. Such a node must be shut down before it is dropped. Default: `false`.
+    /// Whether Raft and the transport run on the runtime that calls `Node::start`, instead of on a
+    /// dedicated thread. Sharing the runtime saves two thread switches per request, but a task that
+    /// blocks then delays heartbeats. A node that shares the runtime must be shut down before it is
+    /// dropped. Default: `false`.
     pub shares_runtime: bool,
     /// The number of threads that run state machines. Default: 8.
     pub workers: usize,

@@ -89,14 +89,14 @@ pub(crate) struct Prefixed {
 }
 
 impl Prefixed {
-    pub(crate) fn log(disk: &dyn Disk) -> Self {
+    pub(crate) fn for_log(disk: &dyn Disk) -> Self {
         Self {
             storage: disk.log(),
             prefix: String::new(),
         }
     }
 
-    pub(crate) fn snapshots(disk: &dyn Disk, group: GroupId) -> Self {
+    pub(crate) fn for_snapshots(disk: &dyn Disk, group: GroupId) -> Self {
         Self {
             storage: disk.snapshots(),
             prefix: format!("{group}-"),

@@ -142,8 +142,9 @@ impl<P, R> Driver<P, R> {
         })
     }
 
-    /// Restarts the replica from `boot`, after the owner has replaced the log. Abandons the
-    /// proposals, and fails the reads whose index came from the old log. All work must have ended.
+    /// Restarts the replica from `boot`, after the driver's owner has replaced the log. This
+    /// abandons the pending proposals, and fails the reads whose read index came from the old log.
+    /// The state machine must have finished all work before the call.
     ///
     /// # Errors
     ///
@@ -257,7 +258,7 @@ impl<P, R> Driver<P, R> {
             self.raft.actions_into(&mut actions);
             for action in actions.drain(..) {
                 let routed = self.follower_reads.route(action);
-                self.execute(routed);
+                self.handle_action(routed);
             }
             self.actions = actions;
             self.observe_role();
@@ -270,7 +271,7 @@ impl<P, R> Driver<P, R> {
         self.events.pop_front()
     }
 
-    fn execute(&mut self, routed: Routed) {
+    fn handle_action(&mut self, routed: Routed) {
         let action = match routed {
             Routed::Send(to, message) => {
                 return self.events.push_back(Event::SendRead(to, message));
@@ -292,7 +293,7 @@ impl<P, R> Driver<P, R> {
                 self.scheduled = snapshot.last().index;
                 self.snapshot = Some(snapshot);
             }
-            Action::ReadReady { id, index } => self.reads.confirm(id, index),
+            Action::ReadReady { id, index } => self.reads.set_read_index(id, index),
             Action::ReadFailed { id } => self.fail_round(id),
         }
     }
@@ -321,7 +322,9 @@ impl<P, R> Driver<P, R> {
 
     /// Whether [`take_work`](Self::take_work) would return any work.
     pub fn has_work(&self) -> bool {
-        self.must_restore() || !self.entries.is_empty() || self.reads.has_ready(self.scheduled)
+        self.must_restore()
+            || !self.entries.is_empty()
+            || self.reads.has_ready_reads(self.scheduled)
     }
 
     /// Takes the state machine's work, which may be empty. All earlier work must have ended.

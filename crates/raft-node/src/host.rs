@@ -38,7 +38,7 @@ use message::Message;
 use peers::{LinkEvent, Peers};
 pub use request::{Request, Response};
 
-/// The interval at which the peers' progress is stored.
+/// The interval, in microseconds, at which the peers' progress counters are persisted.
 const PROGRESS_INTERVAL: Time = 10_000_000;
 
 /// An action that the owner of a [`Host`] must perform.
@@ -78,7 +78,7 @@ struct Shared {
     log: LogWriter,
     entries: EntryBuilder,
     request_pool: group::RequestPool,
-    /// The total size of all groups' log entries since their snapshots, and the number of groups.
+    /// The total size of all groups' log entries that no snapshot covers.
     log_bytes: u64,
     group_count: u64,
     have_members_changed: bool,
@@ -271,7 +271,7 @@ impl Host {
             proposal.required.variants =
                 proposal.required.variants.min(self.shared.release.variants);
         }
-        match self.touch(id) {
+        match self.get_and_mark_dirty(id) {
             Some((group, shared)) => {
                 group.submit(shared, Origin::Local { token, is_remote }, operation);
             }
@@ -303,8 +303,10 @@ impl Host {
         match finished {
             Finished::Log(log, result, free_bytes) => self.finish_commit(log, result, free_bytes),
             Finished::Group(id, finished) => {
-                let (group, shared) = self.touch(id).expect("a group outlives its jobs");
-                group.finish(shared, *finished);
+                let (group, shared) = self
+                    .get_and_mark_dirty(id)
+                    .expect("a group outlives its jobs");
+                group.finish_job(shared, *finished);
             }
         }
     }
@@ -322,7 +324,7 @@ impl Host {
             self.tick();
         }
         if mem::replace(&mut self.was_disk_low, self.shared.is_disk_low()) != self.was_disk_low {
-            self.touch_all(|_, _| true);
+            self.mark_dirty_where(|_, _| true);
         }
         while let Some(&Reverse((time, id))) = self.timers.peek().filter(|timer| timer.0.0 <= now) {
             self.timers.pop();
@@ -332,7 +334,7 @@ impl Host {
                 .and_then(|group| group.timer.take_if(|at| *at == time))
                 .is_some()
             {
-                self.touch(id);
+                self.get_and_mark_dirty(id);
             }
         }
         let mut dirty = mem::take(&mut self.dirty);
@@ -389,12 +391,13 @@ impl Host {
         Some(group.status(&self.shared))
     }
 
-    /// Ends all requests, and saves each group's state, so that an upgraded release does not have
-    /// to replay commands. Continue to poll until [`is_stopped`](Self::is_stopped).
+    /// Ends all requests, and saves each group's state, so that the node does not have to replay
+    /// commands after an upgrade. Keep polling until [`is_stopped`](Self::is_stopped) returns
+    /// `true`.
     pub fn stop(&mut self) {
         (self.shared.is_stopping, self.store_progress_at) = (true, 0);
         self.shared.peers.disconnect();
-        self.touch_all(|_, _| true);
+        self.mark_dirty_where(|_, _| true);
     }
 
     /// After a poll, whether [`stop`](Self::stop) has finished.
@@ -415,7 +418,7 @@ impl Host {
         }
         shared.peers.tick(shared.now, &self.members);
         if shared.log_bytes > shared.config.log_bytes {
-            self.touch_all(|group, shared| group.exceeds_budget(shared, 1));
+            self.mark_dirty_where(|group, shared| group.exceeds_budget(shared, 1));
         }
         self.handle_link_events();
     }
@@ -443,7 +446,7 @@ impl Host {
     }
 
     /// Returns a group, and marks it dirty so that the next poll processes it.
-    fn touch(&mut self, id: GroupId) -> Option<(&mut Group, &mut Shared)> {
+    fn get_and_mark_dirty(&mut self, id: GroupId) -> Option<(&mut Group, &mut Shared)> {
         let group = self.groups.get_mut(&id)?;
         if !mem::replace(&mut group.is_dirty, true) {
             self.dirty.push(id);
@@ -451,7 +454,7 @@ impl Host {
         Some((group, &mut self.shared))
     }
 
-    fn touch_all(&mut self, mut needs_step: impl FnMut(&mut Group, &mut Shared) -> bool) {
+    fn mark_dirty_where(&mut self, mut needs_step: impl FnMut(&mut Group, &mut Shared) -> bool) {
         for (id, group) in &mut self.groups {
             if needs_step(group, &mut self.shared) && !mem::replace(&mut group.is_dirty, true) {
                 self.dirty.push(*id);
@@ -463,7 +466,7 @@ impl Host {
         while let Some(event) = self.shared.peers.events.pop_front() {
             match event {
                 LinkEvent::Down(peer) => {
-                    self.touch_all(|group, shared| group.link_changed(shared, peer, false));
+                    self.mark_dirty_where(|group, shared| group.link_changed(shared, peer, false));
                 }
                 LinkEvent::Reset(peer) => self.handle_message(peer, Message::Reset),
                 LinkEvent::Messages(from, batch) => {
@@ -486,10 +489,10 @@ impl Host {
         match message {
             Message::Reset => {
                 self.shared.peers.send_addresses(from);
-                self.touch_all(|group, shared| group.link_changed(shared, from, true));
+                self.mark_dirty_where(|group, shared| group.link_changed(shared, from, true));
             }
             Message::Address(node, address) => self.shared.peers.learn_address(node, address),
-            Message::Group(id, origin, message) => match self.touch(id) {
+            Message::Group(id, origin, message) => match self.get_and_mark_dirty(id) {
                 Some((group, shared))
                     if group.meta.origin == origin && group.meta.removal.is_none() =>
                 {

@@ -42,9 +42,11 @@ pub struct Node<M> {
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Recovers the node and all its groups from `disk`, or creates a node without groups. `open`
-    /// creates a group's state machine, on a worker thread: at each start, when the node joins the
-    /// group, and after a failure. Each group needs a storage of its own.
+    /// Recovers the node and all its groups from `disk`, or creates a node without groups.
+    ///
+    /// `open` creates the state machine of a group. It is called on a worker thread at each
+    /// startup, when the node joins the group, and after the state machine has failed. Each group
+    /// needs its own storage.
     ///
     /// # Errors
     ///
@@ -151,7 +153,7 @@ impl<M: StateMachine> Node<M> {
     ) -> Result<Group<M>, Error> {
         let create = |responder| {
             Input::Call(Box::new(move |it| {
-                let token = it.register(responder);
+                let token = it.register_responder(responder);
                 it.host.create_group(token, id, &members, backup);
             }))
         };
@@ -182,7 +184,8 @@ impl<M: StateMachine> Node<M> {
         self.stopped().await
     }
 
-    /// Waits until the node has stopped. A service should await this beside its own work.
+    /// Waits until the node has stopped. A service should await this concurrently with its own
+    /// work, in order to notice when the node fails.
     ///
     /// # Errors
     ///

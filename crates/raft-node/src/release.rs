@@ -1,7 +1,8 @@
-//! Decides which commands all members can apply, without I/O.
+//! Decides which commands all members of a group can apply during a rolling upgrade. This module
+//! does no I/O.
 //!
-//! Each server announces its release to its peers. The leader records the part that all members
-//! support in the log, and accepts only the commands that this record covers.
+//! Each server announces its release to its peers. The leader records the highest release that all
+//! members support in the log, and accepts only the commands that the recorded release covers.
 
 use raft_log::NodeId;
 use serde::de::{DeserializeSeed, EnumAccess, Error, IntoDeserializer, Visitor, value};
@@ -33,7 +34,7 @@ impl Release {
         self.intersection(other) == other
     }
 
-    /// Returns the part that both releases support.
+    /// Returns the highest release that both `self` and `other` cover.
     pub fn intersection(self, other: Self) -> Self {
         Self {
             version: self.version.min(other.version),
@@ -41,7 +42,7 @@ impl Release {
         }
     }
 
-    /// Returns the part that at least one of the releases supports.
+    /// Returns the lowest release that covers both `self` and `other`.
     pub fn union(self, other: Self) -> Self {
         Self {
             version: self.version.max(other.version),
@@ -66,9 +67,9 @@ impl Release {
         }
     }
 
-    /// Returns the release that a leader running `self` should record in the log, or `None` unless
-    /// all members support more than `agreed`. An item of `followers` is `None` if that follower's
-    /// release is unknown.
+    /// Returns the release that a leader running `self` should record in the log. Returns `None` if
+    /// some member supports no more than `agreed`, or if a follower's release is unknown, which is
+    /// indicated by a `None` in `followers`.
     pub fn next_record(
         self,
         agreed: Option<Self>,

@@ -25,7 +25,8 @@ use sessions::Sessions;
 
 /// Creates the state machine of a group.
 pub(crate) type Open<M> = Arc<dyn Fn(GroupId) -> io::Result<M> + Send + Sync>;
-/// A snapshot's last entry, and its data for Raft.
+/// The result of saving a snapshot: the position of its last entry, and the data that Raft stores
+/// for it.
 pub(crate) type Saved = io::Result<(Position, Arc<[u8]>)>;
 
 /// The keys of the requests in one entry, in order.
@@ -37,8 +38,8 @@ pub(crate) trait Execute: Send {
     fn destroy(&mut self) -> io::Result<()>;
 }
 
-/// The work of one state machine job, which runs in the order of the fields. Requests are
-/// identified by their keys in the group.
+/// The work for one state machine job. The steps run in the order in which the fields are declared.
+/// Requests are identified by their keys in the group.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) snapshot: Option<Snapshot>,
@@ -53,8 +54,8 @@ pub(crate) struct Batch {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Save {
-    /// The index of the batch's last entry. A storage engine that has resumed from a later
-    /// checkpoint cannot be saved yet.
+    /// The index of the batch's last entry. The save is skipped if the storage engine has resumed
+    /// from a later checkpoint.
     pub(crate) index: Index,
     pub(crate) file_id: u64,
     /// Whether a snapshot file must be written, because a checkpoint in the engine is not enough.
@@ -117,7 +118,7 @@ pub(crate) struct Replica<M: StateMachine> {
     sessions: Sessions<M::Reply>,
     replies: MessageCodec<M::Reply>,
     answers: MessageCodec<M::Answer>,
-    /// The latest digest, if no command was applied since.
+    /// The latest digest, or `None` if a command has been applied since it was taken.
     digest: Option<u64>,
 }
 

@@ -1,9 +1,10 @@
-//! The logs of all groups in one write-ahead log, so that they share each sync (`RAFTMUX` 1).
+//! Stores the logs of all groups in one write-ahead log, so that they share each sync. The format
+//! is `RAFTMUX`, version 1.
 //!
-//! A commit is two entries of a [`Wal`], which tells torn writes from corruption. Both list the
-//! commit's [`Record`]s, and only the first has the groups' entries. So if one is corrupt, votes
-//! and the length of each log survive, and the leaders resend the rest (Alagappan and others,
-//! FAST 2018).
+//! A commit consists of two entries of a [`Wal`], which can distinguish torn writes from
+//! corruption. Both entries list the commit's [`Record`]s, and only the first contains the groups'
+//! log entries. If one of the two is corrupt, the votes and the length of each log therefore
+//! survive, and the leaders resend the rest (Alagappan and others, FAST 2018).
 //!
 //! Replay starts at the oldest *image*: a record with a group's whole log. To free segments, the
 //! oldest images are written again once the file is twice as long as the live data.
@@ -78,12 +79,12 @@ impl SharedLog {
     ) -> Result<Self, NodeError> {
         let (mut snapshots, segment_bytes) = (disk.snapshots(), config.segment_bytes);
         let has_marker = snapshots.list()?.iter().any(|name| name == MARKER);
-        let (wal, mut contents) = match Wal::open(Prefixed::log(disk), segment_bytes) {
+        let (wal, mut contents) = match Wal::open(Prefixed::for_log(disk), segment_bytes) {
             Err(WalError::Empty) if !has_marker => {
                 let mut boot = PersistentState::joining();
                 boot.hard_state.term = 1;
                 (
-                    Wal::create(Prefixed::log(disk), segment_bytes, &boot)?,
+                    Wal::create(Prefixed::for_log(disk), segment_bytes, &boot)?,
                     Contents::default(),
                 )
             }

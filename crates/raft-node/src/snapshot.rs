@@ -45,7 +45,8 @@ impl<'a> SnapshotWriter<'a> {
     }
 
     /// Writes a value with its schema, so that a changed type is migrated or refused. All replicas
-    /// must write their values in the same order; hash tables within a value may have any.
+    /// must write their values in the same order. The iteration order of hash tables within a value
+    /// does not matter.
     ///
     /// # Errors
     ///
@@ -154,10 +155,10 @@ impl<'a> SnapshotReader<'a> {
     /// If no value follows, or the migration would lose data.
     pub fn read<T: Serialize + DeserializeOwned>(&mut self) -> io::Result<T> {
         if !self.take_tag(VALUE)? {
-            return Err(out_of_order("a value"));
+            return Err(out_of_order_error("a value"));
         }
         let mut values = schema_codec::from_bytes(&self.read_field()?).map_err(io::Error::other)?;
-        values.pop().ok_or_else(|| out_of_order("a value"))
+        values.pop().ok_or_else(|| out_of_order_error("a value"))
     }
 
     /// Reads a key and its value. Returns `None` if no pair follows.
@@ -182,7 +183,7 @@ impl<'a> SnapshotReader<'a> {
         while !self.take_tag(END_OF_DIRECTORY)? {
             let is_file = self.take_tag(FILE)?;
             if !is_file && !self.take_tag(SUBDIRECTORY)? {
-                return Err(out_of_order("a directory"));
+                return Err(out_of_order_error("a directory"));
             }
             let name = String::from_utf8(self.read_field()?).map_err(io::Error::other)?;
             if !Path::new(&name)
@@ -227,7 +228,7 @@ impl<'a> SnapshotReader<'a> {
     }
 }
 
-pub(crate) fn out_of_order(expected: &str) -> io::Error {
+pub(crate) fn out_of_order_error(expected: &str) -> io::Error {
     io::Error::other(format!(
         "expected {expected} in the snapshot: `load` must read all that `save` wrote, in the same \
          order"

@@ -1,4 +1,4 @@
-//! The application's part of a replica.
+//! The [`StateMachine`] trait, which the application implements.
 
 use std::io;
 use std::time::SystemTime;
@@ -45,14 +45,16 @@ pub trait StateMachine: Send + 'static {
     /// Writes the whole state.
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()>;
 
-    /// Reads all that [`save`](Self::save) has written, perhaps on another node or in an earlier
-    /// version. [`clear`](Self::clear) was called before.
+    /// Restores the state by reading everything that [`save`](Self::save) wrote. The snapshot may
+    /// come from another node or from an earlier version. The node calls [`clear`](Self::clear)
+    /// first.
     fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()>;
 
     /// Resets the state to that of a new group.
     fn clear(&mut self) -> io::Result<()>;
 
-    /// Frees the storage, because the replica was removed. A crash can repeat this call.
+    /// Frees the storage after the replica has been removed. After a crash, this may be called
+    /// again.
     fn destroy(mut self) -> io::Result<()>
     where
         Self: Sized,
@@ -73,24 +75,28 @@ pub trait StateMachine: Send + 'static {
         false
     }
 
-    /// A hash of the whole state, equal on all replicas of one version. With `None`, the node
-    /// hashes the output of [`save`](Self::save) while commands wait. For a large state, keep the
-    /// wrapping sum of a hash of each record instead.
+    /// Returns a hash of the whole state, which must be equal on all replicas of the same version.
+    ///
+    /// If this returns `None`, the node hashes the output of [`save`](Self::save), and commands
+    /// wait in the meantime. To avoid that for a large state, maintain the wrapping sum of the
+    /// hashes of all records, and return it here.
     fn digest(&self) -> io::Result<Option<u64>> {
         Ok(None)
     }
 
-    /// Freezes the state, for example in a read transaction, so that commands need not wait for
-    /// a snapshot. The function replaces [`save`](Self::save), and runs on another thread.
+    /// Freezes the state, for example in a read transaction, so that commands need not wait for a
+    /// snapshot. The returned function is called instead of [`save`](Self::save), on another
+    /// thread.
     fn save_in_background(&self) -> io::Result<Option<SaveFn>> {
         Ok(None)
     }
 
-    /// Makes the state durable together with `checkpoint`, atomically, and returns `true`. After a
-    /// crash, the engine must have **exactly the state of the last such call**, and no later write.
+    /// Atomically makes the state and `checkpoint` durable, and returns `true`. After a crash, the
+    /// engine must have **exactly the state of the last such call**, without any later write.
     ///
-    /// The node then starts from the engine, and compacts its log without copying the state. An
-    /// engine that does not match its checkpoint is rebuilt, if necessary from the leader.
+    /// If the engine implements this method, the node resumes from the engine's state at startup,
+    /// and compacts its log without copying the state. An engine that does not match its checkpoint
+    /// is rebuilt, if necessary from the leader.
     fn persist(&mut self, _checkpoint: &[u8]) -> io::Result<bool> {
         Ok(false)
     }

@@ -11,7 +11,8 @@ use crate::NodeId;
 pub struct Leadership {
     /// The current term.
     pub term: u64,
-    /// The leader. A node names itself only once it has applied all commands of earlier terms.
+    /// The leader's ID. A node reports itself as the leader only once it has applied all commands
+    /// of earlier terms.
     pub leader: Option<NodeId>,
 }
 

@@ -1,4 +1,4 @@
-//! One test program, which links faster than one for each file.
+//! The integration tests. They form one binary, which links faster than one binary per file.
 
 mod corruption;
 mod groups;

@@ -1,4 +1,4 @@
-//! Damaged files and engines, and replicas that differ.
+//! Tests of corrupt files, corrupt storage engines, and diverged replicas.
 
 use raft_node::disk::Storage;
 use raft_node::host::Request;
@@ -98,7 +98,7 @@ fn diverged_replica_stops_serving_until_it_is_replaced() {
 }
 
 #[test]
-fn failed_engine_hands_over_and_is_rebuilt() {
+fn group_keeps_serving_while_the_leaders_failed_engine_is_rebuilt() {
     let mut sim = Sim::with_group(0, 3, |_| {});
     sim.engine(1).is_broken = true;
     assert_eq!([sim.swap(1, 7), sim.swap(1, 8)], [(0, 0), (7, 1)]);
@@ -134,7 +134,7 @@ fn wiped_or_restored_directory_is_refused() {
 }
 
 #[test]
-fn sole_replica_reports_a_lost_state() {
+fn single_replica_with_lost_snapshot_asks_for_a_backup() {
     let mut sim = Sim::new(0, 1);
     sim.start(1);
     sim.create(1, 1, &[1]).unwrap();
@@ -159,7 +159,7 @@ fn with_transient_fault(id: u64, prepare: impl Fn(&mut Sim)) -> Sim {
 }
 
 #[test]
-fn diverged_state_spreads_to_no_member_or_backup() {
+fn diverged_state_is_not_copied_to_other_members_or_backups() {
     let mut sim = with_transient_fault(1, |_| {});
     sim.call(2, 1, Request::move_member(3, 4, "node-4"))
         .unwrap();
@@ -204,7 +204,7 @@ fn one_slow_batch_does_not_suspend_digests() {
 }
 
 #[test]
-fn idle_state_is_checked_before_it_is_read() {
+fn corruption_of_idle_state_is_detected_before_a_read() {
     let mut sim = Sim::with_group(0, 3, |_| {});
     sim.swap(1, 7);
     sim.run_for(25 * SECOND);
@@ -242,7 +242,7 @@ fn divergence_survives_upgrade_and_is_cleared_by_readding_the_member() {
 }
 
 #[test]
-fn engine_corrupted_during_upgrade_serves_no_local_reads() {
+fn replica_does_not_serve_local_reads_if_corrupted_during_an_upgrade() {
     let mut sim = Sim::with_group(0, 3, |node| node.engine.lock().unwrap().is_durable = true);
     sim.swap(1, 7);
     sim.run_for(SECOND);

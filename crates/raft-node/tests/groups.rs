@@ -40,7 +40,8 @@ fn groups_share_syncs_packets_and_heartbeats() {
     };
     let [packets, syncs, jobs] = counts(&sim);
     sim.run_for(10 * SECOND);
-    // Six links, with five heartbeats a second.
+    // The only packets are heartbeats between nodes: 6 links, 5 heartbeats a second, for 10
+    // seconds.
     assert_eq!(counts(&sim), [packets + 300, syncs, jobs]);
 
     let [packets, ..] = counts(&sim);

@@ -71,7 +71,7 @@ fn cluster_with_added_member_survives_change_of_all_addresses() {
     sim.call(1, 1, Request::move_member(3, 4, "node-4"))
         .unwrap();
     sim.swap(1, 7);
-    // Two nodes even exchange their addresses.
+    // Change the address of every member. Nodes 2 and 4 swap theirs.
     for (id, address) in [(1, "new"), (2, "node-4"), (4, "node-2")] {
         sim.kill(id);
         sim.node(id).config.address = address.to_owned();

@@ -1,5 +1,5 @@
-//! Simulates clients, administrators and faults, all derived from one seed. The linearizability
-//! checker judges the history, and afterwards all replicas must converge and fall silent.
+//! Simulates clients, administrators and faults, all derived from one seed. The history must pass
+//! the linearizability checker, and afterwards all replicas must converge and become idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -249,7 +249,8 @@ impl Run {
     }
 }
 
-/// Returns the number of values that were observed, and of bytes sent.
+/// Runs and checks one simulation. Returns the number of observed values, and the number of bytes
+/// sent.
 fn simulate(seed: u64) -> (usize, u64) {
     eprintln!("seed {seed}");
     let mut run = Run::new(seed);

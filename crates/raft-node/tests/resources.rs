@@ -24,7 +24,7 @@ fn delete_command_succeeds_on_a_full_disk_and_frees_space() {
 }
 
 #[test]
-fn deleted_data_is_reclaimed_despite_an_idle_group() {
+fn idle_group_does_not_prevent_reclaiming_disk_space() {
     let mut sim = Sim::with_group(0, 3, |node| node.config.snapshot_bytes = 500_000);
     sim.create(1, 2, &[1, 2, 3]).unwrap();
     sim.call(1, 2, propose(&Command::Swap(7))).unwrap();
@@ -58,7 +58,7 @@ fn leader_with_full_disk_transfers_leadership_to_a_voter() {
 }
 
 #[test]
-fn durable_engine_is_copied_only_for_a_new_member() {
+fn durable_engine_writes_a_snapshot_file_only_for_a_new_member() {
     let mut sim = Sim::with_group(0, 4, |node| {
         node.config.snapshot_bytes = 1_000;
         node.engine.lock().unwrap().is_durable = true;

@@ -101,7 +101,8 @@ async fn cluster(
     (nodes, members)
 }
 
-/// Writes the files of an endpoint whose CA is new.
+/// Creates a new CA, and writes its certificate and an endpoint's certificate and key to
+/// `directory`.
 fn write_credentials(directory: &Path) -> [PathBuf; 3] {
     let authority = Authority::new("test CA").unwrap();
     let own = authority.issue("test", &["127.0.0.1".into()]).unwrap();
@@ -123,7 +124,7 @@ fn credentials(directory: &TempDir) -> Tls {
 }
 
 #[tokio::test]
-async fn running_node_and_client_use_renewed_files() {
+async fn node_and_client_pick_up_renewed_certificates_without_a_restart() {
     let [root, theirs] = [(); 2].map(|()| TempDir::new().unwrap());
     let (of_node, of_client) = (credentials(&root), credentials(&theirs));
     let (_nodes, members) = cluster(root.path(), 1, Some(&of_node)).await;
@@ -231,7 +232,7 @@ impl Transport for InProcess {
 }
 
 #[tokio::test]
-async fn engine_files_are_restored_and_moved_over_a_custom_transport() {
+async fn file_backed_group_can_be_restored_and_moved_over_a_custom_transport() {
     let (root, network, none) = (tempfile::tempdir().unwrap(), Arc::default(), String::new());
     let start = |id, name| start(root.path(), id, name, InProcess(name, Arc::clone(&network)));
     let (first, second) = (start(1, "a").await, start(2, "b").await);

@@ -1,4 +1,4 @@
-//! Changed behaviour, commands and types.
+//! Tests of upgrades that change the application's behaviour, commands or types.
 
 use std::io;
 use std::time::SystemTime;
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::sim::{MS, SECOND, Sim, assert_error};
 
-/// Stores its latest command, and replies with its context.
+/// A state machine that stores the latest command, and replies with the index and time of the
+/// command's context.
 struct Latest<T, const VERSION: u32>(Option<T>);
 
 trait Value: Clone + Serialize + DeserializeOwned + Send + 'static {}

@@ -13,11 +13,12 @@ const INDEXES_MAX: usize = 64;
 pub struct Digest {
     /// The last applied entry.
     pub index: Index,
-    /// A hash that is equal in all versions of the application.
+    /// A hash of the state that does not depend on the application's version.
     pub values: u64,
     /// The replica's version of the application.
     pub version: u32,
-    /// A hash that depends on the types of that version.
+    /// A hash of the state that depends on the application's types. It is compared only between
+    /// replicas with the same `version`.
     pub memory: Option<u64>,
 }
 
@@ -54,7 +55,7 @@ impl Digests {
 
     /// Whether a quorum has reported the same hashes as `own`. Digests that are not comparable with
     /// `own` are not counted.
-    pub(crate) fn confirm(&self, own: &Digest, members: &Membership) -> bool {
+    pub(crate) fn is_confirmed_by_quorum(&self, own: &Digest, members: &Membership) -> bool {
         let all = self.digests_at_index(own.index);
         members.has_quorum(|id| {
             all.get(&id)
@@ -109,7 +110,8 @@ mod tests {
     #[test]
     fn quorum_digest_takes_precedence_over_the_leaders() {
         let members = Membership::of([1, 2, 3]);
-        // The version and hash of each server that has reported. Server 1 leads.
+        // Each case lists the version and hash that servers 1, 2 and 3 have reported, and whether
+        // servers 1 and 2 count as diverged. Server 1 is the leader.
         for (reports, expected) in [
             (&[(0, 7)][..], [None, None]),
             (&[(0, 7), (0, 8)], [None, Some(true)]),

@@ -119,8 +119,8 @@ impl<P, R> Driver<P, R> {
         self.compare_digests(digest.index, None);
     }
 
-    /// On a follower, sends the digest and disk state to the leader. A leader that cannot serve
-    /// writes transfers leadership.
+    /// On a follower, sends the digest and disk state to the leader. On a leader that cannot serve
+    /// writes, starts a leadership transfer.
     pub fn check_health(
         &mut self,
         now: Time,
@@ -228,7 +228,8 @@ impl<P, R> Driver<P, R> {
             }
             return;
         };
-        (health.is_confirmed, health.is_disputed) = (health.digests.confirm(own, members), false);
+        (health.is_confirmed, health.is_disputed) =
+            (health.digests.is_confirmed_by_quorum(own, members), false);
         if health.has_diverged && !health.is_confirmed {
             return;
         }

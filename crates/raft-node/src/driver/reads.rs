@@ -14,7 +14,8 @@ const FOLLOWER_READ_TIMEOUT: Time = 300_000;
 
 #[derive(Debug)]
 pub(super) struct Reads<R> {
-    /// The reads that wait for the next round: those that need a quorum, and those under a lease.
+    /// The reads that wait for the next round, in two queues: reads that need a quorum, and reads
+    /// that rely on the leader's lease.
     queued: [Vec<R>; 2],
     last_round: u64,
     unconfirmed: BTreeMap<u64, Vec<R>>,
@@ -38,13 +39,13 @@ impl<R> Default for Reads<R> {
 }
 
 impl<R> Reads<R> {
-    pub(super) fn confirm(&mut self, round: u64, index: Index) {
+    pub(super) fn set_read_index(&mut self, round: u64, index: Index) {
         if let Some(reads) = self.unconfirmed.remove(&round) {
             self.confirmed.insert((index, round), reads);
         }
     }
 
-    pub(super) fn has_ready(&self, applied: Index) -> bool {
+    pub(super) fn has_ready_reads(&self, applied: Index) -> bool {
         self.confirmed
             .keys()
             .next()
@@ -53,7 +54,7 @@ impl<R> Reads<R> {
 
     pub(super) fn take_ready(&mut self, applied: Index) -> Vec<R> {
         let mut ready = Vec::new();
-        while self.has_ready(applied)
+        while self.has_ready_reads(applied)
             && let Some(((_, round), reads)) = self.confirmed.pop_first()
         {
             self.deadlines.remove(&round);
@@ -134,7 +135,7 @@ impl<P, R> Driver<P, R> {
             .follower_reads
             .receive(&mut self.raft, now, from, message)
         {
-            self.execute(routed);
+            self.handle_action(routed);
         }
     }
 

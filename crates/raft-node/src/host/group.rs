@@ -106,7 +106,7 @@ impl Group {
             self.fail_requests(shared, &Error::NoGroup(self.id));
             return self.destroy(shared);
         }
-        let review_at = self.review_candidate(shared);
+        let review_at = self.resolve_candidate_snapshot(shared);
         let mut digest_at = None;
         if shared.is_stopping {
             self.fail_requests(
@@ -121,9 +121,9 @@ impl Group {
                 });
             digest_at = self.propose_maintenance(shared);
         }
-        self.drive(shared);
+        self.process_requests_and_events(shared);
         self.notify_removed(shared);
-        let cleanup_at = self.clean_up(shared);
+        let cleanup_at = self.remove_old_snapshot_files(shared);
         let batch_at = self.start_batch(shared);
         self.announce_leadership(shared);
         let deadlines = [
@@ -142,7 +142,7 @@ impl Group {
             .filter(|_| !shared.is_stopping)
     }
 
-    fn drive(&mut self, shared: &mut Shared) {
+    fn process_requests_and_events(&mut self, shared: &mut Shared) {
         loop {
             self.dispatch(shared);
             self.driver.begin_reads(shared.now, true);
@@ -198,7 +198,7 @@ impl Group {
             GroupMessage::Raft(message) => self.receive_raft(shared, from, message),
             // Ignore read requests while another group has the same ID. The follower may not know
             // of the conflict, so its query times out and is then forwarded.
-            GroupMessage::Read(_) if self.is_contested() => {}
+            GroupMessage::Read(_) if self.is_likely_duplicate_group() => {}
             GroupMessage::Read(message) => self.driver.receive_read(shared.now, from, message),
             GroupMessage::File(message) => self.receive_file(shared, from, message),
             GroupMessage::Health(message) => self.driver.receive_health(from, message),
@@ -242,7 +242,7 @@ impl Group {
         };
         let term = message.term;
         match self.driver.raft_mut().receive(shared.now, from, message) {
-            Ok(()) if is_from_leader => self.trust(from, term),
+            Ok(()) if is_from_leader => self.trust_leader(from, term),
             Ok(()) => {}
             Err(error) => shared.peers.warn(format!(
                 "group {}: invalid message from node {from}: {error}",
@@ -302,7 +302,7 @@ impl Group {
         );
     }
 
-    pub(super) fn stored(&mut self, shared: &Shared, ticket: Ticket) {
+    pub(super) fn handle_write_stored(&mut self, shared: &Shared, ticket: Ticket) {
         self.unstored -= 1;
         self.driver.raft_mut().stored(shared.now, ticket);
     }
@@ -332,7 +332,7 @@ impl Group {
         }
     }
 
-    pub(super) fn finish(&mut self, shared: &mut Shared, job: GroupJob) {
+    pub(super) fn finish_job(&mut self, shared: &mut Shared, job: GroupJob) {
         match job {
             GroupJob::Executed(replica, last, results) => {
                 self.finish_batch(shared, replica, last, results);
@@ -388,12 +388,12 @@ impl Group {
             .then_some(DIVERGED)
             .or(self.applier.failure.as_deref())
             .or(lost)
-            .or_else(|| self.is_contested().then_some(CONFLICT))
+            .or_else(|| self.is_likely_duplicate_group().then_some(CONFLICT))
     }
 
     /// Whether this group was probably created by mistake: a voter hosts a different group with the
     /// same ID, and this group has applied no command since it was created or restored.
-    fn is_contested(&self) -> bool {
+    fn is_likely_duplicate_group(&self) -> bool {
         let state = &self.applier.state;
         self.conflict
             .is_some_and(|node| self.driver.raft().log().membership().is_voter(node))
@@ -403,14 +403,18 @@ impl Group {
 
     /// Gives up this group in favour of a different one with the same ID, if this replica has never
     /// voted or stored an entry.
-    pub(super) fn yield_to(&mut self, shared: &mut Shared, origin: u32) -> bool {
+    pub(super) fn try_yield_to_conflicting_group(
+        &mut self,
+        shared: &mut Shared,
+        origin: u32,
+    ) -> bool {
         let is_unused = self.driver.raft().term() == 0;
         if is_unused {
             let boot = PersistentState::joining();
             (self.meta.origin, self.conflict) = (origin, None);
             self.driver =
                 new_driver(shared, &self.meta, &boot).expect("an empty log is consistent");
-            self.requests.retry_running();
+            self.requests.retry_running_requests();
             self.replace_log(shared, boot.hard_state, boot.snapshot);
         }
         is_unused

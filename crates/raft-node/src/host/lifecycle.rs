@@ -1,4 +1,5 @@
-//! Creates replicas: on request, and when another member addresses this node.
+//! Creates replicas, either at the application's request or when another member sends a message for
+//! a group that this node does not have yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +37,9 @@ impl Host {
         match created {
             Ok(_) => {
                 members.iter().for_each(|(node, address)| {
-                    self.shared.peers.suggest(self.shared.now, *node, address);
+                    self.shared
+                        .peers
+                        .suggest_address(self.shared.now, *node, address);
                 });
                 self.shared.log.respond_when_durable(token);
             }
@@ -49,7 +52,7 @@ impl Host {
         }
     }
 
-    /// Returns whether the group is new.
+    /// Creates the group unless it already exists. Returns whether it was created.
     fn try_create(
         &mut self,
         id: GroupId,
@@ -115,7 +118,7 @@ impl Host {
             .insert(id, Box::new(Group::new(&mut self.shared, id, meta, boot)?));
         self.shared.group_count += 1;
         self.shared.have_members_changed = true;
-        self.touch(id);
+        self.get_and_mark_dirty(id);
         Ok(())
     }
 
@@ -132,7 +135,7 @@ impl Host {
         self.tombstones.remove(&id);
         self.start_group(id, meta, boot)
             .expect("a log without entries is consistent");
-        let (group, shared) = self.touch(id).expect("it was just added");
+        let (group, shared) = self.get_and_mark_dirty(id).expect("it was just added");
         group.replace_log(shared, boot.hard_state, boot.snapshot.clone());
         group
     }
@@ -146,8 +149,8 @@ impl Host {
     ) {
         if let GroupMessage::Raft(raft) = &message
             && matches!(raft.body, Body::Append { .. } | Body::Heartbeat { .. })
-            && self.touch(id).is_some_and(|(group, shared)| {
-                group.meta.removal.is_none() && group.yield_to(shared, origin)
+            && self.get_and_mark_dirty(id).is_some_and(|(group, shared)| {
+                group.meta.removal.is_none() && group.try_yield_to_conflicting_group(shared, origin)
             })
         {
             return self.handle_message(from, Message::Group(id, origin, message));
@@ -163,7 +166,7 @@ impl Host {
             (_, Some(meta)) if meta.origin != origin => GroupMessage::Conflict,
             (_, Some(meta)) if meta.removal == Some(Removal::Group) => GroupMessage::Deleted,
             (_, Some(meta)) if !meta.is_destroyed => return,
-            _ => return self.join(from, id, origin, message),
+            _ => return self.join_group(from, id, origin, message),
         };
         self.shared
             .peers
@@ -173,7 +176,7 @@ impl Host {
     /// Creates a local replica when a leader or candidate contacts this node about an unknown
     /// group. The replica inherits the vote and log position of a previously removed replica,
     /// because some member may not know of the removal.
-    fn join(&mut self, from: NodeId, id: GroupId, origin: u32, message: GroupMessage) {
+    fn join_group(&mut self, from: NodeId, id: GroupId, origin: u32, message: GroupMessage) {
         let tombstone = self.tombstones.get(&id).map(|(_, hard_state)| *hard_state);
         let hard_state = tombstone.unwrap_or_default();
         let members = match &message {

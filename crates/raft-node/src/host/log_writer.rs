@@ -19,8 +19,8 @@ pub(super) struct LogWriter {
     /// The log, or `None` while a job is committing it.
     log: Option<Box<SharedLog>>,
     changes: Vec<Change>,
-    /// The waiters that are notified when their changes are durable. The first `committing` of them
-    /// wait for the commit in progress.
+    /// The waiters to notify when their changes are durable. The first `committing` waiters belong
+    /// to the commit that is in progress.
     waiters: Vec<Waiter>,
     committing: usize,
     /// Whether the last commit did not fit on the disk.
@@ -96,7 +96,7 @@ impl Host {
             shared.peers.progress = progress;
             waiters
                 .drain(..shared.log.committing)
-                .for_each(|waiter| self.confirm(&waiter));
+                .for_each(|waiter| self.notify_waiter(&waiter));
         } else {
             let cause = "the disk is full, so the log waits: free some space";
             shared.peers.warn(cause.to_owned());
@@ -113,15 +113,17 @@ impl Host {
         self.shared.log.waiters = waiters;
     }
 
-    fn confirm(&mut self, waiter: &Waiter) {
+    fn notify_waiter(&mut self, waiter: &Waiter) {
         match *waiter {
             Waiter::Request(token) => self
                 .shared
                 .outputs
                 .push(Output::Response(token, Ok(Response::default()))),
             Waiter::Write(id, ticket) => {
-                let (group, shared) = self.touch(id).expect("a group outlives its writes");
-                group.stored(shared, ticket);
+                let (group, shared) = self
+                    .get_and_mark_dirty(id)
+                    .expect("a group outlives its writes");
+                group.handle_write_stored(shared, ticket);
             }
         }
     }

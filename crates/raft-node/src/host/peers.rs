@@ -51,7 +51,8 @@ struct Packet<'a> {
 
 #[derive(Serialize, Deserialize)]
 enum Body<'a> {
-    /// A heartbeat. `refused` names an incarnation of the receiver that must stop.
+    /// A heartbeat. If `refused` is set, the sender rejects that incarnation of the receiver, which
+    /// must then stop.
     Heartbeat {
         to: NodeId,
         hello: Hello,
@@ -86,7 +87,8 @@ struct Peer {
     rotate_at: Time,
     /// The peer's release, or `None` until its first heartbeat.
     release: Option<Release>,
-    /// The peer's wall-clock time at the moment when this node started.
+    /// The peer's wall-clock time minus this node's uptime, in microseconds. Adding the current
+    /// uptime estimates the peer's clock.
     clock: u64,
     heard_until: Time,
     /// Whether packets arrive in both directions.
@@ -172,7 +174,7 @@ impl Peers {
         config
             .peers
             .iter()
-            .for_each(|(id, address)| this.suggest(0, *id, address));
+            .for_each(|(id, address)| this.suggest_address(0, *id, address));
         this
     }
 
@@ -221,7 +223,7 @@ impl Peers {
 
     /// Starts trying to reach a peer at an address that the application has supplied, even if the
     /// peer is not a member yet.
-    pub(super) fn suggest(&mut self, now: Time, id: NodeId, address: &str) {
+    pub(super) fn suggest_address(&mut self, now: Time, id: NodeId, address: &str) {
         self.learn_address(id, (0, address.to_owned()));
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.wanted_until = now + self.timeout;
@@ -285,7 +287,8 @@ impl Peers {
         self.clock = clocks.get(clocks.len() / 2).copied();
     }
 
-    /// Runs once per heartbeat interval.
+    /// Marks silent peers as down, rotates the addresses of unreachable peers, and schedules
+    /// heartbeats. Called once per heartbeat interval.
     pub(super) fn tick(&mut self, now: Time, members: &BTreeSet<NodeId>) {
         self.update_clock();
         if now >= self.forget_warnings_at {
@@ -323,7 +326,7 @@ impl Peers {
                     hello: self.hello.clone(),
                     refused: None,
                 };
-                outputs.push(peer.packet(now, sender, body));
+                outputs.push(peer.build_packet(now, sender, body));
             }
             for batch in mem::take(&mut peer.outbound) {
                 for (offset, bytes) in (0..)
@@ -331,7 +334,7 @@ impl Peers {
                     .zip(batch.chunks(FRAGMENT_BYTES))
                 {
                     let is_last = offset + bytes.len() == batch.len();
-                    outputs.push(peer.packet(
+                    outputs.push(peer.build_packet(
                         now,
                         sender,
                         Body::Fragment {
@@ -372,7 +375,7 @@ impl Peers {
                 ));
                 return Ok(());
             }
-            if !self.admit(from, packet.incarnation, hello) {
+            if !self.admit_incarnation(from, packet.incarnation, hello) {
                 if refused.is_none() {
                     outputs.push(self.refuse_incarnation(
                         now,
@@ -399,7 +402,7 @@ impl Peers {
     /// Decides whether to accept a peer that has restarted. Raft requires that a node never forgets
     /// a vote or an entry (Raft paper, figure 2). The new incarnation must therefore have the same
     /// data directory, with all the writes that the previous incarnation reported.
-    fn admit(&mut self, from: NodeId, incarnation: u64, hello: &Hello) -> bool {
+    fn admit_incarnation(&mut self, from: NodeId, incarnation: u64, hello: &Hello) -> bool {
         let known = self
             .peers
             .get(&from)
@@ -459,7 +462,7 @@ impl Peers {
             addresses: [address.into()].into(),
             ..Peer::default()
         };
-        refused.packet(now, (self.node.id, self.incarnation, self.progress), body)
+        refused.build_packet(now, (self.node.id, self.incarnation, self.progress), body)
     }
 
     fn receive_in_order(&mut self, now: Time, packet: &Packet<'_>) {
@@ -538,7 +541,7 @@ impl Peer {
         }
     }
 
-    fn packet(
+    fn build_packet(
         &mut self,
         now: Time,
         (from, incarnation, progress): (NodeId, u64, u64),

@@ -9,7 +9,7 @@ use crate::release::Release;
 use crate::replica::CommandId;
 use crate::{Error, NodeId, StateMachine, codec};
 
-/// A request to a group. `Group` has a method for each, which describes it.
+/// A request to a group. Each kind of request is documented at the corresponding method of `Group`.
 #[derive(Clone, Debug)]
 pub struct Request(pub(crate) Operation);
 
@@ -29,7 +29,7 @@ pub(crate) enum Operation {
     Delete,
 }
 
-/// Constructors like those of [`Request`], which use this thread's cached codecs.
+/// These constructors mirror those of [`Request`], but use this thread's cached codecs.
 #[cfg(feature = "tokio")]
 impl Operation {
     pub(crate) fn propose<M: StateMachine>(command: &M::Command) -> Result<Self, Error> {

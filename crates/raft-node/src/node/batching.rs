@@ -1,8 +1,9 @@
-//! Lets concurrent commands share a sync.
+//! Batches concurrent commands, so that they share one disk sync.
 //!
-//! Clients that each wait for a reply tend to split into cohorts that take turns at the disk, so
-//! that each waits for several syncs. Delaying one cohort until the previous one has sent its next
-//! commands merges them.
+//! Clients that wait for each reply before sending the next command tend to split into cohorts
+//! whose commands are synced alternately, so every command waits for several syncs. To merge the
+//! cohorts, the commands of one cohort are delayed until the previous cohort has sent its next
+//! commands.
 
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ impl<T> Batcher<T> {
     }
 
     /// Adds a command to the current batch, and returns the batch's number.
-    pub(super) fn hold(&mut self, now: Instant, command: T) -> u64 {
+    pub(super) fn add_to_batch(&mut self, now: Instant, command: T) -> u64 {
         if self.held.is_empty() {
             self.first_held_at = now;
         }
@@ -83,12 +84,12 @@ impl<T> Batcher<T> {
 }
 
 #[test]
-fn client_cohorts_merge_and_a_stuck_cohort_delays_only_once() {
+fn commands_wait_for_the_previous_batch_and_a_stuck_batch_delays_only_once() {
     let (now, delay) = (Instant::now(), Duration::from_millis(5));
     let mut batcher = Batcher::new(delay, now);
     let mut step = |answers, commands, now| {
         (0..answers).for_each(|_| batcher.record_reply(now, 0));
-        (0..commands).for_each(|_| _ = batcher.hold(now, ()));
+        (0..commands).for_each(|_| _ = batcher.add_to_batch(now, ()));
         batcher.release(now).count()
     };
     assert_eq!(

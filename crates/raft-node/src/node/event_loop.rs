@@ -123,8 +123,8 @@ impl Executor {
 }
 
 pub(super) struct EventLoop {
-    /// The thread pools for the log and for state machines. They are dropped first, which waits for
-    /// their jobs.
+    /// The thread pools for the log and for state machines. This field comes first, so that
+    /// dropping the event loop waits for running jobs before it drops anything else.
     workers: [Workers; 2],
     pub(super) config: Config,
     pub(super) host: Host,
@@ -265,7 +265,7 @@ impl EventLoop {
             Operation::Propose(_) => {
                 batch = Some(
                     self.commands
-                        .hold(now, (token as u64, group, request, is_remote)),
+                        .add_to_batch(now, (token as u64, group, request, is_remote)),
                 );
             }
             _ => self
@@ -308,7 +308,7 @@ impl EventLoop {
         })
     }
 
-    pub(super) fn register(&mut self, responder: Responder) -> u64 {
+    pub(super) fn register_responder(&mut self, responder: Responder) -> u64 {
         let token = self.new_token();
         self.responders[token] = Some((responder, None));
         token as u64

@@ -60,8 +60,8 @@ impl<M: StateMachine> Group<M> {
             .value()
     }
 
-    /// Queries the local state without a quorum. It can be arbitrarily old, and after a restart
-    /// older than before.
+    /// Queries the local state without contacting a quorum. The answer can be arbitrarily stale,
+    /// and after a restart it can be older than an earlier answer.
     pub async fn query_stale(&self, query: &M::Query) -> Result<M::Answer, Error> {
         self.submit(Request::query_stale::<M>(query)?)
             .await?
@@ -75,8 +75,9 @@ impl<M: StateMachine> Group<M> {
         self.submit(Request::read_index()).await.map(drop)
     }
 
-    /// Adds the running node `node` as a voter, or promotes it. It gets the state first, and does
-    /// not need to know the group. After an error it may remain a learner.
+    /// Adds the running node `node` as a voter, or promotes it if it is a learner. The node does
+    /// not need to know the group, and receives the state before it becomes a voter. After an
+    /// error, the node may remain a learner.
     pub async fn add_member(&self, node: NodeId, address: &str) -> Result<(), Error> {
         self.submit(Request::add_member(node, address))
             .await
@@ -98,7 +99,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     /// Adds `to` as a voter, and removes `from` once `to` has caught up. To change only a node's
-    /// address, start it there.
+    /// address, restart the node with the new address instead.
     pub async fn move_member(&self, from: NodeId, to: NodeId, address: &str) -> Result<(), Error> {
         self.submit(Request::move_member(from, to, address))
             .await

@@ -15,8 +15,9 @@ use crate::{Error, GroupId, VALUE_MAX};
 /// gap makes all groups of the two nodes resynchronize, so use an ordered stream for each peer.
 /// The transport must authenticate its peers.
 pub trait Transport: Send + 'static {
-    /// Starts to pass received packets to `inbox`. Tasks that either method spawns run on the
-    /// node's runtime. If that is [shared](crate::Config::shares_runtime), end them on drop.
+    /// Starts passing received packets to `inbox`. Tasks that `start` or `send` spawn run on the
+    /// node's runtime. If that runtime is [shared](crate::Config::shares_runtime), the transport
+    /// must end its tasks when it is dropped.
     ///
     /// # Errors
     ///
@@ -33,7 +34,7 @@ pub trait Transport: Send + 'static {
 pub struct Inbox {
     pub(super) handle: Handle,
     pub(crate) cluster: Arc<str>,
-    /// Decodes a command with the node's types.
+    /// Decodes an encoded command as the node's command type, and builds its proposal.
     pub(super) describe: fn(Vec<u8>) -> Result<Proposal, String>,
 }
 

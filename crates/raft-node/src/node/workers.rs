@@ -1,8 +1,8 @@
-//! Threads for jobs.
+//! The worker threads that run jobs.
 //!
 //! Most jobs take less time than waking a thread. A single thread therefore runs the queued jobs,
-//! and reports when the queue is empty. The event loop wakes more threads only if jobs keep
-//! waiting.
+//! and notifies the event loop when the queue is empty. The event loop wakes more threads only if
+//! jobs keep waiting.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -38,7 +38,7 @@ impl Queue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn work(&self, handle: &Handle) {
+    fn run_worker_loop(&self, handle: &Handle) {
         let this = thread::current();
         loop {
             let mut state = self.lock();
@@ -93,7 +93,7 @@ impl Workers {
                 .stack_size(STACK_BYTES);
             workers
                 .threads
-                .push(builder.spawn(move || queue.work(&handle))?);
+                .push(builder.spawn(move || queue.run_worker_loop(&handle))?);
         }
         Ok(workers)
     }

@@ -14,7 +14,7 @@ use super::{
     Failure, Replica, Replicated, Results, Save, Saved, catch_panic, manifest_snapshot_file,
 };
 use crate::driver::Digest;
-use crate::snapshot::out_of_order;
+use crate::snapshot::out_of_order_error;
 use crate::{SnapshotReader, SnapshotWriter, StateMachine, codec, frame};
 
 /// The format of a checkpoint, which is also the first pair of each snapshot.
@@ -44,7 +44,8 @@ impl Checkpoint {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// Continues from the engine's checkpoint, if that is intact and has reached `index`.
+    /// Resumes from the engine's checkpoint if the checkpoint is intact and has reached `index`.
+    /// Returns whether it has resumed.
     pub(super) fn resume(&mut self, machine: &M, index: Index) -> bool {
         let checkpoint = catch_panic(|| machine.checkpoint()).ok().flatten();
         let checkpoint = checkpoint
@@ -60,7 +61,7 @@ impl<M: StateMachine> Replica<M> {
         };
         let is_intact = catch_panic(|| checkpoint.matches(machine)).unwrap_or(false);
         match is_intact {
-            true => self.adopt(&checkpoint),
+            true => self.adopt_checkpoint(&checkpoint),
             false => log::warn!(
                 "group {}: the storage engine does not match its checkpoint; rebuilding it",
                 self.store.group
@@ -69,7 +70,7 @@ impl<M: StateMachine> Replica<M> {
         is_intact
     }
 
-    fn adopt(&mut self, checkpoint: &Checkpoint) {
+    fn adopt_checkpoint(&mut self, checkpoint: &Checkpoint) {
         self.sessions = checkpoint
             .sessions
             .map_replies(|bytes| codec::decode(bytes).ok());
@@ -107,15 +108,15 @@ impl<M: StateMachine> Replica<M> {
         machine.clear()?;
         machine.load(&mut input)?;
         if !input.is_at_end()? {
-            return Err(out_of_order("the end").into());
+            return Err(out_of_order_error("the end").into());
         }
         if !checkpoint.matches(machine)? {
-            return Err(mismatch(
+            return Err(mismatch_failure(
                 "the loaded state differs from the saved one: check `clear` and `load`, or raise \
                  `VERSION` if a type has changed",
             ));
         }
-        self.adopt(&checkpoint);
+        self.adopt_checkpoint(&checkpoint);
         // Take the applied position from the snapshot rather than the checkpoint, because a group
         // that was restored from a backup starts at a later position.
         self.state.applied = snapshot.last();
@@ -139,7 +140,7 @@ impl<M: StateMachine> Replica<M> {
             .expected
             .is_some_and(|it| it.index == digest.index && it.contradicts(&digest))
         {
-            return Err(mismatch(
+            return Err(mismatch_failure(
                 "the log now yields another state than before the restart: if `apply` or a type \
                  has changed, raise `VERSION` and branch on `Context::version`",
             ));
@@ -160,7 +161,7 @@ impl<M: StateMachine> Replica<M> {
             .is_none_or(|before| before == hash)
         {
             true => Ok((hash, bytes)),
-            false => Err(mismatch(
+            false => Err(mismatch_failure(
                 "the state has changed without a command: check the storage engine",
             )),
         }
@@ -231,6 +232,6 @@ fn state_digest_and_size(machine: &impl StateMachine) -> io::Result<(u64, Option
     Ok((writer.digest, Some(writer.bytes)))
 }
 
-fn mismatch(message: &str) -> Failure {
+fn mismatch_failure(message: &str) -> Failure {
     io::Error::other(message).into()
 }

@@ -10,7 +10,8 @@ use crate::release::Release;
 /// The header of a log entry, which identifies its kind.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum EntryKind {
-    /// Commands follow, which the leader has accepted at this time of its wall clock.
+    /// The entry contains commands. `unix_millis` is the leader's wall-clock time when it accepted
+    /// them.
     Commands { unix_millis: u64 },
     /// All members support this release.
     Release(Release),
@@ -20,8 +21,9 @@ pub(crate) enum EntryKind {
     Delete,
 }
 
-/// Encodes or decodes the commands of one entry, each as a delta to the previous one. The ID is
-/// omitted if only the sequence number advances. So is the common prefix, which holds the schema.
+/// Encodes or decodes the commands of one entry, each as a delta to the previous command. The ID is
+/// omitted if only its sequence number has advanced. The prefix that a command shares with the
+/// previous one, which holds the schema, is omitted too.
 #[derive(Default)]
 pub(crate) struct Commands {
     next_id: Option<CommandId>,
@@ -51,22 +53,23 @@ impl Commands {
             ),
             entry,
         );
-        self.advance(id, common, rest);
+        self.set_previous_command(id, common, rest);
     }
 
-    /// Returns `None` if the entry is malformed.
+    /// Decodes the next command, and advances `entry` past it. Returns `None` if the entry is
+    /// malformed.
     pub(super) fn read(&mut self, entry: &mut &[u8]) -> Option<(CommandId, &[u8])> {
         let ((id, common, rest), after): ((Option<CommandId>, usize, &[u8]), _) =
             postcard::take_from_bytes(entry).ok()?;
         let id = id
             .or(self.next_id)
             .filter(|_| common <= self.previous.len())?;
-        self.advance(id, common, rest);
+        self.set_previous_command(id, common, rest);
         *entry = after;
         Some((id, &self.previous))
     }
 
-    fn advance(&mut self, id: CommandId, common: usize, rest: &[u8]) {
+    fn set_previous_command(&mut self, id: CommandId, common: usize, rest: &[u8]) {
         self.next_id = Some(CommandId {
             sequence: id.sequence.wrapping_add(1),
             ..id

@@ -22,10 +22,11 @@ pub(crate) struct SnapshotStore {
 
 impl SnapshotStore {
     pub(crate) fn files(&self) -> Prefixed {
-        Prefixed::snapshots(&*self.disk, self.group)
+        Prefixed::for_snapshots(&*self.disk, self.group)
     }
 
-    /// Writes a file durably, and returns the data of its snapshot. A failure leaves no file.
+    /// Writes a snapshot file durably, and returns the data that Raft stores for the snapshot. A
+    /// failure leaves no file behind.
     pub(crate) fn write(
         &self,
         id: u64,

@@ -1,9 +1,9 @@
 //! Keeps a retried command from being applied twice (Raft dissertation, section 6.3).
 //!
-//! A session starts with its first command. An evicted session must not start again with a retry,
-//! so each command names an index that was committed before its first attempt. An earlier attempt
-//! would have been applied after that index. So the command is new if no session that was active
-//! after that index has been evicted. No clock is involved.
+//! A session starts with its first command. A retry must not restart an evicted session, so each
+//! command carries an index that was committed before its first attempt. Any earlier attempt would
+//! have been applied after that index. The command is therefore new if no session that was active
+//! after that index has been evicted. This check needs no clock.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,8 +29,8 @@ pub(crate) struct CommandId {
 struct Session<R> {
     last_used: (Index, u64),
     first_pending: u64,
-    /// The cached replies, by ascending sequence number. A reply is `None` if a snapshot could not
-    /// carry it.
+    /// The cached replies, by ascending sequence number. A reply is `None` if it could not be
+    /// stored in a snapshot or restored from it.
     replies: VecDeque<(u64, Option<R>)>,
 }
 

@@ -1,4 +1,4 @@
-//! The records of the shared log, and the state of one group that they describe.
+//! The record types of the shared log, and the per-group state that replaying them produces.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,7 +13,7 @@ use crate::disk::{Disk, Prefixed};
 
 /// Reads the log without changing it.
 pub(crate) fn read(disk: &dyn Disk) -> Result<Contents, NodeError> {
-    replay(Recovery::read(&Prefixed::log(disk))?)
+    replay(Recovery::read(&Prefixed::for_log(disk))?)
 }
 
 pub(super) fn replay(Recovery { boot, segments, .. }: Recovery) -> Result<Contents, NodeError> {

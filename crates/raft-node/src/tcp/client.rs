@@ -21,7 +21,7 @@ use crate::{Error, GroupId, StateMachine};
 /// The maximum age of a cached commit index. An older index could predate the eviction of a
 /// session.
 const INDEX_AGE_MAX: Duration = Duration::from_secs(10);
-/// The pause after all nodes have been tried.
+/// How long the client waits before retrying, once it has tried every node.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// An async client of a cluster that uses [`Tcp`](crate::Tcp).
@@ -226,7 +226,7 @@ impl Inner {
                 sleep(BACKOFF).await;
             }
         }
-        let error = combine(&errors.into_values().collect::<Vec<_>>());
+        let error = combine_errors(&errors.into_values().collect::<Vec<_>>());
         Err(if may_have_run {
             error.into_unknown()
         } else {
@@ -298,7 +298,7 @@ impl Inner {
 
 /// Combines the latest error of each node into one, so that a node that is down or lacks the group
 /// does not hide what the members have answered.
-fn combine(errors: &[Error]) -> Error {
+fn combine_errors(errors: &[Error]) -> Error {
     if let Some(error) = errors.iter().find(|error| !error.is_transient()) {
         return error.clone();
     }
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn no_group_error_does_not_hide_other_errors() {
-        let after = |error| combine(&[Error::NoGroup(7), error, Error::NoGroup(7)]);
+        let after = |error| combine_errors(&[Error::NoGroup(7), error, Error::NoGroup(7)]);
         for error in [Error::NoGroup(7), Error::Refused("too new".to_owned())] {
             assert_eq!(after(error.clone()), error);
         }

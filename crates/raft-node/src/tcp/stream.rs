@@ -127,8 +127,8 @@ async fn handshake<T>(steps: impl Future<Output = io::Result<T>>) -> io::Result<
     )
 }
 
-/// Sets the socket's options. After a partition, TCP's own backoff would delay the next packet by
-/// up to minutes.
+/// Sets the socket's options. The user timeout closes a stalled connection, because after a
+/// partition TCP's retransmission backoff could delay the next packet by minutes.
 fn configure(socket: TcpStream) -> io::Result<TcpStream> {
     socket.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&socket, true)?;
@@ -149,7 +149,9 @@ impl Reader {
     /// Returns the next frame with its header.
     pub(super) async fn next(&mut self) -> io::Result<&[u8]> {
         loop {
-            if let Some((_, length)) = frame::first(&self.buffer[self.start..]).map_err(invalid)? {
+            if let Some((_, length)) =
+                frame::first(&self.buffer[self.start..]).map_err(invalid_frame_error)?
+            {
                 self.start += length;
                 return Ok(&self.buffer[self.start - length..self.start]);
             }
@@ -170,7 +172,7 @@ impl Reader {
     }
 
     pub(super) async fn decode<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        frame::decode(&self.next().await?[frame::HEADER_BYTES..]).map_err(invalid)
+        frame::decode(&self.next().await?[frame::HEADER_BYTES..]).map_err(invalid_frame_error)
     }
 }
 
@@ -178,7 +180,7 @@ pub(super) fn encode(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(256);
     frame::push(value, &mut bytes)
         .map(|()| bytes)
-        .map_err(invalid)
+        .map_err(invalid_frame_error)
 }
 
 /// Writes `buffer` and then the queued frames, in batches. The `T` that accompanies a frame is
@@ -203,6 +205,6 @@ pub(super) async fn write_frames<T>(
     }
 }
 
-fn invalid(error: frame::FrameError) -> io::Error {
+fn invalid_frame_error(error: frame::FrameError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

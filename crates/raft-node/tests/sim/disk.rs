@@ -12,7 +12,7 @@ pub(crate) const SNAPSHOTS: usize = 1;
 pub(crate) struct Contents {
     pub(crate) areas: [Memory; 2],
     pub(crate) capacity: Option<u64>,
-    /// The number of changes until the power fails.
+    /// The number of further changes to the disk after which the power fails.
     pub(crate) changes_left: Option<u64>,
     pub(crate) syncs: u64,
 }

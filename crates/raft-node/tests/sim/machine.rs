@@ -17,7 +17,8 @@ pub(crate) enum Command {
     DeleteAll,
 }
 
-/// The value, and the sum of the fees, which reveals a repeated command.
+/// The current value, and the sum of the fees that commands have charged. A command that was
+/// applied twice shows up in the sum.
 pub(crate) type Account = (u64, u64);
 
 #[derive(Clone, Default)]
@@ -176,8 +177,8 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
     }
 }
 
-/// The sequential specification. An input is a group ID and either a value to swap in or `None` for
-/// a read. The fee may increase once.
+/// The sequential specification for the linearizability checker. An input is a group ID and either
+/// a value to swap in or `None` for a read. The fee per swap may rise once, from 1 to 1,000.
 pub(crate) struct Specification;
 
 impl Model for Specification {

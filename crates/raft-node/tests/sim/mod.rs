@@ -164,7 +164,8 @@ impl Sim {
         self.status(id, 1).unwrap().outage.unwrap_or_default()
     }
 
-    /// Returns the token that `submit` was given.
+    /// Calls `submit` with the host of node `id` and a new token, and returns the token. If the
+    /// node is down, the request fails immediately.
     pub(crate) fn request(&mut self, id: NodeId, submit: impl FnOnce(&mut Host, u64)) -> u64 {
         self.last_id += 1;
         let token = self.last_id;

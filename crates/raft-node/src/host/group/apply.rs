@@ -97,7 +97,7 @@ impl Group {
             self.driver.replay();
         }
         self.applier.has_rebuilt = is_in_doubt;
-        let snapshot_at = self.next_snapshot(shared);
+        let snapshot_at = self.next_snapshot_time(shared);
         let work_at = self.driver.has_work().then(|| self.work_deadline(shared));
         let due_at = snapshot_at.into_iter().chain(work_at).min()?;
         if shared.now < due_at {
@@ -260,7 +260,7 @@ impl Group {
             );
             self.applier.is_stuck = true;
             self.attempt_transfer(shared, successor);
-            self.requests.retry_running();
+            self.requests.retry_running_requests();
         }
     }
 
@@ -272,7 +272,7 @@ impl Group {
         (applier.failure, applier.failures) =
             (Some(cause), BACKOFF_STEPS.min(applier.failures + 1));
         self.driver.set_failed(true);
-        self.requests.retry_running();
+        self.requests.retry_running_requests();
     }
 
     /// Restarts Raft without a log, so that the leader sends its snapshot.

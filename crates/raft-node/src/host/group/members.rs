@@ -36,7 +36,7 @@ impl Group {
         change: &MemberChange,
         request: &mut Pending,
     ) -> Attempt {
-        if !self.is_membership_settled() || !self.knows_commit() {
+        if !self.is_membership_settled() || !self.has_current_commit_index() {
             return Attempt::Wait(CHANGING.to_owned());
         }
         let (own_id, current) = (
@@ -80,7 +80,8 @@ impl Group {
             return refuse("the last voter cannot be removed: delete the group instead");
         }
         if target == *current {
-            // A deposed leader may not know the latest membership, so a quorum must confirm it.
+            // Nothing needs to change, but have a quorum confirm this leader before reporting
+            // success, because a deposed leader may not know the latest membership.
             return Attempt::Confirm;
         }
         if !target.voters.contains(&own_id) {
@@ -132,7 +133,7 @@ impl Group {
                 "an address must have 1 to {ADDRESS_MAX} bytes"
             )));
         }
-        shared.peers.suggest(shared.now, node, address);
+        shared.peers.suggest_address(shared.now, node, address);
         if self.driver.raft().log().membership().is_voter(node) {
             return None;
         }
@@ -220,7 +221,7 @@ impl Group {
         let (raft, index) = (self.driver.raft(), self.driver.raft().commit());
         if self.driver.is_member(from) {
             self.probe(from);
-        } else if self.is_membership_settled() && self.knows_commit() {
+        } else if self.is_membership_settled() && self.has_current_commit_index() {
             self.send(
                 shared,
                 from,

@@ -1,4 +1,5 @@
-//! On the leader, admits commands and packs them into entries.
+//! The leader's handling of commands: decides whether to accept them, and packs them into log
+//! entries.
 
 use std::mem;
 use std::sync::Arc;
@@ -35,7 +36,7 @@ impl EntryBuilder {
 }
 
 impl Group {
-    pub(super) fn attempt_entry(
+    pub(super) fn attempt_log_entry(
         &mut self,
         shared: &mut Shared,
         key: u64,
@@ -118,7 +119,7 @@ impl Group {
         }
         (self.is_log_full(shared) && !proposal.frees_space).then(|| {
             let cause = self
-                .snapshot_obstacle()
+                .snapshot_blocked_reason()
                 .unwrap_or("writes arrive faster than snapshots are stored");
             Attempt::Wait(format!("the log is full: {cause}"))
         })

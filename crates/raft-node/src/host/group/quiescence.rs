@@ -1,4 +1,5 @@
-//! Quiescence: an idle group sends no heartbeats of its own, and relies on those between nodes.
+//! Quiescence: an idle group sends no Raft heartbeats, and relies on the heartbeats between nodes
+//! instead.
 //!
 //! A follower *trusts* its leader, and runs no election timer, until the link between their nodes
 //! goes down or loses a message, or the leader resigns. A leader runs its timer only while a
@@ -19,7 +20,7 @@ use crate::host::message::GroupMessage;
 pub(super) struct Quiescence {
     trusted: Option<(NodeId, Term)>,
 
-    /// All nodes that may still consider this node their leader, including removed members.
+    /// The nodes that may still regard this node as their leader, including removed members.
     pub(super) followers: Vec<NodeId>,
     /// The earliest time of Raft's first tick after quiescence. The tick is postponed because
     /// Raft's own deadline expires while the group is quiescent.
@@ -41,7 +42,7 @@ impl Group {
         self.quiescence.wants_campaign = true;
     }
 
-    pub(super) fn trust(&mut self, leader: NodeId, term: Term) {
+    pub(super) fn trust_leader(&mut self, leader: NodeId, term: Term) {
         if term == self.driver.raft().term() {
             self.quiescence.trusted = Some((leader, term));
         }

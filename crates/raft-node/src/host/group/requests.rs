@@ -49,7 +49,7 @@ pub(super) struct Pending {
     /// The number of attempts that may have had an effect.
     pub(super) attempts: u32,
     has_failed_locally: bool,
-    /// The time and the applied index when the request arrived.
+    /// The time at which the request arrived. `index` is the applied index at that time.
     pub(super) arrived_at: Time,
     pub(super) index: Index,
     /// For a membership change, the new member's progress at the last attempt. For a request that
@@ -151,7 +151,7 @@ impl Requests {
         self.retry(key);
     }
 
-    pub(super) fn retry_running(&mut self) {
+    pub(super) fn retry_running_requests(&mut self) {
         self.retry_all(|state| *state == State::Running);
     }
 
@@ -296,7 +296,7 @@ impl Group {
     /// Attempts each request that is new, or that may no longer be blocked.
     pub(super) fn dispatch(&mut self, shared: &mut Shared) {
         if self.requests.sweep_at.is_some_and(|at| at <= shared.now) {
-            self.sweep(shared);
+            self.expire_and_retry_requests(shared);
         }
         if let Some(before) = self.requests.conditions.take() {
             let now = self.conditions();
@@ -324,7 +324,7 @@ impl Group {
             if let Some(request) = pending.get_mut(&key) {
                 let attempt = self.attempt(shared, key, first_pending, request);
                 ended.extend(
-                    self.advance(shared, key, request, attempt)
+                    self.record_attempt(shared, key, request, attempt)
                         .map(|result| (key, result)),
                 );
             }
@@ -344,7 +344,7 @@ impl Group {
             snapshot: self.snapshot_index(),
             flags: [
                 self.is_ready_leader(),
-                self.knows_commit(),
+                self.has_current_commit_index(),
                 self.driver.is_verified(),
                 self.is_membership_settled(),
                 raft.is_snapshot_durable(),
@@ -353,7 +353,7 @@ impl Group {
     }
 
     /// Ends the requests that have made no progress, and retries the waiting ones.
-    fn sweep(&mut self, shared: &mut Shared) {
+    fn expire_and_retry_requests(&mut self, shared: &mut Shared) {
         self.requests.sweep_at = Some(shared.now + shared.heartbeat_interval());
         self.hand_over_if_stuck(shared);
         let raft = self.driver.raft();
@@ -381,8 +381,9 @@ impl Group {
             .retry_all(|state| matches!(state, State::Waiting(_)));
     }
 
-    /// Records an attempt. Returns the result if the request has ended.
-    fn advance(
+    /// Updates the request's state with the outcome of an attempt. Returns the result if the
+    /// request has ended.
+    fn record_attempt(
         &mut self,
         shared: &mut Shared,
         key: u64,
@@ -439,7 +440,7 @@ impl Group {
             && !self.applier.is_stuck;
         let is_confirmed = self.driver.is_leader() || self.driver.is_confirmed();
         if let Operation::Propose(Proposal { id: id @ None, .. }) = &mut request.operation
-            && self.knows_commit()
+            && self.has_current_commit_index()
         {
             *id = Some(CommandId {
                 session: self.requests.session,
@@ -463,7 +464,7 @@ impl Group {
                 ))));
             }
             Operation::Propose(_) | Operation::Query(_) | Operation::ReadIndex
-                if self.is_contested() =>
+                if self.is_likely_duplicate_group() =>
             {
                 return Attempt::Wait(self.describe_wait(shared));
             }
@@ -480,7 +481,7 @@ impl Group {
             Operation::QueryStale(query) if is_serving => {
                 self.driver.read_stale((key, Some(query.clone())), 0);
             }
-            Operation::CommitIndex if self.knows_commit() => {
+            Operation::CommitIndex if self.has_current_commit_index() => {
                 return Attempt::Done(Ok(Response {
                     index: commit,
                     ..Response::default()
@@ -504,9 +505,9 @@ impl Group {
                 return self.attempt_change(shared, &change.clone(), request);
             }
             Operation::Transfer(to) => return self.attempt_transfer(shared, *to),
-            Operation::Delete => return self.attempt_entry(shared, key, request),
+            Operation::Delete => return self.attempt_log_entry(shared, key, request),
             _ if !self.is_ready_leader() => return self.wait(shared, request),
-            _ => return self.attempt_entry(shared, key, request),
+            _ => return self.attempt_log_entry(shared, key, request),
         }
         Attempt::Running
     }
@@ -521,7 +522,7 @@ impl Group {
 
     /// Whether the entry at the commit index is from the current term, which means that the commit
     /// index is recent.
-    pub(super) fn knows_commit(&self) -> bool {
+    pub(super) fn has_current_commit_index(&self) -> bool {
         let raft = self.driver.raft();
         raft.leader().is_some() && raft.log().term(raft.commit()) == Some(raft.term())
     }

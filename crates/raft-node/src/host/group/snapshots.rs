@@ -40,7 +40,7 @@ struct Candidate {
 pub(super) struct Snapshots {
     candidate: Option<Box<Candidate>>,
     files: Box<SnapshotFiles<Prefixed>>,
-    /// Whether a job writes or removes files.
+    /// Whether a running job is writing or removing snapshot files.
     pub(super) is_busy: bool,
     /// Whether a follower or a request waits for a snapshot file.
     pub(super) needs_file: bool,
@@ -144,7 +144,7 @@ impl Group {
 
     /// Whether compaction must wait because the state may be wrong. A diverged replica sends no
     /// snapshots, so it may compact once its log exceeds the budget, in order to keep voting.
-    fn is_in_doubt(&self, shared: &Shared) -> bool {
+    fn must_postpone_compaction(&self, shared: &Shared) -> bool {
         match self.driver.has_diverged() {
             true => !self.exceeds_budget(shared, 1),
             false => self.driver.is_disputed() && self.can_rebuild(),
@@ -152,7 +152,7 @@ impl Group {
     }
 
     /// When the next snapshot may start, if one is needed.
-    pub(super) fn next_snapshot(&self, shared: &Shared) -> Option<Time> {
+    pub(super) fn next_snapshot_time(&self, shared: &Shared) -> Option<Time> {
         let (snapshots, applier) = (&self.snapshots, &self.applier);
         let is_urgent = self.exceeds_budget(shared, 1);
         let is_wanted = match shared.is_stopping {
@@ -174,7 +174,7 @@ impl Group {
             }
         };
         let is_possible = (is_urgent || is_wanted)
-            && !self.is_in_doubt(shared)
+            && !self.must_postpone_compaction(shared)
             && snapshots.candidate.is_none()
             && !snapshots.is_busy
             && applier.failure.is_none()
@@ -239,11 +239,11 @@ impl Group {
         snapshots.needs_cleanup = true;
     }
 
-    /// Adopts or drops the candidate snapshot. If it is still undecided, returns the end of its
-    /// wait.
-    pub(super) fn review_candidate(&mut self, shared: &mut Shared) -> Option<Time> {
+    /// Adopts or discards the candidate snapshot. If the candidate must wait longer for
+    /// verification, returns the time at which it will be adopted anyway.
+    pub(super) fn resolve_candidate_snapshot(&mut self, shared: &mut Shared) -> Option<Time> {
         let mut candidate = self.snapshots.candidate.take()?;
-        if self.is_in_doubt(shared) || candidate.last.index > self.applier.index {
+        if self.must_postpone_compaction(shared) || candidate.last.index > self.applier.index {
             return None;
         }
         let is_verified = self.meta.verified.map_or(0, |digest| digest.index) >= candidate.needed;
@@ -252,7 +252,7 @@ impl Group {
             || self.meta.has_diverged
             || shared.now >= candidate.adopt_at
         {
-            self.adopt(shared, candidate.last, candidate.data);
+            self.adopt_snapshot(shared, candidate.last, candidate.data);
             return None;
         }
         candidate.has_requested |= self
@@ -266,7 +266,7 @@ impl Group {
         Some(self.snapshots.candidate.insert(candidate).adopt_at)
     }
 
-    fn adopt(&mut self, shared: &Shared, last: Position, data: Arc<[u8]>) {
+    fn adopt_snapshot(&mut self, shared: &Shared, last: Position, data: Arc<[u8]>) {
         let snapshots = &mut self.snapshots;
         let file = manifest_snapshot_file(&data);
         snapshots.bytes = file.map_or(0, |file| file.size());
@@ -325,13 +325,13 @@ impl Group {
             request.deadline = shared.now + shared.request_timeout;
         }
         Attempt::Wait(
-            self.snapshot_obstacle()
+            self.snapshot_blocked_reason()
                 .map_or_else(|| self.describe_wait(shared), str::to_owned),
         )
     }
 
     /// Returns the reason why no snapshot can be taken, if there is one.
-    pub(super) fn snapshot_obstacle(&self) -> Option<&str> {
+    pub(super) fn snapshot_blocked_reason(&self) -> Option<&str> {
         let disputed = "the replicas' states differ, and the voters that could decide do not \
             answer: start or remove them";
         let disputed = (self.driver.is_disputed() && self.can_rebuild()).then_some(disputed);
@@ -341,7 +341,7 @@ impl Group {
     /// Whether to withhold the snapshot from followers. This is the case if it was adopted without
     /// verification, for example at shutdown, and the members that do not need it can still form a
     /// quorum to verify it.
-    fn withholds_snapshot(&mut self, shared: &Shared) -> bool {
+    fn should_withhold_snapshot(&mut self, shared: &Shared) -> bool {
         let (raft, index) = (self.driver.raft(), self.snapshot_index());
         let needed = match self.applier.index >= index {
             true => index.min(self.applier.state.last_command),
@@ -380,7 +380,7 @@ impl Group {
         match (self.snapshot_file(), FileMessage::offer(message)) {
             (None, _) => (self.snapshots.needs_file, self.snapshots.transfer_until) = (true, 0),
             (_, None) => self.driver.raft_mut().restart_snapshot(to),
-            _ if self.withholds_snapshot(shared) => {}
+            _ if self.should_withhold_snapshot(shared) => {}
             (_, Some(offer)) => self.send(shared, to, GroupMessage::File(offer)),
         }
     }
@@ -426,9 +426,9 @@ impl Group {
         }
     }
 
-    /// Removes the files of earlier snapshots, once nothing reads or writes any. Returns when to
-    /// try again.
-    pub(super) fn clean_up(&mut self, shared: &mut Shared) -> Option<Time> {
+    /// Removes the files of earlier snapshots, once no snapshot file is being read or written.
+    /// Returns when to try again.
+    pub(super) fn remove_old_snapshot_files(&mut self, shared: &mut Shared) -> Option<Time> {
         let (index, raft) = (self.snapshot_index(), self.driver.raft());
         // Postpone the cleanup until the replica has caught up, because it may resume a download
         // that began before the restart.
@@ -438,7 +438,7 @@ impl Group {
             || self.applier.index < index
             || self.applier.failure.is_some()
             || !raft.is_snapshot_durable()
-            || self.snapshots.written == 0 && !self.knows_commit()
+            || self.snapshots.written == 0 && !self.has_current_commit_index()
             || self.snapshots.files.downloading(raft).is_some()
         {
             return None;
