@@ -28,7 +28,7 @@ fn send(vm: &VmFd, ioapic: &mut IoApic) {
 
 /// Updates KVM's GSI routes to match the redirection table. KVM reports `VcpuExit::IoapicEoi`,
 /// which `IoApic::end_of_interrupt` needs, only for the vectors in these routes.
-fn route(vm: &VmFd, ioapic: &IoApic) -> Result<(), Box<dyn std::error::Error>> {
+fn update_gsi_routes(vm: &VmFd, ioapic: &IoApic) -> Result<(), Box<dyn std::error::Error>> {
     let route = |pin| {
         let (address, data) = ioapic.msi(pin)?;
         let mut entry = kvm_irq_routing_entry {
@@ -72,7 +72,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Pin 9: vector 0x39, level triggered, to the APIC with id 0.
     ioapic.write(0x00, &[0x22]);
     ioapic.write(0x10, &0x8039u32.to_le_bytes());
-    route(&vm, &ioapic)?;
+    update_gsi_routes(&vm, &ioapic)?;
     ioapic.set_line(9, true);
     send(&vm, &mut ioapic);
 

@@ -39,7 +39,7 @@ pub enum Source {
 /// An event in a guest's history with its local APIC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ApicEvent {
-    /// The guest reads a register: xAPIC offset / 16, MSR - 0x800.
+    /// The guest reads a register. Its number is the xAPIC offset / 16, or the MSR index - 0x800.
     Read {
         /// The register's number.
         register: u8,
@@ -105,8 +105,8 @@ pub struct DeliveryCounters {
     pub other: u64,
     /// Interrupts handled by the host, on any processor.
     pub host_interrupts: u64,
-    /// Requests and deliveries for which the virtual-APIC page and the history disagreed. Should
-    /// be 0.
+    /// The number of requests and deliveries for which the virtual-APIC page gave a different
+    /// result than the recorded history. It should be 0.
     pub disagreements: u64,
 }
 
@@ -174,14 +174,14 @@ impl DeliveryModel {
                 source,
                 running,
             } => self.request(vector, level, source, running),
-            ApicEvent::Take { vector, waited } => self.take(vector, waited),
+            ApicEvent::Take { vector, waited } => self.accept_interrupt(vector, waited),
         }
     }
 
     fn read(&mut self, register: u8) {
         let answer = self.page.as_ref().map(|page| page.read(register));
         if !matches!(answer, Some(Ok(_))) {
-            self.exit_at(register);
+            self.count_register_exit(register);
         }
     }
 
@@ -192,12 +192,12 @@ impl DeliveryModel {
             Some(Err(ApicExit::TprBelowThreshold)) => self.counters.task_priority += 1,
             // Count an exit for each access that the processor cannot virtualize.
             Some(Err(ApicExit::Access { .. } | ApicExit::Written { .. })) | None => {
-                self.exit_at(register);
+                self.count_register_exit(register);
             }
         }
     }
 
-    fn exit_at(&mut self, register: u8) {
+    fn count_register_exit(&mut self, register: u8) {
         use crate::lapic::registers::*;
         let c = &mut self.counters;
         let counter = match register {
@@ -229,7 +229,7 @@ impl DeliveryModel {
         self.counters.host_interrupts += u64::from(!(by_iommu && running));
     }
 
-    fn take(&mut self, vector: u8, waited: bool) {
+    fn accept_interrupt(&mut self, vector: u8, waited: bool) {
         self.counters.interrupts += 1;
         match &mut self.page {
             Some(page) if vector != ApicEvent::EXTERNAL => {

@@ -10,9 +10,9 @@ use crate::{InvalidState, ensure_valid_field};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum IoApicVersion {
-    /// 0x11, the 82093AA: no EOI register.
+    /// Version 0x11, the Intel 82093AA. It has no EOI register.
     V11,
-    /// 0x20, ICH and later: an EOI register at 0x40.
+    /// Version 0x20, found in ICH and later chipsets. It has an EOI register at offset 0x40.
     V20,
 }
 
@@ -107,7 +107,7 @@ impl IoApic {
         self.s.lines |= bit;
         let entry = self.s.redirection[usize::from(pin)];
         if is_level(entry) {
-            self.service_level(pin);
+            self.update_level_interrupt(pin);
         } else if !was && entry & RTE_MASKED == 0 {
             self.s.pending |= bit;
         }
@@ -119,14 +119,14 @@ impl IoApic {
     /// a level-triggered pin set, and the pin waits for the end of the interrupt. An entry with the
     /// reserved delivery mode sends nothing.
     pub fn send_pending(&mut self, mut send: impl FnMut(&Message) -> bool) {
-        self.send_entries(|entry| Some(send(&entry_to_message(entry)?)));
+        self.send_pending_entries(|entry| Some(send(&entry_to_message(entry)?)));
     }
 
     /// Like [`send_pending`](Self::send_pending), but passes each message to `send` as an MSI
     /// address and data (VT-d 5.1.5.1), in the format that the guest programmed. Use this for a
     /// hypervisor's local APICs or an interrupt remapping unit.
     pub fn send_pending_writes(&mut self, mut send: impl FnMut(u64, u32) -> bool) {
-        self.send_entries(|entry| {
+        self.send_pending_entries(|entry| {
             let (address, data) = entry_to_msi_write(entry);
             Some(send(address, data))
         });
@@ -159,7 +159,7 @@ impl IoApic {
 
     /// Calls `send` with the redirection entry of each pending pin. `send` returns whether the
     /// message was accepted, or `None` if the entry encodes no valid message.
-    fn send_entries(&mut self, mut send: impl FnMut(u64) -> Option<bool>) {
+    fn send_pending_entries(&mut self, mut send: impl FnMut(u64) -> Option<bool>) {
         // Return early if nothing is pending, which is the common case on this hot path.
         if self.s.pending == 0 {
             return;
@@ -173,8 +173,8 @@ impl IoApic {
                 continue;
             };
             self.messages[pin] += 1;
-            // Remote IRR is only set for interrupts for which a local APIC will send an EOI.
-            if accepted && is_level(*entry) && ends_with_eoi(*entry) {
+            // Set remote IRR only if a local APIC will send an EOI for this interrupt.
+            if accepted && is_level(*entry) && delivery_mode_needs_eoi(*entry) {
                 *entry |= RTE_REMOTE_IRR;
             }
         }
@@ -187,7 +187,7 @@ impl IoApic {
             let entry = &mut self.s.redirection[usize::from(pin)];
             if entry.to_le_bytes()[0] == vector && *entry & RTE_REMOTE_IRR != 0 {
                 *entry &= !RTE_REMOTE_IRR;
-                self.service_level(pin);
+                self.update_level_interrupt(pin);
             }
         }
     }
@@ -202,10 +202,10 @@ impl IoApic {
         );
         let value = match register {
             IOREGSEL => u32::from(self.s.select),
-            IOWIN => self.read_selected(),
+            IOWIN => self.read_selected_register(),
             _ => 0,
         };
-        self.reads[slot(register)] += 1;
+        self.reads[counter_index(register)] += 1;
         let bytes = value.to_le_bytes();
         if within + data.len() <= bytes.len() {
             data.copy_from_slice(&bytes[within..within + data.len()]);
@@ -215,7 +215,7 @@ impl IoApic {
     /// Writes at `offset` of the register window. Only double words at a register's offset and
     /// single bytes to IOREGSEL and EOI have an effect.
     pub fn write(&mut self, offset: u64, data: &[u8]) {
-        self.writes[slot(offset)] += 1;
+        self.writes[counter_index(offset)] += 1;
         let word = <[u8; 4]>::try_from(data).map(u32::from_le_bytes);
         let byte = data
             .first()
@@ -223,7 +223,7 @@ impl IoApic {
             .filter(|_| matches!(data.len(), 1 | 4));
         match (offset, word, byte) {
             (IOREGSEL, _, Some(select)) => self.s.select = select,
-            (IOWIN, Ok(value), _) => self.write_selected(value),
+            (IOWIN, Ok(value), _) => self.write_selected_register(value),
             (EOI, _, Some(vector)) if self.s.version == IoApicVersion::V20 => {
                 self.end_of_interrupt(vector);
             }
@@ -255,7 +255,7 @@ impl IoApic {
         self.s.clone()
     }
 
-    fn read_selected(&self) -> u32 {
+    fn read_selected_register(&self) -> u32 {
         match self.s.select {
             IOAPICID | IOAPICARB => u32::from(self.s.id) << 24,
             IOAPICVER => {
@@ -272,7 +272,7 @@ impl IoApic {
         }
     }
 
-    fn write_selected(&mut self, value: u32) {
+    fn write_selected_register(&mut self, value: u32) {
         if self.s.select == IOAPICID {
             self.s.id = value.to_le_bytes()[3] & 0xf;
             return;
@@ -285,20 +285,21 @@ impl IoApic {
         parts[half] = value;
         let mut entry = u64::from(parts[1]) << 32 | u64::from(parts[0]);
         entry = entry & self.s.version.writable() | old & RTE_REMOTE_IRR;
-        // "Remote IRR: meaning is undefined for edge triggered interrupts": switching to edge
-        // clears it, and Linux ends interrupts on version 0x11 that way.
+        // Clear remote IRR when the entry is edge-triggered, where the data sheet leaves its
+        // meaning undefined. Version 0x11 has no EOI register, so Linux ends an interrupt there by
+        // switching the entry to edge.
         if !is_level(entry) {
             entry &= !RTE_REMOTE_IRR;
         }
         self.s.redirection[pin] = entry;
         let pin = u8::try_from(pin).expect("below 24");
         if is_level(entry) {
-            self.service_level(pin);
+            self.update_level_interrupt(pin);
         }
     }
 
     /// Makes a level interrupt pending if it is asserted, unmasked and not being handled already.
-    fn service_level(&mut self, pin: u8) {
+    fn update_level_interrupt(&mut self, pin: u8) {
         let entry = self.s.redirection[usize::from(pin)];
         let asserted = self.s.lines & (1 << pin) != 0;
         if asserted && is_level(entry) && entry & (RTE_MASKED | RTE_REMOTE_IRR) == 0 {
@@ -359,8 +360,9 @@ fn entry_to_msi_write(entry: u64) -> (u64, u32) {
     )
 }
 
-/// Returns whether the delivery mode is fixed or lowest priority.
-fn ends_with_eoi(entry: u64) -> bool {
+/// Returns whether the delivery mode is fixed or lowest priority, the modes whose interrupts end
+/// with an EOI.
+fn delivery_mode_needs_eoi(entry: u64) -> bool {
     entry & RTE_MODE <= 1 << 8
 }
 
@@ -377,13 +379,14 @@ fn split_into_dwords(entry: u64) -> [u32; 2] {
     ]
 }
 
-/// Returns pin and half for a redirection table register.
+/// Returns the pin that the redirection table register `select` belongs to, and which half of the
+/// entry it holds (0 for low, 1 for high).
 fn table_index(select: u8) -> Option<(usize, usize)> {
     let index = usize::from(select.checked_sub(IOREDTBL)?);
     (index < 48).then_some((index / 2, index % 2))
 }
 
-fn slot(offset: u64) -> usize {
+fn counter_index(offset: u64) -> usize {
     match offset & !0xf {
         IOREGSEL => 0,
         IOWIN => 1,
@@ -406,7 +409,8 @@ const RTE_LOGICAL: u64 = 1 << 11;
 const RTE_REMOTE_IRR: u64 = 1 << 14;
 const RTE_LEVEL: u64 = 1 << 15;
 const RTE_MASKED: u64 = 1 << 16;
-/// Vector, delivery mode, destination mode, polarity, trigger, mask, destination.
+/// The writable bits of an entry: vector, delivery mode, destination mode, polarity, trigger mode,
+/// mask and destination.
 const RTE_WRITABLE: u64 = 0xff00_0000_0001_afff;
 const RTE_EXTENDED_WRITABLE: u64 = RTE_WRITABLE | 0x00ff_0000_0000_0000;
 const RTE_MODE: u64 = 7 << 8;

@@ -41,7 +41,8 @@ pub struct LocalApicConfig {
 /// The mode selected by `IA32_APIC_BASE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LapicMode {
-    /// Globally disabled: LINT0 is INTR and LINT1 is NMI.
+    /// The APIC is globally disabled. LINT0 acts as the processor's INTR pin, and LINT1 as its NMI
+    /// pin.
     Disabled,
     /// Memory-mapped registers.
     XApic,
@@ -95,7 +96,7 @@ pub struct LapicState {
     pub svr: u32,
     /// In-service register, vector 0 in bit 0 of word 0.
     pub isr: [u32; 8],
-    /// Trigger mode register: set for level.
+    /// Trigger mode register. A set bit marks a level-triggered vector.
     pub tmr: [u32; 8],
     /// Interrupt request register.
     pub irr: [u32; 8],
@@ -344,8 +345,8 @@ impl LocalApic {
         match pending {
             Pending::External => self.s.external = false,
             Pending::Vector(vector) => {
-                clear(&mut self.s.irr, vector);
-                set(&mut self.s.isr, vector);
+                clear_vector(&mut self.s.irr, vector);
+                set_vector(&mut self.s.isr, vector);
             }
         }
         self.counters.acknowledged += 1;
@@ -475,7 +476,8 @@ impl LocalApic {
         }
     }
 
-    /// "Logical x2APIC ID = [(x2APIC ID[19:4] << 16) | (1 << x2APIC ID[3:0])]" (SDM 11.12.10.2).
+    /// Returns the logical x2APIC ID, which is derived from the x2APIC ID as `(id[19:4] << 16) | (1
+    /// << id[3:0])` (SDM 11.12.10.2).
     fn x2apic_ldr(&self) -> u32 {
         (self.config.id >> 4) << 16 | 1 << (self.config.id & 0xf)
     }
@@ -483,7 +485,7 @@ impl LocalApic {
     fn external_pending(&self) -> bool {
         match self.mode() {
             LapicMode::Disabled => self.s.lint[0],
-            _ => self.s.external || (self.s.lint[0] && lvt::is_external(self.s.lvt[LINT0])),
+            _ => self.s.external || (self.s.lint[0] && lvt::is_unmasked_extint(self.s.lvt[LINT0])),
         }
     }
 
@@ -496,10 +498,10 @@ impl LocalApic {
             self.raise_error(ESR_RECEIVE_ILLEGAL_VECTOR);
             return false;
         }
-        set(&mut self.s.irr, vector);
+        set_vector(&mut self.s.irr, vector);
         match trigger {
-            Trigger::Edge => clear(&mut self.s.tmr, vector),
-            Trigger::Level => set(&mut self.s.tmr, vector),
+            Trigger::Edge => clear_vector(&mut self.s.tmr, vector),
+            Trigger::Level => set_vector(&mut self.s.tmr, vector),
         }
         self.counters.accepted += 1;
         true
@@ -508,11 +510,11 @@ impl LocalApic {
     /// Ends the in-service interrupt with the highest priority.
     fn end_of_interrupt(&mut self) -> Option<Output> {
         let vector = highest_set_vector(&self.s.isr)?;
-        clear(&mut self.s.isr, vector);
+        clear_vector(&mut self.s.isr, vector);
         if !contains(&self.s.tmr, vector) {
             return None;
         }
-        self.lint_eoi(vector);
+        self.handle_lint_eoi(vector);
         (self.s.svr & SVR_NO_EOI_BROADCAST == 0).then_some(Output::EndOfInterrupt(vector))
     }
 
@@ -594,11 +596,11 @@ fn highest_set_vector(vectors: &[u32; 8]) -> Option<u8> {
     Some(word * 32 + bit)
 }
 
-fn set(vectors: &mut [u32; 8], vector: u8) {
+fn set_vector(vectors: &mut [u32; 8], vector: u8) {
     vectors[usize::from(vector / 32)] |= 1 << (vector % 32);
 }
 
-fn clear(vectors: &mut [u32; 8], vector: u8) {
+fn clear_vector(vectors: &mut [u32; 8], vector: u8) {
     vectors[usize::from(vector / 32)] &= !(1 << (vector % 32));
 }
 

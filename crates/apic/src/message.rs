@@ -53,8 +53,8 @@ pub enum Trigger {
 pub enum Destination {
     /// The APIC with this id.
     Physical(u32),
-    /// A message destination address of eight bits, matched against LDR and DFR, or, in x2APIC
-    /// mode, of 32 bits.
+    /// A logical destination. In xAPIC mode it has 8 bits and is matched against LDR and DFR. In
+    /// x2APIC mode it has 32 bits.
     Logical(u32),
     /// Every APIC.
     Broadcast,
@@ -65,7 +65,8 @@ impl Destination {
     #[must_use]
     pub fn from_byte(id: u8, logical: bool) -> Self {
         match (logical, id) {
-            // SDM 11.6.2.1 and 11.6.2.2: all ones is a broadcast, both physical and logical.
+            // A destination of all ones is a broadcast in both physical and logical mode (SDM
+            // 11.6.2.1 and 11.6.2.2).
             (_, 0xff) => Self::Broadcast,
             (false, id) => Self::Physical(id.into()),
             (true, id) => Self::Logical(id.into()),
@@ -86,7 +87,7 @@ impl Destination {
 /// The destination shorthand of an interprocessor interrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Shorthand {
-    /// Use the destination.
+    /// No shorthand: the destination field selects the processors.
     None,
     /// Only the sender.
     OnlySelf,
@@ -129,7 +130,8 @@ pub fn msi_message(address: u64, data: u32) -> Option<Message> {
     let [_, low, high, ..] = address.to_le_bytes();
     let id = low >> 4 | high << 4;
     let delivery = match DeliveryMode::from_bits(mode)? {
-        // "If RH is 1 ... directed to the processor with the lowest interrupt priority".
+        // With the redirection hint (RH) and a logical destination, the message goes to the
+        // processor with the lowest interrupt priority.
         DeliveryMode::Fixed if address & MSI_REDIRECT != 0 && logical => {
             DeliveryMode::LowestPriority
         }
@@ -173,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn redirection_with_logical_destination_is_lowest_priority() {
+    fn msi_with_redirection_hint_and_logical_destination_uses_lowest_priority() {
         let message = msi_message(0xfee0_300c, 0x31).unwrap();
         assert_eq!(message.delivery, DeliveryMode::LowestPriority);
     }

@@ -10,7 +10,7 @@ const SUPPRESS: u64 = 1 << 1;
 const VECTOR_SHIFT: u32 = 16;
 const DESTINATION_SHIFT: u32 = 32;
 
-/// The notification that a poster must send.
+/// The notification interrupt that must be sent after posting an interrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct PostedNotification {
     /// The notification vector (NV).
@@ -19,15 +19,17 @@ pub struct PostedNotification {
     pub destination: u32,
 }
 
-/// The 64 bytes shared by posters and the receiving processor.
+/// The 64-byte posted-interrupt descriptor, shared by the senders of interrupts and the receiving
+/// processor.
 ///
-/// Each operation is atomic as required by the manual, so that the code can be used by real
-/// threads.
+/// Each operation is atomic, as the SDM requires, so several threads can use a descriptor
+/// concurrently.
 #[derive(Debug, Default)]
 pub struct PostedDescriptor {
     /// Posted-interrupt requests (PIR): one bit for each vector.
     requests: [AtomicU64; 4],
-    /// ON, SN, NV, NDST.
+    /// The control word: outstanding notification (ON), suppress notification (SN), notification
+    /// vector (NV) and notification destination (NDST).
     control: AtomicU64,
 }
 
@@ -43,8 +45,9 @@ impl PostedDescriptor {
         }
     }
 
-    /// Requests `vector`. Returns the notification to send, unless one is outstanding already, or
-    /// they are suppressed and this is not `urgent`.
+    /// Posts the interrupt `vector`, and returns the notification to send. Returns `None` if a
+    /// notification is already outstanding, or if notifications are suppressed and `urgent` is
+    /// false.
     pub fn post(&self, vector: u8, urgent: bool) -> Option<PostedNotification> {
         let bit = 1 << (vector % 64);
         self.requests[usize::from(vector / 64)].fetch_or(bit, Ordering::AcqRel);
@@ -54,15 +57,15 @@ impl PostedDescriptor {
                 return None;
             }
             let told = control | OUTSTANDING;
-            match self.exchange(control, told) {
-                Ok(()) => return Some(notification(control)),
+            match self.compare_exchange_control(control, told) {
+                Ok(()) => return Some(decode_notification(control)),
                 Err(now) => control = now,
             }
         }
     }
 
-    /// Handles a notification like a processor (steps 3 and 4): clears ON, and returns and clears
-    /// all requests.
+    /// Handles a notification as a processor does (SDM 30.6, steps 3 and 4): clears the
+    /// outstanding-notification bit, and then returns and clears all requests.
     pub fn take(&self) -> [u64; 4] {
         self.control.fetch_and(!OUTSTANDING, Ordering::AcqRel);
         std::array::from_fn(|word| self.requests[word].swap(0, Ordering::AcqRel))
@@ -93,7 +96,8 @@ impl PostedDescriptor {
         }
     }
 
-    /// Sets the notification, for a guest that moves to another processor.
+    /// Changes the notification vector and destination. Call this when the guest moves to another
+    /// processor.
     pub fn set_notification(&self, to: PostedNotification) {
         let mut control = self.control.load(Ordering::Acquire);
         let new = |control: u64| {
@@ -101,12 +105,12 @@ impl PostedDescriptor {
                 | u64::from(to.vector) << VECTOR_SHIFT
                 | u64::from(to.destination) << DESTINATION_SHIFT
         };
-        while let Err(now) = self.exchange(control, new(control)) {
+        while let Err(now) = self.compare_exchange_control(control, new(control)) {
             control = now;
         }
     }
 
-    fn exchange(&self, old: u64, new: u64) -> Result<(), u64> {
+    fn compare_exchange_control(&self, old: u64, new: u64) -> Result<(), u64> {
         let exchanged =
             self.control
                 .compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire);
@@ -114,7 +118,7 @@ impl PostedDescriptor {
     }
 }
 
-fn notification(control: u64) -> PostedNotification {
+fn decode_notification(control: u64) -> PostedNotification {
     let bytes = control.to_le_bytes();
     PostedNotification {
         vector: bytes[2],

@@ -19,20 +19,27 @@ pub fn deliver(message: &Message, lapics: &mut [LocalApic], sender: Option<usize
     );
     if message.delivery == DeliveryMode::LowestPriority {
         let chosen = (0..lapics.len())
-            .filter(|&i| is_for(message, &lapics[i], i, sender) && lapics[i].is_software_enabled())
+            .filter(|&i| {
+                is_addressed_to(message, &lapics[i], i, sender) && lapics[i].is_software_enabled()
+            })
             .min_by_key(|&i| lapics[i].processor_priority());
         return chosen.map_or(0, |i| usize::from(lapics[i].accept(message)));
     }
     let mut taken = 0;
     for (i, lapic) in lapics.iter_mut().enumerate() {
-        if is_for(message, lapic, i, sender) {
+        if is_addressed_to(message, lapic, i, sender) {
             taken += usize::from(lapic.accept(message));
         }
     }
     taken
 }
 
-fn is_for(message: &Message, lapic: &LocalApic, index: usize, sender: Option<usize>) -> bool {
+fn is_addressed_to(
+    message: &Message,
+    lapic: &LocalApic,
+    index: usize,
+    sender: Option<usize>,
+) -> bool {
     match message.shorthand {
         Shorthand::None => lapic.matches(message.destination),
         Shorthand::OnlySelf => Some(index) == sender,

@@ -26,7 +26,7 @@ bitflags::bitflags! {
 pub enum ApicExit {
     /// An MMIO, RDMSR or WRMSR access to a register that the processor does not virtualize.
     Access {
-        /// Number of the register: xAPIC offset / 16, MSR - 0x800.
+        /// The register's number: the xAPIC offset / 16, or the MSR index - 0x800.
         register: u8,
         /// Whether it is a write.
         write: bool,
@@ -53,9 +53,10 @@ pub enum ApicExit {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct VirtualApic {
     controls: VirtualApicControls,
-    /// The first word of each 16 bytes.
+    /// The registers of the page. Each occupies the first 32 bits of a 16-byte slot.
     registers: [u32; 64],
-    /// RVI, the highest requested vector, and SVI, the highest in service; 0 for none.
+    /// The guest interrupt status. `requested` is RVI, the highest requested vector, and `serving`
+    /// is SVI, the highest vector in service. Each is 0 if there is no such vector.
     requested: u8,
     serving: u8,
     eoi_exit: [u64; 4],
@@ -76,8 +77,8 @@ impl VirtualApic {
         }
     }
 
-    /// Sets whether the end of interrupt `vector` causes an exit: required if an I/O APIC waits for
-    /// it.
+    /// Sets whether an EOI for `vector` causes an exit. The exit is required if an I/O APIC waits
+    /// for that EOI.
     pub fn set_eoi_exit(&mut self, vector: u8, exits: bool) {
         let word = &mut self.eoi_exit[usize::from(vector / 64)];
         let bit = 1 << (vector % 64);
@@ -101,13 +102,13 @@ impl VirtualApic {
         self.registers[usize::from(number & 63)] = value;
     }
 
-    /// RVI of the guest interrupt status.
+    /// Returns the requesting virtual interrupt (RVI): the highest requested vector, or 0.
     #[must_use]
     pub fn requested(&self) -> u8 {
         self.requested
     }
 
-    /// SVI of the guest interrupt status.
+    /// Returns the servicing virtual interrupt (SVI): the highest vector in service, or 0.
     #[must_use]
     pub fn serving(&self) -> u8 {
         self.serving
@@ -147,7 +148,7 @@ impl VirtualApic {
         match number {
             TPR if self.has_control(VirtualApicControls::TPR_SHADOW) => {
                 self.set_register(TPR, u32::from(low));
-                self.tpr_written()
+                self.virtualize_tpr()
             }
             EOI if delivers => {
                 self.set_register(EOI, 0);
@@ -166,7 +167,7 @@ impl VirtualApic {
                 self.request(low);
                 Ok(())
             }
-            _ if self.has_control(VirtualApicControls::X2APIC) => Err(intercepted(number)),
+            _ if self.has_control(VirtualApicControls::X2APIC) => Err(write_access_exit(number)),
             ICR_HIGH if self.has_control(VirtualApicControls::REGISTERS) => {
                 self.set_register(number, word & 0xff00_0000);
                 Ok(())
@@ -175,7 +176,7 @@ impl VirtualApic {
                 self.set_register(number, word);
                 Err(ApicExit::Written { register: number })
             }
-            _ => Err(intercepted(number)),
+            _ => Err(write_access_exit(number)),
         }
     }
 
@@ -189,7 +190,8 @@ impl VirtualApic {
         self.requested = self.requested.max(vector);
     }
 
-    /// Adds posted requests to IRR and RVI (SDM 30.6, from step 4 on).
+    /// Merges the requests of a posted-interrupt descriptor into IRR, and updates RVI (SDM 30.6,
+    /// step 4 and later).
     pub fn take_posted(&mut self, requests: [u64; 4]) {
         for (base, mut bits) in (0u8..).step_by(64).zip(requests) {
             while bits != 0 {
@@ -225,8 +227,8 @@ impl VirtualApic {
         self.register(PPR).to_le_bytes()[0]
     }
 
-    /// TPR virtualization (SDM 30.1.2).
-    fn tpr_written(&mut self) -> Result<(), ApicExit> {
+    /// Performs TPR virtualization after a write to TPR (SDM 30.1.2).
+    fn virtualize_tpr(&mut self) -> Result<(), ApicExit> {
         if self.has_control(VirtualApicControls::DELIVERY) {
             self.virtualize_ppr();
             return Ok(());
@@ -274,12 +276,13 @@ impl VirtualApic {
     }
 }
 
-/// Returns the word of a 256-bit register, starting at `first`, that contains `vector`.
+/// Returns the index of the 32-bit word that holds the bit for `vector`, in the 256-bit register
+/// that starts at register number `first`.
 fn vector_word_index(first: u8, vector: u8) -> usize {
     usize::from(first + vector / 32)
 }
 
-fn intercepted(register: u8) -> ApicExit {
+fn write_access_exit(register: u8) -> ApicExit {
     ApicExit::Access {
         register,
         write: true,
@@ -292,7 +295,8 @@ fn is_readable(number: u8) -> bool {
     matches!(number, VERSION | ISR..=IRR_LAST) || is_writable(number)
 }
 
-/// Returns whether writes to a register are carried out on the page (SDM 30.4.3.1).
+/// Returns whether the processor virtualizes writes to this register by storing them in the page
+/// (SDM 30.4.3.1).
 fn is_writable(number: u8) -> bool {
     matches!(
         number,

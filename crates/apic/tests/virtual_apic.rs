@@ -140,7 +140,8 @@ fn tpr_threshold_exits_only_without_virtual_delivery() {
 fn only_fixed_edge_triggered_self_ipis_avoid_vm_exits() {
     let mut page = VirtualApic::new(all_controls());
     let written = Err(ApicExit::Written { register: ICR_LOW });
-    // NMI, level trigger, another shorthand, invalid vectors.
+    // Each of these causes an exit: an NMI, a level-triggered IPI, another shorthand, an invalid
+    // vector, and no shorthand.
     for low in [
         1 << 18 | 0x440,
         1 << 18 | 1 << 15 | 0x40,
@@ -223,7 +224,8 @@ fn concurrent_posts_are_delivered_exactly_once() {
             .sum::<u32>();
     });
     count(&mut taken, descriptor.take());
-    // Simultaneous requests of one vector are merged, and there are no additional ones.
+    // Concurrent posts of the same vector may be merged, but a vector is never delivered more often
+    // than it was posted.
     assert!(
         taken.iter().all(|&taken| 0 < taken && taken <= EACH),
         "{taken:?}"
@@ -236,7 +238,8 @@ fn count(taken: &mut [u32; 2], requests: [u64; 4]) {
     taken[1] += u32::from(requests[2] & 1 != 0);
 }
 
-/// An interrupt of a device while the guest is running, and its EOI.
+/// Returns the events of a device interrupt that arrives while the guest is running, including its
+/// EOI.
 fn device_interrupt_events(level: bool) -> [ApicEvent; 3] {
     [
         ApicEvent::Request {

@@ -8,7 +8,7 @@ impl LocalApic {
     pub(super) fn write_lvt(&mut self, index: usize, value: u32) {
         let old = self.s.lvt[index];
         let mut entry = value & LVT_WRITABLE[index] | old & LVT_REMOTE_IRR;
-        // SDM 11.4.7.2: while software disabled, "attempts to reset [mask bits] will be ignored".
+        // Keep the entry masked while the APIC is software-disabled (SDM 11.4.7.2).
         if !self.is_software_enabled() {
             entry |= LVT_MASKED;
         }
@@ -19,9 +19,9 @@ impl LocalApic {
         match index {
             TIMER => {
                 let (was, is) = (timer::lvt_timer_mode(old), timer::lvt_timer_mode(entry));
-                self.s.timer.mode_changed(was, is);
+                self.s.timer.handle_mode_change(was, is);
             }
-            LINT0 | LINT1 if entry & LVT_LEVEL != 0 => self.lint_level(index - LINT0),
+            LINT0 | LINT1 if entry & LVT_LEVEL != 0 => self.update_level_lint(index - LINT0),
             _ => {}
         }
     }
@@ -43,7 +43,7 @@ impl LocalApic {
             return;
         }
         match lvt_delivery_mode(entry) {
-            Some(DeliveryMode::Fixed) if is_level(pin, entry) => self.lint_level(pin),
+            Some(DeliveryMode::Fixed) if is_level(pin, entry) => self.update_level_lint(pin),
             Some(DeliveryMode::Fixed) => {
                 self.accept_vector(entry.to_le_bytes()[0], Trigger::Edge);
             }
@@ -53,14 +53,15 @@ impl LocalApic {
                 self.init_reset();
                 self.s.init = true;
             }
-            // ExtINT follows the level of the pin.
+            // ExtINT needs no action on an edge, because it is pending for as long as the pin is
+            // asserted.
             _ => {}
         }
     }
 
-    /// Makes a level-triggered pin's interrupt pending if it is asserted, unmasked and not being
-    /// handled already.
-    fn lint_level(&mut self, pin: usize) {
+    /// Raises the interrupt of a level-triggered LINT pin if the pin is asserted and unmasked, and
+    /// its previous interrupt has ended.
+    fn update_level_lint(&mut self, pin: usize) {
         let entry = self.s.lvt[LINT0 + pin];
         let fixed = lvt_delivery_mode(entry) == Some(DeliveryMode::Fixed);
         let free = entry & (LVT_MASKED | LVT_REMOTE_IRR) == 0;
@@ -70,18 +71,18 @@ impl LocalApic {
         }
     }
 
-    pub(super) fn lint_eoi(&mut self, vector: u8) {
+    pub(super) fn handle_lint_eoi(&mut self, vector: u8) {
         for pin in 0..2 {
             let entry = &mut self.s.lvt[LINT0 + pin];
             if entry.to_le_bytes()[0] == vector && *entry & LVT_REMOTE_IRR != 0 {
                 *entry &= !LVT_REMOTE_IRR;
-                self.lint_level(pin);
+                self.update_level_lint(pin);
             }
         }
     }
 }
 
-pub(super) fn is_external(entry: u32) -> bool {
+pub(super) fn is_unmasked_extint(entry: u32) -> bool {
     entry & LVT_MASKED == 0 && lvt_delivery_mode(entry) == Some(DeliveryMode::ExtInt)
 }
 
@@ -99,7 +100,8 @@ pub(super) fn is_legal(s: &LapicState) -> bool {
     })
 }
 
-/// "The local interrupt LINT1 ... does not support level sensitive interrupts" (SDM 11.5.1).
+/// Returns whether a LINT pin is level-triggered. LINT1 never is, because it does not support
+/// level-sensitive interrupts (SDM 11.5.1).
 fn is_level(pin: usize, entry: u32) -> bool {
     pin == 0 && entry & LVT_LEVEL != 0
 }

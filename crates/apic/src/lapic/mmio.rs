@@ -14,7 +14,7 @@ impl LocalApic {
             return data.fill(0xff);
         }
         data.fill(0);
-        let Some((register, within)) = split(offset) else {
+        let Some((register, within)) = split_register_offset(offset) else {
             return;
         };
         let bytes = self.read_xapic(register).to_le_bytes();
@@ -28,7 +28,7 @@ impl LocalApic {
     #[must_use = "the machine must route what the write sends"]
     pub fn write(&mut self, offset: u64, data: &[u8]) -> Option<Output> {
         let word = <[u8; 4]>::try_from(data).map(u32::from_le_bytes).ok()?;
-        let (register, within) = split(offset)?;
+        let (register, within) = split_register_offset(offset)?;
         if within != 0 || self.mode() != LapicMode::XApic {
             return None;
         }
@@ -42,7 +42,7 @@ impl LocalApic {
             LDR => self.s.ldr,
             DFR => self.s.dfr,
             ICR_HIGH => high_word(self.s.icr),
-            // Not implemented by processors since the Pentium 4.
+            // EOI is write-only, and processors since the Pentium 4 implement neither APR nor RRD.
             APR | RRD | EOI => 0,
             _ => self.read_common(register).unwrap_or_else(|| {
                 self.raise_error(ESR_ILLEGAL_REGISTER);
@@ -65,9 +65,10 @@ impl LocalApic {
                 self.s.icr = self.s.icr & !0xffff_ffff | u64::from(value & !ICR_BUSY);
                 let id = high_word(self.s.icr).to_le_bytes()[3];
                 let destination = Destination::from_byte(id, value & ICR_LOGICAL != 0);
-                return self.send(value, destination);
+                return self.send_ipi(value, destination);
             }
-            // "Processor model specific" (SDM 11.4.6); it is read-only in processors with x2APIC.
+            // Whether the ID is writable depends on the processor model (SDM 11.4.6). Treat it as
+            // read-only if x2APIC is supported.
             ID if !self.config.x2apic => self.s.xapic_id = value.to_le_bytes()[3],
             // Ignore writes to read-only registers, without recording an error in ESR.
             ID | VERSION | APR | PPR | RRD | ISR..=IRR_LAST | CURRENT_COUNT => {}
@@ -118,18 +119,19 @@ impl LocalApic {
         true
     }
 
-    /// "A write (of any value) to the ESR must be done ... to update its contents" (SDM 11.5.3).
+    /// Moves the pending errors to ESR, where the guest can read them. The guest triggers this by
+    /// writing any value to ESR (SDM 11.5.3).
     pub(super) fn latch_errors(&mut self) {
         self.s.esr = std::mem::take(&mut self.s.esr_pending);
     }
 
     /// Sends the message described by the low word of ICR (SDM 11.6.1).
-    pub(super) fn send(&mut self, low: u32, destination: Destination) -> Option<Output> {
+    pub(super) fn send_ipi(&mut self, low: u32, destination: Destination) -> Option<Output> {
         let [vector, mode, ..] = low.to_le_bytes();
         let delivery = DeliveryMode::from_bits(mode)?;
         match delivery {
-            // "Init level de-assert" synchronized arbitration ids on old processors; it has no
-            // effect here.
+            // Ignore "INIT level de-assert", which only synchronized the arbitration IDs of old
+            // processors.
             DeliveryMode::Init if low & ICR_LEVEL != 0 && low & ICR_ASSERT == 0 => return None,
             DeliveryMode::ExtInt => return None,
             DeliveryMode::Fixed | DeliveryMode::LowestPriority if vector < 16 => {
@@ -163,8 +165,9 @@ impl LocalApic {
     }
 }
 
-/// Returns the register number and the byte within its 16, if `offset` is in the page's registers.
-fn split(offset: u64) -> Option<(u8, usize)> {
+/// Splits an offset into the register number and the byte offset within that register's 16 bytes.
+/// Returns `None` if the offset is past the last register.
+fn split_register_offset(offset: u64) -> Option<(u8, usize)> {
     let register = u8::try_from(offset >> 4)
         .ok()
         .filter(|&register| register < 64)?;

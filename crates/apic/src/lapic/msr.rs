@@ -87,7 +87,8 @@ impl LocalApic {
             });
         }
         self.s.apic_base = value;
-        // "When [the APIC] is re-enabled its state is that of power-up or reset" (SDM 11.4.3).
+        // Reset the registers when the APIC is disabled, so that it is in its power-up state when
+        // it is enabled again (SDM 11.4.3).
         if is == LapicMode::Disabled {
             reset_registers(&mut self.s);
             self.s.xapic_id = self.config.id.to_le_bytes()[0];
@@ -95,8 +96,8 @@ impl LocalApic {
         Ok(())
     }
 
-    /// "In other timer modes (LVT bit 18 = 0), the `IA32_TSC_DEADLINE` MSR reads zero and writes
-    /// are ignored" (SDM 11.5.4.1).
+    /// Handles a write to `IA32_TSC_DEADLINE`. Outside TSC-deadline mode, writes are ignored and
+    /// the MSR reads as zero (SDM 11.5.4.1).
     fn write_tsc_deadline(&mut self, value: u64) {
         if timer::lvt_timer_mode(self.s.lvt[TIMER]) != timer::Mode::TscDeadline {
             return;
@@ -129,10 +130,10 @@ impl LocalApic {
             self.s.icr = value;
             let id = u32::from_le_bytes([e, f, g, h]);
             let destination = Destination::from_word(id, low & ICR_LOGICAL != 0);
-            return Some(self.send(low, destination));
+            return Some(self.send_ipi(low, destination));
         }
         let value = u32::try_from(value).ok()?;
-        if value & !x2apic_writable(register)? != 0 {
+        if value & !x2apic_write_mask(register)? != 0 {
             return None;
         }
         match register {
@@ -151,7 +152,7 @@ impl LocalApic {
 /// Returns the bits that a write to an x2APIC register may set without raising #GP, or `None` if
 /// the register is read-only or does not exist. The mask includes read-only bits, because drivers
 /// write them back.
-fn x2apic_writable(register: u8) -> Option<u32> {
+fn x2apic_write_mask(register: u8) -> Option<u32> {
     Some(match register {
         TPR | SELF_IPI => 0xff,
         EOI | ESR => 0,

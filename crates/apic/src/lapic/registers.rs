@@ -33,7 +33,7 @@ pub(crate) const LINT0: usize = 3;
 pub(crate) const LINT1: usize = 4;
 pub(crate) const ERROR: usize = 5;
 
-// Figure 11-5, IA32_APIC_BASE.
+// MSR indices, and the bits of IA32_APIC_BASE (figure 11-5).
 pub(crate) const IA32_APIC_BASE: u32 = 0x1b;
 pub(crate) const IA32_TSC_DEADLINE: u32 = 0x6e0;
 pub(crate) const X2APIC_FIRST: u32 = 0x800;
@@ -46,7 +46,7 @@ pub(crate) const DEFAULT_BASE: u64 = 0xfee0_0000;
 /// Version 0x14 with six LVT entries and suppression of EOI broadcasts (figure 11-7).
 pub(crate) const VERSION_VALUE: u32 = 1 << 24 | 5 << 16 | 0x14;
 
-// Figure 11-8, local vector table.
+// Bits of a local vector table entry (figure 11-8).
 pub(crate) const LVT_DELIVERY: u32 = 0b111 << 8;
 const LVT_DELIVERY_STATUS: u32 = 1 << 12;
 pub(crate) const LVT_REMOTE_IRR: u32 = 1 << 14;
@@ -72,7 +72,7 @@ pub(crate) const LVT_READ_ONLY: [u32; 6] = [
     LVT_DELIVERY_STATUS,
 ];
 
-// Figure 11-9, error status.
+// Bits of the error status register (figure 11-9).
 pub(crate) const ESR_SEND_ILLEGAL_VECTOR: u32 = 1 << 5;
 pub(crate) const ESR_RECEIVE_ILLEGAL_VECTOR: u32 = 1 << 6;
 pub(crate) const ESR_ILLEGAL_REGISTER: u32 = 1 << 7;
@@ -87,16 +87,16 @@ pub(crate) const ICR_ASSERT: u32 = 1 << 14;
 pub(crate) const ICR_LEVEL: u32 = 1 << 15;
 pub(crate) const ICR_WRITABLE: u32 = 0x000c_cfff;
 
-// Figures 11-13 and 11-14, logical destination and its format.
+// Bits of the logical destination and destination format registers (figures 11-13 and 11-14).
 pub(crate) const LDR_BITS: u32 = 0xff << 24;
 pub(crate) const DFR_BITS: u32 = 0xf << 28;
 pub(crate) const DFR_FLAT: u32 = 0xf;
 pub(crate) const DFR_CLUSTER: u32 = 0;
 
-// Figure 11-23, spurious-interrupt vector.
+// Bits of the spurious-interrupt vector register (figure 11-23).
 pub(crate) const SVR_ENABLED: u32 = 1 << 8;
 pub(crate) const SVR_NO_EOI_BROADCAST: u32 = 1 << 12;
 pub(crate) const SVR_WRITABLE: u32 = 0x13ff;
 
-// Figure 11-10, divide configuration.
+// Bits of the divide configuration register (figure 11-10).
 pub(crate) const DIVIDE_WRITABLE: u32 = 0b1011;

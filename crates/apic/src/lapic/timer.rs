@@ -25,7 +25,8 @@ pub(super) enum Mode {
     Reserved,
 }
 
-/// The current time in the units of both clocks.
+/// The current time in nanoseconds, with the parameters that convert it to timer ticks and to a TSC
+/// value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timebase {
     pub(super) now: u64,
@@ -48,39 +49,48 @@ impl TimerState {
         self.divide & !DIVIDE_WRITABLE == 0 && (self.expiry.is_none() || self.initial_count != 0)
     }
 
-    /// Handles expired timers; returns whether there was an interrupt.
+    /// Disarms or reloads the timer if it has expired. Returns whether it has expired.
     pub(super) fn expire(&mut self, mode: Mode, at: Timebase) -> bool {
         match mode {
             Mode::TscDeadline => self.expire_deadline(at.tsc()),
-            Mode::OneShot | Mode::Reserved => self.expire_count(at.tick()),
-            Mode::Periodic => self.expire_period(at.tick()),
+            Mode::OneShot | Mode::Reserved => self.expire_one_shot(at.timer_ticks()),
+            Mode::Periodic => self.expire_periodic(at.timer_ticks()),
         }
     }
 
     /// Returns when [`expire`](Self::expire) must be called next, in nanoseconds.
     pub(super) fn deadline(&self, mode: Mode, at: Timebase) -> Option<u64> {
         if mode != Mode::TscDeadline {
-            return self.expiry.map(|tick| ns_at(tick, at.timer_hz));
+            return self.expiry.map(|tick| ticks_to_ns(tick, at.timer_hz));
         }
         if self.tsc_deadline == 0 {
             return None;
         }
         let left = self.tsc_deadline.saturating_sub(at.tsc());
-        Some(ns_at(ticks_at(at.now, at.tsc_hz).saturating_add(left), at.tsc_hz).max(at.now))
+        Some(
+            ticks_to_ns(
+                ns_to_ticks(at.now, at.tsc_hz).saturating_add(left),
+                at.tsc_hz,
+            )
+            .max(at.now),
+        )
     }
 
     pub(super) fn set_initial_count(&mut self, mode: Mode, count: u32, at: Timebase) {
-        // "In TSC-deadline mode, writes to the initial-count register are ignored".
+        // In TSC-deadline mode, the processor ignores writes to the initial-count register.
         if mode == Mode::TscDeadline {
             return;
         }
         self.initial_count = count;
-        self.expiry = (count != 0).then(|| at.tick().saturating_add(self.count_to_ticks(count)));
+        self.expiry =
+            (count != 0).then(|| at.timer_ticks().saturating_add(self.count_to_ticks(count)));
     }
 
     pub(super) fn current_count(&self, at: Timebase) -> u32 {
         let Some(expiry) = self.expiry else { return 0 };
-        let left = expiry.saturating_sub(at.tick()).div_ceil(self.divisor());
+        let left = expiry
+            .saturating_sub(at.timer_ticks())
+            .div_ceil(self.divisor());
         u32::try_from(left).unwrap_or(u32::MAX)
     }
 
@@ -88,13 +98,12 @@ impl TimerState {
         let count = self.current_count(at);
         self.divide = value & DIVIDE_WRITABLE;
         if self.expiry.is_some() {
-            self.expiry = Some(at.tick().saturating_add(self.count_to_ticks(count)));
+            self.expiry = Some(at.timer_ticks().saturating_add(self.count_to_ticks(count)));
         }
     }
 
-    /// "A write to the LVT Timer Register that changes the timer mode disarms the local APIC
-    /// timer", for changes from and to TSC-deadline mode.
-    pub(super) fn mode_changed(&mut self, was: Mode, is: Mode) {
+    /// Disarms the timer if a write to its LVT entry switches to or from TSC-deadline mode.
+    pub(super) fn handle_mode_change(&mut self, was: Mode, is: Mode) {
         if (was == Mode::TscDeadline) != (is == Mode::TscDeadline) {
             self.expiry = None;
             self.tsc_deadline = 0;
@@ -109,7 +118,7 @@ impl TimerState {
         due
     }
 
-    fn expire_count(&mut self, tick: u64) -> bool {
+    fn expire_one_shot(&mut self, tick: u64) -> bool {
         let due = self.expiry.is_some_and(|expiry| tick >= expiry);
         if due {
             self.expiry = None;
@@ -117,8 +126,9 @@ impl TimerState {
         due
     }
 
-    /// Several elapsed periods cause only one interrupt, as IRR cannot store more.
-    fn expire_period(&mut self, tick: u64) -> bool {
+    /// Reloads the periodic timer if it has expired, and returns whether it has. Several elapsed
+    /// periods cause only one interrupt, because IRR cannot store more.
+    fn expire_periodic(&mut self, tick: u64) -> bool {
         let Some(expiry) = self.expiry.filter(|&expiry| tick >= expiry) else {
             return false;
         };
@@ -132,7 +142,8 @@ impl TimerState {
         u64::from(count) * self.divisor()
     }
 
-    /// Figure 11-10: bits 3, 1, 0 count up from "divide by 2"; 111 is "divide by 1".
+    /// Decodes the divide configuration register (figure 11-10). Bits 3, 1 and 0 form a code, in
+    /// which 0b000 to 0b110 divide by 2 to 128, and 0b111 divides by 1.
     fn divisor(&self) -> u64 {
         let code = self.divide & 3 | self.divide >> 1 & 4;
         1 << ((code + 1) & 7)
@@ -140,19 +151,19 @@ impl TimerState {
 }
 
 impl Timebase {
-    fn tick(self) -> u64 {
-        ticks_at(self.now, self.timer_hz)
+    fn timer_ticks(self) -> u64 {
+        ns_to_ticks(self.now, self.timer_hz)
     }
 
     pub(super) fn tsc(self) -> u64 {
-        ticks_at(self.now, self.tsc_hz).wrapping_add(self.tsc_offset)
+        ns_to_ticks(self.now, self.tsc_hz).wrapping_add(self.tsc_offset)
     }
 }
 
 /// Returns the number of ticks from time zero to `ns`. It avoids the slow 128-bit division where
 /// possible, because VMMs call it at each exit.
-fn ticks_at(ns: u64, hz: u64) -> u64 {
-    if let Some(tick) = tick_ns(hz) {
+fn ns_to_ticks(ns: u64, hz: u64) -> u64 {
+    if let Some(tick) = whole_ns_per_tick(hz) {
         return if tick == 1 { ns } else { ns / tick };
     }
     let ticks = u128::from(ns) * u128::from(hz) / u128::from(SECOND);
@@ -160,8 +171,8 @@ fn ticks_at(ns: u64, hz: u64) -> u64 {
 }
 
 /// Returns the first nanosecond at which `tick` is reached.
-fn ns_at(tick: u64, hz: u64) -> u64 {
-    if let Some(length) = tick_ns(hz) {
+fn ticks_to_ns(tick: u64, hz: u64) -> u64 {
+    if let Some(length) = whole_ns_per_tick(hz) {
         return tick.saturating_mul(length);
     }
     let ns = (u128::from(tick) * u128::from(SECOND)).div_ceil(u128::from(hz));
@@ -169,7 +180,7 @@ fn ns_at(tick: u64, hz: u64) -> u64 {
 }
 
 /// Returns the duration of a tick, if it is a whole number of nanoseconds.
-fn tick_ns(hz: u64) -> Option<u64> {
+fn whole_ns_per_tick(hz: u64) -> Option<u64> {
     match hz {
         SECOND => Some(1),
         _ => SECOND.is_multiple_of(hz).then(|| SECOND / hz),
@@ -186,13 +197,16 @@ mod tests {
     fn ticks_are_counted_from_time_zero_at_any_frequency() {
         let hz = [SECOND, 100_000_000, 3, 2_399_999_999];
         let ticks = [7_000_000_001, 700_000_000, 21, 16_799_999_995];
-        assert_eq!(hz.map(|hz| ticks_at(7_000_000_001, hz)), ticks);
+        assert_eq!(hz.map(|hz| ns_to_ticks(7_000_000_001, hz)), ticks);
         let last = [u64::MAX, u64::MAX / 10, 55_340_232_221];
-        assert_eq!([hz[0], hz[1], hz[2]].map(|hz| ticks_at(u64::MAX, hz)), last);
+        assert_eq!(
+            [hz[0], hz[1], hz[2]].map(|hz| ns_to_ticks(u64::MAX, hz)),
+            last
+        );
         for (hz, ticks) in hz.into_iter().zip(ticks) {
-            let begins = ns_at(ticks, hz);
-            assert!(ticks_at(begins, hz) == ticks && ticks_at(begins - 1, hz) < ticks);
+            let begins = ticks_to_ns(ticks, hz);
+            assert!(ns_to_ticks(begins, hz) == ticks && ns_to_ticks(begins - 1, hz) < ticks);
         }
-        assert_eq!(ns_at(u64::MAX, 100_000_000), u64::MAX);
+        assert_eq!(ticks_to_ns(u64::MAX, 100_000_000), u64::MAX);
     }
 }

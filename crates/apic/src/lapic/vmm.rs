@@ -1,4 +1,4 @@
-//! Access for a hypervisor that emulates the local APIC on behalf of a VMM, as KVM does.
+//! Methods for a hypervisor that, like KVM, emulates the local APIC on behalf of a VMM.
 
 use super::registers::*;
 use super::{LapicMode, LapicState, LocalApic, contains, highest_set_vector, lvt};
@@ -46,6 +46,6 @@ impl LocalApic {
     /// Returns whether an 8259A's interrupt on LINT0 reaches the processor.
     #[must_use]
     pub fn accepts_external(&self) -> bool {
-        self.mode() == LapicMode::Disabled || lvt::is_external(self.s.lvt[LINT0])
+        self.mode() == LapicMode::Disabled || lvt::is_unmasked_extint(self.s.lvt[LINT0])
     }
 }

@@ -78,7 +78,7 @@ impl Oracle {
         low_dword(answer.rax)
     }
 
-    /// WRMSR; `false` is #GP.
+    /// Executes WRMSR in the guest. Returns `false` if it raises #GP.
     pub(crate) fn write_msr(&mut self, index: u32, value: u64) -> bool {
         let request = kvm_regs {
             rcx: index.into(),
@@ -89,7 +89,7 @@ impl Oracle {
         self.execute(request).is_some()
     }
 
-    /// RDMSR; `None` is #GP.
+    /// Executes RDMSR in the guest. Returns `None` if it raises #GP.
     pub(crate) fn read_msr(&mut self, index: u32) -> Option<u64> {
         let request = kvm_regs {
             rcx: index.into(),
@@ -146,8 +146,8 @@ impl Oracle {
         self.resume();
     }
 
-    /// Moves pending interrupts from IRR to ISR in the register page, according to the rule of SDM
-    /// 11.8.3.
+    /// Accepts pending interrupts without running the guest, by moving them from IRR to ISR in the
+    /// register page. This follows the priority rule of SDM 11.8.3.
     fn accept_by_hand(&mut self) {
         let mut page = self.page();
         let highest = |page: &[u8; 1024], base: usize| {
@@ -251,15 +251,16 @@ pub(crate) fn read_apic_register(page: &[u8; 1024], at: usize) -> u32 {
 
 pub(crate) const LAPIC: u64 = 0xfee0_0000;
 pub(crate) const IOAPIC: u64 = 0xfec0_0000;
-/// The guest's routines end with `out DONE, al`, and #GP with `out FAULT, al`.
+/// The port that each guest routine writes to when it ends. The #GP handler writes to `FAULT`
+/// instead.
 const DONE: u16 = 0x80;
 const FAULT: u16 = 0x81;
 /// `mov [rdi], esi; out 0x80, al`
 const WRITE: u64 = 0x1000;
 /// `mov eax, [rdi]; out 0x80, al`
 const READ: u64 = 0x1010;
-/// `sti; nop; out 0x80, al; nop; cli; out 0x80, al`: a KVM that emulates ring 0 checks for
-/// interrupts when it enters the guest.
+/// `sti; nop; out 0x80, al; nop; cli; out 0x80, al`. The first `out` forces an exit, because a KVM
+/// that emulates ring 0 checks for interrupts when it enters the guest.
 const ACCEPT: u64 = 0x1020;
 /// `wrmsr; out 0x80, al`
 const WRMSR: u64 = 0x1030;
@@ -292,11 +293,11 @@ fn write_guest(memory: &GuestMemoryMmap<()>) {
         } else {
             INTERRUPT
         };
-        // A present interrupt gate of ring 0.
+        // Build a present interrupt gate with privilege level 0.
         let gate = handler | 0x10 << 16 | 0x8e00 << 32;
         put(IDT + vector * 16, &gate.to_le_bytes());
     }
-    // An identity mapping of 4 GiB with pages of 2 MiB.
+    // Identity-map the first 4 GiB with 2 MiB pages.
     put(PAGE_TABLES, &(PAGE_TABLES + 0x1003).to_le_bytes());
     for index in 0..4u64 {
         let directory = PAGE_TABLES + 0x2000 + index * 0x1000;

@@ -1,9 +1,9 @@
 //! The x2APIC registers and `IA32_APIC_BASE`, accessed with RDMSR and WRMSR.
 //!
-//! Excluded: reserved bits of TPR, EOI, SVR, the LVT and the divider, which KVM ignores while the
-//! SDM (11.12.1.3) requires #GP, so only valid values are written there; the version register,
-//! which contains the number of LVT entries; and the registers after the disabled mode, which KVM
-//! preserves (11.4.3: "as after power-up or reset").
+//! Three things are not compared. KVM ignores the reserved bits of TPR, EOI, SVR, the LVT and the
+//! divider, while the SDM (11.12.1.3) requires #GP, so only valid values are written there. The
+//! version register contains the number of LVT entries. And KVM preserves the registers while the
+//! APIC is disabled, whereas the SDM (11.4.3) resets them.
 
 use apic::{LocalApic, Output, Pending, deliver, msi_message};
 use proptest::prelude::*;
@@ -15,7 +15,7 @@ use super::{CONFIG, run};
 enum Step {
     Read(u32),
     Write(u32, u64),
-    /// A message for vector `.0`, level triggered if `.1`.
+    /// An MSI. Holds the vector, and whether the interrupt is level-triggered.
     Msi(u32, bool),
     /// The processor accepts all pending interrupts.
     Accept,
@@ -61,7 +61,8 @@ fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
                 register,
                 1 << (32 + bit) | u64::from(low)
             )),
-        // ICR, bits 31:20, 17:16 and 13; delivery status (12) is excluded.
+        // Set one of ICR's reserved bits (31:20, 17:16 and 13). The delivery status bit (12) is not
+        // tested.
         prop::sample::select(vec![13u32, 16, 17, 20, 31])
             .prop_map(|bit| Step::Write(0x830, 0x40 | 1 << bit)),
         (8u32..32).prop_map(|bit| Step::Write(0x83f, 0x40 | 1 << bit)),
@@ -132,7 +133,8 @@ fn msi_data(vector: u32, level: bool) -> u32 {
     vector | u32::from(level) << 14 | u32::from(level) << 15
 }
 
-/// TPR, SVR, ISR, TMR, IRR, the LVT and the divider.
+/// Returns the offset and value of each register that the test compares: TPR, SVR, ISR, TMR, IRR,
+/// the LVT and the divider.
 fn compared_registers(page: &[u8; 1024]) -> Vec<(usize, u32)> {
     let compared = [0x80, 0xf0, 0x3e0]
         .into_iter()

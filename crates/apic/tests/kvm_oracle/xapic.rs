@@ -12,7 +12,8 @@ use super::{CONFIG, run};
 enum Step {
     /// Guest write to the local APIC page.
     Lapic(u64, u32),
-    /// Guest write to half an I/O APIC entry of one of the pins.
+    /// Guest write to an I/O APIC redirection entry. Holds the pin, whether the high half is
+    /// written, and the value.
     Entry(u8, bool, u32),
     /// Message signalled interrupt.
     Msi(u64, u32),
@@ -83,9 +84,9 @@ fn step(tpr_mask: u8) -> impl Strategy<Value = Step> {
 
 /// Pins whose entries never use lowest priority.
 const FIXED_PINS: RangeInclusive<u8> = 16..=19;
-/// Pins whose entries may use lowest priority, but are never broadcast: for such a message KVM sets
-/// remote IRR although no local APIC accepts it, while the 82093AA (3.2.4) sets it "when local
-/// APIC(s) accept".
+/// Pins whose entries may use lowest-priority delivery, but never a broadcast destination. For a
+/// lowest-priority broadcast, KVM sets remote IRR although no local APIC accepts the message. The
+/// 82093AA (3.2.4) sets it only "when local APIC(s) accept".
 const LOWEST_PINS: RangeInclusive<u8> = 20..=23;
 
 fn entry_low(
