@@ -173,7 +173,7 @@ fn fadt(facs: u64, dsdt: u64, events: u16) -> Vec<u8> {
     fadt.pm1_cnt_len = 2;
     fadt.pm_tmr_blk = block(ACPI_PM_TIMER).into();
     fadt.pm_tmr_len = 4;
-    // "A value > 100 indicates the system does not support a C2 state", likewise > 1000 for C3.
+    // Declare that C2 and C3 are unsupported, which ACPI encodes as latencies above 100 and 1000.
     fadt.p_lvl2_lat = 101.into();
     fadt.p_lvl3_lat = 1001.into();
     fadt.century = CMOS_CENTURY;
@@ -199,7 +199,7 @@ fn madt(processors: u8, pci: PciRoot) -> Sdt {
         madt.append_slice(&encode_aml(&ProcessorLocalApic::new(id, id, enabled)));
     }
     madt.append_slice(&encode_aml(&IoApic::new(IOAPIC_ID, low(IOAPIC), 0)));
-    // The timer is at pin 2, the SCI is level triggered and active high.
+    // Route the timer's IRQ 0 to pin 2, and declare the SCI level-triggered and active high.
     madt.append_slice(&source_override(0, 2, 0));
     madt.append_slice(&source_override(SCI, SCI, ACTIVE_HIGH | LEVEL));
     if pci == PciRoot::Shown {
@@ -223,7 +223,8 @@ fn local_apic_nmi() -> [u8; 6] {
     [4, 6, 0xff, 0, 0, 1]
 }
 
-/// PCI Firmware 3.3, 4.1.2: the address of the configuration space for the functions of bus 0.
+/// Builds the MCFG table, which gives the address of the memory-mapped configuration space of bus 0
+/// (PCI Firmware 3.3, 4.1.2).
 fn mcfg() -> Vec<u8> {
     let mut mcfg = MCFG::new(AcpiTables::OEM, AcpiTables::OEM_TABLE, 1);
     mcfg.add_ecam(PCI_CONFIGURATION.into(), 0, 0, 0);
@@ -236,13 +237,13 @@ fn encode_aml(table: &dyn Aml) -> Vec<u8> {
     bytes
 }
 
-// Table 5.10, IAPC_BOOT_ARCH.
+// Bits of the FADT's IAPC_BOOT_ARCH field (table 5.10).
 const LEGACY_DEVICES: u16 = 1 << 0;
 const HAS_8042: u16 = 1 << 1;
 const VGA_NOT_PRESENT: u16 = 1 << 2;
-/// Table 5.20: the machine also has a pair of 8259A.
+/// The MADT flag which says that the machine also has two 8259A PICs (table 5.20).
 const PCAT_COMPAT: u32 = 1 << 0;
-// Table 5.26, MPS INTI flags.
+// The polarity and trigger mode flags of an interrupt source override (table 5.26, MPS INTI flags).
 const ACTIVE_HIGH: u16 = 0b01;
 const LEVEL: u16 = 0b11 << 2;
 
@@ -341,7 +342,7 @@ mod tests {
         let xsdt = table(&image, u64::from(u32_at(&image, 24)));
         let mcfg = table(&image, u64::from(u32_at(xsdt, 52)));
         assert_eq!((&mcfg[..4], sum(mcfg), mcfg.len()), (&b"MCFG"[..], 0, 60));
-        // Address, segment, first and last bus.
+        // Check the base address. The segment, the first bus and the last bus are all 0.
         assert_eq!((u32_at(mcfg, 44), u32_at(mcfg, 52)), (0xd000_0000, 0));
         let reserved = [0x86, 9, 0, 1, 0, 0, 0, 0xd0, 0, 0, 0x10, 0];
         let has = |image: &[u8]| image.windows(12).any(|bytes| bytes == reserved);

@@ -262,8 +262,8 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
 /// Selects the entry point of an ELF image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ElfEntry {
-    /// The entry point of the PVH note if there is one, otherwise the header's as a 64-bit Linux
-    /// entry point.
+    /// Use the PVH entry point if the image has a PVH note. Otherwise use the ELF header's entry
+    /// point, with the 64-bit Linux boot protocol.
     #[default]
     Auto,
     /// The entry point of the ELF header, with the 64-bit Linux boot protocol.

@@ -19,7 +19,7 @@ pub(crate) fn mp_table(
         entries += 1;
     };
     for id in 0..processors {
-        add(&processor(id, identity));
+        add(&processor_entry(id, identity));
     }
     let functions: Vec<_> = match pci {
         PciRoot::Shown => (0..32)
@@ -35,15 +35,21 @@ pub(crate) fn mp_table(
     let [a, b, c, d] = address_to_u32(IOAPIC).to_le_bytes();
     add(&[2, IOAPIC_ID, IOAPIC_VERSION, ENABLED, a, b, c, d]);
     for &(slot, irq) in &functions {
-        add(&interrupt(ACTIVE_HIGH | LEVEL, 0, slot << 2, irq));
+        add(&io_interrupt_entry(ACTIVE_HIGH | LEVEL, 0, slot << 2, irq));
     }
     for irq in (0..16).filter(|&irq| irq != CASCADE) {
         if functions.iter().all(|&(_, taken)| taken != irq) {
             let flags = if irq == SCI { ACTIVE_HIGH | LEVEL } else { 0 };
-            add(&interrupt(flags, isa, irq, if irq == 0 { 2 } else { irq }));
+            add(&io_interrupt_entry(
+                flags,
+                isa,
+                irq,
+                if irq == 0 { 2 } else { irq },
+            ));
         }
     }
-    // The 8259A pair at LINT0 of the first processor, and NMI at LINT1 of each processor.
+    // Add the local interrupt entries: the 8259A pair on LINT0 of the first processor, and NMI on
+    // LINT1 of every processor.
     add(&[4, EXTERNAL, 0, 0, isa, 0, 0, 0]);
     add(&[4, NMI, 0, 0, isa, 0, 0xff, 1]);
 
@@ -64,7 +70,7 @@ pub(crate) fn mp_table(
     pointer
 }
 
-fn processor(id: u8, (signature, features): (u32, u32)) -> [u8; 20] {
+fn processor_entry(id: u8, (signature, features): (u32, u32)) -> [u8; 20] {
     let flags = ENABLED | if id == 0 { BOOTSTRAP } else { 0 };
     let mut entry = [0; 20];
     entry[..4].copy_from_slice(&[0, id, LAPIC_VERSION, flags]);
@@ -74,7 +80,7 @@ fn processor(id: u8, (signature, features): (u32, u32)) -> [u8; 20] {
 }
 
 /// Describes the connection of a bus interrupt to a pin of the I/O APIC.
-fn interrupt(flags: u8, bus: u8, source: u8, pin: u8) -> [u8; 8] {
+fn io_interrupt_entry(flags: u8, bus: u8, source: u8, pin: u8) -> [u8; 8] {
     [3, 0, flags, 0, bus, source, IOAPIC_ID, pin]
 }
 
@@ -100,7 +106,7 @@ const ACTIVE_HIGH: u8 = 0b01;
 const LEVEL: u8 = 0b11 << 2;
 const NMI: u8 = 1;
 const EXTERNAL: u8 = 3;
-/// The interrupt of the second 8259A.
+/// The IRQ through which the second 8259A is cascaded to the first.
 const CASCADE: u8 = 2;
 
 #[cfg(test)]
@@ -135,7 +141,8 @@ mod tests {
             .map(|entry| (entry[1], entry[3]))
             .collect();
         assert_eq!(shown, [(0, 3), (1, 1), (2, 1)]);
-        // The timer at pin 2, and the adapter's INTA# at a pin that no ISA device uses.
+        // The timer is routed to pin 2, and INTA# of PCI slot 3 to pin 11, which no ISA interrupt
+        // uses.
         assert!(found.contains(&&[3, 0, 0, 0, 1, 0, IOAPIC_ID, 2][..]));
         assert!(found.contains(&&[3, 0, 13, 0, 0, 3 << 2, IOAPIC_ID, 11][..]));
         assert_eq!(

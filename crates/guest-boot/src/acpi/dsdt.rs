@@ -28,21 +28,21 @@ impl AcpiTables {
         isa_device(&mut dsdt, "KBD0", "PNP0303", &[(0x60, 1), (0x64, 1)], 1);
         isa_device(&mut dsdt, "MOU0", "PNP0F13", &[], 12);
         if self.pci == PciRoot::Shown {
-            pci_root(&mut dsdt);
+            add_pci_root_bridge(&mut dsdt);
         }
         if self.has_ecam {
-            ecam(&mut dsdt);
+            reserve_ecam_region(&mut dsdt);
         }
         if self.has_generation_id {
-            generation_id(&mut dsdt);
+            add_generation_id_device(&mut dsdt);
         }
         dsdt
     }
 }
 
-/// Reserves the ECAM region as a motherboard resource. Operating systems use the MCFG only if it is
-/// reserved.
-fn ecam(sink: &mut dyn AmlSink) {
+/// Reserves the ECAM region (memory-mapped PCI configuration space) as a motherboard resource.
+/// Operating systems use the MCFG table only if the region is reserved.
+fn reserve_ecam_region(sink: &mut dyn AmlSink) {
     let id = Name::new("_HID".into(), &EISAName::new("PNP0C02"));
     let memory = Memory32Fixed::new(true, PCI_CONFIGURATION, PCI_CONFIGURATION_LENGTH);
     let settings = Name::new("_CRS".into(), &ResourceTemplate::new(vec![&memory]));
@@ -52,7 +52,7 @@ fn ecam(sink: &mut dyn AmlSink) {
 
 /// Describes the device of Microsoft's Virtual Machine Generation ID (2012). It uses the
 /// specification's second hardware ID, which has the maximum length that ACPI allows.
-fn generation_id(sink: &mut dyn AmlSink) {
+fn add_generation_id_device(sink: &mut dyn AmlSink) {
     let address = [GENERATION_ID & 0xffff_ffff, GENERATION_ID >> 32];
     let address = address.map(|half| u32::try_from(half).expect("32 bits"));
     let address = Package::new(vec![&address[0], &address[1]]);
@@ -71,8 +71,9 @@ fn generation_id(sink: &mut dyn AmlSink) {
     Scope::new("\\_GPE".into(), vec![&handler]).to_aml_bytes(sink);
 }
 
-/// Bus 0 with its address windows, and the interrupts of its devices: 6.2.13 and PCI firmware 3.3.
-fn pci_root(sink: &mut dyn AmlSink) {
+/// Describes the PCI root bridge: bus 0, its address windows, and the interrupt routing of its
+/// devices (ACPI 6.2.13, PCI Firmware 3.3).
+fn add_pci_root_bridge(sink: &mut dyn AmlSink) {
     let bus = AddressSpace::new_bus_number(0_u16, 0);
     let configuration = IO::new(0xcf8, 0xcf8, 1, 8);
     // Add a window for the ports below those of the configuration mechanism, because an IDE
@@ -123,5 +124,5 @@ fn isa_device(sink: &mut dyn AmlSink, name: &str, id: &str, ports: &[(u16, u8)],
     Scope::new("_SB_".into(), vec![&device]).to_aml_bytes(sink);
 }
 
-/// The notification value for the device's driver.
+/// The `Notify` value that tells the guest's driver that the generation ID has changed.
 const STATUS_CHANGED: u8 = 0x80;

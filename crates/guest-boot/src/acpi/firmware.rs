@@ -14,14 +14,15 @@ impl AcpiTables {
     pub fn firmware_files(&self) -> Vec<(String, Vec<u8>)> {
         let mut image = self.bytes();
         image.truncate(usize::try_from(MP_TABLE - ACPI_TABLES).unwrap_or(0));
-        // The last table ends with an address, whose upper bytes are 0.
+        // Trim the trailing zeros, but keep up to 7 of them, because the last table ends with an
+        // address whose upper bytes are 0.
         let end = image.iter().rposition(|&byte| byte != 0);
         image.truncate(end.map_or(0, |end| end + 8));
         let mut script = TableLoader::default();
         script.allocate(TABLES, 64, HIGH_MEMORY);
         script.allocate(RSDP, 16, LOW_MEMORY);
         let xsdt = make_address_relative(&mut image, 24, 8);
-        let tables: Vec<usize> = (xsdt + HEADER..xsdt + length_at(&image, xsdt + 4))
+        let tables: Vec<usize> = (xsdt + HEADER..xsdt + read_u32_as_usize(&image, xsdt + 4))
             .step_by(8)
             .map(|entry| {
                 script.add_pointer(TABLES, entry, 8);
@@ -36,7 +37,12 @@ impl AcpiTables {
                     }
                 }
             }
-            script.add_checksum(TABLES, table + 9, table, length_at(&image, table + 4));
+            script.add_checksum(
+                TABLES,
+                table + 9,
+                table,
+                read_u32_as_usize(&image, table + 4),
+            );
         }
         let rsdp = image[..RSDP_LENGTH].to_vec();
         script.add_pointer(RSDP, 24, 8);
@@ -58,7 +64,7 @@ fn make_address_relative(image: &mut [u8], at: usize, size: u8) -> usize {
     usize::try_from(place).unwrap_or(0)
 }
 
-fn length_at(image: &[u8], at: usize) -> usize {
+fn read_u32_as_usize(image: &[u8], at: usize) -> usize {
     let bytes = image[at..at + 4].try_into().map_or(0, u32::from_le_bytes);
     usize::try_from(bytes).unwrap_or(0)
 }
@@ -69,21 +75,22 @@ struct TableLoader(Vec<u8>);
 
 impl TableLoader {
     fn allocate(&mut self, file: &str, alignment: u32, zone: u8) {
-        self.add(1, &[file], &alignment.to_le_bytes(), &[zone]);
+        self.push_command(1, &[file], &alignment.to_le_bytes(), &[zone]);
     }
 
-    /// Adds the tables' address to a field.
+    /// Appends a command that adds the load address of the tables to the pointer at offset `at` of
+    /// `file`.
     fn add_pointer(&mut self, file: &str, at: usize, size: u8) {
-        self.add(2, &[file, TABLES], &to_u32_le_bytes(at), &[size]);
+        self.push_command(2, &[file, TABLES], &to_u32_le_bytes(at), &[size]);
     }
 
     /// Sets the checksum at `at` so that the bytes add up to 0.
     fn add_checksum(&mut self, file: &str, at: usize, start: usize, length: usize) {
         let range = [to_u32_le_bytes(start), to_u32_le_bytes(length)].concat();
-        self.add(3, &[file], &to_u32_le_bytes(at), &range);
+        self.push_command(3, &[file], &to_u32_le_bytes(at), &range);
     }
 
-    fn add(&mut self, command: u32, files: &[&str], number: &[u8], rest: &[u8]) {
+    fn push_command(&mut self, command: u32, files: &[&str], number: &[u8], rest: &[u8]) {
         let end = self.0.len() + 128;
         self.0.extend(command.to_le_bytes());
         for file in files {
@@ -107,11 +114,11 @@ const RSDP: &str = "etc/acpi/rsdp";
 const TABLES: &str = "etc/acpi/tables";
 const SCRIPT: &str = "etc/table-loader";
 const HIGH_MEMORY: u8 = 1;
-/// The allocation zone in which operating systems search for the RSDP.
+/// The allocation zone for the RSDP, in the low memory where operating systems search for it.
 const LOW_MEMORY: u8 = 2;
 const RSDP_LENGTH: usize = 36;
 const HEADER: usize = 36;
-/// The pointers to FACS and DSDT, in 32 bits and in 64.
+/// The offset and size of the FADT's 32-bit and 64-bit pointers to the FACS and the DSDT.
 const FADT_POINTERS: [(usize, u8); 4] = [(36, 4), (40, 4), (132, 8), (140, 8)];
 
 #[cfg(test)]
@@ -119,7 +126,7 @@ mod tests {
     use super::*;
     use crate::PciRoot;
 
-    /// Follows the instructions like SeaBIOS, `src/fw/romfile_loader.c`.
+    /// Executes the loader script as SeaBIOS does in `src/fw/romfile_loader.c`.
     #[test]
     fn table_loader_script_relocates_tables() {
         let tables = AcpiTables::new(2).with_pci(PciRoot::Shown);
@@ -132,7 +139,7 @@ mod tests {
         };
         for command in script.as_chunks::<128>().0 {
             let file = &mut files[find(&command[4..])].1;
-            let word = |at: usize| length_at(command, at);
+            let word = |at: usize| read_u32_as_usize(command, at);
             match command[0] {
                 1 => assert!(matches!(command[64], 1 | 2)),
                 2 => {
@@ -159,7 +166,7 @@ mod tests {
         let table = |bytes: &[u8]| {
             let address = u64::from_le_bytes(bytes[..8].try_into().unwrap());
             let at = usize::try_from(address - base).unwrap();
-            &tables[at..at + length_at(tables, at + 4)]
+            &tables[at..at + read_u32_as_usize(tables, at + 4)]
         };
         let xsdt = table(&rsdp[24..]);
         assert!(xsdt.starts_with(b"XSDT") && sound(xsdt));

@@ -28,7 +28,7 @@ pub(super) fn write(ram: &impl GuestMemoryBackend) -> Result<(), GuestMemoryErro
     Ok(())
 }
 
-// The BIOS data area, by address.
+// Addresses of fields in the BIOS data area.
 const FIRST_SERIAL_LINE: u64 = 0x400;
 const EXTENDED_AREA: u64 = 0x40e;
 const EQUIPMENT: u64 = 0x410;
@@ -37,7 +37,8 @@ const ONE_SERIAL_LINE: u16 = 1 << 9;
 const COPROCESSOR: u16 = 1 << 1;
 
 const ROM: u64 = 0xf_0000;
-/// The address of the empty handler in the original BIOS.
+/// The offset of the `UNSUPPORTED` handler in the ROM. The original PC BIOS has its empty handler
+/// at the same offset.
 const UNSUPPORTED_AT: u16 = 0xff53;
 /// The BIOS handler for unsupported functions, which sets the carry flag in the saved flags.
 ///

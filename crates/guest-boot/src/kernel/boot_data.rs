@@ -36,7 +36,8 @@ pub(super) struct PlacedModule {
 }
 
 impl BootData {
-    /// Places the modules as high as possible above the kernel, in order.
+    /// Assigns addresses to the modules. They are placed in order, above the kernel and as high in
+    /// memory as possible.
     pub(super) fn plan(
         ram: &impl GuestMemoryBackend,
         loader: &Loader<'_>,
@@ -48,9 +49,9 @@ impl BootData {
             .max(HIGH_MEMORY)
             .saturating_add(size)
             .saturating_add(PAGE);
-        // boot.rst: an initramfs may end at 0x7fff_ffff at most, unless the kernel specifies a
-        // higher limit.
-        let low = low_ram(ram);
+        // Keep the modules below 2 GiB. By default, the Linux boot protocol (boot.rst) allows an
+        // initramfs to end at 0x7fff_ffff at most.
+        let low = low_ram_bytes(ram);
         let free = loader.screen.map_or(low, |screen| screen.start(low));
         let top = free.min(MODULES_END) & !(PAGE - 1);
         let mut address = top.saturating_sub(size);
@@ -203,7 +204,8 @@ impl BootData {
     }
 }
 
-/// boot.rst, `setup_data`: the next entry's address, type, length, and the data.
+/// Writes the RNG seed as a `setup_data` entry (boot.rst), which consists of the next entry's
+/// address, the type, the length and the data.
 fn write_seed(ram: &impl GuestMemoryBackend, seed: &[u8]) -> Result<(), GuestMemoryError> {
     let length = u32::try_from(seed.len()).expect("32 bytes");
     ram.write_obj(0u64, GuestAddress(SETUP_DATA))?;
@@ -270,8 +272,8 @@ pub(super) fn e820_type(entry: MapEntry) -> u32 {
     if entry.usable { 1 } else { 2 }
 }
 
-/// Size of the contiguous RAM from address zero on in bytes.
-pub(super) fn low_ram(ram: &impl GuestMemoryBackend) -> u64 {
+/// Returns the size in bytes of the contiguous RAM that starts at address 0.
+pub(super) fn low_ram_bytes(ram: &impl GuestMemoryBackend) -> u64 {
     total_ram_bytes(ram).min(LOW_RAM_END)
 }
 
@@ -284,7 +286,7 @@ const PAGE: u64 = 4096;
 const PRESENT_WRITABLE: u64 = 0b11;
 const LARGE: u64 = 1 << 7;
 const MODULES_END: u64 = 0x8000_0000;
-/// boot.rst, `type_of_loader`: 0xff is "undefined".
+/// The `type_of_loader` value for a boot loader without an assigned ID (boot.rst).
 const LOADER_UNASSIGNED: u8 = 0xff;
 const XEN_HVM_START_MAGIC: u32 = 0x336e_c578;
 const PVH_MEMORY_MAP: u64 = PVH_START_INFO + 0x200;

@@ -6,7 +6,7 @@ use linux_loader::loader::bootparam::setup_header;
 use linux_loader::loader::{BzImage, KernelLoader};
 use vm_memory::{GuestAddress, GuestMemoryBackend};
 
-use super::boot_data::{BootData, low_ram};
+use super::boot_data::{BootData, low_ram_bytes};
 use super::{LoadError, Loader, check_command_line, len_u64, u16_at, u32_at, u64_at};
 use pc_platform::start::StartState;
 
@@ -21,7 +21,7 @@ pub(super) fn load(
     let guest = &loader.guest;
     let name = || guest.kernel.name.clone();
     let bytes = &guest.kernel.bytes;
-    let header = Header::read(bytes).ok_or_else(|| LoadError::Truncated {
+    let header = Header::parse(bytes).ok_or_else(|| LoadError::Truncated {
         name: name(),
         needed: HEADER_END,
         found: len_u64(bytes),
@@ -44,7 +44,7 @@ pub(super) fn load(
     let size = u64::from(header.init_size).max(found - header.setup_length());
     let kernel_end = header.preferred_address.saturating_add(size);
     let boot_data = BootData::plan(ram, loader, kernel_end)?;
-    if kernel_end > low_ram(ram) {
+    if kernel_end > low_ram_bytes(ram) {
         return Err(boot_data.too_little_memory());
     }
     let load_at = GuestAddress(header.preferred_address);
@@ -59,7 +59,7 @@ pub(super) fn load(
     boot_data
         .write(ram, loader, setup)
         .map_err(LoadError::BootData)?;
-    // boot.rst: the 64-bit entry is 0x200 past the start of the loaded kernel.
+    // The 64-bit entry point is at offset 0x200 of the loaded kernel (boot.rst).
     Ok(StartState::linux_64(header.preferred_address + 0x200))
 }
 
@@ -75,7 +75,7 @@ struct Header {
 }
 
 impl Header {
-    fn read(bytes: &[u8]) -> Option<Self> {
+    fn parse(bytes: &[u8]) -> Option<Self> {
         Some(Self {
             setup_sectors: *bytes.get(0x1f1)?,
             paragraphs: u32_at(bytes, 0x1f4)?,
@@ -87,7 +87,8 @@ impl Header {
         })
     }
 
-    /// Boot sector and setup; "if the `setup_sects` field contains 0, the real value is 4".
+    /// Returns the length in bytes of the boot sector and the setup code. A `setup_sects` of 0
+    /// means 4 sectors.
     fn setup_length(&self) -> u64 {
         let sectors = if self.setup_sectors == 0 {
             4
@@ -97,7 +98,8 @@ impl Header {
         (u64::from(sectors) + 1) * 512
     }
 
-    /// "syssize: The size of the protected-mode code in units of 16-byte paragraphs."
+    /// Returns the length of the whole image in bytes. The header's `syssize` gives the size of the
+    /// protected-mode code in 16-byte paragraphs.
     fn image_length(&self) -> u64 {
         self.setup_length() + u64::from(self.paragraphs) * 16
     }
@@ -124,6 +126,6 @@ pub(super) fn synthetic_header() -> setup_header {
 const BOOT_FLAG: usize = 0x1fe;
 const HEADER: usize = 0x202;
 const HEADER_END: u64 = 0x268;
-/// Protocol 2.12 introduced `xloadflags`.
+/// The boot protocol version that introduced `xloadflags`.
 const VERSION_2_12: u16 = 0x020c;
 const XLF_KERNEL_64: u16 = 1 << 0;

@@ -7,7 +7,7 @@ use std::ops::Range;
 use linux_loader::loader::{Elf, KernelLoader, elf::PvhBootCapability};
 use vm_memory::GuestMemoryBackend;
 
-use super::boot_data::{BootData, COMMAND_LINE_CAPACITY, low_ram};
+use super::boot_data::{BootData, COMMAND_LINE_CAPACITY, low_ram_bytes};
 use super::bzimage::synthetic_header;
 use super::image::Image;
 use super::loader::Protocol;
@@ -41,7 +41,7 @@ pub(super) fn load(
         });
     }
     let boot_data = BootData::plan(ram, loader, extent.memory.end)?;
-    if extent.memory.end > low_ram(ram) {
+    if extent.memory.end > low_ram_bytes(ram) {
         return Err(boot_data.too_little_memory());
     }
     let loaded = Elf::load(ram, None, &mut Cursor::new(bytes), None).map_err(|source| {
@@ -83,8 +83,9 @@ struct Extent {
 }
 
 impl Extent {
-    /// Returns `None` if there are no loadable segments. For a truncated table, the specified
-    /// length is used.
+    /// Computes the extent from the program headers. Returns `None` if there are no loadable
+    /// segments. If the program header table is truncated, `file_end` is the end of that table
+    /// according to the ELF header.
     fn from_elf(bytes: &[u8]) -> Option<Self> {
         let table = u64_at(bytes, 32)?;
         let entries = u64::from(u16_at(bytes, 56)?);
@@ -101,13 +102,13 @@ impl Extent {
         for index in 0..entries {
             let at = usize::try_from(table + index * PROGRAM_HEADER).ok()?;
             if u32_at(bytes, at)? == PT_LOAD {
-                extent.include(bytes, at)?;
+                extent.include_segment(bytes, at)?;
             }
         }
         (extent.memory.end > 0).then_some(extent)
     }
 
-    fn include(&mut self, bytes: &[u8], at: usize) -> Option<()> {
+    fn include_segment(&mut self, bytes: &[u8], at: usize) -> Option<()> {
         let (offset, address) = (u64_at(bytes, at + 8)?, u64_at(bytes, at + 24)?);
         let (file_size, memory_size) = (u64_at(bytes, at + 32)?, u64_at(bytes, at + 40)?);
         self.file_end = self.file_end.max(offset.saturating_add(file_size));

@@ -1,5 +1,5 @@
-//! Firmware: a ROM that ends at 4 GiB, whose last 128 KiB are also below 1 MiB, started at the
-//! reset vector.
+//! Loads firmware. The ROM is mapped so that it ends at 4 GiB, its last 128 KiB also appear below 1
+//! MiB, and execution starts at the reset vector.
 //!
 //! On a real PC, firmware selects whether the window below 1 MiB maps ROM or RAM, and begins by
 //! copying the ROM into that RAM. Here the window is always RAM and already contains the copy.

@@ -47,11 +47,11 @@ impl Format {
     #[must_use]
     pub fn of(bytes: &[u8]) -> Option<Self> {
         if bytes.starts_with(b"\x7fELF") {
-            return Self::elf(bytes);
+            return Self::detect_unbootable_elf(bytes);
         }
         Self::compression(bytes)
             .or_else(|| Self::disk_image(bytes))
-            .or_else(|| Self::uefi(bytes))
+            .or_else(|| Self::detect_uefi(bytes))
     }
 
     /// Returns the compression format of a whole file.
@@ -85,9 +85,9 @@ impl Format {
     /// Number of bytes that are needed to detect a disk image.
     pub const DISK_HEADER: usize = 512;
 
-    fn uefi(bytes: &[u8]) -> Option<Self> {
-        // PI 1.7, volume 3, 3.2.1.1: the signature in the header of a firmware volume. The first
-        // volume need not be at the start.
+    fn detect_uefi(bytes: &[u8]) -> Option<Self> {
+        // Look for the signature of a firmware volume header (UEFI PI 1.7, volume 3, 3.2.1.1) in
+        // every page, because the first volume need not be at the start of the file.
         let volume = |at: usize| bytes.get(at + 0x28..at + 0x2c) == Some(b"_FVH");
         if (0..bytes.len()).step_by(4096).any(volume) {
             return Some(Self::UefiFirmware);
@@ -98,10 +98,10 @@ impl Format {
         is_program.then_some(Self::UefiProgram)
     }
 
-    fn elf(bytes: &[u8]) -> Option<Self> {
+    fn detect_unbootable_elf(bytes: &[u8]) -> Option<Self> {
         let is_dynamic = match bytes.get(..6)? {
-            b"\x7fELF\x01\x01" => dynamic::<elf::FileHeader32<LittleEndian>>(bytes),
-            b"\x7fELF\x02\x01" => dynamic::<elf::FileHeader64<LittleEndian>>(bytes),
+            b"\x7fELF\x01\x01" => has_interpreter::<elf::FileHeader32<LittleEndian>>(bytes),
+            b"\x7fELF\x02\x01" => has_interpreter::<elf::FileHeader64<LittleEndian>>(bytes),
             [0x7f, b'E', b'L', b'F', ..] => return Some(Self::ForeignElf),
             _ => return None,
         };
@@ -122,15 +122,16 @@ fn starts_with_one_of(bytes: &[u8], magics: &[(&[u8], Format)]) -> Option<Format
 }
 
 /// Returns whether the image requests a program interpreter, like programs for an operating system.
-fn dynamic<H: FileHeader<Endian = LittleEndian>>(bytes: &[u8]) -> bool {
+fn has_interpreter<H: FileHeader<Endian = LittleEndian>>(bytes: &[u8]) -> bool {
     use object::read::elf::ProgramHeader;
     let headers = H::parse(bytes).and_then(|header| header.program_headers(LittleEndian, bytes));
     let mut headers = headers.unwrap_or_default().iter();
     headers.any(|header| header.p_type(LittleEndian) == elf::PT_INTERP)
 }
 
-/// Multiboot2 Specification 2.0, 3.1.1: within 32768 bytes, aligned to 8; magic, architecture,
-/// length and checksum add up to 0.
+/// Returns whether the image has a Multiboot 2 header. The header must be 8-byte aligned and lie
+/// within the first 32768 bytes, and its magic, architecture, length and checksum must add up to 0
+/// (Multiboot2 Specification 2.0, 3.1.1).
 fn is_multiboot_2(bytes: &[u8]) -> bool {
     let searched = bytes.len().min(32 << 10);
     (0..searched).step_by(8).any(|at| {

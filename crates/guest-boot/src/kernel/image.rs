@@ -103,5 +103,5 @@ impl Notes {
     }
 }
 
-/// `XEN_ELFNOTE_PHYS32_ENTRY`.
+/// The type of the ELF note that holds the PVH entry point (`XEN_ELFNOTE_PHYS32_ENTRY`).
 const PHYS32_ENTRY: u32 = 18;

@@ -40,7 +40,8 @@ pub(super) struct Module<'a> {
     pub(super) text: &'a str,
 }
 
-/// Length of a seed in bytes: as much as Linux requires before it provides random numbers.
+/// The length of an RNG seed in bytes. Linux needs this much entropy before it provides random
+/// numbers.
 const SEED: usize = 32;
 
 impl<'a> Loader<'a> {
@@ -67,8 +68,8 @@ impl<'a> Loader<'a> {
         self
     }
 
-    /// Gives Linux a framebuffer at the end of its memory below 3 GiB. Other kernels are not told
-    /// about it, and can use that memory.
+    /// Gives Linux a framebuffer, at the top of the RAM below 3 GiB. Other kernels are not told
+    /// about the framebuffer, and can use that memory as ordinary RAM.
     #[must_use]
     pub fn with_screen(mut self, screen: Screen) -> Self {
         self.screen = Some(screen);

@@ -7,7 +7,7 @@
 use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError};
 
 use super::boot_data::{
-    BootData, COMMAND_LINE_CAPACITY, e820_type, low_ram, total_ram_bytes, write_descriptors,
+    BootData, COMMAND_LINE_CAPACITY, e820_type, low_ram_bytes, total_ram_bytes, write_descriptors,
     write_text,
 };
 use super::image::{Image, LoadSegment};
@@ -28,9 +28,9 @@ pub(super) fn load(
     let command_line = format!("{} {}", kernel.name, loader.guest.command_line);
     check_command_line(&command_line, COMMAND_LINE_CAPACITY)?;
     let image = Header::find(bytes)
-        .and_then(|header| header.image(bytes))
+        .and_then(|header| header.parse_image(bytes))
         .ok_or_else(|| LoadError::NotAKernel { name: name() })?;
-    let room = low_ram(ram);
+    let room = low_ram_bytes(ram);
     let end = image.pieces.iter().map(LoadSegment::memory_end).max();
     let boot_data = BootData::plan(ram, loader, end.unwrap_or(0))?;
     for piece in &image.pieces {
@@ -48,17 +48,17 @@ pub(super) fn load(
         ram.write_slice(data, GuestAddress(piece.address))
             .map_err(LoadError::BootData)?;
     }
-    write_information(ram, loader, &boot_data, &command_line).map_err(LoadError::BootData)?;
+    write_multiboot_info(ram, loader, &boot_data, &command_line).map_err(LoadError::BootData)?;
     Ok(StartState::multiboot(image.entry))
 }
 
-// Offsets of the parts of the boot information.
+// Offsets from `MULTIBOOT_INFO` of the data that the Multiboot information structure points to.
 const MEMORY_MAP_AT: u64 = 0x100;
 const LOADER_NAME_AT: u64 = 0x200;
 const MODULES_AT: u64 = 0x400;
 const COMMAND_LINE_AT: u64 = 0x1000;
 
-fn write_information(
+fn write_multiboot_info(
     ram: &impl GuestMemoryBackend,
     loader: &Loader<'_>,
     boot_data: &BootData,
@@ -68,9 +68,10 @@ fn write_information(
     let map = memory_map(total_ram_bytes(ram));
     let mut information = [0u32; 30];
     information[0] = HAS_MEMORY | HAS_COMMAND_LINE | HAS_MEMORY_MAP | HAS_LOADER_NAME;
-    // Size of conventional memory in KiB, and of the memory from 1 MiB to the first hole.
+    // Set `mem_lower` and `mem_upper`: the sizes in KiB of conventional memory, and of the memory
+    // from 1 MiB to the first hole.
     information[1] = low(CONVENTIONAL_END >> 10);
-    information[2] = low(low_ram(ram).saturating_sub(HIGH_MEMORY) >> 10);
+    information[2] = low(low_ram_bytes(ram).saturating_sub(HIGH_MEMORY) >> 10);
     information[4] = low(MULTIBOOT_INFO + COMMAND_LINE_AT);
     information[11] = 24 * u32::try_from(map.len()).expect("a handful");
     information[12] = low(MULTIBOOT_INFO + MEMORY_MAP_AT);
@@ -124,8 +125,8 @@ struct Header {
 }
 
 impl Header {
-    /// "Must be contained completely within the first 8192 bytes of the OS image, and must be
-    /// longword (32-bit) aligned."
+    /// Searches for the Multiboot header, which must be 4-byte aligned and lie completely within
+    /// the first 8192 bytes of the image.
     fn find(bytes: &[u8]) -> Option<Self> {
         (0..SEARCHED - 12).step_by(4).find_map(|at| {
             let flags = u32_at(bytes, at + 4)?;
@@ -136,8 +137,9 @@ impl Header {
         })
     }
 
-    fn image(&self, bytes: &[u8]) -> Option<Image> {
-        // "If bit 16 is set, the fields at offsets 12-28 are valid."
+    fn parse_image(&self, bytes: &[u8]) -> Option<Image> {
+        // If flag bit 16 is set, the header's address fields (offsets 12 to 28) describe the image.
+        // Otherwise it must be an ELF file.
         if self.flags & HAS_ADDRESSES != 0 {
             return self.image_from_address_fields(bytes);
         }

@@ -4,11 +4,11 @@ use linux_loader::loader::bootparam::screen_info;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryError};
 
 use super::Ram;
-use super::boot_data::low_ram;
+use super::boot_data::low_ram_bytes;
 use crate::layout::MapEntry;
 
-/// A screen with 32 bits per pixel. It needs no device: Linux draws its console and its programs
-/// there (`efifb`), and the host reads the guest's memory.
+/// A framebuffer in guest memory, with 32 bits per pixel. No device is emulated: Linux draws into
+/// it with its `efifb` driver, and the host reads the picture from guest memory.
 ///
 /// ```
 /// use guest_boot::kernel::{Screen, allocate_ram};
@@ -47,10 +47,10 @@ impl Screen {
     ///
     /// If there is less memory than the screen needs.
     pub fn read(&self, ram: &Ram) -> Result<Vec<u8>, GuestMemoryError> {
-        let start = GuestAddress(self.start(low_ram(ram)));
+        let start = GuestAddress(self.start(low_ram_bytes(ram)));
         let mut points = vec![0; usize::from(self.width) * usize::from(self.height) * 4];
         ram.read_slice(&mut points, start)?;
-        // In memory, blue comes first.
+        // Convert to RGB. The framebuffer stores each pixel as blue, green, red and an unused byte.
         let colours = points
             .chunks_exact(4)
             .flat_map(|point| [point[2], point[1], point[0]]);
@@ -59,10 +59,10 @@ impl Screen {
 
     /// Returns the framebuffer's address, at the end of `low_ram` bytes of low memory.
     pub(super) fn start(&self, low_ram: u64) -> u64 {
-        low_ram.saturating_sub(self.bytes()) & !(PAGE - 1)
+        low_ram.saturating_sub(self.framebuffer_bytes()) & !(PAGE - 1)
     }
 
-    fn bytes(&self) -> u64 {
+    fn framebuffer_bytes(&self) -> u64 {
         4 * u64::from(self.width) * u64::from(self.height)
     }
 
@@ -91,7 +91,7 @@ impl Screen {
             lfb_height: self.height,
             lfb_depth: 32,
             lfb_base: low(self.start(low_ram)),
-            lfb_size: low(self.bytes()),
+            lfb_size: low(self.framebuffer_bytes()),
             lfb_linelength: 4 * self.width,
             red_size: 8,
             red_pos: 16,
@@ -106,5 +106,5 @@ impl Screen {
 }
 
 const PAGE: u64 = 4096;
-/// Linux, `uapi/linux/screen_info.h`: a frame buffer with a fixed mode.
+/// The video type of a framebuffer with a fixed mode (Linux, `uapi/linux/screen_info.h`).
 const VIDEO_TYPE_EFI: u8 = 0x70;

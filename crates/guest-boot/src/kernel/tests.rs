@@ -120,13 +120,13 @@ fn framebuffer_is_reserved_at_top_of_low_ram() {
         };
         let (start, length) = (word(0x18), 640 * 480 * 4);
         assert_eq!((start, word(0x1c)), (low - length, length));
-        // Draws on the whole screen, and nowhere else.
+        // Fill exactly the framebuffer with one colour, and read it back.
         ram.write_slice(&[3, 2, 1, 0].repeat(640 * 480), GuestAddress(start))
             .unwrap();
         assert_eq!(screen.read(&ram).unwrap(), [1, 2, 3].repeat(640 * 480));
         let disk = word(0x218);
         assert!(disk + 5000 <= start, "{disk:#x}");
-        // e820: entries of an address, a length and a kind.
+        // Read the e820 map, whose entries consist of an address, a length and a type.
         let entries = (0..word(0x1e8) & 0xff).map(|entry| 0x2d0 + 20 * entry);
         let whole = |at| word(at) | word(at + 4) << 32;
         let map: Vec<_> = entries
@@ -225,7 +225,8 @@ fn multiboot(flags: u32, addresses: &[u32]) -> Vec<u8> {
 #[test]
 fn multiboot_loads_at_header_address() {
     let ram = allocate_ram(64 << 20).unwrap();
-    // Header, load, end of data, end of bss, entry.
+    // The header's address fields: `header_addr`, `load_addr`, `load_end_addr`, `bss_end_addr` and
+    // `entry_addr`.
     let addresses = [0x10_0010, 0x10_0010, 0x10_0050, 0x10_0100, 0x10_0030];
     let kernel = image(multiboot(1 << 16, &addresses));
     let start = load(
@@ -383,7 +384,7 @@ fn linux_receives_rng_seed_in_setup_data() {
     let loader = Loader::new(guest(&kernel)).with_seed(seed);
     loader.load(&ram).unwrap();
     let data = read_guest_u64(&ram, layout::ZERO_PAGE + 0x250);
-    // No next entry; type 9, 32 bytes.
+    // The `setup_data` entry has no successor, has type 9 (RNG seed), and holds 32 bytes.
     assert_eq!(
         [read_guest_u64(&ram, data), read_guest_u64(&ram, data + 8)],
         [0, 32 << 32 | 9]
@@ -445,7 +446,8 @@ fn linux_boot_rejects_more_than_one_module() {
 fn entry_point_uses_load_address() {
     let ram = allocate_ram(64 << 20).unwrap();
     let mut kernel = elf(&[0xf4; 3]);
-    // Entry point and segment are 2 MiB into the last 2 GiB; the segment is executable.
+    // Give the segment and the entry point virtual addresses 2 MiB into the top 2 GiB, and mark the
+    // segment executable.
     let place = 0xffff_ffff_8020_0000_u64;
     kernel[24..32].copy_from_slice(&(place + 2).to_le_bytes());
     kernel[80..88].copy_from_slice(&place.to_le_bytes());
@@ -488,7 +490,7 @@ fn firmware_loads_with_any_instruction_at_its_reset_vector() {
         rom[0xfff0..][..reset_vector.len()].copy_from_slice(reset_vector);
         load_firmware(1 << 20, &image(rom)).is_ok()
     };
-    // U-Boot's `cli; cld; jmp`, `wbinvd; jmp`, and a short jump.
+    // Try three reset vectors: U-Boot's `cli; cld; jmp`, then `wbinvd; jmp`, and then a short jump.
     for code in [&[0xfa, 0xfc, 0xe9][..], &[0x0f, 0x09, 0xe9], &[0xeb, 0x80]] {
         assert!(loads(b"", 0xff, code), "{code:x?}");
         assert!(!loads(b"QFI\xfb", 0xff, code), "a disk image");

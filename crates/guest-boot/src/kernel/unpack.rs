@@ -1,5 +1,5 @@
-//! Decompresses kernels on the host: the ELF kernel inside a bzImage, which the guest would do much
-//! more slowly, and files that are compressed as a whole.
+//! Decompresses kernels on the host. This extracts the ELF kernel from a bzImage, which is much
+//! faster than letting the guest do so, and decompresses files that are compressed as a whole.
 
 use std::io::{self, Cursor, Read};
 
@@ -24,7 +24,8 @@ impl KernelImage {
         } else {
             decompress(Format::compression(payload)?, payload).ok()??
         };
-        // A 32-bit kernel stays in its bzImage, with the original header.
+        // Return `None` for a 32-bit kernel, so that it is loaded as a bzImage with its original
+        // header.
         is_elf_kernel(&bytes).then(|| Self {
             name: self.name.clone(),
             bytes,
@@ -52,7 +53,7 @@ impl KernelImage {
     }
 }
 
-/// Returns `None` for an unsupported compression.
+/// Decompresses `packed`. Returns `None` if the compression format is not supported.
 fn decompress(format: Format, packed: &[u8]) -> io::Result<Option<Vec<u8>>> {
     let decoder: Box<dyn Read> = match format {
         Format::Gzip => Box::new(flate2::read::GzDecoder::new(packed)),
@@ -74,8 +75,8 @@ fn decompress(format: Format, packed: &[u8]) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(unpacked))
 }
 
-/// boot.rst: `payload_offset` is relative to the protected-mode code; the last four bytes are the
-/// decompressed size.
+/// Returns the compressed kernel inside a bzImage, without its last four bytes, which hold the
+/// decompressed size. `payload_offset` is relative to the protected-mode code (boot.rst).
 fn payload(image: &[u8]) -> Option<&[u8]> {
     let setup_sectors = match usize::from(*image.get(SETUP_SECTS)?) {
         0 => 4,
@@ -108,7 +109,8 @@ fn unpack_lz4(mut blocks: &[u8]) -> Option<Vec<u8>> {
 const LZ4_LEGACY: [u8; 4] = [0x02, 0x21, 0x4c, 0x18];
 /// Maximum decompressed size of a block in the legacy format.
 const LZ4_BLOCK: usize = 8 << 20;
-/// Larger than any kernel; prevents a forged image from using all memory.
+/// The limit on the decompressed size, which keeps a malicious image from using all memory. It is
+/// larger than any kernel.
 const UNPACKED_MAX: usize = 512 << 20;
 const SETUP_SECTS: usize = 0x1f1;
 const PAYLOAD_OFFSET: usize = 0x248;
@@ -118,7 +120,7 @@ const PAYLOAD_LENGTH: usize = 0x24c;
 mod tests {
     use super::*;
 
-    /// A bzImage that consists only of its header and a payload.
+    /// Builds a bzImage that consists only of a header and `payload`.
     fn image(payload: &[u8]) -> KernelImage {
         let mut bytes = vec![0; 1024];
         bytes[SETUP_SECTS] = 1;
@@ -135,7 +137,7 @@ mod tests {
         }
     }
 
-    /// The header of a 64-bit ELF image for x86, and data to compress.
+    /// Returns a fake kernel: the start of an x86-64 ELF header, followed by compressible data.
     fn kernel() -> Vec<u8> {
         let mut bytes = b"\x7fELF\x02\x01\x01".to_vec();
         bytes.resize(18, 0);
