@@ -28,13 +28,19 @@ impl Memory for Device {
     }
 }
 
-/// Exits per measurement, and number of measurements; the fastest counts.
+/// The number of exits per measurement. Of `ROUNDS` measurements, the fastest is reported.
 const EXITS: u32 = 1_000;
 const ROUNDS: u32 = 1_000;
 
 /// Returns the nanoseconds per exit, averaged over 1,000 exits. The instructions are either all at
 /// one address or each at a new address.
-fn measure(emulator: &mut Emulator, bytes: &[u8], vectors: bool, round: u32, is_new: bool) -> u128 {
+fn measure_ns_per_exit(
+    emulator: &mut Emulator,
+    bytes: &[u8],
+    vectors: bool,
+    round: u32,
+    is_new: bool,
+) -> u128 {
     let mut device = Device(0);
     let began = Instant::now();
     for exit in 0..EXITS {
@@ -64,7 +70,8 @@ fn main() {
         let vectors = name.contains("xmm");
         let [known, new] = [false, true].map(|is_new| {
             let rounds = 0..ROUNDS;
-            let each = rounds.map(|round| measure(&mut emulator, bytes, vectors, round, is_new));
+            let each = rounds
+                .map(|round| measure_ns_per_exit(&mut emulator, bytes, vectors, round, is_new));
             each.min().unwrap_or_default()
         });
         println!("{name:20} {known:5} ns, {new:5} ns when first met");

@@ -8,7 +8,7 @@ use x86_dbt::vmm::{Incomplete, InstructionUnit, Progress};
 use crate::accesses::Accesses;
 use crate::error::{Error, Exception};
 use crate::memory::{Memory, MemoryError};
-use crate::pages::in_page;
+use crate::pages::bytes_to_page_end;
 use crate::state::State;
 
 /// The maximum instruction length in bytes. Intel SDM volume 2, 2.3.11.
@@ -100,7 +100,7 @@ impl Emulator {
             let at = self
                 .0
                 .code_address(state.registers.rip.wrapping_add(len as u64));
-            let end = LENGTH_MAX.min(len + in_page(at));
+            let end = LENGTH_MAX.min(len + bytes_to_page_end(at));
             memory
                 .fetch(at, &mut bytes[len..end])
                 .map_err(|error| convert_memory_error(at, error, 0))?;
@@ -114,14 +114,14 @@ impl Emulator {
     }
 }
 
-fn convert_memory_error<E>(address: u64, error: MemoryError<E>, more: u32) -> Error<E> {
+fn convert_memory_error<E>(address: u64, error: MemoryError<E>, extra_error_bits: u32) -> Error<E> {
     match error {
         MemoryError::PageFault {
             address,
             error_code,
         } => Error::Exception(Exception {
             vector: Vector::PageFault,
-            error_code: Some(error_code | more),
+            error_code: Some(error_code | extra_error_bits),
             address: Some(address),
         }),
         MemoryError::Failed(source) => Error::Memory { address, source },

@@ -56,7 +56,7 @@ impl<T: Translate> Pages<T> {
         access: Access,
     ) -> Result<(u64, Option<u64>), MemoryError<T::Error>> {
         let first = self.0.translate(linear, access)?;
-        let second = match in_page(linear) < len {
+        let second = match bytes_to_page_end(linear) < len {
             true => Some(
                 self.0
                     .translate((linear | (PAGE - 1)).wrapping_add(1), access)?,
@@ -73,7 +73,7 @@ impl<T: Translate> Pages<T> {
         access: Access,
     ) -> Result<(), MemoryError<T::Error>> {
         let (first, second) = self.translate(linear, bytes.len(), access)?;
-        let (start, rest) = bytes.split_at_mut(in_page(linear).min(bytes.len()));
+        let (start, rest) = bytes.split_at_mut(bytes_to_page_end(linear).min(bytes.len()));
         self.0.read(first, start)?;
         if let Some(second) = second {
             self.0.read(second, rest)?;
@@ -91,7 +91,7 @@ impl<T: Translate> Memory for Pages<T> {
 
     fn write(&mut self, linear: u64, bytes: &[u8]) -> Result<(), MemoryError<T::Error>> {
         let (first, second) = self.translate(linear, bytes.len(), Access::Write)?;
-        let (start, rest) = bytes.split_at(in_page(linear).min(bytes.len()));
+        let (start, rest) = bytes.split_at(bytes_to_page_end(linear).min(bytes.len()));
         self.0.write(first, start)?;
         if let Some(second) = second {
             self.0.write(second, rest)?;
@@ -109,7 +109,7 @@ impl<T: Translate> Memory for Pages<T> {
 }
 
 /// Returns the number of bytes from `linear` to the end of its page.
-pub(crate) fn in_page(linear: u64) -> usize {
+pub(crate) fn bytes_to_page_end(linear: u64) -> usize {
     // The conversion cannot fail, because the value is at most 4,096.
     usize::try_from(PAGE - linear % PAGE).unwrap_or(0)
 }

@@ -15,7 +15,7 @@ pub struct State {
     pub cr0: u64,
     /// CR4. Only LA57 is used, which determines the canonical addresses.
     pub cr4: u64,
-    /// `IA32_EFER`, with LMA.
+    /// `IA32_EFER`, including its LMA (long mode active) bit.
     pub efer: u64,
     /// The x87, MMX and SSE registers as FXSAVE64 stores them. They are optional, because many
     /// hypervisors need an extra call to read them and most exits do not use them. If they are

@@ -34,13 +34,13 @@ fn page_faults_are_reported_to_guest() {
 
 #[test]
 fn an_operand_that_will_be_written_faults_as_a_write() {
-    // add [rbx], eax reads first.
+    // `add [rbx], eax` reads its operand first, but the fault must be reported as a write.
     let error = execute_expecting_error(&[(RBX, 0x5008)], b"\x01\x03");
     assert_eq!(error, fault(Vector::PageFault, 2, Some(0x5008)));
 }
 
 #[test]
-fn fxrstor_faults_on_the_part_of_its_operand_that_it_ignores() {
+fn fxrstor_faults_if_the_unused_end_of_its_operand_is_unmapped() {
     let mut state = state(&[(RBX, END - 496)]);
     state.vectors = Some([0; 512]);
     let result = execute(&mut state, b"\x0f\xae\x0b", &mut TwoPages::new());
@@ -97,7 +97,7 @@ fn invalid_code_raises_an_exception() {
     assert_eq!(too_long, fault(Vector::GeneralProtection, 0, None));
 }
 
-/// Page 1 of [`TwoPages`] at linear page 8, and nothing after it.
+/// Memory that maps linear page 8 to physical page 1 of [`TwoPages`]. All other pages fault.
 struct OnePage(TwoPages);
 
 impl Translate for OnePage {

@@ -1,4 +1,4 @@
-//! Instructions with operands in memory, and how their bytes are found.
+//! Tests of instructions with memory operands, and of instruction fetch.
 
 use x86_emulate::{Emulator, Error, Progress, Registers, Segment, State};
 
@@ -17,7 +17,7 @@ fn or_instruction_sets_flags() {
 }
 
 #[test]
-fn an_immediate_is_extended_to_the_operand() {
+fn immediate_is_sign_extended_to_the_operand_size() {
     let mut memory = TwoPages::with_bytes_at(0x1010, &[0x55; 8]);
     // mov qword ptr [rbx], -2
     registers(

@@ -16,14 +16,14 @@ use x86_oracle::case::{
 use x86_oracle::run::{self, Effort};
 use x86_oracle::{compare, segments};
 
-/// The three pages of a case, as a program sees them.
+/// The code, data and stack pages of a test case, with the access rights of a user program.
 struct Pages {
     code: [u8; PAGE],
     data: [u8; PAGE],
     stack: [u8; PAGE],
 }
 
-// Intel SDM volume 3, 4.7.
+// Bits of a page fault's error code (Intel SDM volume 3, 4.7).
 const PRESENT: u32 = 1;
 const WRITE: u32 = 1 << 1;
 const USER: u32 = 1 << 2;

@@ -71,7 +71,7 @@ impl Memory for TwoPages {
     }
 }
 
-/// The general registers in encoding order.
+/// The indices of the general registers, as in the instruction encoding.
 pub(crate) const RAX: usize = 0;
 pub(crate) const RCX: usize = 1;
 pub(crate) const RBX: usize = 3;
@@ -80,7 +80,7 @@ pub(crate) const RBP: usize = 5;
 pub(crate) const RSI: usize = 6;
 pub(crate) const RDI: usize = 7;
 
-/// 64-bit code at 0x2800 with these registers.
+/// Returns a 64-bit state with RIP at 0x2800 and the given register values.
 pub(crate) fn state(values: &[(usize, u64)]) -> State {
     let mut registers = Registers {
         rip: 0x2800,
@@ -102,7 +102,7 @@ pub(crate) fn execute(
     emulator.execute(state, bytes, memory)
 }
 
-/// Executes an instruction that completes, and returns its registers.
+/// Executes an instruction, asserts that it completes, and returns the resulting registers.
 pub(crate) fn registers(values: &[(usize, u64)], bytes: &[u8], memory: &mut TwoPages) -> Registers {
     let mut state = state(values);
     assert_eq!(execute(&mut state, bytes, memory), Ok(Progress::Complete));
