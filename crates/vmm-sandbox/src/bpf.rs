@@ -1,4 +1,5 @@
-//! Builds seccomp filters. `seccompiler` has only one action per filter, and no listeners.
+//! Builds seccomp filters. The `seccompiler` crate is not used, because it supports only one action
+//! per filter, and no listeners.
 
 use std::ffi::{c_long, c_ulong};
 use std::io;

@@ -64,11 +64,11 @@ pub struct Landlock(u64);
 impl Landlock {
     /// No Landlock.
     pub const NONE: Self = Self(0);
-    /// The first version that lets files move between directories. Linux 5.19.
+    /// The first version that lets files move between directories. Added in Linux 5.19.
     pub const RENAMES: Self = Self(2);
-    /// The first version that confines truncation. Linux 6.2.
+    /// The first version that can restrict file truncation. Added in Linux 6.2.
     pub const TRUNCATION: Self = Self(3);
-    /// The first version that confines signals. Linux 6.12.
+    /// The first version that can restrict sending signals. Added in Linux 6.12.
     pub const SIGNALS: Self = Self(6);
     const THREADS: Self = Self(8);
 
@@ -103,7 +103,7 @@ impl Landlock {
         // Landlock versions add: ioctls and sockets.
         let handled = (REFER - 1) | since(Self::RENAMES, REFER) | since(Self::TRUNCATION, TRUNCATE);
         let attributes = [handled, 0, since(Self::SIGNALS, SCOPE_SIGNAL)];
-        // SAFETY: the kernel reads the given size.
+        // SAFETY: the kernel only reads `attributes`, and is given its exact size.
         let ruleset = check_libc_result(unsafe {
             libc::syscall(
                 libc::SYS_landlock_create_ruleset,
@@ -152,8 +152,8 @@ fn add_rule(ruleset: &OwnedFd, path: &Path, rights: u64) -> io::Result<()> {
             0,
         )
     });
-    // The magic numbers of file systems that replace a file's inode when it is no longer in use. A
-    // Landlock rule is attached to an inode, and would be lost with it.
+    // Keep the file open on procfs and 9p, which replace a file's inode when it is no longer in
+    // use. A Landlock rule is attached to an inode, and would be lost with it.
     const V9FS_MAGIC: i64 = 0x0102_1997;
     if rustix::fs::fstatfs(&file)
         .is_ok_and(|about| [rustix::fs::PROC_SUPER_MAGIC, V9FS_MAGIC].contains(&about.f_type))

@@ -65,9 +65,10 @@ impl Sandbox {
         self
     }
 
-    /// Configures a process whose stubs are supervised by another process. The stubs stay in this
-    /// process's process group. If Landlock cannot confine signals, `kill` sends no signal, and
-    /// instead writes its two `i32` arguments to `socket`.
+    /// Configures the sandbox for a process whose stubs (the child processes of `user-stubs`) are
+    /// supervised by another process. The stubs stay in this process's process group. If Landlock
+    /// cannot confine signals, `kill` sends no signal, and instead writes its two `i32` arguments
+    /// to `socket`.
     pub fn relay_signals(&mut self, socket: OwnedFd) -> &mut Self {
         self.relay = Some(socket);
         self
@@ -75,8 +76,8 @@ impl Sandbox {
 
     /// Confines all threads of this process, and its future children, permanently.
     ///
-    /// Before Landlock version 8, each other thread is sent `SIGRTMAX` to make it confine itself,
-    /// and cannot signal stubs afterwards.
+    /// Before Landlock version 8, every other thread is sent `SIGRTMAX` to make it confine itself.
+    /// Those threads cannot send signals to the child processes of `user-stubs` afterwards.
     ///
     /// # Errors
     ///
@@ -86,7 +87,8 @@ impl Sandbox {
         self.apply(true)
     }
 
-    /// Like [`enter`](Self::enter), for this thread and those that it starts. Needs no `/proc`.
+    /// Like [`enter`](Self::enter), but confines only the calling thread and the threads that it
+    /// starts later. This does not need `/proc`.
     ///
     /// # Errors
     ///
@@ -117,7 +119,8 @@ impl Sandbox {
     }
 }
 
-/// Converts the result of a libc function.
+/// Converts the return value of a libc function to a `Result`. A negative value becomes the error
+/// in `errno`.
 fn check_libc_result(result: impl Into<c_long>) -> io::Result<u64> {
     u64::try_from(result.into()).map_err(|_| io::Error::last_os_error())
 }

@@ -14,7 +14,8 @@ use crate::{check_libc_result, landlock};
 
 type Handler = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
 
-/// The time to wait for a thread to restrict itself. One that blocks the signal never answers.
+/// How long to wait for a thread to restrict itself. A thread that blocks the signal never
+/// responds.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes each other thread restrict itself, one at a time, including those that start meanwhile.
@@ -31,7 +32,7 @@ pub(crate) fn restrict_other_threads(ruleset: &OwnedFd) -> io::Result<()> {
     RULESET.store(ruleset.as_raw_fd(), SeqCst);
     set_handler(libc::SIGRTMAX(), on_signal)?;
     let mut done = BTreeSet::from([gettid().as_raw_pid()]);
-    while let Some(&id) = (&threads()? - &done).first() {
+    while let Some(&id) = (&list_thread_ids()? - &done).first() {
         let started = Instant::now();
         let mut exists = signal_thread(id, libc::SIGRTMAX())?;
         while exists && RESTRICTED.load(SeqCst) != id {
@@ -48,7 +49,7 @@ pub(crate) fn restrict_other_threads(ruleset: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-fn threads() -> io::Result<BTreeSet<i32>> {
+fn list_thread_ids() -> io::Result<BTreeSet<i32>> {
     let mut ids = BTreeSet::new();
     for entry in fs::read_dir("/proc/self/task")? {
         ids.extend(entry?.file_name().to_string_lossy().parse::<i32>());
@@ -59,7 +60,7 @@ fn threads() -> io::Result<BTreeSet<i32>> {
     }
 }
 
-/// Returns whether the thread exists.
+/// Sends `signal` to a thread of this process. Returns `false` if the thread does not exist.
 fn signal_thread(id: i32, signal: c_int) -> io::Result<bool> {
     // SAFETY: the call accesses no memory.
     match check_libc_result(unsafe { libc::syscall(libc::SYS_tgkill, process::id(), id, signal) }) {
@@ -68,7 +69,8 @@ fn signal_thread(id: i32, signal: c_int) -> io::Result<bool> {
     }
 }
 
-/// Handles the filter's trap for `kill` by writing the arguments to `socket`.
+/// Installs a `SIGSYS` handler for the `kill` calls that the seccomp filter traps. The handler
+/// writes their arguments to `socket`.
 pub(crate) fn relay_kill(socket: OwnedFd) -> io::Result<()> {
     static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
     extern "C" fn on_trap(_: c_int, _: *mut libc::siginfo_t, context: *mut c_void) {

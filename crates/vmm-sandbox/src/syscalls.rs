@@ -1,4 +1,5 @@
-//! The system calls that a VM's process and its stubs may make. All others fail with `EPERM`.
+//! The system calls that a VM's process and its stubs (the child processes of `user-stubs`) may
+//! make. All others fail with `EPERM`.
 
 use libc::*;
 
@@ -165,7 +166,8 @@ const STREAMS: &[c_long] = &[
 const PR_GET_AUXV: c_int = 0x4155_5856;
 const F_SETSIG: c_int = 10;
 const SYS_MSEAL: c_long = 462;
-/// The system calls that start stubs, which then confine themselves further.
+/// The system calls that are needed to start stub processes. The stubs then confine themselves
+/// further.
 const NATIVE: &[c_long] = &[
     SYS_uname,
     SYS_execve,
@@ -188,12 +190,12 @@ const THREAD: c_int = CLONE_VM
     | CLONE_PARENT_SETTID
     | CLONE_CHILD_CLEARTID;
 
-const fn fail(errno: c_int) -> u32 {
+const fn errno_action(errno: c_int) -> u32 {
     SECCOMP_RET_ERRNO | errno.cast_unsigned()
 }
 
 pub(crate) fn filter(groups: &[Calls], is_supervised: bool, traps_kill: bool) -> Filter {
-    let mut filter = Filter::new(fail(EPERM));
+    let mut filter = Filter::new(errno_action(EPERM));
     let mut allow = |number, conditions: &[_]| filter.add(number, conditions, SECCOMP_RET_ALLOW);
     EMULATOR.iter().for_each(|&number| allow(number, &[]));
     allow(SYS_clone, &[equal(0, THREAD)]);
@@ -205,7 +207,7 @@ pub(crate) fn filter(groups: &[Calls], is_supervised: bool, traps_kill: bool) ->
     for command in [F_DUPFD_CLOEXEC, F_GETFD, F_SETFD, F_GETFL, F_SETFL] {
         allow(SYS_fcntl, &[equal(1, command)]);
     }
-    // The first rule that matches applies.
+    // Add these rules before those of the groups, because the first matching rule applies.
     if groups.contains(&Calls::NativeExecution) {
         if traps_kill {
             filter.add(SYS_kill, &[], SECCOMP_RET_TRAP);
@@ -213,7 +215,7 @@ pub(crate) fn filter(groups: &[Calls], is_supervised: bool, traps_kill: bool) ->
         if is_supervised {
             // Make `setpgid` a successful no-op, so that stubs stay in the process group that the
             // supervisor kills.
-            filter.add(SYS_setpgid, &[], fail(0));
+            filter.add(SYS_setpgid, &[], errno_action(0));
         }
     }
     for group in groups {
@@ -221,7 +223,7 @@ pub(crate) fn filter(groups: &[Calls], is_supervised: bool, traps_kill: bool) ->
     }
     // Fail `clone3` with `ENOSYS`, because seccomp cannot inspect its flags. The C library then
     // falls back to `clone`.
-    filter.add(SYS_clone3, &[], fail(ENOSYS));
+    filter.add(SYS_clone3, &[], errno_action(ENOSYS));
     filter
 }
 
@@ -280,14 +282,15 @@ impl Calls {
             }
             Self::Kvm => {
                 allow(SYS_ioctl, &ioctl_type(0xae));
-                // Allow the calls with which a preloaded `soft-kvm` copies ioctl arguments.
+                // Allow the calls that `soft-kvm` uses to copy ioctl arguments when it is preloaded
+                // into this process.
                 for number in [SYS_process_vm_readv, SYS_process_vm_writev] {
                     allow(number, &[equal(0, std::process::id().cast_signed())]);
                 }
                 &[SYS_rt_sigpending, SYS_rt_sigtimedwait]
             }
             Self::NativeExecution => {
-                // The requests of a seccomp listener.
+                // Allow the ioctls of a seccomp listener.
                 allow(SYS_ioctl, &ioctl_type(b'!'));
                 allow(SYS_clone, &[equal(0, CLONE_VM | CLONE_VFORK | SIGCHLD)]);
                 allow(SYS_sched_setaffinity, &[equal(0, 0)]);
