@@ -157,7 +157,7 @@ impl Vm {
             let handles = self.lock().handles();
             let mut vcpus: Vec<_> = handles.iter().map(|handle| handle.lock()).collect();
             let mut state = self.lock();
-            // Another thread may have created a vCPU meanwhile.
+            // Retry if another thread has created a vCPU in the meantime.
             if state.handles.len() == handles.len() {
                 self.version.fetch_add(1, Ordering::SeqCst);
                 return change(&mut state, &mut vcpus);

@@ -10,7 +10,7 @@ use kvm_bindings::{
 
 use crate::require;
 
-/// The same limit as in KVM.
+/// The maximum number of GSIs, which is the same as in KVM.
 pub(crate) const GSIS_MAX: u32 = 4096;
 
 /// A destination of a GSI.
@@ -43,7 +43,7 @@ impl GsiRoutes {
         let mut routes = BTreeMap::<_, Vec<_>>::new();
         for entry in entries {
             require(entry.gsi < GSIS_MAX && entry.flags == 0)?;
-            let (new, others) = (route(entry)?, routes.entry(entry.gsi).or_default());
+            let (new, others) = (parse_route(entry)?, routes.entry(entry.gsi).or_default());
             require(!is_split || matches!(new, Route::Msi(..)))?;
             // A GSI routes to a single MSI, or to at most one pin per controller.
             require(others.iter().all(|other| match (*other, new) {
@@ -61,7 +61,7 @@ impl GsiRoutes {
     }
 }
 
-fn route(entry: &kvm_irq_routing_entry) -> Result<Route, c_int> {
+fn parse_route(entry: &kvm_irq_routing_entry) -> Result<Route, c_int> {
     match entry.type_ {
         KVM_IRQ_ROUTING_IRQCHIP => {
             // SAFETY: `type_` selects this field of the union.

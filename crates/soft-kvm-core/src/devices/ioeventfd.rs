@@ -20,14 +20,14 @@ const DEASSIGN: u32 = 1 << kvm_ioeventfd_flag_nr_deassign;
 struct Pattern {
     is_port: bool,
     address: u64,
-    /// 0 matches any length.
+    /// The length of the write in bytes. 0 matches any length.
     length: usize,
     /// `None` matches any value.
     value: Option<u64>,
 }
 
 impl Pattern {
-    /// Whether some write matches both.
+    /// Returns whether a single write could match both patterns.
     fn overlaps(&self, other: &Self) -> bool {
         (self.is_port, self.address) == (other.is_port, other.address)
             && (self.length == 0 || other.length == 0 || self.length == other.length)

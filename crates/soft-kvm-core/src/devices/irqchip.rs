@@ -29,7 +29,7 @@ pub(crate) trait WakeVcpu: std::fmt::Debug + Send + Sync {
 
 /// The `IA32_APIC_BASE` MSR.
 pub(crate) const APIC_BASE: u32 = 0x1b;
-/// The local APIC's EOI register in memory, and two of its MSRs in x2APIC mode.
+/// The offset of the local APIC's EOI register, and the MSR indices of EOI and ICR in x2APIC mode.
 const EOI: u64 = 0xb0;
 const X2APIC_EOI: u32 = 0x80b;
 const X2APIC_ICR: u32 = 0x830;
@@ -174,7 +174,9 @@ impl Irqchip {
             _ => {}
         }
         let output = self.lapics[id].write_msr(index, value);
-        output.map(|output| self.route(output, id)).is_ok()
+        output
+            .map(|output| self.route_lapic_output(output, id))
+            .is_ok()
     }
 
     /// Advances the PIT and the APIC timer of vCPU `id` to the current time.
@@ -256,13 +258,13 @@ impl Irqchip {
     }
 
     /// Routes an EOI broadcast or an IPI from the local APIC of `sender`.
-    fn route(&mut self, output: Option<Output>, sender: usize) {
+    fn route_lapic_output(&mut self, output: Option<Output>, sender: usize) {
         match output {
             Some(Output::EndOfInterrupt(vector)) if self.is_split => self.eoi_vector = Some(vector),
             Some(Output::EndOfInterrupt(vector)) => self.ioapic.end_of_interrupt(vector),
             Some(Output::Message(message)) => {
                 if message.delivery == DeliveryMode::Nmi {
-                    self.nmis.free_latches(&mut self.lapics);
+                    self.nmis.queue_latched_nmis(&mut self.lapics);
                 }
                 deliver(&message, &mut self.lapics, Some(sender));
             }
@@ -291,7 +293,7 @@ impl Irqchip {
 
     /// Whether `port` belongs to our PIC or PIT.
     pub(crate) fn has_port(&self, port: u16) -> bool {
-        !self.is_split && (is_in(I8259Pair::PORTS, port) || self.has_timer_at(port))
+        !self.is_split && (is_port_in_ranges(I8259Pair::PORTS, port) || self.has_timer_at(port))
     }
 
     fn has_timer_at(&self, port: u16) -> bool {
@@ -331,7 +333,7 @@ impl Irqchip {
                         self.before_eoi(id);
                     }
                     let output = self.lapics[id].write(offset, data);
-                    self.route(output, id);
+                    self.route_lapic_output(output, id);
                 }
             }
             return true;
@@ -363,7 +365,7 @@ fn has_unmaskable_event(lapic: &LocalApic) -> bool {
     lapic.has_nmi() || lapic.has_init() || lapic.has_start_up()
 }
 
-fn is_in(ports: &[(u16, u16)], port: u16) -> bool {
+fn is_port_in_ranges(ports: &[(u16, u16)], port: u16) -> bool {
     let has = |&(first, count): &(u16, u16)| (first..first + count).contains(&port);
     ports.iter().any(has)
 }

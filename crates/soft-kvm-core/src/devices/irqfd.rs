@@ -23,7 +23,8 @@ struct Irqfd {
 #[derive(Debug, Default)]
 struct State {
     irqfds: Vec<Arc<Irqfd>>,
-    /// The numbers of flushes requested, and completed by the polling thread.
+    /// The number of flushes requested. `completed` counts those that the polling thread has
+    /// finished.
     requested: u64,
     completed: u64,
     is_closed: bool,
@@ -149,7 +150,7 @@ impl Shared {
                 .map(|irqfd| &irqfd.event)
                 .chain([&self.wakeup]);
             let mut polled: Vec<_> = events.map(EventFd::pollfd).collect();
-            // SAFETY: the length is the vector's.
+            // SAFETY: the pointer and the length both come from `polled`.
             unsafe { libc::poll(polled.as_mut_ptr(), polled.len() as libc::nfds_t, timeout) };
             if polled[irqfds.len()].revents != 0 {
                 self.wakeup.take();

@@ -1,8 +1,9 @@
 //! Keeps back-to-back NMIs from being merged.
 //!
-//! A local APIC latches one NMI. Hardware delivers it at the next instruction, freeing the latch,
-//! but a vCPU thread notices it microseconds later. So unless the vCPU blocks NMIs, a latched NMI
-//! moves to this queue before the next is sent. KVM also queues two.
+//! A local APIC latches one NMI. Hardware delivers it at the next instruction, which frees the
+//! latch, but a vCPU thread notices it only microseconds later. Therefore, unless the vCPU blocks
+//! NMIs, a latched NMI is moved to this queue before the next NMI is sent. KVM also queues two
+//! NMIs.
 
 use apic::LocalApic;
 
@@ -17,7 +18,7 @@ pub(crate) struct NmiQueue {
 
 impl NmiQueue {
     /// Moves latched NMIs to the queue. Call before sending an NMI.
-    pub(crate) fn free_latches(&mut self, lapics: &mut [LocalApic]) {
+    pub(crate) fn queue_latched_nmis(&mut self, lapics: &mut [LocalApic]) {
         for (id, lapic) in lapics.iter_mut().enumerate() {
             if (self.accepted | self.blocked) >> id & 1 == 0 && lapic.take_nmi() {
                 self.accepted |= 1 << id;

@@ -101,7 +101,7 @@ pub struct CopiedArgument {
 }
 
 impl CopiedArgument {
-    /// The address of the first byte.
+    /// The fictitious address at which the argument's bytes start.
     pub const ADDRESS: u64 = 0x1000;
 
     /// Takes the structure of a request, followed by the buffers that it points to.

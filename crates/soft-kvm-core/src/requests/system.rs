@@ -44,7 +44,7 @@ pub fn ioctl(number: u32, argument: Argument) -> IoctlResult {
             argument.fill(8, &[movbe])
         }
         codes::X86_GET_MCE_CAP_SUPPORTED => argument.write(mce::CAPABILITIES),
-        // QEMU refuses its hv-* options only if this ioctl succeeds with an empty list.
+        // Succeed with an empty list, because only then does QEMU refuse its hv-* options.
         codes::GET_SUPPORTED_HV_CPUID => argument.fill::<kvm_cpuid_entry2>(8, &[]),
         _ => Err(libc::EINVAL),
     }

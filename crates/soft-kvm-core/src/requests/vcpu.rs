@@ -69,8 +69,8 @@ impl VcpuFile {
         }
     }
 
-    /// Applies changes of the VM. Call before the vCPU touches guest memory.
-    fn refresh(&self, vcpu: &mut Vcpu) -> Result<(), c_int> {
+    /// Applies any changes of the VM to this vCPU. Call this before the vCPU touches guest memory.
+    fn sync_if_outdated(&self, vcpu: &mut Vcpu) -> Result<(), c_int> {
         if vcpu.is_outdated(self.vm.version()) {
             vcpu.sync_with_vm(&mut self.vm.lock())?;
         }
@@ -81,7 +81,7 @@ impl VcpuFile {
     /// [`kick`](Self::kick) after changing that condition.
     pub fn run_until(&self, is_cancelled: &dyn Fn() -> bool) -> IoctlResult {
         let mut vcpu = self.handle.lock();
-        self.refresh(&mut vcpu)?;
+        self.sync_if_outdated(&mut vcpu)?;
         self.run(&mut vcpu, is_cancelled)
     }
 
@@ -103,22 +103,22 @@ impl VcpuFile {
             return self.run_until(&|| false);
         }
         let mut vcpu = self.handle.lock();
-        self.refresh(&mut vcpu)?;
-        let result = self.access(&mut vcpu, number, argument);
-        // Another thread may be sleeping in `KVM_RUN`.
+        self.sync_if_outdated(&mut vcpu)?;
+        let result = self.handle_state_ioctl(&mut vcpu, number, argument);
+        // Wake any thread that is sleeping in `KVM_RUN`, so that it sees the new state.
         self.handle.notify();
         result
     }
 
-    fn access(&self, vcpu: &mut Vcpu, number: u32, argument: Argument) -> IoctlResult {
+    fn handle_state_ioctl(&self, vcpu: &mut Vcpu, number: u32, argument: Argument) -> IoctlResult {
         let irqchip = || self.vm.flushed_irqchip().map_err(|_| libc::EINVAL);
         match number {
             codes::GET_REGS => argument.write(general(&vcpu.cpu.registers())),
             codes::SET_REGS => registers::set_general(vcpu, &argument.read()?),
-            codes::GET_SREGS => argument.write(self.system(vcpu)),
-            codes::SET_SREGS => self.set_system(vcpu, &argument.read()?),
-            codes::GET_DEBUGREGS => argument.write(registers::debug(vcpu)),
-            codes::SET_DEBUGREGS => registers::set_debug(vcpu, &argument.read()?),
+            codes::GET_SREGS => argument.write(self.get_sregs(vcpu)),
+            codes::SET_SREGS => self.set_sregs(vcpu, &argument.read()?),
+            codes::GET_DEBUGREGS => argument.write(registers::debug_registers(vcpu)),
+            codes::SET_DEBUGREGS => registers::set_debug_registers(vcpu, &argument.read()?),
             codes::GET_MSRS => self.read_msrs(vcpu, argument),
             codes::SET_MSRS => self.write_msrs(vcpu, argument),
             codes::GET_FPU => argument.write(fpu::fpu(&vcpu.cpu.state().fx)),
@@ -133,7 +133,7 @@ impl VcpuFile {
             codes::SET_CPUID2 => self.set_cpuid(vcpu, argument.list()?),
             codes::GET_MP_STATE => argument.write(self.mp_state(vcpu)),
             codes::SET_MP_STATE => self.set_mp_state(vcpu, argument.read()?),
-            codes::GET_VCPU_EVENTS => argument.write(self.events(vcpu)),
+            codes::GET_VCPU_EVENTS => argument.write(self.vcpu_events(vcpu)),
             codes::SET_VCPU_EVENTS => self.set_events(vcpu, &argument.read()?),
             codes::INTERRUPT => self.interrupt(vcpu, argument.read()?),
             codes::NMI => {
@@ -154,7 +154,7 @@ impl VcpuFile {
             codes::TPR_ACCESS_REPORTING | codes::SET_VAPIC_ADDR => {
                 require(argument.read::<u64>()? == 0)
             }
-            codes::GET_NESTED_STATE => argument.write(no_nested_state()),
+            codes::GET_NESTED_STATE => argument.write(empty_nested_state()),
             codes::SET_NESTED_STATE => {
                 let [flags, format] = argument.read::<[u16; 2]>()?.map(u32::from);
                 require(
@@ -212,7 +212,7 @@ fn translate(vcpu: &Vcpu, linear_address: u64) -> kvm_translation {
 }
 
 /// A `kvm_nested_state` with only a header, since nested guests are unsupported.
-fn no_nested_state() -> [u8; 128] {
+fn empty_nested_state() -> [u8; 128] {
     const FORMAT_SVM: u8 = 1;
     let mut header = [0; 128];
     (header[2], header[4]) = (FORMAT_SVM, 128);

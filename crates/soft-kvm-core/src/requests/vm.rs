@@ -59,7 +59,7 @@ impl Vm {
         self.irqfds.get_or_init(|| new).change(request, caller)
     }
 
-    fn enable(&self, request: &kvm_enable_cap) -> IoctlResult {
+    fn enable_capability(&self, request: &kvm_enable_cap) -> IoctlResult {
         require(request.flags == 0)?;
         match (request.cap, request.args[0]) {
             (KVM_CAP_SPLIT_IRQCHIP, pins) if pins <= GSIS_MAX.into() => self.create_irqchip(true),
@@ -79,7 +79,7 @@ impl Vm {
         }
     }
 
-    fn dirty_log(&self, log: &kvm_dirty_log, caller: &dyn Caller) -> IoctlResult {
+    fn get_dirty_log(&self, log: &kvm_dirty_log, caller: &dyn Caller) -> IoctlResult {
         // Force each vCPU out of the guest: it updates the dirty bitmap when its run ends.
         let handles = self.lock().handles();
         handles.iter().for_each(|handle| drop(handle.lock()));
@@ -105,8 +105,8 @@ impl Vm {
     pub fn ioctl(&self, number: u32, argument: Argument) -> IoctlResult {
         match number {
             codes::CHECK_EXTENSION => Ok(extension(argument.number() as u32)),
-            codes::ENABLE_CAP => self.enable(&argument.read()?),
-            codes::GET_DIRTY_LOG => self.dirty_log(&argument.read()?, argument.caller),
+            codes::ENABLE_CAP => self.enable_capability(&argument.read()?),
+            codes::GET_DIRTY_LOG => self.get_dirty_log(&argument.read()?, argument.caller),
             // Validate and ignore the next three requests. They reserve memory for KVM's own use,
             // which only some hardware needs.
             codes::SET_IDENTITY_MAP_ADDR => require(self.lock().handles.is_empty()),
@@ -196,7 +196,7 @@ impl Vm {
         if state.handles.len() == 1 {
             // Switch to shared memory access, because a second vCPU runs concurrently with the
             // first.
-            state.slots.share();
+            state.slots.enable_parallel_access();
         }
         let mut vcpu = Vcpu::new(id, state.slots.ram()?.0)?;
         vcpu.context.events = state.events.clone();

@@ -124,9 +124,10 @@ impl Mapping {
 
     /// Whether `file` is a regular file, and is the file that is mapped here.
     pub fn is_of(&self, file: &File) -> bool {
-        // On Btrfs and overlayfs, `stat` reports another device than `maps`.
+        // Fall back to comparing paths, because on Btrfs and overlayfs `stat` reports a different
+        // device than `maps`.
         let has_name =
-            || fs::read_link(link(file)).is_ok_and(|path| path.as_os_str() == &*self.name);
+            || fs::read_link(proc_fd_path(file)).is_ok_and(|path| path.as_os_str() == &*self.name);
         file.metadata().is_ok_and(|status| {
             status.is_file()
                 && status.ino() == self.inode
@@ -148,7 +149,8 @@ impl Mapping {
             descriptors
                 .map(|entry| entry.path())
                 .chain([format!("{process}/root{}", self.name).into()]);
-        // `O_PATH` has no side effects, and pins the file between the check and the real `open`.
+        // Open with `O_PATH` first, which has no side effects, and pins the file between the check
+        // and the real `open`.
         let found = paths
             .flat_map(|path| {
                 File::options()
@@ -161,7 +163,7 @@ impl Mapping {
         File::options()
             .read(true)
             .write(is_writable)
-            .open(link(&found))
+            .open(proc_fd_path(&found))
             .ok()
     }
 
@@ -202,7 +204,7 @@ impl Mapping {
     }
 }
 
-fn link(file: &File) -> String {
+fn proc_fd_path(file: &File) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 

@@ -8,7 +8,7 @@ use x86_dbt::Kicker;
 
 use crate::sys::futex::HaltFutex;
 
-/// The signals that an instruction raises. They never interrupt `KVM_RUN`.
+/// The synchronous signals that a faulting instruction raises. They never interrupt `KVM_RUN`.
 pub const FAULTS: [c_int; 5] = [
     libc::SIGSEGV,
     libc::SIGBUS,
@@ -62,7 +62,8 @@ pub(crate) struct BlockedSignals {
 
 impl BlockedSignals {
     pub(crate) fn new(mask: u64) -> Self {
-        /// The C library needs signals 32 to 34 in all threads, for `setuid` and cancellation.
+        /// Signals 32 to 34, which must not be blocked: the C library needs them in all threads,
+        /// for `setuid` and thread cancellation.
         const RESERVED: u64 = 7 << 31;
         // Never block fault signals. In particular, a seccomp trap is fatal while `SIGSYS` is
         // blocked.

@@ -51,8 +51,8 @@ pub(crate) struct VcpuContext {
     pub(crate) has_faulted: bool,
     /// The `KVM_EXIT_*` reason of a pending exit without payload.
     pub(crate) plain_exit: Option<u32>,
-    /// The VMM's data for the reads of the instruction at `response_tick`. The first `taken` are
-    /// consumed.
+    /// The data that the VMM supplied for the reads of the instruction at `response_tick`. The
+    /// first `taken` entries have been consumed.
     responses: Vec<[u8; 8]>,
     response_tick: u64,
     taken: usize,
@@ -174,14 +174,14 @@ impl VcpuContext {
     }
 
     /// Estimates how many instructions can run from `ticks` until the timer deadline `due`.
-    pub(crate) fn budget(&mut self, due: Option<u64>, ticks: u64) -> u64 {
+    pub(crate) fn instruction_budget(&mut self, due: Option<u64>, ticks: u64) -> u64 {
         let until = |due| self.budget.until(due, clock::now(), ticks);
         due.map_or(RealTimeBudget::WITHOUT_TIMER, until)
     }
 
     /// Shortens the run so that it ends by the timer deadline `due`.
     pub(crate) fn limit_run(&mut self, due: Option<u64>) {
-        let budget = self.budget(due, self.now);
+        let budget = self.instruction_budget(due, self.now);
         self.until = self.until.min(self.now.saturating_add(budget));
     }
 
@@ -193,7 +193,7 @@ impl VcpuContext {
         }
         // Use leftover INS data, which exists only if the VMM has changed the instruction's repeat
         // count.
-        if self.take_string(data) {
+        if self.take_ins_data(data) {
             return;
         }
         self.read_blocked = true;
@@ -201,7 +201,7 @@ impl VcpuContext {
     }
 
     /// Consumes the data for an INS; `false` if there is none.
-    fn take_string(&mut self, data: &mut [u8]) -> bool {
+    fn take_ins_data(&mut self, data: &mut [u8]) -> bool {
         let string = self.string.take();
         let bytes = string.iter().flatten();
         data.iter_mut()
@@ -212,7 +212,7 @@ impl VcpuContext {
 
     /// Reads several elements of `size` bytes from a port.
     pub(crate) fn read_string(&mut self, port: u16, size: usize, data: &mut [u8]) {
-        if self.take_string(data) {
+        if self.take_ins_data(data) {
             return;
         }
         self.read_blocked = true;
@@ -241,7 +241,7 @@ impl VcpuContext {
     }
 
     /// Returns whether the last read must wait for the VMM, and clears that flag.
-    pub(crate) fn take_wait(&mut self) -> bool {
+    pub(crate) fn take_read_blocked(&mut self) -> bool {
         std::mem::take(&mut self.read_blocked)
     }
 }
@@ -269,13 +269,13 @@ mod tests {
         let mut data = [0xee; 2];
         context.begin(10, 100);
         context.read(AddressSpace::Port, 0x3f8, &mut data);
-        assert!(context.take_wait() && context.exits.pop_front().is_some());
+        assert!(context.take_read_blocked() && context.exits.pop_front().is_some());
         assert_eq!(context.deadline(), 10);
         context.complete_read(10, [1, 2, 3, 4, 5, 6, 7, 8]);
         context.begin(10, 100);
         assert!(context.is_finishing(), "interrupts come later");
         context.read(AddressSpace::Port, 0x3f8, &mut data);
-        assert_eq!((data, context.take_wait()), ([1, 2], false));
+        assert_eq!((data, context.take_read_blocked()), ([1, 2], false));
         context.set_now(11);
         assert!(!context.has_response() && context.exits.is_empty());
     }
@@ -286,6 +286,6 @@ mod tests {
         context.complete_read(10, [1; 8]);
         context.begin(11, 100);
         context.read(AddressSpace::Memory, 0x1000, &mut [0; 4]);
-        assert!(context.take_wait());
+        assert!(context.take_read_blocked());
     }
 }

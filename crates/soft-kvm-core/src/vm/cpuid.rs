@@ -18,7 +18,7 @@ const KVM_FEATURES: u32 = 0b111_1011 | 1 << 24;
 /// The CPUID leaf that reports the TSC frequency. For a scaled TSC it is left empty, as in KVM,
 /// because most exact ratios would overflow Linux's 32-bit arithmetic.
 const TSC_LEAF: u32 = 0x15;
-/// The same limit as in KVM.
+/// The maximum number of CPUID entries, which is the same as in KVM.
 const ENTRIES_MAX: usize = 256;
 
 /// The MTRR bit in EDX of leaf 1.
@@ -31,9 +31,10 @@ const TSC_ADJUST: u32 = 1 << 1;
 const RDSEED: u32 = 1 << 18;
 const SMAP: u32 = 1 << 20;
 const BMI: u32 = 1 << 3 | 1 << 8;
-/// In leaf 80000001's ECX: the package has several cores. QEMU 10 needs it for such a topology.
+/// The bit in ECX of leaf 80000001 which says that the package has several cores. QEMU 10 needs it
+/// for a multi-core topology.
 const CMP_LEGACY: u32 = 1 << 1;
-/// PREFETCHW, in ECX of leaf 80000001. Every model executes the instruction.
+/// The PREFETCHW bit in ECX of leaf 80000001. Every CPU model can execute the instruction.
 const PREFETCHW: u32 = 1 << 8;
 
 /// The model of vCPU `id` before `KVM_SET_CPUID2`, with all supported features.
@@ -70,9 +71,9 @@ fn vendor(ebx: u32) -> Vendor {
     }
 }
 
-/// The model for `KVM_SET_CPUID2`. As in KVM, CPUID returns the VMM's values even if they advertise
-/// a feature that is not [`supported_cpuid_entries`]. Only a copy of our own [`TSC_LEAF`] depends
-/// on `rate`.
+/// Builds the CPU model for `KVM_SET_CPUID2`. As in KVM, CPUID returns the VMM's values even if
+/// they advertise a feature that is not in [`supported_cpuid_entries`]. `rate` matters only if the
+/// VMM has passed our own [`TSC_LEAF`] back unchanged.
 pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2], rate: TscRate) -> Result<Cpuid, c_int> {
     if entries.len() > ENTRIES_MAX {
         return Err(libc::E2BIG);

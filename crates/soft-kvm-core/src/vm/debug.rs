@@ -11,11 +11,11 @@ use crate::{IoctlResult, require};
 /// The settings from `KVM_SET_GUEST_DEBUG`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GuestDebug {
-    /// Exit after each instruction.
+    /// Whether to single-step: exit after each instruction.
     pub(crate) steps: bool,
     /// Exit on INT3.
     has_software_breakpoints: bool,
-    /// DR0 to DR3 and DR7, as the VMM has set them.
+    /// DR0 to DR3, as the VMM has set them. `control` is the VMM's DR7.
     registers: [u64; 4],
     control: u64,
     /// The guest's DR7, saved while the debugger overrides DR7.GD.
@@ -32,7 +32,7 @@ pub(crate) struct DebugExit {
     pub(crate) pc: u64,
 }
 
-/// `KVM_CAP_SET_GUEST_DEBUG2`.
+/// The supported flags of `KVM_SET_GUEST_DEBUG`, as `KVM_CAP_SET_GUEST_DEBUG2` reports them.
 pub(crate) const DEBUG_FLAGS: u32 = KVM_GUESTDBG_ENABLE
     | KVM_GUESTDBG_SINGLESTEP
     | KVM_GUESTDBG_USE_SW_BP
@@ -77,7 +77,7 @@ impl GuestDebug {
         })
     }
 
-    fn exit(&self, cpu: &Cpu, exception: Vector, dr6: u64) -> DebugExit {
+    fn make_debug_exit(&self, cpu: &Cpu, exception: Vector, dr6: u64) -> DebugExit {
         DebugExit {
             exception: exception as u32,
             dr6: DR6_FIXED | dr6,
@@ -97,7 +97,7 @@ impl GuestDebug {
             watched == Watched::Instruction && address == next_address(&cpu.state())
         };
         let (number, ..) = enabled.find(here)?;
-        Some(self.exit(cpu, Vector::Debug, 1 << number))
+        Some(self.make_debug_exit(cpu, Vector::Debug, 1 << number))
     }
 
     /// The exit to the VMM for a debug event, if it asked for one.
@@ -121,7 +121,7 @@ impl GuestDebug {
             }
             _ => return self.at_breakpoint(cpu),
         };
-        Some(self.exit(cpu, vector, dr6))
+        Some(self.make_debug_exit(cpu, vector, dr6))
     }
 
     /// Installs the debugger's breakpoints, watchpoints and exception stops in `cpu`.
@@ -149,7 +149,7 @@ impl GuestDebug {
 
     /// The exit for a completed single step.
     pub(crate) fn single_step_exit(&self, cpu: &Cpu) -> DebugExit {
-        self.exit(cpu, Vector::Debug, DR6_STEP)
+        self.make_debug_exit(cpu, Vector::Debug, DR6_STEP)
     }
 }
 

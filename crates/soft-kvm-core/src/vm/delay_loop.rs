@@ -31,7 +31,7 @@ impl DelayLoopDetector {
     }
 
     /// Whether the guest may be in a delay loop, so that the next run should exit on PAUSE.
-    pub(crate) fn is_possible(&self) -> bool {
+    pub(crate) fn may_be_in_delay_loop(&self) -> bool {
         self.watched > 0
     }
 
@@ -72,11 +72,11 @@ mod tests {
     #[test]
     fn clock_read_enables_delay_loop_detection_for_a_limited_number_of_runs() {
         let mut delay = DelayLoopDetector::default();
-        assert!(!delay.is_possible());
+        assert!(!delay.may_be_in_delay_loop());
         delay.read(0);
         let watched = (0..100).take_while(|&ticks| {
             delay.end_run(ticks, false);
-            delay.is_possible()
+            delay.may_be_in_delay_loop()
         });
         assert_eq!(watched.count(), WATCHED_RUNS as usize);
     }

@@ -88,7 +88,7 @@ mod tests {
         let mut irqchip = Irqchip::new(false);
         irqchip.add_lapics(2);
         for id in 0..3 {
-            // Enables its APIC.
+            // Software-enable this vCPU's local APIC.
             irqchip.access_mmio(SPURIOUS, id, Access::Write(&[0xff, 1, 0, 0]));
         }
         let (mut context, irqchip) = (VcpuContext::default(), Mutex::new(irqchip));
@@ -97,7 +97,7 @@ mod tests {
             irqchip: Some(&irqchip),
             id: 0,
         };
-        // vCPUs 1 and 2, and the nonexistent vCPU 3.
+        // Send an IPI to vCPUs 1 and 2, and to the nonexistent vCPU 3.
         let call = [SEND_IPI, 0b111, 0, 1, 0x41];
         assert_eq!(platform.handle_hypercall(call, 3, true), NOT_PERMITTED);
         assert_eq!(platform.handle_hypercall(call, 0, true), 2);

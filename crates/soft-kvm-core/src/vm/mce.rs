@@ -7,7 +7,8 @@ use kvm_bindings::kvm_x86_mce;
 use crate::{IoctlResult, require};
 
 pub(crate) const BANKS_MAX: u8 = 32;
-/// `MCG_CTL_P` and `MCG_SER_P`.
+/// The supported machine-check capabilities: `MCG_CTL_P` (the control register is present) and
+/// `MCG_SER_P` (software error recovery).
 pub(crate) const CAPABILITIES: u64 = HAS_CONTROL | 1 << 24;
 const HAS_CONTROL: u64 = 1 << 8;
 
@@ -22,7 +23,8 @@ const IN_PROGRESS: u64 = 1 << 2;
 const VALID: u64 = 1 << 63;
 const OVERFLOW: u64 = 1 << 62;
 const UNCORRECTED: u64 = 1 << 61;
-/// PCC, S and AR. An uncorrected error without them needs no action (UCNA).
+/// The status bits PCC (processor context corrupt), S (signaled) and AR (action required). An
+/// uncorrected error without any of them needs no action (UCNA).
 const NEEDS_ACTION: u64 = 7 << 55;
 
 /// The effect of an injected error on the vCPU.
@@ -64,7 +66,7 @@ impl MachineCheck {
         let banks = capabilities as u8;
         require((1..=BANKS_MAX).contains(&banks) && capabilities & !(CAPABILITIES | COUNTS) == 0)?;
         self.capabilities = capabilities;
-        if self.has_control() {
+        if self.has_mcg_ctl() {
             self.control = u64::MAX;
         }
         self.banks.resize(banks.into(), [0; 4]);
@@ -74,7 +76,7 @@ impl MachineCheck {
         Ok(0)
     }
 
-    fn has_control(&self) -> bool {
+    fn has_mcg_ctl(&self) -> bool {
         self.capabilities & HAS_CONTROL != 0
     }
 
@@ -85,7 +87,7 @@ impl MachineCheck {
         is_enabled: bool,
     ) -> Result<Effect, c_int> {
         require(error.status & VALID != 0)?;
-        let is_reported = !self.has_control() || self.control == u64::MAX;
+        let is_reported = !self.has_mcg_ctl() || self.control == u64::MAX;
         let bank = self
             .banks
             .get_mut(usize::from(error.bank))
@@ -115,7 +117,7 @@ impl MachineCheck {
         match index {
             MCG_CAP => Some(self.capabilities),
             MCG_STATUS => Some(self.status),
-            MCG_CTL => (is_vmm || self.has_control()).then_some(self.control),
+            MCG_CTL => (is_vmm || self.has_mcg_ctl()).then_some(self.control),
             _ => self
                 .banks
                 .as_flattened()
@@ -137,7 +139,7 @@ impl MachineCheck {
         let (is_valid, register) = match index {
             MCG_CAP => return false,
             MCG_STATUS => (true, Some(&mut self.status)),
-            MCG_CTL if self.has_control() => {
+            MCG_CTL if self.has_mcg_ctl() => {
                 (matches!(value, 0 | u64::MAX), Some(&mut self.control))
             }
             MCG_CTL => (is_vmm && value == 0, Some(&mut self.control)),

@@ -103,7 +103,7 @@ impl MsrRules {
 /// An RDMSR or WRMSR that the VMM must emulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MsrExit {
-    /// `KVM_MSR_EXIT_REASON_*`.
+    /// The reason for the exit, one of `KVM_MSR_EXIT_REASON_*`.
     pub(crate) reason: u32,
     pub(crate) index: u32,
     pub(crate) written: Option<u64>,
@@ -120,9 +120,10 @@ pub(crate) struct MsrExits {
 }
 
 impl MsrExits {
-    /// Applies the rules to an access; `None` lets it proceed. `refuses` is false before the access
-    /// is emulated, and true after emulation has rejected it.
-    pub(crate) fn access(
+    /// Decides whether an MSR access exits to the VMM or fails. Returns `None` if the access may
+    /// proceed. `refuses` is false before the access is emulated, and true after emulation has
+    /// rejected it.
+    pub(crate) fn apply_rules(
         &mut self,
         index: u32,
         written: Option<u64>,

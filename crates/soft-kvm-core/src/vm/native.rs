@@ -26,7 +26,8 @@ const BOOT_INSTRUCTIONS: u64 = 100 * INSTRUCTIONS_PER_MS;
 /// The longest native run, which bounds the wait of other VMM threads for the vCPU.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// The instruction count after which a program runs natively; `None` if that is disabled.
+/// Returns the number of instructions after which a program runs natively, or `None` if native
+/// execution is turned off.
 fn threshold() -> Option<u64> {
     static THRESHOLD: LazyLock<Option<u64>> = LazyLock::new(|| {
         let choice = std::env::var(THRESHOLD_VARIABLE);
@@ -35,7 +36,8 @@ fn threshold() -> Option<u64> {
             Ok(number) => number.parse().unwrap_or(DEFAULT_THRESHOLD_MS),
             Err(_) => DEFAULT_THRESHOLD_MS,
         };
-        // A file size limit would also apply to the memfd with guest memory.
+        // Disable native execution under a file size limit, which would also apply to the memfd
+        // that holds guest memory.
         let mut limit = libc::rlimit {
             rlim_cur: 0,
             rlim_max: 0,
@@ -117,7 +119,7 @@ impl NativeExecution {
         if threshold != 0 && cpu.ticks() < BOOT_INSTRUCTIONS {
             return cpu.resume(platform, length);
         }
-        match self.start(cpu, platform.id == 0, threshold, &memory) {
+        match self.ensure_started(cpu, platform.id == 0, threshold, &memory) {
             Ok(programs) => programs.resume(cpu, platform, length),
             Err(reason) => {
                 static REPORTED: Once = Once::new();
@@ -133,7 +135,7 @@ impl NativeExecution {
     }
 
     /// Sets up native execution for this thread, unless that is done.
-    fn start(
+    fn ensure_started(
         &mut self,
         cpu: &Cpu,
         is_first: bool,

@@ -11,7 +11,7 @@ use crate::vm::slots::Slots;
 use crate::vm::tsc::TscRate;
 use crate::{IoctlResult, require};
 
-// The kvmclock MSRs. Each of the two has an old and a new number.
+// The two kvmclock MSRs, each under its legacy index and its new index.
 const WALL_CLOCK: u32 = 0x11;
 const SYSTEM_TIME: u32 = 0x12;
 const WALL_CLOCK_NEW: u32 = 0x4b56_4d00;
@@ -99,7 +99,8 @@ impl Paravirt {
         self.steal_time & ENABLED != 0 && ticks >= self.steal_due
     }
 
-    /// Writes the structures that are due. Both offsets are relative to VM time.
+    /// Writes the paravirtual structures that need an update to guest memory. `clock_offset` and
+    /// `tsc_offset` are relative to VM time.
     pub(crate) fn update(
         &mut self,
         memory: &mut Slots,
@@ -124,7 +125,7 @@ impl Paravirt {
         }
         if take(&mut self.is_system_time_due) && self.system_time & ENABLED != 0 {
             let gpa = self.system_time & !ENABLED;
-            // Only the guest clears this flag.
+            // Preserve the `GUEST_STOPPED` flag, which only the guest may clear.
             let [old] = memory.read(gpa.wrapping_add(FLAGS));
             let stopped = if take(&mut self.was_stopped) {
                 GUEST_STOPPED
@@ -205,7 +206,7 @@ mod tests {
     fn pvclock_scales_tsc_to_nanoseconds() {
         let bytes = time_info(TscRate::default(), 5_000, 700, 0);
         let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().unwrap());
-        // As Linux computes it, 123 ticks later: `pvclock_scale_delta`.
+        // Compute the time 123 ticks later, as Linux's `pvclock_scale_delta` does.
         let passed = (5_123 - word(0)) << bytes[20];
         assert_eq!(word(8) + ((passed * (word(16) & 0xffff_ffff)) >> 32), 823);
         assert_eq!(bytes.len(), 24);

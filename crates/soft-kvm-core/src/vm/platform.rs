@@ -62,7 +62,7 @@ impl<'a> VcpuPlatform<'a> {
         self.context.exit_requested |= emulated.paravirt.is_due(self.context.now);
         result
             .map(MsrAnswer::Done)
-            .or_else(|| self.context.msrs.access(index, written, true))
+            .or_else(|| self.context.msrs.apply_rules(index, written, true))
     }
 
     /// Ends the run if an EOI must be forwarded to the VMM's I/O APIC.
@@ -85,20 +85,21 @@ impl PortIo for VcpuPlatform<'_> {
         let is_handled = (self.irqchip())
             .is_some_and(|mut irqchip| irqchip.access_port(port, Access::Write(data)));
         if !is_handled {
-            self.context.smm_probe.port_written(port, data);
+            self.context.smm_probe.observe_port_write(port, data);
             self.context.write(AddressSpace::Port, port.into(), data);
         }
     }
 
     fn must_wait(&mut self) -> bool {
-        self.context.take_wait()
+        self.context.take_read_blocked()
     }
 
     fn takes_strings(&self) -> bool {
         true
     }
 
-    /// As with KVM, each element of OUTS is an exit, at which the registers show the progress.
+    /// Returns `false`, so that each element of an OUTS causes its own exit, as with KVM. The
+    /// registers then show the instruction's progress at each exit.
     fn takes_string_writes(&self) -> bool {
         false
     }
@@ -209,7 +210,7 @@ impl InterruptSource for VcpuPlatform<'_> {
     }
 
     fn msr_access(&mut self, index: u32, written: Option<u64>, refuses: bool) -> Option<MsrAnswer> {
-        let answer = self.context.msrs.access(index, written, refuses);
+        let answer = self.context.msrs.apply_rules(index, written, refuses);
         let answer = answer.or_else(|| self.emulate_msr(index, written));
         self.context.exit_requested |= answer == Some(MsrAnswer::Later);
         answer

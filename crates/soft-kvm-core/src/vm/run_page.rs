@@ -175,7 +175,7 @@ impl RunPage {
     }
 
     /// Writes one member of the 256-byte exit union.
-    fn set_details<T>(&self, details: T) {
+    fn set_exit_payload<T>(&self, details: T) {
         self.write(DETAILS, details);
     }
 
@@ -190,7 +190,7 @@ impl RunPage {
                     .string
                     .as_ref()
                     .map_or(1, |string| string.len() / length);
-                self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_4 {
+                self.set_exit_payload(kvm_run__bindgen_ty_1__bindgen_ty_4 {
                     direction: access.is_write.into(),
                     size: access.length,
                     port: access.address as u16,
@@ -198,7 +198,7 @@ impl RunPage {
                     data_offset: PAGE as u64,
                 });
             }
-            AddressSpace::Memory => self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_6 {
+            AddressSpace::Memory => self.set_exit_payload(kvm_run__bindgen_ty_1__bindgen_ty_6 {
                 phys_addr: access.address,
                 data: access.data,
                 len: access.length.into(),
@@ -211,7 +211,7 @@ impl RunPage {
     pub(crate) fn read_data(&self, kind: AddressSpace) -> [u8; 8] {
         match kind {
             AddressSpace::Port => self.read(PAGE),
-            // `data` follows `phys_addr`.
+            // In the MMIO exit's payload, `data` follows the 8-byte `phys_addr`.
             AddressSpace::Memory => self.read(DETAILS + size_of::<u64>()),
         }
     }
@@ -225,7 +225,7 @@ impl RunPage {
 
     /// Writes the payload of `KVM_EXIT_X86_RDMSR` or `KVM_EXIT_X86_WRMSR`.
     pub(crate) fn set_msr_exit(&self, exit: &MsrExit) {
-        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_23 {
+        self.set_exit_payload(kvm_run__bindgen_ty_1__bindgen_ty_23 {
             reason: exit.reason,
             index: exit.index,
             data: exit.written.unwrap_or(0),
@@ -244,7 +244,7 @@ impl RunPage {
 
     /// Writes the payload of `KVM_EXIT_IOAPIC_EOI`.
     pub(crate) fn set_eoi_exit(&self, vector: u8) {
-        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_21 { vector });
+        self.set_exit_payload(kvm_run__bindgen_ty_1__bindgen_ty_21 { vector });
     }
 
     /// Writes the payload of `KVM_EXIT_DEBUG`.
@@ -256,13 +256,13 @@ impl RunPage {
             dr6: exit.dr6,
             dr7: exit.dr7,
         };
-        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_5 { arch });
+        self.set_exit_payload(kvm_run__bindgen_ty_1__bindgen_ty_5 { arch });
     }
 
     /// Writes the payload of `KVM_EXIT_INTERNAL_ERROR` for an emulation failure.
     pub(crate) fn set_emulation_failure(&self) {
         const EMULATION: u32 = 1;
-        self.set_details(kvm_run__bindgen_ty_1__bindgen_ty_13 {
+        self.set_exit_payload(kvm_run__bindgen_ty_1__bindgen_ty_13 {
             suberror: EMULATION,
             ..kvm_run__bindgen_ty_1__bindgen_ty_13::default()
         });
@@ -308,7 +308,7 @@ impl CoalescedRing {
         entry.__bindgen_anon_1.pio = (access.kind == AddressSpace::Port).into();
         let at = size_of::<kvm_coalesced_mmio_ring>() + last as usize * ENTRY;
         let to = self.0.cast::<u8>().wrapping_add(at).cast();
-        // SAFETY: an entry of the page, which is aligned for it.
+        // SAFETY: `to` points to an entry within the mapped page, and is aligned for it.
         unsafe { ptr::write_volatile(to, entry) };
         // SAFETY: `last_ptr` is the write index, the second word of the mapped page.
         unsafe { last_ptr.write_volatile(next) };

@@ -39,7 +39,7 @@ struct Slot {
     is_read_only: bool,
     /// One bit per page written since the last `KVM_GET_DIRTY_LOG`, as of `sync_dirty_bitmaps`.
     dirty_bitmap: Vec<u64>,
-    /// The parts, by guest-physical address, that are in a file or protected.
+    /// The guest-physical ranges of the slot that are file-backed or protected on the host.
     special: Vec<(Range<u64>, Backing)>,
 }
 
@@ -69,7 +69,7 @@ impl Slot {
         holes.gaps(&self.range()).collect()
     }
 
-    fn region<B: Bitmap>(
+    fn build_region<B: Bitmap>(
         &self,
         part: &Range<u64>,
         builder: impl FnOnce(usize) -> MmapRegionBuilder<B>,
@@ -82,7 +82,7 @@ impl Slot {
         GuestRegionMmap::new(builder.build().ok()?, GuestAddress(part.start))
     }
 
-    fn mark(&mut self, gpa: u64) {
+    fn mark_dirty(&mut self, gpa: u64) {
         if self.is_logged && self.range().contains(&gpa) {
             let page = (gpa - self.gpa) / PAGE;
             self.dirty_bitmap[page as usize / 64] |= 1 << (page % 64);
@@ -112,7 +112,7 @@ impl Slots {
         self.sync_dirty_bitmaps();
         let ram = if self.slots.values().any(|slot| slot.is_logged) {
             let page = NonZeroUsize::new(PAGE as usize).expect("a page has bytes");
-            let memory = self.memory(|length| AtomicBitmap::new(length, page))?;
+            let memory = self.build_guest_memory(|length| AtomicBitmap::new(length, page))?;
             self.logged = Some(memory.clone());
             // Track writes only in slots with dirty logging. QEMU always logs its frame buffer, and
             // that must not slow down all other memory.
@@ -120,14 +120,15 @@ impl Slots {
             Ram::new(memory).map(|ram| ram.with_tracked(logged.map(Slot::range)))
         } else {
             self.logged = None;
-            Ram::new(self.memory(|_| ())?)
+            Ram::new(self.build_guest_memory(|_| ())?)
         };
         let read_only = self.slots.values().filter(|slot| slot.is_read_only);
         let protected = self
             .slots
             .values()
             .flat_map(|slot| slot.ranges_with_backing(&Backing::ReadOnly));
-        // The VMM's devices write to guest memory without going through the emulator.
+        // Declare outside writes, because the VMM's devices write to guest memory without going
+        // through the emulator.
         let mut ram = ram
             .map_err(|_| libc::EINVAL)?
             .with_read_only(read_only.map(Slot::range).chain(protected))
@@ -144,11 +145,11 @@ impl Slots {
     }
 
     /// Enables concurrent access by several vCPUs.
-    pub(crate) fn share(&mut self) {
+    pub(crate) fn enable_parallel_access(&mut self) {
         (self.is_shared, self.is_changed) = (true, true);
     }
 
-    fn memory<B: Bitmap + NewBitmap>(
+    fn build_guest_memory<B: Bitmap + NewBitmap>(
         &self,
         bitmap: impl Fn(usize) -> B,
     ) -> Result<GuestMemoryMmap<B>, c_int> {
@@ -158,7 +159,7 @@ impl Slots {
         for slot in slots {
             for part in slot.readable_parts() {
                 let builder = |length| MmapRegionBuilder::new_with_bitmap(length, bitmap(length));
-                regions.push(slot.region(&part, builder).ok_or(libc::EINVAL)?);
+                regions.push(slot.build_region(&part, builder).ok_or(libc::EINVAL)?);
             }
         }
         if regions.is_empty() {
@@ -194,7 +195,7 @@ impl Slots {
                 let offset = mapped.offset(slot.pointer(part.start) as u64);
                 let offset = FileOffset::from_arc(Arc::clone(mapped.file()), offset);
                 let builder = |length| MmapRegionBuilder::new(length).with_file_offset(offset);
-                regions.extend(slot.region(part, builder));
+                regions.extend(slot.build_region(part, builder));
             }
         }
         regions.sort_by_key(GuestMemoryRegion::start_addr);
@@ -318,7 +319,7 @@ impl Slots {
             };
             for (index, mut word) in (0..).zip(region.get_mmap().bitmap().get_and_reset()) {
                 while word != 0 {
-                    slot.mark(start + (index * 64 + u64::from(word.trailing_zeros())) * PAGE);
+                    slot.mark_dirty(start + (index * 64 + u64::from(word.trailing_zeros())) * PAGE);
                     word &= word - 1;
                 }
             }
@@ -353,8 +354,10 @@ impl Slots {
 
     /// Marks the page at `gpa` dirty. KVM also does so for the page where the guest starts
     /// executing, because it maps that page writable.
-    pub(crate) fn mark(&mut self, gpa: u64) {
-        self.slots.values_mut().for_each(|slot| slot.mark(gpa));
+    pub(crate) fn mark_dirty(&mut self, gpa: u64) {
+        self.slots
+            .values_mut()
+            .for_each(|slot| slot.mark_dirty(gpa));
     }
 
     fn slot_for(&self, gpa: u64, is_write: bool) -> Option<&Slot> {
@@ -395,8 +398,8 @@ impl Slots {
         };
         // SAFETY: the memory is mapped and writable.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
-        self.mark(gpa);
-        self.mark(gpa + bytes.len() as u64 - 1);
+        self.mark_dirty(gpa);
+        self.mark_dirty(gpa + bytes.len() as u64 - 1);
         true
     }
 }

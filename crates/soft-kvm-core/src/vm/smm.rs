@@ -1,7 +1,8 @@
 //! Recognizes firmware that needs System Management Mode.
 //!
 //! Without `KVM_CAP_X86_SMM`, QEMU silently omits SMM, and such firmware then spins without output.
-//! Only OVMF's builds with SMM ask Q35's host bridge for the size of TSEG, the memory of that mode.
+//! It is recognized by its query to the Q35 host bridge for the size of TSEG, the memory reserved
+//! for SMM. Only OVMF builds with SMM make that query.
 
 use std::ffi::c_int;
 use std::io::{self, Write};
@@ -22,7 +23,7 @@ pub(crate) struct SmmProbe {
 }
 
 impl SmmProbe {
-    pub(crate) fn port_written(&mut self, port: u16, data: &[u8]) {
+    pub(crate) fn observe_port_write(&mut self, port: u16, data: &[u8]) {
         match port {
             PCI_ADDRESS => self.is_selected = data == EXTENDED_TSEG,
             PCI_DATA => self.is_queried |= self.is_selected && data == QUERY,

@@ -16,7 +16,8 @@ static STORE: OnceLock<Option<TranslationStore>> = OnceLock::new();
 /// Opens the user's store for the vCPUs that are created later. `SOFT_KVM_CACHE` selects `off`,
 /// `read` or `write`. If the store is unusable, all code is translated anew.
 pub fn open(writes_by_default: bool) {
-    // The VMM's seccomp filter may kill the process for any file access.
+    // Do not open the store under the VMM's seccomp filter, which may kill the process for any file
+    // access.
     if has_seccomp() {
         return;
     }

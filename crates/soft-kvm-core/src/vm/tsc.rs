@@ -1,4 +1,5 @@
-//! The TSC's frequency, and its synchronization when the VMM writes it for one vCPU after another.
+//! The TSC frequency, and the synchronization of the vCPUs' TSCs when the VMM writes them one after
+//! another.
 
 use std::ffi::c_int;
 
@@ -62,12 +63,13 @@ pub(crate) struct SharedTsc {
     set: u128,
 }
 
-/// Returns the TSC offset for vCPU `id` when the VMM's write amounts to offset `requested`.
+/// Returns the TSC offset that vCPU `id` must use. `requested` is the offset that the VMM's TSC
+/// write implies.
 ///
 /// VMMs write the same TSC value to one vCPU after another. KVM synchronizes writes that agree
 /// within a second, and all writes of 0. A busy host can take longer between two vCPUs, so the
-/// tolerance is a minute for a vCPU that has not adopted the common offset yet. For one that has, a
-/// difference of a second starts a new offset, as when a snapshot is restored.
+/// tolerance is a minute for a vCPU that has not adopted the common offset yet. For a vCPU that has
+/// adopted it, a difference of a second starts a new common offset, as when a snapshot is restored.
 pub(crate) fn synchronize_tsc(
     common: &mut Option<SharedTsc>,
     id: u32,
@@ -112,7 +114,7 @@ mod tests {
             ) / SECOND
         };
         assert_eq!([set(0, 100, true), set(1, 90, true)], [100, 100], "a reset");
-        // Restore a snapshot on a busy host.
+        // Restore a snapshot on a busy host, where 5 seconds pass between the two writes.
         assert_eq!([set(0, 120, false), set(1, 115, false)], [120, 120]);
         // Restore an earlier snapshot.
         assert_eq!([set(0, 110, false), set(1, 107, false)], [110, 110]);

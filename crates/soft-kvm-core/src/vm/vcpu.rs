@@ -24,13 +24,13 @@ pub(crate) struct Vcpu {
     pub(crate) sipi_vector: u8,
     /// The signal mask from `KVM_SET_SIGNAL_MASK`.
     pub(crate) signal_mask: Option<u64>,
-    /// At the last `sync_with_vm`, part of a slot was unmapped or protected on the host.
+    /// Whether part of a slot was unmapped or protected on the host at the last `sync_with_vm`.
     pub(crate) has_protected_memory: bool,
     pub(crate) debug: GuestDebug,
     pub(crate) native: NativeExecution,
     /// The vCPU has entered the guest, so its CPU model is fixed.
     pub(crate) has_run: bool,
-    /// At the last `sync_with_vm`, some slot had dirty logging enabled.
+    /// Whether some slot had dirty logging enabled at the last `sync_with_vm`.
     pub(crate) is_logged: bool,
     /// The [version](VmState::version) of the VM at the last `sync_with_vm`.
     version: u64,
@@ -89,8 +89,8 @@ impl Vcpu {
         (context.nmis, context.is_nmi_injected) = (0, false);
     }
 
-    /// Changes system or debug registers, and nothing else: a VMM sets the parts of the state in
-    /// any order.
+    /// Changes system or debug registers without side effects on other state, because a VMM may set
+    /// the parts of the state in any order.
     pub(crate) fn change_state(&mut self, change: impl FnOnce(&mut x86_dbt::State)) {
         let (mut state, interruptibility) = (self.cpu.state(), self.cpu.vmm().interruptibility());
         change(&mut state);
@@ -106,7 +106,7 @@ impl Vcpu {
         let mut saved = self.cpu.save();
         let ram = self.cpu.ram().clone();
         let mut cpu = new_cpu(&cpuid, ram)?;
-        // The new model may lack features that the state uses.
+        // Pass the state through the new CPU, to drop features that the new model lacks.
         cpu.set_state(&saved.state);
         saved.state = cpu.state();
         saved.vectors.take_if(|_| cpu.vector_state().is_none());

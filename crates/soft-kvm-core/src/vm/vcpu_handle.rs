@@ -56,7 +56,7 @@ impl VcpuHandle {
             if let Some(vcpu) = vcpu {
                 return vcpu;
             }
-            // A kick can be lost, so repeat it after a timeout.
+            // Kick again after each timeout, because a kick can be lost.
             self.kicker.lock().kick();
             vcpu = self.vcpu.try_lock_for(Duration::from_millis(2));
         }

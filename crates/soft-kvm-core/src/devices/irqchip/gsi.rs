@@ -14,7 +14,7 @@ use crate::{IoctlResult, require};
 /// The base of the MSI address range.
 const MSI_WINDOW: u64 = 0xfee0_0000;
 const MSI_ASSERT: u32 = 1 << 14;
-// An entry of the I/O APIC. 82093AA data sheet, 3.2.4.
+// Bits of an I/O APIC redirection entry (82093AA data sheet, 3.2.4).
 const REMOTE_IRR: u64 = 1 << 14;
 const MASKED: u64 = 1 << 16;
 
@@ -31,7 +31,7 @@ pub(crate) enum IrqSource {
     Pit,
 }
 
-/// A bit for each source that asserts a pin.
+/// For each pin, a bitmap of the sources that assert it.
 #[derive(Debug, Default)]
 pub(super) struct Levels {
     pic: [u8; 16],

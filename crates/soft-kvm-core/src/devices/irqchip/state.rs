@@ -14,7 +14,8 @@ use super::Irqchip;
 use crate::sys::clock::now;
 use crate::{IoctlResult, require};
 
-// Offsets / 16 in the local APIC's page. Intel SDM volume 3, table 11-1.
+// Local APIC register numbers, which are the page offsets divided by 16 (Intel SDM volume 3, table
+// 11-1).
 const ID: usize = 0x02;
 const VERSION: usize = 0x03;
 const PPR: usize = 0x0a;
@@ -147,7 +148,8 @@ impl Irqchip {
         self.lapics[id].advance(now());
         let lapic = &self.lapics[id];
         let mut own = lapic.state();
-        // KVM stores pending messages in the vCPU's events, and cannot represent unlatched errors.
+        // Drop the state that `kvm_lapic_state` cannot hold. KVM stores pending messages in the
+        // vCPU's events instead, and cannot represent unlatched errors.
         (own.esr_pending, own.smi, own.external) = (0, false, false);
         (own.init, own.start_up) = (false, None);
         let svr = std::mem::take(&mut own.svr);

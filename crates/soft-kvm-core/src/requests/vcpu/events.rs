@@ -15,7 +15,7 @@ const REPORTED: u32 =
     KVM_VCPUEVENT_VALID_NMI_PENDING | KVM_VCPUEVENT_VALID_SHADOW | KVM_VCPUEVENT_VALID_SMM;
 
 impl VcpuFile {
-    pub(super) fn events(&self, vcpu: &mut Vcpu) -> kvm_vcpu_events {
+    pub(super) fn vcpu_events(&self, vcpu: &mut Vcpu) -> kvm_vcpu_events {
         let mut events = kvm_vcpu_events {
             flags: REPORTED,
             ..kvm_vcpu_events::default()
@@ -125,7 +125,8 @@ impl VcpuFile {
     }
 }
 
-/// One NMI can be in its handler and one more can wait; further ones are merged.
+/// Adds `count` pending NMIs. At most one NMI can be in its handler and one more can wait; further
+/// NMIs are merged.
 pub(super) fn queue_nmis(vcpu: &mut Vcpu, count: u8) {
     let is_in_handler =
         vcpu.cpu.vmm().interruptibility().nmi_blocked || vcpu.context.is_nmi_injected;

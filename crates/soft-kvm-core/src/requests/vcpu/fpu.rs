@@ -28,13 +28,14 @@ pub(super) fn fpu(image: &Image) -> kvm_fpu {
 
 pub(super) fn set_fpu(cpu: &mut Cpu, fpu: &kvm_fpu) -> IoctlResult {
     let mut image = cpu.state().fx;
-    merge(fpu, &mut image);
+    copy_fpu_to_fxsave(fpu, &mut image);
     cpu.vmm_mut().set_fx(&image);
     Ok(0)
 }
 
-/// KVM ignores `mxcsr`, and VMMs leave it 0, which would unmask all exceptions.
-fn merge(fpu: &kvm_fpu, image: &mut Image) {
+/// Copies `fpu` into the FXSAVE area, except for `mxcsr`. KVM ignores that field, and VMMs leave it
+/// 0, which would unmask all exceptions.
+fn copy_fpu_to_fxsave(fpu: &kvm_fpu, image: &mut Image) {
     let mut put = |at: usize, bytes: &[u8]| image[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, &fpu.fcw.to_le_bytes());
     put(2, &fpu.fsw.to_le_bytes());
@@ -53,7 +54,8 @@ pub(super) fn xsave(cpu: &Cpu) -> Area {
 }
 
 pub(super) fn set_xsave(cpu: &mut Cpu, area: &Area) -> IoctlResult {
-    /// x87, SSE and AVX in `XSTATE_BV`; the rest of the header is reserved.
+    /// The supported bits of `XSTATE_BV`: x87, SSE and AVX. The rest of the XSAVE header must be
+    /// zero.
     const COMPONENTS: u8 = 7;
     let header = &area[512..576];
     require(header[0] & !COMPONENTS == 0 && header[1..].iter().all(|byte| *byte == 0))?;
@@ -90,7 +92,7 @@ mod tests {
     fn fpu_round_trips_through_fxsave() {
         let image: Image = std::array::from_fn(|at| (at % 251) as u8);
         let mut back = [0; 512];
-        merge(&fpu(&image), &mut back);
+        copy_fpu_to_fxsave(&fpu(&image), &mut back);
         assert_eq!(back[32..416], image[32..416]);
         assert_eq!(back[6..24], image[6..24]);
         assert_eq!(back[24..28], [0; 4], "MXCSR");

@@ -15,7 +15,7 @@ use crate::vm::msrs::{APIC_BASE, EFER, EmulatedMsrs, TSC, TSC_ADJUST};
 use crate::vm::tsc::{TscRate, synchronize_tsc};
 use crate::vm::vcpu::Vcpu;
 
-fn entries(argument: Argument) -> Result<Vec<kvm_msr_entry>, c_int> {
+fn read_msr_entries(argument: Argument) -> Result<Vec<kvm_msr_entry>, c_int> {
     const LIMIT: usize = 256;
     Some(argument.list()?)
         .filter(|entries| entries.len() < LIMIT)
@@ -28,14 +28,20 @@ impl VcpuFile {
             let data = self.read_msr(vcpu, entry.index)?;
             Some(kvm_msr_entry { data, ..entry })
         };
-        let entries: Vec<_> = entries(argument)?.into_iter().map_while(read).collect();
+        let entries: Vec<_> = read_msr_entries(argument)?
+            .into_iter()
+            .map_while(read)
+            .collect();
         argument.write_entries(&entries)?;
         Ok((entries.len() as u32).cast_signed())
     }
 
     pub(super) fn write_msrs(&self, vcpu: &mut Vcpu, argument: Argument) -> IoctlResult {
         let write = |entry: &kvm_msr_entry| self.write_msr(vcpu, entry.index, entry.data);
-        let written = entries(argument)?.into_iter().take_while(write).count();
+        let written = read_msr_entries(argument)?
+            .into_iter()
+            .take_while(write)
+            .count();
         Ok((written as u32).cast_signed())
     }
 
@@ -81,7 +87,8 @@ impl VcpuFile {
         self.update_deadline_timer(vcpu);
     }
 
-    /// `KVM_SET_TSC_KHZ`. As in KVM the offset stays, so vCPUs of one rate remain synchronized.
+    /// `KVM_SET_TSC_KHZ`. As in KVM, the TSC offset is unchanged, so vCPUs with the same rate
+    /// remain synchronized.
     pub(super) fn set_tsc_khz(&self, vcpu: &mut Vcpu, khz: u32) -> IoctlResult {
         let (old, rate) = (vcpu.context.tsc_rate, TscRate::from_khz(khz)?);
         if !vcpu.has_run {

@@ -35,7 +35,7 @@ pub(super) fn set_general(vcpu: &mut Vcpu, new: &kvm_regs) -> IoctlResult {
     Ok(0)
 }
 
-pub(super) fn debug(vcpu: &Vcpu) -> kvm_debugregs {
+pub(super) fn debug_registers(vcpu: &Vcpu) -> kvm_debugregs {
     let [db @ .., _, _, dr6, dr7] = vcpu.cpu.state().debug;
     kvm_debugregs {
         db,
@@ -45,7 +45,7 @@ pub(super) fn debug(vcpu: &Vcpu) -> kvm_debugregs {
     }
 }
 
-pub(super) fn set_debug(vcpu: &mut Vcpu, new: &kvm_debugregs) -> IoctlResult {
+pub(super) fn set_debug_registers(vcpu: &mut Vcpu, new: &kvm_debugregs) -> IoctlResult {
     require(new.flags == 0 && (new.dr6 | new.dr7) >> 32 == 0)?;
     let [dr0, dr1, dr2, dr3] = new.db;
     vcpu.change_state(|state| state.debug = [dr0, dr1, dr2, dr3, 0, 0, new.dr6, new.dr7]);
@@ -66,7 +66,7 @@ fn is_consistent(sregs: &kvm_sregs, physical_bits: u8) -> bool {
 }
 
 impl VcpuFile {
-    pub(super) fn system(&self, vcpu: &Vcpu) -> kvm_sregs {
+    pub(super) fn get_sregs(&self, vcpu: &Vcpu) -> kvm_sregs {
         let (mut sregs, context) = (system(&vcpu.cpu.state()), &vcpu.context);
         if let Some(vector) = context.interrupt {
             sregs.interrupt_bitmap[usize::from(vector / 64)] = 1 << (vector % 64);
@@ -79,7 +79,7 @@ impl VcpuFile {
         sregs
     }
 
-    pub(super) fn set_system(&self, vcpu: &mut Vcpu, sregs: &kvm_sregs) -> IoctlResult {
+    pub(super) fn set_sregs(&self, vcpu: &mut Vcpu, sregs: &kvm_sregs) -> IoctlResult {
         require(is_consistent(sregs, vcpu.cpuid.processor().maxphyaddr))?;
         require(vcpu.context.is_apic_base(sregs.apic_base) && sregs.cr8 < 16)?;
         let old = vcpu.cpu.state();
@@ -132,7 +132,7 @@ impl VcpuFile {
                 set_general(vcpu, &new.regs)?;
             }
             if dirty & KVM_SYNC_X86_SREGS != 0 {
-                self.set_system(vcpu, &new.sregs)?;
+                self.set_sregs(vcpu, &new.sregs)?;
             }
             if dirty & KVM_SYNC_X86_EVENTS != 0 {
                 self.set_events(vcpu, &new.events)?;
@@ -158,10 +158,10 @@ impl VcpuFile {
             synced.regs = general(&vcpu.cpu.registers());
         }
         if wanted & KVM_SYNC_X86_SREGS != 0 {
-            synced.sregs = self.system(vcpu);
+            synced.sregs = self.get_sregs(vcpu);
         }
         if wanted & KVM_SYNC_X86_EVENTS != 0 {
-            synced.events = self.events(vcpu);
+            synced.events = self.vcpu_events(vcpu);
         }
         self.page.set_registers(&synced);
     }

@@ -38,7 +38,7 @@ struct RunCall<'a> {
     is_interrupted: bool,
     /// The vCPU was halted, or waited for a start-up IPI, in the last iteration.
     is_idle: bool,
-    /// Polls for a handled signal or a cancellation.
+    /// Returns whether the thread has handled a signal or the call was cancelled.
     must_end: &'a dyn Fn() -> bool,
     /// Consecutive PAUSE exits.
     pauses: u32,
@@ -54,7 +54,7 @@ impl VcpuFile {
         let signals = signals::count();
         self.load_from_run_page(vcpu)?;
         self.complete_exit(vcpu);
-        self.mark_code(vcpu);
+        self.mark_code_page_dirty(vcpu);
         let blocked = vcpu.signal_mask.map(BlockedSignals::new);
         let first;
         let kicker = if vcpu.has_run {
@@ -97,7 +97,7 @@ impl VcpuFile {
         vcpu: &mut MutexGuard<'_, Vcpu>,
         call: &mut RunCall,
     ) -> Result<Option<IoctlResult>, c_int> {
-        self.refresh(vcpu)?;
+        self.sync_if_outdated(vcpu)?;
         if has_seccomp() {
             // Disable the translation store, because the seccomp filter may forbid its system
             // calls.
@@ -116,7 +116,8 @@ impl VcpuFile {
             return Ok(Some(Ok(0)));
         }
         let wants_exit = self.wants_exit(call);
-        let exit = is_started.then(|| Exits::collect(self.enter(vcpu, wants_exit), &mut vcpu.cpu));
+        let exit =
+            is_started.then(|| Exits::collect(self.enter_guest(vcpu, wants_exit), &mut vcpu.cpu));
         self.handle.set_phase(ThreadPhase::OutsideGuest);
         let (ticks, has_paused) = (
             vcpu.cpu.ticks(),
@@ -179,20 +180,21 @@ impl VcpuFile {
     }
 
     /// Executes guest code for one time slice.
-    fn enter(&self, vcpu: &mut Vcpu, wants_exit: bool) -> ExitReason {
+    fn enter_guest(&self, vcpu: &mut Vcpu, wants_exit: bool) -> ExitReason {
         self.update_clocks(vcpu);
         let irqchip = self.vm.shared_irqchip();
         let deadline = irqchip.and_then(|irqchip| irqchip.lock().deadline(self.index()));
         let has_others = vcpu.cpu.ram().is_parallel();
-        // Enabling PAUSE exits for the first time flushes the code cache, so do it in the first
-        // run.
-        let sees_pauses = has_others || !vcpu.has_run || vcpu.context.delay_loop.is_possible();
+        // Always enable PAUSE exits in the first run. Enabling them for the first time flushes the
+        // code cache, which is cheapest then.
+        let sees_pauses =
+            has_others || !vcpu.has_run || vcpu.context.delay_loop.may_be_in_delay_loop();
         vcpu.cpu.vmm_mut().set_pause_exit(sees_pauses);
         // A restarted instruction must complete before an injected event is delivered.
         let has_response = vcpu.context.has_response();
         let length = match wants_exit || has_response && vcpu.context.has_injection() {
             true => 1,
-            false => vcpu.context.budget(deadline, vcpu.cpu.ticks()),
+            false => vcpu.context.instruction_budget(deadline, vcpu.cpu.ticks()),
         };
         vcpu.cpu.mmu_mut().revalidate_code();
         if !std::mem::replace(&mut vcpu.has_run, true) && !has_seccomp() {
@@ -290,11 +292,11 @@ impl VcpuFile {
     }
 
     /// Without paging, marks the page of the next instruction dirty, as KVM does.
-    fn mark_code(&self, vcpu: &Vcpu) {
+    fn mark_code_page_dirty(&self, vcpu: &Vcpu) {
         if vcpu.is_logged {
             let cpu = vcpu.cpu.state();
             if cpu.cr0 & CR0_PG == 0 {
-                self.vm.lock().slots.mark(next_address(&cpu));
+                self.vm.lock().slots.mark_dirty(next_address(&cpu));
             }
         }
     }
@@ -318,9 +320,10 @@ impl VcpuFile {
 /// The exits of one run.
 #[derive(Clone, Copy)]
 struct Exits {
-    /// The first debug event: KVM reports one `KVM_EXIT_DEBUG` for an instruction.
+    /// The first debug event. Later ones are dropped, because KVM reports only one `KVM_EXIT_DEBUG`
+    /// per instruction.
     debug: Option<StopReason>,
-    /// How the run ended: `Pause`, `Halt`, `Shutdown`, or else `Deadline`.
+    /// The reason why the run ended: `Pause`, `Halt`, `Shutdown`, or `Deadline` in all other cases.
     last: ExitReason,
 }
 
