@@ -23,11 +23,13 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     source.wait_for_message(MOVED)?;
     away.wait_for_message(MOVED)?;
     home.wait_for_message(CAME)?;
-    let mut seen = work.watch();
+    let mut seen = work.new_progress_tracker();
     let mut all = Vec::new();
     let before = source.out.try_iter().chain(away.out.try_iter());
-    all.extend(parse_client_replies(before.inspect(|line| seen.line(line))));
-    let after = home.out.iter().inspect(|line| seen.line(line));
+    all.extend(parse_client_replies(
+        before.inspect(|line| seen.process_line(line)),
+    ));
+    let after = home.out.iter().inspect(|line| seen.process_line(line));
     all.extend(parse_client_replies(after).take(AFTER));
     let pairs = all.iter().zip(&all[1..]);
     let mut waited = 0;

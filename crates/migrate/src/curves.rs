@@ -1,8 +1,8 @@
-//! The cost of each strategy as a function of how much of its memory the guest writes.
+//! Measures the cost of each strategy as a function of how much of its memory the guest writes.
 //!
-//! The guest is a thread that reads all its memory and writes a part of it. It migrates over an
-//! emulated link with a given bandwidth. So the writable working set is known exactly, and a curve
-//! takes a minute.
+//! The guest is a thread that reads all its memory and writes a part of it, and it migrates over an
+//! emulated link with a given bandwidth. With this setup, the writable working set is known
+//! exactly, and measuring a curve takes only a minute.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -176,7 +176,7 @@ impl Curves {
         let channel = line.sending_channel(near)?;
         guest.run(&memory);
         thread::sleep(SETTLED);
-        guest.forget();
+        guest.reset_longest_pause();
         let end = thread::scope(|scope| {
             scope.spawn(|| {
                 let mut far = Some(far);
@@ -223,7 +223,7 @@ fn round_trip() -> std::io::Result<Duration> {
         near.read_exact(&mut [0])?;
         *time = asked.elapsed();
     }
-    // Ends the other thread.
+    // Close the connection, which makes the other thread exit.
     drop(near);
     drop(answers.join());
     times.sort_unstable();
@@ -269,7 +269,8 @@ fn draw(found: &[(String, Vec<Cost>)]) -> Result<String> {
 
 /// Percentages of memory that the guest writes.
 const SETS: [u64; 6] = [0, 5, 10, 25, 50, 100];
-/// The downtime of a Quake 3 server with 64 MiB, in milliseconds.
+/// A reference value for the chart: the downtime, in milliseconds, that Clark et al. (2005)
+/// measured for a Quake 3 server with 64 MiB.
 const GAME_SERVER: f64 = 60.0;
 /// How long the guest runs before and after a migration.
 const SETTLED: Duration = Duration::from_millis(50);

@@ -235,7 +235,7 @@ impl Demo {
     ) -> Result<MigrateProcess> {
         let shape = self.shape.options();
         let options = shape.iter().chain(options).map(String::as_str);
-        let words = words.iter().copied().chain(engine.option());
+        let words = words.iter().copied().chain(engine.command_line_option());
         let words: Vec<_> = words.chain(options).collect();
         MigrateProcess::start(&words)
     }
@@ -249,13 +249,19 @@ impl Demo {
         } = self.start(strategy, &work, &[])?;
         let sent: Sent = serde_json::from_str(&source.wait_for_message(MOVED)?)?;
         let came: ReceiveReport = serde_json::from_str(&destination.wait_for_message(CAME)?)?;
-        let mut seen = work.watch();
-        let lines = source.out.try_iter().inspect(|line| seen.line(line));
+        let mut seen = work.new_progress_tracker();
+        let lines = source
+            .out
+            .try_iter()
+            .inspect(|line| seen.process_line(line));
         let before: Vec<_> = parse_client_replies(lines).collect();
         let &(last, number) = before
             .last()
             .context("the client received no answer before the move")?;
-        let lines = destination.out.iter().inspect(|line| seen.line(line));
+        let lines = destination
+            .out
+            .iter()
+            .inspect(|line| seen.process_line(line));
         let after: Vec<_> = parse_client_replies(lines).take(AFTER).collect();
         let &(first, next) = after
             .first()

@@ -67,9 +67,11 @@ impl DestinationVmm for DestinationSide {
         let Some(pretranslator) = self.pretranslator.clone() else {
             return;
         };
-        // A source on KVM sends no hot code.
+        // Translate in advance only once, and only if there is hot code. A source on KVM sends
+        // none.
         if !hot.is_empty() && !self.prepares.swap(true, Ordering::Relaxed) {
-            // The source keeps the guest running until this returns.
+            // Translate the recent code right here, because the source keeps the guest running
+            // until this call returns. The rest is translated in the background.
             if pretranslator.translate_recent(&recent) {
                 thread::spawn(move || pretranslator.translate_all(&recent, &hot));
             }
@@ -89,7 +91,7 @@ impl DestinationVmm for DestinationSide {
             Ok(self.guest.load(machine.bytes)?)
         });
         self.report().loaded = now();
-        can_run(&loaded)
+        report_if_cannot_run(&loaded)
     }
 
     fn arrived(&self, arrivals: Vec<u8>) {
@@ -103,8 +105,8 @@ impl DestinationVmm for DestinationSide {
         if taken.is_err() {
             self.drives.virtio.close();
         }
-        self.line.hand_over();
-        can_run(&taken)
+        self.line.inject_hand_over_faults();
+        report_if_cannot_run(&taken)
     }
 
     fn run(&self) {
@@ -119,7 +121,7 @@ impl DestinationVmm for DestinationSide {
 }
 
 /// Checks whether the guest can run here, and prints the reason if it cannot.
-fn can_run(result: &Result<()>) -> bool {
+fn report_if_cannot_run(result: &Result<()>) -> bool {
     if let Err(error) = result {
         say(format_args!(
             "migrate: the guest cannot run here: {error:#}"
@@ -141,7 +143,7 @@ pub(crate) fn receive(
     let cable = HostLink::open(network)?;
     let guest = Guest::empty(engine, shape, (&drives, cable.as_ref()))?;
     let ram = GuestRam::new(guest.ram()).context(NO_PAGES)?;
-    let machine = shape.machine(&drives, cable.is_some());
+    let machine = shape.fingerprint(&drives, cable.is_some());
     let listener =
         TcpListener::bind(listen).with_context(|| format!("cannot listen at {listen}"))?;
     say(format_args!("{LISTENS}{}", listener.local_addr()?));
@@ -164,7 +166,7 @@ pub(crate) fn receive(
         match receiver.run(&connect) {
             Ok(End::Finished(Ok(()))) => break,
             Ok(End::Finished(Err(failure))) => {
-                tell_source(receiver, connect);
+                repeat_rejection_to_source(receiver, connect);
                 bail!("the guest has not arrived: {failure}");
             }
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -206,7 +208,7 @@ pub(crate) fn receive(
 
 /// Keeps answering for a while: if the link was cut before the source received the rejection, it
 /// keeps its guest paused and asks again.
-fn tell_source(
+fn repeat_rejection_to_source(
     receiver: Receiver<DestinationSide>,
     connect: impl Fn() -> io::Result<Channel> + Send + 'static,
 ) {

@@ -17,7 +17,7 @@ pub(crate) enum EngineArg {
 
 impl EngineArg {
     /// The command-line option that selects the engine.
-    pub(crate) fn option(self) -> [&'static str; 2] {
+    pub(crate) fn command_line_option(self) -> [&'static str; 2] {
         let name = match self {
             Self::Dbt => "dbt",
             Self::Kvm => "kvm",
@@ -26,7 +26,7 @@ impl EngineArg {
     }
 
     /// The engine for the machine builder, or an error if it cannot run this guest.
-    pub(crate) fn choice(self, cpus: u8) -> Result<EngineChoice> {
+    pub(crate) fn to_engine_choice(self, cpus: u8) -> Result<EngineChoice> {
         let (choice, what) = match self {
             Self::Dbt => (
                 EngineChoice::Dbt,

@@ -49,7 +49,7 @@ impl Guest {
     ) -> Result<Self> {
         let ram = kernel::allocate_ram(shape.memory())?;
         let guest = Self::start(engine, ram, shape, devices, StartState::reset())?;
-        guest.ask(|machine| machine.expect_guest().map_err(io::Error::other))?;
+        guest.with_machine(|machine| machine.expect_guest().map_err(io::Error::other))?;
         Ok(guest)
     }
 
@@ -60,7 +60,7 @@ impl Guest {
         (drives, cable): (&Drives, Option<&HostLink>),
         start: StartState,
     ) -> Result<Self> {
-        let choice = engine.choice(shape.cpus)?;
+        let choice = engine.to_engine_choice(shape.cpus)?;
         let (shape, drives, cable) = (shape.clone(), drives.clone(), cable.cloned());
         let build = move || -> Result<_> {
             let machine = Machine::loaded(ram.clone(), start)
@@ -73,7 +73,7 @@ impl Guest {
                 None => machine.network_to(UserNetwork::new()),
             };
             let mut machine = machine.build()?;
-            drives.put_on(machine.board_mut(), &ram)?;
+            drives.attach_to(machine.board_mut(), &ram)?;
             storage::share(&shape.storage, machine.board_mut(), &ram)?;
             Ok(machine)
         };
@@ -88,7 +88,7 @@ impl Guest {
     /// Stops the machine, and returns the state of its vCPUs and devices.
     pub(crate) fn pause(&self) -> io::Result<Vec<u8>> {
         self.0.pause().map_err(io::Error::other)?;
-        self.ask(|machine| {
+        self.with_machine(|machine| {
             if machine.ended().is_some() {
                 return Err(io::Error::other("the guest has ended"));
             }
@@ -99,7 +99,7 @@ impl Guest {
 
     /// Loads the state of another machine.
     pub(crate) fn load(&self, state: Vec<u8>) -> io::Result<()> {
-        self.ask(move |machine| {
+        self.with_machine(move |machine| {
             let saved = SavedState::from_bytes(&state).map_err(io::Error::other)?;
             machine.restore_state(&saved).map_err(io::Error::other)
         })
@@ -107,12 +107,12 @@ impl Guest {
 
     /// The code that the guest runs often.
     pub(crate) fn hot_code(&self) -> io::Result<HotCode> {
-        self.ask(|machine| Ok(machine.hot_code()))
+        self.with_machine(|machine| Ok(machine.hot_code()))
     }
 
     /// Starts recording for [`recent_code`](Self::recent_code).
     pub(crate) fn watch_code(&self) -> io::Result<()> {
-        self.ask(|machine| {
+        self.with_machine(|machine| {
             machine.watch_code();
             Ok(())
         })
@@ -120,7 +120,7 @@ impl Guest {
 
     /// The part of the hot code that the guest has run since recording started.
     pub(crate) fn recent_code(&self) -> io::Result<HotCode> {
-        self.ask(|machine| Ok(machine.recent_code()))
+        self.with_machine(|machine| Ok(machine.recent_code()))
     }
 
     pub(crate) fn pretranslator(&self) -> Pretranslator<Engine> {
@@ -132,11 +132,11 @@ impl Guest {
     }
 
     /// Calls `find` while the machine is stopped, so that neither vCPUs nor devices write memory.
-    pub(crate) fn at_rest<T: Send + 'static>(
+    pub(crate) fn while_stopped<T: Send + 'static>(
         &self,
         find: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        self.ask(|_| find())
+        self.with_machine(|_| find())
     }
 
     /// Waits until the guest has ended.
@@ -148,13 +148,13 @@ impl Guest {
 
     /// Fails if a disk or the shared directory has lost data here.
     pub(crate) fn check_devices(&self) -> Result<()> {
-        match self.ask(|machine| Ok(machine.board_mut().take_failures().pop()))? {
+        match self.with_machine(|machine| Ok(machine.board_mut().take_failures().pop()))? {
             Some(failure) => Err(failure).context("the guest has lost data"),
             None => Ok(()),
         }
     }
 
-    fn ask<T: Send + 'static>(
+    fn with_machine<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut Machine<Engine>) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {

@@ -24,7 +24,7 @@ pub(crate) fn run(demo: &Demo, end: End, strategy: Strategy) -> Result<()> {
         End::Source => (&mut source, &destination),
         End::Destination => (&mut destination, &source),
     };
-    let had_moved = killed.killed_after(RUNS)?;
+    let had_moved = killed.wait_until_killed(RUNS)?;
     let verdict = match (end, had_moved, still_responds(other)) {
         (End::Destination, false, true) => {
             "the guest had not moved, and continues at the source with its client"
@@ -58,9 +58,10 @@ pub(crate) fn run(demo: &Demo, end: End, strategy: Strategy) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the client receives more answers from now on.
+/// Returns whether the client keeps receiving answers: `MORE` new ones must arrive within
+/// `TIMEOUT`.
 fn still_responds(side: &MigrateProcess) -> bool {
-    // Answers from before may still be in transit.
+    // Discard the answers that have already arrived. Some earlier answers may still be in transit.
     parse_client_replies(side.out.try_iter()).for_each(drop);
     let until = Instant::now() + TIMEOUT;
     let left = || until.saturating_duration_since(Instant::now());

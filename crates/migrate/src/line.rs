@@ -33,7 +33,7 @@ pub(crate) struct Faults {
 /// A point during the migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Point {
-    /// After this many MiB.
+    /// After this many MiB have been transferred.
     Passed(u64),
     /// During the hand-over. For the source, this is right after it has released the disks. For the
     /// destination, it is right after it has opened them. In both cases the other side has not been
@@ -68,7 +68,7 @@ impl fmt::Display for Point {
     }
 }
 
-/// State of the link over all its connections.
+/// The link between source and destination. Its state persists across reconnections.
 #[derive(Clone, Debug)]
 pub(crate) struct Line(Arc<State>);
 
@@ -137,7 +137,7 @@ impl Line {
     }
 
     /// Marks the start of the hand-over, at which the link may be cut or this process killed.
-    pub(crate) fn hand_over(&self) {
+    pub(crate) fn inject_hand_over_faults(&self) {
         let faults = &self.0.faults;
         if faults.kill_at == Some(Point::HandOver) {
             let _ = kill_process(getpid(), Signal::KILL);
@@ -178,9 +178,9 @@ impl Line {
         length
     }
 
-    /// Counts transferred bytes, and returns whether the link is cut now. This process may be
-    /// killed here.
-    fn is_cut_by(&self, length: usize) -> bool {
+    /// Counts `length` transferred bytes, and injects the faults that are due within them. Returns
+    /// whether the link must be cut now. If a kill is due, this kills the process.
+    fn count_bytes_and_inject_faults(&self, length: usize) -> bool {
         let before = self.0.passed.fetch_add(length as u64, Ordering::Relaxed);
         let passes = |point: Option<Point>| match point {
             Some(Point::Passed(mebibytes)) => {
@@ -199,7 +199,7 @@ impl Line {
     }
 
     fn admit_bytes_or_cut(&self, stream: &TcpStream, length: usize) -> io::Result<usize> {
-        if self.is_cut_by(length) {
+        if self.count_bytes_and_inject_faults(length) {
             stream.shutdown(Shutdown::Both)?;
             return Err(io::ErrorKind::ConnectionAborted.into());
         }

@@ -1,4 +1,4 @@
-//! The network of the guest at both ends, and how it learns where the guest has moved.
+//! The guest's network at source and destination, and how switches learn where the guest has moved.
 //!
 //! Switches send frames to the port where they last saw an address. The destination therefore
 //! broadcasts a frame from the guest's address when it starts to load the guest, as QEMU does; the
@@ -115,8 +115,8 @@ pub(crate) struct HostLink {
 struct State {
     tap: Tap,
     arrivals: Arrivals,
-    /// How many more announcements to send, and when: a broadcast may be lost. The guest's time
-    /// jumps after a pause.
+    /// The number of announcements still to send. They are repeated because a broadcast may be
+    /// lost. `repeat_at` uses the host's clock, because the guest's time jumps after a pause.
     repeats: u8,
     repeat_at: Instant,
 }
@@ -176,14 +176,14 @@ impl HostLink {
     pub(crate) fn frames_since_pause(&self) -> Vec<u8> {
         let mut state = self.lock();
         for frame in state.read() {
-            state.arrivals.take(frame, self.mac);
+            state.arrivals.keep_if_missed(frame, self.mac);
         }
         state.arrivals.bytes()
     }
 
     /// Delivers the frames that arrived at the source, before those that arrive here.
     pub(crate) fn inject_arrivals(&self, arrivals: &[u8]) {
-        self.lock().arrivals.add(arrivals);
+        self.lock().arrivals.extend_from_bytes(arrivals);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -198,7 +198,7 @@ impl State {
         loop {
             let before = frames.len();
             self.tap.advance(0, &mut frames);
-            // Bound the loop, because a busy network may never run dry.
+            // Stop at `KEPT_MAX` frames, because on a busy network frames may never stop arriving.
             if frames.len() == before || frames.len() >= KEPT_MAX {
                 return frames;
             }
@@ -211,12 +211,12 @@ impl State {
 }
 
 impl Arrivals {
-    /// Keeps a frame if the guest would otherwise not receive it at the destination.
-    fn take(&mut self, frame: Vec<u8>, mac: Mac) {
+    /// Stores a frame if the guest would otherwise not receive it at the destination.
+    fn keep_if_missed(&mut self, frame: Vec<u8>, mac: Mac) {
         let (to, from) = (frame.get(..6), frame.get(6..12));
         if from == Some(&mac.0) {
-            // The destination has announced itself. From now on its host receives the guest's
-            // frames, and both hosts receive broadcasts.
+            // This frame is the destination's announcement of the guest. From now on the
+            // destination's host receives the guest's frames, and both hosts receive broadcasts.
             self.is_known_elsewhere = true;
             return;
         }
@@ -236,8 +236,8 @@ impl Arrivals {
         parts.collect()
     }
 
-    /// The reverse of [`bytes`](Self::bytes). Stops at invalid data.
-    fn add(&mut self, mut bytes: &[u8]) {
+    /// Appends the frames that [`bytes`](Self::bytes) has serialized. Stops at invalid data.
+    fn extend_from_bytes(&mut self, mut bytes: &[u8]) {
         while let Some((length, rest)) = bytes.split_first_chunk() {
             let length = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
             let Some((frame, rest)) = rest.split_at_checked(length) else {
@@ -285,14 +285,15 @@ impl Wire for HostLink {
     }
 }
 
-/// A RARP broadcast from the guest's address (RFC 903). No answer is needed: switches learn the
-/// address from it, whatever operating system the guest has and whether or not it has an IP
-/// address.
+/// Builds a RARP broadcast from the guest's MAC address (RFC 903). It needs no answer, and serves
+/// only to let switches learn the address. This works with any guest operating system, and whether
+/// or not the guest has an IP address.
 fn reverse_arp(Mac(mac): Mac) -> [u8; 60] {
     let mut frame = [0; 60];
     frame[..6].fill(0xff);
     frame[6..12].copy_from_slice(&mac);
-    // RARP; Ethernet and IPv4 with their address lengths; a request.
+    // The EtherType (RARP), the hardware and protocol types (Ethernet, IPv4), their address
+    // lengths, and the opcode (reverse request).
     frame[12..22].copy_from_slice(&[0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3]);
     frame[22..28].copy_from_slice(&mac);
     frame[32..38].copy_from_slice(&mac);
@@ -315,21 +316,21 @@ mod tests {
         let frame = |to: [u8; 6], from: [u8; 6], text: &[u8]| [&to[..], &from, text].concat();
         let (all, client) = ([0xff; 6], [2; 6]);
         let mut here = Arrivals::default();
-        here.take(frame(own.0, client, b"before"), own);
-        here.take(frame(all, client, b"to all"), own);
-        here.take(reverse_arp(own).to_vec(), own);
-        here.take(frame(own.0, client, b"late"), own);
+        here.keep_if_missed(frame(own.0, client, b"before"), own);
+        here.keep_if_missed(frame(all, client, b"to all"), own);
+        here.keep_if_missed(reverse_arp(own).to_vec(), own);
+        here.keep_if_missed(frame(own.0, client, b"late"), own);
         // The destination received this frame itself.
-        here.take(frame(all, client, b"to all again"), own);
+        here.keep_if_missed(frame(all, client, b"to all again"), own);
 
         let mut there = Arrivals::default();
         let bytes = here.bytes();
-        there.add(&bytes);
+        there.extend_from_bytes(&bytes);
         let texts: Vec<_> = there.frames.iter().map(|frame| &frame[12..]).collect();
         assert_eq!(texts, [&b"before"[..], b"to all", b"late"]);
-        there.add(&bytes[..bytes.len() - 1]);
+        there.extend_from_bytes(&bytes[..bytes.len() - 1]);
         assert_eq!(there.frames.len(), 5);
-        there.add(&[0xff; 9]);
+        there.extend_from_bytes(&[0xff; 9]);
         assert_eq!(there.frames.len(), 5);
     }
 

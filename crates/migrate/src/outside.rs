@@ -20,8 +20,7 @@ use crate::sides::{CAME, LISTENS, MOVED, RUNS, ReceiveReport, STAYS, Sent, UNKNO
 
 /// Migrates a guest from host to host, and reports what its client observed.
 pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
-    // The hosts' networks have no access to the internet, so the guest's files must be downloaded
-    // before.
+    // Download the guest's files first, because the simulated hosts have no internet access.
     debian::obtain(Flavour::Cloud, Some(Net::Virtio))?;
     let lan = Lan::new()?;
     let route = Route {
@@ -34,7 +33,7 @@ pub(crate) fn run(demo: &Demo, strategy: Strategy) -> Result<()> {
     let (moves, answers) = thread::scope(|scope| {
         let client = scope.spawn(|| lan.client.run_in_namespace(|| run_echo_client(&is_over)));
         let moves = route.run_migrations();
-        // Also after an error: the client must not wait forever.
+        // Stop the client even if a migration has failed, or it would wait forever.
         is_over.store(true, Ordering::Relaxed);
         let answers = client
             .join()
@@ -88,7 +87,7 @@ impl MigrationResult {
 
     /// Estimates the migration's times from the destination's report, for when the source was
     /// killed. The guest was actually paused somewhat earlier than this estimate.
-    fn from_lost(came: &ReceiveReport) -> Self {
+    fn from_destination_report(came: &ReceiveReport) -> Self {
         Self {
             began: came.whole,
             paused: came.whole,
@@ -111,7 +110,7 @@ fn longest_reply_gap(answers: &[u64], one: &MigrationResult) -> u64 {
 pub(crate) enum InjectedFailure {
     /// The link is cut, and the source reconnects.
     Cut(Point),
-    /// The destination is killed, and another one replaces it.
+    /// The destination is killed at the given point, and a new destination process replaces it.
     Kill(Point),
     /// The source is killed as soon as the guest runs at the destination.
     KillSource,
@@ -159,11 +158,11 @@ impl Route<'_> {
             let mut here = next.take().context("there is a host for each move")?;
             // Start the following destination in advance, because the guest migrates onward as soon
             // as it arrives.
-            if place < self.last() {
+            if place < self.last_host_index() {
                 next = Some(self.receive(place + 1, self.failure_for_migration(place + 1))?);
             }
             if let Some(InjectedFailure::Kill(_)) = self.failure_for_migration(place) {
-                let had_moved = here.killed_after(RUNS)?;
+                let had_moved = here.wait_until_killed(RUNS)?;
                 ensure!(!had_moved, "the guest ran there before all of it had come");
                 here = self.receive(place, None)?;
             }
@@ -177,7 +176,7 @@ impl Route<'_> {
             };
             let came = serde_json::from_str(&here.wait_for_message(CAME)?)?;
             moves.push(sent.map_or_else(
-                || MigrationResult::from_lost(&came),
+                || MigrationResult::from_destination_report(&came),
                 |sent| MigrationResult::new(&sent, &came),
             ));
             last = here;
@@ -195,7 +194,7 @@ impl Route<'_> {
         source: &MigrateProcess,
         mut destination: MigrateProcess,
     ) -> Result<()> {
-        let had_run = destination.killed_after(RUNS)?;
+        let had_run = destination.wait_until_killed(RUNS)?;
         ensure!(!had_run, "the guest ran there");
         source.wait_for_message(UNKNOWN)?;
         source.confirm_ownership()?;
@@ -210,7 +209,7 @@ impl Route<'_> {
 
     /// The index of the last host that the guest is sent to. With failure injection, this final
     /// migration is made to fail.
-    fn last(&self) -> usize {
+    fn last_host_index(&self) -> usize {
         self.moves + usize::from(self.demo.accidents)
     }
 
@@ -230,7 +229,7 @@ impl Route<'_> {
             self.strategy.name(),
         );
         let mut words = vec!["receive", "--listen", &here];
-        if place < self.last() {
+        if place < self.last_host_index() {
             words.extend(["--on-to", &on_to, "--strategy", &name]);
         }
         let side = self.start(place, &words, accident)?;
@@ -301,7 +300,7 @@ fn connect(is_over: &AtomicBool) -> Result<TcpStream> {
             Err(error) if is_over.load(Ordering::Relaxed) || Instant::now() > until => {
                 return Err(error).context("the client cannot reach the guest");
             }
-            // The guest is booting.
+            // Retry, because the guest is still booting.
             Err(_) => thread::sleep(Duration::from_millis(100)),
         }
     }

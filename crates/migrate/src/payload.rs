@@ -15,8 +15,8 @@ const SCRIPT: &str = "\
 (while :; do dd if=/dev/urandom of=/tmp/x bs=64k count=64 2>/dev/null; done) &
 (n=0; while :; do n=$((n+1)); echo tick $n; usleep 4000; done) | nc 10.0.2.2 7";
 
-/// The workload of a guest on the host's network, whose clients are outside: it numbers the lines
-/// of each client and sends them back.
+/// The workload of a guest whose clients are on other hosts: an echo service that prefixes each
+/// line with its line number.
 const SERVICE: &str = "\
 (while :; do dd if=/dev/urandom of=/tmp/x bs=64k count=64 2>/dev/null; done) &
 echo serves at port 7
@@ -45,10 +45,11 @@ impl Task<'_> {
         })
     }
 
-    fn script(&self) -> String {
+    fn shell_script(&self) -> String {
         let address = match self.address {
             Some(own) => own.commands(),
-            // The DHCP lease from booting expires unless it is renewed.
+            // Start a DHCP client to renew the lease that was obtained at boot, which would
+            // otherwise expire.
             None if self.serves => RENEW.to_owned(),
             None => String::new(),
         };
@@ -75,8 +76,8 @@ pub(crate) fn load(ram: &Ram, shape: &GuestConfig, task: Task<'_>) -> Result<Sta
     };
     let files = debian::obtain(flavour, Some(Net::Virtio))?;
     let busybox = std::fs::read(&files.busybox).context("busybox")?;
-    let modules = files.modules(&shape.storage.modules())?;
-    let script = task.script();
+    let modules = files.modules(&shape.storage.kernel_modules())?;
+    let script = task.shell_script();
     let addressing = match task.address {
         Some(_) => Addressing::Manual,
         None => Addressing::Dhcp,

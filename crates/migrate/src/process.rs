@@ -29,8 +29,8 @@ impl MigrateProcess {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        let out = lines(child.stdout.take().context("standard output")?);
-        let errors = lines(child.stderr.take().context("standard error")?);
+        let out = spawn_line_reader(child.stdout.take().context("standard output")?);
+        let errors = spawn_line_reader(child.stderr.take().context("standard error")?);
         Ok(Self { child, out, errors })
     }
 
@@ -59,7 +59,7 @@ impl MigrateProcess {
     }
 
     /// Waits until the process has been killed. Returns whether it had printed `words`.
-    pub(crate) fn killed_after(&mut self, words: &str) -> Result<bool> {
+    pub(crate) fn wait_until_killed(&mut self, words: &str) -> Result<bool> {
         let mut has_said = false;
         loop {
             match self.errors.recv_timeout(TIMEOUT) {
@@ -79,12 +79,12 @@ impl MigrateProcess {
 
 impl Drop for MigrateProcess {
     fn drop(&mut self) {
-        // The process may have ended by itself.
+        // Ignore errors, because the process may already have exited.
         let _ = self.kill();
     }
 }
 
-fn lines(stream: impl Read + Send + 'static) -> Receiver<Line> {
+fn spawn_line_reader(stream: impl Read + Send + 'static) -> Receiver<Line> {
     let (sender, lines) = mpsc::channel();
     thread::spawn(move || {
         for line in BufReader::new(stream).lines().map_while(Result::ok) {

@@ -59,7 +59,7 @@ impl GuestConfig {
 
     /// Returns a fingerprint of the VM configuration. Source and destination compare it and the
     /// memory size before any memory is sent. [`difference`] decodes it.
-    pub(crate) fn machine(&self, drives: &Drives, has_tap: bool) -> u64 {
+    pub(crate) fn fingerprint(&self, drives: &Drives, has_tap: bool) -> u64 {
         let share = match self.storage.shared_folder() {
             None => 0,
             Some((_, false)) => 1,
@@ -67,8 +67,8 @@ impl GuestConfig {
         };
         let disks: Vec<_> = drives.disk_kinds_and_sizes().collect();
         let kinds = disks.iter().map(|&(kind, _)| kind).collect::<Vec<_>>();
-        // The virtio-fs flag is 0 for 9p, which keeps the fingerprint compatible with earlier
-        // releases. Those support only 9p and fewer than 32 disks.
+        // Leave the virtio-fs flag 0 for 9p, so that the fingerprint stays compatible with earlier
+        // releases, which support only 9p and fewer than 32 disks.
         let uses_virtio_fs = share != 0 && !self.storage.uses_9p;
         let sizes = disks.iter().flat_map(|&(_, sectors)| sectors.to_le_bytes());
         let sizes = sizes.collect::<Vec<_>>();
@@ -78,8 +78,8 @@ impl GuestConfig {
             disks.len() as u64,
             uses_virtio_fs.into(),
             share,
-            sum(&kinds),
-            sum(&sizes),
+            hash_or_zero(&kinds),
+            hash_or_zero(&sizes),
         ];
         let fields = PARTS.iter().zip(parts);
         fields.fold(0, |all, (part, value)| {
@@ -88,8 +88,8 @@ impl GuestConfig {
     }
 }
 
-/// A hash of the value; 0 if there is none, which is also what versions without disk support send.
-fn sum(bytes: &[u8]) -> u64 {
+/// Hashes `bytes`. Returns 0 if they are empty, to match what versions without disk support send.
+fn hash_or_zero(bytes: &[u8]) -> u64 {
     if bytes.is_empty() {
         0
     } else {
@@ -166,7 +166,7 @@ mod tests {
         let shape = Program::parse_from(words).shape;
         let drives = Drives::of_another(&shape.storage).unwrap();
         Layout {
-            machine: shape.machine(&drives, false),
+            machine: shape.fingerprint(&drives, false),
             ..Layout::of_bytes(shape.memory())
         }
     }

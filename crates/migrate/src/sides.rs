@@ -1,4 +1,4 @@
-//! The messages of source and destination, and the source itself.
+//! The source of a migration, and the reports and messages that source and destination print.
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
@@ -63,8 +63,8 @@ pub(crate) struct Copied {
 /// The destination's record of a migration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ReceiveReport {
-    /// When the last pages had arrived, when the devices were loaded, and when the guest started to
-    /// run.
+    /// The time at which the last pages arrived. `loaded` is when the devices were loaded, and
+    /// `runs` is when the guest started to run.
     pub(crate) whole: u64,
     pub(crate) loaded: u64,
     pub(crate) runs: u64,
@@ -116,19 +116,19 @@ struct SourceSide {
 impl SourceVmm for SourceSide {
     fn track_dirty(&mut self) -> io::Result<()> {
         let log = DirtyLog::start(&self.ram);
-        self.log = Some(log.inspect_err(cannot_move)?);
+        self.log = Some(log.inspect_err(report_cannot_move)?);
         Ok(())
     }
 
     fn read_dirty(&mut self) -> io::Result<PageSet> {
         let log = self.log.as_mut();
         let log = log.ok_or_else(|| io::Error::other("no log of writes"))?;
-        log.take(|take| self.guest.at_rest(take))
+        log.take(|take| self.guest.while_stopped(take))
     }
 
     fn ahead(&mut self) -> Vec<Section> {
         let hot = self.guest.hot_code().unwrap_or_default();
-        // KVM does not report hot code.
+        // Send nothing ahead if there is no hot code, as with KVM, which does not report any.
         if hot.is_empty() || self.guest.watch_code().is_err() {
             return Vec::new();
         }
@@ -157,7 +157,7 @@ impl SourceVmm for SourceSide {
             Ok(bytes)
         });
         let bytes = saved.inspect_err(|error| {
-            cannot_move(error);
+            report_cannot_move(error);
             self.guest.run();
         })?;
         self.sent.saved = now();
@@ -188,7 +188,7 @@ impl SourceVmm for SourceSide {
 
     fn give_away(&mut self) {
         self.drives.virtio.close();
-        self.line.hand_over();
+        self.line.inject_hand_over_faults();
     }
 
     fn arrivals(&mut self) -> Vec<u8> {
@@ -209,11 +209,11 @@ impl SourceVmm for SourceSide {
     }
 }
 
-fn cannot_move(error: &io::Error) {
+fn report_cannot_move(error: &io::Error) {
     say(format_args!("migrate: the guest cannot move: {error}"));
 }
 
-/// A guest that runs here.
+/// A guest that is running in this process.
 pub(crate) struct Running {
     pub(crate) guest: Guest,
     pub(crate) drives: Drives,
@@ -237,7 +237,7 @@ impl Running {
         let cable = HostLink::open(network)?;
         let guest = Guest::boot(engine, shape, (&drives, cable.as_ref()), task)?;
         Ok(Self {
-            machine: shape.machine(&drives, cable.is_some()),
+            machine: shape.fingerprint(&drives, cable.is_some()),
             ram: GuestRam::new(guest.ram()).context(NO_PAGES)?,
             guest,
             drives,
@@ -272,7 +272,7 @@ impl Running {
             sender = sender.with_arrivals();
         }
         let began = now();
-        if let Err(stays) = connect_until_over(&mut sender, &line, to) {
+        if let Err(stays) = reconnect_until_finished(&mut sender, &line, to) {
             let why = match (stays, sender.take_error()) {
                 (MigrationFailure::Unreachable(error), _) => {
                     format!("cannot connect to {to}: {error}")
@@ -311,7 +311,7 @@ enum MigrationFailure {
 }
 
 /// Keeps reconnecting until the guest has migrated or the migration has failed.
-fn connect_until_over(
+fn reconnect_until_finished(
     sender: &mut Sender<SourceSide>,
     line: &Line,
     to: &str,

@@ -21,7 +21,7 @@ pub(crate) struct Storage {
     /// kept in memory and migrate with it. For these two a copy of the file is sufficient. The
     /// disks are /dev/vda and so on. FILE alone is attached to the first ATA channel, and its
     /// changes are also kept in memory. Disks are raw or qcow2.
-    #[arg(long = "disk", value_name = "FILE[,rw|,ro|,snapshot]", value_parser = disk)]
+    #[arg(long = "disk", value_name = "FILE[,rw|,ro|,snapshot]", value_parser = parse_disk_arg)]
     pub(crate) disks: Vec<DiskArg>,
     /// A directory that source and destination can both access, mounted at /mnt; with :ro the guest
     /// cannot change it.
@@ -41,12 +41,12 @@ pub(crate) struct DiskArg {
     pub(crate) access: Option<Access>,
 }
 
-fn disk(text: &str) -> Result<DiskArg, String> {
+fn parse_disk_arg(text: &str) -> Result<DiskArg, String> {
     let (file, access) = match text.rsplit_once(',') {
         Some((file, "rw")) => (file, Some(Access::Write)),
         Some((file, "ro")) => (file, Some(Access::Read)),
         Some((file, "snapshot")) => (file, Some(Access::Snapshot)),
-        // The name of the file may contain commas.
+        // Treat the whole text as the file name, which may contain commas.
         _ => (text, None),
     };
     if file.is_empty() {
@@ -69,7 +69,7 @@ impl Storage {
     }
 
     /// The drivers that the guest needs, in the order in which they must be loaded.
-    pub(crate) fn modules(&self) -> Vec<&'static str> {
+    pub(crate) fn kernel_modules(&self) -> Vec<&'static str> {
         let has = |virtio| {
             let mut disks = self.disks.iter();
             disks.any(|disk| disk.access.is_some() == virtio)
@@ -89,8 +89,8 @@ impl Storage {
         names
     }
 
-    /// The virtio disks in order.
-    fn virtio(&self) -> impl Iterator<Item = (PathBuf, Access)> {
+    /// Returns the file and access mode of each virtio disk, in order.
+    fn virtio_disks(&self) -> impl Iterator<Item = (PathBuf, Access)> {
         let disks = self.disks.iter();
         disks.filter_map(|disk| Some((disk.file.clone(), disk.access?)))
     }
@@ -124,13 +124,13 @@ pub(crate) struct Drives {
 impl Drives {
     /// Opens the disks of a guest that starts here.
     pub(crate) fn open(storage: &Storage) -> Result<Self> {
-        Self::new(storage, Disks::open(storage.virtio())?)
+        Self::new(storage, Disks::open(storage.virtio_disks())?)
     }
 
-    /// The disks of an incoming guest. Those that the guest writes directly are not opened yet,
-    /// because the source uses them.
+    /// Prepares the disks of an incoming guest. Disks that the guest writes directly are not opened
+    /// yet, because the source still uses them.
     pub(crate) fn of_another(storage: &Storage) -> Result<Self> {
-        Self::new(storage, Disks::of_another(storage.virtio())?)
+        Self::new(storage, Disks::of_another(storage.virtio_disks())?)
     }
 
     fn new(storage: &Storage, virtio: Disks) -> Result<Self> {
@@ -157,7 +157,7 @@ impl Drives {
         ata.chain(drives)
     }
 
-    pub(crate) fn put_on(&self, board: &mut Board, ram: &Ram) -> Result<()> {
+    pub(crate) fn attach_to(&self, board: &mut Board, ram: &Ram) -> Result<()> {
         if let Some(image) = &self.ata {
             board.attach_ata(AtaDisk::movable(image.clone()));
         }
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn disk_option_parses_file_and_mode() {
-        let access = |text| disk(text).map(|disk| (disk.file, disk.access));
+        let access = |text| parse_disk_arg(text).map(|disk| (disk.file, disk.access));
         let found = |file: &str, access| Ok((PathBuf::from(file), access));
         assert_eq!(access("a,b,rw"), found("a,b", Some(Access::Write)));
         assert_eq!(access("a,b"), found("a,b", None));

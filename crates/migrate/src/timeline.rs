@@ -13,7 +13,7 @@ pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
         chart(
             "written again after it was sent (MiB)",
             moves,
-            dirtied_again,
+            dirtied_pages_series,
         ),
         chart("waits for pages of the source", moves, page_wait_series),
         chart(
@@ -28,7 +28,7 @@ pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
     let drawn = |error: &dyn std::fmt::Display| anyhow!("cannot draw the chart: {error}");
     whole.fill(&WHITE).map_err(|error| drawn(&error))?;
     let (above, below) = whole.split_vertically(lanes);
-    phases(moves, &above).map_err(|error| drawn(&error))?;
+    draw_phases(moves, &above).map_err(|error| drawn(&error))?;
     for (chart, area) in charts.iter().zip(below.split_evenly((2, 2))) {
         chart::panel(chart, &area).map_err(|error| drawn(&error))?;
     }
@@ -37,8 +37,8 @@ pub(crate) fn draw(moves: &[MigrationResult]) -> Result<String> {
     Ok(svg)
 }
 
-/// One lane per strategy, which shows where the guest was.
-fn phases<'a>(moves: &[MigrationResult], area: &Area<'a>) -> Result<(), Failed<'a>> {
+/// Draws one lane per strategy, which shows where the guest was during the migration.
+fn draw_phases<'a>(moves: &[MigrationResult], area: &Area<'a>) -> Result<(), Failed<'a>> {
     let ends = moves
         .iter()
         .map(|one| one.millis_since_start(one.sent.ended));
@@ -119,7 +119,10 @@ fn chart(
 }
 
 /// Cumulative pages after each round, in MiB.
-fn rounds(one: &MigrationResult, pages: fn(&crate::sides::Copied) -> u64) -> Vec<(f64, f64)> {
+fn cumulative_mib_series(
+    one: &MigrationResult,
+    pages: fn(&crate::sides::Copied) -> u64,
+) -> Vec<(f64, f64)> {
     let mut sum = 0;
     let begin = std::iter::once((0.0, 0.0));
     let points = one.sent.rounds.iter().map(|round| {
@@ -130,7 +133,7 @@ fn rounds(one: &MigrationResult, pages: fn(&crate::sides::Copied) -> u64) -> Vec
 }
 
 fn pages_sent_series(one: &MigrationResult) -> Vec<(f64, f64)> {
-    let mut points = rounds(one, |round| round.pages);
+    let mut points = cumulative_mib_series(one, |round| round.pages);
     if one.sent.post_copy_pages() > 0 {
         points.push((
             one.millis_since_start(one.sent.ended),
@@ -142,8 +145,8 @@ fn pages_sent_series(one: &MigrationResult) -> Vec<(f64, f64)> {
 
 /// Returns the cumulative pages that were dirtied and resent. The last round is left out, because
 /// its remaining pages had not been sent before.
-fn dirtied_again(one: &MigrationResult) -> Vec<(f64, f64)> {
-    let mut points = rounds(one, |round| round.left);
+fn dirtied_pages_series(one: &MigrationResult) -> Vec<(f64, f64)> {
+    let mut points = cumulative_mib_series(one, |round| round.left);
     points.pop();
     points
 }
@@ -156,7 +159,8 @@ fn page_wait_series(one: &MigrationResult) -> Vec<(f64, f64)> {
         .collect()
 }
 
-/// The answers during the migration, and some before and after.
+/// Returns the time of each answer since the migration began, with the gap since the previous
+/// answer, in milliseconds.
 fn reply_gap_series(one: &MigrationResult) -> Vec<(f64, f64)> {
     let pairs = one.answers.iter().zip(&one.answers[1..]);
     pairs

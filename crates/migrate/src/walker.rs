@@ -24,7 +24,8 @@ pub(crate) struct AccessPattern {
 }
 
 impl AccessPattern {
-    /// The pages that a step reads and writes: two positions that advance, as in real programs.
+    /// Returns the page that `step` reads, and the page that it writes, if any. Both advance
+    /// sequentially, as in real programs.
     fn accesses(&self, step: u64) -> (u64, Option<u64>) {
         let read = (self.pages / 2 + step) % self.pages;
         (read, step.checked_rem(self.written))
@@ -40,7 +41,7 @@ impl AccessPattern {
     }
 }
 
-/// The guest, at the source or the destination.
+/// A simulated guest that walks through its memory, at the source or the destination.
 #[derive(Debug)]
 pub(crate) struct Walker {
     habits: AccessPattern,
@@ -116,7 +117,7 @@ impl Walker {
     }
 
     /// Restarts the measurement.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn reset_longest_pause(&self) {
         self.longest.store(0, Ordering::Relaxed);
     }
 
@@ -196,7 +197,7 @@ mod tests {
         };
         assert_eq!(habits(0).count_accessed_pages(0..3), 3);
         assert_eq!(habits(0).count_accessed_pages(0..30), 10);
-        // Reads pages 5, 6, 7 and 8, and writes 0, 1, 0 and 1.
+        // These four steps read pages 5, 6, 7 and 8, and write pages 0, 1, 0 and 1.
         assert_eq!(habits(2).count_accessed_pages(0..4), 6);
     }
 }

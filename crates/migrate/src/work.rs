@@ -41,7 +41,7 @@ impl Work {
             }
             paths.push(format!("/dev/vd{letter}"));
             if access == Access::Write {
-                clear(&disk.file)?;
+                clear_blocks(&disk.file)?;
                 files.push(disk.file.clone());
             }
         }
@@ -70,7 +70,7 @@ impl Work {
         Some(commands + "wait")
     }
 
-    pub(crate) fn watch(&self) -> WorkProgress {
+    pub(crate) fn new_progress_tracker(&self) -> WorkProgress {
         let paths = self.paths.iter();
         WorkProgress {
             blocks: paths.map(|path| (path.clone(), 0)).collect(),
@@ -93,7 +93,7 @@ impl Work {
 }
 
 /// Clears the first blocks of a disk, unless it contains other data.
-fn clear(file: &Path) -> Result<()> {
+fn clear_blocks(file: &Path) -> Result<()> {
     let mut disk = DiskImage::open(file, Access::Write)?;
     let sectors = (BLOCKS * BLOCK / SECTOR) as u64;
     ensure!(
@@ -147,7 +147,7 @@ pub(crate) struct WorkProgress {
 }
 
 impl WorkProgress {
-    pub(crate) fn line(&mut self, (_, line): &Line) {
+    pub(crate) fn process_line(&mut self, (_, line): &Line) {
         if line.contains(WRONG) {
             self.wrong.get_or_insert_with(|| line.clone());
         }
@@ -176,7 +176,7 @@ impl WorkProgress {
         {
             let left = until.saturating_duration_since(Instant::now());
             match side.out.recv_timeout(left) {
-                Ok(line) => self.line(&line),
+                Ok(line) => self.process_line(&line),
                 Err(_) => bail!("the guest no longer writes: {:?}", self.blocks),
             }
         }
@@ -208,7 +208,7 @@ const MARK: &str = "softmetal block ";
 const NAME: &str = "softmetal.blocks";
 const BLOCK: usize = 4096;
 const BLOCKS: usize = 256;
-/// A block is read back after this many more have been written.
+/// The number of further blocks that the guest writes before it reads a block back.
 const AGO: usize = 20;
 /// Time limit for reading back data from before the migration.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -236,7 +236,7 @@ mod tests {
         let mut bytes = vec![0; BLOCKS * BLOCK];
         bytes[70_000] = 1;
         std::fs::write(&path, &bytes).unwrap();
-        let error = clear(&path).unwrap_err().to_string();
+        let error = clear_blocks(&path).unwrap_err().to_string();
         assert!(error.contains("give it an empty one"), "{error}");
         assert_eq!(std::fs::read(&path).unwrap(), bytes);
     }

@@ -1,4 +1,4 @@
-//! The program as its users run it.
+//! End-to-end tests that run the program from the command line.
 
 use example_support::cli;
 
@@ -86,7 +86,7 @@ fn larger_working_set_sends_more_pages() {
     let rows = text.lines().filter(|line| line.contains("hybrid"));
     let sent = rows.map(|row| row.split('┆').nth(2).unwrap().trim().parse().unwrap());
     let sent: Vec<u32> = sent.collect();
-    // All memory once, then the pages written meanwhile.
+    // A hybrid migration sends all memory once, and then the pages that were written meanwhile.
     assert_eq!((sent.len(), sent[0]), (6, 4), "{text}");
     assert!(sent[5] > 4 && sent[5] <= 8, "{text}");
     for words in [

@@ -108,7 +108,7 @@ fn migration_is_refused_without_same_disk() {
         if let Some(there) = there {
             destination.read_text_after(there);
         }
-        // The guest continues with its disk.
+        // Check that the guest keeps running at the source, and that its writes reach the disk.
         let said = source.read_text_after("wrote ");
         let said: u64 = said.split('.').next().unwrap().parse().unwrap();
         drop(source);
@@ -146,7 +146,7 @@ fn source_reports_a_failed_write() {
     let image = disk(directory.path(), "disk", 4 << 30) + ",rw";
     let mut destination = End::start(MIGRATE, &["receive", "--disk", &image]);
     let address = destination.read_text_after("listens at ");
-    // The host refuses writes beyond 2 GiB.
+    // Limit the file size, so that the host refuses writes beyond 2 GiB.
     let script = "trap '' XFSZ; ulimit -f 2097152
         \"$0\" send --to $1 --disk \"$2\" --strategy stop-and-copy --after written \\
             --run 'echo | dd of=/dev/vda bs=1M seek=3000 conv=fsync; echo; echo written'

@@ -1,4 +1,4 @@
-//! Guests on a shared network, and encrypted connections.
+//! Tests of guests on a shared network, and of encrypted connections.
 
 use example_support::cli;
 use test_support::skip;
