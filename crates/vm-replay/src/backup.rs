@@ -70,8 +70,8 @@ impl Backup {
     }
 
     /// Handles the receipt of a part of the log. Returns the acknowledgement to send at once,
-    /// before the machine replays the part. `None` means that it arrived too late, and must be
-    /// dropped.
+    /// before the machine replays the part. Returns `None` if the part has arrived too late and
+    /// must be dropped.
     #[must_use]
     pub fn received(&mut self, log: Progress) -> Option<Ack> {
         let follows = matches!(self.role, BackupRole::Following | BackupRole::Asking);

@@ -5,8 +5,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 /// Hashes the parts of a machine's state, for [`Event::Digest`](crate::Event::Digest). Machines in
 /// different states almost never have the same hash.
 ///
-/// Only for comparisons within one version of a program: the next may hash other parts, or use
-/// another function.
+/// Compare digests only within one version of a program. Another version may hash other parts of
+/// the state, or use a different hash function.
 #[derive(Clone, Debug, Default)]
 pub struct Digest(DefaultHasher);
 

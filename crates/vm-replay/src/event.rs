@@ -20,7 +20,7 @@ pub enum Event<'a> {
     /// The result of polling a network backend. Written by
     /// [`Recorder::look`](crate::Recorder::look).
     Look {
-        /// The network, as numbered by the machine.
+        /// The number that the machine has assigned to the network backend.
         wire: u32,
         /// Number of earlier polls, over all network backends.
         nth: u64,
@@ -104,8 +104,8 @@ pub(crate) struct PreviousEvent {
     nth: u64,
 }
 
-// The first byte of an event contains its type, and which parts of its position follow. Zero is not
-// a type, as truncated files may continue with zeros.
+// The first byte of an event contains its type, and flags for the fields of its position that
+// follow. No type is 0, because a truncated file may be padded with zeros.
 const INPUT: u8 = 1;
 const LOOK: u8 = 2;
 const BUTTON: u8 = 3;
@@ -145,7 +145,7 @@ impl PreviousEvent {
                 deadline,
                 frames,
             } => {
-                self.put_look(out, wire, nth, deadline);
+                self.put_poll_result(out, wire, nth, deadline);
                 write_varint(out, frames.count as u64);
                 out.extend(frames.bytes);
             }
@@ -178,7 +178,7 @@ impl PreviousEvent {
         self.pos = pos;
     }
 
-    fn put_look(&mut self, out: &mut Vec<u8>, wire: u32, nth: u64, deadline: Deadline) {
+    fn put_poll_result(&mut self, out: &mut Vec<u8>, wire: u32, nth: u64, deadline: Deadline) {
         write_varint(out, wire.into());
         write_varint(out, nth.wrapping_sub(self.nth));
         self.nth = nth;
@@ -210,7 +210,7 @@ impl PreviousEvent {
                 port: take_u32(bytes)?,
                 bytes: take_bytes(bytes)?,
             },
-            LOOK => self.take_look(bytes)?,
+            LOOK => self.take_poll_result(bytes)?,
             BUTTON => Event::Button,
             IDLE => Event::Idle {
                 until: pos.ns.wrapping_add(zigzag_decode(read_varint(bytes)?)),
@@ -240,7 +240,7 @@ impl PreviousEvent {
         Some(pos)
     }
 
-    fn take_look<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<Event<'a>> {
+    fn take_poll_result<'a>(&mut self, bytes: &mut &'a [u8]) -> Option<Event<'a>> {
         let wire = take_u32(bytes)?;
         let nth = self.nth.checked_add(read_varint(bytes)?)?;
         self.nth = nth;

@@ -36,7 +36,7 @@ pub(crate) struct Head {
     pub(crate) index: u64,
     /// Offset of the next event or block.
     at: usize,
-    /// Number of events left in the block, and its end.
+    /// The number of events left in the current block. `end` is the offset at which the block ends.
     left: u64,
     end: usize,
     last: PreviousEvent,
@@ -69,12 +69,13 @@ impl<'l> Block<'l> {
         })
     }
 
-    fn end(&self, at: usize) -> usize {
+    fn end_offset(&self, at: usize) -> usize {
         at + 8 + self.covered.len()
     }
 }
 
-/// Writes a block of `events` events, after `index` earlier ones.
+/// Appends a block that contains `events` encoded events. `index` is the number of earlier events
+/// in the log.
 pub(crate) fn put_block(log: &mut Vec<u8>, index: u64, events: u64, bytes: &[u8]) {
     let start = log.len();
     log.extend([0; 8]);
@@ -139,7 +140,7 @@ impl Head {
         while head.index < events {
             let block = Block::read(log, head.at)?;
             let next = head.index.checked_add(block.events);
-            let after = block.end(head.at);
+            let after = block.end_offset(head.at);
             match next {
                 // Skip a block only if another one follows. The last block must be decoded to find
                 // out whether the log is complete.
@@ -162,10 +163,11 @@ impl Head {
         self.pos
     }
 
-    /// Verifies the next block now, so that copies of this head need not do so.
+    /// Verifies the next block's checksum now, so that copies of this cursor need not repeat that
+    /// work.
     pub(crate) fn prepare(&mut self, log: &[u8]) {
         let mut next = *self;
-        if self.left == 0 && !self.ended && next.enter(log).is_ok() {
+        if self.left == 0 && !self.ended && next.enter_block(log).is_ok() {
             *self = next;
         }
     }
@@ -182,7 +184,7 @@ impl Head {
         }
         let mut next = *self;
         if next.left == 0 {
-            next.enter(log)?;
+            next.enter_block(log)?;
         }
         let invalid = Ending::Invalid(next.at);
         let mut bytes = log.get(next.at..next.end).ok_or(invalid)?;
@@ -200,7 +202,7 @@ impl Head {
         Ok(event)
     }
 
-    fn enter(&mut self, log: &[u8]) -> Result<(), Ending> {
+    fn enter_block(&mut self, log: &[u8]) -> Result<(), Ending> {
         let block = Block::read(log, self.at)?;
         if checksum(self.index, block.covered) != block.checksum {
             return Err(Ending::Damaged(self.at));
@@ -208,7 +210,7 @@ impl Head {
         if block.events == 0 {
             return Err(Ending::Invalid(self.at));
         }
-        self.end = block.end(self.at);
+        self.end = block.end_offset(self.at);
         self.at += BLOCK_HEADER;
         self.left = block.events;
         self.last = PreviousEvent::default();

@@ -5,11 +5,11 @@ use std::collections::VecDeque;
 use crate::backup::Backup;
 use crate::primary::Primary;
 
-/// A queue of a machine's output. Each entry has the log's event count at the time it was produced,
-/// including an [`Event::Output`](crate::Event::Output) for it.
+/// A queue of a machine's output. Each entry stores the number of events that the log had when the
+/// output was produced, including the output's own [`Event::Output`](crate::Event::Output).
 ///
-/// Both replicas have one. The backup produces the same output as the primary, and keeps it until
-/// the primary reports that it was released.
+/// Both replicas have an outbox. The backup produces the same output as the primary, and keeps it
+/// until the primary reports that it was released.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Outbox<T> {
     waiting: VecDeque<(u64, T)>,
@@ -42,8 +42,8 @@ impl<T> Outbox<T> {
         Some(output)
     }
 
-    /// Returns the event up to which all output has been released, to be sent to the backup for
-    /// [`Backup::left`].
+    /// Returns the event number up to which all output has been released. Send it to the backup,
+    /// which passes it to [`Backup::left`].
     #[must_use]
     pub fn left(&self) -> u64 {
         match self.waiting.front() {

@@ -119,9 +119,9 @@ impl Primary {
         }
     }
 
-    /// Returns whether output may be released. `events` is the number of events in the log when the
-    /// guest made it, including an [`Event::Output`](crate::Event::Output) for it: the backup must
-    /// have all of them before it can take over.
+    /// Returns whether output may be released. `events` is the number of events that the log had
+    /// when the guest produced the output, including the output's own
+    /// [`Event::Output`](crate::Event::Output). The backup needs all of these events to take over.
     #[must_use]
     pub fn may_leave(&self, events: u64) -> bool {
         match self.role {

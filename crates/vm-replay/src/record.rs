@@ -52,7 +52,8 @@ pub struct Recorder {
     pos: Pos,
     /// The header and complete blocks that were not taken yet.
     log: Vec<u8>,
-    /// The current block: its events, their number, and the last of them.
+    /// The encoded events of the current block. `in_block` is their number, and `last` is the
+    /// latest event.
     block: Vec<u8>,
     in_block: u64,
     last: PreviousEvent,

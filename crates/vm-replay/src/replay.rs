@@ -19,9 +19,9 @@ pub struct Replayer<L> {
     minor_version: u16,
     /// The start of the log, or of the part that is kept.
     start: Head,
-    /// Position of the next event at which the machine stops; skips network poll results.
+    /// A cursor at the next event at which the machine stops. It skips network poll results.
     stops: Head,
-    /// Position of the next network poll result; skips all other events.
+    /// A cursor at the next network poll result. It skips all other events.
     looks: Head,
     mark: Mark,
     diverged: Option<Pos>,
@@ -165,18 +165,18 @@ impl<L: AsRef<[u8]>> Replayer<L> {
     /// Returns the position of the last event, and why the log ends there. Reads the rest of the
     /// log.
     pub fn ending(&self) -> (Pos, Ending) {
-        let (head, ending) = self.last();
+        let (head, ending) = self.read_to_end();
         (head.pos(), ending)
     }
 
     /// Returns the offset of any bytes that do not form a complete event. If the log is still being
     /// written, the event may yet be completed. In a finished file, they indicate damage.
     pub fn unreadable(&self) -> Option<usize> {
-        let at = self.last().0.offset();
+        let at = self.read_to_end().0.offset();
         (at < self.log.as_ref().len()).then_some(at)
     }
 
-    fn last(&self) -> (Head, Ending) {
+    fn read_to_end(&self) -> (Head, Ending) {
         let mut head = self.stops;
         loop {
             if let Err(ending) = head.next(self.log.as_ref(), self.header.ns_per_tick) {

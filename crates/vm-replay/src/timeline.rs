@@ -4,7 +4,7 @@ use std::iter;
 
 use crate::pos::Pos;
 
-/// Number and distance of snapshots.
+/// How many snapshots to keep, and how far apart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Spacing {
     /// Maximum number of snapshots; at least 16.
@@ -15,9 +15,9 @@ pub struct Spacing {
     /// Number of snapshot intervals before the current position within which all snapshots are
     /// kept.
     pub dense: u64,
-    /// The number of instructions from the nearest earlier snapshot to the position reached by
-    /// [`Timeline::go`]. This is the cost of the next step back, which can be slightly higher if
-    /// `limit` leaves no room for that snapshot.
+    /// The maximum number of instructions between the position that [`Timeline::go`] reaches and
+    /// the nearest earlier snapshot. This is the cost of the next step backwards. It can be
+    /// slightly higher if `limit` leaves no room for that snapshot.
     pub step: u64,
 }
 
@@ -34,9 +34,9 @@ impl Spacing {
         }
     }
 
-    /// Returns the maximum number of instructions to execute for reaching a position at `distance`
-    /// from the current one.
-    fn reach(&self, distance: u64) -> u64 {
+    /// Returns the maximum number of instructions that should have to be replayed to reach a
+    /// position at `distance` from the current one.
+    fn max_replay_length(&self, distance: u64) -> u64 {
         let dense = self.ticks.saturating_mul(self.dense);
         if distance < self.ticks {
             self.step.min(self.ticks).max(distance)
@@ -88,8 +88,9 @@ pub struct Plan<I> {
     pub from: Pos,
     /// The position to run to.
     pub run_to: Pos,
-    /// Instruction counts at which to take snapshots on the way, in order, to make the next steps
-    /// back short. They are optional, and may be taken slightly earlier or later.
+    /// The instruction counts at which to take snapshots while replaying, in order, so that
+    /// subsequent backward steps are cheap. These snapshots are optional, and may be taken slightly
+    /// earlier or later.
     pub keep_at: Vec<u64>,
 }
 
@@ -193,10 +194,10 @@ impl<I: Clone> Timeline<I> {
             } else {
                 before.saturating_sub(self.present)
             };
-            // In units of 1/1024, to avoid floating-point numbers.
-            u128::from(after - before) * 1024 / u128::from(self.spacing.reach(distance))
+            // Scale the ratio by 1024, to avoid floating-point numbers.
+            u128::from(after - before) * 1024 / u128::from(self.spacing.max_replay_length(distance))
         };
-        // All positions can be reached from the first snapshot, so it is never dropped.
+        // Never drop the first snapshot, because every position can be reached from it.
         let least = (1..self.kept.len()).min_by_key(|&index| cost(index));
         self.kept.remove(least.expect("there are more than 16")).1
     }

@@ -48,7 +48,7 @@ mod tests {
             [zigzag_encode(0), zigzag_encode(u64::MAX), zigzag_encode(1)],
             [0, 1, 2]
         );
-        // A number of 65 bits.
+        // A 65-bit number must be rejected.
         let mut long = [0xff; 10];
         long[9] = 2;
         assert_eq!(read_varint(&mut &long[..]), None);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub enum Deadline {
-    /// Only after the guest has sent something.
+    /// The backend needs no poll until the guest has sent something.
     #[default]
     Never,
     /// At a time of the machine, in nanoseconds, for instance for a timer.

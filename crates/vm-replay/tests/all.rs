@@ -1,4 +1,4 @@
-//! All tests in one program, so that shared code is compiled once.
+//! The integration tests. They form one binary, so that shared code is compiled once.
 
 mod common;
 mod damage;

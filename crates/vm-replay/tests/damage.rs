@@ -4,7 +4,7 @@ use vm_replay::{Ending, Event, Pos, Replayer};
 
 use crate::common::{HEADER, each_kind};
 
-/// Three blocks, and the end of each.
+/// Returns a log with three blocks, and the offsets at which the header and each block end.
 fn log() -> (Vec<u8>, Vec<usize>) {
     let mut recorder = vm_replay::Recorder::new(&HEADER);
     let mut log = recorder.take();

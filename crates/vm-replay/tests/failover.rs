@@ -29,7 +29,8 @@ struct World {
     released: u64,
     /// The number of events that the backup had received when it went live.
     received: u64,
-    /// Whether the output rule is disabled, to check that the search finds violations.
+    /// Whether output is released without waiting for the backup's acknowledgement. This breaks the
+    /// output rule, to check that the search finds violations.
     careless: bool,
 }
 

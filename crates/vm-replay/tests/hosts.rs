@@ -20,7 +20,7 @@ struct Scope {
     careless: bool,
 }
 
-/// A request's number, and the count in its answer.
+/// The answer to a request: the request's number, and the counter's value.
 type Answer = (u8, u8);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,7 +37,8 @@ enum Host {
 struct Leader {
     primary: Primary,
     outbox: Outbox<Answer>,
-    /// The requests that were counted: the machine's state, and its log.
+    /// The requests that the counter has processed. They serve as both the machine's state and its
+    /// log.
     counted: Vec<u8>,
     backup: Option<usize>,
     /// The backup's last acknowledgement.
@@ -78,7 +79,7 @@ struct World {
     accidents: u8,
     /// Whether a host has crashed without anyone to take over.
     is_lost: bool,
-    /// The winner of each test-and-set, by its number.
+    /// The host that won the arbiter's test-and-set in each epoch.
     winners: Vec<Option<usize>>,
     /// The clients' view: a request's number, and its answer if this is one.
     transcript: Vec<(u8, Option<u8>)>,
@@ -123,7 +124,7 @@ impl World {
         }
     }
 
-    /// All possible next states.
+    /// Returns all states that can follow this one.
     fn next(&self, scope: Scope) -> Vec<Self> {
         let mut all = Vec::new();
         let mut can = |happens: &dyn Fn(&mut Self) -> Option<()>| {
@@ -177,7 +178,7 @@ impl World {
         Some(())
     }
 
-    /// A running machine receives a request, which may be an old one, as on any network.
+    /// Delivers a request to a running machine. As on any network, it may be an old request.
     fn count(&mut self, host: usize, question: usize) -> Option<()> {
         let asked = self.on_the_way[question];
         let leader = self.leader(host)?;
@@ -210,7 +211,7 @@ impl World {
         }
     }
 
-    /// A spare host takes a copy of a machine that runs alone.
+    /// Makes a spare host the backup of a machine that has none, by copying the machine.
     fn join(&mut self, host: usize) -> Option<()> {
         if self.hosts[host] != Host::Spare {
             return None;
@@ -251,7 +252,7 @@ impl World {
         Some(())
     }
 
-    /// A backup receives a message.
+    /// Delivers the next message to a backup.
     fn deliver(&mut self, host: usize) -> Option<()> {
         let follower = self.follower(host)?;
         match follower.to_it.pop_front()? {
@@ -314,13 +315,13 @@ impl World {
         }
     }
 
-    /// A host considers the other lost.
+    /// Makes a host time out on its peer, and consider the peer lost.
     fn silence(&mut self, host: usize) -> Option<()> {
         match &mut self.hosts[host] {
             Host::Leads(leader) => {
                 leader.backup?;
                 if leader.primary.role() == PrimaryRole::Alone {
-                    // The backup was not paired yet.
+                    // The backup was not paired yet, so just drop it.
                     (leader.backup, leader.ack) = (None, None);
                     return Some(());
                 }
@@ -431,7 +432,7 @@ impl World {
         (!is_right).then_some("the clients heard two machines")
     }
 
-    /// Returns whether a host leads, or may lead after the arbiter's answer.
+    /// Returns whether a host is the primary, or may become the primary after the arbiter's answer.
     fn may_lead(&self, host: usize) -> bool {
         let may_win = |epoch: u8| {
             let winner = self.winners[usize::from(epoch)];
@@ -531,7 +532,7 @@ fn two_hosts_appear_as_one_vm_under_faults() {
 
 #[test]
 fn three_hosts_take_over_from_each_other() {
-    // Two requests take minutes to explore.
+    // Use two requests only if `REPLAY_MODEL` is set, because they take minutes to explore.
     let questions = if std::env::var_os("REPLAY_MODEL").is_some() {
         2
     } else {

@@ -8,7 +8,8 @@ use vm_replay::{Backup, Ending, Event, Outbox, Pos, Primary, Progress, Recorder,
 use crate::common::{HEADER, each_kind, record};
 use crate::machine::Machine;
 
-/// The events around an instruction: a key, and whether the log is taken after it.
+/// The test's choices for one instruction: an optional key press, and whether to take the log after
+/// the instruction.
 type Turn = (Option<u8>, bool);
 
 /// Runs a machine and records it. Returns each part of the log with the machine's position at that

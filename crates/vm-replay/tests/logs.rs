@@ -25,7 +25,7 @@ fn all_event_kinds_round_trip() {
 }
 
 #[test]
-fn logs_of_version_1_0_are_played() {
+fn version_1_0_log_can_be_replayed() {
     let mut log = record(&each_kind());
     assert_eq!(log[8..12], [1, 0, 2, 0]);
     log[10] = 0;
@@ -48,8 +48,8 @@ fn check_events_round_trip() {
 fn idle_run_logs_nothing() {
     let mut recorder = Recorder::new(&HEADER);
     let header = recorder.take().len();
-    // Ten seconds at 500 million instructions per second: a digest every 80 ms, and a network query
-    // every millisecond.
+    // Simulate ten seconds at 500 million instructions per second, with a digest every 80 ms and a
+    // network poll every millisecond.
     let mut length = 0;
     let mut now = 0;
     for ticks in (0..5_000_000_000_u64).step_by(500_000) {

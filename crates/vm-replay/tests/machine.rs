@@ -1,5 +1,5 @@
-//! A toy machine in which every instruction depends on all earlier input: recorded once, replayed,
-//! and reset to any position.
+//! Tests recording, replaying and seeking with a toy machine in which every instruction depends on
+//! all earlier input.
 
 use std::collections::HashMap;
 
@@ -135,11 +135,11 @@ fn divergence_is_detected() {
     recorder.record(Pos::at(100, 200), &Event::Button);
     recorder.look(0, 300, None, frame());
     let log = recorder.take();
-    // The machine makes no query, and reaches the button too early.
+    // Diverge by reaching the button event without polling the network.
     let mut replayer = Replayer::new(&log).unwrap();
     replayer.play();
     assert_eq!(replayer.diverged(), Some(Pos::at(100, 200)));
-    // The machine makes one query too many before the button.
+    // Diverge by polling the network once too often before the button event.
     let mut replayer = Replayer::new(&log).unwrap();
     replayer.look(0, 10);
     assert_eq!(replayer.diverged(), None);

@@ -1,5 +1,5 @@
-//! A machine and its backup with a slow connection, until the machine crashes: outside observers
-//! see a single machine.
+//! Runs a machine and its backup over a slow connection until the machine crashes, and checks that
+//! outside observers see the output of a single machine.
 
 use std::collections::VecDeque;
 
@@ -112,8 +112,9 @@ impl Second {
     }
 }
 
-/// The events around an instruction of the first machine: a key, a frame, the number of messages
-/// that arrive in each direction, and whether the second machine runs.
+/// The test's choices for one instruction of the first machine: an optional key press, an optional
+/// frame, the number of messages that arrive in each direction, and whether the second machine
+/// runs.
 type Turn = (Option<u8>, Option<u8>, usize, usize, bool);
 
 proptest! {
@@ -146,7 +147,7 @@ proptest! {
             }
             first.release(&mut heard);
         }
-        // The first machine has crashed. Some of its messages still arrive.
+        // Crash the first machine. Some of its messages still arrive.
         for message in there.drain(..arrive.min(there.len())) {
             second.receive(&message);
         }
@@ -160,7 +161,8 @@ proptest! {
         let again = second.kept.iter().filter(|output| heard.contains(output)).count();
         heard.extend(second.kept.drain(..).skip(again));
 
-        // All output of the surviving machine, in order and without duplicates.
+        // Observers must have seen all output of the surviving machine, in order and without
+        // duplicates.
         let log = second.replayer.go_live().take();
         let mut log = Replayer::new(log).unwrap();
         let mut expected = Vec::new();

@@ -11,7 +11,7 @@ fn positions(timeline: &Timeline<u64>) -> Vec<u64> {
     timeline.kept().map(|(pos, _)| pos.ticks).collect()
 }
 
-/// 45,000 snapshot intervals of 80 ms are one hour.
+/// Simulates one hour, which is 45,000 snapshot intervals of 80 ms.
 #[test]
 fn older_snapshots_are_thinned() {
     const DISTANCE: u64 = 40_000_000;
@@ -55,7 +55,7 @@ fn seek_starts_at_preceding_snapshot() {
         (2, position_at_ticks(2_000), position_at_ticks(2_999))
     );
     assert_eq!(plan.keep_at, [2_359, 2_839, 2_959, 2_989]);
-    // A snapshot at exactly this position.
+    // Seek to a position that has a snapshot.
     let plan = timeline.go(position_at_ticks(3_000)).unwrap();
     assert_eq!((plan.restore, plan.keep_at), (3, vec![]));
     // A position with a fault or idle time comes after the snapshot at the same instruction count,
@@ -137,8 +137,8 @@ proptest! {
             model.sort_unstable();
             let kept: Vec<_> = timeline.kept().map(|(pos, id)| (pos.ticks, *id)).collect();
             prop_assert_eq!(&kept, &model);
-            // The next step back is short, though slightly longer if there is room for only a few
-            // snapshots.
+            // The next step backwards must replay only a few instructions, or slightly more if
+            // there is room for only a few snapshots.
             if let Some(to) = target {
                 let again = timeline.go(position_at_ticks(to - 1)).unwrap();
                 let longest = if limit < 20 { 20 } else { 10 };

@@ -1,4 +1,4 @@
-//! Runs for the tests.
+//! A header and sample events that the tests share.
 
 use vm_replay::{Event, Header, Pos, Recorder};
 
