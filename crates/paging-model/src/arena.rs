@@ -76,7 +76,8 @@ pub fn entry_64(random: &mut Random) -> u64 {
     entry
 }
 
-/// A 64-bit entry for PAE paging: without protection key.
+/// Returns a random 64-bit entry for PAE paging. Bits 62:52, which include the protection key, are
+/// usually clear.
 pub fn entry_pae(random: &mut Random) -> u64 {
     let mut entry = entry_64(random);
     if random.chance(96) {
@@ -104,7 +105,7 @@ pub fn plant_pdptes(random: &mut Random, image: &mut Image, at: u64, allowed: u6
     }
 }
 
-/// Two 32-bit entries.
+/// Returns two random 32-bit entries, packed into one word.
 pub fn entries_32(random: &mut Random) -> u64 {
     let low = entry_64(random) & 0xffff_ffff;
     low | entry_64(random) << 32
@@ -134,7 +135,7 @@ pub fn registers(random: &mut Random, cr4: u64, efer: u64) -> Registers {
         cr3,
         cr4: cr4 | random.next() & optional_cr4,
         efer: efer | if random.chance(80) { 1 << 11 } else { 0 },
-        // Most keys permit most accesses.
+        // AND two random numbers, so that most keys permit most accesses.
         pkru: (random.next() & random.next()) as u32,
         pkrs: (random.next() & random.next()) as u32,
         pdptes: Pdptes::Memory,

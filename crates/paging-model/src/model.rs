@@ -90,8 +90,8 @@ impl WalkRequest {
         let Some(mode) = self.mode() else {
             return Outcome::Mapped(self.mapping_without_paging());
         };
-        match self.collect(mode, image) {
-            Ok(used) => self.access(mode, &used, image),
+        match self.collect_entries(mode, image) {
+            Ok(used) => self.check_access(mode, &used, image),
             Err(outcome) => outcome,
         }
     }
@@ -128,8 +128,9 @@ impl WalkRequest {
         }
     }
 
-    /// Follows the tables. Entries that reference a table are marked when they are passed.
-    fn collect(&self, mode: Mode, image: &mut Image) -> Result<Vec<Used>, Outcome> {
+    /// Walks the page tables, and returns the entries used. Each entry that references a table is
+    /// marked as accessed when the walk passes it.
+    fn collect_entries(&self, mode: Mode, image: &mut Image) -> Result<Vec<Used>, Outcome> {
         let mut used = Vec::new();
         let mut table = extract_bits(self.registers.cr3, 12, 51) << 12;
         let mut level = match mode {
@@ -165,7 +166,7 @@ impl WalkRequest {
             if !is_bit_set(value, 0) {
                 return Err(self.page_fault(false, false, false));
             }
-            let reserved = self.reserved(mode, level, value);
+            let reserved = self.reserved_bits(mode, level, value);
             if reserved.iter().any(|&n| is_bit_set(value, n)) {
                 return Err(self.page_fault(true, true, false));
             }
@@ -189,8 +190,8 @@ impl WalkRequest {
         }
     }
 
-    /// The numbers of the bits that must be zero.
-    fn reserved(&self, mode: Mode, level: u8, value: u64) -> Vec<u8> {
+    /// Returns the positions of the reserved bits of an entry, which must be zero.
+    fn reserved_bits(&self, mode: Mode, level: u8, value: u64) -> Vec<u8> {
         let m = self.processor.maxphyaddr;
         let mut reserved: Vec<u8> = Vec::new();
         match mode {
@@ -233,9 +234,9 @@ impl WalkRequest {
     }
 
     /// Decides whether the access is permitted, and marks the leaf.
-    fn access(&self, mode: Mode, used: &[Used], image: &mut Image) -> Outcome {
+    fn check_access(&self, mode: Mode, used: &[Used], image: &mut Image) -> Outcome {
         let leaf = *used.last().expect("a walk uses at least one entry");
-        // SDM 4.4.1: a PDPTE has no permission bits.
+        // Skip the PDPTE of PAE paging, because it has no permission bits (SDM 4.4.1).
         let rights: Vec<u64> = used
             .iter()
             .filter(|used| !(mode == Mode::Pae && used.level == 3))
@@ -307,7 +308,7 @@ impl WalkRequest {
             let at = leaf.at.expect("a PDPTE maps no page");
             image.set_bits(at, if write { &[5, 6] } else { &[5] });
         }
-        let (gpa, size) = self.page(mode, leaf);
+        let (gpa, size) = self.gpa_and_page_size(mode, leaf);
         Outcome::Mapped(Mapped {
             gpa,
             size,
@@ -320,7 +321,7 @@ impl WalkRequest {
         })
     }
 
-    fn page(&self, mode: Mode, leaf: Used) -> (u64, u64) {
+    fn gpa_and_page_size(&self, mode: Mode, leaf: Used) -> (u64, u64) {
         let shift = match (mode, leaf.level) {
             (_, 1) => 12,
             (Mode::Bits32, _) => 22,
@@ -357,7 +358,7 @@ impl WalkRequest {
 }
 
 impl Image {
-    fn bytes(&mut self, at: u64, size: usize) -> Option<&mut [u8]> {
+    fn bytes_at(&mut self, at: u64, size: usize) -> Option<&mut [u8]> {
         self.0.iter_mut().find_map(|(base, bytes)| {
             let offset = usize::try_from(at.checked_sub(*base)?).ok()?;
             bytes.get_mut(offset..offset.checked_add(size)?)
@@ -365,7 +366,7 @@ impl Image {
     }
 
     fn read(&mut self, at: u64, size: usize) -> Option<u64> {
-        let bytes = self.bytes(at, size)?;
+        let bytes = self.bytes_at(at, size)?;
         Some(
             bytes
                 .iter()
@@ -374,9 +375,9 @@ impl Image {
         )
     }
 
-    /// All these bits are in the lowest byte.
+    /// Sets the given bits of the entry at `at`. All of them must be in its lowest byte.
     fn set_bits(&mut self, at: u64, numbers: &[u8]) {
-        let bytes = self.bytes(at, 1).expect("the entry was read");
+        let bytes = self.bytes_at(at, 1).expect("the entry was read");
         for number in numbers {
             bytes[0] |= 1 << number;
         }

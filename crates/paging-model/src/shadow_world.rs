@@ -1,8 +1,8 @@
-//! A model of a guest, a host and a processor around a shadow paging engine, driven by a sequence
-//! of numbers.
+//! A model of a guest, a host and a processor, for testing a shadow paging engine. A sequence of
+//! numbers selects the model's actions.
 //!
-//! The processor has a TLB that drops only what it is told to drop. Every access that it permits
-//! must match the result of a walk at some time since the guest's last flush. The guest is in
+//! The processor's TLB drops an entry only when it is told to. Every access that the TLB permits
+//! must match the result of a page walk at some time since the guest's last flush. The guest uses
 //! 4-level, PAE or 32-bit paging.
 
 use std::cell::RefCell;
@@ -107,7 +107,8 @@ impl MachineMap for Machine {
     }
 }
 
-/// A processor's TLB: the translations read from the shadow, by root.
+/// A processor's TLB. It caches the translations that were read from the shadow page tables, keyed
+/// by root and page.
 #[derive(Debug)]
 pub struct Tlb {
     root: u16,
@@ -129,7 +130,8 @@ impl Tlb {
             root: 0,
             cached: FxHashMap::default(),
             context: Context::new(&PROCESSOR, &mode.registers()),
-            // Large enough not to grow, so that only allocations of the engine are counted.
+            // Preallocate enough that the map never grows, so that only the engine's allocations
+            // are counted.
             entries: FxHashMap::with_capacity_and_hasher(1 << 13, FxBuildHasher),
         }
     }
@@ -234,8 +236,8 @@ impl Mode {
         }
     }
 
-    /// CR3 of a process, 0 to 5. In PAE paging all are in one frame; in 4-level paging there are
-    /// two roots, each with three PCIDs.
+    /// Returns the CR3 value of `process`, which is 0 to 5. In PAE paging, all roots are in one
+    /// frame. In 4-level paging there are two roots, each with three PCIDs.
     fn cr3(self, process: u64) -> u64 {
         match self {
             Self::FourLevel => (1 + process % 2) << 12,
@@ -253,7 +255,7 @@ impl Mode {
 
     /// Returns the virtual address of the third page directory entry, which maps the same pages as
     /// the first entry.
-    fn alias(self) -> u64 {
+    fn alias_base_address(self) -> u64 {
         match self {
             Self::FourLevel | Self::Pae => 0x40_0000,
             Self::Legacy => 0x80_0000,
@@ -264,7 +266,8 @@ impl Mode {
     /// them.
     fn kept_pages(self) -> impl Iterator<Item = u64> {
         let page = |number: u64| number << 12;
-        let again = (0..KEPT_FRAMES / 2).map(move |number| self.alias() + page(number));
+        let again =
+            (0..KEPT_FRAMES / 2).map(move |number| self.alias_base_address() + page(number));
         (0..KEPT_FRAMES).map(page).chain(again)
     }
 }
@@ -336,7 +339,7 @@ impl World {
             history: FxHashMap::default(),
             events: EventCounts::default(),
         };
-        world.lay_out();
+        world.build_initial_tables();
         world.switch(0, true);
         world
     }
@@ -344,7 +347,7 @@ impl World {
     /// Builds the initial page tables, in which all processes share the tables below their roots.
     /// The first 24 pages are identity-mapped. A large page follows at 2 MiB (4 MiB in 32-bit
     /// paging), and then an alias of the first pages.
-    fn lay_out(&mut self) {
+    fn build_initial_tables(&mut self) {
         let roots = (0..6).map(|process| Gpa(self.mode.cr3(process)));
         match self.mode {
             Mode::FourLevel => {
@@ -388,7 +391,7 @@ impl World {
         match next()? % 16 {
             0..=3 => self.access(next)?,
             4..=7 => self.write_table(next)?,
-            8 => self.announce(next)?,
+            8 => self.write_and_announce_entry(next)?,
             9 => {
                 let (process, flush) = (next()? % 6, next()? % 2 == 0);
                 self.switch(process, flush);
@@ -397,7 +400,7 @@ impl World {
                 }
             }
             10 | 11 => {
-                let gva = self.page(next)?;
+                let gva = self.random_page(next)?;
                 if let Err(violation) = self.invlpg(gva) {
                     return Some(Err(violation));
                 }
@@ -405,20 +408,20 @@ impl World {
             12 => self.toggle_trace(next)?,
             13 => self.move_frame(next)?,
             14 => self.flush_all(),
-            _ => self.repair(next)?,
+            _ => self.maybe_restore_tables(next)?,
         }
         Some(self.check())
     }
 
     /// An access to any page, through the TLB.
     fn access(&mut self, next: &mut Numbers<'_>) -> Option<()> {
-        let gva = self.page(next)? + next()? % 512 * 8;
+        let gva = self.random_page(next)? + next()? % 512 * 8;
         let kinds = [AccessKind::Read, AccessKind::Write, AccessKind::Fetch];
         let kind = kinds[usize::try_from(next()? % 3).unwrap()];
         let privileges = [Privilege::User, Privilege::Supervisor];
         let privilege = privileges[usize::try_from(next()? % 2).unwrap()];
         // Write a value that looks like a page table entry, because the page may be a page table.
-        let value = self.entry(next)?;
+        let value = self.random_entry(next)?;
         self.perform(gva, Access::new(kind, privilege), value);
         Some(())
     }
@@ -430,8 +433,8 @@ impl World {
             0 => 5,
             _ => 1 + number / 2 % TABLE_FRAMES,
         };
-        let gva = (frame << 12) + index(next)? * 8;
-        let value = self.entry(next)?;
+        let gva = (frame << 12) + random_index(next)? * 8;
+        let value = self.random_entry(next)?;
         self.perform(
             gva,
             Access::new(AccessKind::Write, Privilege::Supervisor),
@@ -526,9 +529,9 @@ impl World {
             .store(Gpa(gfn << 12 | hpa.0 & 0xfff & !7), value);
     }
 
-    fn announce(&mut self, next: &mut Numbers<'_>) -> Option<()> {
-        let gpa = Gpa(((1 + next()? % TABLE_FRAMES) << 12) + index(next)? * 8);
-        self.memory.store(gpa, self.entry(next)?);
+    fn write_and_announce_entry(&mut self, next: &mut Numbers<'_>) -> Option<()> {
+        let gpa = Gpa(((1 + next()? % TABLE_FRAMES) << 12) + random_index(next)? * 8);
+        self.memory.store(gpa, self.random_entry(next)?);
         let guest = Guest {
             memory: &self.memory,
             map: &self.machine,
@@ -553,7 +556,8 @@ impl World {
             context: &self.context,
         };
         self.shadow.switch_root(guest, pcid, flush);
-        // The engine synchronizes everything, whether the guest flushes or not.
+        // Forget all old translations, because the engine resynchronizes everything on a root
+        // switch, even if the guest does not flush.
         self.history.clear();
     }
 
@@ -574,7 +578,8 @@ impl World {
         Pdptes::Latched(loaded.expect("no reserved bits"))
     }
 
-    /// Checks that no translation is stale after a complete flush.
+    /// Checks that none of the kept pages has a stale translation. Call this after a complete
+    /// flush.
     fn check_kept_pages(&self) -> Result<(), Violation> {
         let mut pages = self.mode.kept_pages().map(Gva);
         pages.try_for_each(|page| self.shadow.check_address(self.guest(), page))
@@ -629,9 +634,9 @@ impl World {
 
     /// Restores the page table entries that random writes have destroyed, and reports the writes to
     /// the engine.
-    fn repair(&mut self, next: &mut Numbers<'_>) -> Option<()> {
+    fn maybe_restore_tables(&mut self, next: &mut Numbers<'_>) -> Option<()> {
         if next()? % 2 == 0 {
-            self.lay_out();
+            self.build_initial_tables();
             let guest = Guest {
                 memory: &self.memory,
                 map: &self.machine,
@@ -642,13 +647,13 @@ impl World {
         Some(())
     }
 
-    /// A page that some entry may map.
-    fn page(&self, next: &mut Numbers<'_>) -> Option<u64> {
+    /// Picks a random virtual page that some page table entry may map.
+    fn random_page(&self, next: &mut Numbers<'_>) -> Option<u64> {
         let number = next()?;
         let rest = number >> 3;
         Some(match (number % 8, self.mode) {
             (0..=2, _) => (rest % KEPT_FRAMES) << 12,
-            (3, mode) => mode.alias() + ((rest % (KEPT_FRAMES / 2)) << 12),
+            (3, mode) => mode.alias_base_address() + ((rest % (KEPT_FRAMES / 2)) << 12),
             (4, Mode::Legacy) => 0x40_0000 + ((rest % 1024) << 12),
             (4, _) => 0x20_0000 + ((rest % 512) << 12),
             (_, mode) => {
@@ -671,13 +676,15 @@ impl World {
         })
     }
 
-    /// An entry that is valid in more than half of the cases; two of them in 32-bit paging.
-    fn entry(&self, next: &mut Numbers<'_>) -> Option<u64> {
+    /// Returns a random entry that is valid in more than half of the cases. In 32-bit paging, the
+    /// word holds two entries.
+    fn random_entry(&self, next: &mut Numbers<'_>) -> Option<u64> {
         match self.mode {
-            Mode::FourLevel => entry(next),
-            // An entry that is also valid as a PDPTE.
+            Mode::FourLevel => random_entry(next),
+            // Sometimes clear the flags that are reserved in a PDPTE, so that the entry can also
+            // serve as one.
             Mode::Pae => {
-                let entry = entry(next)?;
+                let entry = random_entry(next)?;
                 Some(if next()? % 8 == 0 {
                     entry & !0x1e6
                 } else {
@@ -685,7 +692,7 @@ impl World {
                 })
             }
             Mode::Legacy => {
-                let (low, high) = (entry(next)?, entry(next)?);
+                let (low, high) = (random_entry(next)?, random_entry(next)?);
                 Some(to_32_bit_entry(low) | to_32_bit_entry(high) << 32)
             }
         }
@@ -727,7 +734,7 @@ impl World {
                 continue;
             }
             let now = self.shadow.lookup(Gva(page));
-            let fresh = now.is_some_and(|now| is_within(&seen, &now));
+            let fresh = now.is_some_and(|now| is_same_page_with_no_more_rights(&seen, &now));
             assert!(fresh, "the TLB keeps {page:#x} as {seen:x?}, now {now:x?}");
             let history = self.history.get(&page).map_or(&[][..], Vec::as_slice);
             let legal = history
@@ -754,14 +761,14 @@ impl World {
     }
 }
 
-fn is_within(a: &Lookup, b: &Lookup) -> bool {
+fn is_same_page_with_no_more_rights(a: &Lookup, b: &Lookup) -> bool {
     a.hpa.0 & !0xfff == b.hpa.0 & !0xfff
         && a.writable <= b.writable
         && a.user <= b.user
         && a.executable <= b.executable
 }
 
-/// The initial address of a frame.
+/// Returns the host frame that initially backs guest frame `gfn`.
 fn initial_host_frame(gfn: u64) -> u64 {
     gfn + 0x10_0000 + (gfn / 512) * 0x200
 }
@@ -770,7 +777,7 @@ fn low_two_bits(number: u64) -> usize {
     usize::try_from(number % 4).unwrap()
 }
 
-fn index(next: &mut Numbers<'_>) -> Option<u64> {
+fn random_index(next: &mut Numbers<'_>) -> Option<u64> {
     let number = next()?;
     Some(if number % 4 == 0 {
         (number >> 2) % KEPT_FRAMES
@@ -780,7 +787,7 @@ fn index(next: &mut Numbers<'_>) -> Option<u64> {
 }
 
 /// An entry that is valid in more than half of the cases.
-fn entry(next: &mut Numbers<'_>) -> Option<u64> {
+fn random_entry(next: &mut Numbers<'_>) -> Option<u64> {
     let number = next()?;
     let frame = match number % 8 {
         0 => 0,
