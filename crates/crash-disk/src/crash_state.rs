@@ -23,13 +23,15 @@ impl Left {
             usize::try_from(random() % end).unwrap_or(0)
         };
         let kind = below(8);
-        // Keep all writes up to a point, as a cache that preserves the order would.
+        // Keep only the writes before `until`. A prefix is what a cache that preserves the order
+        // would leave.
         let until = match kind {
             0 => 0,
             1..=3 => below(writes + 1),
             _ => writes,
         };
-        // The probability, in sixteenths, that a remaining block keeps an older version.
+        // Choose the probability, in sixteenths, that a block loses some of its remaining writes
+        // and keeps an older version.
         let old = match kind {
             4 | 5 => 1,
             6 => 8,

@@ -106,7 +106,7 @@ impl<D: Disk> CrashDisk<D> {
             let pieces = self.blocks.get(block).map_or(&[][..], |pieces| pieces);
             let end = pieces.iter().position(|piece| piece == last);
             let end = end.expect("what is left is of this cache");
-            pieces[..=end].iter().map(|&piece| self.piece(piece))
+            pieces[..=end].iter().map(|&piece| self.cached_write(piece))
         })
     }
 
@@ -130,7 +130,7 @@ impl<D: Disk> CrashDisk<D> {
         Ok(())
     }
 
-    fn piece(&self, piece: usize) -> (u64, &[u8]) {
+    fn cached_write(&self, piece: usize) -> (u64, &[u8]) {
         let (sector, bytes) = &self.cache[piece];
         (*sector, bytes)
     }

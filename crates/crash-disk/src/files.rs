@@ -41,7 +41,8 @@ pub struct CrashFiles {
     durable: Files,
     /// Changes that are not yet durable, by sequence number.
     changes: BTreeMap<usize, Change>,
-    /// Each part's changes in order. Any prefix of them may reach the disk.
+    /// The sequence numbers of each [`Part`]'s changes, in order, keyed by the part's ID. Any
+    /// prefix of them may reach the disk.
     parts: BTreeMap<u64, Vec<usize>>,
     /// The ID of each part.
     part_ids: BTreeMap<Part, u64>,
@@ -92,13 +93,13 @@ impl CrashFiles {
         let (file, length) = self.open(name);
         let end = offset + bytes.len();
         if end > length {
-            self.change(Part::Length(file), Change::Length(file, end));
+            self.record_change(Part::Length(file), Change::Length(file, end));
         }
         let (mut at, mut rest) = (offset, bytes);
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(rest.len().min(SECTOR - at % SECTOR));
             let change = Change::Write(file, at, piece.into());
-            self.change(Part::Sector(file, at / SECTOR), change);
+            self.record_change(Part::Sector(file, at / SECTOR), change);
             (at, rest) = (at + piece.len(), after);
         }
     }
@@ -106,14 +107,14 @@ impl CrashFiles {
     /// Truncates or zero-extends a file, creating it if necessary.
     pub fn set_length(&mut self, name: &str, length: usize) {
         let (file, _) = self.open(name);
-        self.change(Part::Length(file), Change::Length(file, length));
+        self.record_change(Part::Length(file), Change::Length(file, length));
     }
 
     /// Renames a file, replacing any file called `to`. Returns `false` if `from` does not exist.
     pub fn rename(&mut self, from: &str, to: &str) -> bool {
         let exists = self.visible.names.contains_key(from);
         if exists && from != to {
-            self.change(Part::Names, Change::Rename(from.into(), to.into()));
+            self.record_change(Part::Names, Change::Rename(from.into(), to.into()));
         }
         exists
     }
@@ -122,7 +123,7 @@ impl CrashFiles {
     pub fn remove(&mut self, name: &str) -> bool {
         let exists = self.visible.names.contains_key(name);
         if exists {
-            self.change(Part::Names, Change::Remove(name.into()));
+            self.record_change(Part::Names, Change::Remove(name.into()));
         }
         exists
     }
@@ -132,13 +133,15 @@ impl CrashFiles {
         let Some(&file) = self.visible.names.get(name) else {
             return false;
         };
-        self.persist(|part| matches!(part, Part::Length(of) | Part::Sector(of, _) if of == file));
+        self.persist_parts(
+            |part| matches!(part, Part::Length(of) | Part::Sector(of, _) if of == file),
+        );
         true
     }
 
     /// Makes all directory entries durable.
     pub fn sync_names(&mut self) {
-        self.persist(|part| part == Part::Names);
+        self.persist_parts(|part| part == Part::Names);
     }
 
     /// All states that a power failure could leave now. Their number doubles with each sector that
@@ -153,7 +156,7 @@ impl CrashFiles {
         Left::draw(&self.parts, self.next_change, random)
     }
 
-    /// Simulates a power failure that leaves this state.
+    /// Simulates a power failure that leaves the files in the crash state `left`.
     ///
     /// # Panics
     ///
@@ -183,11 +186,11 @@ impl CrashFiles {
         }
         let file = self.next_file;
         self.next_file += 1;
-        self.change(Part::Names, Change::Create(name.into(), file));
+        self.record_change(Part::Names, Change::Create(name.into(), file));
         (file, 0)
     }
 
-    fn change(&mut self, part: Part, change: Change) {
+    fn record_change(&mut self, part: Part, change: Change) {
         self.visible.apply(&change);
         let next_part = self.part_ids.len() as u64;
         let number = *self.part_ids.entry(part).or_insert(next_part);
@@ -197,7 +200,7 @@ impl CrashFiles {
     }
 
     /// Makes the changes of some parts durable.
-    fn persist(&mut self, is_settled: impl Fn(Part) -> bool) {
+    fn persist_parts(&mut self, is_settled: impl Fn(Part) -> bool) {
         let settled = self.part_ids.iter().filter(|&(&part, _)| is_settled(part));
         let settled = settled.filter_map(|(_, number)| self.parts.remove(number));
         let mut settled: Vec<_> = settled.flatten().collect();

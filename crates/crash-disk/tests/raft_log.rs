@@ -43,7 +43,8 @@ impl File {
         bytes.copy_from_slice(&sectors[start..start + bytes.len()]);
     }
 
-    /// Whole sectors reach the disk, as from an operating system's page cache.
+    /// Writes `bytes` by rewriting the whole sectors that contain them, as an operating system's
+    /// page cache does.
     fn write(&mut self, offset: usize, bytes: &[u8]) {
         let first = offset / SECTOR * SECTOR;
         let mut sectors = vec![0; (offset + bytes.len()).next_multiple_of(SECTOR) - first];
@@ -52,7 +53,7 @@ impl File {
         self.disk.write((first / SECTOR) as u64, &sectors).unwrap();
     }
 
-    /// Returns whether the file exists afterwards.
+    /// Simulates a power failure for this file. Returns whether the file still exists afterwards.
     fn lose_power(&mut self, random: &mut impl FnMut() -> u64) -> bool {
         let left = self.disk.draw(&mut *random);
         self.disk.lose_power(&left).unwrap();
