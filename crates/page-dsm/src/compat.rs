@@ -3,8 +3,9 @@
 use crate::release::{Merge, ReleaseNode};
 use crate::{Memory, Node, NodeId, PageId, PageStatus, ProtocolError, Time};
 
-// A re-export cannot warn. These remain because an alias serves neither `use Enum::Variant` nor a
-// trait, and because an alias with its target's name would make two glob imports ambiguous.
+// `#[deprecated]` has no effect on a re-export, so the re-exported names below cause no warning.
+// They are not type aliases, because a type alias supports neither `use Enum::Variant` nor traits,
+// and because an alias with the same name as its target would make two glob imports ambiguous.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `PageStatus`")]
     #[doc(hidden)]

@@ -8,7 +8,7 @@ pub enum ConfigError {
     /// Too few or too many nodes.
     #[error("invalid number of nodes: {0}; use 1 to 64")]
     Nodes(u8),
-    /// This node does not exist in the configuration.
+    /// The ID of this node is not one of the configured node IDs.
     #[error("node {} is not among the configured ones", .0.0)]
     NotOneOfThem(NodeId),
 }

@@ -10,14 +10,14 @@ use crate::{NodeId, NodeSet};
 pub enum Mutation {
     /// The manager serves the next request without waiting until the receiver of a page confirms.
     NoConfirmation,
-    /// A writer begins before all copies are invalidated.
+    /// A node starts writing without waiting until all other copies are invalidated.
     NoAcknowledgement,
     /// Recovery treats an old copy as current even though the page was since granted to a writer
     /// that failed.
     TrustOldCopies,
 }
 
-/// Each bug replaces the rules that it breaks, and follows all others.
+/// Each mutation overrides the rules that it breaks, and delegates all others to `Standard`.
 impl Rules for Option<Mutation> {
     fn confirmation_to_await(&self, requester: NodeId) -> Option<NodeId> {
         match self {
@@ -47,10 +47,10 @@ impl Rules for Option<Mutation> {
         }
     }
 
-    fn is_handed_copy_current(&self, taker: NodeId, failed: NodeSet) -> bool {
+    fn is_relinquished_copy_current(&self, taker: NodeId, failed: NodeSet) -> bool {
         match self {
             Some(Mutation::TrustOldCopies) => true,
-            _ => Standard.is_handed_copy_current(taker, failed),
+            _ => Standard.is_relinquished_copy_current(taker, failed),
         }
     }
 }

@@ -166,13 +166,13 @@ impl<P> ReleaseNode<P> {
         memory: &mut impl Merge<Page = P>,
     ) -> Result<(), ProtocolError> {
         let me = self.me;
-        let slot = self.slot(page)?;
+        let slot = self.page_state_mut(page)?;
         if slot.access == Access::None {
             let is_first = slot.requested.is_none();
             slot.requested = slot.requested.max(Some(access));
             if self.lost_pages.contains(&page) {
                 memory.lose(page);
-            } else if is_first && self.slot(page)?.unmerged == 0 {
+            } else if is_first && self.page_state_mut(page)?.unmerged == 0 {
                 return self.fetch(page, memory);
             }
             return Ok(());
@@ -185,7 +185,7 @@ impl<P> ReleaseNode<P> {
             }
             self.dirty.insert(page);
         }
-        memory.allow(page, self.slot(page)?.access);
+        memory.allow(page, self.page_state_mut(page)?.access);
         Ok(())
     }
 
@@ -335,7 +335,7 @@ impl<P> ReleaseNode<P> {
     }
 
     fn flush_diff(&mut self, page: PageId, memory: &mut impl Merge<Page = P>) {
-        let Ok(slot) = self.slot(page) else {
+        let Ok(slot) = self.page_state_mut(page) else {
             return;
         };
         // Write-protect the page before comparing it with its twin. In the opposite order, a write
@@ -358,7 +358,7 @@ impl<P> ReleaseNode<P> {
     fn record_write(&mut self, page: PageId, by: NodeId) {
         self.clock += 1;
         let clock = self.clock;
-        if let Ok(slot) = self.slot(page) {
+        if let Ok(slot) = self.page_state_mut(page) {
             slot.changed.record_write(clock, by);
         }
     }
@@ -370,7 +370,7 @@ impl<P> ReleaseNode<P> {
         page: PageId,
         memory: &mut impl Merge<Page = P>,
     ) -> Result<(), ProtocolError> {
-        let home = self.slot(page)?.home;
+        let home = self.page_state_mut(page)?.home;
         if let Some(contents) = memory.reach(home, page) {
             return self.install_copy(home, page, contents, memory);
         }
@@ -385,7 +385,7 @@ impl<P> ReleaseNode<P> {
         contents: P,
         memory: &mut impl Merge<Page = P>,
     ) -> Result<(), ProtocolError> {
-        let slot = self.slot(page)?;
+        let slot = self.page_state_mut(page)?;
         let unsolicited = ProtocolError::Unasked { from, page };
         if slot.home != from || slot.access != Access::None {
             return Err(unsolicited);
@@ -402,7 +402,7 @@ impl<P> ReleaseNode<P> {
         page: PageId,
         memory: &mut impl Merge<Page = P>,
     ) -> Result<(), ProtocolError> {
-        let slot = self.slot(page)?;
+        let slot = self.page_state_mut(page)?;
         if slot.home != from || slot.unmerged == 0 {
             return Err(ProtocolError::Unasked { from, page });
         }
@@ -423,7 +423,7 @@ impl<P> ReleaseNode<P> {
         memory: &mut impl Merge<Page = P>,
     ) -> Result<(), ProtocolError> {
         for &page in pages {
-            if self.slot(page)?.home != from {
+            if self.page_state_mut(page)?.home != from {
                 return Err(ProtocolError::Unasked { from, page });
             }
         }
@@ -433,14 +433,14 @@ impl<P> ReleaseNode<P> {
         self.pending_acquires[index] = replies.ok_or(ProtocolError::Unasked { from, page })?;
         self.home_clocks[index] = clock.max(self.home_clocks[index]);
         for &page in pages {
-            if self.slot(page)?.access == Access::None {
+            if self.page_state_mut(page)?.access == Access::None {
                 continue;
             }
             // Flush local writes before the copy is invalidated, or they would be lost.
             if self.dirty.remove(&page) {
                 self.flush_diff(page, memory);
             }
-            self.slot(page)?.access = Access::None;
+            self.page_state_mut(page)?.access = Access::None;
             memory.allow(page, Access::None);
         }
         Ok(())
@@ -448,14 +448,14 @@ impl<P> ReleaseNode<P> {
 
     fn check_home(&mut self, from: NodeId, page: PageId) -> Result<(), ProtocolError> {
         let me = self.me;
-        if self.slot(page)?.home == me {
+        if self.page_state_mut(page)?.home == me {
             Ok(())
         } else {
             Err(ProtocolError::NotHere { from, page })
         }
     }
 
-    fn slot(&mut self, page: PageId) -> Result<&mut PageState<P>, ProtocolError> {
+    fn page_state_mut(&mut self, page: PageId) -> Result<&mut PageState<P>, ProtocolError> {
         let index = usize::try_from(page.0).ok();
         let slot = index.and_then(|index| self.pages.get_mut(index));
         slot.ok_or(ProtocolError::NoSuchPage(page))

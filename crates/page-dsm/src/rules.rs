@@ -14,7 +14,8 @@ pub(crate) trait Rules {
         Some(requester)
     }
 
-    /// Only the node that the manager waits for may confirm.
+    /// Returns whether the manager accepts a confirmation from the node `from`. Only the node that
+    /// the manager is waiting for may confirm.
     fn accepts_confirmation(&self, awaited: Option<NodeId>, from: NodeId) -> bool {
         awaited == Some(from)
     }
@@ -25,15 +26,16 @@ pub(crate) trait Rules {
         invalidated.includes(copies)
     }
 
-    /// Each invalidation is acknowledged once, while the writer still waits. `invalidated` is
-    /// `None` if no write is pending.
+    /// Returns whether a writer accepts an invalidation acknowledgement from the node `from`. Each
+    /// node may acknowledge only once, and only while the write is pending. `invalidated` is `None`
+    /// if no write is pending.
     fn accepts_acknowledgement(&self, invalidated: Option<NodeSet>, from: NodeId) -> bool {
         invalidated.is_some_and(|nodes| !nodes.contains(from))
     }
 
     /// A copy that was handed to a writer is still current only if that writer is alive. A failed
     /// writer may have modified the page.
-    fn is_handed_copy_current(&self, taker: NodeId, failed: NodeSet) -> bool {
+    fn is_relinquished_copy_current(&self, taker: NodeId, failed: NodeSet) -> bool {
         !failed.contains(taker)
     }
 }

@@ -1,4 +1,4 @@
-//! The types for nodes, pages and rights.
+//! Basic types for node IDs, page IDs and access rights.
 
 use serde::{Deserialize, Serialize};
 

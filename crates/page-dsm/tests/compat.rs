@@ -1,4 +1,4 @@
-//! The names of 0.1.0 still work.
+//! Tests that the deprecated names from version 0.1.0 still work.
 
 #![expect(deprecated, reason = "tests the deprecated names")]
 
@@ -6,7 +6,7 @@ use page_dsm::Spread::Central;
 use page_dsm::{Config, Holding, Manager, Node, NodeId, PageId};
 
 #[test]
-fn node_with_released_names_reports_ownership() {
+fn deprecated_names_can_be_used_to_query_page_ownership() {
     let config = Config {
         manager: Manager::Fixed(Central),
         ..Config::new(2, 1)
@@ -16,7 +16,8 @@ fn node_with_released_names_reports_ownership() {
     assert!(owns);
 }
 
-/// Clippy fails if one of these names gives no warning.
+/// Checks that these names are deprecated. Clippy fails with an unfulfilled `expect` if importing
+/// one of them causes no warning.
 #[expect(unused_imports)]
 mod warnings {
     #[expect(deprecated)]

@@ -145,7 +145,7 @@ fn random_messages_do_not_panic() {
         let (mut node, mut memory) = (Node::new(config, NodeId(0)).unwrap(), memory());
         for _ in 0..60 {
             let access = [Access::Read, Access::Write][random.below(2)];
-            // Errors are the expected answer to random messages.
+            // Ignore the result, because most random messages are expected to cause an error.
             let _ = match random.below(12) {
                 0 => node.fault(0, random.page(), access, &mut memory),
                 1 if random.below(8) == 0 => node.peer_down(0, random.node(), &mut memory),

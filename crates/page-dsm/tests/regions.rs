@@ -299,7 +299,7 @@ fn node_can_leave_immediately_after_its_snapshot() {
 
 /// Starting with the wrong node count must not delete existing snapshots.
 #[test]
-fn snapshots_with_other_node_count_are_kept() {
+fn join_with_wrong_node_count_fails_and_keeps_snapshots() {
     let directory = tempfile::tempdir().unwrap();
     let snapshots = |options: &mut Options| options.snapshots = Some(directory.path().join("kept"));
     std::fs::create_dir(directory.path().join("kept")).unwrap();
@@ -311,7 +311,8 @@ fn snapshots_with_other_node_count_are_kept() {
         region.leave().unwrap();
     });
     let is_numbered = || directory.path().join("kept/nodes").exists();
-    // The `nodes` file is intact, missing (older releases), or empty or zeroed (power failure).
+    // Test each possible state of the `nodes` file: intact, missing (as in older releases), and
+    // empty or zeroed (as after a power failure).
     for left in [None, Some(None), Some(Some("")), Some(Some("\0\0"))] {
         if let Some(left) = left.filter(|_| is_numbered()) {
             let path = directory.path().join("kept/nodes");
@@ -485,7 +486,7 @@ fn nodes_connect_over_tcp() {
     });
 }
 
-/// The reader gets the pages, and neither node sends a message.
+/// With one-sided reads, the reader receives the pages although neither node sends a message.
 #[test]
 fn one_sided_reads_send_no_messages() {
     const FIRST: usize = 4 * 512;

@@ -11,7 +11,7 @@ use std::thread;
 use page_dsm::linux::{Faults, JoinError, Options, Peers, Region};
 
 const SIGBUS: i32 = 7;
-/// The exit code of the process's own handler.
+/// The exit code of the child process if its own SIGBUS handler has run.
 const HANDLED: i32 = 77;
 const SKIPPED: i32 = 78;
 /// The environment variable that tells a child process of this test what to do.

@@ -20,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let node = node.parse()?;
         let peers = Peers::Folder(directory.into());
         let region = Region::join(Options::new(node, NODES, peers, thread::PAGES))?;
-        let summary = thread::host(&region, node.into(), NODES.into())?;
+        let summary = thread::run_host(&region, node.into(), NODES.into())?;
         println!(
             "process {node}: one thread has found {} solutions of the eight queens, and moved {} \
              times between the processes; {} pages came here for that, and {:.1?} were spent on \

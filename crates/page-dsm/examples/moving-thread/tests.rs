@@ -44,7 +44,7 @@ fn host_thread(arguments: &str) {
         Err(JoinError::Memory(_)) => std::process::exit(SKIPPED),
         region => region.unwrap(),
     };
-    let summary = thread::host(&region, node.into(), 3).unwrap();
+    let summary = thread::run_host(&region, node.into(), 3).unwrap();
     // The eight queens problem has 92 solutions, and the thread migrates after each one.
     assert_eq!((summary.solutions, summary.moves), (92, 92));
     assert!(summary.pages > 0 && !summary.time.is_zero(), "{summary:?}");

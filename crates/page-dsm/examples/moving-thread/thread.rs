@@ -49,13 +49,13 @@ pub(crate) struct Summary {
 
 /// Runs the migrating thread whenever it is this process's turn. Fails if the processes have mapped
 /// the region at different addresses.
-pub(crate) fn host(region: &Region, node: u64, nodes: u64) -> Result<Summary, &'static str> {
+pub(crate) fn run_host(region: &Region, node: u64, nodes: u64) -> Result<Summary, &'static str> {
     let words = region.words();
     let address = words.as_ptr().expose_provenance();
     BASE.store(address, SeqCst);
     let address = address as u64;
     if node == 0 {
-        words[STACK].store(prepare(words), SeqCst);
+        words[STACK].store(init_stack(words), SeqCst);
         words[REGION_ADDRESS].store(address, SeqCst);
     }
     while words[REGION_ADDRESS].load(SeqCst) == 0 {
@@ -106,7 +106,7 @@ pub(crate) fn disable_aslr() -> io::Result<()> {
 
 /// Sets up the initial stack and returns its stack pointer. The layout is what `switch_stack`
 /// expects: six saved registers, followed by the return address.
-fn prepare(words: &[AtomicU64]) -> u64 {
+fn init_stack(words: &[AtomicU64]) -> u64 {
     // On function entry, the stack pointer must be 8 modulo 16, as it is after a `call`.
     let top = words.len() - 2;
     let thread_entry: extern "C" fn() -> ! = thread_entry;
@@ -140,8 +140,8 @@ unsafe extern "C" fn switch_stack(from: *mut u64, to: u64) {
 /// locks or system calls.
 extern "C" fn thread_entry() -> ! {
     let length = PAGES as usize * 512;
-    // SAFETY: `host` has stored the address of a region of `length` words in `BASE`, and keeps the
-    // region mapped while this thread runs.
+    // SAFETY: `run_host` has stored the address of a region of `length` words in `BASE`, and keeps
+    // the region mapped while this thread runs.
     let words = unsafe {
         let first = std::ptr::with_exposed_provenance::<AtomicU64>(BASE.load(SeqCst));
         std::slice::from_raw_parts(first, length)
@@ -156,7 +156,7 @@ extern "C" fn thread_entry() -> ! {
 
 /// Suspends the thread. The call returns in the process whose turn is next.
 fn yield_to_host(words: &[AtomicU64]) {
-    // SAFETY: `host` is suspended at `HOST_STACK_POINTER` in this process.
+    // SAFETY: `run_host` is suspended at `HOST_STACK_POINTER` in this process.
     unsafe { switch_stack(words[STACK].as_ptr(), HOST_STACK_POINTER.load(SeqCst)) };
 }
 
@@ -178,7 +178,7 @@ fn solve(words: &[AtomicU64], above: Option<&Queen<'_>>, row: u64) -> u64 {
     let mut solutions = 0;
     for column in 0..QUEENS {
         let queen = Queen { row, column, above };
-        if queen.is_safe() {
+        if queen.is_unattacked() {
             solutions += solve(words, Some(&queen), row + 1);
         }
     }
@@ -186,7 +186,7 @@ fn solve(words: &[AtomicU64], above: Option<&Queen<'_>>, row: u64) -> u64 {
 }
 
 impl Queen<'_> {
-    fn is_safe(&self) -> bool {
+    fn is_unattacked(&self) -> bool {
         let mut other = self.above;
         while let Some(queen) = other {
             let (rows, columns) = (self.row - queen.row, self.column.abs_diff(queen.column));

@@ -71,7 +71,7 @@ impl Engine {
             if service.is_stopped {
                 return Ok(service.history());
             }
-            mode = service.wait_mode();
+            mode = service.choose_wait_mode();
             self.wake_waiters(&state)?;
         }
     }
@@ -151,7 +151,7 @@ impl Engine {
         if needs_service || state.leader.is_some() {
             return self.wait_as_follower(state);
         }
-        let mode = (state.service.as_mut()).map_or(WaitMode::Skip, Service::wait_mode);
+        let mode = (state.service.as_mut()).map_or(WaitMode::Skip, Service::choose_wait_mode);
         // Poll without the lock, so that the service thread can still handle commands and timers.
         state.leader = Some(page);
         drop(state);

@@ -216,7 +216,8 @@ impl FaultPoller {
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
             wakeup: new_eventfd()?,
         };
-        // The timer's token is reused here, because it causes a wake-up and nothing else.
+        // Register the eventfd under the timer's token, because both events only need to wake the
+        // polling thread.
         let wakeup = fault_poller.wakeup.as_fd();
         register(&fault_poller.sockets, wakeup, TIMER_TOKEN, EventFlags::IN)?;
         Ok(fault_poller)

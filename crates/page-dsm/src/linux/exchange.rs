@@ -11,7 +11,7 @@ use super::links::{Link, Received};
 use super::pages::now;
 use super::region::RegionError;
 use super::service::Service;
-use super::statistics::count;
+use super::statistics::add_to_counter;
 use crate::protocol::{Body, SnapshotAction};
 use crate::release::ReleaseMessage;
 use crate::{Message, NodeId, ProtocolError};
@@ -19,7 +19,7 @@ use crate::{Message, NodeId, ProtocolError};
 impl Service {
     /// Reads and processes messages from one peer. Each call reads a bounded amount, so that other
     /// peers are not starved.
-    pub(super) fn serve_node(&mut self, from: NodeId) -> Result<(), RegionError> {
+    pub(super) fn receive_from_peer(&mut self, from: NodeId) -> Result<(), RegionError> {
         let index = usize::from(from.0);
         let Some(link) = self.links.get_mut(index).and_then(Option::as_mut) else {
             self.unread = self.unread.without(from);
@@ -194,8 +194,8 @@ impl Service {
         };
         let before = link.outbox.len();
         frame::write(packet, &mut link.outbox).map_err(RegionError::Memory)?;
-        count(&self.shared.counters.messages, 1);
-        count(&self.shared.counters.bytes, link.outbox.len() - before);
+        add_to_counter(&self.shared.counters.messages, 1);
+        add_to_counter(&self.shared.counters.bytes, link.outbox.len() - before);
         Ok(())
     }
 
@@ -204,13 +204,15 @@ impl Service {
             return Ok(());
         }
         let is_graceful = self.node.is_expected_to_leave(node);
-        // A snapshot can still complete only if the peer left gracefully after sending its marker.
+        // Drop the snapshots that can no longer complete. A snapshot can still complete only if the
+        // peer left gracefully after sending its marker.
         self.snapshots.retain(|_, snapshot| {
             is_graceful && (snapshot.is_complete || snapshot.markers_received.contains(node))
         });
         self.release_node.peer_down(node, &mut self.release_pages);
         if is_graceful {
-            // A departed node's home pages are lost with it, as `leave` documents.
+            // Poison the release-consistent pages whose home was the departed node. They are lost
+            // even in a graceful departure, as documented on `Region::leave`.
             let lost_pages = std::mem::take(&mut self.release_pages.poisoned);
             let poisoned = self.shared.poison_pages(&lost_pages);
             self.poisoned.extend(lost_pages);

@@ -64,9 +64,9 @@ impl Inbox {
         }
     }
 
-    /// Returns free buffer space to read into. Call [`fill`](Self::fill) afterwards with the number
-    /// of bytes read. The buffer grows only as data arrives, regardless of the length that a frame
-    /// header claims.
+    /// Returns free buffer space to read into. Call [`mark_filled`](Self::mark_filled) afterwards
+    /// with the number of bytes read. The buffer grows only as data arrives, regardless of the
+    /// length that a frame header claims.
     pub(super) fn spare_capacity(&mut self) -> &mut [u8] {
         if self.read > 0 {
             self.bytes.copy_within(self.read..self.filled, 0);
@@ -79,7 +79,7 @@ impl Inbox {
         &mut self.bytes[self.filled..]
     }
 
-    pub(super) fn fill(&mut self, count: usize) {
+    pub(super) fn mark_filled(&mut self, count: usize) {
         self.filled += count;
     }
 

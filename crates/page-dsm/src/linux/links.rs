@@ -243,7 +243,7 @@ fn handshake(
     let mut peer_memory = None;
     let mut exchange = || {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        stream.configure(remaining.max(Duration::from_millis(1)))?;
+        stream.set_socket_options(remaining.max(Duration::from_millis(1)))?;
         let mut bytes = Vec::new();
         frame::write(hello, &mut bytes)?;
         stream.send_with_memory(&bytes, memory)?;
@@ -256,7 +256,7 @@ fn handshake(
             peer_memory = stream
                 .receive_with_memory(&mut inbox.spare_capacity()[..1])?
                 .or_else(|| peer_memory.take());
-            inbox.fill(1);
+            inbox.mark_filled(1);
         }
     };
     let (inbox, other) = exchange().map_err(JoinError::Connect)?;
@@ -307,7 +307,7 @@ impl Link {
         match self.stream.read(buffer) {
             Ok(0) => Received::End,
             Ok(count) => {
-                self.inbox.fill(count);
+                self.inbox.mark_filled(count);
                 if count < length {
                     Received::All
                 } else {
@@ -356,7 +356,7 @@ fn is_retryable(error: &io::Error) -> bool {
 }
 
 impl Stream {
-    fn configure(&self, timeout: Duration) -> io::Result<()> {
+    fn set_socket_options(&self, timeout: Duration) -> io::Result<()> {
         match self {
             Self::Unix(stream) => {
                 stream.set_nonblocking(false)?;

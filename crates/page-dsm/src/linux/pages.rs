@@ -10,7 +10,7 @@ use serde_bytes::ByteBuf;
 
 use super::peer_memory::PeerMemory;
 use super::region::Shared;
-use super::statistics::{AccessEvent, count};
+use super::statistics::{AccessEvent, add_to_counter};
 use super::view::PAGE_SIZE;
 use crate::protocol::SavedPage;
 use crate::release::{Change, Merge};
@@ -104,12 +104,12 @@ impl Pages {
     }
 
     /// Returns the index of the page's first word.
-    fn start(&self, page: PageId) -> usize {
+    fn first_word_index(&self, page: PageId) -> usize {
         usize::try_from(self.to_global(page).0).unwrap_or(usize::MAX) * self.words
     }
 
     fn contents(&self, page: PageId) -> &[std::sync::atomic::AtomicU64] {
-        let start = self.start(page);
+        let start = self.first_word_index(page);
         &self.shared.view.contents()[start..start + self.words]
     }
 
@@ -162,7 +162,7 @@ impl Memory for Pages {
         for (word, value) in self.contents(page).iter().zip(values) {
             word.store(u64::from_le_bytes(*value), Release);
         }
-        count(&self.shared.counters.pages, 1);
+        add_to_counter(&self.shared.counters.pages, 1);
     }
 
     fn allow(&mut self, page: PageId, access: Access) {
@@ -210,7 +210,7 @@ impl Merge for Pages {
 
     fn reach(&mut self, home: NodeId, page: PageId) -> Option<ByteBuf> {
         let peer_memory = self.peer_memory.get(usize::from(home.0))?.as_ref()?;
-        let bytes = peer_memory.read(self.start(page) * WORD, self.words * WORD)?;
+        let bytes = peer_memory.read(self.first_word_index(page) * WORD, self.words * WORD)?;
         Some(ByteBuf::from(bytes))
     }
 }

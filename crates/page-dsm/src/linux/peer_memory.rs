@@ -17,7 +17,7 @@ use super::options::Faults;
 
 /// In one-sided mode, checks that every peer has sent its memory descriptor. In other modes, closes
 /// the descriptors.
-pub(super) fn retain_if_one_sided(
+pub(super) fn require_or_close_descriptors(
     links: &mut [Option<Link>],
     faults: Faults,
 ) -> Result<(), JoinError> {
@@ -64,8 +64,8 @@ pub(super) fn send(socket: &UnixStream, bytes: &[u8], memory: BorrowedFd<'_>) ->
 pub(super) fn receive(socket: &UnixStream, buffer: &mut [u8]) -> io::Result<Option<PeerMemory>> {
     let files = scm_rights::receive_exact(socket, buffer)?;
     let files = files.ok_or(io::ErrorKind::UnexpectedEof)?;
-    // Querying the seals succeeds only for memory-backed files. Reading any other file might block
-    // forever.
+    // Accept the descriptor only if it is a memory-backed file, because reading any other file
+    // might block forever. Querying the seals succeeds only for memory-backed files.
     let memory = files.into_iter().next_back();
     Ok(memory
         .filter(|file| fcntl_get_seals(file).is_ok())

@@ -204,7 +204,7 @@ impl Region {
         }
         let memory = shared.view.file();
         let mut links = links::connect(&options.peers, &hello, limit, options.patience, memory)?;
-        peer_memory::retain_if_one_sided(&mut links, faults)?;
+        peer_memory::require_or_close_descriptors(&mut links, faults)?;
         if let Some(Snapshots {
             directory, node, ..
         }) = &snapshots
@@ -266,7 +266,7 @@ impl Region {
     ///
     /// Fails if the service thread has stopped after an error.
     pub fn release(&self) -> Result<(), RegionError> {
-        self.command(Command::Release)
+        self.run_command(Command::Release)
     }
 
     /// Makes earlier releases by other processes visible to this one. Call it after locking, or
@@ -276,7 +276,7 @@ impl Region {
     ///
     /// Fails if the service thread has stopped after an error.
     pub fn acquire(&self) -> Result<(), RegionError> {
-        self.command(Command::Acquire)
+        self.run_command(Command::Acquire)
     }
 
     /// Writes this node's part of a snapshot to the directory, and returns its size in bytes. Only
@@ -300,7 +300,7 @@ impl Region {
             .commands
             .send(Command::Snapshot(SnapshotId(number), done));
         sent.map_err(|_| RegionError::Ended)?;
-        self.notify()?;
+        self.wake_service_thread()?;
         let pages = wait.recv().map_err(|_| RegionError::NoSnapshot)?;
         store::save(directory, number, *node, &pages).map_err(RegionError::Write)
     }
@@ -343,21 +343,21 @@ impl Region {
     ///
     /// Fails if the service thread has stopped after an error.
     pub fn leave(mut self) -> Result<Vec<AccessEvent>, RegionError> {
-        let result = self.command(Command::Leave);
+        let result = self.run_command(Command::Leave);
         let service = self.service.take().ok_or(RegionError::Ended)?;
         let history = service.join().map_err(|_| RegionError::Ended)??;
         result.map(|()| history)
     }
 
-    fn command(&self, command: fn(Sender<()>) -> Command) -> Result<(), RegionError> {
+    fn run_command(&self, command: fn(Sender<()>) -> Command) -> Result<(), RegionError> {
         let (done, wait) = mpsc::channel();
         let sent = self.commands.send(command(done));
         sent.map_err(|_| RegionError::Ended)?;
-        self.notify()?;
+        self.wake_service_thread()?;
         wait.recv().map_err(|_| RegionError::Ended)
     }
 
-    fn notify(&self) -> Result<(), RegionError> {
+    fn wake_service_thread(&self) -> Result<(), RegionError> {
         self.shared.events.notify().map_err(RegionError::Memory)
     }
 }
@@ -402,7 +402,7 @@ impl Drop for Region {
     fn drop(&mut self) {
         if let Some(service) = self.service.take() {
             let _ = self.commands.send(Command::Crash);
-            let _ = self.notify();
+            let _ = self.wake_service_thread();
             let _ = service.join();
         }
     }

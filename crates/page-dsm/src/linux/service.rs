@@ -14,7 +14,7 @@ use super::frame::Hello;
 use super::links::{JoinError, Link};
 use super::pages::{Pages, now};
 use super::region::{RegionError, Shared};
-use super::statistics::{AccessEvent, count};
+use super::statistics::{AccessEvent, add_to_counter};
 use super::view::FAULTS_MAX;
 use crate::protocol::{SavedPage, SnapshotChannels};
 use crate::release::ReleaseNode;
@@ -32,7 +32,7 @@ pub(super) enum Command {
     /// Takes part in the given snapshot, and replies with the pages that this node must save.
     Snapshot(SnapshotId, Sender<Vec<SavedPage<ByteBuf>>>),
     Leave(Sender<()>),
-    /// Ends immediately.
+    /// Stops the service immediately, without transferring its pages to other nodes.
     Crash,
 }
 
@@ -138,13 +138,13 @@ impl Service {
         }
         self.closing = self.closing.union(ready.hung_up);
         for node in ready.nodes.union(self.unread).iter() {
-            self.serve_node(node)?;
+            self.receive_from_peer(node)?;
         }
-        self.finish(is_service)
+        self.finish_iteration(is_service)
     }
 
     /// Decides how to wait before the next event-loop iteration.
-    pub(super) fn wait_mode(&mut self) -> WaitMode {
+    pub(super) fn choose_wait_mode(&mut self) -> WaitMode {
         let awaiting_reply = std::mem::take(&mut self.awaiting_reply);
         let is_idle = self.unread.is_empty();
         self.unread = self.unread.union(awaiting_reply);
@@ -155,7 +155,7 @@ impl Service {
         }
     }
 
-    fn finish(&mut self, is_service: bool) -> Result<(), RegionError> {
+    fn finish_iteration(&mut self, is_service: bool) -> Result<(), RegionError> {
         if self.node.next_deadline().is_some_and(|at| at <= now()) {
             let ticked = self.node.tick(now(), &mut self.pages);
             self.finish_input(ticked, None)?;
@@ -211,7 +211,7 @@ impl Service {
         } else {
             &counters.read_faults
         };
-        count(counter, 1);
+        add_to_counter(counter, 1);
     }
 
     /// Requests access to a page on behalf of the calling thread.
@@ -328,7 +328,8 @@ impl Service {
     pub(super) fn has_unreported_loss(&self) -> bool {
         let has_poisoned =
             !self.pages.poisoned.is_empty() || !self.release_pages.poisoned.is_empty();
-        // Flush the recovery messages first, because the application may exit when it is notified.
+        // Wait until the recovery messages have been sent, because the application may exit when it
+        // is notified of the loss.
         (!self.lost.is_empty() || has_poisoned) && self.node.is_recovered() && !self.has_output()
     }
 
@@ -347,7 +348,8 @@ impl Service {
     }
 
     fn complete_commands(&mut self) {
-        // Send errors are ignored, because the caller may no longer be waiting.
+        // Notify the threads whose commands have completed. Ignore send errors, because a thread
+        // may no longer be waiting.
         if self.release_node.is_released() {
             self.releasing.drain(..).for_each(|done| _ = done.send(()));
         }

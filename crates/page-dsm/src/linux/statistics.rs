@@ -54,6 +54,6 @@ impl Counters {
 }
 
 /// Adds `more` to a counter.
-pub(super) fn count(counter: &AtomicU64, more: usize) {
+pub(super) fn add_to_counter(counter: &AtomicU64, more: usize) {
     counter.fetch_add(u64::try_from(more).unwrap_or(u64::MAX), Relaxed);
 }

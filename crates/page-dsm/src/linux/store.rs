@@ -126,7 +126,7 @@ pub(super) fn load(
     for number in 1..=number {
         let mut saved = Vec::new();
         for node in 0..nodes {
-            saved.extend(read(&path(directory, number, node))?);
+            saved.extend(read_snapshot_file(&path(directory, number, node))?);
         }
         // Within a snapshot, the highest version of a page wins. Across snapshots, the later
         // snapshot wins.
@@ -142,7 +142,7 @@ pub(super) fn load(
         .collect())
 }
 
-fn read(path: &Path) -> io::Result<Vec<SavedPage<ByteBuf>>> {
+fn read_snapshot_file(path: &Path) -> io::Result<Vec<SavedPage<ByteBuf>>> {
     let corrupt = || {
         io::Error::new(
             io::ErrorKind::InvalidData,

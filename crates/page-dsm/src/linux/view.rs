@@ -100,8 +100,9 @@ impl Mapping {
             // SAFETY: this replaces a part of the mapping created above, which is not in use yet.
             unsafe { mmap(start, length, protection, flags, &view.file, 0)? };
         }
-        let pages = range(view.user, total_length);
-        // SAFETY: this is the value's own mapping, whose users expect accesses to wait or fail.
+        let pages = userfault_range(view.user, total_length);
+        // SAFETY: the range is the application mapping that `view` owns. Its users expect that an
+        // access may block or fail.
         unsafe { view.faults.register(pages, MODES) }?;
         // A forked child does not take part in the protocol, so it must not inherit the mappings.
         for (start, length) in [(view.user, total_length), (view.service, length)] {
@@ -140,10 +141,10 @@ impl Mapping {
     /// Reads up to [`FAULTS_MAX`] pending faults.
     pub(super) fn next_faults(&self) -> io::Result<Vec<(PageId, Access)>> {
         let faults = self.faults.read_faults::<FAULTS_MAX>()?;
-        faults.map(|fault| self.locate(fault)).collect()
+        faults.map(|fault| self.decode_fault(fault)).collect()
     }
 
-    fn locate(&self, fault: Fault) -> io::Result<(PageId, Access)> {
+    fn decode_fault(&self, fault: Fault) -> io::Result<(PageId, Access)> {
         let access = if fault.is_write {
             Access::Write
         } else {
@@ -188,7 +189,8 @@ impl Mapping {
 
     /// Poisons the page, so that all further accesses raise SIGBUS.
     pub(super) fn poison(&self, page: PageId) -> rustix::io::Result<()> {
-        // A page that was read-only leaves a marker in the page table, which must be removed first.
+        // Clear write protection first. A page that was read-only leaves a write-protection marker
+        // in the page table, which must be removed before the page can be poisoned.
         self.protect(page, true)?;
         self.faults.poison(self.range_of(page))
     }
@@ -202,7 +204,7 @@ impl Mapping {
     }
 
     fn range_of(&self, page: PageId) -> Pages {
-        range(self.address_of(page), PAGE_SIZE)
+        userfault_range(self.address_of(page), PAGE_SIZE)
     }
 }
 
@@ -217,7 +219,7 @@ impl Drop for Mapping {
     }
 }
 
-fn range(start: *mut u8, length: usize) -> Pages {
+fn userfault_range(start: *mut u8, length: usize) -> Pages {
     let number = |value| u64::try_from(value).unwrap_or(u64::MAX);
     Pages {
         start: number(start.addr()),

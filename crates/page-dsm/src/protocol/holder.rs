@@ -129,7 +129,8 @@ impl<P> Node<P> {
         let has_contents = contents.is_some();
         if let Some(contents) = contents {
             memory.store(page, contents);
-            // Until all other copies are invalidated, this is only a copy of the previous version.
+            // A write grant carries the version that this node is going to create. Until all other
+            // copies are invalidated, this node holds only a copy of the previous version.
             state.version = grant.version.saturating_sub(u64::from(grant.write));
             state.taker = Some(me);
         }

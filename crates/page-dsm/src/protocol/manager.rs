@@ -17,8 +17,8 @@ pub(super) struct DirectoryEntry {
     pub(super) version: u64,
     /// The node whose request is being served. It must confirm before the next request is served.
     pub(super) in_progress: Option<NodeId>,
-    /// Whether the `in_progress` node's confirmation is implied once this node has sent all its
-    /// messages.
+    /// Whether the request of the `in_progress` node needs no `Confirm`. It then counts as
+    /// confirmed as soon as this node has sent all its messages for the request.
     pub(super) has_implicit_confirm: bool,
     pub(super) queue: VecDeque<PageRequest>,
 }
@@ -103,7 +103,8 @@ impl<P> Node<P> {
         self.serve(page);
     }
 
-    /// Serves the next request, unless one is in progress.
+    /// Serves the next queued request for `page`, unless another request for the page is in
+    /// progress.
     pub(super) fn serve(&mut self, page: PageId) {
         // After a failure, no page moves until every node has acknowledged the recovery result.
         if !self.unacknowledged.is_empty() {

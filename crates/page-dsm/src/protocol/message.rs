@@ -51,7 +51,7 @@ pub enum Body<P> {
         page: PageId,
         /// The next writer.
         writer: NodeId,
-        /// The version that the next writer creates.
+        /// The version that the page will have once the next writer has been granted access.
         version: u64,
     },
     /// Acknowledges an `Invalidate`. It is sent to the next writer.

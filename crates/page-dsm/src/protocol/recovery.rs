@@ -37,7 +37,7 @@ impl<P> Node<P> {
         self.recovered_managers = NodeSet::EMPTY;
         self.unacknowledged = NodeSet::EMPTY;
         self.is_rebuilding = true;
-        self.report();
+        self.send_reports();
         // The managers have dropped their queues, so repeat the pending requests.
         for page in (0..self.config.pages).map(PageId) {
             let pending = self
@@ -53,7 +53,7 @@ impl<P> Node<P> {
         }
     }
 
-    fn report(&mut self) {
+    fn send_reports(&mut self) {
         let mut reports: BTreeMap<NodeId, Vec<Report>> = BTreeMap::new();
         for node in self.other_live_nodes().with(self.me).iter() {
             reports.insert(node, Vec::new());
@@ -65,7 +65,8 @@ impl<P> Node<P> {
                 .page_state(page)
                 .ok()
                 .filter(|state| state.access == Access::None);
-            let replica = replica.and_then(|state| self.copies.later_than(page, state.version));
+            let replica =
+                replica.and_then(|state| self.copies.replica_newer_than(page, state.version));
             let Ok(state) = self.page_state_mut(page) else {
                 continue;
             };
@@ -109,12 +110,12 @@ impl<P> Node<P> {
         }
         self.reports.insert(from, reports);
         if self.reports.len() == self.other_live_nodes().len() + 1 {
-            self.rebuild();
+            self.rebuild_directory();
         }
         Ok(())
     }
 
-    fn rebuild(&mut self) {
+    fn rebuild_directory(&mut self) {
         self.is_rebuilding = false;
         let mut found: BTreeMap<PageId, Vec<(NodeId, Report)>> = BTreeMap::new();
         for (node, reports) in std::mem::take(&mut self.reports) {
@@ -156,8 +157,8 @@ impl<P> Node<P> {
             return RecoveredPage::Owned;
         }
         let reader = valid.clone().next().map(|&(node, _)| node);
-        // Without an owner, prefer a reader's copy, then a copy whose transfer never completed,
-        // then the latest replica.
+        // The page has no owner, so choose one. Prefer a node with a readable copy, then the sender
+        // of a copy whose transfer never completed, and then the node with the latest replica.
         let last = || {
             self.holder_of_undelivered_page(version, reports)
                 .or_else(|| self.latest_copy(reports))
@@ -176,8 +177,9 @@ impl<P> Node<P> {
     /// below the replication factor. Among copies of the same version, a node's own page is
     /// preferred, because it is at least as recent as any replica.
     fn latest_copy(&self, reports: &[(NodeId, Report)]) -> Option<NodeId> {
-        // Nodes that left count too. They do not transfer their replicas, and an owner replicates
-        // again only before it next sends a page, so all surviving copies may be outdated.
+        // Count nodes that left gracefully as failures too, because they do not transfer their
+        // replicas. An owner replicates again only before it next sends a page, so all surviving
+        // copies may be outdated.
         let is_enough = self.failed.len() < usize::from(self.config.copies);
         let recency =
             |(_, report): &&(NodeId, Report)| (report.version, report.batch.unwrap_or(u64::MAX));
@@ -199,7 +201,7 @@ impl<P> Node<P> {
                 return false;
             };
             let rules = self.config.rules();
-            rules.is_handed_copy_current(taker, self.failed)
+            rules.is_relinquished_copy_current(taker, self.failed)
         };
         let mut last = reports
             .iter()
@@ -208,8 +210,8 @@ impl<P> Node<P> {
             .map(|&(node, _)| node)
     }
 
-    /// Handles a manager's `Verdict`. Pages are marked as lost only once the verdicts of all
-    /// managers have arrived.
+    /// Handles a `Verdict`, which carries one manager's recovery result. Pages are marked as lost
+    /// only once the results of all managers have arrived.
     pub(super) fn handle_recovery_result(
         &mut self,
         from: NodeId,
@@ -269,7 +271,7 @@ impl<P> Node<P> {
             .page_state(page)
             .map_or((Access::None, 0), |state| (state.access, state.version));
         if known.0 == Access::None
-            && self.copies.later_than(page, known.1).is_some()
+            && self.copies.replica_newer_than(page, known.1).is_some()
             && let Some(contents) = self.copies.take(page)
         {
             memory.store(page, contents);

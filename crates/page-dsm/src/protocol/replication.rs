@@ -60,7 +60,7 @@ impl<P> Replication<P> {
 
     /// Returns the version and batch number of the page's local replica, if the replica is newer
     /// than `version`.
-    pub(super) fn later_than(&self, page: PageId, version: u64) -> Option<(u64, u64)> {
+    pub(super) fn replica_newer_than(&self, page: PageId, version: u64) -> Option<(u64, u64)> {
         let (batch, saved) = self.replicas.get(&page)?;
         (saved.version > version).then_some((saved.version, *batch))
     }

@@ -135,8 +135,8 @@ impl World {
             if !machine.program.is_empty() {
                 steps.push(Step::Run(id));
             }
-            // The hold timer fires only once the thread cannot proceed, so each page is used at
-            // least once.
+            // Let the hold timer fire only when the thread is blocked or has finished, so that the
+            // thread uses each page at least once before the page is revoked.
             if machine.node.next_deadline().is_some() && !machine.can_run() {
                 steps.push(Step::Tick(id));
             }
