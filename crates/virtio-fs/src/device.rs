@@ -30,7 +30,7 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// A request with these fields; the others are zero.
+    /// Creates a request with the given opcode, node and arguments. All other fields are zero.
     #[must_use]
     pub fn new(opcode: u32, node: u64, arguments: &'a [u8]) -> Self {
         Self {
@@ -62,18 +62,20 @@ pub trait Server {
     fn handle(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<(), u16>;
 }
 
-/// A file system device without a transport, which calls it through [`Serve`].
+/// A virtio file system device. It is independent of the transport, which drives it through the
+/// [`Serve`] trait.
 #[derive(Debug)]
 pub struct VirtioFs {
     tag: [u8; TAG_MAX],
     features: Negotiated<Features>,
-    /// A bitmap of the queues in which a call has left requests.
+    /// A bitmap of the queues that must be served again, because they have requests left or are
+    /// being polled.
     pending: u64,
     batches_forgets: bool,
     /// When each queue is processed next without a kick, in nanoseconds.
     poll_at: [Option<u64>; QUEUES as usize],
     postponed: [Vec<(Head, Chain)>; QUEUES as usize],
-    /// Reused storage; a chain has the size of its queue.
+    /// A descriptor chain buffer for each queue, sized for that queue and reused between calls.
     chains: [Option<Chain>; QUEUES as usize],
     request: Vec<u8>,
     reply: Vec<u8>,
@@ -149,7 +151,7 @@ impl VirtioFs {
         }
     }
 
-    /// Replaces the device's state. Returns false if it does not offer the saved features.
+    /// Restores a saved state. Returns false if the device does not offer the saved features.
     #[must_use]
     pub fn restore(&mut self, state: VirtioFsState) -> bool {
         self.reset();
@@ -205,7 +207,7 @@ impl VirtioFs {
         unique: u64,
         result: Result<(), u16>,
     ) -> u32 {
-        // FORGET comes without a buffer for a reply.
+        // Write nothing if the request has no buffer for a reply, as is the case for FORGET.
         let Some(room) = chain.writable_bytes().checked_sub(OUT_HEADER) else {
             return 0;
         };
@@ -224,7 +226,8 @@ impl VirtioFs {
         written.map_or(0, |_| u32::try_from(length).unwrap_or(0))
     }
 
-    /// Copies the rest of a request whose header claims `length` bytes in all. Returns its length.
+    /// Copies the arguments of a request into `self.request`, and returns their length. `length` is
+    /// the total request length according to the header.
     fn read_arguments<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
@@ -278,7 +281,8 @@ impl<S: Server> Serve<S> for VirtioFs {
             device_type: DEVICE_TYPE,
             class: [0x01, 0x80, 0x00],
             queues: QUEUES,
-            // Linux sends a buffer for each page of a read.
+            // The queue must be large, because Linux uses a separate buffer for each page of a
+            // read.
             queue_size: 1024,
             config_length: CONFIG_LENGTH,
         }
@@ -357,7 +361,7 @@ const DEVICE_TYPE: u16 = 26;
 /// One queue for FORGET and INTERRUPT, and one for other requests.
 const QUEUES: u16 = 2;
 const TAG_MAX: usize = 36;
-/// The tag and the number of request queues.
+/// The length of the configuration space, which holds the tag and the number of request queues.
 const CONFIG_LENGTH: u16 = 40;
 const IN_HEADER: usize = 40;
 const OUT_HEADER: u64 = 16;

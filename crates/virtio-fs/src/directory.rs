@@ -48,8 +48,8 @@ pub use state::DirectoryState;
 const POSTPONE: Errno = Errno::from_raw_os_error(RETRY as i32);
 const THREADS_MAX: usize = 1 << 16;
 
-/// A host directory that both the guest and the host may change. The guest reaches all of its
-/// content, and nothing outside of it.
+/// A FUSE server for a host directory that both the guest and the host may modify. The guest can
+/// access everything inside the directory, and nothing outside it.
 #[derive(Debug)]
 pub struct Directory {
     static_part: Static,
@@ -66,7 +66,8 @@ pub struct Directory {
     now: u64,
     /// The results that wait until the guest's caches are current, by request ID.
     held_replies: FxHashMap<u64, Result<Vec<u8>>>,
-    /// The count of host changes when the descriptors of static directories were last closed.
+    /// The value of `Watches::static_changes` when the descriptors of static directories were last
+    /// closed.
     static_changes: u64,
     /// Whether the guest was restored, and its cached files are not watched yet.
     lacks_watches: bool,
@@ -202,8 +203,8 @@ impl Directory {
         self.is_mounted
     }
 
-    /// Takes an error that no program in the guest may notice: a failed write of mapped pages, a
-    /// torn append, or a lock that did not protect its data.
+    /// Returns and clears an error that programs in the guest might not notice: a failed write-back
+    /// of mapped pages, a torn append, or a lock that did not protect its data.
     pub fn take_write_back_error(&mut self) -> Option<io::Error> {
         self.failure.take()
     }
@@ -246,7 +247,7 @@ impl Directory {
             wire::READ => self.read(request, previous, reply)?,
             wire::GETLK | wire::SETLK | wire::SETLKW => self.lock(request, reply)?,
             wire::OPENDIR => self.open_directory(node, reply)?,
-            wire::READDIR | wire::READDIRPLUS => self.list(request, reply)?,
+            wire::READDIR | wire::READDIRPLUS => self.read_directory(request, reply)?,
             wire::RELEASEDIR => self.release_directory(request)?,
             wire::FSYNC | wire::FSYNCDIR | wire::SYNCFS if self.nodes.export.is_read_only() => {}
             wire::SYNCFS => self.sync_file_systems()?,
@@ -255,25 +256,28 @@ impl Directory {
             wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
             wire::IOCTL => self.ioctl(request, reply)?,
             wire::SETATTR => {
-                self.own_change(node, |this| this.set_attributes(node, fields, reply))?;
+                self.apply_guest_change(node, |this| this.set_attributes(node, fields, reply))?;
             }
-            wire::CREATE | wire::TMPFILE => self.writable(node)?.create(request, reply)?,
-            wire::WRITE => self.own_change(node, |this| this.write(request, previous, reply))?,
-            wire::FALLOCATE => self.own_change(node, |this| this.allocate(fields))?,
-            wire::COPY_FILE_RANGE => self.writable(node)?.copy(fields, reply)?,
+            wire::CREATE | wire::TMPFILE => self.prepare_to_modify(node)?.create(request, reply)?,
+            wire::WRITE => {
+                self.apply_guest_change(node, |this| this.write(request, previous, reply))?;
+            }
+            wire::FALLOCATE => self.apply_guest_change(node, |this| this.allocate(fields))?,
+            wire::COPY_FILE_RANGE => self.prepare_to_modify(node)?.copy(fields, reply)?,
             wire::MKDIR | wire::MKNOD | wire::SYMLINK => {
-                self.writable(node)?.make_node(request, reply)?;
+                self.prepare_to_modify(node)?.make_node(request, reply)?;
             }
-            wire::LINK => self.writable(node)?.link(node, fields, reply)?,
+            wire::LINK => self.prepare_to_modify(node)?.link(node, fields, reply)?,
             wire::UNLINK => self
-                .writable(node)?
+                .prepare_to_modify(node)?
                 .remove(node, fields, AtFlags::empty())?,
-            wire::RMDIR => self
-                .writable(node)?
-                .remove(node, fields, AtFlags::REMOVEDIR)?,
-            wire::RENAME | wire::RENAME2 => self.writable(node)?.rename(request)?,
-            wire::SETXATTR => self.writable(node)?.set_xattr(node, fields)?,
-            wire::REMOVEXATTR => self.writable(node)?.remove_xattr(node, fields)?,
+            wire::RMDIR => {
+                self.prepare_to_modify(node)?
+                    .remove(node, fields, AtFlags::REMOVEDIR)?;
+            }
+            wire::RENAME | wire::RENAME2 => self.prepare_to_modify(node)?.rename(request)?,
+            wire::SETXATTR => self.prepare_to_modify(node)?.set_xattr(node, fields)?,
+            wire::REMOVEXATTR => self.prepare_to_modify(node)?.remove_xattr(node, fields)?,
             // Reject other requests, such as POLL and LSEEK, with ENOSYS, after which Linux stops
             // sending them.
             _ => return Err(Errno::NOSYS),
@@ -303,8 +307,9 @@ impl Directory {
         }
     }
 
-    /// Checks that the node `id` may be changed, and prepares for the change.
-    fn writable(&mut self, id: u64) -> Result<&mut Self> {
+    /// Prepares to modify the node `id`. Fails with `EROFS` if the share is read-only. If the node
+    /// is on a nested file system, records that file system so that SYNCFS covers it.
+    fn prepare_to_modify(&mut self, id: u64) -> Result<&mut Self> {
         if self.nodes.export.is_read_only() {
             return Err(Errno::ROFS);
         }
@@ -391,7 +396,7 @@ impl Server for Directory {
         if std::mem::take(&mut self.lacks_watches) {
             self.watch_restored_nodes();
         }
-        let mut result = match agent::message(request) {
+        let mut result = match agent::parse_message(request) {
             Some(message) => self
                 .answer_agent(message)
                 .map(|answer| reply.extend(answer.bytes())),

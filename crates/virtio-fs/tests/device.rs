@@ -19,7 +19,7 @@ impl Server for Echo {
     }
 }
 
-/// Request 7 for node 3, whose header claims `length` bytes.
+/// Builds a request with ID 7 for node 3. The header's length field is set to `length`.
 fn request(length: u32, opcode: u32, arguments: &[u8]) -> Vec<u8> {
     let header = [u64::from(length) | u64::from(opcode) << 32, 7, 3, 0, 0];
     [header.map(u64::to_le_bytes).as_flattened(), arguments].concat()
@@ -30,7 +30,7 @@ fn reply(error: i32, body: &[u8]) -> Vec<u8> {
     [&length, &error.to_le_bytes(), &7u64.to_le_bytes()[..], body].concat()
 }
 
-/// The reply to `request`, in a buffer of `room` bytes.
+/// Sends `request` to the device with a reply buffer of `room` bytes, and returns the reply.
 fn exchange_request(request: &[u8], room: u32) -> Vec<u8> {
     const VERSION_1: u64 = 1 << 32;
     let (memory, mut device) = (testing::memory(0x1_0000), VirtioFs::new("tag").unwrap());

@@ -1,4 +1,4 @@
-//! The writable server, with requests written from `fuse.h`.
+//! Tests the writable server with raw FUSE requests, encoded as defined in `fuse.h`.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -75,7 +75,8 @@ impl Share {
             .map(drop)
     }
 
-    /// Sets the `valid` ones of `mode`, the owner 7:8, and zero for the size and the times.
+    /// Sends SETATTR with the given `mode`, the owner 7:8, and zero for the size and the times. The
+    /// bit mask `valid` selects which of these attributes are applied.
     fn set(&mut self, node: u64, valid: u64, mode: u64) -> Result<Vec<u8>, u16> {
         self.ask(
             4,
@@ -85,7 +86,7 @@ impl Share {
         )
     }
 
-    /// Waits for a write lock on the first byte.
+    /// Sends SETLKW for a write lock on the first byte.
     fn lock(&mut self, handle: u64) -> Result<(), u16> {
         self.ask(33, 0, &[handle, 1, 0, 0, 1, 0], "").map(drop)
     }
@@ -159,7 +160,8 @@ fn directory_recreated_by_host_is_reported_as_stale_instead_of_empty() {
     assert_eq!(share.ask(1, old, &[], "new"), Err(ESTALE));
     let new = share.find("d");
     share.ask(1, new, &[], "new").unwrap();
-    // A working directory that the guest has removed stays empty, as on a local file system.
+    // If the guest itself removes a directory, such as its working directory, it can still open it
+    // as an empty directory, as on a local file system.
     share.ask(10, new, &[], "new").unwrap();
     share.ask(11, ROOT, &[], "d").unwrap();
     share.ask(OPENDIR, new, &[0], "").unwrap();
@@ -177,7 +179,7 @@ fn node_id_stays_valid_across_links_renames_and_removal() {
     let directory = read_u64_at(&share.ask(9, ROOT, &[0o755], "d").unwrap(), 0);
     share.ask(12, ROOT, &[directory], "a\0c").unwrap();
     share.ask(12, ROOT, &[ROOT], "d\0e").unwrap();
-    // More directories than the server keeps open.
+    // Create more directories than the server keeps open, so that it closes older descriptors.
     for number in 0..400 {
         let other = share.ask(9, ROOT, &[0o755], &number.to_string()).unwrap();
         share.ask(3, read_u64_at(&other, 0), &[], "").unwrap();
@@ -291,7 +293,7 @@ fn flock_waits_for_the_host_until_it_is_interrupted() {
 }
 
 #[test]
-fn only_host_writes_make_an_open_file_outdated() {
+fn open_file_becomes_outdated_after_host_write_but_not_after_guest_write() {
     let mut share = Share::new(false);
     let node = share.find("a");
     let write = [share.open(node, O_RDWR).unwrap(), 0, 4, 0, 0];
@@ -309,7 +311,7 @@ fn only_host_writes_make_an_open_file_outdated() {
     assert_eq!(share.ask(1, ROOT, &[], &alias), Err(2), "ENOENT");
 }
 
-/// Linux would cache a reply with node 0, but not the error.
+/// A missing name must be reported as `ENOENT`, because Linux would cache a reply with node ID 0.
 #[test]
 fn missing_names_are_not_cached() {
     for read_only in [false, true] {
@@ -322,7 +324,7 @@ fn missing_names_are_not_cached() {
 }
 
 #[test]
-fn write_back_never_undoes_the_hosts_change() {
+fn write_back_fails_instead_of_overwriting_a_host_change() {
     let mut share = Share::new(false);
     let node = share.find("a");
     let handle = share.open(node, O_RDWR).unwrap();
@@ -421,7 +423,7 @@ fn torn_append_is_reported_as_an_error() {
 }
 
 #[test]
-fn lock_is_granted_but_reported_if_the_agent_does_not_respond() {
+fn unresponsive_agent_is_reported_and_lock_is_granted_anyway() {
     let mut share = Share::new(false);
     share.server = share.server.with_refresh_agent();
     let node = share.find("a");
@@ -493,7 +495,7 @@ fn sqlite_lock_refreshes_files_in_other_shares_but_not_its_database() {
 }
 
 #[test]
-fn host_change_in_a_static_tree_delays_all_replies_once() {
+fn only_first_host_change_in_a_static_directory_delays_replies() {
     let (mut share, top) = (Share::new(false), tempfile::tempdir().unwrap());
     fs::create_dir(top.path().join("etc")).unwrap();
     let mut root = ReadOnlyFolder::open(&top)
@@ -531,7 +533,7 @@ fn static_tree_detects_writes_without_inotify_modify_event() {
     let mut root = ReadOnlyFolder::open(&top)
         .unwrap()
         .with_static_trees(&["etc"]);
-    // The node, and how many seconds its attributes are valid.
+    // Returns the node ID, and the number of seconds for which its attributes may be cached.
     let mut look_up = |node, name: &[u8]| {
         let mut reply = Vec::new();
         let result = root.handle(Request::new(1, node, name), &mut reply);
@@ -629,7 +631,7 @@ fn parent_getattr_is_postponed_while_a_leased_name_is_outdated() {
 }
 
 #[test]
-fn streamed_files_use_direct_io_only_if_the_driver_can_mmap_them() {
+fn sequential_io_uses_direct_io_only_if_the_driver_allows_mmap_with_it() {
     for (minor, high_flags, has_streams) in [(37, 0, false), (41, 0, false), (41, 1 << 4, true)] {
         let mut share = Share::new(false);
         share

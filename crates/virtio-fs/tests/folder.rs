@@ -1,4 +1,4 @@
-//! The server, with requests written from `fuse.h`.
+//! Tests the read-only server with raw FUSE requests, encoded as defined in `fuse.h`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, symlink};
@@ -93,7 +93,7 @@ fn lookup_cannot_escape_directory() {
     let link = share.find("link").unwrap();
     assert_eq!(share.ask(5, link, &[], "").unwrap(), b"../secret");
     assert_eq!(share.read(link, 0, 99), Err(EINVAL));
-    // The host replaces a directory that the guest knows by a link.
+    // On the host, replace a directory that the guest has looked up with a symbolic link.
     let folder = share.find("d").unwrap();
     fs::rename(share.path.join("d"), share.path.join("old")).unwrap();
     symlink("..", share.path.join("d")).unwrap();

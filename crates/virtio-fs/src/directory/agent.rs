@@ -1,6 +1,8 @@
-//! The messages of the guest's agent, which it sends as names of extended attributes.
+//! Handles messages from the agent in the guest. The agent sends a message by reading an extended
+//! attribute whose name contains the message.
 //!
-//! The agent polls, because a device with a waiting request cannot be saved.
+//! The agent polls instead of blocking in a request, because the device's state cannot be saved
+//! while a request is pending.
 
 use rustc_hash::FxHashMap;
 use rustix::io::{Errno, Result};
@@ -34,7 +36,7 @@ pub(super) struct Agent {
     next_waiter: usize,
 }
 
-pub(super) fn message(request: Request<'_>) -> Option<&str> {
+pub(super) fn parse_message(request: Request<'_>) -> Option<&str> {
     if (request.opcode, request.node) != (wire::GETXATTR, ROOT) {
         return None;
     }
@@ -54,13 +56,13 @@ impl Directory {
         };
         match verb {
             "start" => self.agent.exists = true,
-            "poll" => return Ok(self.work()),
+            "poll" => return Ok(self.pending_agent_tasks()),
             "signalled" => self.lock_waiters().interrupt(LockWaiter {
                 pid: number()?.try_into().map_err(|_| Errno::INVAL)?,
                 unique: number()?,
             }),
             "overlay" => {
-                let wanted = self.guest.state().watches.wanted_remount();
+                let wanted = self.guest.state().watches.poll_remount_request();
                 return Ok(wanted.map(|number| number.to_string()).unwrap_or_default());
             }
             "remounted" => self.guest.state().watches.finish_remount(number()?),
@@ -73,10 +75,10 @@ impl Directory {
 
     /// Returns the agent's pending tasks, one per line: aliases to open, and lock waiters to check
     /// for signals.
-    fn work(&mut self) -> String {
+    fn pending_agent_tasks(&mut self) -> String {
         if self.now.abs_diff(self.agent.compared_at) > REFRESH_INTERVAL_NS {
             self.agent.compared_at = self.now;
-            self.refresh_outdated_files();
+            self.request_refresh_of_outdated_files();
         }
         let mut lines = self.awaited_files();
         lines.truncate(LINES_MAX);

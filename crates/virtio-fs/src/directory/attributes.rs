@@ -8,7 +8,7 @@ use rustix::fs::{
 use rustix::io::{Errno, Result};
 
 use super::lookup::Caching;
-use super::page_cache::version;
+use super::page_cache::file_version;
 use super::wire::{Fields, append_u64s_then_u32s};
 use super::{Activity, Directory};
 use crate::Request;
@@ -29,7 +29,8 @@ const ATIME_NOW: u64 = 1 << 7;
 const MTIME_NOW: u64 = 1 << 8;
 const KILL_SUIDGID: u64 = 1 << 11;
 
-/// The reported `st_blksize`. Programs size their buffers by it, and each write is a request.
+/// The `st_blksize` reported for writable files. It is large because programs use it as their
+/// buffer size, and each write costs a request.
 const WRITE_BLOCK_SIZE: u32 = 32 << 10;
 
 impl Directory {
@@ -57,8 +58,9 @@ impl Directory {
             }
         } else if let Some(handle) = read_handle(request).filter(|_| seconds == 0) {
             self.note_activity(request.pid, Activity::Reading(handle));
-            // Adjust the reported mtime to control the guest's cache: Linux drops its pages exactly
-            // when the mtime changes. No program sees the mtime in this reply.
+            // Control the guest's page cache through the reported mtime, because Linux drops a
+            // file's cached pages if and only if the mtime changes. The mtime in this reply is not
+            // visible to any program.
             let is_valid = self.revalidate(id, &status)?;
             let mtime = &mut status.stx_mtime;
             match self.nodes.get(id)?.reported {
@@ -71,7 +73,8 @@ impl Directory {
         self.put_attributes(id, &status, reply)
     }
 
-    /// Whether the guest may keep its pages of a file; if not, the caller must make it drop them.
+    /// Returns whether the guest may keep its cached pages of a file. If not, the caller must make
+    /// the guest drop them.
     pub(super) fn revalidate(&mut self, id: u64, status: &Statx) -> Result<bool> {
         let node = self.nodes.get(id)?;
         let is_data = node.caching == Caching::Never || node.read_write_opens > 0;
@@ -92,17 +95,18 @@ impl Directory {
         status: &Statx,
         reply: &mut Vec<u8>,
     ) -> Result<()> {
-        let inode = status.stx_ino ^ self.device_bits(host::device(status));
+        let inode = status.stx_ino ^ self.inode_bits_for_device(host::device(status));
         let is_writable = !self.nodes.export.is_read_only();
         let node = self.nodes.get(id)?;
         let (mode, uid, gid) = (status.stx_mode.into(), status.stx_uid, status.stx_gid);
-        node.reported = Some(version(status));
+        node.reported = Some(file_version(status));
         let block_size = match is_writable && node.kind.is_file() {
             true => WRITE_BLOCK_SIZE,
             false => status.stx_blksize,
         };
-        // Report a file that may have dirty mapped pages as fully allocated. Those pages may fill
-        // its holes, and `tar --sparse` skips a file that has no blocks.
+        // If the file may have dirty mapped pages, report it as fully allocated. The dirty pages
+        // may fill holes in the file, and `tar --sparse` skips the contents of a file that has no
+        // blocks.
         let blocks = match node.read_write_opens > 0 && node.pages.has_pages {
             true if node.pages.is_mapped || status.stx_blocks == 0 => {
                 status.stx_blocks.max(status.stx_size.div_ceil(512))
@@ -125,7 +129,7 @@ impl Directory {
 
     /// Returns the bits that distinguish a host file system in inode numbers. The guest sees one
     /// file system, so inode numbers from different host file systems must not collide.
-    pub(super) fn device_bits(&mut self, device: u64) -> u64 {
+    pub(super) fn inode_bits_for_device(&mut self, device: u64) -> u64 {
         let known = self.devices.iter().position(|&known| known == device);
         let number = known.unwrap_or_else(|| {
             self.devices.push(device);
@@ -161,7 +165,7 @@ impl Directory {
         if has(SIZE) {
             if size < host::status(&file)?.stx_size {
                 let node = self.nodes.get(id)?;
-                node.pages.note_zeros(&node.open, size, u64::MAX);
+                node.pages.note_zeroed_range(&node.open, size, u64::MAX);
             }
             let result = match has(HANDLE) {
                 // Truncate through the open handle, because the file may have lost its write
@@ -174,12 +178,12 @@ impl Directory {
                     .and_then(|file| ftruncate(file, size)),
             };
             let pages = &mut self.nodes.get(id)?.pages;
-            result.inspect_err(|_| pages.forget(size, u64::MAX))?;
+            result.inspect_err(|_| pages.forget_hashes(size, u64::MAX))?;
         }
         if has(ATIME | MTIME) {
             let times = Timestamps {
-                last_access: time(has(ATIME), has(ATIME_NOW), atime, atime_ns)?,
-                last_modification: time(has(MTIME), has(MTIME_NOW), mtime, mtime_ns)?,
+                last_access: utimens_timespec(has(ATIME), has(ATIME_NOW), atime, atime_ns)?,
+                last_modification: utimens_timespec(has(MTIME), has(MTIME_NOW), mtime, mtime_ns)?,
             };
             self.nodes.export.set_times(&file, &times)?;
         }
@@ -208,8 +212,13 @@ pub(super) fn read_handle(request: Request<'_>) -> Option<u64> {
     (flags & GETATTR_FH != 0).then_some(handle)
 }
 
-fn time(changes: bool, is_now: bool, seconds: u64, nanoseconds: u32) -> Result<Timespec> {
-    let tv_nsec = match (changes, is_now) {
+fn utimens_timespec(
+    should_set: bool,
+    is_now: bool,
+    seconds: u64,
+    nanoseconds: u32,
+) -> Result<Timespec> {
+    let tv_nsec = match (should_set, is_now) {
         (false, _) => UTIME_OMIT,
         (true, true) => UTIME_NOW,
         (true, false) => i32::try_from(nanoseconds).map_err(|_| Errno::INVAL)?.into(),

@@ -10,14 +10,14 @@ use crate::Request;
 
 /// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
 const IOCTL_FLOCK: u32 = 0x76f0;
-/// A flag in the ioctl's argument, which means that the guest kernel has already reported the lock
-/// as granted.
+/// A flag in the ioctl's argument. It is set if `flock` has already returned success to the guest
+/// program before this request was sent.
 const LATE: u64 = 1 << 8;
 const LOCK_SH: u64 = 1;
 const LOCK_EX: u64 = 2;
 const LOCK_UN: u64 = 8;
-/// The open flags that identify an agent process (`O_APPEND | O_DSYNC | O_NOATIME`). Each agent
-/// process keeps a root directory open with them.
+/// The open flags `O_APPEND | O_DSYNC | O_NOATIME`. Each agent process keeps a root directory open
+/// with these flags, so the release of such a handle shows that an agent has exited.
 const AGENT_FLAGS: u32 = 0o1_012_000;
 const KILLED: &str = "share-agent was killed in the guest, so flock of a shared directory no longer \
     excludes the host: do not kill it, or lock a file instead";
@@ -53,7 +53,7 @@ impl Directory {
             let path = format!("./{}", self.nodes.path(id));
             self.fail(format!("the guest's lock on the directory {path:?} did not exclude another side; lock a file instead"));
         }
-        // `struct fuse_ioctl_out`.
+        // On success, reply with a zeroed `struct fuse_ioctl_out`.
         result.map(|()| append_u64s_then_u32s(reply, &[], &[0; 4]))
     }
 

@@ -22,7 +22,8 @@ use crate::Request;
 
 /// A flag of READ that Linux sets only for reads that bypass its cache.
 const READ_LOCKOWNER: u32 = 1 << 1;
-/// A flag of WRITE: the data are dirty pages of a mapping, and no program waits for the result.
+/// The WRITE flag that marks the write-back of a mapping's dirty pages. No program waits for the
+/// result of such a write.
 const WRITE_CACHE: u32 = 1 << 0;
 const WRITE_KILL_SUIDGID: u32 = 1 << 2;
 const FSYNC_FDATASYNC: u32 = 1 << 0;
@@ -37,7 +38,7 @@ impl Directory {
         reply: &mut Vec<u8>,
     ) -> Result<()> {
         let mut fields = Fields(request.arguments);
-        let (number, offset, length) = fields.range()?;
+        let (number, offset, length) = fields.io_range()?;
         if self.static_part == Static::Everything {
             let file = self
                 .nodes
@@ -73,7 +74,7 @@ impl Directory {
         reply: &mut Vec<u8>,
     ) -> Result<()> {
         let mut fields = Fields(request.arguments);
-        let (number, offset, length) = fields.range()?;
+        let (number, offset, length) = fields.io_range()?;
         let (flags, _, open_flags, _) =
             (fields.u32()?, fields.u64()?, fields.u32()?, fields.u32()?);
         let (data, open_flags) = (fields.bytes(length)?, OFlags::from_bits_retain(open_flags));
@@ -87,8 +88,9 @@ impl Directory {
         let pages = &self.nodes.get(id)?.pages;
         let bypasses_cache = is_stream || purpose == Purpose::Append;
         let may_be_mapped = match is_stream {
-            // Linux flushes and drops the affected pages before a direct write. However, another
-            // thread may have read them again since, and could map them without a request.
+            // Linux flushes and drops the affected pages before a direct write. Treat them as
+            // possibly mapped anyway, because another thread may have read them again since, and
+            // could map them without sending a request.
             true => offset < pages.read_end,
             false => pages.is_mapped || pages.is_mappable_from(offset),
         };
@@ -115,8 +117,9 @@ impl Directory {
             if is_stream {
                 self.remove_capabilities(&file)?;
             } else if bypasses_cache {
-                // Mark the guest's pages as outdated if the last cached page lacks this append,
-                // because that page can be mapped without a request.
+                // If the append starts inside a cached page, mark the guest's pages as outdated.
+                // That page does not contain the appended data, and the guest could map it without
+                // sending a request.
                 let pages = &mut self.nodes.get(id)?.pages;
                 pages.expected = pages.expected.filter(|_| offset >= pages.read_end);
             }
@@ -124,7 +127,7 @@ impl Directory {
             written = if bypasses_cache {
                 write_at(&file, offset, data)?
             } else if open_flags.contains(OFlags::APPEND) {
-                self.append_through(request.pid, previous, number, offset, data)?
+                self.append_cached_data(request.pid, previous, number, offset, data)?
             } else {
                 self.write_through(id, &file, offset, data)?
             };
@@ -141,10 +144,12 @@ impl Directory {
         Ok(())
     }
 
-    /// Appends data that has passed through the guest's page cache. Linux sends the bytes that
-    /// complete a partial first page as a separate write, and does not indicate whether more
-    /// follow. Direct I/O would avoid the split, but would make `mmap` fail.
-    fn append_through(
+    /// Appends data that has passed through the guest's page cache, and reports an error if another
+    /// writer may have split the append.
+    ///
+    /// Linux sends the bytes that complete a partial first page as a separate write, and does not
+    /// indicate whether more follow. Direct I/O would avoid the split, but would make `mmap` fail.
+    fn append_cached_data(
         &mut self,
         pid: u32,
         previous: Option<Activity>,
@@ -183,7 +188,8 @@ impl Directory {
         Ok(written)
     }
 
-    /// Writes data that the guest has also put in its pages.
+    /// Writes data that the guest has also stored in its page cache, and updates the page hashes to
+    /// match.
     fn write_through(&mut self, id: u64, file: &File, offset: u64, data: &[u8]) -> Result<usize> {
         let node = self.nodes.get(id)?;
         node.pages.has_pages = true;
@@ -192,12 +198,12 @@ impl Directory {
             // `file` may be write-only.
             let mut files = node.open.iter();
             if !files.any(|file| node.pages.note_write(file, offset, data).is_ok()) {
-                node.pages.forget(offset, data.len() as u64);
+                node.pages.forget_hashes(offset, data.len() as u64);
             }
         }
         let written = write_at(file, offset, data);
         if written != Ok(data.len()) {
-            node.pages.forget(offset, data.len() as u64);
+            node.pages.forget_hashes(offset, data.len() as u64);
         }
         written
     }
@@ -245,8 +251,8 @@ impl Directory {
             return retry_on_intr(allocate);
         }
         let node = self.nodes.get(self.handles.get(handle)?.node)?;
-        node.pages.note_zeros(&node.open, offset, length);
-        retry_on_intr(allocate).inspect_err(|_| node.pages.forget(offset, length))
+        node.pages.note_zeroed_range(&node.open, offset, length);
+        retry_on_intr(allocate).inspect_err(|_| node.pages.forget_hashes(offset, length))
     }
 
     pub(super) fn copy(&mut self, mut fields: Fields<'_>, reply: &mut Vec<u8>) -> Result<()> {
@@ -260,7 +266,7 @@ impl Directory {
         let copied = retry_on_intr(copy)? as u64;
         // Forget only the pages that were actually copied. Programs often request more than the
         // source contains, and the guest keeps its pages beyond the copied range.
-        self.nodes.get(id)?.pages.forget(start, copied);
+        self.nodes.get(id)?.pages.forget_hashes(start, copied);
         append_u64s_then_u32s(reply, &[], &[copied, 0]);
         Ok(())
     }
@@ -303,7 +309,8 @@ impl Directory {
     }
 }
 
-/// Fills the empty `buffer` with `length` bytes: Linux treats fewer as the end of the file.
+/// Reads `length` bytes at `offset` into `buffer`, which must be empty. Short reads are continued
+/// until the end of the file, because Linux treats a short reply as the end of the file.
 pub(super) fn read_at(file: &File, offset: u64, length: usize, buffer: &mut Vec<u8>) -> Result<()> {
     // An exact capacity lets `pread` fill the buffer without zeroing it first.
     if buffer.capacity() != length {

@@ -9,8 +9,8 @@ use super::Directory;
 use super::refresh::OpenFile;
 use super::watches::Watches;
 
-/// Joins the servers of one guest, so that locks and the order of the host's changes hold across
-/// all of its mounts. Clones refer to the same guest.
+/// The state that the servers of one guest share. It makes locks, and the order in which host
+/// changes become visible, hold across all of the guest's mounts. Clones refer to the same guest.
 ///
 /// ```
 /// use virtio_fs::{Directory, Guest};
@@ -23,12 +23,12 @@ use super::watches::Watches;
 #[derive(Clone, Debug, Default)]
 pub struct Guest(Arc<Mutex<GuestState>>);
 
-/// A server's ID, and a node ID in it.
+/// Identifies a node across servers, as `(server ID, node ID)`.
 pub(super) type NodeKey = (u64, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct GuestState {
-    /// How many locks have been granted.
+    /// The number of file locks granted to the guest so far. Each grant invalidates cached pages.
     pub(super) grants: u64,
     pub(super) files: FxHashMap<NodeKey, OpenFile>,
     pub(super) watches: Watches,
@@ -48,7 +48,7 @@ pub(super) fn new_server_id() -> u64 {
 }
 
 impl Directory {
-    /// Makes this one of the servers of `guest`. Call it before the first request.
+    /// Associates this server with `guest`. Call this before the first request.
     #[must_use]
     pub fn with_guest(mut self, guest: &Guest) -> Self {
         self.guest = guest.clone();

@@ -1,8 +1,10 @@
-//! Lets the guest cache the names of busy directories for one timer tick, and stays coherent.
+//! Leases, which let the guest cache the names of frequently used directories for one timer tick
+//! without losing coherence.
 //!
-//! Before Linux uses a cached name, it checks its permissions on the parent, whose attributes are
-//! never cached. That GETATTR compares the leased names with the host's, and is postponed until an
-//! outdated one has expired. A path then takes one request for each component instead of two.
+//! Before Linux uses a cached name, it checks the permissions of the parent directory. The parent's
+//! attributes are never cached, so the check sends a GETATTR. The server then compares the leased
+//! names with the host's, and postpones the reply until any outdated lease has expired. Resolving a
+//! path thus takes one request per component instead of two.
 
 use host_directory::host;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -23,8 +25,9 @@ const UNCONFIRMED_NS: u64 = 1_000_000_000;
 /// only after five of its own ticks. A long pause on the host therefore does not prove that a lease
 /// has expired.
 const STEP_MAX_NS: u64 = 5_000_000;
-/// The number of lookups after which a name is leased. Each lease costs a `statx` in its parent's
-/// GETATTR, so a walk that visits each directory once gets none.
+/// The number of lookups after which a name is leased. Each lease adds a `statx` to every GETATTR
+/// of its parent, so the threshold avoids leases for a tree walk that visits each directory only
+/// once.
 const LOOKUPS_MIN: u8 = 4;
 const SIBLINGS_MAX: usize = 16;
 const DIRECTORIES_MAX: usize = 4096;
@@ -45,7 +48,7 @@ struct Lease {
     node: u64,
     name: Box<[u8]>,
     identity: Identity,
-    /// The time of the latest grant or confirmation.
+    /// The time at which the lease was last granted or confirmed.
     since: u64,
     unconfirmed: u32,
 }
@@ -66,7 +69,7 @@ impl Leases {
         self.now += elapsed_ns.min(STEP_MAX_NS);
     }
 
-    fn grant(&mut self, name: Name<'_>, node: u64, identity: Identity) -> bool {
+    fn try_grant(&mut self, name: Name<'_>, node: u64, identity: Identity) -> bool {
         let now = self.now;
         if self.lookups.len() >= DIRECTORIES_MAX {
             self.lookups.clear();
@@ -94,7 +97,8 @@ impl Leases {
         true
     }
 
-    /// Notes that a thread which got a lease has made another request.
+    /// Confirms a lease after the thread that received it has made another request. The guest's
+    /// timeout has started by then, so the lease's term restarts now.
     pub(super) fn confirm(&mut self, parent: u64, node: u64) {
         let siblings = self.by_parent.get_mut(&parent).into_iter().flatten();
         for lease in siblings.filter(|lease| lease.node == node) {
@@ -104,7 +108,7 @@ impl Leases {
 
     /// Updates a lease after the guest's own rename or removal, which the guest also applies to its
     /// cache.
-    pub(super) fn rename(&mut self, node: u64, old: Name<'_>, new: Option<Name<'_>>) {
+    pub(super) fn rename_or_remove(&mut self, node: u64, old: Name<'_>, new: Option<Name<'_>>) {
         if let (Some(mut lease), Some(new)) = (self.take(old, node), new) {
             lease.name = new.1.into();
             self.by_parent.entry(new.0).or_default().push(lease);
@@ -138,8 +142,9 @@ impl Leases {
 pub(super) type LeaseState = (u64, Box<[u8]>, u64);
 
 impl Directory {
-    /// Whether the guest may cache `name`, by which the thread `pid` has found the node `id`.
-    pub(super) fn lease(&mut self, pid: u32, name: Name<'_>, id: u64) -> bool {
+    /// Tries to lease `name`, which the thread `pid` has just resolved to the node `id`. Returns
+    /// whether the guest may cache the name.
+    pub(super) fn try_lease(&mut self, pid: u32, name: Name<'_>, id: u64) -> bool {
         // Grant leases only if the guest will check the parent with GETATTR. That requires Linux's
         // driver, which the agent's presence implies, and rules out a static root, whose attributes
         // are cached.
@@ -149,7 +154,7 @@ impl Directory {
             && self.nodes.peek(id).is_some_and(|node| {
                 node.kind.is_dir()
                     && node.caching == Caching::Never
-                    && self.leases.grant(name, id, node.identity())
+                    && self.leases.try_grant(name, id, node.identity())
             });
         if is_granted {
             self.note_activity(
@@ -185,7 +190,8 @@ impl Directory {
         Err(POSTPONE)
     }
 
-    /// Restores saved leases. The term of each begins with its first check.
+    /// Restores saved leases. The term of a restored lease starts when `check_leases` first
+    /// examines it.
     pub(super) fn restore_leases(&mut self, saved: &[LeaseState]) {
         for (parent, name, node) in saved.iter().cloned() {
             if let Some(known) = self.nodes.peek(node) {

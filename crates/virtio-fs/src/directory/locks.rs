@@ -53,14 +53,15 @@ impl Locks {
     pub(super) fn clear(&mut self) {
         self.files.clear();
         self.blocked.clear();
-        self.waiters.interrupted().clear();
+        self.waiters.interrupt_flags().clear();
     }
 
     pub(super) fn is_reserved(&self, id: u64) -> bool {
         self.files.get(&id).is_some_and(FileLocks::is_reserved)
     }
 
-    /// Whether waiting for `wanted` would close a cycle among the guest's record locks.
+    /// Returns whether waiting for `wanted` would create a cycle of guest processes that wait for
+    /// each other's record locks.
     fn would_deadlock(&self, id: u64, wanted: &Lock) -> bool {
         let holder = |id, lock: &Lock| {
             let held = self.files.get(&id)?.guest_conflict(lock)?;
@@ -84,7 +85,7 @@ impl Locks {
 pub struct LockWaiter {
     /// The thread's ID in the guest.
     pub pid: u32,
-    /// The ID of its request.
+    /// The ID of the thread's lock request.
     pub unique: u64,
 }
 
@@ -99,18 +100,19 @@ impl LockWaiters {
     /// The threads that are waiting now.
     #[must_use]
     pub fn list(&self) -> Vec<LockWaiter> {
-        self.interrupted().keys().copied().collect()
+        self.interrupt_flags().keys().copied().collect()
     }
 
-    /// Ends a wait with `EINTR`, unless it is over. The thread must have a pending signal.
+    /// Makes the waiter's lock request fail with `EINTR`, if it is still waiting. The thread must
+    /// have a pending signal.
     pub fn interrupt(&self, waiter: LockWaiter) {
-        if let Some(is_interrupted) = self.interrupted().get_mut(&waiter) {
+        if let Some(is_interrupted) = self.interrupt_flags().get_mut(&waiter) {
             *is_interrupted = true;
         }
     }
 
     /// Locks the map that records whether each waiter was interrupted.
-    fn interrupted(&self) -> MutexGuard<'_, BTreeMap<LockWaiter, bool>> {
+    fn interrupt_flags(&self) -> MutexGuard<'_, BTreeMap<LockWaiter, bool>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -122,7 +124,8 @@ impl Directory {
         self.locks.waiters.clone()
     }
 
-    /// The shared-memory files that a thread has long been waiting for.
+    /// Returns the node IDs of the shared-memory files whose lock a guest thread has been waiting
+    /// for long enough to warn the user.
     pub(super) fn contended_files(&self) -> impl Iterator<Item = u64> {
         let long = self
             .locks
@@ -144,7 +147,7 @@ impl Directory {
             .blocked
             .remove(&waiter)
             .map_or(0, |old| old.polls.saturating_add(1));
-        if self.locks.waiters.interrupted().remove(&waiter) == Some(true) {
+        if self.locks.waiters.interrupt_flags().remove(&waiter) == Some(true) {
             return Err(Errno::INTR);
         }
         let lock = parse(Fields(request.arguments))?;
@@ -163,7 +166,7 @@ impl Directory {
         self.locks
             .blocked
             .insert(waiter, Blocked { node, lock, polls });
-        self.locks.waiters.interrupted().insert(waiter, false);
+        self.locks.waiters.interrupt_flags().insert(waiter, false);
         Err(POSTPONE)
     }
 
@@ -187,7 +190,7 @@ impl Directory {
             let (locks, export) = self.file_locks(id)?;
             locks.reserve(export)?;
             self.publish(id);
-            self.after_grant(unique, &lock)?;
+            self.invalidate_caches_after_grant(unique, &lock)?;
         }
         if request.opcode == wire::GETLK {
             let (locks, _) = self.file_locks(id)?;
@@ -202,13 +205,13 @@ impl Directory {
             return Ok(());
         }
         if lock.kind != LockKind::Exclusive {
-            self.before_release(unique, id, |held| held.owner == lock.owner)?;
+            self.write_back_before_release(unique, id, |held| held.owner == lock.owner)?;
         }
         let (locks, export) = self.file_locks(id)?;
         locks.set(export, lock)?;
         match lock.kind == LockKind::Unlocked || locks.is_reserved() {
             true => Ok(()),
-            false => self.after_grant(unique, &lock),
+            false => self.invalidate_caches_after_grant(unique, &lock),
         }
     }
 
@@ -225,14 +228,14 @@ impl Directory {
     }
 
     /// Invalidates all cached pages after a lock was granted, because a lock may protect any file.
-    fn after_grant(&mut self, unique: u64, lock: &Lock) -> Result<()> {
+    fn invalidate_caches_after_grant(&mut self, unique: u64, lock: &Lock) -> Result<()> {
         self.guest.state().grants += 1;
         self.await_agent(unique, Barrier::Acquire, lock_barrier_scope(lock))
     }
 
-    /// Waits until the guest has written back its mapped pages, before an exclusive lock is
-    /// released to the host.
-    fn before_release(
+    /// Postpones the request until the guest has written back its dirty mapped pages, if the
+    /// request releases an exclusive lock that the host can see.
+    fn write_back_before_release(
         &mut self,
         unique: u64,
         id: u64,
@@ -272,7 +275,7 @@ impl Directory {
         id: u64,
         is_released: impl Fn(&Lock) -> bool,
     ) -> Result<()> {
-        self.before_release(unique, id, &is_released)?;
+        self.write_back_before_release(unique, id, &is_released)?;
         self.locks
             .files
             .get_mut(&id)

@@ -1,8 +1,8 @@
 //! Name lookups and directory listings, and how long the guest may cache them.
 //!
-//! virtio-fs has no notifications. So anything that the guest caches could show it the host's
-//! changes out of order: git creates `packed-refs` and then removes a loose ref, and a guest that
-//! sees only the removal finds no branch.
+//! virtio-fs cannot notify the guest of changes, so caching could make the guest see the host's
+//! changes out of order. For example, git creates `packed-refs` and then removes a loose ref. A
+//! guest that sees only the removal would find no branch.
 
 use std::fs::File;
 use std::mem::MaybeUninit;
@@ -32,7 +32,7 @@ const PROGRAM_SIZE_MIN: u64 = 8 << 10;
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Static {
     Nothing,
-    /// These entries of the root, and everything below them.
+    /// The named entries of the root directory are static, along with everything below them.
     Trees(Vec<Box<[u8]>>),
     /// The whole shared directory is static. The guest then opens files without sending a request.
     Everything,
@@ -42,15 +42,15 @@ pub(super) enum Static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) enum Caching {
-    /// Nothing is cached, except for a [leased](super::leases) name. Linux then drops the inode and
-    /// its pages with the last reference.
+    /// Nothing is cached, except for a [leased](super::leases) name. Linux therefore drops the
+    /// inode and its pages when the last reference to it goes away.
     Never,
-    /// The name is cached for one timer tick, so that the pages of a program or library stay
-    /// cached. The server checks the name itself whenever the guest has used it: see
-    /// `Activity::Searching`.
+    /// The name is cached for one timer tick, which keeps the pages of a program or library in the
+    /// guest's cache. Whenever the guest has used the cached name, the server checks that it is
+    /// still valid: see `Activity::Searching`.
     Program,
-    /// The name is cached, because Linux would drop the mounts on an expired name that the host has
-    /// replaced.
+    /// The name is cached indefinitely, because it may be a mount point in the guest. If the name
+    /// expired and the host had replaced the file, Linux would detach the mounts on it.
     MountPoint,
     /// The name, the attributes, and a directory's entries are all cached.
     Static,
@@ -88,12 +88,12 @@ impl Directory {
         let file = self.nodes.export.look_up(&directory, name.1)?;
         let status = self.nodes.export.attributes(&file)?;
         let id = self.nodes.look_up(name, &status)?;
-        let caching = self.caching(name, &file, &status);
+        let caching = self.caching_policy(name, &file, &status);
         self.nodes.get(id)?.caching = caching;
         if caching != Caching::Static {
-            self.nodes.hold(id, Arc::new(file));
+            self.nodes.hold_descriptor(id, Arc::new(file));
         }
-        let is_leased = self.lease(pid, name, id);
+        let is_leased = self.try_lease(pid, name, id);
         self.put_entry(id, &status, may_cache || is_leased, reply)
     }
 
@@ -107,8 +107,9 @@ impl Directory {
         }
     }
 
-    /// Whether a file is an ELF program. Locks do not refresh a program's pages, so an execute bit
-    /// alone must not make a data file count as one.
+    /// Returns whether a file starts with the ELF magic number. An execute bit is not enough to
+    /// identify a program, because locks do not refresh the pages of programs, and a data file may
+    /// be executable too.
     fn is_elf(&self, file: &File, status: &Statx) -> bool {
         let open = |flags| self.nodes.export.reopen(file, flags | OFlags::NONBLOCK);
         let mut magic = [0; 4];
@@ -121,7 +122,7 @@ impl Directory {
             && magic == *b"\x7fELF"
     }
 
-    fn caching(&self, name: Name<'_>, file: &File, status: &Statx) -> Caching {
+    fn caching_policy(&self, name: Name<'_>, file: &File, status: &Statx) -> Caching {
         let is_code = || {
             host::mode(status) & 0o111 != 0
                 || name.1.split(|&byte| byte == b'.').any(|part| part == b"so")
@@ -227,11 +228,15 @@ impl Directory {
         Ok(())
     }
 
-    /// Appends as many entries of a directory as fit. READDIRPLUS gets no attributes, which the
-    /// guest could not cache.
-    pub(super) fn list(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+    /// Handles READDIR and READDIRPLUS by appending as many directory entries as fit. READDIRPLUS
+    /// replies contain no attributes, because the guest would not be allowed to cache them.
+    pub(super) fn read_directory(
+        &mut self,
+        request: Request<'_>,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
         const BEFORE_NAME: usize = 24;
-        let (_, offset, room) = Fields(request.arguments).range()?;
+        let (_, offset, room) = Fields(request.arguments).io_range()?;
         let before_entry = if request.opcode == wire::READDIRPLUS {
             ENTRY_SIZE
         } else {
@@ -241,7 +246,7 @@ impl Directory {
             .nodes
             .open_for_reading(request.node, FileType::Directory)?;
         let device = self.nodes.get(request.node)?.device();
-        let device_bits = self.device_bits(device);
+        let device_bits = self.inode_bits_for_device(device);
         let listing = self.nodes.export.listing(&directory)?;
         seek(&directory, SeekFrom::Start(offset))?;
         let mut buffer = [MaybeUninit::uninit(); 4096];

@@ -25,7 +25,7 @@ impl Directory {
                 let (mode, umask, name) = (fields.u32()?, fields.u32()?, fields.name()?);
                 (
                     name,
-                    export.mkdir(&directory, name, mode, creator(request, umask))?,
+                    export.mkdir(&directory, name, mode, creator_from_request(request, umask))?,
                 )
             }
             wire::MKNOD => {
@@ -33,14 +33,20 @@ impl Directory {
                 let (_, name) = (fields.u32()?, fields.name()?);
                 (
                     name,
-                    export.mknod(&directory, name, mode, device, creator(request, umask))?,
+                    export.mknod(
+                        &directory,
+                        name,
+                        mode,
+                        device,
+                        creator_from_request(request, umask),
+                    )?,
                 )
             }
             _ => {
                 let (name, target) = (fields.name()?, fields.string()?);
                 (
                     name,
-                    export.symlink(&directory, name, target, creator(request, 0))?,
+                    export.symlink(&directory, name, target, creator_from_request(request, 0))?,
                 )
             }
         };
@@ -60,7 +66,7 @@ impl Directory {
         let id = self
             .nodes
             .insert(name.map(|name| (parent, name)), &status)?;
-        self.nodes.hold(id, Arc::new(file));
+        self.nodes.hold_descriptor(id, Arc::new(file));
         self.put_entry(id, &status, false, reply).map(|()| id)
     }
 
@@ -84,7 +90,7 @@ impl Directory {
         flags: AtFlags,
     ) -> Result<()> {
         let (name, directory) = (fields.name()?, self.nodes.directory(parent)?);
-        let entry = self.entry(&directory, name)?;
+        let entry = self.open_entry(&directory, name)?;
         self.nodes.export.unlink(&directory, name, flags)?;
         self.record_unlink(entry, (parent, name))
     }
@@ -98,7 +104,10 @@ impl Directory {
         };
         let (old, new) = ((request.node, fields.name()?), (new_parent, fields.name()?));
         let (from, to) = (self.nodes.directory(old.0)?, self.nodes.directory(new.0)?);
-        let ((_, source), target) = (self.entry(&from, old.1)?, self.entry(&to, new.1).ok());
+        let ((_, source), target) = (
+            self.open_entry(&from, old.1)?,
+            self.open_entry(&to, new.1).ok(),
+        );
         self.nodes
             .export
             .rename((&from, old.1), (&to, new.1), flags)?;
@@ -114,17 +123,17 @@ impl Directory {
         self.record_rename(&source, old, new)
     }
 
-    fn entry(&self, directory: &File, name: &[u8]) -> Result<(File, Statx)> {
+    fn open_entry(&self, directory: &File, name: &[u8]) -> Result<(File, Statx)> {
         let file = self.nodes.export.look_up(directory, name)?;
         host::status(&file).map(|status| (file, status))
     }
 
     fn record_rename(&mut self, status: &Statx, old: Name<'_>, new: Name<'_>) -> Result<()> {
-        if let Some(id) = self.nodes.of_file(status) {
+        if let Some(id) = self.nodes.find_by_status(status) {
             let node = self.nodes.get(id)?;
             node.remove_name(old);
             node.add_name(new);
-            self.leases.rename(id, old, Some(new));
+            self.leases.rename_or_remove(id, old, Some(new));
         }
         Ok(())
     }
@@ -132,26 +141,26 @@ impl Directory {
     /// Keeps an unlinked file open, because the guest may still use it as a mount or through
     /// `O_PATH`.
     fn record_unlink(&mut self, (file, before): (File, Statx), name: Name<'_>) -> Result<()> {
-        let Some(id) = self.nodes.of_file(&before) else {
+        let Some(id) = self.nodes.find_by_status(&before) else {
             return Ok(());
         };
         let node = self.nodes.get(id)?;
         node.remove_name(name);
-        self.leases.rename(id, name, None);
-        // NFS renames an unlinked file that is still open (silly rename), and then its directory
-        // cannot be removed.
+        self.leases.rename_or_remove(id, name, None);
+        // Do not keep the file open if NFS has renamed it instead of removing it (silly rename).
+        // NFS does this to a file that is still open, which prevents the removal of its directory.
         let is_renamed = |path: std::path::PathBuf| {
             path.file_name()
                 .is_some_and(|name| name.as_encoded_bytes().starts_with(b".nfs"))
         };
         match node.opens == 0 && host::location(&file).is_ok_and(is_renamed) {
             true => self.nodes.close(id),
-            false => self.nodes.hold(id, Arc::new(file)),
+            false => self.nodes.hold_descriptor(id, Arc::new(file)),
         }
         Ok(())
     }
 }
 
-pub(super) fn creator(request: Request<'_>, umask: u32) -> Creator {
+pub(super) fn creator_from_request(request: Request<'_>, umask: u32) -> Creator {
     Creator::new(Some(request.uid), request.gid, umask)
 }

@@ -13,7 +13,7 @@ use rustix::io::{Errno, Result};
 use rustix::process::{Resource, getrlimit};
 
 use super::lookup::Caching;
-use super::page_cache::{PageCache, Version, version};
+use super::page_cache::{PageCache, Version, file_version};
 
 /// `FUSE_ROOT_ID`.
 pub(super) const ROOT: u64 = 1;
@@ -173,8 +173,8 @@ impl Nodes {
         self.known.get_mut(&id).ok_or(Errno::STALE)
     }
 
-    /// The node of a host file, if the guest has looked it up.
-    pub(super) fn of_file(&self, status: &Statx) -> Option<u64> {
+    /// Returns the node ID of the host file that `status` describes, if the guest has looked it up.
+    pub(super) fn find_by_status(&self, status: &Statx) -> Option<u64> {
         self.by_identity.get(&identity(status)).copied()
     }
 
@@ -185,7 +185,7 @@ impl Nodes {
 
     /// Counts a lookup of the file that was found at `name`, and returns its node ID.
     pub(super) fn look_up(&mut self, name: Name<'_>, status: &Statx) -> Result<u64> {
-        match self.of_file(status) {
+        match self.find_by_status(status) {
             Some(id) if self.is_same_file(id, name, status) => self.link(id, name).map(|()| id),
             _ => self.insert(Some(name), status),
         }
@@ -207,7 +207,7 @@ impl Nodes {
         };
         // Treat a changed symbolic link as a new file, because Linux caches a link's target for the
         // lifetime of its node.
-        let is_other_link = node.kind.is_symlink() && node.reported != Some(version(status));
+        let is_other_link = node.kind.is_symlink() && node.reported != Some(file_version(status));
         node.kind == host::kind(status)
             && !is_other_link
             && (node.has_name(name) || self.descriptor(id).is_ok())
@@ -262,7 +262,7 @@ impl Nodes {
         self.close(id);
     }
 
-    /// Any descriptor of the node, possibly with `O_PATH`.
+    /// Returns a descriptor for the node. The descriptor may have been opened with `O_PATH`.
     pub(super) fn descriptor(&mut self, id: u64) -> Result<Arc<File>> {
         let node = self.get(id)?;
         if node.kind.is_dir() {
@@ -295,12 +295,17 @@ impl Nodes {
 
     pub(super) fn open_name(&mut self, id: u64, index: usize) -> Result<(Arc<File>, Statx)> {
         let directory = self.directory(self.known[&id].names[index].0)?;
-        self.open_in(&directory, id, index)
+        self.open_name_in_directory(&directory, id, index)
     }
 
     /// Opens one of the node's names in `directory`, and checks that the name still refers to this
     /// node's file.
-    fn open_in(&mut self, directory: &File, id: u64, index: usize) -> Result<(Arc<File>, Statx)> {
+    fn open_name_in_directory(
+        &mut self,
+        directory: &File,
+        id: u64,
+        index: usize,
+    ) -> Result<(Arc<File>, Statx)> {
         let node = self.known.get_mut(&id).ok_or(Errno::STALE)?;
         let file = match self.export.look_up(directory, &node.names[index].1) {
             Err(Errno::NOENT) => Err(Errno::STALE),
@@ -334,8 +339,8 @@ impl Nodes {
             id = self.get(id)?.names.first().ok_or(Errno::STALE)?.0;
         };
         for id in closed.into_iter().rev() {
-            directory = self.open_in(&directory, id, 0)?.0;
-            self.hold(id, Arc::clone(&directory));
+            directory = self.open_name_in_directory(&directory, id, 0)?.0;
+            self.hold_descriptor(id, Arc::clone(&directory));
         }
         Ok(directory)
     }
@@ -351,7 +356,8 @@ impl Nodes {
         Ok(())
     }
 
-    /// The node opened for reading, if it is of this `kind`.
+    /// Returns a descriptor of the node that is open for reading. Fails with `EINVAL` if the node's
+    /// file type is not `kind`.
     pub(super) fn open_for_reading(&mut self, id: u64, kind: FileType) -> Result<Arc<File>> {
         if self.get(id)?.kind != kind {
             return Err(Errno::INVAL);
@@ -377,8 +383,9 @@ impl Nodes {
         Some(Arc::clone(&held.file))
     }
 
-    /// Keeps `file` as the descriptor of a known node, unless it has one.
-    pub(super) fn hold(&mut self, id: u64, file: Arc<File>) {
+    /// Caches `file` as the descriptor of a known node, unless a descriptor is already cached for
+    /// it.
+    pub(super) fn hold_descriptor(&mut self, id: u64, file: Arc<File>) {
         if self.held_file(id).is_none() {
             self.insert_held(id, file, false);
         }
@@ -389,8 +396,8 @@ impl Nodes {
     }
 
     fn insert_held(&mut self, id: u64, file: Arc<File>, is_readable: bool) {
-        // Hold only a small share of the descriptor limit, and leave the rest for open files and
-        // other shared directories.
+        // Limit the cached descriptors to a small fraction of `RLIMIT_NOFILE`, which leaves the
+        // rest for open files and other shared directories.
         if self.held.len() as u64 >= (self.descriptors_max / 12).clamp(8, HELD_MAX) {
             self.close_half();
         }

@@ -11,9 +11,9 @@ use rustix::io::{Errno, Result};
 
 use super::Directory;
 use super::lookup::{Caching, Static};
-use super::names::creator;
+use super::names::creator_from_request;
 use super::nodes::Node;
-use super::page_cache::version;
+use super::page_cache::file_version;
 use super::refresh::{Barrier, OpenFile, Scope};
 use super::wire::{self, Fields, append_u64s_then_u32s};
 use crate::Request;
@@ -35,8 +35,9 @@ const CAPABILITIES: &[u8] = b"security.capability";
 #[derive(Debug, Default)]
 pub(super) struct Handles {
     pub(super) open: FxHashMap<u64, Handle>,
-    /// All of the guest's processes share this process's limit, so a handle may lose its descriptor
-    /// until it is used again.
+    /// The host descriptor of each handle. All guest processes together are subject to this
+    /// process's descriptor limit, so an idle handle's descriptor may be closed, and is then
+    /// reopened on its next use.
     descriptors: FxHashMap<u64, Descriptor>,
     pub(super) latest: u64,
     uses: u64,
@@ -60,7 +61,7 @@ pub(super) enum Purpose {
     /// The file is open for appending. Writes bypass the page cache, because it would split them at
     /// page boundaries, and the host's appends could be interleaved with the parts.
     Append,
-    /// The agent has opened an alias.
+    /// The agent has opened the file through its alias, to refresh the guest's cached pages.
     Refresh,
 }
 
@@ -123,7 +124,7 @@ impl Directory {
             Some(_) => Purpose::Refresh,
             None => Purpose::from_open_flags(flags, node.pages.is_mapped),
         };
-        let found = self.find_current(id)?;
+        let found = self.find_file_to_open(id)?;
         let export = &self.nodes.export;
         let file = export.reopen(&found, purpose.access() | flags & OFlags::TRUNC)?;
         let truncates = flags.contains(OFlags::TRUNC);
@@ -134,23 +135,23 @@ impl Directory {
             if fuse_flags & OPEN_KILL_SUIDGID != 0 {
                 export.clear_set_id_bits(&file)?;
             }
-            self.nodes.get(id)?.pages.forget(0, u64::MAX);
+            self.nodes.get(id)?.pages.forget_hashes(0, u64::MAX);
         }
         self.finish_open(id, purpose, file, reply)
     }
 
-    /// Returns the node's current host file. If a static file has changed, this fails with
-    /// `ESTALE`, which makes Linux repeat the path lookup and retry once.
-    fn find_current(&mut self, id: u64) -> Result<Arc<File>> {
+    /// Returns the host file to open for a node. Fails with `ESTALE` if the file is static and has
+    /// changed, which makes Linux repeat the path lookup and retry the open once.
+    fn find_file_to_open(&mut self, id: u64) -> Result<Arc<File>> {
         let node = self.nodes.get(id)?;
         let Some(reported) = node.reported.filter(|_| node.caching == Caching::Static) else {
             return self.nodes.descriptor(id);
         };
-        // Accept a changed file on the retry, so that opening a constantly changing file does not
-        // fail.
+        // When Linux retries the open, accept the file even if it has changed again. Otherwise a
+        // constantly changing file could never be opened.
         let is_retry = self.stale_open.take_if(|node| *node == id).is_some();
         match self.nodes.open_by_name(id) {
-            Ok((file, status)) if is_retry || version(&status) == reported => Ok(file),
+            Ok((file, status)) if is_retry || file_version(&status) == reported => Ok(file),
             Err(Errno::STALE) if is_retry => self.nodes.descriptor(id),
             Ok(_) | Err(Errno::STALE) => {
                 self.stale_open = Some(id);
@@ -177,7 +178,7 @@ impl Directory {
             name,
             purpose.access(),
             mode,
-            creator(request, umask),
+            creator_from_request(request, umask),
         ) {
             // The host created the file first. Return `ESTALE`, so that Linux repeats the lookup
             // and checks the permissions.
@@ -212,8 +213,8 @@ impl Directory {
         self.has_streams
             && match purpose {
                 Purpose::Read if is_module() => false,
-                // Stream a reader of a file that has write-only handles. Otherwise each streamed
-                // write would wait for the agent to drop the reader's cached pages.
+                // Bypass the cache for a reader if the file is also open write-only. Otherwise each
+                // direct write would have to wait for the agent to drop the reader's cached pages.
                 Purpose::Read if node.write_only_opens > 0 => true,
                 _ if node.opens > 0 => false,
                 Purpose::Read => size >= STREAM_SIZE_MIN,
@@ -378,7 +379,7 @@ impl Directory {
         node.read_write_opens -= usize::from(purpose == Purpose::ReadWrite);
 
         if node.read_write_opens == 0 {
-            node.pages.forget(0, u64::MAX);
+            node.pages.forget_hashes(0, u64::MAX);
             node.pages.explicit_mtime = None;
         }
         if node.opens == 0 {

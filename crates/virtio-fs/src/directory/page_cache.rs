@@ -1,4 +1,4 @@
-//! What the server knows of the guest's cached pages of a file.
+//! Tracks which pages of a file the guest has cached, and whether they are still valid.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,35 +19,39 @@ const HASHES_MAX: usize = 1 << 22;
 
 /// A file's size and modification time, by which Linux detects new content.
 pub(super) type Version = (u64, Time);
-/// Identifies a file's content. Unlike the mtime, the ctime also reveals `cp -p`.
+/// A file's size, mtime and ctime, which together identify its content. The ctime reveals changes
+/// that preserve the mtime, such as `cp -p`.
 pub(super) type Stamp = (Version, Time);
 
-pub(super) fn version(status: &Statx) -> Version {
+pub(super) fn file_version(status: &Statx) -> Version {
     (status.stx_size, host::time(status.stx_mtime))
 }
 
-pub(super) fn stamp(status: &Statx) -> Stamp {
-    (version(status), host::time(status.stx_ctime))
+pub(super) fn file_stamp(status: &Statx) -> Stamp {
+    (file_version(status), host::time(status.stx_ctime))
 }
 
 pub(super) fn current_stamp(file: &File) -> Option<Stamp> {
-    host::status(file).ok().map(|status| stamp(&status))
+    host::status(file).ok().map(|status| file_stamp(&status))
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) struct PageCache {
-    /// The file's stamp and the number of granted locks when the guest last dropped its pages.
+    /// The file's `Stamp` and the guest's count of lock grants, as of the last time that the guest
+    /// dropped its cached pages.
     validated: Option<(Stamp, u64)>,
-    /// The stamp that the file should have: the validated one, updated for the guest's own changes.
+    /// The `Stamp` that the file has unless the host has changed it. It is set on revalidation, and
+    /// updated after the guest's own changes.
     pub(super) expected: Option<Stamp>,
     pub(super) has_pages: bool,
-    /// The end of the pages that were read since the last refresh.
+    /// The highest file offset up to which the guest has read pages since the last refresh.
     pub(super) read_end: u64,
     /// Whether the guest has mapped the file. FUSE does not report `mmap`, but page faults and
     /// write-back show it.
     pub(super) is_mapped: bool,
-    /// An mtime that the guest has set, and that the write-back of older stores must keep.
+    /// An mtime that the guest has set explicitly. It is reapplied after the write-back of pages
+    /// that were dirtied earlier.
     pub(super) explicit_mtime: Option<Time>,
     /// The hash of each page's content on the host when the guest read it, by offset. Only kept
     /// while the file can be mapped for writing.
@@ -55,31 +59,35 @@ pub(super) struct PageCache {
 }
 
 impl PageCache {
-    /// Returns whether the guest may keep its cached pages; if not, the caller must make it drop
-    /// them. A change of the lock count `grants` also invalidates the pages, because timestamps
-    /// miss most writes through the host's mappings.
+    /// Returns whether the guest may keep its cached pages. If not, the caller must make the guest
+    /// drop them.
+    ///
+    /// `grants` is the number of locks granted so far. A new grant also invalidates the pages,
+    /// because most writes through mappings on the host do not update the file's timestamps.
     pub(super) fn revalidate(&mut self, status: &Statx, grants: u64) -> bool {
-        let current = Some((stamp(status), grants));
+        let current = Some((file_stamp(status), grants));
         let is_valid = self.validated == current;
         if !is_valid {
             self.validated = current.filter(|_| !host::is_racy(status));
-            self.expected = Some(stamp(status));
+            self.expected = Some(file_stamp(status));
         }
         is_valid
     }
 
-    /// Notes that the guest has read `data` into pages. Set `is_last` if the file ends there.
+    /// Records the hashes of the pages that the guest has read at `offset`. Set `is_last` if the
+    /// file ends where `data` ends.
     pub(super) fn note_read(&mut self, offset: u64, data: &[u8], is_last: bool) {
-        for (page, start, piece) in pieces(offset, data) {
+        for (page, start, piece) in split_at_page_boundaries(offset, data) {
             if start == 0 && (is_last || piece.len() == PAGE) {
                 self.insert(page, piece);
             }
         }
     }
 
-    /// Notes that the guest has `data` in its pages, which is about to be written to `file`.
+    /// Updates the page hashes for `data`, which is in the guest's page cache and is about to be
+    /// written to `file`.
     pub(super) fn note_write(&mut self, file: &File, offset: u64, data: &[u8]) -> Result<()> {
-        for (page, start, piece) in pieces(offset, data) {
+        for (page, start, piece) in split_at_page_boundaries(offset, data) {
             if piece.len() == PAGE {
                 self.insert(page, piece);
             } else if let Some(&known) = self.hashes.get(&page) {
@@ -95,7 +103,7 @@ impl PageCache {
 
     /// Notes that a range is about to be zeroed or cut off. The guest drops the pages inside it,
     /// but keeps those at its ends, whose write-back must still be checked.
-    pub(super) fn note_zeros(&mut self, files: &[Arc<File>], offset: u64, length: u64) {
+    pub(super) fn note_zeroed_range(&mut self, files: &[Arc<File>], offset: u64, length: u64) {
         let (size, end) = (PAGE as u64, offset.saturating_add(length));
         let first = offset
             .checked_next_multiple_of(size)
@@ -103,7 +111,7 @@ impl PageCache {
             .min(end);
         let last = (end - end % size).max(first);
         if first < last {
-            self.forget(first, last - first);
+            self.forget_hashes(first, last - first);
         }
         for (from, to) in [(offset, first), (last, end)] {
             let zeros = &[0; PAGE][..usize::try_from(to - from).unwrap_or(0)];
@@ -112,7 +120,7 @@ impl PageCache {
                     .iter()
                     .any(|file| self.note_write(file, from, zeros).is_ok())
             {
-                self.forget(from, to - from);
+                self.forget_hashes(from, to - from);
             }
         }
     }
@@ -138,7 +146,8 @@ impl PageCache {
         Ok(true)
     }
 
-    /// The ranges of `data` that the guest has changed, or `None` for a conflict.
+    /// Returns the ranges of `data` that the guest has modified, or `None` if the host has modified
+    /// one of the same pages.
     fn guest_modified_ranges(
         &self,
         file: &File,
@@ -150,7 +159,7 @@ impl PageCache {
             Some(last) if last.end == range.start => last.end = range.end,
             _ => changes.push(range),
         };
-        for (page, start, piece) in pieces(offset, data) {
+        for (page, start, piece) in split_at_page_boundaries(offset, data) {
             let range = position..position + piece.len();
             position = range.end;
             let Some(&known) = self.hashes.get(&page) else {
@@ -158,8 +167,9 @@ impl PageCache {
                 continue;
             };
             let content = read_page(file, page)?;
-            // Also accept a match of only the written prefix, because data that the host has
-            // appended to the last page is not overwritten.
+            // Also accept the page if only the part covered by this write matches the hash. The
+            // host may have appended to the last page, and the write does not overwrite the
+            // appended data.
             if hash(&content) != known && hash(&content[..piece.len()]) != known {
                 return Ok(None);
             }
@@ -173,7 +183,7 @@ impl PageCache {
     }
 
     /// Forgets the content of the pages that overlap `length` bytes at `offset`.
-    pub(super) fn forget(&mut self, offset: u64, length: u64) {
+    pub(super) fn forget_hashes(&mut self, offset: u64, length: u64) {
         let range = offset - offset % PAGE as u64..offset.saturating_add(length);
         for page in self
             .hashes
@@ -193,8 +203,9 @@ impl PageCache {
     }
 }
 
-/// Splits `data` at page boundaries: the page's offset, the position in it, and the bytes.
-fn pieces(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> {
+/// Splits `data` at page boundaries. Yields the file offset of each page, the offset within that
+/// page, and the bytes.
+fn split_at_page_boundaries(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, usize, &[u8])> {
     let start = usize::try_from(offset % PAGE as u64).unwrap_or(0);
     let (first, rest) = data.split_at(data.len().min(PAGE - start));
     let all = [(start, first)]

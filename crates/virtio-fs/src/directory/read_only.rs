@@ -11,9 +11,11 @@ use super::nodes::ROOT;
 use super::{Directory, DirectoryState, Guest};
 use crate::{Request, Server};
 
-/// A directory of the host that a guest reads and caches: all its content, and nothing outside of
-/// it. It needs fewer requests than a read-only [`Directory`], but misses changes to cached files:
-/// see [`with_static_trees`](Self::with_static_trees).
+/// A read-only FUSE server for a host directory whose files the guest caches. The guest can read
+/// everything inside the directory, and nothing outside it.
+///
+/// This server needs fewer requests than a read-only [`Directory`], but the guest misses changes to
+/// cached files: see [`with_static_trees`](Self::with_static_trees).
 #[derive(Debug)]
 pub struct ReadOnlyFolder {
     directory: Directory,
@@ -36,16 +38,18 @@ impl ReadOnlyFolder {
         })
     }
 
-    /// Shows the user and group `host` as those of `guest`. Both are `(UID, GID)`.
+    /// Maps the `host` user and group to the `guest` user and group. Both arguments are
+    /// `(UID, GID)`.
     #[must_use]
     pub fn with_mapped_owner(mut self, host: (u32, u32), guest: (u32, u32)) -> Self {
         self.directory = self.directory.with_mapped_owners(host, guest);
         self
     }
 
-    /// Lets the guest cache only these entries of the root, such as `usr`, for 5 s. If the host
-    /// changes a cached file, the [`Guest`] gets no replies until it has expired. All other files
-    /// are as coherent as in a [`Directory`].
+    /// Restricts caching to the given entries of the root directory, such as `usr`, which the guest
+    /// may then cache for 5 s. If the host changes a cached file, all replies to the [`Guest`] are
+    /// delayed until the cached entry has expired. All other files are as coherent as in a
+    /// [`Directory`].
     #[must_use]
     pub fn with_static_trees(mut self, names: &[&str]) -> Self {
         let names = names.iter().map(|name| name.as_bytes().into());
@@ -60,7 +64,7 @@ impl ReadOnlyFolder {
         self
     }
 
-    /// Whether the guest caches all files, and so rarely forgets one.
+    /// Returns whether the guest caches all files. Such a guest rarely sends FORGET requests.
     #[must_use]
     pub fn is_static(&self) -> bool {
         self.directory.static_part == Static::Everything
@@ -78,7 +82,7 @@ impl ReadOnlyFolder {
         self.directory.take_write_back_error()
     }
 
-    /// The underlying server, for its lock waiters and warnings.
+    /// Returns the underlying server, which gives access to the lock waiters and warnings.
     #[must_use]
     pub fn directory(&self) -> &Directory {
         &self.directory

@@ -1,8 +1,9 @@
 //! Keeps the guest's mappings up to date, with the help of an agent in the guest.
 //!
-//! A mapped page is used without any request. But when a file is opened without `FOPEN_KEEP_CACHE`,
-//! Linux writes its dirty pages back and drops all. The agent opens an alias for this purpose, and
-//! requests that depend on it are postponed until it has closed the file.
+//! The guest accesses a mapped page without sending a request. However, when a file is opened
+//! without `FOPEN_KEEP_CACHE`, Linux writes back its dirty pages and drops all its cached pages.
+//! The agent triggers such a refresh by opening the file through a hidden alias. Requests that
+//! depend on the refresh are postponed until the agent has closed the file.
 
 use std::fs::File;
 use std::sync::{Arc, Weak};
@@ -16,8 +17,9 @@ use super::page_cache::{Stamp, current_stamp};
 use super::wire::append_u64s_then_u32s;
 use super::{Directory, Guest, POSTPONE};
 
-/// The prefix of an alias: a hidden name in the root directory for an outdated file. A node ID and
-/// a count follow it.
+/// The prefix of an alias, which is a hidden name in the root directory through which the agent
+/// opens an outdated file. The prefix is followed by the node ID and the number of refreshes
+/// started.
 const ALIAS_PREFIX: &str = ".virtio-fs-outdated-";
 /// The number of retries of a postponed request (about 30 s) after which the agent is considered
 /// dead.
@@ -63,16 +65,16 @@ impl OpenFile {
         file.is_some_and(|file| has_changed(&file, self.expected, self.has_pages))
     }
 
-    /// Requests a refresh, unless `barrier` already holds. Returns the refresh count after which it
-    /// holds.
+    /// Requests a refresh of the file if `barrier` needs one. Returns the value that `finished`
+    /// must reach to satisfy the barrier, or `None` if it is already satisfied.
     fn request_refresh(&mut self, barrier: Barrier, scope: Scope) -> Option<u64> {
         let is_exempt = scope == Scope::Transaction && self.is_sqlite && !self.is_mapped;
         let may_be_mapped = self.has_pages && !is_exempt;
         let is_needed = match barrier {
             _ if may_be_mapped && self.is_writable => true,
             Barrier::Release => false,
-            // No refresh is needed for a file without cached pages, because the guest knows the
-            // size after its own write.
+            // If the file has no cached pages, the guest's own write needs no refresh, because the
+            // guest already knows the resulting size.
             Barrier::Acquire if matches!(scope, Scope::File(_)) && !self.has_pages => false,
             Barrier::Acquire => may_be_mapped && !self.is_program || self.is_outdated(),
         };
@@ -103,7 +105,8 @@ impl Guest {
 #[derive(Debug)]
 pub(super) struct Wait {
     barrier: Barrier,
-    /// Files, and the refresh that each must finish.
+    /// The files that the request waits for, each with the number of refreshes that must have
+    /// finished.
     targets: Vec<(NodeKey, u64)>,
     polls: u32,
 }
@@ -120,10 +123,11 @@ pub(super) enum Barrier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     File(u64),
-    /// All files with cached pages, because mapping those causes no request.
+    /// All files with cached pages, because the guest can map cached pages without sending a
+    /// request.
     CachedFiles,
-    /// Like `CachedFiles`, but a `SQLite` file is included only if it is known to be mapped or
-    /// outdated.
+    /// The scope of a `SQLite` transaction. It is like `CachedFiles`, but includes a `SQLite`
+    /// database or journal only if that file is known to be mapped or outdated.
     Transaction,
 }
 
@@ -148,17 +152,17 @@ impl Directory {
     /// changed. Opening an alias drops the file's cached and mapped pages.
     #[must_use]
     pub fn outdated_files(&self) -> Vec<String> {
-        self.aliases(|file| file.is_awaited() || file.is_outdated())
+        self.aliases_of_matching_files(|file| file.is_awaited() || file.is_outdated())
     }
 
-    /// The [`outdated_files`](Self::outdated_files) that a thread of the guest is waiting for. Each
-    /// name must be opened once. This makes no system call.
+    /// Returns those [`outdated_files`](Self::outdated_files) whose refresh a guest thread is
+    /// waiting for. The agent must open each returned name once. This method makes no system call.
     #[must_use]
     pub fn awaited_files(&self) -> Vec<String> {
-        self.aliases(OpenFile::is_awaited)
+        self.aliases_of_matching_files(OpenFile::is_awaited)
     }
 
-    fn aliases(&self, test: fn(&OpenFile) -> bool) -> Vec<String> {
+    fn aliases_of_matching_files(&self, test: fn(&OpenFile) -> bool) -> Vec<String> {
         let state = self.guest.state();
         let files = state
             .files
@@ -169,7 +173,7 @@ impl Directory {
             .collect()
     }
 
-    pub(super) fn refresh_outdated_files(&self) {
+    pub(super) fn request_refresh_of_outdated_files(&self) {
         for (key, file) in &mut self.guest.state().files {
             if key.0 == self.id && file.is_outdated() {
                 file.wanted = file.started + 1;
@@ -238,7 +242,8 @@ impl Directory {
         Some(self.put_attributes(id, &status, reply))
     }
 
-    /// Whether the request `unique` has had its effect, and only waits for the agent.
+    /// Returns whether the request `unique` has already been carried out, and is only waiting for
+    /// the agent to complete an acquire barrier.
     pub(super) fn is_acquiring(&self, unique: u64) -> bool {
         self.agent
             .waits
@@ -246,7 +251,8 @@ impl Directory {
             .is_some_and(|wait| wait.barrier == Barrier::Acquire)
     }
 
-    /// Postpones the request `unique` until `barrier` holds.
+    /// Postpones the request `unique` until the agent has refreshed the files in `scope` as
+    /// `barrier` requires.
     pub(super) fn await_agent(
         &mut self,
         unique: u64,
@@ -278,8 +284,8 @@ impl Directory {
                 polls: 0,
             }
         });
-        // Keep only the unfinished refreshes. Cap each target at `wanted`, because reopening a file
-        // resets its counters.
+        // Keep only the files whose refresh has not finished. Limit each target to `wanted`,
+        // because the counters restart from zero when a file is closed and reopened.
         wait.targets.retain(|(key, target)| {
             state
                 .files
@@ -299,15 +305,17 @@ impl Directory {
         Err(POSTPONE)
     }
 
-    /// Runs a change that the guest also applies to its pages, so that they need no refresh.
-    pub(super) fn own_change(
+    /// Runs `change`, a modification requested by the guest, and updates the file's expected
+    /// `Stamp`. The guest applies the same modification to its cached pages, so they need no
+    /// refresh.
+    pub(super) fn apply_guest_change(
         &mut self,
         id: u64,
         change: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        let node = self.writable(id)?.nodes.peek(id);
-        // Track the change only if the file has a reader. Otherwise it cannot be mapped, and the
-        // next open revalidates it anyway.
+        let node = self.prepare_to_modify(id)?.nodes.peek(id);
+        // Update the expected stamp only if the file is open for reading. Otherwise the file cannot
+        // be mapped, and the next open revalidates it anyway.
         let current = node
             .filter(|node| node.opens > node.write_only_opens)
             .and_then(|node| node.open.first().filter(|_| !is_outdated(node)))

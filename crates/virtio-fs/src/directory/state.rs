@@ -13,16 +13,18 @@ use super::leases::LeaseState;
 use super::lookup::{Caching, Static};
 use super::nodes::{NODES_MAX, Node, ROOT};
 use super::open::Handle;
-use super::page_cache::{PageCache, Version, version};
+use super::page_cache::{PageCache, Version, file_version};
 
-/// The total size of the deleted files that a state can hold.
+/// The maximum total size of the open but deleted files whose contents a saved state can hold.
 const DELETED_MAX: u64 = 64 << 20;
 /// The maximum value of a restored counter, which leaves room to increment it without overflow.
 const COUNT_MAX: u64 = 1 << 62;
 
-/// The saved state of a [`Directory`]; untrusted until [`Directory::restore`] accepts it.
+/// The saved state of a [`Directory`]. It is untrusted until [`Directory::restore`] has validated
+/// it.
 ///
-/// Files are identified by their paths. Only those that are open and deleted are stored.
+/// Files are identified by their paths. The contents are saved only for files that are open but
+/// deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DirectoryState {
@@ -35,7 +37,8 @@ pub struct DirectoryState {
     latest_node: u64,
     latest_handle: u64,
     grants: u64,
-    /// The other file systems below the root, whose order is part of inode numbers.
+    /// The device numbers of the file systems mounted below the root. Their order matters, because
+    /// a device's index is encoded in the inode numbers that the guest sees.
     devices: Vec<u64>,
     nodes: Vec<NodeState>,
     handles: Vec<(u64, Handle)>,
@@ -63,7 +66,8 @@ struct NodeState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 struct Fingerprint {
-    /// The inode number with the time of creation, because inode numbers are reused.
+    /// The inode number and the creation time. The time is included because inode numbers are
+    /// reused.
     inode: (u64, host::Time),
     version: Version,
 }
@@ -157,7 +161,7 @@ impl Directory {
         let status = self.status(id)?;
         Ok(Fingerprint {
             inode: (status.stx_ino, host::time(status.stx_btime)),
-            version: version(&status),
+            version: file_version(&status),
         })
     }
 
@@ -226,7 +230,7 @@ impl Directory {
             if let Some(content) = &saved.content {
                 let mut file = File::from(memfd_create("deleted", MemfdFlags::CLOEXEC)?);
                 file.write_all(content)?;
-                self.nodes.hold(saved.id, Arc::new(file));
+                self.nodes.hold_descriptor(saved.id, Arc::new(file));
             }
         }
         for &(number, handle) in &state.handles {

@@ -1,9 +1,10 @@
-//! Keeps the host's changes in order although the guest caches some files.
+//! Makes the guest see the host's changes in order, even though it caches some files.
 //!
-//! inotify watches each directory before the guest may cache anything in it. After a change, no
-//! server of the guest replies until the outdated entries are gone: those of static trees expire,
-//! and the agent drops an overlay's by remounting it. A static directory that has changed is not
-//! cached again, so that it stalls the guest only once.
+//! Each directory is watched with inotify before the guest may cache anything in it. After a
+//! change, all of the guest's servers hold back their replies until the outdated cache entries are
+//! gone. Entries of static trees expire by themselves, and the agent drops the entries of an
+//! overlay by remounting it. A static directory that has changed is never cached again, so that it
+//! stalls the guest only once.
 
 use std::fs::File;
 use std::mem::MaybeUninit;
@@ -17,7 +18,7 @@ use rustix::io::{Errno, Result};
 use super::guest::NodeKey;
 use super::lookup::{Caching, STATIC_SECONDS, Static};
 use super::nodes::{Name, ROOT};
-use super::page_cache::version;
+use super::page_cache::file_version;
 use super::wire::{self, Fields};
 use super::{Directory, Guest, POSTPONE};
 use crate::Request;
@@ -35,8 +36,8 @@ const NODES_MAX: usize = 1 << 16;
 const NAMES_MAX: usize = 1024;
 const UNWATCHED: &str = "the host's new files may appear late in the overlay: raise the limits in \
     /proc/sys/fs/inotify, or share the directory if it is on a network file system";
-/// File systems that other machines change without an event, by their type in `statfs`: NFS, SMB2,
-/// CIFS, Ceph, two of AFS, 9p, FUSE, Lustre, GFS2 and OCFS2.
+/// The `statfs` types of file systems that other machines can change without causing an inotify
+/// event: NFS, SMB2, CIFS, Ceph, AFS (two types), 9p, FUSE, Lustre, GFS2 and OCFS2.
 const REMOTE_TYPES: [u32; 11] = [
     0x6969,
     0xfe53_4d42,
@@ -56,9 +57,9 @@ pub(super) struct Watches {
     inotify: Option<OwnedFd>,
     by_node: FxHashMap<NodeKey, i32>,
     by_descriptor: FxHashMap<i32, Watch>,
-    /// When the last outdated entry of a static tree expires.
+    /// The time at which the guest's last outdated cache entry for a static tree expires.
     expiry: u64,
-    /// The number of times that the host has changed a static tree.
+    /// The number of host changes detected in static trees so far.
     pub(super) static_changes: u64,
     pub(super) has_overlay: bool,
     /// A counter that is incremented whenever the guest's overlay becomes outdated. `remounted`
@@ -66,8 +67,8 @@ pub(super) struct Watches {
     generation: u64,
     remounted: u64,
     remount_deadline: Option<u64>,
-    /// Whether another remount is due, because a remount skips entries that are in use. No reply
-    /// waits for it.
+    /// Whether the overlay must be remounted once more, because a remount does not drop entries
+    /// that are in use. Replies are not delayed for this extra remount.
     pub(super) repeats_remount: bool,
     /// Whether a directory that may be in the overlay could not be watched.
     is_incomplete: bool,
@@ -79,13 +80,18 @@ struct Watch {
     names: FxHashSet<Box<[u8]>>,
     /// In a static tree, the time by which everything that the guest has cached expires.
     expiry: Option<u64>,
-    /// Whether the guest caches the directory's own attributes and listing.
+    /// Whether the guest caches the attributes and the listing of the directory itself.
     is_listed: bool,
     has_changed: bool,
 }
 
 impl Watches {
-    fn add(&mut self, key: NodeKey, is_static: bool, directory: &File) -> Result<i32> {
+    fn add_inotify_watch(
+        &mut self,
+        key: NodeKey,
+        is_static: bool,
+        directory: &File,
+    ) -> Result<i32> {
         if is_static && self.by_descriptor.len() >= STATIC_WATCHES_MAX {
             return Err(Errno::NOSPC);
         }
@@ -120,7 +126,7 @@ impl Watches {
         while let Ok(event) = events.next() {
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
                 for descriptor in Vec::from_iter(self.by_descriptor.keys().copied()) {
-                    self.outdate(descriptor);
+                    self.mark_outdated(descriptor);
                 }
             } else if let Some(watch) = self.by_descriptor.get_mut(&event.wd()) {
                 let changes_listing = !event
@@ -130,14 +136,14 @@ impl Watches {
                     watch.names.len() == NAMES_MAX || watch.names.remove(name.to_bytes())
                 });
                 if is_known || watch.is_listed && changes_listing {
-                    self.outdate(event.wd());
+                    self.mark_outdated(event.wd());
                 }
             }
         }
         self.inotify = Some(inotify);
     }
 
-    fn outdate(&mut self, descriptor: i32) {
+    fn mark_outdated(&mut self, descriptor: i32) {
         let watch = self.by_descriptor.entry(descriptor).or_default();
         watch.has_changed = true;
         match watch.expiry {
@@ -146,8 +152,8 @@ impl Watches {
                 self.static_changes += 1;
             }
             None => {
-                // Clear a full name set, which matches every name. Otherwise a constantly changing
-                // directory would stall the guest forever.
+                // Clear the name set if it is full, because a full set matches every name.
+                // Otherwise a constantly changing directory would stall the guest forever.
                 if watch.names.len() == NAMES_MAX {
                     watch.names.clear();
                 }
@@ -160,7 +166,7 @@ impl Watches {
         now >= self.expiry && self.remounted == self.generation
     }
 
-    pub(super) fn wanted_remount(&mut self) -> Option<u64> {
+    pub(super) fn poll_remount_request(&mut self) -> Option<u64> {
         self.has_overlay = true;
         self.read_events();
         let is_outdated = self.remounted != self.generation;
@@ -178,8 +184,9 @@ impl Watches {
 }
 
 impl Guest {
-    /// Whether the guest's caches agree with the host at `now`, on the clock of [`Request::now`].
-    /// While they do not, delay other input that could tell the guest of the host's changes.
+    /// Returns whether the guest's caches are consistent with the host at the time `now`, which
+    /// uses the same clock as [`Request::now`]. While they are not, the caller should delay any
+    /// other input that could reveal the host's changes to the guest.
     #[must_use]
     pub fn is_current(&self, now: u64) -> bool {
         let watches = &mut self.state().watches;
@@ -189,7 +196,8 @@ impl Guest {
 }
 
 impl Directory {
-    /// Like `dispatch`, but never shows a change before the guest can see all earlier ones.
+    /// Like `dispatch`, but holds back the reply while the guest's caches are outdated, so that the
+    /// guest sees the host's changes in order.
     pub(super) fn dispatch_in_order(
         &mut self,
         request: Request<'_>,
@@ -244,8 +252,9 @@ impl Directory {
         Err(POSTPONE)
     }
 
-    /// Watches a name, or with `.` its directory, before the host's state is read. Returns whether
-    /// the guest may cache that state.
+    /// Starts watching `name` for changes on the host. The name `.` stands for the directory
+    /// itself. Call this before reading the name's state from the host. Returns whether the guest
+    /// may cache that state.
     pub(super) fn watch(&mut self, name: Name<'_>) -> bool {
         let is_static = self.is_static(name);
         if !matches!(self.static_part, Static::Trees(_)) || name.0 == ROOT && !is_static {
@@ -257,11 +266,12 @@ impl Directory {
             None => self
                 .nodes
                 .directory(name.0)
-                .and_then(|file| watches.add(key, is_static, &file)),
+                .and_then(|file| watches.add_inotify_watch(key, is_static, &file)),
         };
         let Ok(descriptor) = descriptor else {
-            // Record the failure, unless the directory is unreadable or gone: ancestors of the
-            // overlay, such as /home, need not be readable.
+            // Record that a watch is missing, unless the directory is unreadable or has been
+            // removed. Unreadable directories are expected, because ancestors of the overlay, such
+            // as /home, need not be readable.
             watches.is_incomplete |=
                 !is_static && !matches!(descriptor, Err(Errno::ACCESS | Errno::STALE));
             return false;
@@ -292,7 +302,8 @@ impl Directory {
             && (!is_listed || self.watch((id, b".")))
     }
 
-    /// Watches a restored guest's caches, and outdates those that the host has changed meanwhile.
+    /// After a restore, watches the nodes that the guest has cached, and marks the guest's caches
+    /// as outdated if the host has changed any of these nodes in the meantime.
     pub(super) fn watch_restored_nodes(&mut self) {
         let cached = self
             .nodes
@@ -301,7 +312,7 @@ impl Directory {
         let cached: Vec<_> = cached.map(|(id, node)| (id, node.reported)).collect();
         for (id, reported) in cached {
             self.watch_node(id);
-            if self.status(id).ok().as_ref().map(version) != reported {
+            if self.status(id).ok().as_ref().map(file_version) != reported {
                 self.guest.state().watches.expiry = self.now.saturating_add(EXPIRY_NS);
             }
         }

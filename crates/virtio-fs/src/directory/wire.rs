@@ -62,9 +62,10 @@ pub(super) const MAX_PAGES: u32 = 1 << 22;
 pub(super) const CACHE_SYMLINKS: u32 = 1 << 23;
 pub(super) const HANDLE_KILLPRIV_V2: u32 = 1 << 28;
 pub(super) const INIT_EXT: u32 = 1 << 30;
-/// In the second word of flags.
+/// An INIT flag in the second flags word, `flags2`.
 pub(super) const DIRECT_IO_ALLOW_MMAP: u32 = 1 << 4;
-/// The minor version of Linux 6.12, the oldest with which streams are tested.
+/// The minimum FUSE minor version for streaming files with direct I/O. It is the version of Linux
+/// 6.12, the oldest kernel with which streaming is tested.
 pub(super) const STREAMS_MINOR: u32 = 41;
 
 /// The size of `struct fuse_entry_out`.
@@ -72,7 +73,7 @@ pub(super) const ENTRY_SIZE: usize = 128;
 /// The longest read or write.
 pub(super) const TRANSFER_MAX: u32 = 1 << 20;
 
-/// The arguments of a request that are not read yet.
+/// A cursor over the unread arguments of a request.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -98,13 +99,14 @@ impl<'a> Fields<'a> {
         Ok(string)
     }
 
-    /// A file name that cannot leave its directory.
+    /// Reads a file name. Rejects names that could escape the directory, such as `..` or a name
+    /// with a slash.
     pub(super) fn name(&mut self) -> Result<&'a [u8]> {
         host_directory::host::checked(self.string()?)
     }
 
     /// The handle, offset and length of a read or write.
-    pub(super) fn range(&mut self) -> Result<(u64, u64, usize)> {
+    pub(super) fn io_range(&mut self) -> Result<(u64, u64, usize)> {
         match (self.u64()?, self.u64()?, self.u32()?) {
             (handle, offset, length @ ..=TRANSFER_MAX) => Ok((handle, offset, length as usize)),
             _ => Err(Errno::INVAL),

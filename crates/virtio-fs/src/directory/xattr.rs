@@ -8,7 +8,8 @@ use super::wire::{self, Fields, append_u64s_then_u32s};
 use crate::Request;
 
 impl Directory {
-    /// Replies with one value, or with all names.
+    /// Handles GETXATTR, which returns the value of one attribute, and LISTXATTR, which returns the
+    /// names of all attributes.
     pub(super) fn read_xattr(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let mut fields = Fields(request.arguments);
         let (room, _) = (fields.u32()? as usize, fields.u32()?);
