@@ -55,7 +55,7 @@ impl Balloon {
     }
 
     /// Requests that the guest keep `bytes` of memory. Returns `None` without a balloon.
-    pub(crate) fn set(&self, bytes: u64) -> Option<()> {
+    pub(crate) fn set_guest_size(&self, bytes: u64) -> Option<()> {
         let mut state = self.state();
         let state = state.as_mut()?;
         state.target = Some(state.memory.saturating_sub(bytes));
@@ -69,8 +69,9 @@ impl Balloon {
         Some(state.memory.saturating_sub(state.actual))
     }
 
-    /// Sets the polling interval for statistics; 0 disables polling.
-    pub(crate) fn poll(&self, seconds: u64) -> Option<()> {
+    /// Sets the interval at which the guest's memory statistics are polled. An interval of 0
+    /// disables polling. Returns `None` if there is no balloon.
+    pub(crate) fn set_polling_interval(&self, seconds: u64) -> Option<()> {
         let interval = (seconds > 0).then_some(Duration::from_secs(seconds));
         self.state().as_mut()?.interval = interval;
         Some(())

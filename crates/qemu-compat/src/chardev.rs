@@ -32,7 +32,7 @@ enum Output {
     Null,
     Stdio,
     File(File),
-    /// Written by a separate thread, because the reader may be slow.
+    /// Output that a separate thread writes to the peer, because the peer may read slowly.
     Peer(Writer),
 }
 
@@ -87,7 +87,7 @@ impl Chardev {
             }
         };
         let log = stream.log.as_deref().map(open_output).transpose()?;
-        // An output-only backend counts as connected.
+        // Mark a backend without input as connected, because it has no peer to wait for.
         if input.chunks.is_none() {
             input.peer.is_connected.store(true, Ordering::Release);
         }
@@ -143,7 +143,7 @@ impl Terminal for Chardev {
     }
 
     fn input(&mut self) -> &mut VecDeque<u8> {
-        self.input.fetch();
+        self.input.fill_buffer();
         &mut self.input.buffer
     }
 
@@ -164,7 +164,7 @@ impl Terminal for Chardev {
 impl ChardevInput {
     /// Takes the input that has arrived.
     pub fn take(&mut self) -> Vec<u8> {
-        self.fetch();
+        self.fill_buffer();
         self.buffer.drain(..).collect()
     }
 
@@ -172,7 +172,7 @@ impl ChardevInput {
         !self.buffer.is_empty() || self.peer.unread.load(Ordering::Acquire) > 0
     }
 
-    fn fetch(&mut self) {
+    fn fill_buffer(&mut self) {
         while self.buffer.len() < CHUNK_SIZE
             && let Some(chunk) = self.chunks.as_ref().and_then(|all| all.try_recv().ok())
         {
@@ -187,7 +187,7 @@ impl ChardevInput {
         let (sender, chunks) = mpsc::sync_channel(QUEUE_LENGTH);
         let shared = Arc::clone(&peer);
         thread::spawn(move || {
-            read_all(&file, &shared, &sender);
+            forward_input(&file, &shared, &sender);
             shared.is_connected.store(false, Ordering::Release);
         });
         Self {
@@ -279,13 +279,13 @@ fn serve(connection: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
         return;
     };
     peer.set_connection(Some(shared));
-    read_all(connection, peer, sender);
+    forward_input(connection, peer, sender);
     peer.set_connection(None);
     // Unblocks the writer thread.
     let _ = rustix::net::shutdown(connection, Shutdown::Both);
 }
 
-fn read_all(mut from: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
+fn forward_input(mut from: &File, peer: &Peer, sender: &SyncSender<Vec<u8>>) {
     let mut bytes = [0; CHUNK_SIZE];
     loop {
         match from.read(&mut bytes) {

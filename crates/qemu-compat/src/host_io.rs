@@ -172,7 +172,8 @@ fn duplicate(number: RawFd) -> io::Result<File> {
             let own = rustix::process::getpid();
             let own = rustix::process::pidfd_open(own, PidfdFlags::empty())?;
             let copied = rustix::process::pidfd_getfd(own, number, PidfdGetfdFlags::empty());
-            // Without `pidfd_getfd`, reopening works for everything but sockets.
+            // If `pidfd_getfd` fails, reopen the descriptor through `/proc`. This works for
+            // everything except sockets.
             return copied.map(File::from).or_else(|_| {
                 let path = format!("/proc/self/fd/{number}");
                 OpenOptions::new().read(true).append(true).open(&path)

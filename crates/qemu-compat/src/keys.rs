@@ -1,4 +1,4 @@
-//! `send-key`: QEMU's key names as PS/2 scan codes.
+//! Implements `send-key` by translating QEMU's key names to PS/2 scan codes.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};

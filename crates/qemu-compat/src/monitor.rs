@@ -41,7 +41,7 @@ impl Monitors {
     pub(crate) fn open(lines: &[(MonitorMode, ChardevConfig)]) -> Result<Self> {
         let mut monitors = Self::default();
         for (mode, stream) in lines {
-            monitors.add(*mode, stream)?;
+            monitors.add_monitor(*mode, stream)?;
         }
         Ok(monitors)
     }
@@ -74,10 +74,10 @@ impl Monitors {
             is_server: true,
             waits: false,
         });
-        Ok(self.add(MonitorMode::Qmp, &ChardevConfig::for_backend(to))?)
+        Ok(self.add_monitor(MonitorMode::Qmp, &ChardevConfig::for_backend(to))?)
     }
 
-    fn add(&mut self, mode: MonitorMode, stream: &ChardevConfig) -> Result<()> {
+    fn add_monitor(&mut self, mode: MonitorMode, stream: &ChardevConfig) -> Result<()> {
         let shared = Arc::clone(&self.shared);
         if let Backend::Socket(socket) = &stream.to {
             let file =
@@ -107,7 +107,7 @@ pub fn serve_qmp_on_stdio() {
     let _ = serve_qmp(std::io::stdin().lock(), std::io::stdout(), &shared);
 }
 
-/// QEMU's `docs/interop/qmp-spec.rst`.
+/// Serves one QMP session, as specified in QEMU's `docs/interop/qmp-spec.rst`.
 fn serve_qmp(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()> {
     let version = json!({"qemu": {"major": 7, "minor": 2, "micro": 0}, "package": "softmetal"});
     let greeting = json!({"QMP": {"version": version, "capabilities": []}});
@@ -178,7 +178,8 @@ fn serve_qmp(from: impl Read, mut to: impl Write, shared: &Shared) -> Result<()>
     Ok(())
 }
 
-/// Handles the balloon commands. An error is a QMP class and a description.
+/// Handles the QMP commands for the balloon. On failure, returns the QMP error class and a
+/// description.
 fn balloon_command(
     balloon: &Balloon,
     name: &str,
@@ -191,12 +192,12 @@ fn balloon_command(
             .map(|actual| json!({"actual": actual})),
         ("balloon", _) => {
             let wanted = number("value", "Parameter 'value' expects a size in bytes")?;
-            balloon.set(wanted).map(|()| json!({}))
+            balloon.set_guest_size(wanted).map(|()| json!({}))
         }
         ("qom-get", Some("guest-stats")) => balloon.statistics(),
         ("qom-set", Some("guest-stats-polling-interval")) => {
             let seconds = number("value", "Parameter 'value' expects a number of seconds")?;
-            balloon.poll(seconds).map(|()| json!({}))
+            balloon.set_polling_interval(seconds).map(|()| json!({}))
         }
         _ => {
             return Err((
@@ -217,7 +218,7 @@ fn screendump(screendumps: &Screendumps, arguments: &Value) -> Result<(), String
     screendumps.request(Path::new(file), format)
 }
 
-/// Handles `send-key`. Keys are released immediately.
+/// Handles the QMP command `send-key`. The keys are pressed and then released immediately.
 fn press(keys: &Keys, arguments: &Value) -> Result<(), String> {
     let named = arguments["keys"].as_array();
     let named = named.ok_or("Parameter 'keys' is missing")?;
@@ -256,7 +257,7 @@ fn serve_hmp(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<
                 }
             }
             other => match other.strip_prefix("balloon ").map(str::parse::<u32>) {
-                Some(Ok(mib)) => match shared.balloon.set(u64::from(mib) << 20) {
+                Some(Ok(mib)) => match shared.balloon.set_guest_size(u64::from(mib) << 20) {
                     Some(()) => String::new(),
                     None => NO_BALLOON.to_owned(),
                 },
@@ -268,7 +269,8 @@ fn serve_hmp(from: impl BufRead, mut to: impl Write, shared: &Shared) -> Result<
     Ok(())
 }
 
-/// Handles `screendump FILE -f png` and `sendkey ctrl-alt-f1`. The hold time is ignored.
+/// Handles the HMP commands `screendump FILE -f png` and `sendkey ctrl-alt-f1`. The optional hold
+/// time argument of `sendkey` is ignored.
 fn screendump_or_sendkey(line: &str, shared: &Shared) -> Result<(), String> {
     let words: Vec<_> = line.split_ascii_whitespace().collect();
     match words[..] {

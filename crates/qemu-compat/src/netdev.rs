@@ -199,7 +199,8 @@ const FRAME_MAX: usize = 68 << 10;
 /// The queue length in each direction, in frames.
 const QUEUE: usize = 1024;
 const BATCH: usize = 64;
-/// Polling intervals: while the guest is sending, and while it is idle.
+/// The intervals at which the socket is polled: `BUSY_NS` while the guest is sending, and
+/// `QUIET_NS` while it is idle.
 const BUSY_NS: u64 = 200_000;
 const QUIET_NS: u64 = 2_000_000;
 const IDLE_AFTER_NS: u64 = 1_000_000_000;

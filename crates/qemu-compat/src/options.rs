@@ -30,15 +30,18 @@ use network::Network;
 pub enum Action {
     /// Run this VM.
     Run(Box<VmConfig>),
-    /// Print this help or version text, and exit.
+    /// Print the given help or version text, and exit.
     Print(String),
-    /// Call [`serve_qmp_on_stdio`](crate::serve_qmp_on_stdio): a tool is probing capabilities.
+    /// Call [`serve_qmp_on_stdio`](crate::serve_qmp_on_stdio). Tools use such a command line to
+    /// probe QEMU's capabilities.
     ServeQmp,
-    /// `-machine none` runs nothing until it is killed; tools try options with it.
+    /// Do nothing until the process is killed. This is the result of `-machine none`, which tools
+    /// use to test whether options are supported.
     Idle,
 }
 
-/// Options are collected first and resolved at the end, because they may refer to later ones.
+/// The options parsed so far. References between options are resolved at the end, because an option
+/// may refer to a later one.
 #[derive(Default)]
 struct Parser {
     vm: VmConfig,
@@ -59,7 +62,7 @@ struct Parser {
     descriptors: HashMap<String, String>,
     has_no_display: bool,
     has_no_defaults: bool,
-    /// The serial port and the monitor are multiplexed on the terminal.
+    /// Whether the default serial port shares the terminal with the monitor, as with `-nographic`.
     is_shared: bool,
     snapshot: bool,
     wants_kvm: bool,
@@ -86,14 +89,16 @@ fn parse_options(line: &[OsString]) -> Result<Action> {
     while let Some(word) = words.next() {
         let text = word.to_string_lossy();
         let Some(name) = text.strip_prefix("--").or_else(|| text.strip_prefix('-')) else {
-            parts.value("hda", word).with_context(|| text.to_string())?;
+            parts
+                .parse_option_with_value("hda", word)
+                .with_context(|| text.to_string())?;
             continue;
         };
         match name {
             "version" => return Ok(Action::Print(VERSION.to_owned())),
             "h" | "help" => return Ok(Action::Print(help())),
             _ if FLAGS.contains(&name) => {
-                parts.flag(name);
+                parts.parse_flag(name);
                 continue;
             }
             _ if !VALUES.split(' ').any(|known| known == name) => {
@@ -104,11 +109,11 @@ fn parse_options(line: &[OsString]) -> Result<Action> {
         let value = words
             .next()
             .with_context(|| format!("-{name} needs a value"))?;
-        if let Some(list) = help::list(name).filter(|_| value == "help" || value == "?") {
+        if let Some(list) = help::option_help(name).filter(|_| value == "help" || value == "?") {
             return Ok(Action::Print(list));
         }
         parts
-            .value(name, value)
+            .parse_option_with_value(name, value)
             .with_context(|| format!("-{name} {}", value.display()))?;
     }
     if parts.is_qmp_probe() {
@@ -121,7 +126,7 @@ fn parse_options(line: &[OsString]) -> Result<Action> {
 }
 
 impl Parser {
-    fn flag(&mut self, name: &str) {
+    fn parse_flag(&mut self, name: &str) {
         match name {
             "nographic" => (self.has_no_display, self.is_shared) = (true, true),
             "nodefaults" => self.has_no_defaults = true,
@@ -134,7 +139,7 @@ impl Parser {
         }
     }
 
-    fn value(&mut self, name: &str, value: &OsStr) -> Result<()> {
+    fn parse_option_with_value(&mut self, name: &str, value: &OsStr) -> Result<()> {
         let properties = Properties::new(value);
         let text = value.to_string_lossy();
         let id = || {
@@ -151,15 +156,15 @@ impl Parser {
                 let mib = size::mebibytes(properties.get("size").unwrap_or(&properties.first));
                 self.vm.memory_mib = mib.context("expected whole MiB, such as 512M or 2G")?;
             }
-            "smp" => self.processors(&properties)?,
+            "smp" => self.parse_smp(&properties)?,
             "accel" => {
                 self.wants_kvm |= properties.first == "kvm";
                 if properties.get("thread") == Some("multi") {
                     self.vm.vcpu_threads = true;
                 }
             }
-            "M" | "machine" => self.machine_type(&properties)?,
-            "cpu" => self.wants_v3 = processors::has_v3(&properties.first),
+            "M" | "machine" => self.parse_machine(&properties)?,
+            "cpu" => self.wants_v3 = processors::supports_x86_64_v3(&properties.first),
             "display" if text.starts_with("vnc=") => {
                 let note = "there is no VNC server; screendump of -qmp takes screenshots";
                 self.vm.notes.push(note.to_owned());
@@ -191,32 +196,33 @@ impl Parser {
                 self.descriptors.insert(set.to_owned(), number.to_owned());
             }
             "fsdev" => {
-                self.file_systems.insert(id()?, dir(&properties, "")?);
+                self.file_systems
+                    .insert(id()?, parse_fsdev(&properties, "")?);
             }
             "virtfs" => {
                 let tag = properties
                     .get("mount_tag")
                     .context("it needs a mount_tag")?;
-                self.vm.qemu.dirs.push(dir(&properties, tag)?);
+                self.vm.qemu.dirs.push(parse_fsdev(&properties, tag)?);
             }
-            "drive" => self.drive(&properties)?,
+            "drive" => self.add_drive(&properties)?,
             "hda" | "hdb" | "hdc" | "hdd" => {
                 let index = name.as_bytes()[2] - b'a';
                 let index = index.to_string();
-                self.drive(&Properties::from_pairs(&[
+                self.add_drive(&Properties::from_pairs(&[
                     ("file", value),
                     ("index", index.as_ref()),
                 ]))?;
             }
             "cdrom" => {
                 let (index, media) = ("2".as_ref(), "cdrom".as_ref());
-                self.drive(&Properties::from_pairs(&[
+                self.add_drive(&Properties::from_pairs(&[
                     ("file", value),
                     ("index", index),
                     ("media", media),
                 ]))?;
             }
-            "boot" => self.boot_from(&properties)?,
+            "boot" => self.parse_boot_order(&properties)?,
             "pidfile" => self.vm.qemu.pid_file = Some(value.into()),
             "gdb" => {
                 let port = text
@@ -226,9 +232,10 @@ impl Parser {
                 self.vm.gdb_port = Some(port.context("it must be tcp::PORT")?);
             }
             "sandbox" => self.vm.sandbox = Sandbox::from_properties(&properties)?,
-            // Deferred, because a device may precede its backend.
+            // Parse devices at the end, because a device may appear before its backend on the
+            // command line.
             "device" => self.devices.push(text.into_owned()),
-            "net" | "nic" | "netdev" => self.network(name, &properties)?,
+            "net" | "nic" | "netdev" => self.parse_network_option(name, &properties)?,
             "parallel" if text != "none" => bail!("only \"none\" is supported"),
             "bios" => self.vm.bios = Some(value.into()),
             // The remaining options are accepted and have no effect.
@@ -244,10 +251,10 @@ impl Parser {
     fn finish(mut self) -> Result<VmConfig> {
         for device in std::mem::take(&mut self.devices) {
             let properties = Properties::new(&device);
-            let added = self.device(&properties);
+            let added = self.add_device(&properties);
             added.with_context(|| format!("-device {device}"))?;
         }
-        self.name_disks()?;
+        self.finish_ide_disks()?;
         self.finish_network();
         self.vm.qemu.waits = self.waits;
         if self.waits && self.vm.gdb_port.is_none() {
@@ -294,14 +301,14 @@ impl Parser {
             };
         }
         let lines = self.serials.iter().map(|line| {
-            let stream = self.stream(line);
+            let stream = self.resolve_backend(line);
             stream.with_context(|| format!("-serial {}", line.display()))
         });
         lines.collect()
     }
 
-    /// Parses an inline backend, or resolves `chardev:ID`.
-    fn stream(&self, text: &OsStr) -> Result<ChardevConfig> {
+    /// Returns the character device that `text` specifies, either inline or as `chardev:ID`.
+    fn resolve_backend(&self, text: &OsStr) -> Result<ChardevConfig> {
         match os_text::strip_prefix(text, "chardev:") {
             Some(id) => self.chardev(&id.to_string_lossy()),
             None => ChardevConfig::from_inline(text),
@@ -327,7 +334,7 @@ impl Parser {
     }
 }
 
-fn dir(properties: &Properties, tag: &str) -> Result<SharedDir> {
+fn parse_fsdev(properties: &Properties, tag: &str) -> Result<SharedDir> {
     if properties.first != "local" {
         bail!("only the fsdev driver \"local\" is supported");
     }

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 pub(crate) struct PidFile(PathBuf);
 
 impl PidFile {
-    pub(crate) fn write(path: &Path) -> Result<Self> {
+    pub(crate) fn create(path: &Path) -> Result<Self> {
         let written = fs::write(path, format!("{}\n", process::id()));
         written.with_context(|| format!("cannot write {}", path.display()))?;
         Ok(Self(path.to_path_buf()))

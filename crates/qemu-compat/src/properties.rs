@@ -29,7 +29,7 @@ impl Properties {
             rest: Vec::new(),
         };
         match os_text::split_once(&first, b'=') {
-            Some((name, value)) => properties.add(name, value),
+            Some((name, value)) => properties.add_property(name, value),
             None => {
                 properties.first = first.to_string_lossy().into_owned();
                 properties.first_path = first;
@@ -38,7 +38,7 @@ impl Properties {
         for word in words.filter(|word| !word.is_empty()) {
             let (name, value) =
                 os_text::split_once(&word, b'=').unwrap_or_else(|| (&word, "on".as_ref()));
-            properties.add(name, value);
+            properties.add_property(name, value);
         }
         properties
     }
@@ -47,12 +47,12 @@ impl Properties {
     pub(crate) fn from_pairs(all: &[(&str, &OsStr)]) -> Self {
         let mut properties = Self::new("");
         for (name, value) in all {
-            properties.add(name.as_ref(), value);
+            properties.add_property(name.as_ref(), value);
         }
         properties
     }
 
-    fn add(&mut self, name: &OsStr, given: &OsStr) {
+    fn add_property(&mut self, name: &OsStr, given: &OsStr) {
         let value = Value {
             text: given.to_string_lossy().into_owned(),
             given: given.to_owned(),

@@ -7,7 +7,8 @@ use vmm_sandbox::bpf::{Condition, Filter, masked};
 
 use super::properties::Properties;
 
-/// The groups that are denied in addition to `mount`, `ptrace` and the like.
+/// The optional groups of system calls that `-sandbox` denies. Calls such as `mount` and `ptrace`
+/// are always denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sandbox {
     obsolete: bool,
@@ -17,7 +18,7 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// `None` for `-sandbox off`.
+    /// Parses the properties of `-sandbox`. Returns `None` for `-sandbox off`.
     pub(crate) fn from_properties(properties: &Properties) -> Result<Option<Self>> {
         if let Some(name) = properties.names().find(|name| !NAMES.contains(name)) {
             bail!("there is no {name}; there are {}", NAMES.join(", "));
@@ -49,7 +50,8 @@ impl Sandbox {
         self.spawn
     }
 
-    /// Filters this thread and those that it starts. Denied calls fail with `EPERM`.
+    /// Installs the seccomp filter on the calling thread and on the threads that it starts later.
+    /// Denied system calls fail with `EPERM`.
     pub fn enter(self) -> Result<(), crate::Error> {
         Ok(self.install_filters()?)
     }
@@ -103,7 +105,7 @@ const NAMES: [&str; 5] = [
 const X32: c_long = 0x4000_0000;
 const X32_EXECVE: c_long = X32 | 520;
 const X32_EXECVEAT: c_long = X32 | 545;
-/// Calls that change the host, or other processes.
+/// The system calls that are always denied, because they modify the host or other processes.
 const ALWAYS: &[c_long] = &[
     libc::SYS_reboot,
     libc::SYS_swapon,
@@ -198,7 +200,8 @@ mod tests {
         );
     }
 
-    /// Imitates a container's seccomp profile.
+    /// Denies one system call at a time, as a container's seccomp profile might, and checks that
+    /// the stub's error names the call.
     #[test]
     fn stub_error_names_blocked_syscall() {
         require!("native-execution", Stub::new(&[]));

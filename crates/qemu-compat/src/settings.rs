@@ -122,7 +122,7 @@ impl QemuSettings {
     pub fn open(&self) -> Result<(HostResources, Chardev), Error> {
         let mut lines = HostResources {
             monitors: Monitors::open(&self.monitors)?,
-            _pid_file: self.pid_file.as_deref().map(PidFile::write).transpose()?,
+            _pid_file: self.pid_file.as_deref().map(PidFile::create).transpose()?,
             ..HostResources::default()
         };
         let mut stream = self.serial.clone();

@@ -1,4 +1,5 @@
-//! Minimal VGA text-mode registers. Small kernels move the cursor before they set up a serial port.
+//! Minimal VGA text-mode registers. They are needed because small kernels move the cursor before
+//! they set up a serial port.
 
 use machine::devices::{Claims, Context, Place, SlotDevice};
 

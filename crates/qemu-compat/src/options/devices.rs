@@ -10,7 +10,7 @@ use crate::settings::{SharedDir, VirtioPort, VirtioSerial};
 use crate::{Bus, DiskConfig};
 
 impl Parser {
-    pub(super) fn device(&mut self, properties: &Properties) -> Result<()> {
+    pub(super) fn add_device(&mut self, properties: &Properties) -> Result<()> {
         // The virtio-mmio devices of `microvm` become PCI devices.
         let on_pci = properties.first.strip_suffix("-device");
         let on_pci = on_pci.map(|kind| format!("{kind}-pci"));
@@ -86,7 +86,7 @@ impl Parser {
                 }
             }
             "virtio-net-pci" | "virtio-net" | "e1000" => {
-                self.adapter(name, properties.get("mac"))?;
+                self.add_nic(name, properties.get("mac"))?;
             }
             "isa-debug-exit" => self.vm.qemu.exits.push(DebugExit::new(properties)?),
             "virtio-serial" | "virtio-serial-pci" => {
@@ -96,7 +96,7 @@ impl Parser {
                     lines: Vec::new(),
                 });
             }
-            "virtserialport" | "virtconsole" => self.port(properties)?,
+            "virtserialport" | "virtconsole" => self.add_virtio_serial_port(properties)?,
             // Ignore all other devices, such as controllers, watchdogs, and display and input
             // devices. They are either built in or not needed.
             _ => {}
@@ -104,8 +104,9 @@ impl Parser {
         Ok(())
     }
 
-    /// Adds a port to the virtio-serial device that `bus=` names, or else to the last one.
-    fn port(&mut self, properties: &Properties) -> Result<()> {
+    /// Adds a port to the virtio-serial device named by the `bus=` property. Without that property,
+    /// the port is added to the last virtio-serial device.
+    fn add_virtio_serial_port(&mut self, properties: &Properties) -> Result<()> {
         let stream = self.chardev(properties.get("chardev").context("it needs a chardev")?)?;
         let is_console = properties.first == "virtconsole";
         let bus = properties.get("bus").map(|bus| bus.trim_end_matches(".0"));

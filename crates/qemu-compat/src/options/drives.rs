@@ -1,4 +1,4 @@
-//! `-drive`, `-hda`, `-cdrom` and `-boot`.
+//! Parses the disk options `-drive`, `-hda`, `-cdrom` and `-boot`.
 
 use std::fs::File;
 use std::io::Read;
@@ -36,7 +36,7 @@ pub(super) fn as_cdrom(disk: DiskConfig) -> DiskConfig {
 }
 
 impl Parser {
-    pub(super) fn drive(&mut self, properties: &Properties) -> Result<()> {
+    pub(super) fn add_drive(&mut self, properties: &Properties) -> Result<()> {
         let is_cdrom = properties.get("media") == Some("cdrom");
         let file = match properties.path("file") {
             Some(file) => file,
@@ -69,7 +69,7 @@ impl Parser {
             None | Some("ide") => {
                 let index = properties.get("index").map(str::parse).transpose();
                 let index = index.context("index: not a number")?;
-                // QEMU has the first CD-ROM on the second channel.
+                // Like QEMU, put the first CD-ROM on the second IDE channel by default.
                 let default = (is_cdrom && self.is_free(CDROM)).then_some(CDROM);
                 let index = index.or(default);
                 self.add_ide(index, disk, is_cdrom);
@@ -98,7 +98,7 @@ impl Parser {
     }
 
     /// Sorts IDE disks, and assigns QEMU's model names and serial numbers, which guests rely on.
-    pub(super) fn name_disks(&mut self) -> Result<()> {
+    pub(super) fn finish_ide_disks(&mut self) -> Result<()> {
         self.ide.sort_by_key(|disk| disk.index);
         if let Some(twice) = self.ide.windows(2).find(|two| two[0].index == two[1].index) {
             let file = twice[1].disk.file.display();
@@ -145,8 +145,9 @@ impl Parser {
         }
     }
 
-    /// Parses `-boot`: drive letters, alone or in `once=` or `order=`.
-    pub(super) fn boot_from(&mut self, properties: &Properties) -> Result<()> {
+    /// Parses `-boot`, whose drive letters are given either directly or as the value of `once=` or
+    /// `order=`.
+    pub(super) fn parse_boot_order(&mut self, properties: &Properties) -> Result<()> {
         let once = properties.get("once").or_else(|| properties.get("order"));
         let order = once.unwrap_or(&properties.first);
         if order.is_empty() {

@@ -2,8 +2,8 @@
 
 use super::devices::DEVICES;
 
-/// The output of `-OPTION help`.
-pub(super) fn list(option: &str) -> Option<String> {
+/// Returns the output of `-OPTION help`, or `None` if the option has no such help.
+pub(super) fn option_help(option: &str) -> Option<String> {
     match option {
         "device" => Some(DEVICES.map(|name| format!("name \"{name}\"\n")).concat()),
         "accel" => Some("Accelerators supported in QEMU binary:\ntcg\nkvm\n".to_owned()),
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsupported_option_has_remedy() {
+    fn unsupported_option_advice_suggests_an_alternative() {
         assert!(unsupported_option_advice("daemonize").contains("background"));
         assert!(unsupported_option_advice("fdb").contains("-hda"));
         assert!(unsupported_option_advice("xyz").contains("-help"));

@@ -1,4 +1,4 @@
-//! `-monitor`, `-qmp` and `-mon`.
+//! Resolves the monitor options `-monitor`, `-qmp` and `-mon`.
 
 use anyhow::{Context, Result, bail};
 
@@ -16,7 +16,8 @@ impl Parser {
 
     pub(super) fn finish_monitors(&mut self) -> Result<()> {
         for (mode, id) in std::mem::take(&mut self.chardev_monitors) {
-            // A monitor that is multiplexed with a serial port is omitted.
+            // Add the monitor only if it has a socket to itself. Skip a monitor that is multiplexed
+            // with a serial port.
             if let Ok(stream) = self.chardev(&id)
                 && matches!(stream.to, Backend::Socket(_))
                 && !stream.is_multiplexed
@@ -29,11 +30,12 @@ impl Parser {
                 MonitorMode::Human => "monitor",
                 MonitorMode::Qmp => "qmp",
             };
-            let stream = self.stream(&line);
+            let stream = self.resolve_backend(&line);
             let stream = stream.with_context(|| format!("-{name} {}", line.display()))?;
             match (&stream.to, mode) {
                 (Backend::Socket(_), _) => self.vm.qemu.monitors.push((mode, stream)),
-                // A monitor on the serial port's terminal is omitted.
+                // Skip a monitor that has no backend, or that would share the terminal with the
+                // serial port.
                 (Backend::Null, _) | (Backend::Stdio, MonitorMode::Human) => {}
                 _ => bail!("-{name} {}: the backend must be a socket", line.display()),
             }

@@ -1,4 +1,5 @@
-//! `-netdev`, `-nic` and `-net`. The default is one NIC with user networking.
+//! Parses the network options `-netdev`, `-nic` and `-net`. The default is one NIC with user
+//! networking.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
@@ -24,25 +25,29 @@ pub(super) struct Network {
 }
 
 impl Parser {
-    pub(super) fn network(&mut self, option: &str, properties: &Properties) -> Result<()> {
+    pub(super) fn parse_network_option(
+        &mut self,
+        option: &str,
+        properties: &Properties,
+    ) -> Result<()> {
         match &*properties.first {
             "none" | "nic" => {}
-            "user" => self.user_network(properties)?,
+            "user" => self.parse_user_network(properties)?,
             "stream" => self.vm.qemu.netdev = Some(SocketNetdev::from_stream(properties)?),
             "socket" => self.vm.qemu.netdev = Some(SocketNetdev::from_socket(properties)?),
-            "tap" => self.network.tap = Some(tap(properties)?),
+            "tap" => self.network.tap = Some(parse_tap_name(properties)?),
             _ => bail!("unsupported network backend: use user, stream, socket, tap or none"),
         }
         self.network.is_configured = true;
         // `-net nic` and `-nic` create the NIC; `-netdev` needs a `-device`.
         if properties.first == "nic" || option == "nic" && properties.first != "none" {
             let mac = properties.get("mac").or_else(|| properties.get("macaddr"));
-            self.adapter(properties.get("model").unwrap_or("e1000"), mac)?;
+            self.add_nic(properties.get("model").unwrap_or("e1000"), mac)?;
         }
         Ok(())
     }
 
-    fn user_network(&mut self, properties: &Properties) -> Result<()> {
+    fn parse_user_network(&mut self, properties: &Properties) -> Result<()> {
         for rule in properties.text_values("hostfwd") {
             self.network.forwards.push(parse_hostfwd(rule)?);
         }
@@ -66,7 +71,7 @@ impl Parser {
             self.vm.notes.push(note);
         }
         let addresses = match properties.get("net") {
-            Some(network) => of_network(network).context("net")?,
+            Some(network) => parse_subnet(network).context("net")?,
             None => default_addresses(),
         };
         self.network.addresses = Some(with_overrides(addresses, properties)?);
@@ -74,7 +79,7 @@ impl Parser {
     }
 
     /// Adds the guest's only NIC.
-    pub(super) fn adapter(&mut self, model: &str, mac: Option<&str>) -> Result<()> {
+    pub(super) fn add_nic(&mut self, model: &str, mac: Option<&str>) -> Result<()> {
         let adapter = match model {
             "e1000" | "e1000-82540em" => Net::E1000,
             "virtio" | "virtio-net" | "virtio-net-pci" | "virtio-net-pci-non-transitional" => {
@@ -107,14 +112,15 @@ impl Parser {
     }
 }
 
-/// `tcp:10.0.2.100:445-cmd:COMMAND`.
+/// Parses a `guestfwd` rule such as `tcp:10.0.2.100:445-cmd:COMMAND` into an address and a command.
 fn parse_guestfwd(rule: &str) -> Option<(SocketAddrV4, String)> {
     let (at, command) = rule.strip_prefix("tcp:")?.split_once("-cmd:")?;
     Some((at.parse().ok()?, command.to_owned()))
 }
 
-/// The name of a tap device that is set up already.
-fn tap(properties: &Properties) -> Result<String> {
+/// Returns the interface name from the properties of a tap backend. The interface must already be
+/// set up, because scripts are not supported.
+fn parse_tap_name(properties: &Properties) -> Result<String> {
     if properties
         .get("script")
         .is_some_and(|script| !matches!(script, "no" | ""))
@@ -132,7 +138,7 @@ fn default_addresses() -> UserAddresses {
 }
 
 /// Parses `10.0.0.0/8`, `10.0.0.0/255.0.0.0`, or an address with an implied prefix length.
-fn of_network(text: &str) -> Result<UserAddresses> {
+fn parse_subnet(text: &str) -> Result<UserAddresses> {
     let (address, length) = text.split_once('/').unwrap_or((text, ""));
     let address: Ipv4Addr = address.parse()?;
     let prefix = match length {
@@ -149,7 +155,8 @@ fn of_network(text: &str) -> Result<UserAddresses> {
     Ok(UserAddresses::of_network(address, prefix)?)
 }
 
-/// slirp's implied prefix lengths: those of private ranges, or else of the address class.
+/// Returns the prefix length that slirp assumes for an address without one. It is the length of the
+/// private range that contains the address, or else that of the address class.
 fn implied_prefix(address: Ipv4Addr) -> u8 {
     match address.octets() {
         [0..=127, ..] => 8,

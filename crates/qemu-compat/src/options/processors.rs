@@ -1,4 +1,4 @@
-//! `-machine`, `-cpu` and `-smp`.
+//! Parses the machine and processor options `-machine`, `-cpu` and `-smp`.
 
 use anyhow::{Result, bail};
 use machine::Board;
@@ -6,8 +6,9 @@ use machine::Board;
 use super::Parser;
 use crate::properties::Properties;
 
-/// Whether guests of this model may use AVX2, BMI and FMA, and the host can offer those.
-pub(super) fn has_v3(model: &str) -> bool {
+/// Returns whether the CPU model includes x86-64-v3 (AVX2, BMI and FMA), and the host CPU supports
+/// these extensions too.
+pub(super) fn supports_x86_64_v3(model: &str) -> bool {
     let models = "Haswell Broadwell Skylake Cascadelake Cooperlake Icelake SapphireRapids EPYC";
     models.split(' ').any(|name| model.starts_with(name))
         && is_x86_feature_detected!("avx2")
@@ -16,7 +17,7 @@ pub(super) fn has_v3(model: &str) -> bool {
 }
 
 impl Parser {
-    pub(super) fn machine_type(&mut self, properties: &Properties) -> Result<()> {
+    pub(super) fn parse_machine(&mut self, properties: &Properties) -> Result<()> {
         if properties.is_on("smm", false) {
             bail!("SMM is not supported: leave smm out");
         }
@@ -37,14 +38,15 @@ impl Parser {
             let note = "KVM is unavailable: the vCPUs are emulated";
             self.vm.notes.push(note.to_owned());
         }
-        // On KVM the guest has the host's features.
+        // Enable x86-64-v3 only for emulated vCPUs. On KVM, the guest has the host's CPU features
+        // anyway.
         if self.wants_v3 && (lacks_kvm || !self.wants_kvm) {
             self.vm.x86_64_v3 = true;
         }
     }
 
     /// Parses `-smp`: a vCPU count, or a topology.
-    pub(super) fn processors(&mut self, properties: &Properties) -> Result<()> {
+    pub(super) fn parse_smp(&mut self, properties: &Properties) -> Result<()> {
         let number = |text: &str| match text.parse() {
             Ok(count @ 1..) => Ok(count),
             _ => bail!("{text} is not a number of processors"),

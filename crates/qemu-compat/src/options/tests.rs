@@ -125,13 +125,13 @@ fn bios_option_is_accepted_without_a_disk() {
 
 #[test]
 fn disk_boots_through_bios() {
-    // autopkgtest's command line.
+    // This is the command line that autopkgtest uses.
     let line = "-m 1024 -smp 1 -nographic -net nic,model=virtio -net user,hostfwd=tcp:127.0.0.1:10022-:22 -serial unix:A,server=on,wait=off \
                 -serial unix:B,server=on,wait=off -drive index=0,file=F,format=qcow2,cache=unsafe,if=virtio,discard=unmap";
     let parsed = vm(line).unwrap();
     assert!(parsed.bios.is_none() && parsed.qemu.serials.len() == 1);
     assert_eq!(parsed.nic, Some(Net::Virtio));
-    // libguestfs's disks.
+    // This is how libguestfs attaches its disks.
     let line = "-nographic -bios B -device virtio-scsi-pci,id=scsi -drive file=F,format=raw,id=hd0,if=none -device scsi-hd,drive=hd0";
     let parsed = vm(line).unwrap();
     assert_eq!(
@@ -161,7 +161,7 @@ fn ide_disks_are_sorted_by_index() {
 
 #[test]
 fn recognizes_capability_probes() {
-    // libguestfs's probe.
+    // This is the command line with which libguestfs probes QEMU.
     let line = "-display none -machine accel=kvm:tcg -qmp stdio";
     assert!(vm(line).unwrap_err().to_string().contains("talks"));
     let devices = vm("-display none -device ?").unwrap_err().to_string();
@@ -170,7 +170,7 @@ fn recognizes_capability_probes() {
 
 #[test]
 fn parses_port_and_monitor_backends() {
-    // vmtest's command line.
+    // This is the command line that vmtest uses.
     let line = "-nodefaults -display none -serial mon:stdio -cpu qemu64 -qmp unix:Q,server=on,wait=off \
                 -chardev socket,path=A,server=on,wait=off,id=qga0 -device virtio-serial \
                 -device virtserialport,chardev=qga0,name=org.qemu.guest_agent.0 \
@@ -212,7 +212,7 @@ fn user_networking_is_default() {
     let usual = (Some(Net::E1000), true, vec![]);
     assert_eq!(network("").0, usual);
     assert_eq!(network("-device e1000").0, usual);
-    // From syzkaller's guide.
+    // These options come from syzkaller's guide.
     let line = "-net user,host=10.0.2.10,hostfwd=tcp:127.0.0.1:10021-:22 -net nic,model=e1000 -pidfile vm.pid";
     let (nic, qemu) = network(line);
     assert_eq!(nic, (Some(Net::E1000), true, vec![(10021, 22)]));

@@ -1,4 +1,4 @@
-//! The options that sandboxes and build systems pass.
+//! Tests the command lines that sandboxes and build systems pass to QEMU.
 
 use super::*;
 
