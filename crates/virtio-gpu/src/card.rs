@@ -1,4 +1,5 @@
-//! The card's state, and how requests change it: virtio 1.3, 5.7.6.
+//! The state of the GPU, and the handlers of the requests that change it (virtio 1.3, section
+//! 5.7.6).
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -73,8 +74,8 @@ impl Card {
         chain: &Chain,
         memory: &M,
     ) -> Result<Response, RequestError> {
-        match request.kind() {
-            GET_DISPLAY_INFO => return Ok(Response::display(self.display_info())),
+        match request.request_type() {
+            GET_DISPLAY_INFO => return Ok(Response::display_info(self.display_info())),
             GET_EDID => {
                 let [scanout, _] = request.fields()?;
                 check_scanout(scanout)?;
@@ -104,12 +105,12 @@ impl Card {
             SET_SCANOUT => {
                 let [x, y, width, height, scanout, id] = request.fields()?;
                 check_scanout(scanout)?;
-                self.show(id, area([x, y, width, height]))?;
+                self.set_scanout(id, area_from_fields([x, y, width, height]))?;
             }
             TRANSFER_TO_HOST => {
                 let [x, y, width, height, low, high, id, _] = request.fields()?;
                 let offset = u64::from(high) << 32 | u64::from(low);
-                let area = area([x, y, width, height]);
+                let area = area_from_fields([x, y, width, height]);
                 let resource = self.resource(id)?;
                 check_area_in_resource(resource, area)?;
                 if !resource.has_backing() {
@@ -119,7 +120,7 @@ impl Card {
             }
             FLUSH => {
                 let [x, y, width, height, id, _] = request.fields()?;
-                let area = area([x, y, width, height]);
+                let area = area_from_fields([x, y, width, height]);
                 check_area_in_resource(self.resource(id)?, area)?;
                 if let Some((_, on_screen)) = self.shown.filter(|(shown, _)| *shown == id) {
                     self.add_damage(on_screen.relative_intersection(area));
@@ -155,8 +156,9 @@ impl Card {
         if id == 0 || self.resources.contains_key(&id) {
             return Err(RequestError::ResourceId);
         }
-        let bytes = Resource::bytes(width, height).ok_or(RequestError::Parameter)?;
-        if self.resources.len() == RESOURCES_MAX || self.memory().saturating_add(bytes) > MEMORY_MAX
+        let bytes = Resource::size_in_bytes(width, height).ok_or(RequestError::Parameter)?;
+        if self.resources.len() == RESOURCES_MAX
+            || self.total_pixel_bytes().saturating_add(bytes) > MEMORY_MAX
         {
             return Err(RequestError::OutOfMemory);
         }
@@ -165,7 +167,7 @@ impl Card {
         Ok(())
     }
 
-    fn memory(&self) -> u64 {
+    fn total_pixel_bytes(&self) -> u64 {
         let sizes = self.resources.values();
         sizes.map(|resource| resource.pixels().len() as u64).sum()
     }
@@ -177,7 +179,11 @@ impl Card {
         chain: &Chain,
         memory: &M,
     ) -> Result<(), RequestError> {
-        let pieces: usize = self.resources.values().map(Resource::pieces).sum();
+        let pieces: usize = self
+            .resources
+            .values()
+            .map(Resource::backing_range_count)
+            .sum();
         if self.resource(id)?.has_backing() {
             return Err(RequestError::Unspecified);
         }
@@ -188,7 +194,7 @@ impl Card {
         self.resource(id)?.attach(chain, memory, count)
     }
 
-    fn show(&mut self, id: u32, area: Area) -> Result<(), RequestError> {
+    fn set_scanout(&mut self, id: u32, area: Area) -> Result<(), RequestError> {
         if id == 0 {
             self.turn_off();
             return Ok(());
@@ -218,7 +224,8 @@ impl Card {
         };
     }
 
-    /// The cursor keeps its image even if the resource is changed or removed later.
+    /// Sets the cursor image from the resource `id`, or hides the cursor if `id` is 0. The image is
+    /// copied, so it is unaffected if the resource is later changed or removed.
     fn set_pointer(&mut self, id: u32, hot_spot: (u32, u32)) -> Result<(), RequestError> {
         if id == 0 {
             self.pointer = None;
@@ -239,7 +246,8 @@ impl Card {
         }
     }
 
-    /// 5.7.6.7: only the first of 16 monitors is present.
+    /// Builds the body of the response to `GET_DISPLAY_INFO` (section 5.7.6.7). Only the first of
+    /// the 16 scanouts is enabled.
     fn display_info(&self) -> Vec<u8> {
         let (width, height) = self.monitor;
         let first = [0, 0, width.into(), height.into(), 1, 0_u32];
@@ -251,7 +259,7 @@ impl Card {
     }
 
     /// Returns the name of the first invalid field in a restored card.
-    pub(crate) fn invalid_field(&self) -> Option<&'static str> {
+    pub(crate) fn find_invalid_field(&self) -> Option<&'static str> {
         let (width, height) = self.monitor;
         let shown = self.shown.is_none_or(|(id, area)| {
             let resource = self.resources.get(&id);
@@ -259,7 +267,11 @@ impl Card {
         });
         let pointer = self.pointer.as_ref();
         let resources = self.resources.iter();
-        let pieces: usize = self.resources.values().map(Resource::pieces).sum();
+        let pieces: usize = self
+            .resources
+            .values()
+            .map(Resource::backing_range_count)
+            .sum();
         let rules = [
             (
                 SIDES.contains(&width) && SIDES.contains(&height),
@@ -272,7 +284,10 @@ impl Card {
                     .all(|(&id, resource)| id != 0 && resource.is_valid()),
                 "a resource",
             ),
-            (self.memory() <= MEMORY_MAX, "size of the resources"),
+            (
+                self.total_pixel_bytes() <= MEMORY_MAX,
+                "size of the resources",
+            ),
             (pieces <= 4 * ENTRIES, "pieces of memory"),
             (shown, "what is shown"),
             (
@@ -285,7 +300,7 @@ impl Card {
     }
 }
 
-fn area([x, y, width, height]: [u32; 4]) -> Area {
+fn area_from_fields([x, y, width, height]: [u32; 4]) -> Area {
     Area {
         x,
         y,
@@ -296,7 +311,7 @@ fn area([x, y, width, height]: [u32; 4]) -> Area {
 
 fn check_area_in_resource(resource: &Resource, area: Area) -> Result<(), RequestError> {
     let (width, height) = resource.size();
-    let fits = area.is_in(width, height);
+    let fits = area.fits_within(width, height);
     fits.then_some(()).ok_or(RequestError::Parameter)
 }
 

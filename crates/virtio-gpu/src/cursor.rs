@@ -1,8 +1,8 @@
-//! The mouse pointer, which the card draws over the screen: virtio 1.3, 5.7.6.10.
+//! The mouse cursor, which the GPU draws over the screen (virtio 1.3, section 5.7.6.10).
 
 use crate::resource::Resource;
 
-/// A mouse cursor set by the guest.
+/// The image, position and hot spot of the mouse cursor, as set by the guest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Pointer {
@@ -19,14 +19,15 @@ impl Pointer {
     pub const SIDE: u32 = 64;
     pub(crate) const BYTES: usize = 4 * (Self::SIDE * Self::SIDE) as usize;
 
-    /// Returns `None` if the resource does not have the size of a pointer.
+    /// Creates a cursor from the pixels of a resource. Returns `None` unless the resource is 64 by
+    /// 64 pixels.
     pub(crate) fn from_resource(resource: &Resource) -> Option<Self> {
         let format = resource.format();
         // Read alpha from the fourth byte in every format, because Linux declares a format without
         // alpha but stores alpha in the padding.
         let colour = |point: &[u8; 4]| {
             let [red, green, blue] = format.colours.map(|at| point[at]);
-            [red, green, blue, point[format.opacity()]]
+            [red, green, blue, point[format.alpha_index()]]
         };
         let is_one = resource.size() == (Self::SIDE, Self::SIDE);
         is_one.then(|| Self {

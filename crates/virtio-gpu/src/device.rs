@@ -1,4 +1,4 @@
-//! The device: virtio 1.3, 5.7.
+//! The virtio GPU device, as specified in virtio 1.3, section 5.7.
 
 use std::ops::RangeInclusive;
 
@@ -36,11 +36,11 @@ pub struct GpuCounters {
 }
 
 impl VirtioGpu {
-    /// The device id of the specification: 5.7.1.
+    /// The virtio device ID of a GPU (section 5.7.1 of the specification).
     pub const DEVICE_TYPE: u16 = 16;
-    /// Number of queues: one for requests and one for the pointer: 5.7.2.
+    /// The number of queues: the control queue and the cursor queue (section 5.7.2).
     pub const QUEUES: u16 = 2;
-    /// Length of the configuration in bytes: 5.7.4.
+    /// The length of the configuration space in bytes (section 5.7.4).
     pub const CONFIG_LENGTH: u64 = 16;
     /// Valid width and height of the monitor in pixels.
     pub const SIDES: RangeInclusive<u16> = SIDES;
@@ -55,7 +55,7 @@ impl VirtioGpu {
     pub fn new(offered: GpuFeatures, width: u16, height: u16) -> Self {
         Self {
             features: Negotiated::new(offered.known()),
-            card: Card::new(monitor(width, height)),
+            card: Card::new(checked_monitor_size(width, height)),
             changed: false,
             counts: GpuCounters::default(),
             server: QueueServer::default(),
@@ -100,7 +100,7 @@ impl VirtioGpu {
     ///
     /// Like [`new`](Self::new).
     pub fn set_monitor(&mut self, width: u16, height: u16) {
-        let monitor = monitor(width, height);
+        let monitor = checked_monitor_size(width, height);
         if monitor != self.card.monitor {
             self.card.monitor = monitor;
             self.card.events |= DISPLAY;
@@ -115,7 +115,8 @@ impl VirtioGpu {
         self.card.picture()
     }
 
-    /// The mouse pointer over the picture, which [`Picture::with`] draws.
+    /// Returns the mouse cursor, if the guest has set one. Use [`Picture::with`] to draw it on the
+    /// picture.
     #[must_use]
     pub fn pointer(&self) -> Option<&Pointer> {
         self.card.pointer()
@@ -146,7 +147,8 @@ impl VirtioGpu {
         &self.counts
     }
 
-    /// Reads the configuration: pending events, an unused field, one monitor, no 3D.
+    /// Reads from the configuration space. Its four fields are the pending events, a field that
+    /// reads as 0, the number of scanouts (1), and the number of 3D capability sets (0).
     pub fn read_config(&self, offset: u64, data: &mut [u8]) {
         data.fill(0);
         let fields = [self.card.events, 0, 1, 0].map(u32::to_le_bytes);
@@ -192,7 +194,7 @@ impl VirtioGpu {
     }
 }
 
-fn monitor(width: u16, height: u16) -> (u16, u16) {
+fn checked_monitor_size(width: u16, height: u16) -> (u16, u16) {
     let is_one = SIDES.contains(&width) && SIDES.contains(&height);
     assert!(is_one, "no monitor has {width} by {height} points");
     (width, height)

@@ -3,14 +3,14 @@
 /// The response to an EDID request: its length, and the block padded to the size in the
 /// specification.
 pub(crate) fn edid_response(width: u16, height: u16) -> Vec<u8> {
-    let block = block(width, height);
+    let block = base_block(width, height);
     let mut answer = vec![0; 8 + 1024];
     answer[0] = 128;
     answer[8..8 + 128].copy_from_slice(&block);
     answer
 }
 
-fn block(width: u16, height: u16) -> [u8; 128] {
+fn base_block(width: u16, height: u16) -> [u8; 128] {
     let mut block = [0; 128];
     block[1..7].fill(0xff);
     // The manufacturer, as three letters of five bits: "SFM".
@@ -20,13 +20,13 @@ fn block(width: u16, height: u16) -> [u8; 128] {
     block[17] = 36;
     // Version 1.4: digital, eight bits per colour, about 96 pixels per inch, gamma 2.2, sRGB.
     block[18..21].copy_from_slice(&[1, 4, 0xa0]);
-    let centimetres = |points: u16| (millimetres(points) / 10).clamp(1, 255).to_le_bytes()[0];
+    let centimetres = |points: u16| (pixels_to_mm(points) / 10).clamp(1, 255).to_le_bytes()[0];
     (block[21], block[22]) = (centimetres(width), centimetres(height));
     block[23..25].copy_from_slice(&[120, 0x06]);
     block[25..35].copy_from_slice(&SRGB);
     // No standard timings: the preferred one is given in detail.
     block[38..54].fill(1);
-    block[54..72].copy_from_slice(&timing(width, height));
+    block[54..72].copy_from_slice(&detailed_timing_descriptor(width, height));
     block[72..90].copy_from_slice(b"\0\0\0\xfc\0softmetal\n   ");
     block[93] = 0x10;
     block[111] = 0x10;
@@ -36,13 +36,13 @@ fn block(width: u16, height: u16) -> [u8; 128] {
 }
 
 /// Returns a detailed timing descriptor (3.10.2) for 60 Hz with reduced blanking.
-fn timing(width: u16, height: u16) -> [u8; 18] {
+fn detailed_timing_descriptor(width: u16, height: u16) -> [u8; 18] {
     let (pause, lines) = (160, height / 30 + 10);
     let points = u64::from(width + pause) * u64::from(height + lines);
-    // In units of 10 kHz.
+    // The pixel clock, in units of 10 kHz.
     let clock = u16::try_from(points * 60 / 10_000).unwrap_or(u16::MAX);
     let [low, high] = clock.to_le_bytes();
-    let (across, down) = (millimetres(width), millimetres(height));
+    let (across, down) = (pixels_to_mm(width), pixels_to_mm(height));
     let lower = |value: u16| value.to_le_bytes()[0];
     let upper = |first: u16, second: u16| lower((first >> 8) << 4 | second >> 8);
     [
@@ -70,7 +70,7 @@ fn timing(width: u16, height: u16) -> [u8; 18] {
     ]
 }
 
-fn millimetres(points: u16) -> u16 {
+fn pixels_to_mm(points: u16) -> u16 {
     u16::try_from(u32::from(points) * 254 / 960).unwrap_or(u16::MAX)
 }
 

@@ -1,4 +1,4 @@
-//! Feature bits: virtio 1.3, 5.7.3 and 6.
+//! The feature bits of the device (virtio 1.3, sections 5.7.3 and 6).
 
 virtqueue::feature_set! {
     /// A set of feature bits.

@@ -1,4 +1,4 @@
-//! Pixels and their colours.
+//! Rectangles, pixel formats and pictures of the screen.
 
 use crate::cursor::Pointer;
 use crate::resource::Resource;
@@ -33,8 +33,9 @@ pub(crate) struct Format {
 }
 
 impl Area {
-    /// Returns whether the area is not empty and inside a rectangle of this size.
-    pub(crate) fn is_in(self, width: u32, height: u32) -> bool {
+    /// Returns whether the area is non-empty and lies within a rectangle of `width` by `height`
+    /// pixels.
+    pub(crate) fn fits_within(self, width: u32, height: u32) -> bool {
         let fits = |start: u32, length: u32, size: u32| {
             length > 0 && start.checked_add(length).is_some_and(|end| end <= size)
         };
@@ -81,8 +82,8 @@ impl Format {
         Some(Self { colours })
     }
 
-    /// The position of the alpha or padding byte in a pixel.
-    pub(crate) fn opacity(self) -> usize {
+    /// Returns the index of the alpha or padding byte within a pixel.
+    pub(crate) fn alpha_index(self) -> usize {
         6 - self.colours.iter().sum::<usize>()
     }
 }

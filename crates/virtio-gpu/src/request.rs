@@ -1,13 +1,14 @@
-//! The memory format of requests and answers: virtio 1.3, 5.7.6.7.
+//! The wire format of requests and responses (virtio 1.3, section 5.7.6.7).
 
 use virtqueue::Chain;
 use virtqueue::vm_memory::GuestMemory;
 
-/// A request of the driver, without the list that may follow it. All fields are 32-bit words.
+/// The fixed-size part of a request from the driver, which excludes any list of memory ranges that
+/// follows it. All fields are 32-bit words.
 #[derive(Debug)]
 pub(crate) struct Request {
     words: [u32; WORDS],
-    /// Number of words sent by the driver.
+    /// The number of valid entries in `words`.
     length: usize,
 }
 
@@ -35,7 +36,8 @@ impl Request {
     /// The byte offset of the entry list in a request that has two fields after its header.
     pub(crate) const LIST: u64 = 4 * (Self::HEADER as u64 + 2);
 
-    /// Returns `None` if the header is incomplete or not in memory.
+    /// Reads a request from a descriptor chain. Returns `None` if the header is incomplete or lies
+    /// outside guest memory.
     pub(crate) fn read<M: GuestMemory + ?Sized>(chain: &Chain, memory: &M) -> Option<Self> {
         let mut bytes = [0; 4 * WORDS];
         let length = chain.read(memory, 0, &mut bytes).ok()? / 4;
@@ -46,7 +48,7 @@ impl Request {
         (length >= Self::HEADER).then_some(Self { words, length })
     }
 
-    pub(crate) fn kind(&self) -> u32 {
+    pub(crate) fn request_type(&self) -> u32 {
         self.words[0]
     }
 
@@ -57,7 +59,8 @@ impl Request {
         fields.ok_or(RequestError::Parameter)
     }
 
-    /// 5.7.6.7: a response echoes the fence of its request, which is complete by then.
+    /// Encodes the response to this request. If the request has a fence, the response echoes it,
+    /// because the request has completed by now (section 5.7.6.7).
     pub(crate) fn answer(&self, answer: Result<Response, RequestError>) -> Vec<u8> {
         let (kind, body) = match answer {
             Ok(answer) => (answer.kind, answer.body),
@@ -80,7 +83,7 @@ impl Response {
         body: Vec::new(),
     };
 
-    pub(crate) fn display(body: Vec<u8>) -> Self {
+    pub(crate) fn display_info(body: Vec<u8>) -> Self {
         let kind = 0x1101;
         Self { kind, body }
     }

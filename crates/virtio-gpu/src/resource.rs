@@ -1,4 +1,5 @@
-//! Resources for drawing: pixels on the card, and the guest memory that they are copied from.
+//! 2D resources. Each consists of pixels in the device and of the guest memory from which they are
+//! copied.
 
 use virtqueue::Chain;
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemory};
@@ -37,8 +38,9 @@ struct Piece {
 }
 
 impl Resource {
-    /// Returns the size in bytes of a resource with these dimensions; `None` if it has no pixels.
-    pub(crate) fn bytes(width: u32, height: u32) -> Option<u64> {
+    /// Returns the size in bytes of a resource with these dimensions, or `None` if the width or
+    /// height is 0.
+    pub(crate) fn size_in_bytes(width: u32, height: u32) -> Option<u64> {
         let points = u64::from(width) * u64::from(height);
         Some(points.saturating_mul(4)).filter(|&bytes| bytes > 0)
     }
@@ -46,7 +48,7 @@ impl Resource {
     /// Creates a black resource. The caller has checked the size.
     pub(crate) fn new(format: u32, width: u32, height: u32) -> Result<Self, RequestError> {
         Format::from_number(format).ok_or(RequestError::Parameter)?;
-        let bytes = Self::bytes(width, height).ok_or(RequestError::Parameter)?;
+        let bytes = Self::size_in_bytes(width, height).ok_or(RequestError::Parameter)?;
         let bytes = usize::try_from(bytes).map_err(|_| RequestError::OutOfMemory)?;
         Ok(Self {
             format,
@@ -59,7 +61,7 @@ impl Resource {
 
     /// Returns whether the fields of a restored resource are consistent.
     pub(crate) fn is_valid(&self) -> bool {
-        let bytes = Self::bytes(self.width, self.height);
+        let bytes = Self::size_in_bytes(self.width, self.height);
         let mut next = 0;
         let is_in_order = self.backing.iter().all(|piece| {
             let is_next = piece.before == next;
@@ -87,11 +89,12 @@ impl Resource {
         !self.backing.is_empty()
     }
 
-    pub(crate) fn pieces(&self) -> usize {
+    pub(crate) fn backing_range_count(&self) -> usize {
         self.backing.len()
     }
 
-    /// A part of a row, which must exist.
+    /// Returns `width` pixels of row `y`, starting at column `x`. They must lie inside the
+    /// resource.
     pub(crate) fn row(&self, y: u32, x: u32, width: u32) -> &[u8] {
         let start = self.offset(x, y);
         &self.pixels[start..start + 4 * usize::try_from(width).unwrap_or(0)]

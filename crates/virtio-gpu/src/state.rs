@@ -22,7 +22,7 @@ pub enum InvalidState {
         /// The rejected feature bits from the saved state.
         features: u64,
     },
-    /// A field has a value that no driver can cause.
+    /// A field has a value that no sequence of driver requests can produce.
     #[error("invalid value of {field}")]
     Field {
         /// The name of the field.
@@ -52,7 +52,7 @@ impl VirtioGpu {
             let features = state.features.0;
             return Err(InvalidState::Features { features });
         };
-        if let Some(field) = state.card.invalid_field() {
+        if let Some(field) = state.card.find_invalid_field() {
             return Err(InvalidState::Field { field });
         }
         (self.features, self.card) = (features, state.card);

@@ -46,7 +46,7 @@ impl<W: Watcher + ?Sized> Serve<W> for VirtioGpu {
     fn identity(&self) -> Identity {
         Identity {
             device_type: Self::DEVICE_TYPE,
-            // A display controller without VGA.
+            // The PCI class code of a display controller that is not VGA-compatible.
             class: [0x03, 0x80, 0x00],
             queues: Self::QUEUES,
             // The page list of a large screen is spread over many buffers.

@@ -50,7 +50,7 @@ impl<'m> Machine<'m> {
         words.map(|word| u32::from_le_bytes(*word)).collect()
     }
 
-    /// Sends a request with these fields; returns the code of the answer.
+    /// Sends a request with the given type and fields, and returns the response code.
     fn send(&mut self, kind: u32, fields: &[u32]) -> u32 {
         self.ask(&[&[kind, 0, 0, 0, 0, 0], fields].concat())[0]
     }
@@ -212,7 +212,7 @@ fn invalid_requests_get_errors() {
         (UPDATE_CURSOR, &[0, 0, 0, 0, 7, 0, 0, 0], PARAMETER),
         (MOVE_CURSOR, &[3, 0, 0, 0], SCANOUT_ID),
         (GET_EDID, &[1, 0], SCANOUT_ID),
-        // Capability sets are only for 3D.
+        // `GET_CAPSET_INFO` is rejected, because capability sets exist only for 3D.
         (0x108, &[0, 0], UNSPECIFIED),
         (0xffff, &[], UNSPECIFIED),
     ] {
@@ -235,7 +235,7 @@ fn invalid_requests_get_errors() {
 }
 
 #[test]
-fn resources_are_bounded() {
+fn creating_more_than_the_maximum_number_of_resources_fails() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     let most = u32::try_from(RESOURCES_MAX).unwrap();
