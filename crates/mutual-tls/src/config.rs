@@ -1,4 +1,4 @@
-//! Turns PEM files into configurations of `rustls`.
+//! Builds `rustls` configurations from PEM files.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,7 +14,7 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 
 use crate::pem_file::{PemFile, unusable_file_error};
 
-/// The contents of the three files, and what was made of them.
+/// The contents of the three PEM files, and the client and server configurations built from them.
 pub(crate) struct Configs {
     pub(crate) files: [PemFile; 3],
     pub(crate) client: Arc<ClientConfig>,
@@ -22,7 +22,8 @@ pub(crate) struct Configs {
     /// Why the CA does not accept this endpoint's own certificate. That alone is no error, because
     /// servers and clients may have different CAs.
     pub(crate) rejection: Option<rustls::Error>,
-    /// The roles and names for which a peer with the same CAs accepts the certificate.
+    /// The subject alternative names of the certificate, and the roles (client, server) in which a
+    /// peer with the same CAs would accept it.
     pub(crate) uses: BTreeSet<String>,
 }
 
@@ -34,13 +35,13 @@ impl Configs {
             let added = roots.add(root);
             added.map_err(|error| unusable_file_error(&authority.path, error))?;
         }
-        let (chain, private_key) = (certificate.certificates()?, key.key()?);
+        let (chain, private_key) = (certificate.certificates()?, key.private_key()?);
         let (roots, provider) = (Arc::new(roots), Arc::new(provider()));
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(io::Error::other)?;
         let [as_client, as_server] = verify(&chain, &roots, &*verifier, &provider);
-        let mut uses = names(&chain[0]);
+        let mut uses = subject_alt_names(&chain[0]);
         uses.extend(as_client.is_ok().then(|| "a TLS client".to_owned()));
         uses.extend(as_server.is_ok().then(|| "a TLS server".to_owned()));
         let rejection = as_client.or(as_server).err();
@@ -61,7 +62,8 @@ impl Configs {
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, private_key)
             .map_err(unusable_pair)?;
-        // A resumed session checks no certificate, so it would outlive the certificate's expiry.
+        // Disable session resumption. A resumed session does not check the certificate, so it would
+        // keep working after the certificate has expired.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         client.resumption = Resumption::disabled();
@@ -96,7 +98,7 @@ fn verify(
 
 /// Lists a certificate's subject alternative names. `rustls` reveals them only in the error for a
 /// name that does not match, and no certificate is issued for the reserved domain `invalid`.
-fn names(certificate: &CertificateDer<'_>) -> BTreeSet<String> {
+fn subject_alt_names(certificate: &CertificateDer<'_>) -> BTreeSet<String> {
     let name = ServerName::try_from("invalid").expect("a valid DNS name");
     match ParsedCertificate::try_from(certificate).and_then(|it| verify_server_name(&it, &name)) {
         Err(rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext {
@@ -136,7 +138,7 @@ pub fn describe_error(error: &rustls::Error) -> String {
     error.to_string()
 }
 
-/// The cryptography of all configurations.
+/// Returns the cryptography provider that all configurations use.
 #[must_use]
 #[expect(
     deprecated,

@@ -44,7 +44,7 @@ impl PemFile {
         }
     }
 
-    /// At least one certificate.
+    /// Parses the certificates in the file. Fails if there are none.
     pub(crate) fn certificates(&self) -> io::Result<Vec<CertificateDer<'static>>> {
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
         let all = all.map_err(|error| match error {
@@ -59,7 +59,7 @@ impl PemFile {
         }
     }
 
-    pub(crate) fn key(&self) -> io::Result<PrivateKeyDer<'static>> {
+    pub(crate) fn private_key(&self) -> io::Result<PrivateKeyDer<'static>> {
         PrivateKeyDer::from_pem_slice(&self.bytes)
             .map_err(|error| unusable_file_error(&self.path, format_args!("no PEM key ({error})")))
     }

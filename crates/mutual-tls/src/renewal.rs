@@ -1,4 +1,4 @@
-//! Follows the files as they are renewed.
+//! Reloads the certificate, key and CA files when they are renewed.
 
 use std::io::{self, Write};
 use std::path::Path;
@@ -19,10 +19,12 @@ pub struct Tls(Arc<Mutex<State>>);
 struct State {
     configs: Configs,
     check_key: KeyCheck,
-    /// Whether the CA accepted the certificate when it was loaded. Its successor must then pass the
-    /// same check, which finds a chain that is incomplete, of another CA, or not yet valid.
+    /// Whether the CA accepted the current certificate when it was loaded. If so, a renewed
+    /// certificate must pass the same check. The check detects a chain that is incomplete, issued
+    /// by another CA, or not yet valid.
     was_accepted: bool,
-    /// Why the last renewal was not used. Each reason is logged once.
+    /// The reason why the last renewal was rejected. It is stored so that each reason is logged
+    /// only once.
     refusal: Option<String>,
 }
 
@@ -75,7 +77,8 @@ impl Tls {
         self.renew_and_lock_state().configs.server.clone()
     }
 
-    /// The contents that a new connection would use, in the order of [`load`](Self::load).
+    /// Returns the contents of the three PEM files that a new connection would use, in the same
+    /// order as the arguments of [`load`](Self::load).
     #[must_use]
     pub fn pem(&self) -> [Vec<u8>; 3] {
         self.renew_and_lock_state()
@@ -112,7 +115,8 @@ impl State {
         // cannot keep an old CA trusted.
         let before = self.configs.uses.clone();
         let (authority, pair) = (self.renew_authority(), self.renew_pair());
-        // A host may really have moved, and a CA may really be withdrawn, so this is no refusal.
+        // If the certificate has lost a name or a role, warn but accept the renewal. The change may
+        // be intended, because a host can move and a CA can be withdrawn.
         let lost = Vec::from_iter(before.difference(&self.configs.uses).map(String::as_str));
         if !lost.is_empty() {
             let [authority, certificate, _] =

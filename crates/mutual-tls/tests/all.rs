@@ -178,7 +178,7 @@ fn unfinished_renewal_keeps_the_old_pair_and_warns_once() {
 }
 
 #[test]
-fn damaged_or_missing_files_keep_the_old_contents() {
+fn previous_credentials_stay_in_use_if_files_are_damaged_or_missing() {
     let (authority, [client, server]) = cluster();
     client.write("ca", &authority.certificate_pem().unwrap()[..200]);
     let renewed = client.renew(&authority);
@@ -205,7 +205,7 @@ fn certificate_from_new_ca_is_used_only_once_that_ca_is_trusted() {
 }
 
 #[test]
-fn renewal_that_loses_a_name_or_the_own_authority_is_used_with_a_warning() {
+fn renewal_that_drops_a_name_or_the_issuing_ca_is_accepted_with_a_warning() {
     let (authority, [client, server]) = cluster();
     let moved = authority.issue("test", &["other.example".into()]).unwrap();
     server.write("certificate", &moved.certificate);
