@@ -14,7 +14,7 @@ use crate::kernel::{Kernel, SizeArgument};
 use crate::registers::{RAX, RDI, RSP};
 use crate::stack::Stack;
 
-/// Calls of allocators in watched modules.
+/// The call sites at which watched modules call an allocation function.
 #[derive(Debug, Default)]
 pub(crate) struct AllocatorCalls {
     /// The size argument of each call, by the address of the call.
@@ -101,9 +101,9 @@ impl Allocation {
 }
 
 impl BoundsTracker {
-    /// Handles a stop before or after a call of an allocator in a watched module. After a call,
-    /// returns the address of the object and its requested size.
-    pub(crate) fn step(
+    /// Handles a breakpoint before or after a watched module's call to an allocator. After the
+    /// call, returns the address of the object, its requested size and the call site.
+    pub(crate) fn handle_allocator_call(
         &mut self,
         calls: &AllocatorCalls,
         cpu: &Cpu,

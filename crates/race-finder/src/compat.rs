@@ -7,7 +7,8 @@ use machine::snapshot::MachineStateError;
 
 use crate::{Delay, Detectors, Kernel, Location, Reproducer, Search, Symbols};
 
-// The enums are re-exports, which cannot warn, because an alias would break `use Ran::Paused`.
+// The renamed enums are re-exported rather than aliased, because a type alias would break
+// `use Ran::Paused`. `#[deprecated]` has no effect on a re-export, so they cause no warning.
 pub(crate) mod root {
     #[deprecated(since = "0.1.1", note = "use `Environment`")]
     #[doc(hidden)]

@@ -50,7 +50,7 @@ pub struct Detectors {
     kernel: Arc<Kernel>,
     pub(crate) state: DetectorState,
     sizes: SlabSizes,
-    /// Calls of allocators in modules.
+    /// The call sites at which watched modules call an allocation function.
     calls: AllocatorCalls,
     /// The memory-accessing instructions in watched modules.
     pub(crate) instructions: MemoryInstructions,
@@ -294,13 +294,14 @@ impl Detectors {
         }
     }
 
-    /// Handles a vCPU's breakpoint or watchpoint hit.
+    /// Handles a breakpoint or watchpoint hit on the vCPU that has stopped.
     fn handle_stop(&mut self, engine: &mut DbtEngine, reason: StopReason) -> Option<Finding> {
         // Update the free-list flags first: the double-free check depends on them.
         self.handle_allocator_writes(engine);
         let vcpu = engine.stopped_processor();
         let mut found = self.check_stop(engine, vcpu, reason);
-        // One instruction may have made several accesses.
+        // Process the remaining watchpoint hits too, because one instruction may have made several
+        // accesses.
         loop {
             let cpu = engine.all_processors().nth(vcpu)?;
             let Some(ExitReason::Debug(reason)) = cpu.pending_exits().next() else {
@@ -323,7 +324,7 @@ impl Detectors {
                 }
                 if Some(address) == self.kernel.scheduler {
                     let cpu = engine.all_processors().nth(vcpu)?;
-                    self.sleeps.record(&self.kernel, cpu);
+                    self.sleeps.record_sleep(&self.kernel, cpu);
                 }
                 self.record_access(engine, vcpu, address);
                 if self.tracks_allocations {
@@ -351,7 +352,7 @@ impl Detectors {
         let cpu = &*engine.all_processors().nth(vcpu)?;
         let (sizes, bounds) = (&mut self.sizes, &mut self.state.bounds);
         let cache_object_size = |cache| sizes.cache_object_size(&slabs, cpu, cache);
-        let object = bounds.step(&self.calls, cpu, vcpu, cache_object_size)?;
+        let object = bounds.handle_allocator_call(&self.calls, cpu, vcpu, cache_object_size)?;
         if is_object(object.0) {
             let slot = sizes.slot_range(&slabs, cpu, object.0)?;
             bounds.add(engine, object, slot);

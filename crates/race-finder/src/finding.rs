@@ -271,7 +271,7 @@ fn format_byte_count(count: u64) -> String {
     format!("{count} byte{plural}")
 }
 
-/// Describes only the fault.
+/// Formats a short description of the fault, without its location or call stacks.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

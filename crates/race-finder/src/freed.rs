@@ -18,7 +18,7 @@ pub(crate) struct FreedMemory {
     deferred: Vec<(u64, (usize, Stack))>,
 }
 
-/// The kind of memory.
+/// The kind of freed memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A slab object, as freed by `kfree`.
@@ -109,7 +109,7 @@ impl FreedMemory {
     }
 
     /// Returns the start address of the object that was freed last.
-    pub(crate) fn last(&self) -> Option<u64> {
+    pub(crate) fn last_freed_address(&self) -> Option<u64> {
         self.objects.last().map(|object| object.start)
     }
 
@@ -171,9 +171,9 @@ impl SlabSizes {
     ) -> Option<u64> {
         let cache = match cache {
             Some(cache) => cache,
-            None => self.cache(slabs, cpu, object)?,
+            None => self.find_slab_cache(slabs, cpu, object)?,
         };
-        let size = || slabs.size(cpu, cache);
+        let size = || slabs.watchable_object_size(cpu, cache);
         *self.by_cache.entry(cache).or_insert_with(size)
     }
 
@@ -184,7 +184,7 @@ impl SlabSizes {
         cpu: &Cpu,
         object: u64,
     ) -> Option<Range<u64>> {
-        let cache = self.cache(slabs, cpu, object)?;
+        let cache = self.find_slab_cache(slabs, cpu, object)?;
         self.object_size(slabs, cpu, object, Some(cache))?;
         let field = |at: u64| Some(read_u64(cpu, cache.wrapping_add(at))? & 0xffff_ffff);
         let before = match field(slabs.flags)? & slabs.red_zone {
@@ -206,7 +206,7 @@ impl SlabSizes {
     }
 
     /// Returns the base addresses of the direct map and of the `struct page` array.
-    fn bases(&mut self, slabs: &SlabLayout, cpu: &Cpu) -> Option<[u64; 2]> {
+    fn base_addresses(&mut self, slabs: &SlabLayout, cpu: &Cpu) -> Option<[u64; 2]> {
         if self.bases.is_none() {
             let [memory, pages] = slabs.bases.map(|base| read_u64(cpu, base));
             self.bases = Some([memory?, pages?]);
@@ -216,14 +216,14 @@ impl SlabSizes {
 
     /// Returns the address of the memory that a `struct page` describes.
     pub(crate) fn page_address(&mut self, slabs: &SlabLayout, cpu: &Cpu, page: u64) -> Option<u64> {
-        let [memory, pages] = self.bases(slabs, cpu)?;
+        let [memory, pages] = self.base_addresses(slabs, cpu)?;
         let number = page.checked_sub(pages)?.checked_div(slabs.page_size)?;
         memory.checked_add(number.checked_mul(PAGE)?)
     }
 
     /// Finds the cache of an object through its `struct page`.
-    fn cache(&mut self, slabs: &SlabLayout, cpu: &Cpu, object: u64) -> Option<u64> {
-        let [memory, pages] = self.bases(slabs, cpu)?;
+    fn find_slab_cache(&mut self, slabs: &SlabLayout, cpu: &Cpu, object: u64) -> Option<u64> {
+        let [memory, pages] = self.base_addresses(slabs, cpu)?;
         let number = object.checked_sub(memory)? / PAGE;
         let page = pages.checked_add(number.checked_mul(slabs.page_size)?)?;
         let mut words = [0; 64];
@@ -245,7 +245,7 @@ impl SlabSizes {
 }
 
 impl SlabLayout {
-    fn size(&self, cpu: &Cpu, cache: u64) -> Option<u64> {
+    fn watchable_object_size(&self, cpu: &Cpu, cache: u64) -> Option<u64> {
         let size = read_u64(cpu, cache.wrapping_add(self.object_size))? & 0xffff_ffff;
         let flags = read_u64(cpu, cache.wrapping_add(self.flags))? & 0xffff_ffff;
         let has_constructor = read_u64(cpu, cache.wrapping_add(self.constructor))? != 0;

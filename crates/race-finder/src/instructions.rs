@@ -174,7 +174,8 @@ mod tests {
         let mut registers = Registers::default();
         registers.gpr[3] = 0x5000;
         registers.gpr[RSP] = 0x9_0000;
-        // mov [rbx + 8], eax; add dword [rbx], 1; cmp qword [rip + 0x10], 0
+        // The encodings of `mov [rbx + 8], eax`, `add dword [rbx], 1` and
+        // `cmp qword [rip + 0x10], 0`.
         let all: [&[u8]; 3] = [
             &[0x89, 0x43, 8],
             &[0x83, 0x03, 1],
@@ -202,8 +203,8 @@ mod tests {
 
     #[test]
     fn atomic_and_private_accesses_are_skipped() {
-        // lock add dword [rbx], 1; xchg [rbx], eax; push rax; mov rax, gs:[0]; lea rax, [rbx]; nop
-        // dword [rax]
+        // The encodings of `lock add dword [rbx], 1`, `xchg [rbx], eax`, `push rax`,
+        // `mov rax, gs:[0]`, `lea rax, [rbx]` and `nop dword [rax]`.
         let all: [&[u8]; 6] = [
             &[0xf0, 0x83, 0x03, 1],
             &[0x87, 0x03],

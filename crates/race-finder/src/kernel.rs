@@ -1,12 +1,12 @@
-//! The detectors' knowledge of a kernel: symbols, data layouts, and functions that allocate and
-//! free memory.
+//! Describes a kernel to the detectors: its symbols, its data layouts, and the functions that
+//! allocate and free memory.
 
 use std::collections::HashMap;
 use std::ops::Range;
 
 use machine::Machine;
 
-use crate::names::{ALLOCATORS, HOOKS, PAGE_FREE_FUNCTIONS, role};
+use crate::names::{ALLOCATORS, HOOKS, PAGE_FREE_FUNCTIONS, classify_function};
 use crate::symbols::Symbols;
 use crate::tasks::TaskLayout;
 use crate::types::{Types, TypesError};
@@ -66,36 +66,39 @@ pub enum KernelError {
 /// The kind of a hooked kernel function, which determines how its arguments are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
-    /// `kfree(object)`.
+    /// `kfree(object)`, which frees a slab object.
     Free,
     /// `kmem_cache_free(cache, object)`.
     CacheFree,
-    /// `kmem_cache_free_bulk(cache, count, objects)`.
+    /// `kmem_cache_free_bulk(cache, count, objects)`, which frees an array of slab objects.
     BulkFree,
-    /// `ksize(object)`: the caller may use the entire slab slot afterwards.
+    /// `ksize(object)`, after which the caller may use the object's entire slab slot.
     Ksize,
-    /// `kvfree_call_rcu(head, offset or object)`: the object will be freed later.
+    /// `kvfree_call_rcu(head, offset or object)`, which schedules an object to be freed later.
     DeferredFree,
-    /// `free_unref_page(page, order)`, `free_frozen_pages(page, order)` and similar: the pages are
-    /// free.
+    /// `free_unref_page(page, order)`, `free_frozen_pages(page, order)` and similar functions,
+    /// which return pages to the page allocator.
     FreePages,
-    /// `__free_pages(page, order)`: drops one reference to the pages.
+    /// `__free_pages(page, order)`, which drops one reference to the pages.
     PutPages,
-    /// `__vunmap_range_noflush(start, end)`: the addresses are unmapped, for instance by `vfree`.
+    /// `__vunmap_range_noflush(start, end)`, which unmaps an address range, for instance during
+    /// `vfree`.
     Unmap,
-    /// `__vmap_pages_range_noflush(start, end, ...)` and similar: the addresses are mapped.
+    /// `__vmap_pages_range_noflush(start, end, ...)` and similar functions, which map an address
+    /// range.
     Map,
     /// `__purge_vmap_area_lazy(start, end)`: unmapped addresses can be reused.
     PurgeVmapAreas,
     /// `page_fault_oops(registers, error, address)`.
     PageFault,
-    /// `die_addr(text, registers, ...)` and similar.
+    /// `die_addr(text, registers, ...)` and similar functions, which report an oops.
     Die,
-    /// `report_bug(address, registers)`: BUG and WARN.
+    /// `report_bug(address, registers)`, which handles the `BUG` and `WARN` macros.
     Bug,
-    /// `panic(format, ...)`.
+    /// `panic(format, ...)`, which reports a kernel panic.
     Panic,
-    /// The kernel has found a fault and is about to print it.
+    /// A function such as `kasan_report`, with which the kernel prints a fault that it has detected
+    /// itself.
     Report,
     /// `sched_show_task(task)`: the kernel reports a hung task.
     HungTask,
@@ -104,7 +107,7 @@ pub(crate) enum Hook {
 /// The reason why a function is allowed to access freed memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// The allocator keeps its own lists in free memory.
+    /// The function is part of the allocator, which stores its free lists in freed memory.
     Allocator,
     /// The function zeroes memory, which marks a reallocation under `init_on_alloc=1`.
     Zeroing,
@@ -178,7 +181,7 @@ impl Kernel {
             .filter_map(|&(name, hook)| Some((symbols.address(name)?, hook)));
         let roles = symbols
             .functions()
-            .filter_map(|(name, start)| Some((start, role(name)?)));
+            .filter_map(|(name, start)| Some((start, classify_function(name)?)));
         let roles: HashMap<_, _> = roles.collect();
         // GCC's partial inlining may move the function's body to a `.part.0` symbol.
         let is_unmapper = |name: &str| matches!(name, "vfree" | "vfree.part.0" | "__vunmap");

@@ -1,10 +1,10 @@
-//! Names of kernel functions, and their meaning for detectors.
+//! Tables of the kernel functions that the detectors recognize by name.
 
 use crate::kernel::{Hook, Role, SizeArgument};
 use crate::registers::{RCX, RDI, RDX, RSI};
 
 /// Classifies a function by its name. Returns `None` if the function must not access freed memory.
-pub(crate) fn role(function: &str) -> Option<Role> {
+pub(crate) fn classify_function(function: &str) -> Option<Role> {
     let begins = |names: &[&str]| names.iter().any(|name| function.starts_with(name));
     if begins(&ZEROING_PREFIXES) {
         return Some(Role::Zeroing);
@@ -12,7 +12,7 @@ pub(crate) fn role(function: &str) -> Option<Role> {
     begins(&ALLOCATOR_PREFIXES).then_some(Role::Allocator)
 }
 
-/// Functions whose calls are observed.
+/// The kernel functions on which the detectors set breakpoints, each with its kind of hook.
 pub(crate) const HOOKS: [(&str, Hook); 31] = [
     ("kfree", Hook::Free),
     ("ksize", Hook::Ksize),
@@ -156,7 +156,7 @@ mod tests {
             "snd_timer_close",
             "clear_page_erms",
         ]
-        .map(role);
+        .map(classify_function);
         let [allocator, clears] = [Some(Role::Allocator), Some(Role::Zeroing)];
         assert_eq!(roles, [allocator, clears, None, clears]);
     }

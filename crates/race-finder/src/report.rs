@@ -100,8 +100,8 @@ impl Report {
             if index == 0 {
                 victim = Some(landmark.clone());
             }
-            // For an oops, the origin is only a guess and its code may run only once, so do not use
-            // it as a landmark.
+            // Do not use the origin of an oops as a landmark, because that origin is only a guess
+            // and its code may run only once.
             let is_guess = index == 1 && finding.origin.is_some() && is_reported;
             if !is_guess && !landmarks.contains(&landmark) {
                 landmarks.push(landmark);
@@ -120,7 +120,7 @@ impl Report {
                 }),
             }
         }
-        let patch = patch::write(&insertions, &mut missing);
+        let patch = patch::build_patch(&insertions, &mut missing);
         missing.sort();
         missing.dedup();
         Self {
@@ -157,7 +157,8 @@ impl Report {
 enum Placement {
     Before,
     After,
-    /// Before the statement in the outermost function, if the address is in inlined code.
+    /// Like `Before`, but if the address is in inlined code, the delay goes before the statement in
+    /// the outermost function.
     Entry,
 }
 
@@ -172,9 +173,9 @@ fn plan_delays<'a>(
 ) -> Vec<(&'a [u64], u32, Placement)> {
     let mut sleeps = delays.iter().filter(|delay| delay.sleep.is_some());
     let (sleeper, writer) = (sleeps.next(), sleeps.next());
-    // Delay before the faulting access and after the conflicting one, since the schedule may have
-    // had that timing by chance. If a sleep was injected, a further delay would make the faulting
-    // task miss the race window.
+    // Insert a delay before the faulting access and after the conflicting access, because the
+    // schedule may have had that timing only by chance. Omit the first delay if a sleep was
+    // injected, because it would make the faulting task miss the race window.
     let mut planned = vec![(
         &finding.stack[..],
         sleeper.map_or(PREEMPTION_DELAY_MS, |_| 0),
@@ -190,7 +191,7 @@ fn plan_delays<'a>(
     }));
     planned.extend(delays.iter().map(|delay| {
         let milliseconds = delay.sleep.unwrap_or(PREEMPTION_DELAY_MS);
-        match before_inlined(kernel, delay, sources) {
+        match position_before_inlined_call(kernel, delay, sources) {
             Some(previous) => (previous, milliseconds, Placement::After),
             None => (&delay.stack[..], milliseconds, Placement::Before),
         }
@@ -201,7 +202,7 @@ fn plan_delays<'a>(
 /// Returns the position of the previous instruction if `delay` is at the first instruction of an
 /// inlined function. That first instruction often loads an argument, which in the source code
 /// happens before the call.
-fn before_inlined<'a>(
+fn position_before_inlined_call<'a>(
     kernel: &Kernel,
     delay: &'a Delay,
     sources: &dyn Sources,

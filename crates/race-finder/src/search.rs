@@ -24,8 +24,9 @@ use focus::{Focus, Preemption};
 pub use results::{Delay, MinimalReproducer, Program, Reproducer, ScheduleOutcome};
 use trials::Trials;
 
-/// Runs a VM repeatedly with different vCPU schedules. The workload should run forever: the search
-/// advances through it checkpoint by checkpoint, so programs are warmed up when tested.
+/// Searches for races by running a VM repeatedly with different vCPU schedules. The workload should
+/// run forever. The search advances through it from one checkpoint to the next, so that programs
+/// have warmed up by the time they are tested.
 ///
 /// Call [`next`](Self::next) in a loop, as in the [crate's example](crate). After a finding,
 /// [`shrink`](Self::shrink) minimizes its schedule, and [`delays`](Self::delays) provides the input
@@ -43,7 +44,7 @@ pub struct Search {
     start_ticks: u64,
     seed: u64,
     step: u64,
-    /// Number of schedules left to run from the current checkpoint.
+    /// The number of schedules that remain to be run from the current checkpoint.
     remaining: u32,
     /// Pending special-purpose schedules, in reverse order.
     plans: Vec<Plan>,
@@ -78,7 +79,7 @@ enum Plan {
     Accesses,
     /// Test a pair of accesses for a data race.
     TestPair(PairTest),
-    /// Record when vCPUs reach the locations passed to `set_focus`.
+    /// Record the times at which vCPUs reach the code locations passed to `set_focus`.
     Visits,
     /// Preempt a vCPU at one of the locations passed to `set_focus`.
     Preempt(Preemption),
@@ -126,7 +127,8 @@ impl Search {
         })
     }
 
-    /// Continues from the start of the search, with new schedules.
+    /// Returns to the checkpoint at which the search started, and continues from there with new
+    /// schedules.
     pub fn restart(&mut self) {
         self.undo_injection();
         (self.checkpoint, self.remaining, self.consecutive_findings) = (self.first.clone(), 0, 0);

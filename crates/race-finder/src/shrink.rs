@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn shrinking_returns_a_minimal_failing_subset() {
-        // 9 is necessary as long as 3 is present.
+        // The predicate requires 5. It also requires 9, but only while 3 is in the subset.
         let predicate =
             |subset: &[u32]| subset.contains(&5) && (!subset.contains(&3) || subset.contains(&9));
         assert_eq!(shrink((0..10).collect(), 100, predicate), [5]);

@@ -63,7 +63,7 @@ impl Stack {
             at += distance + 1;
             if symbols
                 .locate(rest[distance] - 1)
-                .is_some_and(|location| is_outermost(location.function))
+                .is_some_and(|location| is_kernel_entry_point(location.function))
             {
                 break;
             }
@@ -74,10 +74,11 @@ impl Stack {
 
 /// Returns whether `function` is the kernel's entry point for a system call, an interrupt or a new
 /// thread, and so has no caller.
-fn is_outermost(function: &str) -> bool {
+fn is_kernel_entry_point(function: &str) -> bool {
     let prefixes = ["do_syscall_", "entry_", "asm_", "ret_from_fork"];
     let begins = |prefix| function.starts_with(prefix);
-    // Match `kthread` exactly, because functions such as `kthread_stop` do have callers.
+    // Match `kthread` exactly instead of as a prefix, because functions such as `kthread_stop` do
+    // have callers.
     function == "kthread" || prefixes.into_iter().any(begins)
 }
 

@@ -83,7 +83,7 @@ impl Symbols {
     /// Returns the function that contains an address.
     #[must_use]
     pub fn locate(&self, address: u64) -> Option<Location<'_>> {
-        let function = self.function(address)?;
+        let function = self.function_containing(address)?;
         Some(Location {
             function: &function.name,
             offset: address - function.start,
@@ -94,7 +94,7 @@ impl Symbols {
     /// Returns the start of the function that contains `address`. A `.cold` part that the compiler
     /// has split off counts as part of the original function.
     pub(crate) fn function_start(&self, address: u64) -> Option<u64> {
-        let function = self.function(address)?;
+        let function = self.function_containing(address)?;
         let primary = function.name.strip_suffix(".cold");
         let start = primary.and_then(|name| self.address(name));
         Some(start.unwrap_or(function.start))
@@ -109,12 +109,12 @@ impl Symbols {
         next.map_or(PAGE, |next| (next.start - start).min(PAGE))
     }
 
-    fn function(&self, address: u64) -> Option<&Function> {
+    fn function_containing(&self, address: u64) -> Option<&Function> {
         let after = self
             .functions
             .partition_point(|function| function.start <= address);
         let last = self.functions[..after].last()?;
-        // The first of the functions with this start address.
+        // Several symbols may have this start address. Use the first of them.
         let first = self
             .functions
             .partition_point(|function| function.start < last.start);

@@ -16,7 +16,8 @@ use crate::types::Types;
 pub(crate) struct TaskLayout {
     /// Per-CPU offset of `current_task`.
     current: u64,
-    /// Offsets in `task_struct`.
+    /// The offset of the task's state in `task_struct`. `rcu_depth` is an offset in that structure
+    /// too.
     state: u64,
     rcu_depth: u64,
     msleep: u64,

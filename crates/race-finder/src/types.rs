@@ -1,7 +1,8 @@
-//! The layout of a kernel's structures, read from the content of `/sys/kernel/btf/vmlinux`.
+//! Reads the layout of a kernel's structures from the contents of `/sys/kernel/btf/vmlinux`.
 //!
-//! Reads only the parts of the BPF type format (`Documentation/bpf/btf.rst`) that are needed for
-//! field offsets. The crates that read all of it have a copyleft licence, or accept only files.
+//! Only the parts of the BPF Type Format (`Documentation/bpf/btf.rst`) that are needed for field
+//! offsets are parsed. The existing crates that parse all of BTF either have a copyleft licence or
+//! can only read from files.
 
 use std::collections::HashMap;
 
@@ -115,10 +116,10 @@ impl Types {
     /// structures.
     #[must_use]
     pub fn offset(&self, structure: &str, field: &str) -> Option<u64> {
-        self.find(*self.structures.get(structure)?, field, DEPTH_MAX)
+        self.find_field_offset(*self.structures.get(structure)?, field, DEPTH_MAX)
     }
 
-    fn find(&self, number: usize, name: &str, depth: u32) -> Option<u64> {
+    fn find_field_offset(&self, number: usize, name: &str, depth: u32) -> Option<u64> {
         let fields = &self.types.get(number)?.fields;
         fields.iter().find_map(|field| {
             let offset = u64::from(field.bit_offset / 8);
@@ -126,7 +127,7 @@ impl Types {
                 return Some(offset);
             }
             let is_inside = field.name.is_empty() && depth > 0;
-            let inner = is_inside.then(|| self.find(field.kind, name, depth - 1))?;
+            let inner = is_inside.then(|| self.find_field_offset(field.kind, name, depth - 1))?;
             Some(offset + inner?)
         })
     }
@@ -173,7 +174,8 @@ const DEPTH_MAX: u32 = 8;
 mod tests {
     use super::*;
 
-    /// `struct slab { int flags; struct { void *cache; }; }` and `enum { FLAG = 19 }`.
+    /// Returns BTF data that describes `struct slab { int flags; struct { void *cache; }; }` and
+    /// `enum { FLAG = 19 }`.
     fn sample() -> Vec<u8> {
         let names = b"\0slab\0flags\0cache\0FLAG\0int\0";
         let mut types = Vec::new();

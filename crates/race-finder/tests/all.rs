@@ -1,4 +1,4 @@
-//! All tests in one program, so that shared code is compiled once.
+//! Combines all integration tests into one binary, so that their shared code is compiled only once.
 
 mod common;
 mod compat;

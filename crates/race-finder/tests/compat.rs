@@ -1,4 +1,4 @@
-//! The names of 0.1.0 still work.
+//! Tests that the deprecated names from version 0.1.0 still work.
 #![expect(deprecated, reason = "tests the deprecated names")]
 
 use race_finder::Ran::Paused;
@@ -15,7 +15,8 @@ fn deprecated_names_work() {
     let _: RunOutcome = Paused;
 }
 
-/// Clippy fails if one of these names gives no warning.
+/// Checks that these names are deprecated. Clippy fails with an unfulfilled `expect` if importing
+/// one of them causes no warning.
 #[expect(unused_imports)]
 mod warnings {
     #[expect(deprecated)]

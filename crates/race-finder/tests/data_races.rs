@@ -43,10 +43,10 @@ fn search(work: impl Fn(&mut CodeAssembler)) -> Option<Finding> {
         work(a);
         a.jmp(again).unwrap();
     });
-    // mov di, 0x7000; mov bx, di; jmp 0:0x3000
+    // The second vCPU's entry code: `mov di, 0x7000; mov bx, di; jmp 0:0x3000`.
     let start = [0xbf, 0, 0x70, 0x89, 0xfb, 0xea, 0, 0x30, 0, 0];
     ram.write_slice(&start, GuestAddress(AP_ENTRY)).unwrap();
-    // add al, 1; mov [bx], al; jmp to the start
+    // The second vCPU runs `add al, 1; mov [bx], al` in an endless loop.
     let other = [4, 1, 0x88, 7, 0xeb, 0xfa];
     ram.write_slice(&other, GuestAddress(AP_CODE)).unwrap();
     let symbols = format!("{MODULE:x} t work [one]\n{AP_CODE:x} t add [other]\n");

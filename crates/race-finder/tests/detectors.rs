@@ -191,7 +191,7 @@ fn stack_trace_handles_tail_calls() {
 }
 
 #[test]
-fn word_sized_overread_and_access_after_ksize_are_not_reported() {
+fn reading_a_word_across_the_end_or_using_the_slot_after_ksize_is_allowed() {
     let by_words = after_allocation(|a| a.mov(rcx, qword_ptr(rax + 36)).unwrap());
     assert!(matches!(by_words, RunOutcome::Ended(_)), "{by_words:?}");
     let all = after_allocation(|a| {

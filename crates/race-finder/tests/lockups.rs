@@ -77,7 +77,7 @@ fn spin_lock(a: &mut CodeAssembler, lock: u64) {
     a.mov(byte_ptr(lock), 1).unwrap();
 }
 
-/// HLT with interrupts disabled.
+/// Code that halts a vCPU forever: a HLT instruction, executed with interrupts disabled.
 const SLEEP: &[u8] = &[0xf4];
 
 #[test]
@@ -98,7 +98,8 @@ fn recursive_lock_is_deadlock() {
 
 #[test]
 fn lock_inversion_reports_both_cpus() {
-    // mov byte [di], 1; then, until it is free: cmp byte [bx], 0; pause; jne
+    // The second vCPU takes the second lock (`mov byte [di], 1`), and then spins until the first
+    // lock is free (`cmp byte [bx], 0; pause; jne`).
     let other = [0xc6, 5, 1, 0x80, 0x3f, 0, 0xf3, 0x90, 0x75, 0xf9];
     let both = run(
         |a| {
@@ -119,10 +120,11 @@ fn lock_inversion_reports_both_cpus() {
     assert!((AP_CODE..AP_CODE + 16).contains(&stack[0]));
 }
 
-/// The first vCPU waits for a lock that the other holds while it counts to half a million.
+/// The first vCPU waits for a lock that the second vCPU holds while it counts to half a million.
 #[test]
 fn waiting_on_busy_holder_is_not_lockup() {
-    // mov byte [bx], 1; mov dx, 8; dec cx; jne; dec dx; jne; mov byte [bx], 0; hlt
+    // The second vCPU takes the lock, counts down, releases the lock and halts: `mov byte [bx], 1;
+    // mov dx, 8; dec cx; jne; dec dx; jne; mov byte [bx], 0; hlt`.
     let other = [
         0xc6, 7, 1, 0xba, 8, 0, 0xff, 0xc9, 0x75, 0xfc, 0xff, 0xca, 0x75, 0xf8, 0xc6, 7, 0, 0xf4,
     ];

@@ -25,7 +25,7 @@ fn run(module: impl FnOnce(&mut CodeAssembler)) -> RunOutcome {
     for function in [FREE, PUT_PAGES, UNMAP, PURGE, FAULT] {
         assemble_at(&ram, function, |a| a.ret().unwrap());
     }
-    // Allocates the page again.
+    // This function simulates a reallocation of the page by clearing it with `memset`.
     assemble_at(&ram, REALLOCATE, |a| {
         a.mov(rdi, PAGE).unwrap();
         a.mov(edx, 4096).unwrap();

@@ -73,7 +73,8 @@ fn module(source: &str) -> Module<'_> {
     }
 }
 
-/// Returns the report for memory that is freed at line `freed` and then used at line `used`.
+/// Builds the report for a use after free, with the free at line `freed` and the use at line
+/// `used`.
 fn report(used: u64, freed: u64, module: &Module<'_>) -> Report {
     let finding = Finding {
         fault: Fault::UseAfterFree {

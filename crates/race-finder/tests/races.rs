@@ -1,4 +1,5 @@
-//! One vCPU frees an object that the other has just found to be in use.
+//! Tests a race in which one vCPU frees an object just after the other vCPU has checked that it is
+//! in use.
 
 use std::sync::Arc;
 
@@ -11,15 +12,15 @@ use vm_memory::{Bytes, GuestAddress};
 
 use crate::common::{ALLOCATOR, CODE, KFREE, MODULE, OBJECT, assemble_at, kernel};
 
-/// The start address of the second vCPU, and its endless loop.
+/// The addresses of the second vCPU's entry point and of its endless loop.
 const AP_ENTRY: u64 = 0x8000;
 const AP_CODE: u64 = 0x3000;
 /// Address of the flag that marks the object as in use. The flag is in the same segment as the
 /// object.
 const USED: u64 = 0x3_0800;
 
-/// Two vCPUs: one marks the object as unused, frees it and allocates it again, in a loop. The other
-/// checks whether it is in use, and then reads it.
+/// Sets up a search with two vCPUs. In a loop, the first marks the object as unused, frees it and
+/// allocates it again. The second checks whether the object is in use, and then reads it.
 fn search() -> (Machine, Search, Arc<race_finder::Kernel>) {
     let (ram, kernel) = kernel(&format!("{AP_CODE:x} t read [other]\n"));
     assemble_at(&ram, CODE, |a| {

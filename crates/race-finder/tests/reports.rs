@@ -42,7 +42,7 @@ fn search(work: impl Fn(&mut CodeAssembler)) -> (Machine, Search, Arc<Kernel>) {
         a.call(SCHEDULE).unwrap();
         a.ret().unwrap();
     });
-    // mov di, 0x7000; mov bx, di; jmp 0:0x3000
+    // The second vCPU's entry code: `mov di, 0x7000; mov bx, di; jmp 0:0x3000`.
     let start = [0xbf, 0, 0x70, 0x89, 0xfb, 0xea, 0, 0x30, 0, 0];
     ram.write_slice(&start, GuestAddress(AP_ENTRY)).unwrap();
     // This code decodes identically in 16-bit and 64-bit mode: nop; mov byte [bx], 0; a loop of 256

@@ -21,7 +21,7 @@ pub(crate) struct RaceRegion {
     /// after that instruction.
     before: u64,
     value: u64,
-    /// The vCPU that executed the latest access, and its instruction count then.
+    /// The vCPU that made the latest access, and that vCPU's instruction count at the access.
     latest: (usize, u64),
     /// The time of each vCPU's last read, if it has not written since.
     read: [Option<u64>; VCPUS_MAX],
@@ -101,7 +101,7 @@ impl RaceRegion {
         let was_read = conflict.reads
             || read.is_some_and(|read| read + READ_MODIFY_WRITE_WINDOW > self.latest.1);
         let is_lost = conflict.other_writes && conflict.writes && was_read;
-        // Races that leave the value unchanged are not reported.
+        // Report the race only if it changes the value in memory.
         let is_changed = match (conflict.other_writes, conflict.writes) {
             (true, true) if !is_lost => initial != intermediate && intermediate != now,
             (true, _) => initial != intermediate,

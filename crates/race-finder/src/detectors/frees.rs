@@ -10,9 +10,9 @@ use crate::freed::{FreedObject, Kind, PAGE};
 use crate::stack::Stack;
 
 impl Detectors {
-    /// Starts to watch freed objects, and detects double frees. A deferred free is attributed to
-    /// the code that requested it.
-    pub(super) fn free(
+    /// Handles a call that frees `objects`: reports a double free, or else starts watching the
+    /// objects. A deferred free is attributed to the code that requested it.
+    pub(super) fn free_objects(
         &mut self,
         engine: &mut DbtEngine,
         vcpu: usize,
@@ -41,7 +41,8 @@ impl Detectors {
             };
             let previous = self.state.freed.find(start, 1);
             if let Some(previous) = previous.filter(|previous| previous.start == start) {
-                // Not a double free: the breakpoint was hit again after an interrupt.
+                // If the same vCPU has freed the object and it is not on a free list yet, this is
+                // not a double free. The breakpoint was merely hit again after an interrupt.
                 if previous.call_site.0 == call_site.0 && !previous.is_on_free_list {
                     continue;
                 }
@@ -105,7 +106,7 @@ impl Detectors {
     }
 
     /// Reports a double free if `__free_pages` is called for pages that are already free.
-    pub(super) fn put_pages(
+    pub(super) fn check_page_double_free(
         &mut self,
         engine: &mut DbtEngine,
         vcpu: usize,
@@ -137,7 +138,7 @@ impl Detectors {
     }
 
     /// Starts to watch an address range that the kernel unmaps.
-    pub(super) fn unmap(
+    pub(super) fn watch_unmapped_range(
         &mut self,
         engine: &mut DbtEngine,
         vcpu: usize,
@@ -165,7 +166,8 @@ impl Detectors {
         None
     }
 
-    /// Returns the fault for an access to an unmapped address that was mapped before.
+    /// Returns a use-after-free finding if `address` lies in a watched range that the kernel has
+    /// unmapped.
     pub(super) fn unmapped_fault(
         &self,
         cpu: &Cpu,

@@ -48,12 +48,12 @@ impl Detectors {
             )
         };
         match hook {
-            Hook::Free => self.free(engine, vcpu, &[first], None),
-            Hook::CacheFree => self.free(engine, vcpu, &[second], Some(first)),
+            Hook::Free => self.free_objects(engine, vcpu, &[first], None),
+            Hook::CacheFree => self.free_objects(engine, vcpu, &[second], Some(first)),
             Hook::BulkFree => {
                 let pointers = (0..second.min(BULK_MAX)).map(|at| third.wrapping_add(8 * at));
                 let objects: Vec<_> = pointers.filter_map(|at| read_u64(cpu, at)).collect();
-                self.free(engine, vcpu, &objects, None)
+                self.free_objects(engine, vcpu, &objects, None)
             }
             Hook::Ksize => {
                 self.state.bounds.remove(engine, first, 1);
@@ -75,8 +75,8 @@ impl Detectors {
                 None
             }
             Hook::FreePages => self.free_pages(engine, vcpu, first, second),
-            Hook::PutPages => self.put_pages(engine, vcpu, first),
-            Hook::Unmap => self.unmap(engine, vcpu, first, second),
+            Hook::PutPages => self.check_page_double_free(engine, vcpu, first),
+            Hook::Unmap => self.watch_unmapped_range(engine, vcpu, first, second),
             Hook::Map => {
                 let length = second.saturating_sub(first);
                 self.state.freed.remove(engine, first, length);

@@ -27,8 +27,9 @@ pub(super) struct KernelModeSample {
 }
 
 impl KernelModeSample {
-    /// Returns `None` if the vCPU is in user mode, asleep, or not started.
-    fn sample(kernel: &Kernel, cpu: &Cpu) -> Option<Self> {
+    /// Samples the state of a vCPU. Returns `None` if it is in user mode, halted, or not started
+    /// yet.
+    fn from_cpu(kernel: &Kernel, cpu: &Cpu) -> Option<Self> {
         let state = cpu.state();
         if state.cpl != 0 || state.halted || cpu.ticks() == 0 {
             return None;
@@ -75,7 +76,7 @@ impl Detectors {
             return Ok(None);
         }
         // Run for longer and check again, because the vCPU may only be waiting for a device.
-        self.resume(machine, DEVICE_WAIT_INSTRUCTIONS)?;
+        self.run_further(machine, DEVICE_WAIT_INSTRUCTIONS)?;
         let is_deadlocked = self.is_deadlocked(machine, &waiting)?;
         Ok(is_deadlocked.then(|| self.report_lockup(machine, &waiting)))
     }
@@ -83,11 +84,15 @@ impl Detectors {
     fn sample_all(&self, engine: &mut DbtEngine) -> Vec<Option<KernelModeSample>> {
         let processors = engine.all_processors();
         processors
-            .map(|cpu| KernelModeSample::sample(&self.kernel, cpu))
+            .map(|cpu| KernelModeSample::from_cpu(&self.kernel, cpu))
             .collect()
     }
 
-    fn resume(&mut self, machine: &mut Machine, instructions: u64) -> Result<(), Box<Finding>> {
+    fn run_further(
+        &mut self,
+        machine: &mut Machine,
+        instructions: u64,
+    ) -> Result<(), Box<Finding>> {
         let mut handle_stop = |engine: &mut _, reason| self.handle_stop(engine, reason);
         match super::run(machine, instructions, false, &mut handle_stop) {
             RunOutcome::Found(found) => Err(found),
@@ -105,24 +110,24 @@ impl Detectors {
         let processors = machine.parts_mut().0.all_processors().enumerate();
         let loops = processors.filter(|(vcpu, _)| waiting.contains(vcpu));
         let mut loops: Vec<_> = loops
-            .map(|(vcpu, cpu)| (vcpu, SpinLoop::trace(cpu)))
+            .map(|(vcpu, cpu)| (vcpu, SpinLoop::start_tracing(cpu)))
             .collect();
-        let is_deadlocked = self.trace(machine, &mut loops);
+        let is_deadlocked = self.trace_spin_loops(machine, &mut loops);
         // Remove the temporary breakpoints before any early return.
         for (vcpu, spin_loop) in loops {
             if let Some(cpu) = machine.parts_mut().0.all_processors().nth(vcpu) {
                 spin_loop.remove_breakpoints(cpu);
             }
         }
-        // Finish the current scheduling round.
+        // Unless tracing has found another fault, run to the end of the current scheduling round.
         let is_deadlocked = is_deadlocked?;
-        self.resume(machine, 1)?;
+        self.run_further(machine, 1)?;
         Ok(is_deadlocked)
     }
 
-    /// Single-steps each waiting vCPU through its loop, and returns the verdict for
-    /// [`is_deadlocked`](Self::is_deadlocked).
-    fn trace(
+    /// Single-steps each waiting vCPU through its loop. Returns whether the vCPUs are deadlocked,
+    /// as defined by [`is_deadlocked`](Self::is_deadlocked).
+    fn trace_spin_loops(
         &mut self,
         machine: &mut Machine,
         loops: &mut [(usize, SpinLoop)],

@@ -19,7 +19,7 @@ pub(super) struct SpinLoop {
 impl SpinLoop {
     /// Starts to trace the loop that `cpu` may be in. From now on, `cpu` stops at each instruction
     /// of the loop.
-    pub(super) fn trace(cpu: &mut Cpu) -> Self {
+    pub(super) fn start_tracing(cpu: &mut Cpu) -> Self {
         let start = cpu.registers();
         let mut new = Self {
             start,

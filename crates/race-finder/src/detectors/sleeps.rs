@@ -32,7 +32,7 @@ pub(crate) struct Sleeps {
 impl Sleeps {
     /// Records which module function is going to sleep. `cpu` has stopped at the entry of
     /// `schedule`.
-    pub(super) fn record(&mut self, kernel: &Kernel, cpu: &Cpu) -> Option<()> {
+    pub(super) fn record_sleep(&mut self, kernel: &Kernel, cpu: &Cpu) -> Option<()> {
         let registers = cpu.registers();
         let stack = caller_stack(cpu, &registers, FULL_STACK_WORDS);
         let is_watched = |address: &u64| kernel.is_in_watched_module(*address);

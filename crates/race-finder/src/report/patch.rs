@@ -6,7 +6,7 @@ use std::fmt::Write;
 use super::statements::{self, Kind};
 use super::{PatchProblem, SourceFile};
 
-/// A delay before or after the statement at a line.
+/// A delay to insert before or after the statement at a given line.
 pub(super) struct Insertion {
     pub(super) file: SourceFile,
     pub(super) line: usize,
@@ -17,7 +17,8 @@ pub(super) struct Insertion {
 /// The lines to insert at one point of a file. They are written in the order of the fields.
 #[derive(Default)]
 struct InsertedLines {
-    /// If set, a closing brace is inserted, after a delay of this many milliseconds (0 for none).
+    /// If set, a delay of this many milliseconds is inserted, followed by a closing brace. A value
+    /// of 0 inserts only the brace.
     closing: Option<u32>,
     opens_brace: bool,
     delay: u32,
@@ -28,12 +29,15 @@ struct InsertedLines {
 }
 
 /// Returns the patch, unless it would be empty.
-pub(super) fn write(insertions: &[Insertion], missing: &mut Vec<PatchProblem>) -> Option<String> {
+pub(super) fn build_patch(
+    insertions: &[Insertion],
+    missing: &mut Vec<PatchProblem>,
+) -> Option<String> {
     let mut files: BTreeMap<&str, (&str, BTreeMap<usize, InsertedLines>)> = BTreeMap::new();
     for insertion in insertions {
         let SourceFile { name, text } = &insertion.file;
         let (_, gaps) = files.entry(name).or_insert((text, BTreeMap::new()));
-        if add(insertion, gaps).is_none() {
+        if add_insertion(insertion, gaps).is_none() {
             missing.push(PatchProblem::Statement(name.clone(), insertion.line));
         }
     }
@@ -41,9 +45,9 @@ pub(super) fn write(insertions: &[Insertion], missing: &mut Vec<PatchProblem>) -
     let mut patch = INTRODUCTION.to_owned();
     for (name, (text, gaps)) in &files {
         let lines: Vec<_> = text.split_inclusive('\n').collect();
-        let added = gaps.iter().map(|(at, gap)| (*at, gap.text(*at)));
+        let added = gaps.iter().map(|(at, gap)| (*at, gap.render(*at)));
         let mut added: BTreeMap<_, _> = added.collect();
-        let definition = added.entry(after_includes(&lines)).or_default();
+        let definition = added.entry(first_include_line(&lines)).or_default();
         definition.insert_str(0, RACE_DELAY_DEFINITION);
         // In a diff header, a file name that contains spaces must end with a tab.
         let end = if name.contains(' ') { "\t" } else { "" };
@@ -53,8 +57,9 @@ pub(super) fn write(insertions: &[Insertion], missing: &mut Vec<PatchProblem>) -
     (!files.is_empty()).then_some(patch)
 }
 
-/// Adds a delay to `gaps`, which is keyed by the number of the preceding line.
-fn add(insertion: &Insertion, gaps: &mut BTreeMap<usize, InsertedLines>) -> Option<()> {
+/// Records the lines to insert for a delay in `gaps`, which maps a line number to the lines
+/// inserted after it. Returns `None` if no statement is found at the delay's line.
+fn add_insertion(insertion: &Insertion, gaps: &mut BTreeMap<usize, InsertedLines>) -> Option<()> {
     let text = &insertion.file.text;
     let statement = statements::statement_at_line(text, insertion.line)?;
     let line = text.lines().nth(statement.first - 1)?;
@@ -83,7 +88,7 @@ fn add(insertion: &Insertion, gaps: &mut BTreeMap<usize, InsertedLines>) -> Opti
 }
 
 impl InsertedLines {
-    fn text(&self, line: usize) -> String {
+    fn render(&self, line: usize) -> String {
         let call = |milliseconds| format!("race_delay({milliseconds});");
         let mut lines = Vec::new();
         if let Some(delay) = self.closing {
@@ -104,7 +109,7 @@ impl InsertedLines {
 
 /// Returns the line number of the first `#include` outside any `#if`, or 0 if there is none. Macros
 /// that configure headers, such as `pr_fmt`, are defined before that line.
-fn after_includes(lines: &[&str]) -> usize {
+fn first_include_line(lines: &[&str]) -> usize {
     let mut depth = 0_usize;
     let include = lines.iter().position(|line| {
         let directive = line.trim_start_matches('\u{feff}').strip_prefix('#');

@@ -1,7 +1,7 @@
 //! Parses C functions just well enough to insert a new statement before or after an existing
 //! statement. Macros are not expanded, and all branches of `#if` are read.
 
-/// A statement that starts its line. Lines are counted from 1.
+/// A statement that is the first code on its line. Line numbers start at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Statement {
     pub(super) first: usize,
@@ -28,7 +28,7 @@ type Token<'a> = (&'a str, usize);
 /// function's signature, for example), returns the function's next statement, or its last statement
 /// if none follows.
 pub(super) fn statement_at_line(text: &str, line: usize) -> Option<Statement> {
-    let tokens = tokens(text);
+    let tokens = tokenize(text);
     let mut parser = Parser {
         tokens: &tokens,
         at: 0,
@@ -40,7 +40,7 @@ pub(super) fn statement_at_line(text: &str, line: usize) -> Option<Statement> {
         // At file scope, `) {` starts a function body.
         if token == "{" && parser.at > 0 && tokens[parser.at - 1].0 == ")" {
             parser.found.clear();
-            parser.block(0);
+            parser.parse_block(0);
             if (first..=parser.line()).contains(&line) {
                 let all = || parser.found.iter();
                 let around = all().filter(|(one, end)| (one.first..=*end).contains(&line));
@@ -55,7 +55,7 @@ pub(super) fn statement_at_line(text: &str, line: usize) -> Option<Statement> {
             head = None;
         } else {
             head = head.filter(|_| token != ";");
-            parser.skip();
+            parser.skip_token_tree();
         }
     }
     None
@@ -64,7 +64,7 @@ pub(super) fn statement_at_line(text: &str, line: usize) -> Option<Statement> {
 struct Parser<'a> {
     tokens: &'a [Token<'a>],
     at: usize,
-    /// Statements with their last lines.
+    /// The statements parsed so far, each with the number of its last line.
     found: Vec<(Statement, usize)>,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Skips a token, or a pair of brackets with their content.
-    fn skip(&mut self) {
+    fn skip_token_tree(&mut self) {
         let mut depth = 0_usize;
         loop {
             match self.peek(0) {
@@ -97,35 +97,35 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn block(&mut self, depth: usize) {
+    fn parse_block(&mut self, depth: usize) {
         self.at += 1;
         while !matches!(self.peek(0), "}" | "") {
-            self.statement(false, depth + 1);
+            self.parse_statement(false, depth + 1);
         }
         self.at += 1;
     }
 
-    fn statement(&mut self, is_unbraced: bool, depth: usize) {
+    fn parse_statement(&mut self, is_unbraced: bool, depth: usize) {
         if depth > DEPTH_MAX {
-            return self.skip();
+            return self.skip_token_tree();
         }
         if self.peek(0) == "{" {
-            return self.block(depth);
+            return self.parse_block(depth);
         }
         if self.peek(0) == "case" || is_word(self.peek(0)) && self.peek(1) == ":" {
             while !matches!(self.peek(0), ":" | "") {
-                self.skip();
+                self.skip_token_tree();
             }
-            return self.skip();
+            return self.skip_token_tree();
         }
         let Some(&(word, first)) = self.tokens.get(self.at) else {
             return;
         };
-        let (starts_line, kind) = (self.line() < first, self.kind());
-        let is_simple = !self.compound(word, depth);
+        let (starts_line, kind) = (self.line() < first, self.statement_kind());
+        let is_simple = !self.parse_compound_statement(word, depth);
         if is_simple {
             while !matches!(self.peek(0), ";" | "}" | "") {
-                self.skip();
+                self.skip_token_tree();
             }
             self.at += usize::from(self.peek(0) == ";");
         }
@@ -146,35 +146,35 @@ impl<'a> Parser<'a> {
 
     /// Parses a control statement with its body. Returns `false`, possibly after consuming tokens,
     /// for a simple statement.
-    fn compound(&mut self, word: &str, depth: usize) -> bool {
+    fn parse_compound_statement(&mut self, word: &str, depth: usize) -> bool {
         if word == "do" {
-            self.skip();
-            self.statement(true, depth + 1);
+            self.skip_token_tree();
+            self.parse_statement(true, depth + 1);
             while !matches!(self.peek(0), ";" | "") {
-                self.skip();
+                self.skip_token_tree();
             }
-            self.skip();
+            self.skip_token_tree();
             return true;
         }
         if !is_word(word) || word == "return" || self.peek(1) != "(" {
             return false;
         }
-        self.skip();
-        self.skip();
+        self.skip_token_tree();
+        self.skip_token_tree();
         // Macros such as `list_for_each` are followed by a body too.
         let is_keyword = matches!(word, "if" | "for" | "while" | "switch");
         if !is_keyword && self.peek(0) != "{" && !is_word(self.peek(0)) {
             return false;
         }
-        self.statement(true, depth + 1);
+        self.parse_statement(true, depth + 1);
         if word == "if" && self.peek(0) == "else" {
-            self.skip();
-            self.statement(true, depth + 1);
+            self.skip_token_tree();
+            self.parse_statement(true, depth + 1);
         }
         true
     }
 
-    fn kind(&self) -> Kind {
+    fn statement_kind(&self) -> Kind {
         let word = self.peek(0);
         let declares = ["DECLARE_", "DEFINE_", "LIST_HEAD"];
         match word {
@@ -197,15 +197,15 @@ fn is_identifier_char(character: char) -> bool {
 }
 
 /// Splits `text` into tokens, skipping comments and preprocessor directives.
-fn tokens(text: &str) -> Vec<Token<'_>> {
+fn tokenize(text: &str) -> Vec<Token<'_>> {
     let (mut tokens, mut line) = (Vec::new(), 1);
     let mut rest = text.trim_start_matches('\u{feff}');
     while let Some(first) = rest.chars().next() {
         let (length, is_token) = match first {
             '/' if rest.starts_with("/*") => (rest[2..].find("*/").map(|at| at + 4), false),
             '/' if rest.starts_with("//") => (rest.find('\n'), false),
-            '#' => (directive(rest), false),
-            '"' | '\'' => (literal(rest, first), true),
+            '#' => (directive_length(rest), false),
+            '"' | '\'' => (literal_length(rest, first), true),
             _ if is_identifier_char(first) => {
                 (rest.find(|character| !is_identifier_char(character)), true)
             }
@@ -220,7 +220,7 @@ fn tokens(text: &str) -> Vec<Token<'_>> {
 }
 
 /// Returns the length of a preprocessor directive, including continuation lines and comments.
-fn directive(text: &str) -> Option<usize> {
+fn directive_length(text: &str) -> Option<usize> {
     let mut ends = text.match_indices('\n').map(|(at, _)| at);
     ends.find(|&end| {
         let before = text[..end].trim_end_matches('\r');
@@ -228,8 +228,9 @@ fn directive(text: &str) -> Option<usize> {
     })
 }
 
-/// Returns the length of a string or character literal, including its quotes.
-fn literal(text: &str, quote: char) -> Option<usize> {
+/// Returns the length of the string or character literal at the start of `text`, including its
+/// quotes.
+fn literal_length(text: &str, quote: char) -> Option<usize> {
     let mut is_escaped = false;
     let end = text.char_indices().skip(1).find(|&(_, character)| {
         let is_end = !is_escaped && (character == quote || character == '\n');

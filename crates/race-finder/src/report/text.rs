@@ -45,7 +45,7 @@ impl Report {
         ));
         text += &wrap_paragraph(SENDER_INSTRUCTIONS);
 
-        heading(&mut text, "Kernel");
+        write_heading(&mut text, "Kernel");
         text += &wrap_paragraph(
             environment
                 .version
@@ -61,8 +61,8 @@ impl Report {
         text +=
             &wrap_paragraph("[Whether the latest mainline kernel is affected; the last good one.]");
 
-        heading(&mut text, "What happens");
-        let _ = writeln!(text, "{}\n", with_frame_lines(environment.finding));
+        write_heading(&mut text, "What happens");
+        let _ = writeln!(text, "{}\n", split_frames_into_lines(environment.finding));
         if !self.landmarks.is_empty() {
             text += "The race involves these positions:\n\n";
             for landmark in &self.landmarks {
@@ -71,7 +71,7 @@ impl Report {
             text += "\n";
         }
 
-        heading(&mut text, "How to reproduce it");
+        write_heading(&mut text, "How to reproduce it");
         text += &wrap_paragraph(match self.patch {
             Some(_) => PATCH_INSTRUCTIONS,
             None => "There is no delay patch, so the race may take very long to occur.",
@@ -91,14 +91,14 @@ impl Report {
         }
         text += "\n";
 
-        heading(&mut text, "Fix");
+        write_heading(&mut text, "Fix");
         text += "[A tested patch, or that there is none.]\n\n";
         for (name, source) in environment.sources {
-            heading(&mut text, name);
+            write_heading(&mut text, name);
             let _ = writeln!(text, "{source}");
         }
         if let Some(patch) = &self.patch {
-            heading(&mut text, "delay.patch");
+            write_heading(&mut text, "delay.patch");
             text += patch;
         }
         text
@@ -120,13 +120,13 @@ impl Report {
     }
 }
 
-fn heading(text: &mut String, title: &str) {
+fn write_heading(text: &mut String, title: &str) {
     let _ = writeln!(text, "{title}\n{}\n", "-".repeat(title.chars().count()));
 }
 
-/// Puts each frame of a stack on a line, as in the kernel's own traces. The levels of inlining in
-/// parentheses stay with their frame.
-fn with_frame_lines(finding: &str) -> String {
+/// Puts each stack frame on its own line, as in the kernel's traces. Inlined frames, which are
+/// listed in parentheses, stay on the line of their frame.
+fn split_frames_into_lines(finding: &str) -> String {
     let mut parts = finding.split(" < ");
     let first = parts.next().unwrap_or("").to_owned();
     parts.fold(first, |text, part| {

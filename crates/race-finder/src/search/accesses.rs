@@ -100,8 +100,9 @@ impl Search {
     }
 }
 
-/// How many instructions the second vCPU runs past its access, indexed by attempt. Running on
-/// matters because, for example, an object is usually freed shortly after it is unlinked.
+/// The number of instructions that the second vCPU runs past its access, indexed by attempt. The
+/// extra instructions can be needed to trigger a fault: for example, an object is usually freed
+/// shortly after it is unlinked.
 const OVERRUN_INSTRUCTIONS: [u64; 6] = [0, 100, 300, 1_000, 3_000, 10_000];
 /// Instructions to run after the last preemption, so that a stale value can cause a fault.
 pub(super) const FOLLOW_UP_INSTRUCTIONS: u64 = 200_000;

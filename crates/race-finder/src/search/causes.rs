@@ -12,7 +12,7 @@ use crate::finding::Fault;
 impl Search {
     /// Sets the finding's origin to the write by another vCPU that the faulting vCPU read last.
     /// Only accesses by watched modules are considered.
-    pub(super) fn add_cause(
+    pub(super) fn set_origin_to_causing_write(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,

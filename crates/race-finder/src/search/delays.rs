@@ -39,7 +39,8 @@ impl Search {
         for (switch, _) in &shrunk.switches {
             let point = (switch.processor, switch.ticks);
             if let Some(at) = preemption_points.iter().position(|other| *other == point) {
-                let latest = self.postpone(machine, program, shrunk, preemption_points, at)?;
+                let latest =
+                    self.postpone_preemption(machine, program, shrunk, preemption_points, at)?;
                 delays.extend(self.delay_at(machine, latest, at)?);
             }
         }
@@ -49,7 +50,8 @@ impl Search {
         Ok(delays)
     }
 
-    /// Returns where the faulting call last slept. A sleep opens a race window without preemption.
+    /// Returns the location at which the faulting call last slept. A sleep opens a race window even
+    /// if the task is never preempted.
     fn last_sleep(
         &mut self,
         machine: &mut Machine,
@@ -86,9 +88,9 @@ impl Search {
         Ok(last)
     }
 
-    /// Returns `preemption_points` with the point at index `at` moved as late as possible while the
-    /// fault still occurs.
-    fn postpone(
+    /// Returns a copy of `preemption_points` in which the point at index `at` is moved to the
+    /// latest position that still reproduces the fault.
+    fn postpone_preemption(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,

@@ -55,7 +55,8 @@ impl Search {
         self.focus.iter().map(|focus| focus.preemptions)
     }
 
-    /// Runs once to record when vCPUs reach the positions, and plans switches there.
+    /// Runs one schedule to record when the vCPUs reach the focus positions, and then plans
+    /// preemptions at those positions.
     pub(super) fn record_visits(
         &mut self,
         machine: &mut Machine,
@@ -164,7 +165,7 @@ fn next_random(state: &mut u64) -> usize {
 const PREEMPTIONS: usize = 30;
 /// Maximum number of instructions to run while waiting for every position to be reached.
 const VISIT_INSTRUCTIONS_MAX: u64 = 2_000_000;
-/// After a focused preemption, other vCPUs run for a random number of instructions. This is the
-/// smallest upper bound for that number.
+/// After a preemption at a focus position, the other vCPUs run for a random number of instructions.
+/// The upper bound of that number is random too, and is at least this value.
 const SLICE_BOUND_MIN: usize = 1 << 10;
 const SLICE_BOUND_STEPS: usize = 8;

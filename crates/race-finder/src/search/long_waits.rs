@@ -59,7 +59,8 @@ impl Trial<'_> {
                 self.delay_first_task(detectors, engine, at);
             }
             (Stage::AwaitWrite { memory, last_freed }, _) => {
-                let has_freed = std::mem::replace(last_freed, freed.last()) != freed.last();
+                let has_freed = std::mem::replace(last_freed, freed.last_freed_address())
+                    != freed.last_freed_address();
                 let is_change = match reason {
                     StopReason::Watch { linear, write, .. } => write && memory.contains(&linear),
                     _ => {
@@ -105,7 +106,7 @@ impl Trial<'_> {
         }
         self.stage = Stage::AwaitWrite {
             memory: range.map_or(0..0, |(start, length)| start..start.saturating_add(length)),
-            last_freed: detectors.state.freed.last(),
+            last_freed: detectors.state.freed.last_freed_address(),
         };
         Some(())
     }

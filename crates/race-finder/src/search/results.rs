@@ -57,8 +57,8 @@ pub struct MinimalReproducer {
     /// The finding and its reduced schedule. A replay leaves the machine at the end of a scheduling
     /// round.
     pub found: Reproducer,
-    /// The final preemptions that the fault needs. Each is paired with the next switch away from a
-    /// different vCPU.
+    /// The last preemptions of the schedule that are needed to trigger the fault. Each is paired
+    /// with the next switch away from another vCPU, if there is one.
     pub switches: Vec<(Switch, Option<Switch>)>,
     /// Whether the fault also occurs with the default schedule, and so may not be a race.
     pub is_usual: bool,

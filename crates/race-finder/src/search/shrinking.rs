@@ -21,7 +21,7 @@ impl Search {
         found: &Reproducer,
     ) -> Result<Option<MinimalReproducer>, MachineStateError> {
         let key = found.finding.key(&self.kernel);
-        let switches = self.switches(machine, program, found)?;
+        let switches = self.record_switches(machine, program, found)?;
         let forced = switches.iter().filter(|switch| switch.is_forced);
         let preemption_points: Vec<_> = forced
             .map(|switch| (switch.processor, switch.ticks))
@@ -80,8 +80,8 @@ impl Search {
         let Some(mut found) = latest else {
             return Ok(None);
         };
-        self.add_cause(machine, program, &mut found)?;
-        let switches = self.switches(machine, program, &found)?;
+        self.set_origin_to_causing_write(machine, program, &mut found)?;
+        let switches = self.record_switches(machine, program, &found)?;
         found.turns = end_schedule_now(machine, found.turns);
         let mut switches = pair_with_next_switch(&switches);
         switches.retain(|(switch, _)| remaining.contains(&(switch.processor, switch.ticks)));
@@ -92,8 +92,8 @@ impl Search {
         }))
     }
 
-    /// Returns all switches up to a finding.
-    fn switches(
+    /// Replays a finding, and returns all vCPU switches that occur before its fault.
+    fn record_switches(
         &mut self,
         machine: &mut Machine,
         program: &mut dyn Program,

@@ -1,7 +1,8 @@
 //! Plans trials. A trial is a run in which a task is put to sleep before a chosen instruction.
 //!
-//! A pass tries each instruction once, in the order in which tasks reach them. So code that runs
-//! only between two long waits is tried as often as code in a tight loop.
+//! Trials are grouped into passes. A pass tries each instruction once, in the order in which tasks
+//! reach them. As a result, code that runs only between two long waits is tried as often as code in
+//! a tight loop.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
