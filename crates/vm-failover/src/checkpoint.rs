@@ -16,7 +16,7 @@ use crate::memory::{self, DirtyLog, Pages};
 /// Everything that changed in the guest since the previous checkpoint.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
-    /// The guest's position in the log.
+    /// The guest's position in the replay log at this checkpoint.
     pub(crate) log: Progress,
     /// The primary has released all output up to this log event.
     #[serde(rename = "left")]
@@ -69,7 +69,7 @@ impl Checkpointer {
     ///
     /// `applied` is the backup's position. At most one checkpoint is in flight, so checkpoints
     /// cannot queue up behind a slow link.
-    pub(crate) fn take(
+    pub(crate) fn take_if_due(
         &mut self,
         guest: &mut Guest,
         segment: &LogSegment,
@@ -92,7 +92,7 @@ impl Checkpointer {
         }
         self.last_checkpoint = Some((Instant::now(), segment.log.pos));
         let state = guest.machine.save_state()?;
-        let pages = self.dirty_log.take()?;
+        let pages = self.dirty_log.take_dirty_pages()?;
         let disk = guest.disk.iter();
         let blocks = disk.flat_map(|disk| memory::read(disk, &disk.take_dirty_blocks()));
         Ok(Some(Checkpoint {
@@ -142,7 +142,8 @@ mod tests {
         let mut is_taken = |checkpoints: &mut Checkpointer, now, applied| {
             let mut segment = guest.take_segment().unwrap();
             segment.log.pos = Pos::at(now, now);
-            let checkpoint = checkpoints.take(&mut guest, &segment, 0, Pos::at(applied, applied));
+            let checkpoint =
+                checkpoints.take_if_due(&mut guest, &segment, 0, Pos::at(applied, applied));
             checkpoint.unwrap().is_some()
         };
         assert!(is_taken(&mut checkpoints, 10, 0));

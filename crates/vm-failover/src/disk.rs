@@ -148,7 +148,7 @@ impl ReplicatedDisk {
 
     /// Fails if the image file has had an I/O error. After such an error, this host cannot keep
     /// running the guest.
-    pub(crate) fn check(&self) -> Result<()> {
+    pub(crate) fn check_io_error(&self) -> Result<()> {
         let mut state = self.lock();
         match state.failure.take() {
             Some(error) => Err(error).with_context(|| format!("{}", state.file.display())),
@@ -202,7 +202,7 @@ impl PageStore for ReplicatedDisk {
     fn write_pages(&self, first: u64, from: &[u8]) {
         let mut state = self.lock();
         let length = bytes_within_disk(&state.image, first, from.len());
-        state.save_original(first * SECTORS_PER_BLOCK, length);
+        state.save_to_undo_log(first * SECTORS_PER_BLOCK, length);
         let written = state
             .image
             .write(first * SECTORS_PER_BLOCK, &from[..length]);
@@ -244,23 +244,23 @@ impl State {
     }
 
     /// Saves the original content of blocks that are about to be written.
-    fn save_original(&mut self, sector: u64, bytes: usize) {
+    fn save_to_undo_log(&mut self, sector: u64, bytes: usize) {
         if let Some(original) = &mut self.original {
-            let saved = original.save_blocks(&self.image, blocks(sector, bytes));
+            let saved = original.save_blocks(&self.image, block_range(sector, bytes));
             self.record_error(saved);
         }
     }
 
     /// Records a write by the guest. `data_hash` is a hash of the written data.
     fn record_write(&mut self, sector: u64, bytes: usize, data_hash: u64) {
-        self.save_original(sector, bytes);
+        self.save_to_undo_log(sector, bytes);
         // The hash is chained, so it depends on the order of writes. It is part of the device state
         // that the hosts compare.
         let parts = [self.write_hash, sector, data_hash].map(u64::to_le_bytes);
         self.write_hash = XxHash3_64::oneshot(parts.as_flattened());
         self.unflushed_bytes += bytes;
         if let Some(dirty_blocks) = &mut self.dirty_blocks {
-            for block in blocks(sector, bytes) {
+            for block in block_range(sector, bytes) {
                 dirty_blocks.insert(block);
             }
         }
@@ -352,7 +352,8 @@ impl IncomingDisk {
         let context = || format!("cannot create a copy of the disk at {}", file.display());
         if let Ok(found) = file.metadata() {
             ensure!(found.is_file(), "{} is not a regular file", file.display());
-            // Fails if another host uses the file as its copy.
+            // Open the existing file for writing, which fails if another host is using it as its
+            // copy.
             DiskImage::open(file, Access::Write)?;
         }
         let name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -372,14 +373,14 @@ impl IncomingDisk {
         })
     }
 
-    pub(crate) fn copy(&self) -> &ReplicatedDisk {
+    pub(crate) fn as_disk(&self) -> &ReplicatedDisk {
         &self.copy
     }
 
     /// Syncs the received copy and moves it to its final path.
     pub(crate) fn finish(self) -> Result<()> {
         let context = || self.file.display().to_string();
-        self.copy.check()?;
+        self.copy.check_io_error()?;
         // Sync before the rename, so that a crash leaves either the old file or the complete copy.
         self.copy.lock().image.flush().with_context(context)?;
         self.temporary.persist(&self.file).with_context(context)?;
@@ -388,7 +389,7 @@ impl IncomingDisk {
 }
 
 /// Returns the blocks covered by `bytes` bytes starting at `sector`.
-fn blocks(sector: u64, bytes: usize) -> Range<u64> {
+fn block_range(sector: u64, bytes: usize) -> Range<u64> {
     let end = sector + (bytes / SECTOR) as u64;
     sector / SECTORS_PER_BLOCK..end.div_ceil(SECTORS_PER_BLOCK)
 }

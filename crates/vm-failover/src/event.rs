@@ -39,7 +39,7 @@ pub enum Event {
     Silent,
     /// The arbiter has decided which host keeps running the guest.
     Decided {
-        /// Whether this host won.
+        /// Whether this host won the arbitration, and so keeps running the guest.
         won: bool,
     },
     /// This host has replayed the rest of the log, and is now the primary.
@@ -49,7 +49,8 @@ pub enum Event {
     },
     /// This host has stopped its guest, because another host is the primary.
     Halted,
-    /// The fault [`Faults::flip`](crate::Faults::flip) was injected.
+    /// This host has flipped a bit in its guest, as requested by
+    /// [`Faults::flip`](crate::Faults::flip).
     Flipped,
     /// The backup's VM has diverged from the primary's. The string describes the difference.
     Diverged(String),
@@ -63,7 +64,7 @@ pub enum Event {
 /// are running totals.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Guest instructions.
+    /// Number of instructions that the guest has executed.
     pub instructions: u64,
     /// Guest time in nanoseconds.
     pub guest_ns: u64,

@@ -1,4 +1,4 @@
-//! The guest, and its position in the log.
+//! A replicated VM, with its position in the replay log.
 
 use std::hash::Hasher;
 use std::time::Duration;
@@ -86,7 +86,7 @@ impl Guest {
             // the original disk.
             disk.reset_to_start()?;
             memory::write(disk, &blocks)?;
-            disk.check()?;
+            disk.check_io_error()?;
         }
         self.machine.restore(&machine)?;
         Ok(self.replication.join_at(&point))
@@ -161,7 +161,9 @@ impl Guest {
     /// Fails if the host's disk file had an I/O error. This replica cannot continue then, because
     /// the other replica did not see the error.
     pub(crate) fn check_disk(&self) -> Result<()> {
-        self.disk.as_ref().map_or(Ok(()), ReplicatedDisk::check)
+        self.disk
+            .as_ref()
+            .map_or(Ok(()), ReplicatedDisk::check_io_error)
     }
 
     /// Replays a segment of another host's log. Returns the guest's outputs, each with the log's

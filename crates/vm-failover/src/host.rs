@@ -72,7 +72,7 @@ pub struct Pair {
     pub faults: Faults,
 }
 
-/// Fault injection for tests. The default injects none.
+/// Faults to inject in tests. By default, no faults are injected.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// Releases output without waiting for the backup's acknowledgement. After a failover, the
@@ -80,7 +80,8 @@ pub struct Faults {
     pub no_output_rule: bool,
     /// Ignores the arbiter, so that both hosts become primary when they lose contact.
     pub split_brain: bool,
-    /// As a backup, flips a bit of the guest's DR0 after this time.
+    /// Makes this host's guest diverge, by flipping a bit in its DR0 register this long after the
+    /// host has paired as a backup.
     pub flip: Option<Duration>,
 }
 
@@ -221,7 +222,7 @@ impl Host {
 }
 
 impl Pair {
-    fn arbiter(&self) -> Result<Arbiter> {
+    fn open_arbiter(&self) -> Result<Arbiter> {
         let arbiter = Arbiter::new(self.arbiter.clone(), &self.name)?;
         Ok(match self.faults.split_brain {
             true => arbiter.without_arbitration(),

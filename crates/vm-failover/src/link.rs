@@ -13,30 +13,31 @@ use crate::memory::Pages;
 /// A message on the logging channel between a primary and its backup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// To a new backup: the size of the guest's memory.
+    /// Sent first to a new backup. Gives the size of the guest's memory and its number of vCPUs.
     Begin { memory: u64, processors: u8 },
-    /// To a new backup: pages of memory. The same page may be sent again.
+    /// Sends pages of guest memory to a new backup. The same page may be sent more than once.
     Pages(Pages),
-    /// To a new backup: the rest of the machine's state, after its memory.
+    /// Sends the vCPU and device state to a new backup, after the guest's memory.
     State(Section),
-    /// To the backup: a log segment.
+    /// Sends a log segment to the backup.
     Log(LogPart),
-    /// To the backup, instead of the log: the changed state.
+    /// Sends the guest's changed state to the backup. In checkpoint mode, this replaces `Log`.
     Checkpoint(Checkpoint),
-    /// Tells the backup that it may take over, as a member of the pair `epoch`. From now on, the
-    /// primary releases only output that the backup can reproduce.
+    /// Tells the backup that it is now paired and may take over. `epoch` identifies the pair. From
+    /// now on, the primary releases only output that the backup can reproduce.
     Paired { epoch: u64 },
-    /// From the backup: what it has received, and its machine's position.
+    /// Sent by the backup to report how much of the log it has received, and how far its VM has
+    /// replayed.
     Ack(Ack),
-    /// From the backup: its VM has diverged. `compared` holds the number and the hashes of the
-    /// failed state comparison.
+    /// Sent by the backup when its VM has diverged. `compared` holds the number and the hashes of
+    /// the failed state comparison.
     Diverged {
         why: String,
         compared: Option<(u64, Vec<u32>)>,
     },
-    /// To a new backup: the guest has a disk.
+    /// Tells a new backup that the guest has a disk of the given size.
     Disk { sectors: u64 },
-    /// To a new backup: blocks of the disk. The same block may be sent again.
+    /// Sends disk blocks to a new backup. The same block may be sent more than once.
     Blocks(Pages),
 }
 
@@ -45,7 +46,7 @@ pub(crate) enum Message {
 pub(crate) struct LogPart {
     #[serde(with = "serde_bytes")]
     pub(crate) bytes: Vec<u8>,
-    /// The log length and the VM's position at the end of this segment.
+    /// The length of the log and the position of the VM, both as of the end of this segment.
     pub(crate) log: Progress,
     /// The primary has released all output up to this log event.
     #[serde(rename = "left")]
@@ -53,7 +54,7 @@ pub(crate) struct LogPart {
 }
 
 /// Encodes a message and prefixes it with its length.
-pub(crate) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
+pub(crate) fn encode_frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; LENGTH_PREFIX_SIZE];
     frame = postcard::to_extend(message, frame).map_err(io::Error::other)?;
     let length = frame.len() - LENGTH_PREFIX_SIZE;
@@ -68,7 +69,7 @@ pub(crate) fn frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 pub(crate) fn send(message: &impl Serialize, mut to: impl Write) -> io::Result<()> {
-    to.write_all(&frame(message)?)
+    to.write_all(&encode_frame(message)?)
 }
 
 /// Reads the next message of a stream.
@@ -77,7 +78,9 @@ pub(crate) fn read<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T> {
     from.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > LENGTH_MAX {
-        return Err(invalid("a message is longer than the limit of 3 GiB"));
+        return Err(invalid_data_error(
+            "a message is longer than the limit of 3 GiB",
+        ));
     }
     // The announced length is untrusted, so grow the buffer only as bytes arrive.
     let mut bytes = Vec::new();
@@ -87,12 +90,14 @@ pub(crate) fn read<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T> {
     }
     match postcard::take_from_bytes(&bytes) {
         Ok((message, [])) => Ok(message),
-        Ok(_) => Err(invalid("a message has trailing bytes")),
-        Err(error) => Err(invalid(&format!("cannot decode a message: {error}"))),
+        Ok(_) => Err(invalid_data_error("a message has trailing bytes")),
+        Err(error) => Err(invalid_data_error(&format!(
+            "cannot decode a message: {error}"
+        ))),
     }
 }
 
-fn invalid(why: &str) -> io::Error {
+fn invalid_data_error(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
 
@@ -149,7 +154,7 @@ mod tests {
     #[test]
     fn truncated_or_invalid_message_fails() {
         for message in messages() {
-            let sent = frame(&message).unwrap();
+            let sent = encode_frame(&message).unwrap();
             for length in 0..sent.len() {
                 assert!(read::<Message>(&sent[..length]).is_err(), "{length} bytes");
             }
@@ -170,7 +175,10 @@ mod tests {
     /// Mutates random bytes. Any message that still decodes must survive a round trip.
     #[test]
     fn corrupt_messages_do_not_panic() {
-        let sent: Vec<_> = messages().iter().map(|it| frame(it).unwrap()).collect();
+        let sent: Vec<_> = messages()
+            .iter()
+            .map(|it| encode_frame(it).unwrap())
+            .collect();
         let mut random = 1_u64;
         let mut below =
             |end: usize| usize::try_from(seeded_rng::xorshift64(&mut random) % end as u64).unwrap();
@@ -185,7 +193,7 @@ mod tests {
             bytes[3] = 0;
             if let Ok(message) = read::<Message>(&bytes[..]) {
                 assert_eq!(
-                    read::<Message>(&frame(&message).unwrap()[..]).unwrap(),
+                    read::<Message>(&encode_frame(&message).unwrap()[..]).unwrap(),
                     message
                 );
                 decoded += 1;

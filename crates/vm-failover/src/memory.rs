@@ -25,7 +25,8 @@ impl Pages {
 #[derive(Debug)]
 pub(crate) struct DirtyLog {
     ram: GuestRam,
-    /// `None` if the host cannot track writes. Every page then counts as dirty.
+    /// The log of written pages, or `None` if the host cannot track writes. In that case, every
+    /// page counts as dirty.
     log: Option<WriteLog>,
 }
 
@@ -42,7 +43,7 @@ impl DirtyLog {
     }
 
     /// Returns the pages written since the last call.
-    pub(crate) fn take(&mut self) -> io::Result<PageSet> {
+    pub(crate) fn take_dirty_pages(&mut self) -> io::Result<PageSet> {
         match &mut self.log {
             Some(log) => log.take(),
             None => Ok(PageSet::full(self.ram.layout(0).pages)),
@@ -91,7 +92,7 @@ pub(crate) fn read<'a, T: PageStore>(
     from: &'a T,
     pages: &PageSet,
 ) -> impl Iterator<Item = Pages> + use<'a, T> {
-    let chunks = pages.ranges().into_iter().flat_map(chunks);
+    let chunks = pages.ranges().into_iter().flat_map(split_into_chunks);
     chunks.map(|chunk| read_chunk(from, chunk))
 }
 
@@ -109,7 +110,7 @@ fn is_zero(bytes: &[u8]) -> bool {
     chunks.all(|chunk| *chunk == zeros[..chunk.len()])
 }
 
-fn chunks(range: PageRange) -> impl Iterator<Item = PageRange> {
+fn split_into_chunks(range: PageRange) -> impl Iterator<Item = PageRange> {
     let firsts = range.pages().step_by(CHUNK_PAGES as usize);
     firsts.map(move |first| PageRange {
         first,

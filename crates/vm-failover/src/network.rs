@@ -119,7 +119,8 @@ impl Cable {
         self.received_bytes.load(Ordering::Relaxed)
     }
 
-    /// Drops the frames that arrived well before `time`, the last contact with the old primary.
+    /// Drops the queued frames that arrived more than `REDELIVERY_WINDOW` before `time`, which is
+    /// the time of the last contact with the old primary.
     pub(crate) fn drop_frames_before(&self, time: Instant) {
         let since = time.checked_sub(REDELIVERY_WINDOW).unwrap_or(time);
         self.queue().retain(|(at, _)| *at >= since);
@@ -131,7 +132,7 @@ impl Cable {
     }
 }
 
-/// The guest's network adapter.
+/// Connects the guest's network adapter to a [`Cable`].
 #[derive(Debug)]
 pub(crate) struct NicBackend {
     cable: Cable,

@@ -1,4 +1,4 @@
-//! All tests of the public interface in one program.
+//! Combines all tests of the public API into one binary.
 
 mod compat;
 mod hosts;

@@ -1,4 +1,4 @@
-//! The names of 0.1.0 still work.
+//! Tests that the deprecated names from version 0.1.0 still work.
 #![expect(deprecated, reason = "tests the deprecated names")]
 
 use vm_failover::network::{Cable, Hub};

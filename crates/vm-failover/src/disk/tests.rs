@@ -3,7 +3,7 @@ use std::fs::File;
 use super::*;
 use crate::memory;
 
-/// A disk of `sectors` sectors.
+/// Creates and opens a disk image of `sectors` sectors.
 fn disk(file: &Path, sectors: usize) -> ReplicatedDisk {
     let bytes = vec![7; sectors * SECTOR];
     std::fs::write(file, bytes).unwrap();
@@ -15,13 +15,13 @@ fn send(from: &mut ReplicatedDisk, to: &Path) -> IncomingDisk {
     let incoming = IncomingDisk::new(to, from.sectors()).unwrap();
     from.start_dirty_log();
     let all: Vec<_> = memory::read_all(from).collect();
-    memory::write(incoming.copy(), &all).unwrap();
+    memory::write(incoming.as_disk(), &all).unwrap();
     from.write(9, &[1; 8 * SECTOR]).unwrap();
     from.discard(20, 1).unwrap();
     let changed = from.take_dirty_blocks();
     assert!(changed.iter().eq([1, 2]));
     let changed: Vec<_> = memory::read(from, &changed).collect();
-    memory::write(incoming.copy(), &changed).unwrap();
+    memory::write(incoming.as_disk(), &changed).unwrap();
     incoming
 }
 
@@ -34,7 +34,7 @@ fn complete_copy_replaces_file_and_mirrors_writes() {
     let mut disk = disk(&primary_path, 1003);
     let incoming = send(&mut disk, &backup_path);
     assert_eq!(std::fs::read(&backup_path).unwrap(), b"before");
-    let mut copy = incoming.copy().clone();
+    let mut copy = incoming.as_disk().clone();
     incoming.finish().unwrap();
     let same = || std::fs::read(&primary_path).unwrap() == std::fs::read(&backup_path).unwrap();
     assert!(same());
@@ -57,10 +57,12 @@ fn restore_rejects_differing_disk() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = disk(&directory.path().join("here"), SAMPLE_BLOCKS * 8);
     let incoming = send(&mut disk, &directory.path().join("there"));
-    incoming.copy().write_pages(0, &[8; SAMPLE_BLOCKS * BLOCK]);
+    incoming
+        .as_disk()
+        .write_pages(0, &[8; SAMPLE_BLOCKS * BLOCK]);
     let mut device = VirtioBlk::new(BlkConfig::new(disk.sectors()));
     let saved = disk.save(&device).unwrap();
-    let refused = incoming.copy().clone().restore(&mut device, &saved);
+    let refused = incoming.as_disk().clone().restore(&mut device, &saved);
     assert!(refused.unwrap_err().to_string().contains("differs"));
 }
 
@@ -72,11 +74,11 @@ fn host_errors_are_hidden_from_guest() {
     // The disk image rejects this write deterministically on every host, so the guest sees the
     // error.
     assert!(disk.write(0, b"QFI\xfb".repeat(128).as_slice()).is_err());
-    disk.check().unwrap();
+    disk.check_io_error().unwrap();
     let shorter = File::options().write(true).open(&file).unwrap();
     shorter.set_len(4096).unwrap();
     disk.read(60, &mut [0; SECTOR]).unwrap();
-    let refused = disk.check().unwrap_err().to_string();
+    let refused = disk.check_io_error().unwrap_err().to_string();
     assert!(refused.contains("disk"), "{refused}");
 }
 

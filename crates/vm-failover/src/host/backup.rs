@@ -49,7 +49,7 @@ struct Link {
     ack_stream: Mutex<TcpStream>,
 }
 
-/// A job for the machine's thread.
+/// A job for the thread that replays the guest.
 enum ReplayJob {
     Log(LogPart),
     Checkpoint(Checkpoint),
@@ -89,12 +89,12 @@ impl BackupHost {
                 .context("the other host's guest was not received completely")?
             {
                 Message::Pages(chunk) => memory::write(&pages, &[chunk])?,
-                Message::Disk { sectors } => disk = Some(incoming_disk(host, sectors)?),
+                Message::Disk { sectors } => disk = Some(create_incoming_disk(host, sectors)?),
                 Message::Blocks(chunk) => {
                     let disk = disk
                         .as_ref()
                         .context("the other host sent blocks before the disk's size")?;
-                    memory::write(disk.copy(), &[chunk])?;
+                    memory::write(disk.as_disk(), &[chunk])?;
                 }
                 Message::State(state) => break state,
                 _ => bail!("unexpected message from the other host before its guest"),
@@ -109,7 +109,7 @@ impl BackupHost {
             disk.is_some() || host.disk.is_none(),
             "the other host's guest has no disk"
         );
-        let copy = disk.as_ref().map(IncomingDisk::copy);
+        let copy = disk.as_ref().map(IncomingDisk::as_disk);
         let joined = Guest::join(&ram, processors, &state, host.cable.clone(), copy.cloned());
         let (guest, at) = joined.context("the other host's guest")?;
         // Restoring the disk device has verified a sample of the copy, so the old file can now be
@@ -128,12 +128,12 @@ impl BackupHost {
         let (sender, jobs) = mpsc::channel();
         let reader = Arc::clone(&link);
         thread::spawn(move || {
-            let _ = reader.read(stream, &sender);
+            let _ = reader.receive_messages(stream, &sender);
             let _ = sender.send(ReplayJob::End);
         });
         Ok(Self {
             host: host.clone(),
-            arbiter: pair.arbiter()?,
+            arbiter: pair.open_arbiter()?,
             pages,
             state: None,
             guest,
@@ -185,7 +185,7 @@ impl BackupHost {
                     memory::write(&self.pages, &checkpoint.pages)?;
                     if let Some(disk) = &self.guest.disk {
                         memory::write(disk, &checkpoint.blocks)?;
-                        disk.check()?;
+                        disk.check_io_error()?;
                     }
                     let outputs = checkpoint.take_outputs();
                     // Only store the vCPU and device state. It is not restored until a failover.
@@ -295,8 +295,9 @@ impl BackupHost {
 }
 
 impl Link {
-    /// Acknowledges each log segment on receipt, before the machine has replayed it.
-    fn read(
+    /// Reads messages from the primary, and forwards them to the replay thread. Each log segment is
+    /// acknowledged on receipt, before it has been replayed.
+    fn receive_messages(
         &self,
         mut stream: BufReader<TcpStream>,
         to: &mpsc::Sender<ReplayJob>,
@@ -347,7 +348,7 @@ impl Link {
 }
 
 /// Creates the file that receives the copy of the primary's disk.
-fn incoming_disk(host: &Host, sectors: u64) -> Result<IncomingDisk> {
+fn create_incoming_disk(host: &Host, sectors: u64) -> Result<IncomingDisk> {
     let file = host
         .disk
         .as_deref()

@@ -46,7 +46,7 @@ struct PreCopy {
 /// A job for the sending thread.
 enum SendJob {
     Send(Message),
-    /// Read and send these pages and blocks, while the guest runs; `None` means everything.
+    /// Read and send the given pages and blocks while the guest runs. `None` selects all of them.
     Copy(Option<DirtySet>),
 }
 
@@ -93,7 +93,7 @@ impl BackupConnection {
         let ack_stream = stream.try_clone()?;
         thread::spawn(move || {
             // Ignore send errors, because the reading thread detects a broken connection.
-            let _ = send(stream, &begin, &source, &queue, &done, &sent);
+            let _ = run_sender(stream, &begin, &source, &queue, &done, &sent);
         });
         let gate = Arc::clone(gate);
         thread::spawn(move || {
@@ -141,7 +141,7 @@ impl BackupConnection {
         let mut bytes = 0;
         let message = match &mut self.checkpoints {
             Some(checkpoints) => {
-                let taken = checkpoints.take(guest, &segment, released_up_to, applied)?;
+                let taken = checkpoints.take_if_due(guest, &segment, released_up_to, applied)?;
                 bytes = taken.as_ref().map_or(0, Checkpoint::len);
                 taken.map(Message::Checkpoint)
             }
@@ -166,8 +166,8 @@ impl BackupConnection {
     }
 
     /// Starts the next pre-copy round if the previous one is done. Returns `true` when the caller
-    /// should flush the log and call [`finish`](Self::finish) for the stop-and-copy phase.
-    pub(super) fn copy(&mut self) -> io::Result<bool> {
+    /// should flush the log and call [`stop_and_copy`](Self::stop_and_copy).
+    pub(super) fn advance_pre_copy(&mut self) -> io::Result<bool> {
         let Some(pre_copy) = &mut self.pre_copy else {
             return Ok(false);
         };
@@ -178,7 +178,7 @@ impl BackupConnection {
         if !pre_copy.dirty_log.is_supported() || pre_copy.rounds == PRE_COPY_ROUNDS_MAX {
             return Ok(true);
         }
-        let changed = pre_copy.take()?;
+        let changed = pre_copy.take_dirty_set()?;
         // Make this the last round if the dirty set is small, because it will be sent quickly.
         let is_last = changed.len() <= FINAL_PAGES_MAX;
         pre_copy.rounds = if is_last {
@@ -192,13 +192,13 @@ impl BackupConnection {
 
     /// Runs the stop-and-copy phase, which sends the remaining dirty data and the machine state
     /// while the guest is paused.
-    pub(super) fn finish(&mut self, guest: &mut Guest) -> Result<()> {
+    pub(super) fn stop_and_copy(&mut self, guest: &mut Guest) -> Result<()> {
         let Some(mut pre_copy) = self.pre_copy.take() else {
             return Ok(());
         };
         let started_at = Instant::now();
         let state = guest.save_state()?;
-        let changed = pre_copy.take()?;
+        let changed = pre_copy.take_dirty_set()?;
         let mut bytes = pre_copy.bytes.load(Ordering::Relaxed) + state.bytes().len() as u64;
         let source = CopySource {
             ram: pre_copy.dirty_log.ram(),
@@ -222,9 +222,9 @@ impl BackupConnection {
 
 impl PreCopy {
     /// Returns and clears the sets of dirty pages and blocks.
-    fn take(&mut self) -> io::Result<DirtySet> {
+    fn take_dirty_set(&mut self) -> io::Result<DirtySet> {
         Ok(DirtySet {
-            pages: self.dirty_log.take()?,
+            pages: self.dirty_log.take_dirty_pages()?,
             blocks: self.disk.as_ref().map(ReplicatedDisk::take_dirty_blocks),
         })
     }
@@ -242,30 +242,31 @@ impl CopySource {
     fn read_all(&self) -> impl Iterator<Item = (Message, u64)> {
         let blocks = self.disk.iter().flat_map(memory::read_all);
         memory::read_all(&self.ram)
-            .map(pages)
-            .chain(blocks.map(self::blocks))
+            .map(pages_message)
+            .chain(blocks.map(blocks_message))
     }
 
-    /// Like [`read_all`](Self::read_all), but reads only the pages and blocks in `changed`.
+    /// Like [`read_all`](Self::read_all), but returns messages only for the pages and blocks in
+    /// `changed`.
     fn read(&self, changed: &DirtySet) -> impl Iterator<Item = (Message, u64)> {
         let disks = self.disk.iter().zip(&changed.blocks);
         let blocks = disks.flat_map(|(disk, dirty)| memory::read(disk, dirty));
-        let pages = memory::read(&self.ram, &changed.pages).map(pages);
-        pages.chain(blocks.map(self::blocks))
+        let pages = memory::read(&self.ram, &changed.pages).map(pages_message);
+        pages.chain(blocks.map(blocks_message))
     }
 }
 
-fn pages(pages: Pages) -> (Message, u64) {
+fn pages_message(pages: Pages) -> (Message, u64) {
     let length = pages.len();
     (Message::Pages(pages), length)
 }
 
-fn blocks(blocks: Pages) -> (Message, u64) {
+fn blocks_message(blocks: Pages) -> (Message, u64) {
     let length = blocks.len();
     (Message::Blocks(blocks), length)
 }
 
-fn send(
+fn run_sender(
     mut stream: TcpStream,
     begin: &Message,
     source: &CopySource,

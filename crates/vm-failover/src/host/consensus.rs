@@ -18,7 +18,7 @@ use crate::link::LogPart;
 /// An input of the consensus state machine.
 #[derive(Clone, Debug)]
 pub(super) enum Input {
-    /// Time has passed.
+    /// A timer tick, which lets the state machine handle its deadlines.
     Tick,
     /// Another host has sent a message.
     Peer(NodeId, PeerMessage),
@@ -46,7 +46,8 @@ pub(super) enum Command {
     Send(NodeId, PeerMessage),
     /// Replay this log segment, which is committed.
     Replay(LogPart),
-    /// Become the primary. All committed segments precede this command.
+    /// Become the primary. The `Replay` commands for all committed segments are issued before this
+    /// one.
     Promote,
     /// Tells the primary that a majority of hosts has stored its log up to the given position.
     Acknowledge(Ack),
@@ -106,7 +107,8 @@ impl Consensus {
         let options = Options {
             election_timeout,
             heartbeat_interval: election_timeout / 5,
-            // Leave ample room for encoding overhead and device state.
+            // Allow snapshots well above the guest's size, to cover encoding overhead and device
+            // state.
             snapshot_bytes: guest_bytes + guest_bytes / 16 + (1 << 30),
             ..Options::new(own_id, seed)
         };

@@ -26,7 +26,7 @@ struct State {
     host: Host,
     /// Whether output waits for the backup at all.
     enforces_output_rule: bool,
-    /// The ID of the current backup connection.
+    /// The ID of the current backup's connection. Messages with any other ID are ignored.
     backup: u64,
     last_contact: Instant,
     /// When the backup's VM last made progress.
@@ -54,7 +54,7 @@ impl CatchUp {
 
     /// Returns the guest time that the primary may reach. The limit advances at half the backup's
     /// speed. Without it, a backup that is no faster than the primary would stay behind forever.
-    fn limit(self, backup_ns: u64) -> u64 {
+    fn primary_time_limit(self, backup_ns: u64) -> u64 {
         let progress = backup_ns.saturating_sub(self.backup_ns);
         self.primary_ns
             .saturating_add(Self::GRACE_NS + progress / 2)
@@ -109,7 +109,7 @@ impl OutputGate {
                 .outbox
                 .put(segment.log.events, (produced_at, output.clone()));
         }
-        state.release();
+        state.release_output();
         if state.outbox.is_empty() {
             segment.log.events
         } else {
@@ -146,7 +146,7 @@ impl OutputGate {
             let lag = u32::try_from(lag / 1_000).unwrap_or(u32::MAX);
             state.traffic.lag_us.push(lag);
         }
-        state.release();
+        state.release_output();
         self.acknowledged.notify_all();
     }
 
@@ -181,8 +181,9 @@ impl OutputGate {
     }
 
     /// Pairs with the backup if it is at most `lag` behind, and returns whether it did. Once
-    /// paired, output waits for acknowledgements. Until then, [`wait`](Self::wait) throttles the
-    /// primary so that the backup can catch up.
+    /// paired, output waits for acknowledgements. Until then,
+    /// [`wait_for_backup`](Self::wait_for_backup) throttles the primary so that the backup can
+    /// catch up.
     pub(super) fn try_pair_with_backup(&self, lag: Duration) -> bool {
         let mut state = self.lock();
         // Do not pair before the first acknowledgement, which the backup sends once it has received
@@ -200,8 +201,8 @@ impl OutputGate {
         is_paired
     }
 
-    /// Pairs immediately with hosts that already have the whole log up to `ack`. From now on,
-    /// output waits for acknowledgements.
+    /// Pairs immediately, for use when the other hosts already have the whole log up to `ack`. From
+    /// now on, output is held until it has been acknowledged.
     pub(super) fn pair_at(&self, ack: Ack, lag: Duration) {
         let mut state = self.lock();
         (state.primary_pos, state.ack) = (ack.ran_to, ack);
@@ -215,7 +216,7 @@ impl OutputGate {
     ///
     /// A backup that has stopped making progress is not waited for, because that would stall the
     /// guest forever. Such a backup can still take over later.
-    pub(super) fn wait(&self, timeout: Duration) -> bool {
+    pub(super) fn wait_for_backup(&self, timeout: Duration) -> bool {
         let state = self.lock();
         if !state.must_wait() || state.last_progress.elapsed() > STALL_TIMEOUT {
             return false;
@@ -232,12 +233,12 @@ impl OutputGate {
     pub(super) fn with_primary<T>(&self, update: impl FnOnce(&mut Primary) -> T) -> T {
         let mut state = self.lock();
         let result = update(&mut state.primary);
-        state.release();
+        state.release_output();
         result
     }
 
     /// Returns the traffic statistics gathered since the last call.
-    pub(super) fn traffic(&self) -> Traffic {
+    pub(super) fn take_traffic(&self) -> Traffic {
         std::mem::take(&mut self.lock().traffic)
     }
 
@@ -253,13 +254,14 @@ impl State {
     fn must_wait(&self) -> bool {
         match self.catch_up {
             Some(catch_up) => {
-                !self.is_disconnected && self.primary_pos.ns > catch_up.limit(self.ack.ran_to.ns)
+                !self.is_disconnected
+                    && self.primary_pos.ns > catch_up.primary_time_limit(self.ack.ran_to.ns)
             }
             None => self.primary.must_wait(),
         }
     }
 
-    fn release(&mut self) {
+    fn release_output(&mut self) {
         let unpaired = Primary::alone();
         // A host that lost the arbitration releases nothing, even with the output rule disabled.
         let halted = self.primary.role() == PrimaryRole::Halted;

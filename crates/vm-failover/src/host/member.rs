@@ -223,7 +223,7 @@ impl Member {
         let mut meter = TrafficMeter::new(self.host.clone());
         let mut last_segment_at = Instant::now();
         loop {
-            if !gate.wait(LOG_INTERVAL)
+            if !gate.wait_for_backup(LOG_INTERVAL)
                 && let RunOutcome::Ended(stop) = self.guest.run()
             {
                 bail!("the guest has ended: {stop:?}");
@@ -232,7 +232,7 @@ impl Member {
                 last_segment_at = Instant::now();
                 let segment = self.guest.take_segment()?;
                 let released_up_to = gate.enqueue(&segment);
-                meter.count(&segment);
+                meter.count_segment(&segment);
                 let (log, length) = (segment.log, segment.bytes.len());
                 self.send_report(MachineReport::Segment(LogPart {
                     bytes: segment.bytes,

@@ -96,7 +96,7 @@ impl Mesh {
                 let observer = Arc::clone(&observer);
                 // Let the thread end if the connection breaks. The other host then opens a new
                 // connection.
-                thread::spawn(move || listen(stream, &known, &*observer, &on_message));
+                thread::spawn(move || receive_from_peer(stream, &known, &*observer, &on_message));
             }
         });
         let senders = others.iter().map(|(&node, address)| {
@@ -115,7 +115,7 @@ impl Mesh {
     }
 }
 
-fn listen(
+fn receive_from_peer(
     stream: TcpStream,
     known: &KnownPeers,
     observer: &dyn Observer,
@@ -129,8 +129,8 @@ fn listen(
     };
     if let Err(reason) = known.check_hello(hello) {
         observer.problem(&reason);
-        // Keeps the connection open and ignores its messages: otherwise the other end would
-        // reconnect at once.
+        // Keep the connection open and discard its messages, because the peer would reconnect at
+        // once if it were closed.
         io::copy(&mut stream, &mut io::sink())?;
         return Ok(());
     }
@@ -138,8 +138,8 @@ fn listen(
     Ok(())
 }
 
-/// Sends the queue's messages over one connection until it breaks. Returns whether there may be
-/// more messages.
+/// Connects to a peer and sends the queued messages until the connection breaks. Returns `false`
+/// once the queue is closed, and `true` if the caller should reconnect.
 fn send_queued(local: Hello, address: &str, queue: &mpsc::Receiver<PeerMessage>) -> bool {
     let sent = TcpStream::connect(address).and_then(|mut stream| {
         stream.set_nodelay(true)?;
@@ -183,7 +183,7 @@ mod tests {
         };
         assert_eq!(known.check_hello(hello(2, 6, 9)), Ok(()));
         assert_eq!(known.check_hello(hello(3, 6, 9)), Ok(()));
-        // A reconnect by the same incarnation.
+        // A peer may reconnect with the same incarnation.
         assert_eq!(known.check_hello(hello(2, 6, 9)), Ok(()));
         let again = known.check_hello(hello(2, 7, 9)).unwrap_err();
         assert!(again.contains("host 2 was restarted"), "{again}");

@@ -27,12 +27,12 @@ impl TrafficMeter {
         }
     }
 
-    pub(super) fn count(&mut self, segment: &LogSegment) {
+    pub(super) fn count_segment(&mut self, segment: &LogSegment) {
         self.log_bytes += segment.bytes.len() as u64;
     }
 
-    /// Counts a sent checkpoint of `bytes` bytes.
-    pub(super) fn count_state(&mut self, bytes: u64) {
+    /// Adds the size of a sent checkpoint to the statistics.
+    pub(super) fn count_checkpoint(&mut self, bytes: u64) {
         self.state_bytes += bytes;
     }
 
@@ -48,7 +48,7 @@ impl TrafficMeter {
             state_bytes: self.state_bytes,
             payload: self.host.cable.received_bytes(),
             cpu_ns: thread_cpu_time_ns(),
-            ..gate.traffic()
+            ..gate.take_traffic()
         }));
     }
 }

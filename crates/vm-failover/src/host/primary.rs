@@ -1,4 +1,4 @@
-//! The host that runs the guest, with or without a backup.
+//! The primary, which is the host that runs the guest, with or without a backup.
 
 use std::net::TcpStream;
 use std::ops::ControlFlow;
@@ -46,7 +46,7 @@ impl PrimaryHost {
         }
         Ok(Self {
             host: host.clone(),
-            arbiter: pair.arbiter()?,
+            arbiter: pair.open_arbiter()?,
             checkpoints: pair.checkpoints,
             guest,
             gate: Arc::new(gate),
@@ -62,7 +62,7 @@ impl PrimaryHost {
     /// Runs the guest until it ends, or another host has taken over.
     pub(super) fn run(mut self) -> Result<()> {
         loop {
-            if !self.gate.wait(LOG_INTERVAL)
+            if !self.gate.wait_for_backup(LOG_INTERVAL)
                 && let RunOutcome::Ended(stop) = self.guest.run()
             {
                 self.flush_log()?;
@@ -86,7 +86,7 @@ impl PrimaryHost {
         let segment = self.guest.take_segment()?;
         let released_up_to = self.gate.enqueue(&segment);
         self.last_segment_at = Instant::now();
-        self.meter.count(&segment);
+        self.meter.count_segment(&segment);
         if let Some(backup) = &mut self.backup {
             let bytes = backup.send_segment(
                 &mut self.guest,
@@ -94,7 +94,7 @@ impl PrimaryHost {
                 released_up_to,
                 self.gate.backup_applied_position(),
             )?;
-            self.meter.count_state(bytes);
+            self.meter.count_checkpoint(bytes);
         }
         Ok(())
     }
@@ -127,10 +127,10 @@ impl PrimaryHost {
             // of the guest's memory.
             if self.gate.has_timed_out(JOIN_TIMEOUT) {
                 self.backup = None;
-            } else if backup.copy()? {
+            } else if backup.advance_pre_copy()? {
                 self.flush_log()?;
                 if let Some(backup) = &mut self.backup {
-                    backup.finish(&mut self.guest)?;
+                    backup.stop_and_copy(&mut self.guest)?;
                 }
             } else if self.gate.try_pair_with_backup(lag) {
                 // The epoch is random, because the arbiter directory may hold files of earlier
@@ -194,7 +194,7 @@ impl PrimaryHost {
 
 /// Maximum interval between log segments, which also serve as heartbeats.
 pub(super) const LOG_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a backup may be silent before it has paired.
+/// The timeout for a backup that has not paired yet.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait before asking an unreachable arbiter again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
