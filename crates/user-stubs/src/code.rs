@@ -37,7 +37,7 @@ unsafe extern "C" {
 }
 
 /// The address to which the stub jumps at each signal.
-pub(crate) fn handler() -> u64 {
+pub(crate) fn signal_handler_address() -> u64 {
     label_address(&raw const user_stubs_handler)
 }
 
@@ -45,9 +45,11 @@ pub(crate) fn handler() -> u64 {
 /// calls.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sites {
+    /// The call site of [`STOP`], with which the stub reports a stop and waits for the VMM.
     /// [`STOP`]: the stub has stopped, and waits.
     pub(crate) told: u64,
-    /// `mmap`, `munmap`, and `arch_prctl` for CPUID.
+    /// The call site of the VMM's commands: `mmap`, `munmap`, `arch_prctl` for the CPUID trap, and
+    /// `prctl` for the RDTSC trap.
     pub(crate) ordered: u64,
     /// `rt_sigreturn`.
     pub(crate) returned: u64,
@@ -67,7 +69,7 @@ fn label_address(label: *const u8) -> u64 {
     WINDOW + CODE + (label.addr() - start.addr()) as u64
 }
 
-/// Returns the bytes of the whole code.
+/// Returns the stub's complete machine code.
 pub(crate) fn stub_code_bytes() -> &'static [u8] {
     let start = &raw const user_stubs_code;
     let length = (&raw const user_stubs_end).addr() - start.addr();

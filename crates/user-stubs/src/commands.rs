@@ -1,4 +1,4 @@
-//! Commands for a stub to map and unmap memory, and to trap CPUID and RDTSC.
+//! The commands with which the VMM makes a stub map or unmap memory, or trap CPUID and RDTSC.
 
 use crate::context::Rights;
 use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};
@@ -8,7 +8,8 @@ use crate::layout::{FIRST_RAM, PAGE, REACH, USER_END, WINDOW};
 pub(crate) struct Command {
     pub(crate) at: u64,
     pub(crate) length: u64,
-    /// The file, the offset, and the `PROT_` flags; `None` to unmap.
+    /// The file index, file offset and `PROT_` flags of the new mapping, or `None` to unmap the
+    /// range.
     pub(crate) from: Option<(usize, u64, i32)>,
 }
 
@@ -18,14 +19,14 @@ pub(crate) type Call = (i64, [u64; 6], u64);
 /// The `arch_prctl` option that makes CPUID fault (argument 0) or execute normally (argument 1).
 pub(crate) const ARCH_SET_CPUID: u32 = 0x1012;
 
-/// The call that turns the trap for CPUID on or off.
-pub(crate) fn trap_cpuid(is_trapped: bool) -> Call {
+/// Returns the system call that enables or disables the trap for CPUID.
+pub(crate) fn cpuid_trap_syscall(is_trapped: bool) -> Call {
     let arguments = [ARCH_SET_CPUID.into(), (!is_trapped).into(), 0, 0, 0, 0];
     (libc::SYS_arch_prctl, arguments, 0)
 }
 
-/// The call that turns the trap for RDTSC and RDTSCP on or off.
-pub(crate) fn trap_rdtsc(is_trapped: bool) -> Call {
+/// Returns the system call that enables or disables the trap for RDTSC and RDTSCP.
+pub(crate) fn rdtsc_trap_syscall(is_trapped: bool) -> Call {
     let mode = match is_trapped {
         true => libc::PR_TSC_SIGSEGV,
         false => libc::PR_TSC_ENABLE,
@@ -35,11 +36,12 @@ pub(crate) fn trap_rdtsc(is_trapped: bool) -> Call {
 }
 
 /// Mappings up to this length are prefaulted, so that their first use causes no page fault on the
-/// host. It covers a guest's huge page, which the host may otherwise map in 512 faults.
+/// host. The limit is the size of a guest's huge page, which could otherwise take 512 host page
+/// faults to map.
 const FILLED_MAX: u64 = 512 * PAGE;
 
 /// Returns whether guest code may have mappings in `[at, at + length)`.
-pub(crate) fn is_free(at: u64, length: u64) -> bool {
+pub(crate) fn is_outside_reserved_area(at: u64, length: u64) -> bool {
     let end = at.checked_add(length);
     end.is_some_and(|end| end <= USER_END && (end <= WINDOW - REACH || at >= WINDOW + REACH))
 }
@@ -52,7 +54,7 @@ pub(crate) fn protection(rights: Rights) -> i32 {
 
 impl Command {
     /// Merges `next` into this command if their ranges are contiguous.
-    pub(crate) fn extend(&mut self, next: &Self) -> bool {
+    pub(crate) fn try_merge(&mut self, next: &Self) -> bool {
         let goes_on = match (self.from, next.from) {
             (None, None) => true,
             (Some((file, offset, protection)), Some(next)) => {
@@ -68,7 +70,7 @@ impl Command {
         extends
     }
 
-    pub(crate) fn call(&self) -> Call {
+    pub(crate) fn to_syscall(&self) -> Call {
         let Some((file, offset, protection)) = self.from else {
             return (libc::SYS_munmap, [self.at, self.length, 0, 0, 0, 0], 0);
         };

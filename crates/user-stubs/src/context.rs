@@ -16,12 +16,14 @@ pub struct Context {
     pub gs_base: u64,
     /// The x87, MMX and SSE state in the format of FXSAVE64.
     pub fx: [u8; 512],
-    /// Bits 128 to 255 of YMM0 to YMM15, if the host has them: the lower word comes first.
+    /// Bits 128 to 255 of YMM0 to YMM15, if the host has these registers. The less significant word
+    /// of each register comes first.
     pub ymm_upper: [[u64; 2]; 16],
 }
 
 impl Default for Context {
-    /// Zeros, with the initial x87 and SSE state of programs.
+    /// Returns zeroed registers, with RFLAGS and the x87 and SSE control words set as for a new
+    /// program.
     fn default() -> Self {
         let mut fx = [0; 512];
         fx[..2].copy_from_slice(&0x37f_u16.to_le_bytes());
@@ -42,7 +44,8 @@ impl Default for Context {
 /// executed, so that the caller can emulate it with the exact result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
-    /// A system call, with any of the two-byte instructions. RCX and R11 are as after SYSCALL.
+    /// A system call, made with any of the two-byte system call instructions. RCX and R11 have the
+    /// values that they would have after SYSCALL.
     SystemCall,
     /// There is no page at the address, or it does not permit the access.
     PageFault {
@@ -51,8 +54,8 @@ pub enum Exit {
         /// The processor's error code. Intel SDM volume 3, 4.7.
         error: u32,
     },
-    /// Another exception, with its vector. After #DB, RIP is behind the instruction; INT1 is
-    /// reported as a breakpoint (3), with RIP at the instruction.
+    /// Any other exception. For #DB, RIP points past the instruction. INT1 is reported as a
+    /// breakpoint (vector 3), with RIP pointing at the instruction.
     Exception {
         /// The exception vector.
         vector: u8,
@@ -74,8 +77,8 @@ pub struct Rights {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Selectors {
-    /// CS, which selects the kind of code. 64-bit Linux programs can switch to 32-bit code with
-    /// 0x23.
+    /// The CS selector, which determines the execution mode. A 64-bit Linux program can switch to
+    /// 32-bit mode by loading 0x23.
     pub cs: u16,
     /// The SS selector.
     pub ss: u16,
@@ -90,7 +93,8 @@ pub struct Selectors {
 }
 
 impl Default for Selectors {
-    /// The selectors with which each program is entered: 64-bit code, as in Linux.
+    /// Returns the selectors that are loaded at each entry into guest code. They are those of a
+    /// 64-bit Linux program.
     fn default() -> Self {
         Self {
             cs: 0x33,

@@ -9,13 +9,14 @@ use vm_memory::{FileOffset, MmapRegion, VolatileMemory};
 
 use crate::commands::Call;
 use crate::context::Context;
-use crate::frame::{FRAME, Frame, VECTORS, own_flags};
-use crate::image::call;
+use crate::frame::{FRAME, Frame, VECTORS, flags_for_popf};
+use crate::image::encode_syscall;
 use crate::layout::{
     CALL, CONTROL_BYTES, HEADER, NO_STATUS, ORDERS, SHARED, SHARED_IN_CONTROL, STACK, WINDOW, WORDS,
 };
 
-/// The memory for all communication with the stub. The stub cannot write to the first part.
+/// The shared memory through which the VMM communicates with the stub. The pages with the header
+/// and the commands are read-only for the stub.
 #[derive(Debug)]
 pub(crate) struct Control {
     pages: MmapRegion,
@@ -23,7 +24,8 @@ pub(crate) struct Control {
     used: usize,
 }
 
-/// The data that a stub provides at each stop. Guest code can forge all of it.
+/// The status that a stub writes at each stop. It is untrusted, because guest code can forge all of
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StopReport {
     pub(crate) signal: u64,
@@ -47,28 +49,30 @@ impl Control {
             pages: pages.map_err(io::Error::other)?,
             used: 0,
         };
-        control.order([]);
+        control.write_commands([]);
         Ok((control, file))
     }
 
-    /// Replaces all previous commands, so that none of them can be repeated.
-    pub(crate) fn order(&mut self, calls: impl IntoIterator<Item = Call>) {
+    /// Writes `calls` as the stub's command list. All previous commands are overwritten, so that
+    /// guest code cannot repeat them.
+    pub(crate) fn write_commands(&mut self, calls: impl IntoIterator<Item = Call>) {
         const END: u64 = u64::MAX;
         let mut bytes = Vec::with_capacity(4 * CALL as usize);
         for (number, arguments, answer) in calls {
-            bytes.extend(call(number.unsigned_abs(), arguments, answer));
+            bytes.extend(encode_syscall(number.unsigned_abs(), arguments, answer));
         }
         let count = bytes.len() / CALL as usize;
         for _ in count..=self.used.max(count) {
-            bytes.extend(call(END, [END; 6], 0));
+            bytes.extend(encode_syscall(END, [END; 6], 0));
         }
         self.used = count;
         self.write((ORDERS - HEADER) as usize, &bytes);
     }
 
-    /// Sets up the entry of guest code through `frame`.
+    /// Writes the header and `frame`, so that the stub enters guest code with the registers in
+    /// `context` when it is resumed.
     pub(crate) fn enter(&mut self, frame: &Frame, context: &Context) {
-        let flags = own_flags(context.rflags);
+        let flags = flags_for_popf(context.rflags);
         let words = [
             1,
             context.fs_base,
@@ -78,8 +82,8 @@ impl Control {
             frame.has_pkru().into(),
         ];
         self.set_header(&words);
-        self.write(in_control(frame.at), &frame.bytes);
-        self.write(in_control(frame.vectors_at), &frame.vectors);
+        self.write(control_offset(frame.at), &frame.bytes);
+        self.write(control_offset(frame.vectors_at), &frame.vectors);
     }
 
     /// Makes the stub stop again after executing its commands, without entering guest code.
@@ -125,14 +129,14 @@ impl Control {
     pub(crate) fn first_frame(&self, at: u64) -> Option<Frame> {
         let end = WINDOW + SHARED + (CONTROL_BYTES - SHARED_IN_CONTROL) - FRAME as u64;
         let is_there = (WINDOW + STACK..end).contains(&at);
-        let mut frame = Frame::new(at, is_there.then(|| self.read(in_control(at)))?)?;
-        frame.vectors = self.read(in_control(frame.vectors_at));
+        let mut frame = Frame::new(at, is_there.then(|| self.read(control_offset(at)))?)?;
+        frame.vectors = self.read(control_offset(frame.vectors_at));
         Some(frame)
     }
 
-    pub(crate) fn registers(&self, frame: &Frame) -> ([u8; FRAME], [u8; VECTORS]) {
-        let bytes = self.read(in_control(frame.at));
-        (bytes, self.read(in_control(frame.vectors_at)))
+    pub(crate) fn read_signal_frame(&self, frame: &Frame) -> ([u8; FRAME], [u8; VECTORS]) {
+        let bytes = self.read(control_offset(frame.at));
+        (bytes, self.read(control_offset(frame.vectors_at)))
     }
 
     fn write(&self, at: usize, bytes: &[u8]) {
@@ -149,7 +153,7 @@ impl Control {
     }
 }
 
-/// Converts an address in the stub's stack to an offset.
-fn in_control(address: u64) -> usize {
+/// Converts an address in the stub's stack to an offset in the control pages.
+fn control_offset(address: u64) -> usize {
     (address - WINDOW - SHARED + SHARED_IN_CONTROL) as usize
 }

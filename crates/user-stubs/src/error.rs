@@ -1,4 +1,4 @@
-//! Errors of stubs.
+//! The error type for stub operations.
 
 use std::io;
 
@@ -22,7 +22,7 @@ pub enum StubError {
     /// Guest code has entered the stub's own pages.
     #[error("a program accessed its stub's own pages")]
     Trespass,
-    /// The process was killed, or did not stop.
+    /// The stub process was killed, or failed to stop when it should have.
     #[error("a stub process has ended")]
     Ended,
 }

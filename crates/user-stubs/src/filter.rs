@@ -18,7 +18,7 @@ pub(crate) fn stop_notification_filter(sites: &Sites) -> Vec<sock_filter> {
     filter.into_program()
 }
 
-pub(crate) fn filter(sites: &Sites) -> Vec<sock_filter> {
+pub(crate) fn syscall_filter(sites: &Sites) -> Vec<sock_filter> {
     let mut filter = Filter::new(SECCOMP_RET_TRAP);
     filter.add(STOP, &called_from(sites.told), SECCOMP_RET_ALLOW);
     let returned = called_from(sites.returned);
@@ -41,7 +41,8 @@ pub(crate) fn filter(sites: &Sites) -> Vec<sock_filter> {
     filter.into_program()
 }
 
-/// Tests whether an argument has the same upper 32 bits as `value`.
+/// Returns a filter condition that holds if the system call argument has the same upper 32 bits as
+/// `value`.
 fn upper_half(argument: u32, value: u64) -> Condition {
     let [_, upper] = equal64(argument, value);
     upper
@@ -101,7 +102,7 @@ mod tests {
     #[test]
     fn seccomp_allows_each_syscall_only_from_its_call_site_with_its_arguments() {
         let sites = crate::code::sites();
-        let filters = [stop_notification_filter(&sites), filter(&sites)];
+        let filters = [stop_notification_filter(&sites), syscall_filter(&sites)];
         // The kernel applies the most restrictive action, which has the lowest value.
         let action = |data| filters.iter().map(|filter| run(filter, data)).min();
         let places = [sites.told, sites.ordered, sites.returned];

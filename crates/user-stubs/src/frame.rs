@@ -5,13 +5,15 @@ use crate::context::{Context, Exit, Selectors};
 use crate::control::StopReport;
 use crate::layout::{SHARED_END, STACK, WINDOW};
 
-/// Length of the relevant part in bytes, up to the signal's origin.
+/// The length in bytes of the part of the signal frame that is used. It extends through the fields
+/// of `siginfo_t` that describe the signal's origin.
 pub(crate) const FRAME: usize = 352;
 /// Length of the relevant vector state in bytes: the FXSAVE area, the header, and the upper halves
 /// of the YMM registers.
 pub(crate) const VECTORS: usize = 832;
 
-/// Offsets in the frame. Its first word is the handler's return address.
+/// The offset of the general registers in the frame, whose first word is the handler's return
+/// address. The following constants are offsets in the frame too.
 const REGISTERS: usize = 48;
 pub(crate) const RIP: usize = REGISTERS + 16 * 8;
 const RFLAGS: usize = RIP + 8;
@@ -24,10 +26,11 @@ const VECTORS_AT: usize = 232;
 const MASK: usize = 304;
 /// Offset of the signal's `si_code`.
 const REASON: usize = 312 + 8;
-/// For SIGSYS: offset of the call's address.
+/// The offset of the address from which the system call was made. It is valid only for SIGSYS.
 const CALLED_FROM: usize = 312 + 16;
 
-/// Offsets in the vector state.
+/// The offset of the software-reserved bytes in the vector state. `PRESENT` and `YMM` are offsets
+/// in the vector state too.
 const SOFTWARE: usize = 464;
 const PRESENT: usize = 512;
 const YMM: usize = 576;
@@ -37,15 +40,15 @@ const XSTATE_COMPONENTS: u64 = 0xff;
 
 /// The bits of RFLAGS that programs can change.
 const FLAGS: u64 = 0x4_0dd5 | OWN_FLAGS;
-/// NT and ID, which the host's kernel does not restore: a stub sets them itself.
+/// The NT and ID flags. `rt_sigreturn` does not restore them, so the stub sets them itself.
 const OWN_FLAGS: u64 = 1 << 14 | 1 << 21;
 /// The resume flag, which applies to one instruction that may not have completed.
 const RF: u64 = 1 << 16;
 /// The legacy vsyscall page, whose calls the host's kernel emulates.
 const VSYSCALL: u64 = 0xffff_ffff_ff60_0000;
 
-/// Returns the flags that a stub sets with POPF before it enters guest code.
-pub(crate) fn own_flags(rflags: u64) -> u64 {
+/// Returns the RFLAGS value that the stub loads with POPF before it enters guest code.
+pub(crate) fn flags_for_popf(rflags: u64) -> u64 {
     const INTERRUPTS: u64 = 0x202;
     rflags & OWN_FLAGS | INTERRUPTS
 }
@@ -65,7 +68,8 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    /// Returns `None` if the address is not in the stub's stack.
+    /// Creates a frame from the bytes read at the address `at`. Returns `None` unless both the
+    /// frame and its vector state are aligned and lie in the stub's stack.
     pub(crate) fn new(at: u64, bytes: [u8; FRAME]) -> Option<Self> {
         let vectors_at = read_u64_at(&bytes, VECTORS_AT);
         let is_inside = |at: u64, length: usize| {
@@ -80,24 +84,25 @@ impl Frame {
         })
     }
 
-    /// Stores registers for the host's kernel to load, with no signal blocked.
-    pub(crate) fn put(&mut self, context: &Context) {
+    /// Writes the registers in `context` into the frame, from which `rt_sigreturn` loads them, and
+    /// clears the frame's signal mask.
+    pub(crate) fn write_context(&mut self, context: &Context) {
         for (at, register) in (REGISTERS..).step_by(8).zip(ORDER) {
-            set(&mut self.bytes, at, context.gpr[register]);
+            write_u64_at(&mut self.bytes, at, context.gpr[register]);
         }
-        set(&mut self.bytes, RIP, context.rip);
-        set(&mut self.bytes, RFLAGS, context.rflags);
-        set(&mut self.bytes, MASK, 0);
+        write_u64_at(&mut self.bytes, RIP, context.rip);
+        write_u64_at(&mut self.bytes, RFLAGS, context.rflags);
+        write_u64_at(&mut self.bytes, MASK, 0);
         self.vectors[..SOFTWARE].copy_from_slice(&context.fx[..SOFTWARE]);
         let present = read_u64_at(&self.vectors, PRESENT) & !XSTATE_COMPONENTS | 3;
         let halves = context.ymm_upper.iter().flatten();
         if self.has_avx() {
             for (at, &half) in (YMM..).step_by(8).zip(halves) {
-                set(&mut self.vectors, at, half);
+                write_u64_at(&mut self.vectors, at, half);
             }
         }
         let avx = if self.has_avx() { AVX } else { 0 };
-        set(&mut self.vectors, PRESENT, present | avx);
+        write_u64_at(&mut self.vectors, PRESENT, present | avx);
     }
 
     /// Returns whether the host's frames contain the upper halves of the YMM registers: the saved
@@ -112,8 +117,9 @@ impl Frame {
         read_u64_at(&self.vectors, SOFTWARE + 8) & PKRU != 0
     }
 
-    /// Reads the registers from a frame with the same layout, and returns the cause of `signal`.
-    pub(crate) fn take(
+    /// Copies the registers from `bytes` and `vectors` into `context`, and returns why guest code
+    /// stopped. `bytes` and `vectors` must have the same layout as this frame.
+    pub(crate) fn read_context(
         &self,
         bytes: &[u8; FRAME],
         vectors: &[u8; VECTORS],
@@ -134,7 +140,7 @@ impl Frame {
             }
         }
         (context.fs_base, context.gs_base) = (told.fs_base, told.gs_base);
-        exit(bytes, told, context)
+        decode_exit(bytes, told, context)
     }
 }
 
@@ -159,7 +165,7 @@ pub(crate) fn selectors(bytes: &[u8; FRAME], told: &StopReport) -> Selectors {
 }
 
 /// Returns the cause of the signal, and sets RIP as documented for [`Exit`].
-fn exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
+fn decode_exit(bytes: &[u8; FRAME], told: &StopReport, context: &mut Context) -> Exit {
     const DEBUG: u8 = 1;
     const BREAKPOINT: u8 = 3;
     const OVERFLOW: u8 = 4;
@@ -205,6 +211,6 @@ fn read_u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(word)
 }
 
-fn set(bytes: &mut [u8], at: usize, word: u64) {
+fn write_u64_at(bytes: &mut [u8], at: usize, word: u64) {
     bytes[at..at + 8].copy_from_slice(&word.to_le_bytes());
 }

@@ -2,8 +2,8 @@
 //! system calls.
 
 use crate::code;
-use crate::commands::{Call, trap_cpuid, trap_rdtsc};
-use crate::filter::{filter, stop_notification_filter};
+use crate::commands::{Call, cpuid_trap_syscall, rdtsc_trap_syscall};
+use crate::filter::{stop_notification_filter, syscall_filter};
 use crate::layout::{
     CALL, CODE, CONTROL, DATA, FIRST_RAM, HEADER, IMAGE_END, ORDERS_END, PAGE, SCRIPT, SHARED,
     SHARED_END, SHARED_IN_CONTROL, SOCKET, STACK, STOPS, USER_END, WINDOW,
@@ -27,7 +27,7 @@ pub(crate) struct Image {
 struct Data(Vec<u8>);
 
 impl Data {
-    fn add(&mut self, words: &[u64]) -> u64 {
+    fn append_words(&mut self, words: &[u64]) -> u64 {
         let at = WINDOW + DATA + self.0.len() as u64;
         self.0
             .extend(words.iter().flat_map(|word| word.to_le_bytes()));
@@ -42,22 +42,23 @@ impl Data {
                 u64::from(code) | u64::from(jt) << 16 | u64::from(jf) << 24 | u64::from(k) << 32
             })
             .collect();
-        let instructions = self.add(&words);
-        self.add(&[words.len() as u64, instructions])
+        let instructions = self.append_words(&words);
+        self.append_words(&[words.len() as u64, instructions])
     }
 
     /// Adds a `struct msghdr` that sends a file with one byte of data.
-    fn add_message(&mut self, file: i32) -> u64 {
-        let byte = self.add(&[0]);
-        let bytes = self.add(&[byte, 1]);
+    fn add_fd_message(&mut self, file: i32) -> u64 {
+        let byte = self.append_words(&[0]);
+        let bytes = self.append_words(&[byte, 1]);
         let rights = libc::SOL_SOCKET.unsigned_abs() as u64
             | u64::from(libc::SCM_RIGHTS.unsigned_abs()) << 32;
-        let files = self.add(&[20, rights, file.unsigned_abs().into()]);
-        self.add(&[0, 0, bytes, 1, files, 24, 0])
+        let files = self.append_words(&[20, rights, file.unsigned_abs().into()]);
+        self.append_words(&[0, 0, bytes, 1, files, 24, 0])
     }
 }
 
-/// Signals that guest code can cause, and the one for its time limit.
+/// The signals that the stub handles: those that guest code can cause, and SIGALRM for the time
+/// limit.
 const SIGNALS: [i32; 7] = [
     libc::SIGSYS,
     libc::SIGSEGV,
@@ -70,21 +71,22 @@ const SIGNALS: [i32; 7] = [
 const SA_RESTORER: u64 = 0x0400_0000;
 const SYS_MSEAL: i64 = 462;
 
-/// Creates the program for a stub with the parent process `parent` and `files` files of memory.
+/// Builds the stub's executable. `parent` is the PID of its parent process, and `files` is the
+/// number of memory files that it inherits.
 pub(crate) fn image(parent: u32, files: usize) -> Image {
     let mut data = Data(Vec::new());
-    let script = script(parent, files, &mut data);
-    let mut bytes = header();
+    let script = build_script(parent, files, &mut data);
+    let mut bytes = elf_header();
     bytes.resize(SCRIPT as usize, 0);
     for step in &script {
         let is_free = u64::from(step.answer.is_none()) << 32;
-        bytes.extend(call(
+        bytes.extend(encode_syscall(
             step.call.unsigned_abs() | is_free,
             step.arguments,
             step.answer.unwrap_or(0),
         ));
     }
-    bytes.extend(call(u64::MAX, [0; 6], 0));
+    bytes.extend(encode_syscall(u64::MAX, [0; 6], 0));
     assert!(bytes.len() as u64 <= DATA, "the script has a page's half");
     bytes.resize(DATA as usize, 0);
     bytes.extend(data.0);
@@ -98,7 +100,7 @@ pub(crate) fn image(parent: u32, files: usize) -> Image {
 }
 
 /// Encodes a call for the stub.
-pub(crate) fn call(number: u64, arguments: [u64; 6], answer: u64) -> [u8; CALL as usize] {
+pub(crate) fn encode_syscall(number: u64, arguments: [u64; 6], answer: u64) -> [u8; CALL as usize] {
     let mut bytes = [0; CALL as usize];
     let words = std::iter::once(number).chain(arguments).chain([answer]);
     for (place, word) in bytes.chunks_exact_mut(8).zip(words) {
@@ -107,7 +109,7 @@ pub(crate) fn call(number: u64, arguments: [u64; 6], answer: u64) -> [u8; CALL a
     bytes
 }
 
-fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
+fn build_script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
     let step = |what, call, arguments: &[u64]| {
         let mut all = [0; 6];
         all[..arguments.len()].copy_from_slice(arguments);
@@ -179,19 +181,25 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             &[WINDOW + SHARED_END, USER_END - WINDOW - SHARED_END],
         ),
         Step {
-            // Available since Linux 6.10; without it, the filter protects these pages.
+            // Ignore the result, because `mseal` exists only since Linux 6.10. On older hosts, the
+            // seccomp filter protects these pages.
             answer: None,
             ..step("seal its pages", SYS_MSEAL, &[WINDOW, IMAGE_END])
         },
     ];
-    let stack = data.add(&[WINDOW + STACK, 0, SHARED_END - STACK]);
+    let stack = data.append_words(&[WINDOW + STACK, 0, SHARED_END - STACK]);
     all.push(step(
         "have a stack for signals (system call sigaltstack)",
         libc::SYS_sigaltstack,
         &[stack],
     ));
     let flags = (libc::SA_SIGINFO | libc::SA_ONSTACK) as u64 | SA_RESTORER;
-    let action = data.add(&[code::handler(), flags, code::handler(), u64::MAX]);
+    let action = data.append_words(&[
+        code::signal_handler_address(),
+        flags,
+        code::signal_handler_address(),
+        u64::MAX,
+    ]);
     for signal in SIGNALS {
         let arguments = [u64::from(signal.unsigned_abs()), action, 0, 8];
         all.push(step(
@@ -200,7 +208,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             &arguments,
         ));
     }
-    let name = data.add(&[u64::from_le_bytes(*b"user-stu"), u64::from(b'b')]);
+    let name = data.append_words(&[u64::from_le_bytes(*b"user-stu"), u64::from(b'b')]);
     let control = |what, option: i32, value: u64| {
         step(
             what,
@@ -222,7 +230,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
         ),
         order(
             "have RDTSC raise a signal (system call prctl PR_SET_TSC)",
-            trap_rdtsc(true),
+            rdtsc_trap_syscall(true),
         ),
         control(
             "give up new privileges (system call prctl PR_SET_NO_NEW_PRIVS)",
@@ -233,7 +241,7 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
     if crate::hides_cpuid() {
         all.push(order(
             "have CPUID raise a signal (system call arch_prctl ARCH_SET_CPUID)",
-            trap_cpuid(true),
+            cpuid_trap_syscall(true),
         ));
     }
     let close = |what, file: i32| step(what, libc::SYS_close, &[file.unsigned_abs().into()]);
@@ -253,13 +261,13 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
             ..step(
                 "send a file to its monitor (system call sendmsg)",
                 libc::SYS_sendmsg,
-                &[SOCKET.unsigned_abs().into(), data.add_message(STOPS)],
+                &[SOCKET.unsigned_abs().into(), data.add_fd_message(STOPS)],
             )
         },
         close("close its socket (system call close)", SOCKET),
         close("close what it has sent (system call close)", STOPS),
     ]);
-    let program = data.add_filter(&filter(&code::sites()));
+    let program = data.add_filter(&syscall_filter(&code::sites()));
     all.push(step(
         "filter its system calls (system call seccomp)",
         libc::SYS_seccomp,
@@ -268,9 +276,9 @@ fn script(parent: u32, files: usize, data: &mut Data) -> Vec<Step> {
     all
 }
 
-/// An ELF header with two segments: the image, and a non-executable stack; without the latter,
-/// every page would be executable.
-fn header() -> Vec<u8> {
+/// Builds the ELF header and two program headers, one for the image and one for a non-executable
+/// stack. Without the latter, every page would be executable.
+fn elf_header() -> Vec<u8> {
     const LOAD: u64 = 1;
     const GNU_STACK: u64 = 0x6474_e551;
     let [read_execute, read_write] = [5_u64 << 32, 6 << 32];
@@ -279,7 +287,8 @@ fn header() -> Vec<u8> {
         WINDOW + CODE,
         64,
         0,
-        // Flags, the sizes of both headers, two segments, no sections.
+        // The next two words hold the flags, the sizes of the ELF header and of a program header,
+        // the number of segments (2) and the number of sections (0).
         64 << 32 | 56 << 48,
         2,
         LOAD | read_execute,

@@ -27,9 +27,9 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    /// As [`Process::user_time`].
+    /// Returns the process's user-mode CPU time, like [`Process::user_time`].
     pub(crate) fn user_time(&self) -> Duration {
-        /// The part of a clock id that selects the kind of time.
+        /// The bits of a CPU clock ID that select which kind of CPU time it measures.
         const KIND: libc::clockid_t = 3;
         const USER: libc::clockid_t = 1;
         let time = self
@@ -91,11 +91,11 @@ impl Process {
     }
 
     /// Processor time used by the process.
-    pub(crate) fn time(&self) -> io::Result<Duration> {
-        read_clock(self.clock()?)
+    pub(crate) fn cpu_time(&self) -> io::Result<Duration> {
+        read_clock(self.cpu_clock_id()?)
     }
 
-    fn clock(&self) -> io::Result<libc::clockid_t> {
+    fn cpu_clock_id(&self) -> io::Result<libc::clockid_t> {
         if self.has_ended {
             return Err(io::Error::from_raw_os_error(libc::ESRCH));
         }
@@ -116,20 +116,20 @@ impl Process {
     pub(crate) fn remote(&self) -> Remote {
         Remote {
             pid: Arc::clone(&self.shared_pid),
-            clock: self.clock().ok(),
+            clock: self.cpu_clock_id().ok(),
         }
     }
 
     /// Sends the signal for the time limit.
-    pub(crate) fn alarm(&self) {
+    pub(crate) fn send_alarm(&self) {
         self.signal(libc::SIGALRM);
     }
 
     /// Returns a function with which any thread can send the time-limit signal.
     pub(crate) fn remote_alarm(&self) -> impl Fn() + Send + Sync + use<> {
         let pid = Arc::clone(&self.shared_pid);
-        // `try_lock` suffices: the lock is held only by a thread that sends the same signal, or
-        // waits for the stub.
+        // Do nothing if the lock is taken. It is held only by a thread that is sending the same
+        // signal, or that is reaping the stub.
         move || {
             if let Ok(Some(pid)) = pid.try_lock().as_deref() {
                 // SAFETY: the process cannot be reaped while the lock is held, so its PID is still
@@ -154,16 +154,16 @@ impl Process {
 
     /// Returns how the process ended, if it has: its exit code, or 128 plus the signal.
     pub(crate) fn exit_code_if_ended(&mut self) -> Option<i32> {
-        self.wait(libc::WNOHANG)
+        self.reap(libc::WNOHANG)
     }
 
-    /// Ends the process. When this returns, it has no mapped memory any more.
+    /// Kills and reaps the process. When this returns, the process no longer has any memory mapped.
     pub(crate) fn end(&mut self) {
         self.signal(libc::SIGKILL);
-        while !self.has_ended && self.wait(0).is_none() {}
+        while !self.has_ended && self.reap(0).is_none() {}
     }
 
-    fn wait(&mut self, options: i32) -> Option<i32> {
+    fn reap(&mut self, options: i32) -> Option<i32> {
         if self.has_ended {
             return None;
         }
@@ -176,7 +176,8 @@ impl Process {
         {
             return None;
         }
-        // Other code that waits for all children may have reaped it first.
+        // Treat an error as an exit too, because other code that waits for any child may have
+        // reaped the process first.
         (self.has_ended, *shared_pid) = (true, None);
         Some(match libc::WIFEXITED(status) {
             true => libc::WEXITSTATUS(status),
@@ -213,7 +214,7 @@ impl Actions {
     fn new() -> io::Result<Self> {
         // SAFETY: plain data, which the next call initializes.
         let mut actions = Self(unsafe { std::mem::zeroed() });
-        // SAFETY: the data is not shared.
+        // SAFETY: the pointer is to a local object that nothing else refers to.
         check_error_number(unsafe { libc::posix_spawn_file_actions_init(&raw mut actions.0) })?;
         Ok(actions)
     }
@@ -233,20 +234,20 @@ impl Drop for Actions {
     }
 }
 
-/// The process gets its own process group, and no signals are blocked.
+/// Spawn attributes that give the new process its own process group and an empty signal mask.
 struct Attributes(libc::posix_spawnattr_t);
 
 impl Attributes {
     fn new() -> io::Result<Self> {
-        // SAFETY: plain data, which the next call initializes.
+        // SAFETY: all zeros is a valid value of this C struct, which the next call initializes.
         let mut attributes = Self(unsafe { std::mem::zeroed() });
         let all = &raw mut attributes.0;
-        // SAFETY: the data is not shared.
+        // SAFETY: the pointer is to a local object that nothing else refers to.
         check_error_number(unsafe { libc::posix_spawnattr_init(all) })?;
         let flags = libc::POSIX_SPAWN_SETPGROUP | libc::POSIX_SPAWN_SETSIGMASK;
         let flags = i16::try_from(flags).expect("the flags fit");
-        // SAFETY: the attributes object is initialized; its group is 0, which means a new one, and
-        // its signal mask is empty, since everything was zero.
+        // SAFETY: the attributes object is initialized. Its fields are still zero, so its process
+        // group is 0, which requests a new group, and its signal mask is empty.
         check_error_number(unsafe { libc::posix_spawnattr_setflags(all, flags) })?;
         Ok(attributes)
     }

@@ -12,18 +12,20 @@ fn lock_reserved_cpus() -> MutexGuard<'static, CpuSet> {
     TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Pins this thread, and all stubs that it creates from now on, to one CPU. Waking a different CPU
-/// would take several times as long as a stop. Dropping this value unpins the thread.
+/// Pins this thread, and all stubs that it creates from now on, to one CPU. This makes stops
+/// faster, because waking another CPU takes several times as long as the stop itself. Dropping this
+/// value unpins the thread.
 #[derive(Debug)]
 pub struct OneProcessor {
     before: CpuSet,
-    /// The reserved CPU, or `None` if all were taken and this one is shared with another thread.
+    /// The CPU that is reserved for this thread, or `None` if all CPUs were already reserved and
+    /// the thread shares one with another thread.
     taken: Option<usize>,
 }
 
 impl OneProcessor {
-    /// Pins the thread to its current processor, or to another one if a thread was pinned there
-    /// before.
+    /// Pins the calling thread to its current CPU. If another thread is already pinned to that CPU,
+    /// a free one is chosen instead where possible.
     ///
     /// # Errors
     ///

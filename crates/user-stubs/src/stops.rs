@@ -24,7 +24,7 @@ impl Stops {
     /// Receives the seccomp notification descriptor that a stub sends when it starts; `None` if
     /// there is none within `limit`.
     pub(crate) fn receive(socket: &OwnedFd, limit: Duration) -> io::Result<Option<Self>> {
-        if !is_ready(socket.as_fd(), None, limit)? {
+        if !wait_until_readable(socket.as_fd(), None, limit)? {
             return Ok(None);
         }
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -44,13 +44,14 @@ impl Stops {
         self.wait_unless(limit, None)
     }
 
-    /// Waits without a limit. Returns false if a signal or the stub's end interrupts that.
-    pub(crate) fn block(&mut self) -> io::Result<bool> {
-        self.call = self.take()?;
+    /// Waits for the stub to stop, without a timeout. Returns false if the wait is interrupted by a
+    /// signal or by the stub's exit.
+    pub(crate) fn wait_without_timeout(&mut self) -> io::Result<bool> {
+        self.call = self.receive_notification()?;
         Ok(self.call.is_some())
     }
 
-    /// Like `wait`, but returns early once `bell` is readable.
+    /// Like `wait`, but returns early if the file descriptor `bell` becomes readable.
     pub(crate) fn wait_unless(
         &mut self,
         limit: Duration,
@@ -58,8 +59,8 @@ impl Stops {
     ) -> io::Result<bool> {
         let end = Instant::now() + limit;
         let mut left = limit;
-        while is_ready(self.calls.as_fd(), bell, left)? {
-            self.call = self.take()?;
+        while wait_until_readable(self.calls.as_fd(), bell, left)? {
+            self.call = self.receive_notification()?;
             if self.call.is_some() {
                 return Ok(true);
             }
@@ -101,8 +102,9 @@ impl Stops {
         }
     }
 
-    fn take(&self) -> io::Result<Option<u64>> {
-        // SAFETY: plain data, which must be zeroed for the call.
+    fn receive_notification(&self) -> io::Result<Option<u64>> {
+        // SAFETY: all zeros is a valid value of this C struct, and the ioctl requires it to be
+        // zeroed.
         let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
         // SAFETY: the call writes to `call` and keeps no pointer to it.
         let taken = unsafe {
@@ -123,8 +125,9 @@ impl Stops {
     }
 }
 
-/// Returns whether a file becomes readable within `limit`, and before `bell` does.
-fn is_ready(
+/// Waits until `file` or `bell` is readable, for at most `limit`. Returns whether `file` is
+/// readable.
+fn wait_until_readable(
     file: BorrowedFd<'_>,
     bell: Option<BorrowedFd<'_>>,
     limit: Duration,

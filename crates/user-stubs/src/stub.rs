@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use crate::StubError;
-use crate::commands::{Command, is_free, trap_cpuid, trap_rdtsc};
+use crate::commands::{Command, cpuid_trap_syscall, is_outside_reserved_area, rdtsc_trap_syscall};
 use crate::context::{Context, Exit, Selectors};
 use crate::control::{Control, StopReport};
 use crate::frame::{Frame, has_avx512_state, selectors};
@@ -56,7 +56,8 @@ pub const FILES_MAX: usize = 8;
 const LOWEST: u64 = 64 << 10;
 /// Exit status of a process that executed an instruction that the host CPU lacks.
 const ILLEGAL: i32 = 128 + libc::SIGILL;
-/// Exit status of a process that a seccomp filter kills; the call is not reported.
+/// The exit status of a process that a seccomp filter has killed. It does not reveal which system
+/// call was denied.
 const KILLED_BY_FILTER: i32 = 128 + libc::SIGSYS;
 const FILTERED: &str = "prepare itself: a seccomp filter killed it, and must allow the system \
     calls prctl, arch_prctl, close_range, mseal, sigaltstack, seccomp and sendmsg";
@@ -139,11 +140,11 @@ impl Stub {
         })
     }
 
-    /// Returns whether `length` bytes at `at` can be mapped: the stub has a few pages of its own,
-    /// and guests cannot use memory within 4 GiB of them. Hosts reserve the first 64 KiB.
+    /// Returns whether `length` bytes can be mapped at the address `at`. Guest code cannot use the
+    /// first 64 KiB, which the host reserves, or any address within 4 GiB of the stub's own pages.
     #[must_use]
     pub fn has_room(at: u64, length: u64) -> bool {
-        at >= LOWEST && is_free(at, length)
+        at >= LOWEST && is_outside_reserved_area(at, length)
     }
 
     /// CPU time used by the stub process: for guest code, and a little for each stop and command.
@@ -152,7 +153,7 @@ impl Stub {
     ///
     /// The host's error, for instance if the process has ended.
     pub fn processor_time(&self) -> io::Result<Duration> {
-        self.process.time()
+        self.process.cpu_time()
     }
 
     /// Carries out all pending [mappings](Self::map) and [unmappings](Self::unmap) now, without
@@ -174,14 +175,15 @@ impl Stub {
         self.control.skip_guest_entry();
         match self.run_until_stop(Self::expect_stop)?.signal {
             OBEYED => Ok(()),
-            REFUSED => Err(self.end(StubError::Refused)),
+            REFUSED => Err(self.kill_with_error(StubError::Refused)),
             // Any other status means that a signal was raised because guest code had entered the
             // stub's own code.
-            _ => Err(self.end(StubError::Trespass)),
+            _ => Err(self.kill_with_error(StubError::Trespass)),
         }
     }
 
-    /// Runs guest code until it needs its kernel, or for `limit`.
+    /// Runs guest code until it makes a system call or causes an exception, or until `limit` has
+    /// passed.
     ///
     /// # Errors
     ///
@@ -193,9 +195,9 @@ impl Stub {
         self.enter_unless(context, limit, None)
     }
 
-    /// Like `enter`, but stops guest code early, with [`Exit::Time`], once `bell` is readable: an
-    /// eventfd by which other threads interrupt the program. An [`interrupter`](Self::interrupter)
-    /// makes stops cheaper.
+    /// Like `enter`, but stops guest code early with [`Exit::Time`] once `bell` is readable. `bell`
+    /// is an eventfd through which other threads interrupt the program. Using an
+    /// [`interrupter`](Self::interrupter) instead makes each stop cheaper.
     ///
     /// # Errors
     ///
@@ -206,33 +208,34 @@ impl Stub {
         limit: Duration,
         bell: Option<BorrowedFd<'_>>,
     ) -> Result<Exit, StubError> {
-        self.frame.put(context);
+        self.frame.write_context(context);
         self.control.enter(&self.frame, context);
         let mut deadline = None;
         let told = self.run_until_stop(|stub| {
             stub.has_lost_registers = true;
-            // Start the clock only now, because the stub may have been suspended.
+            // Start the time limit only once the stub has been resumed, because it may have been
+            // suspended until now.
             let deadline = *deadline.get_or_insert_with(|| Instant::now() + limit);
             if !stub.wait(deadline, bell)? {
-                stub.process.alarm();
+                stub.process.send_alarm();
                 stub.expect_stop()?;
             }
             Ok(())
         })?;
         if told.signal == REFUSED {
             self.has_lost_registers = false;
-            return Err(self.end(StubError::Refused));
+            return Err(self.kill_with_error(StubError::Refused));
         }
         if told.frame != self.frame.at {
-            return Err(self.end(StubError::Ended));
+            return Err(self.kill_with_error(StubError::Ended));
         }
-        let (frame, vectors) = self.control.registers(&self.frame);
-        let exit = self.frame.take(&frame, &vectors, &told, context);
+        let (frame, vectors) = self.control.read_signal_frame(&self.frame);
+        let exit = self.frame.read_context(&frame, &vectors, &told, context);
         self.has_lost_registers = false;
         self.has_used_avx512 = has_avx512_state(&vectors);
         self.selectors = selectors(&frame, &told);
         if (WINDOW..WINDOW + IMAGE_END).contains(&context.rip) {
-            return Err(self.end(StubError::Trespass));
+            return Err(self.kill_with_error(StubError::Trespass));
         }
         Ok(exit)
     }
@@ -244,13 +247,14 @@ impl Stub {
             return self.stops.wait_unless(remaining(), bell);
         };
         watchdog.arm(deadline, self.grace);
-        let has_stopped = self.stops.block();
+        let has_stopped = self.stops.wait_without_timeout();
         watchdog.disarm();
         Ok(has_stopped? || self.stops.wait(remaining())?)
     }
 
-    /// Returns a function by which any thread stops guest code with [`Exit::Time`]: at once, or at
-    /// the next entry. It never blocks, and does nothing after the process has ended.
+    /// Returns a function that any thread can call to stop guest code with [`Exit::Time`]. The stop
+    /// happens immediately if guest code is running, and otherwise at the next entry. The function
+    /// never blocks, and does nothing after the process has ended.
     pub fn interrupter(&self) -> impl Fn() + Send + Sync + use<> {
         self.process.remote_alarm()
     }
@@ -285,33 +289,34 @@ impl Stub {
         if self.process.has_ended() {
             return Err(StubError::Ended);
         }
-        let mappings = self.orders.drain(..).map(|order| order.call());
-        let cpuid = self.cpuid_order.take().map(trap_cpuid);
-        let rdtsc = self.rdtsc_order.take().map(trap_rdtsc);
-        self.control.order(mappings.chain(cpuid).chain(rdtsc));
+        let mappings = self.orders.drain(..).map(|order| order.to_syscall());
+        let cpuid = self.cpuid_order.take().map(cpuid_trap_syscall);
+        let rdtsc = self.rdtsc_order.take().map(rdtsc_trap_syscall);
+        self.control
+            .write_commands(mappings.chain(cpuid).chain(rdtsc));
         self.control.clear_status();
         for _ in 0..RESUME_ATTEMPTS {
-            // SIGSTOP and the cgroup freezer interrupt the call in which the stub waits; the stub
-            // then repeats it.
+            // SIGSTOP and the cgroup freezer interrupt the system call in which the stub waits. The
+            // stub then repeats the call, so wait for that and try again.
             while !self.stops.resume()? {
                 self.expect_stop()?;
             }
             wait(self)?;
-            // Linux can accept a response to an interrupted call and then discard it
-            // (`seccomp_do_user_notification`). The repeated call looks like the next stop, except
-            // that the stub has written no status.
+            // Linux can accept the response to an interrupted call and then discard it (see
+            // `seccomp_do_user_notification`). The restarted call looks like the next stop, except
+            // that the stub has written no status. Resume the stub again in that case.
             let told = self.control.stop_report();
             if told.signal != NO_STATUS {
                 return Ok(told);
             }
         }
-        Err(self.end(StubError::Ended))
+        Err(self.kill_with_error(StubError::Ended))
     }
 
     /// Waits for a stub that is about to stop without running any more guest code.
     fn expect_stop(&mut self) -> Result<(), StubError> {
-        // Count the grace period down in steps, so that time in which the VMM is frozen does not
-        // use it up.
+        // Count the grace period down in steps instead of using a deadline, so that it does not
+        // expire while the VMM itself is frozen.
         let mut grace = self.grace;
         let computed = self.process.user_time();
         while !self.stops.wait(SHORT_STEP)? {
@@ -319,23 +324,23 @@ impl Stub {
             let blocks_signal =
                 self.process.user_time().saturating_sub(computed) > BLOCKED_SIGNAL_CPU_TIME;
             if blocks_signal || self.process.exit_code_if_ended().is_some() || grace.is_zero() {
-                return Err(self.end(StubError::Ended));
+                return Err(self.kill_with_error(StubError::Ended));
             }
         }
         Ok(())
     }
 
-    fn end(&mut self, error: StubError) -> StubError {
+    fn kill_with_error(&mut self, error: StubError) -> StubError {
         self.process.end();
         error
     }
 }
 
-/// An empty memfd that can be executed, also where `vm.memfd_noexec` is 1.
+/// Creates an empty, executable memfd. This works even if `vm.memfd_noexec` is 1.
 fn executable_file() -> Result<OwnedFd, StubError> {
     let create = |flags| memfd_create("user-stub", MemfdFlags::CLOEXEC | flags);
     let file = match create(MemfdFlags::EXEC) {
-        // Before Linux 6.3.
+        // Kernels before Linux 6.3 reject `MFD_EXEC`, so retry without it.
         Err(Errno::INVAL) => create(MemfdFlags::empty()),
         file => file,
     };
@@ -355,7 +360,7 @@ fn executable_file() -> Result<OwnedFd, StubError> {
 const RESUME_ATTEMPTS: usize = 64;
 /// Interval for checking a starting process.
 const STEP: Duration = Duration::from_millis(20);
-/// Interval for checking a process that should stop.
+/// The polling interval while waiting for a stub that is expected to stop.
 const SHORT_STEP: Duration = Duration::from_millis(2);
 /// If a program uses more CPU time than this after being signalled, it must have blocked the
 /// signal. The value allows for hosts that account CPU time in ticks of up to 10 ms.

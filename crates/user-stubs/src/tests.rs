@@ -19,7 +19,7 @@ macro_rules! program {
     ($name:ident: $($line:literal)+) => {
         global_asm!(
             ".pushsection .rodata",
-            // Allows alignment within programs.
+            // Align the start, so that `.balign` within a program is relative to that start.
             ".balign 64",
             concat!("user_stubs_test_", stringify!($name), ":"),
             $($line,)+
@@ -75,7 +75,8 @@ program!(exceptions:
 
 program!(traps:
     "int3"
-    // INT n with 3 and 4, and INT1, as bytes, since assemblers would use shorter encodings.
+    // INT 3, INT 4 and INT1 are written as bytes, because assemblers would choose shorter
+    // encodings.
     ".byte 0xcd, 3, 0xcd, 4, 0xf1"
     "nop"
 );
@@ -104,7 +105,8 @@ program!(idle: "syscall");
 
 program!(features: "xor eax, eax" "cpuid" "syscall");
 
-/// Addresses of programs and their data, which follow each other in the file.
+/// The addresses at which the test program and its data are mapped. In the memory file, the data
+/// page follows the code page.
 const CODE: u64 = 0x40_0000;
 const DATA: u64 = 0x50_0000;
 const PAGE: u64 = 4096;
@@ -130,7 +132,8 @@ struct Test {
 }
 
 impl Test {
-    /// Returns `None` if the host does not support stubs.
+    /// Creates a stub that is ready to run `code`. Returns `None` if the host does not support
+    /// stubs.
     fn new(code: &[u8]) -> Option<Self> {
         let memory = File::from(memfd_create("memory", MemfdFlags::CLOEXEC).unwrap());
         ftruncate(&memory, 1 << 30).unwrap();
@@ -168,7 +171,7 @@ impl Test {
 }
 
 #[test]
-fn cpuid_is_trapped_unless_the_monitor_allows_it() {
+fn cpuid_traps_unless_the_vmm_disables_the_trap() {
     let Some(mut test) = Test::new(features()) else {
         return;
     };
@@ -268,7 +271,7 @@ fn all_guest_registers_are_transferred() {
     let context = &test.context;
     let mut expected: [u64; 16] = std::array::from_fn(|at| at as u64 * 0x1111);
     (expected[0], expected[15]) = (11, (4 + 14) * 0x1111);
-    // The registers that SYSCALL changes.
+    // SYSCALL overwrites RCX and R11.
     (expected[1], expected[11]) = (context.rip + 2, context.gpr[11]);
     assert_eq!(context.gpr, expected);
     assert_eq!(context.rflags & 0x401, 0x401, "CF and DF");
@@ -317,7 +320,7 @@ fn exceptions_leave_rip_at_their_instruction() {
         return;
     };
     test.context.gpr[3] = 1 << 63;
-    // The flag that POPFQ loads: TF.
+    // Store the value that POPFQ will load, which has TF set.
     test.memory
         .write_all_at(&0x102_u64.to_le_bytes(), PAGE)
         .unwrap();
@@ -439,7 +442,8 @@ fn running_out_of_host_mappings_preserves_guest_registers() {
         return;
     };
     let before = test.context.clone();
-    // No two adjacent pages are adjacent in the file, so the host cannot merge their mappings.
+    // Map adjacent pages to file offsets that are not consecutive, so that the host cannot merge
+    // the mappings.
     let result = (0..1 << 18).try_for_each(|page: u64| {
         let place = (0, (page % 2) * PAGE);
         test.stub.map(0x1000_0000 + page * PAGE, PAGE, place, READ)

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::process::Remote;
 use crate::stub::BLOCKED_SIGNAL_CPU_TIME;
 
-/// How late a time limit may be noticed.
+/// The maximum delay with which an expired time limit may be noticed.
 const SLACK: Duration = Duration::from_micros(200);
 /// The interval for checking a stub that should have stopped.
 const STEP: Duration = Duration::from_millis(4);
@@ -27,7 +27,7 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     entry: Option<Entry>,
-    /// When the thread wakes by itself.
+    /// The time at which the watchdog thread will next wake up if it is not notified.
     wakes_at: Option<Instant>,
     is_dropped: bool,
 }
@@ -39,18 +39,18 @@ struct Entry {
     /// it up.
     grace: Duration,
     is_signalled: bool,
-    /// The stub's user time at the first check after the signal.
+    /// The stub's user-mode CPU time at the first check after it was signalled.
     computed: Option<Duration>,
 }
 
 impl Watchdog {
     /// Starts the thread. Returns `None` if the VMM must poll instead.
     pub(crate) fn start(process: Remote) -> Option<Self> {
-        static IS_SUPPORTED: LazyLock<bool> = LazyLock::new(exit_ends_receive);
+        static IS_SUPPORTED: LazyLock<bool> = LazyLock::new(receive_returns_on_exit);
         let shared = IS_SUPPORTED.then(Arc::<Shared>::default)?;
         let watchdog = Self(Arc::clone(&shared));
         let builder = thread::Builder::new().name("watchdog".into());
-        builder.spawn(move || shared.watch(&process)).ok()?;
+        builder.spawn(move || shared.run_watchdog(&process)).ok()?;
         Some(watchdog)
     }
 
@@ -87,14 +87,14 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn watch(&self, process: &Remote) {
+    fn run_watchdog(&self, process: &Remote) {
         let mut state = self.lock();
         while !state.is_dropped {
             let now = Instant::now();
             state.wakes_at = match &mut state.entry {
-                Some(entry) => Some(entry.enforce(process, now)),
-                // Keep the timer between entries, because the next entry will probably have the
-                // same deadline.
+                Some(entry) => Some(entry.enforce_deadline(process, now)),
+                // While no guest code is running, keep the wake-up time, because the next entry
+                // will probably have the same deadline.
                 None => state.wakes_at.filter(|&at| at > now),
             };
             let time = state.wakes_at.map_or(Duration::MAX, |at| at - now);
@@ -106,7 +106,7 @@ impl Shared {
 
 impl Entry {
     /// Signals or kills the stub if a deadline has passed, and returns the time of the next check.
-    fn enforce(&mut self, process: &Remote, now: Instant) -> Instant {
+    fn enforce_deadline(&mut self, process: &Remote, now: Instant) -> Instant {
         if now < self.deadline {
             return self.deadline;
         }
@@ -128,7 +128,7 @@ impl Entry {
 
 /// Whether `SECCOMP_IOCTL_NOTIF_RECV` returns when the process exits. On older hosts it blocks
 /// forever.
-fn exit_ends_receive() -> bool {
+fn receive_returns_on_exit() -> bool {
     // SAFETY: plain data, for which zeros are valid.
     let mut names: libc::utsname = unsafe { std::mem::zeroed() };
     // SAFETY: the call writes to `names` and keeps no pointer to it. A failure leaves it empty.

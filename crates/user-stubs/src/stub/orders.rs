@@ -2,7 +2,7 @@
 
 use super::Stub;
 use crate::StubError;
-use crate::commands::{Command, is_free, protection};
+use crate::commands::{Command, is_outside_reserved_area, protection};
 use crate::context::Rights;
 use crate::layout::{ORDERS_MAX, PAGE, REACH, WINDOW, WORDS};
 use crate::process::hides_cpuid;
@@ -27,11 +27,11 @@ impl Stub {
         (file, offset): (usize, u64),
         rights: Rights,
     ) -> Result<(), StubError> {
-        self.order_mapping(at, length, (file, offset, protection(rights)))
+        self.queue_mapping(at, length, (file, offset, protection(rights)))
     }
 
-    /// Like [`map`](Self::map), for code that guest code cannot read. Hosts without protection keys
-    /// still allow loads.
+    /// Like [`map`](Self::map), but guest code can only execute the pages, not read them. On hosts
+    /// without protection keys, the pages remain readable.
     ///
     /// # Errors
     ///
@@ -42,10 +42,10 @@ impl Stub {
         length: u64,
         (file, offset): (usize, u64),
     ) -> Result<(), StubError> {
-        self.order_mapping(at, length, (file, offset, libc::PROT_EXEC))
+        self.queue_mapping(at, length, (file, offset, libc::PROT_EXEC))
     }
 
-    fn order_mapping(
+    fn queue_mapping(
         &mut self,
         at: u64,
         length: u64,
@@ -55,7 +55,7 @@ impl Stub {
         assert!(file < self.files, "there is no file {file}");
         assert!(offset.is_multiple_of(PAGE), "an offset of whole pages");
         let from = Some(from);
-        self.order(Command { at, length, from })
+        self.queue_command(Command { at, length, from })
     }
 
     /// Unmaps `length` bytes at `at`, before guest code runs again.
@@ -69,18 +69,18 @@ impl Stub {
     /// Like [`map`](Self::map).
     pub fn unmap(&mut self, at: u64, length: u64) -> Result<(), StubError> {
         let from = None;
-        self.order(Command { at, length, from })
+        self.queue_command(Command { at, length, from })
     }
 
-    /// Sets whether CPUID stops guest code, which is the default, or returns the host's features.
-    /// On a host that is itself a virtual machine the trap makes every stop much slower. Without
-    /// effect unless the host [hides CPUID](crate::hides_cpuid).
+    /// Sets whether CPUID stops guest code (the default) or returns the host's features. If the
+    /// host is itself a virtual machine, the trap makes every stop much slower. This has no effect
+    /// unless the host [can hide CPUID](crate::hides_cpuid).
     pub fn trap_cpuid(&mut self, is_trapped: bool) {
         self.cpuid_order = hides_cpuid().then_some(is_trapped);
     }
 
-    /// Sets whether RDTSC and RDTSCP stop guest code, which is the default, or read the host's
-    /// counter. This trap slows stops, too.
+    /// Sets whether RDTSC and RDTSCP stop guest code (the default) or read the host's counter. Like
+    /// the CPUID trap, this trap makes stops slower.
     pub fn trap_rdtsc(&mut self, is_trapped: bool) {
         self.rdtsc_order = Some(is_trapped);
     }
@@ -88,16 +88,17 @@ impl Stub {
     /// The address at which guest code can read the [published](Self::publish) words.
     pub const PUBLISHED: u64 = WINDOW + WORDS;
 
-    /// Sets four words that guest code can read, but not write.
+    /// Publishes four words that guest code can read at [`PUBLISHED`](Self::PUBLISHED), but cannot
+    /// write.
     pub fn publish(&mut self, words: [u64; 4]) {
         self.control.publish(words);
     }
 
-    fn order(&mut self, mut order: Command) -> Result<(), StubError> {
+    fn queue_command(&mut self, mut order: Command) -> Result<(), StubError> {
         let is_whole = (order.at | order.length).is_multiple_of(PAGE) && order.length > 0;
         assert!(is_whole, "a mapping has whole pages");
         assert!(
-            is_free(order.at, order.length),
+            is_outside_reserved_area(order.at, order.length),
             "no room at {:#x}",
             order.at
         );
@@ -105,7 +106,7 @@ impl Stub {
             let mut part = order;
             part.length = order.length.min(REACH - PAGE);
             let last = self.orders.last_mut();
-            if !last.is_some_and(|last| last.extend(&part)) {
+            if !last.is_some_and(|last| last.try_merge(&part)) {
                 // Two slots are reserved for the CPUID and RDTSC trap commands.
                 if self.orders.len() == ORDERS_MAX - 2 {
                     self.run_commands()?;

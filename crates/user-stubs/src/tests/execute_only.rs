@@ -1,4 +1,4 @@
-//! Code that the program cannot read.
+//! Tests execute-only mappings, which the program can run but not read.
 
 use super::*;
 

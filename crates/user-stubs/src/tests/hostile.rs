@@ -36,7 +36,8 @@ program!(deaf:
     "2: jmp 2b"
 );
 
-/// The page in the file that no program was given, and the address at which programs try to map it.
+/// `SECRET` is the index of a page in the memory file that programs must not access. `WANTED` is
+/// the address at which they try to map it.
 const SECRET: u64 = 9;
 const WANTED: u64 = 0x60_0000;
 
@@ -47,7 +48,8 @@ fn hostile_program() -> Option<Test> {
     Some(test)
 }
 
-/// Prepares an `mmap` of the secret page, with a system call's number and the address to call from.
+/// Sets up the registers for an `mmap` of the secret page. `call` is the system call number, and
+/// `from` is the address that the program jumps to in order to make the call.
 fn prepare_secret_mmap(test: &mut Test, call: i64, from: u64) {
     let flags = libc::MAP_SHARED | libc::MAP_FIXED;
     let gpr = &mut test.context.gpr;
@@ -140,7 +142,7 @@ fn stub_commands_cannot_be_replayed() {
         return;
     };
     test.context.rip = CODE + 16;
-    // The program once had the page, and its kernel has removed it since.
+    // Give the program the secret page at first, and then unmap it, as its kernel might.
     test.stub
         .map(WANTED, PAGE, (0, SECRET * PAGE), WRITE)
         .unwrap();
@@ -148,7 +150,7 @@ fn stub_commands_cannot_be_replayed() {
     assert_eq!(test.first_word_of_page(1), 0x77);
     test.memory.write_all_at(&[0], PAGE).unwrap();
     test.stub.unmap(WANTED, PAGE).unwrap();
-    // Repeats the same call, with RBX at each command.
+    // Make the program repeat that `mmap`, with RBX pointing at each command slot in turn.
     for order in 0..4 {
         let Some(mut again) = hostile_program() else {
             return;
@@ -193,7 +195,8 @@ fn stub_pages_are_immutable() {
 
 #[test]
 fn program_blocking_signals_is_killed() {
-    // Uses its own frame, with all signals blocked, for `rt_sigreturn`, and loops forever.
+    // The program calls `rt_sigreturn` with a forged frame that blocks all signals, and then loops
+    // forever.
     kill_deaf_program(true);
     kill_deaf_program(false);
 }
@@ -222,7 +225,7 @@ fn kill_deaf_program(polls: bool) {
     assert!(ends.is_some(), "its time is up, and it runs on");
 }
 
-/// Makes the stub's system call for a stop itself.
+/// Makes the program jump to the stub's own stop system call.
 fn feigned_stop(test: &mut Test) {
     test.context.gpr[0] = STOP.unsigned_abs();
     test.context.gpr[5] = sites().told - 2;
@@ -230,7 +233,7 @@ fn feigned_stop(test: &mut Test) {
 
 #[test]
 fn forged_stop_call_does_not_expose_secret_page() {
-    // The program imitates the stub's stop call, which really does stop it.
+    // The program forges the stub's stop call, which does stop it like a real one.
     let Some(mut test) = hostile_program() else {
         return;
     };
@@ -240,8 +243,8 @@ fn forged_stop_call_does_not_expose_secret_page() {
 
 #[test]
 fn program_cannot_run_after_reporting_a_stop() {
-    // With TF set, the program is interrupted right after the call that reports a stop, and so
-    // reports it twice.
+    // The program sets TF, so it traps right after its forged stop call, and the stub reports a
+    // second stop.
     let Some(mut test) = Test::new(twice()) else {
         return;
     };

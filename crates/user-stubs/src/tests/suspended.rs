@@ -6,7 +6,8 @@ use crate::layout::STOP;
 
 program!(counter: "inc rbx" "mov rdx, [0x500000]" "syscall");
 
-// Repeats the stub's call on its first run only, as the host does after it has lost a response.
+// On its first run only, this program repeats the stub's stop call. That imitates the host
+// restarting the call after it has lost the response.
 program!(restarted:
     "bts dword ptr [0x500000], 0"
     "jc 2f"
