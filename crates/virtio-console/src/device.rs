@@ -1,4 +1,4 @@
-//! The device and its configuration: virtio 1.3, 5.3.
+//! The console device and its configuration space (virtio 1.3, section 5.3).
 
 use virtqueue::features::Negotiated;
 
@@ -37,7 +37,7 @@ pub struct ConsoleSize {
 pub struct ConsoleCounters {
     /// Bytes of output.
     pub output_bytes: u64,
-    /// Number of calls that passed on output.
+    /// Number of times that a batch of output was passed to the terminal.
     pub output_runs: u64,
     /// Bytes of input read by the guest.
     pub input_bytes: u64,
@@ -46,7 +46,7 @@ pub struct ConsoleCounters {
 }
 
 impl VirtioConsole {
-    /// The device id of the specification: 5.3.1.
+    /// The virtio device ID of a console (section 5.3.1 of the specification).
     pub const DEVICE_TYPE: u16 = 3;
     /// Number of queues for one port.
     pub const QUEUES: u16 = 2;
@@ -109,7 +109,7 @@ impl VirtioConsole {
         self.transmitter = Transmitter::default();
     }
 
-    /// Reads the configuration: 5.3.4. Bytes beyond its end are 0.
+    /// Reads from the configuration space (section 5.3.4). Bytes beyond its end read as 0.
     pub fn read_config(&self, offset: u64, data: &mut [u8]) {
         let size = [self.size.columns, self.size.rows].map(u16::to_le_bytes);
         let from = usize::try_from(offset).unwrap_or(usize::MAX);
@@ -147,7 +147,7 @@ impl VirtioConsole {
     }
 }
 
-// Queue numbers: 5.3.2.
+// The queue indices (section 5.3.2).
 pub(crate) const RECEIVE: usize = 0;
 pub(crate) const TRANSMIT: usize = 1;
 /// Offset of `emerg_wr`.

@@ -1,4 +1,4 @@
-//! Input for a guest.
+//! Delivers input to the guest through the receive queue.
 
 use std::collections::VecDeque;
 
@@ -38,13 +38,13 @@ impl VirtioConsole {
     }
 }
 
-/// The device's end of a receive queue.
+/// The device-side state of a receive queue.
 #[derive(Debug)]
 pub(crate) struct Receiver {
     /// Input that has not been delivered yet.
     pub(crate) input: VecDeque<u8>,
-    /// Whether kicks for receive buffers are enabled: there is input, and there were too few
-    /// buffers.
+    /// Whether kicks for receive buffers are enabled, because input is pending and the driver has
+    /// provided too few buffers.
     pub(crate) waits_for_buffers: bool,
     /// Scratch space, reused to avoid allocations.
     chain: Option<Chain>,
@@ -88,29 +88,29 @@ impl Receiver {
     ) -> Result<Notify, QueueError> {
         let chain = self.chain.take();
         let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
-        let delivered = self.deliver(queue, &mut chain, memory, counts);
+        let delivered = self.deliver_input(queue, &mut chain, memory, counts);
         self.chain = Some(chain);
         delivered?;
         Ok(queue.flush()?)
     }
 
-    fn deliver<R: Ring, M: GuestMemory + ?Sized>(
+    fn deliver_input<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         chain: &mut Chain,
         memory: &M,
         counts: &mut ConsoleCounters,
     ) -> Result<(), QueueError> {
-        // Each chain that is not skipped takes at least one byte, so the loop ends even if the
-        // driver keeps adding chains.
+        // This loop ends even if the driver keeps adding chains, because each chain that is not
+        // skipped consumes at least one byte of input.
         let mut empty = EmptyChains::new(queue);
         while !self.input.is_empty() {
             if let Some(head) = queue.pop(chain)? {
                 if empty.should_skip(chain) {
                     counts.malformed += 1;
-                    complete(queue, head, 0)?;
+                    complete_chain(queue, head, 0)?;
                 } else {
-                    self.fill(queue, head, chain, memory, counts)?;
+                    self.fill_chain(queue, head, chain, memory, counts)?;
                 }
                 continue;
             }
@@ -125,7 +125,7 @@ impl Receiver {
         Ok(())
     }
 
-    fn fill<R: Ring, M: GuestMemory + ?Sized>(
+    fn fill_chain<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         head: Head,
@@ -137,19 +137,20 @@ impl Receiver {
         let length = room.min(self.input.len());
         let piece = &self.input.make_contiguous()[..length];
         let written = chain.write(memory, 0, piece).unwrap_or(0);
-        // Input for a buffer that is not in memory is lost.
+        // Consume the input even if the write failed, so input for a buffer outside guest memory is
+        // lost.
         self.input.drain(..length.max(1));
         counts.input_bytes += written as u64;
         counts.malformed += u64::from(written == 0);
-        complete(queue, head, written)
+        complete_chain(queue, head, written)
     }
 }
 
 /// Counts zero-length chains. The device returns them unused, and keeps its data for the next
 /// chain.
 pub(crate) struct EmptyChains {
-    /// The number of chains that may still be skipped. Before the flush, a driver cannot add more
-    /// than the queue has descriptors.
+    /// The number of chains that may still be skipped. It starts at the queue size, because a
+    /// driver cannot add more chains than that before the queue is flushed.
     left: u16,
 }
 
@@ -167,8 +168,9 @@ impl EmptyChains {
     }
 }
 
-/// Returns a buffer that contains `written` bytes, which never exceed its length.
-pub(crate) fn complete<R: Ring>(
+/// Returns a chain to the driver as used, with `written` bytes written. `written` never exceeds the
+/// chain's length.
+pub(crate) fn complete_chain<R: Ring>(
     queue: &mut DeviceQueue<R>,
     head: Head,
     written: usize,

@@ -1,4 +1,4 @@
-//! Output of a guest.
+//! Passes the guest's output from the transmit queue to the terminal.
 
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
@@ -60,8 +60,8 @@ impl Transmitter {
         self.serve(queue, memory, &mut |text| terminal.show(text), counts)
     }
 
-    /// Like [`write_to`](Self::write_to), but interrupts the driver only after it had time to see
-    /// that its buffers are free.
+    /// Like [`write_to`](Self::write_to), but delays the interrupt, so that a polling driver has
+    /// time to reclaim its buffers first.
     pub(crate) fn write_to_delaying_interrupt<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         terminal: &mut dyn Terminal,
@@ -80,7 +80,7 @@ impl Transmitter {
             _ => Notify::Idle,
         };
         if terminal.has_room() {
-            self.take(queue, memory, &mut |text| terminal.show(text), counts)?;
+            self.drain_queue(queue, memory, &mut |text| terminal.show(text), counts)?;
             if queue.flush_without_interrupt()? {
                 self.owed_since = Some(now);
             }
@@ -102,11 +102,11 @@ impl Transmitter {
         show: &mut dyn FnMut(&[u8]),
         counts: &mut ConsoleCounters,
     ) -> Result<Notify, QueueError> {
-        self.take(queue, memory, show, counts)?;
+        self.drain_queue(queue, memory, show, counts)?;
         Ok(queue.flush()?)
     }
 
-    fn take<R: Ring, M: GuestMemory + ?Sized>(
+    fn drain_queue<R: Ring, M: GuestMemory + ?Sized>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         memory: &M,
@@ -117,7 +117,7 @@ impl Transmitter {
         let mut chain = chain.unwrap_or_else(|| Chain::new(queue.config()));
         let served = self.write_pending(queue, &mut chain, memory, show, counts);
         self.chain = Some(chain);
-        self.end_run(show, counts);
+        self.flush_output(show, counts);
         served
     }
 
@@ -132,11 +132,11 @@ impl Transmitter {
         queue.disable_kicks()?;
         let before = counts.output_bytes;
         let mut chains = 0;
-        // Limited, so that a driver that adds output continuously cannot keep the device in this
-        // loop.
+        // Limit the number of bytes and chains, so that a driver that keeps adding output cannot
+        // keep the device in this loop.
         while counts.output_bytes - before < CALL_MAX && chains < queue.config().config().size {
             let served = queue.serve(chain, BATCH, |chain| {
-                self.add(chain, memory, show, counts);
+                self.append_chain(chain, memory, show, counts);
                 0
             })?;
             chains += served;
@@ -149,7 +149,7 @@ impl Transmitter {
     }
 
     /// Adds a buffer to the pending output.
-    fn add<M: GuestMemory + ?Sized>(
+    fn append_chain<M: GuestMemory + ?Sized>(
         &mut self,
         chain: &Chain,
         memory: &M,
@@ -159,7 +159,7 @@ impl Transmitter {
         let there = usize::try_from(chain.readable_bytes()).unwrap_or(usize::MAX);
         let length = there.min(CHAIN_MAX);
         if self.run.len() + length > RUN_MAX {
-            self.end_run(show, counts);
+            self.flush_output(show, counts);
         }
         let start = self.run.len();
         self.run.resize(start + length, 0);
@@ -171,7 +171,7 @@ impl Transmitter {
         counts.output_bytes += (self.run.len() - start) as u64;
     }
 
-    fn end_run(&mut self, show: &mut dyn FnMut(&[u8]), counts: &mut ConsoleCounters) {
+    fn flush_output(&mut self, show: &mut dyn FnMut(&[u8]), counts: &mut ConsoleCounters) {
         if !self.run.is_empty() {
             counts.output_runs += 1;
             show(&self.run);

@@ -1,4 +1,5 @@
-//! A device with several named ports: virtio 1.3, 5.3, with `VIRTIO_CONSOLE_F_MULTIPORT`.
+//! A console device with multiple named ports (`VIRTIO_CONSOLE_F_MULTIPORT` in virtio 1.3, section
+//! 5.3).
 
 mod control;
 mod state;
@@ -26,14 +27,16 @@ pub use state::{InvalidSerialState, SerialState};
 pub struct VirtioSerial {
     features: Negotiated<SerialFeatures>,
     ends: Vec<PortEndpoint>,
-    /// Whether the driver supports ports.
+    /// Whether the driver has reported with `DEVICE_READY` that it is ready for control messages
+    /// about ports.
     is_ready: bool,
-    /// Whether kicks for control message buffers are enabled: there are messages, and there were
-    /// too few buffers.
+    /// Whether kicks for control message buffers are enabled, because messages are pending and the
+    /// driver has provided too few buffers.
     waits_for_buffers: bool,
-    /// Whether a call reached its limit with control messages left in the queue.
+    /// Whether the control queue must be served again, because the last call reached its limit and
+    /// left messages in it.
     control_pending: bool,
-    /// Reused storage, by direction.
+    /// Descriptor chain buffers for the control receive and transmit queues, reused between calls.
     chains: [Option<Chain>; 2],
     counts: ConsoleCounters,
 }
@@ -93,7 +96,7 @@ impl Port {
         }
     }
 
-    /// Creates a console, `hvc0` for the first one.
+    /// Creates a console port. In Linux, the first console port appears as `hvc0`.
     #[must_use]
     pub fn console(number: u16) -> Self {
         Self {
@@ -174,7 +177,7 @@ impl PortEndpoint {
         }
     }
 
-    /// The numbers of the receive and transmit queues: 5.3.2.
+    /// Returns the indices of this port's receive and transmit queues (section 5.3.2).
     fn queues(&self) -> [usize; 2] {
         let receive = match self.port.number {
             0 => 0,

@@ -14,19 +14,21 @@ pub trait Terminal {
     /// Shows output of the guest.
     fn show(&mut self, text: &[u8]);
 
-    /// Shows a byte of an emergency write, which a driver may use before it has any queue: 5.3.4.
+    /// Shows a byte from an emergency write (section 5.3.4). A driver may use emergency writes
+    /// before it has set up any queue.
     fn show_emergency(&mut self, byte: u8) {
         self.show(&[byte]);
     }
 
-    /// Returns whether to deliver input now. Linux discards input until a program reads it, which
-    /// usually writes something first.
+    /// Returns whether input should be delivered now. Linux discards input that arrives before a
+    /// program reads from the console, and such a program usually writes some output first.
     fn has_input(&self) -> bool;
 
     /// The pending input; the device removes as much from the front as it can deliver.
     fn input(&mut self) -> &mut VecDeque<u8>;
 
-    /// Returns whether more output can be shown. Until then it waits in the guest's queue.
+    /// Returns whether the terminal can accept more output. While it cannot, output stays in the
+    /// guest's queue.
     fn has_room(&self) -> bool {
         true
     }
@@ -37,7 +39,7 @@ pub trait Terminal {
         true
     }
 
-    /// A program of the guest has opened or closed a [port](crate::Port).
+    /// Called when a program in the guest has opened or closed the [port](crate::Port).
     fn opened(&mut self, _is_open: bool) {}
 
     /// Returns why output was lost since the last call, for instance because of a full disk.
@@ -59,7 +61,8 @@ impl VirtioDevice for VirtioConsole {
         self.read_config(offset, data);
     }
 
-    /// Ignores emergency writes: [`configure`](Serve::configure) shows them.
+    /// Writes to the configuration space. Emergency writes are ignored here, because
+    /// [`configure`](Serve::configure) shows them.
     fn write_config(&mut self, offset: u64, data: &[u8]) {
         let _ = self.write_config(offset, data);
     }

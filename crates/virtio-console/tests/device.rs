@@ -258,7 +258,7 @@ fn unusable_buffers_are_returned() {
 }
 
 #[test]
-fn malformed_chain_needs_reset_after_earlier_output() {
+fn malformed_chain_fails_but_earlier_output_is_shown() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     machine.add_output(0, b"before");
@@ -281,7 +281,7 @@ fn malformed_chain_needs_reset_after_earlier_output() {
 }
 
 #[test]
-fn config_has_size_and_emergency_write() {
+fn config_space_reports_size_and_accepts_emergency_writes() {
     let memory = memory();
     let mut machine = Machine::new(&memory, ConsoleFeatures::VERSION_1);
     let size = ConsoleSize {

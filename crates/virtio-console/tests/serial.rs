@@ -1,4 +1,4 @@
-//! A device with several ports, tested with our own driver side.
+//! Tests the multiport device with a simulated driver.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -49,7 +49,7 @@ struct Machine<'m> {
     peers: Vec<Peer>,
     memory: &'m GuestMemoryMmap,
     queues: Vec<(DriverQueue<TestRing<'m>>, DeviceQueue<TestRing<'m>>)>,
-    /// Addresses of the buffers for the device, by queue and id.
+    /// The addresses of the receive buffers given to the device, by queue and buffer ID.
     room: HashMap<(usize, u16), GuestAddress>,
 }
 
@@ -96,7 +96,7 @@ impl<'m> Machine<'m> {
         self.serve(queue);
     }
 
-    /// Sends the device a control message about a port: 5.3.6.2.
+    /// Sends the device a control message for `port` (section 5.3.6.2).
     fn send_control(&mut self, port: u32, event: u16, value: u16) {
         let mut message = port.to_le_bytes().to_vec();
         message.extend([event, value].map(u16::to_le_bytes).as_flattened());
@@ -192,7 +192,7 @@ fn control_queue_announces_ports_names_and_open_state() {
 }
 
 #[test]
-fn ports_carry_bytes_both_ways_once_they_are_open() {
+fn port_carries_output_at_once_and_input_only_while_open() {
     let memory = memory();
     let mut machine = Machine::new(&memory);
     machine.send_control(0, 0, 1);

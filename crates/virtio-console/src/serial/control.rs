@@ -1,23 +1,24 @@
-//! Control messages about ports: virtio 1.3, 5.3.6.2.
+//! Handles the control messages that manage ports (virtio 1.3, section 5.3.6.2).
 
 use virtqueue::vm_memory::GuestMemory;
 use virtqueue::{Chain, DeviceQueue, Notify, Pending, QueueError, Ring};
 
 use super::{Port, PortEndpoint, Ports, VirtioSerial};
-use crate::input::{EmptyChains, complete};
+use crate::input::{EmptyChains, complete_chain};
 
-/// The state of a port's control messages. Messages to the driver are derived from it, so they do
-/// not accumulate if a driver does not read them.
+/// The state of the control message exchange for one port. Messages to the driver are generated
+/// from this state instead of being queued, so they do not accumulate if the driver does not read
+/// them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub(super) struct Talk {
     /// Whether the driver was told that the port exists.
     is_added: bool,
-    /// Whether the driver has made the port ready.
+    /// Whether the driver has reported that the port is ready.
     is_ready: bool,
     is_console_told: bool,
     is_name_told: bool,
-    /// The connection state of the host side that was last reported to the driver.
+    /// Whether the host side was connected, according to the last message sent to the driver.
     is_connected_told: bool,
     /// Whether a program of the guest has the port open.
     pub(super) is_open: bool,
@@ -47,7 +48,7 @@ impl VirtioSerial {
             let mut message = [0; 8];
             let length = chain.read(memory, 0, &mut message);
             if length.is_ok_and(|length| length == message.len()) {
-                self.take(message, ports);
+                self.handle_control_message(message, ports);
             } else {
                 self.counts.malformed += 1;
             }
@@ -58,7 +59,7 @@ impl VirtioSerial {
         Ok(queue.flush()?)
     }
 
-    fn take(&mut self, message: [u8; 8], ports: &mut impl Ports) {
+    fn handle_control_message(&mut self, message: [u8; 8], ports: &mut impl Ports) {
         let [n0, n1, n2, n3, e0, e1, v0, v1] = message;
         let number = u32::from_le_bytes([n0, n1, n2, n3]);
         let (event, is_true) = (u16::from_le_bytes([e0, e1]), [v0, v1] != [0, 0]);
@@ -111,15 +112,15 @@ impl VirtioSerial {
             };
             if empty.should_skip(&chain) {
                 self.counts.malformed += 1;
-                complete(queue, head, 0)?;
+                complete_chain(queue, head, 0)?;
                 continue;
             }
             let end = &mut self.ends[at];
-            let bytes = message.bytes(&end.port);
+            let bytes = message.encode(&end.port);
             let written = chain.write(memory, 0, &bytes).unwrap_or(0);
             self.counts.malformed += u64::from(written < bytes.len());
             end.talk.mark_sent(message);
-            complete(queue, head, written)?;
+            complete_chain(queue, head, written)?;
         }
         if self.next_message(ports).is_none() && std::mem::take(&mut self.waits_for_buffers) {
             queue.disable_kicks()?;
@@ -172,7 +173,7 @@ impl Talk {
 }
 
 impl Message {
-    fn bytes(self, port: &Port) -> Vec<u8> {
+    fn encode(self, port: &Port) -> Vec<u8> {
         let (event, value) = match self {
             Self::Add => (DEVICE_ADD, 1),
             Self::Console => (CONSOLE_PORT, 1),

@@ -34,12 +34,12 @@ pub enum InvalidSerialState {
         /// The rejected feature bits from the saved state.
         features: u64,
     },
-    /// The state is from a device with other ports.
+    /// The state was saved from a device with different ports.
     #[error("the saved device has {saved} ports, this one has {here}")]
     Ports {
-        /// Number of ports in the state.
+        /// The number of ports in the saved state.
         saved: usize,
-        /// Number of ports of this device.
+        /// The number of ports that this device has.
         here: usize,
     },
     /// There is more pending input than allowed.

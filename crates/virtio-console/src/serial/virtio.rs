@@ -16,7 +16,8 @@ impl VirtioDevice for VirtioSerial {
         self.features.accept(SerialFeatures(features))
     }
 
-    /// Columns, rows, and the number of ports: 5.3.4.
+    /// Reads from the configuration space, which holds the columns, the rows and the number of
+    /// ports (section 5.3.4).
     fn read_config(&self, offset: u64, data: &mut [u8]) {
         let mut config = [0; 8];
         config[4..6].copy_from_slice(&self.port_id_count().to_le_bytes());
