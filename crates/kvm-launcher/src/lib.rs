@@ -37,8 +37,9 @@ pub fn exec(
     ExitCode::from(code)
 }
 
-/// Finds a mistyped setting before the program starts.
-fn invalid_setting() -> Option<String> {
+/// Validates the settings in the environment before the program starts. Returns an error message
+/// for the first invalid one.
+fn find_invalid_setting() -> Option<String> {
     let check = |name: &str, choices: &str, is_valid: fn(&str) -> bool| {
         let value = env::var_os(name).filter(|value| !value.is_empty())?;
         let is_invalid = !value.to_str().is_some_and(is_valid);
@@ -64,7 +65,7 @@ fn invalid_setting() -> Option<String> {
 /// Detects a QEMU command line that would livelock. With a userspace APIC, QEMU 7.2 spins after the
 /// first start-up IPI and makes no further request, also on Linux's KVM. The library cannot refuse
 /// that setup: it is valid for other VMMs.
-fn qemu_livelock(program: &OsStr, arguments: &[OsString]) -> Option<String> {
+fn detect_qemu_livelock(program: &OsStr, arguments: &[OsString]) -> Option<String> {
     let properties = |options: &[&str]| -> Vec<&str> {
         let pairs = arguments
             .windows(2)
@@ -97,7 +98,9 @@ fn try_exec(
     arguments: &[OsString],
     embedded: Option<&[u8]>,
 ) -> Result<std::convert::Infallible, (u8, String)> {
-    if let Some(message) = invalid_setting().or_else(|| qemu_livelock(program, arguments)) {
+    if let Some(message) =
+        find_invalid_setting().or_else(|| detect_qemu_livelock(program, arguments))
+    {
         return Err((2, message));
     }
     let name = Path::new(program).display();

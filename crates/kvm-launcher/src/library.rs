@@ -21,19 +21,19 @@ const VARIABLE: &str = "SOFT_KVM_LIBRARY";
 /// If there is no library, or no directory to extract it to. The message includes a remedy.
 pub fn library_path(embedded: Option<&[u8]>) -> io::Result<PathBuf> {
     match (
-        from_environment()?.or_else(find_installed_library),
+        library_from_environment()?.or_else(find_installed_library),
         embedded,
     ) {
-        (Some(path), _) if has_separator(&path) => extract(&fs::read(path)?),
+        (Some(path), _) if has_separator(&path) => extract_library(&fs::read(path)?),
         (Some(path), _) => Ok(path),
-        (None, Some(bytes)) => extract(bytes),
+        (None, Some(bytes)) => extract_library(bytes),
         (None, None) => Err(io::Error::other(format!(
             "{LIBRARY} is not beside this program: install the whole package, or set {VARIABLE}"
         ))),
     }
 }
 
-fn from_environment() -> io::Result<Option<PathBuf>> {
+fn library_from_environment() -> io::Result<Option<PathBuf>> {
     let Some(path) = env::var_os(VARIABLE).filter(|path| !path.is_empty()) else {
         return Ok(None);
     };
@@ -58,7 +58,7 @@ fn has_separator(path: &Path) -> bool {
     path.to_string_lossy().contains([' ', ':'])
 }
 
-fn extract(library: &[u8]) -> io::Result<PathBuf> {
+fn extract_library(library: &[u8]) -> io::Result<PathBuf> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".cache"));
     let cache = env::var_os("XDG_CACHE_HOME")
         .map(PathBuf::from)
@@ -67,7 +67,7 @@ fn extract(library: &[u8]) -> io::Result<PathBuf> {
     let dirs = cache.map(|dir| dir.join("softmetal/lib")).into_iter();
     let mut errors = Vec::new();
     for dir in dirs.chain([temporary]) {
-        match create_private_dir(&dir).and_then(|()| write_once(&dir, library)) {
+        match create_private_dir(&dir).and_then(|()| write_library_if_missing(&dir, library)) {
             Ok(path) => return Ok(path),
             Err(error) => errors.push(format!("{}: {error}", dir.display())),
         }
@@ -99,7 +99,7 @@ fn create_private_dir(dir: &Path) -> io::Result<()> {
 
 /// Writes the library unless it already exists. A hash in the name keeps versions apart. Renaming
 /// keeps concurrent launchers from loading a partial file.
-fn write_once(dir: &Path, library: &[u8]) -> io::Result<PathBuf> {
+fn write_library_if_missing(dir: &Path, library: &[u8]) -> io::Result<PathBuf> {
     let mut hasher = DefaultHasher::new();
     hasher.write(library);
     let path = dir.join(format!("libsoft_kvm-{:016x}.so", hasher.finish()));

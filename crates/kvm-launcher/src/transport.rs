@@ -16,7 +16,7 @@ static INITIAL: OnceLock<Option<OsString>> = OnceLock::new();
 pub(crate) enum Transport {
     Preload,
     Server,
-    /// The server, or the preloaded library on a host that cannot run the server.
+    /// Use the server if the host can run it, and the preloaded library otherwise.
     PreferServer,
 }
 
@@ -49,8 +49,8 @@ pub fn check_in_process(is_filtered: bool) -> Result<Option<String>, String> {
         Some("preload") => Ok(None),
         Some("") => {
             let words: Vec<_> = env::args_os().collect();
-            // Check the arguments as QEMU's too, because QEMU may have been started under another
-            // name.
+            // Also check the arguments as if the program were QEMU, because QEMU may have been
+            // started under another name.
             let name = words.first().map_or_else(|| Path::new(""), Path::new);
             let has_config = words
                 .iter()
@@ -80,8 +80,8 @@ pub fn remember_transport() {
     INITIAL.get_or_init(|| env::var_os(VARIABLE));
 }
 
-/// Returns whether the program works better with the server transport. This looks through wrapper
-/// commands such as `nice`.
+/// Returns whether the program works better with the server transport. For a wrapper command such
+/// as `nice`, the wrapped program is examined instead.
 fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
     // Commands that run another program. Debuggers and `sudo` are omitted, because they do not work
     // under the server.
@@ -90,7 +90,8 @@ fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
         "taskset", "time", "timeout",
     ];
     if !WRAPPERS.contains(&file_name(path)) {
-        // Go makes system calls without the C library.
+        // Go programs and static executables make system calls directly, so the preloaded library
+        // cannot intercept them.
         let lacks_libc = Elf::read(path).is_some_and(|elf| elf.is_go() || elf.is_static());
         return lacks_libc || uses_seccomp(path, arguments);
     }
@@ -105,8 +106,8 @@ fn prefers_server(path: &Path, arguments: &[OsString]) -> bool {
     wrapped.is_some_and(|(path, at)| prefers_server(&path, &arguments[at + 1..]))
 }
 
-/// Whether the program is known to put its VMM under a seccomp filter, with which the preloaded
-/// library cannot run guest code natively.
+/// Returns whether the program is known to run its VMM under a seccomp filter. Under such a filter,
+/// the preloaded library cannot run guest code natively.
 fn uses_seccomp(path: &Path, arguments: &[OsString]) -> bool {
     let words: Vec<_> = arguments
         .iter()
@@ -124,7 +125,7 @@ fn uses_seccomp(path: &Path, arguments: &[OsString]) -> bool {
     match file_name(path) {
         "virsh" | "virt-install" | "libvirtd" | "virtqemud" => true,
         "cloud-hypervisor" => values("seccomp").all(|value| value != "false"),
-        // `kvm` is Debian's link to QEMU.
+        // On Debian, `kvm` is a link to QEMU, so treat it as QEMU.
         name => {
             (name.starts_with("qemu") || name == "kvm") && values("sandbox").any(enables_sandbox)
         }
