@@ -23,7 +23,7 @@ use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 use crate::{PinnedMemory, region_index};
 
-/// The function, unbound from the host's own drivers.
+/// A PCI function of the host that is bound to vfio-pci instead of its usual driver.
 pub struct VfioPciDevice {
     device: VfioDevice,
     container: Arc<VfioContainer>,
@@ -48,7 +48,7 @@ impl VfioPciDevice {
     ///
     /// If the host does not support VFIO, the function does not exist, or access is denied.
     pub fn open(address: &str, ram: Ram) -> Result<Self> {
-        let path = function_path(address)?;
+        let path = pci_sysfs_path(address)?;
         let container = VfioContainer::new(None);
         let container = container.context("the host has no VFIO, or does not let us use it")?;
         let container = Arc::new(container);
@@ -72,7 +72,7 @@ impl VfioPciDevice {
         self.pinned.clone()
     }
 
-    fn signal(&mut self, way: Signalling) -> Result<(), VfioError> {
+    fn configure_interrupts(&mut self, way: Signalling) -> Result<(), VfioError> {
         if let Some((index, _)) = self.signalling.take() {
             self.device.disable_irq(index)?;
         }
@@ -120,7 +120,7 @@ impl AssignedDevice for VfioPciDevice {
     }
 
     fn set_signalling(&mut self, way: Signalling) -> io::Result<()> {
-        self.signal(way).map_err(io::Error::other)
+        self.configure_interrupts(way).map_err(io::Error::other)
     }
 
     fn unmask_pin(&mut self) -> io::Result<()> {
@@ -179,7 +179,7 @@ impl AssignedDevice for VfioPciDevice {
     }
 }
 
-fn function_path(address: &str) -> Result<PathBuf> {
+fn pci_sysfs_path(address: &str) -> Result<PathBuf> {
     let is_valid = !address.is_empty()
         && address
             .bytes()

@@ -22,8 +22,8 @@ pub enum DmaWay {
     /// The device sends a request for each access, which is checked against the guest's current
     /// tables.
     Messages,
-    /// The device maps the guest's memory: all of it, or with an IOMMU the part that the guest's
-    /// tables allow.
+    /// The device maps the guest's memory. Without an IOMMU it maps all of it, and with an IOMMU
+    /// only the part that the guest's tables allow.
     Mapped,
 }
 
