@@ -14,7 +14,8 @@ use crate::tracepoint::{self, Ring};
 
 /// `_IO('v', 0xf0)`, with the operation of `flock` as its argument.
 const IOCTL_FLOCK: i64 = 0x76f0;
-/// A flag in that argument: the caller has already continued, so a conflict is a failure.
+/// A flag in the argument of [`IOCTL_FLOCK`]. It says that the caller's `flock` has already
+/// returned, so the server must treat a conflict as a failure.
 const LATE: i64 = 1 << 8;
 const RETRY_INTERVAL_MS: i64 = 50;
 /// Bounds the wait for another CPU.
@@ -53,10 +54,12 @@ pub fn watch(roots: &[Fd]) -> Result<()> {
     (0..events.len()).all(is_ready).then_some(()).ok_or(EINVAL)
 }
 
-/// This process sleeps only in `poll`, or it would miss a caller. Its children talk to the server.
+/// Intercepts the `flock` calls on one CPU. This process must sleep only in `poll`, or it would
+/// miss a caller, so it leaves requests to the server to child processes.
 fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]) -> Result<()> {
-    move_to(cpu);
-    // Stays open: its release, with these flags, tells the server that this process was killed.
+    pin_to_cpu(cpu);
+    // Keep this descriptor open for as long as the process lives. The server recognizes it by its
+    // flags, and takes its release to mean that this process was killed.
     open(
         roots[roots.len() - 1],
         format_args!("."),
@@ -83,7 +86,7 @@ fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]
         let _ = syscall!(READ, signals, &mut [0_u8; 256], 256);
         for _ in 0..SPINS_MAX {
             if let Some(ring) = rings[cpu] {
-                ring.drain(|caller| tracer.stop(caller));
+                ring.drain(|caller| tracer.interrupt_caller(caller));
             }
             if !rings.iter().flatten().any(Ring::has_records) {
                 break;
@@ -91,13 +94,14 @@ fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]
             core::hint::spin_loop();
         }
         tracer.handle_children();
-        // A CPU that goes offline loses its event. The new one writes to the old ring.
+        // A CPU that goes offline loses its perf event, so open a new event when the CPU comes back
+        // online. Redirect the new event's output to the existing ring, if there is one.
         if polled[1][1] != POLLIN
             && Text::filled(|buffer| syscall!(READ, uevents, buffer, TEXT_MAX))
                 .is_ok_and(|uevent| uevent.as_c_str() == online.as_c_str())
             && let Ok(event) = tracepoint::open_event(id, cpu, roots)
         {
-            move_to(cpu);
+            pin_to_cpu(cpu);
             if events[cpu]
                 .is_none_or(|old| syscall!(IOCTL, event, PERF_EVENT_IOC_SET_OUTPUT, old).is_err())
             {
@@ -108,7 +112,7 @@ fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]
 }
 
 /// Moves this process to `cpu`, unless that CPU is offline.
-fn move_to(cpu: usize) {
+fn pin_to_cpu(cpu: usize) {
     let mut mask = [0_u8; CPUS_MAX / 8];
     mask[cpu / 8] = 1 << (cpu % 8);
     let _ = syscall!(SCHED_SETAFFINITY, 0, mask.len() as i64, &mask);
@@ -122,13 +126,14 @@ struct Tracer<'a> {
 #[derive(Clone, Copy)]
 struct Tracee {
     caller: Caller,
-    /// The ID to wait for: first the thread, then the child whose exit code is the call's errno.
+    /// The ID to wait for: first that of the traced thread, and then that of the child process that
+    /// forwards the call. The child's exit code is the call's errno.
     awaited: i64,
     is_blocking: bool,
 }
 
 impl Tracer<'_> {
-    fn stop(&mut self, caller: Caller) {
+    fn interrupt_caller(&mut self, caller: Caller) {
         if let Some(free) = self.tracees.iter_mut().find(|slot| slot.is_none())
             && syscall!(PTRACE, PTRACE_SEIZE, caller.thread).is_ok()
         {
@@ -138,8 +143,8 @@ impl Tracer<'_> {
                 awaited: caller.thread,
                 is_blocking: false,
             });
-        } else if spawn(|| caller.report_late(self.roots)).is_err() {
-            let _ = caller.report_late(self.roots);
+        } else if spawn(|| caller.report_locks_late(self.roots)).is_err() {
+            let _ = caller.report_locks_late(self.roots);
         }
     }
 
@@ -151,15 +156,17 @@ impl Tracer<'_> {
                 .iter_mut()
                 .find(|slot| slot.is_some_and(|tracee| tracee.awaited == pid))
             {
-                *slot = slot.and_then(|tracee| tracee.step(status.into(), self.roots));
+                *slot =
+                    slot.and_then(|tracee| tracee.handle_wait_status(status.into(), self.roots));
             }
         }
     }
 }
 
 impl Tracee {
-    /// Handles the wait status of `awaited`. Returns `None` once the thread runs or is dead.
-    fn step(mut self, status: i64, roots: &[Fd]) -> Option<Self> {
+    /// Handles the wait status of `awaited`. Returns `None` once the traced thread has been resumed
+    /// or has died, and so needs no more tracking.
+    fn handle_wait_status(mut self, status: i64, roots: &[Fd]) -> Option<Self> {
         let (caller, code) = (self.caller, status >> 8);
         if self.awaited != caller.thread {
             // After ERESTARTSYS, Linux handles pending signals and repeats the call.
@@ -182,13 +189,13 @@ impl Tracee {
             [USER_CS, FLOCK, 0, 0] => (registers[RDI], registers[RSI] & 0xf),
             [USER32_CS, FLOCK_I386, 0, 0] => (registers[RBX], registers[RCX] & 0xf),
             _ => {
-                let _ = caller.report_late(roots);
+                let _ = caller.report_locks_late(roots);
                 let _ = syscall!(PTRACE, PTRACE_DETACH, caller.thread, 0, signal);
                 return None;
             }
         };
         self.is_blocking = operation & LOCK_NB == 0;
-        self.awaited = spawn(|| caller.forward(file, operation, roots))
+        self.awaited = spawn(|| caller.forward_flock(file, operation, roots))
             .inspect_err(|_| caller.resume(ENOLCK))
             .ok()?;
         Some(self)
@@ -210,12 +217,13 @@ impl Caller {
     }
 
     /// Repeats the call on the host, and undoes it in the guest if that fails.
-    fn forward(&self, file: Fd, operation: i64, roots: &[Fd]) -> Result<()> {
-        let file = match shared_directory(syscall!(PIDFD_OPEN, self.process)?, file, roots) {
-            // Linux before 5.6.
-            Err(ENOSYS) => return send(roots[0], format_args!("no-tracepoint")).map(drop),
-            file => file.map_err(|_| ENOLCK)?,
-        };
+    fn forward_flock(&self, file: Fd, operation: i64, roots: &[Fd]) -> Result<()> {
+        let file =
+            match duplicate_shared_directory(syscall!(PIDFD_OPEN, self.process)?, file, roots) {
+                // Linux before 5.6 lacks `pidfd_getfd`, so report that locks cannot be forwarded.
+                Err(ENOSYS) => return send(roots[0], format_args!("no-tracepoint")).map(drop),
+                file => file.map_err(|_| ENOLCK)?,
+            };
         let result = syscall!(IOCTL, file, IOCTL_FLOCK, operation & !LOCK_NB);
         if result.is_err() {
             syscall!(FLOCK, file, LOCK_UN)?;
@@ -226,11 +234,14 @@ impl Caller {
         result.map(drop)
     }
 
-    /// Reports the state of all the process's directories.
-    fn report_late(&self, roots: &[Fd]) -> Result<()> {
+    /// Reports the lock state of each shared directory that the process has open. This is the
+    /// fallback for a caller that could not be stopped before its `flock` returned.
+    fn report_locks_late(&self, roots: &[Fd]) -> Result<()> {
         send(roots[0], format_args!("late"))?;
         let process = syscall!(PIDFD_OPEN, self.process)?;
-        for file in (0..DESCRIPTORS_MAX).flat_map(|file| shared_directory(process, file, roots)) {
+        for file in
+            (0..DESCRIPTORS_MAX).flat_map(|file| duplicate_shared_directory(process, file, roots))
+        {
             let info = read(AT_FDCWD, format_args!("/proc/self/fdinfo/{file}"))?;
             let operation = match info.as_str().lines().find(|line| line.contains("FLOCK")) {
                 Some(lock) if lock.contains("WRITE") => LOCK_EX,
@@ -246,7 +257,7 @@ impl Caller {
 }
 
 /// Duplicates another process's descriptor, if it is a directory in one of the mounts.
-fn shared_directory(process: Fd, file: Fd, roots: &[Fd]) -> Result<Fd> {
+fn duplicate_shared_directory(process: Fd, file: Fd, roots: &[Fd]) -> Result<Fd> {
     let file = syscall!(PIDFD_GETFD, process, file)?;
     let device = directory_device(file);
     if roots.iter().any(|&root| directory_device(root) == device) {

@@ -4,7 +4,7 @@ use core::ffi::CStr;
 use core::fmt::{self, Arguments, Write};
 
 pub type Fd = i64;
-/// The error is an `errno`.
+/// The result of a system call. The error value is an `errno`.
 pub type Result<T> = core::result::Result<T, i64>;
 
 /// Makes a system call. Omitted arguments are zero. Buffers must have the size that it expects.
@@ -15,6 +15,7 @@ macro_rules! syscall {
 }
 
 pub trait Argument {
+    /// Converts the argument to the value that is passed in a register: a number or an address.
     fn register(self) -> i64;
 }
 
@@ -267,7 +268,7 @@ pub const ENOLCK: i64 = 37;
 pub const ENOSYS: i64 = 38;
 pub const ERESTARTSYS: i64 = 512;
 
-// Files and mounts.
+// Constants for files and mounts.
 pub const PATH_MAX: usize = 4096;
 pub const SEEK_END: i64 = 2;
 pub const AT_FDCWD: i64 = -100;
@@ -307,7 +308,7 @@ pub const S_IFDIR: u32 = 0o040_000;
 pub const S_IFIFO: u32 = 0o010_000;
 pub const S_IWUSR: u32 = 0o200;
 
-// Devices and clocks.
+// Constants for devices and clocks.
 pub const TCGETS: i64 = 0x5401;
 pub const TCSETS: i64 = 0x5402;
 pub const TCSBRK: i64 = 0x5409;

@@ -1,13 +1,13 @@
-//! The encoding of a plan: the steps that the supervisor takes for one run. The host and the agent
-//! are built together, so it has no version.
+//! The encoding of a plan, which is the list of steps that the supervisor executes for one run. The
+//! format has no version number, because the host and the agent are built together.
 //!
-//! A step is an operation, a condition and the number of its fields. A field is [`NUMBER`] and a
-//! value, or a length, that many bytes and a zero. Operation and condition take a byte each, a
-//! value eight, and the other numbers four.
+//! Each step begins with an operation (1 byte), a condition (1 byte) and a field count (4 bytes),
+//! and its fields follow. A numeric field is the marker [`NUMBER`] (4 bytes) and a value (8 bytes).
+//! A string field is a length (4 bytes), that many bytes, and a terminating NUL.
 
 pub(crate) const NUMBER: u32 = u32::MAX;
 
-// Conditions, on the result of the last step that was taken.
+// The conditions under which a step runs. They refer to the result of the last executed step.
 pub(crate) const ALWAYS: u8 = 0;
 pub(crate) const AFTER_SUCCESS: u8 = 1;
 pub(crate) const AFTER_FAILURE: u8 = 2;
@@ -28,8 +28,8 @@ pub(crate) const EXECUTE: u8 = 5;
 pub(crate) const RESEED: u8 = 6;
 /// Asks the host for the time of day, and sets the clock.
 pub(crate) const SET_TIME: u8 = 7;
-/// Creates the command's process, which takes the steps before [`WAIT`]. The fields tell whether it
-/// has input, and whether stderr is joined with stdout.
+/// Forks the command's process, which executes the following steps, up to [`WAIT`]. The two fields
+/// say whether the command has input, and whether its stderr is merged into stdout.
 pub(crate) const SPAWN: u8 = 8;
 /// Relays the command's streams and signals until it exits.
 pub(crate) const WAIT: u8 = 9;

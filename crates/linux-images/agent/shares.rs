@@ -9,7 +9,8 @@ use crate::linux::*;
 /// The number of slots on a PCI bus.
 pub const MOUNTS_MAX: usize = 32;
 const IDLE_INTERVAL_MS: i64 = 50;
-/// A program that has needed the agent for one lock is likely to take another.
+/// The polling interval after recent work. It is short, because a program that needed the agent for
+/// one lock is likely to take another lock soon.
 const BUSY_INTERVAL_MS: i64 = 2;
 const BUSY_POLLS: u32 = 50;
 const OVERLAY_INTERVAL_MS: i64 = 100;
@@ -30,7 +31,8 @@ pub fn main(mut arguments: impl Iterator<Item = &'static CStr>) -> Result<()> {
     if flock::watch(roots).is_err() {
         send(roots[0], format_args!("no-tracepoint"))?;
     }
-    // In its own process, because a refresh can wait for a reply that waits for the remount.
+    // Remount the overlay in a separate process. A refresh in `serve` can block on a reply that the
+    // server sends only after the remount.
     if let Some(overlay) = overlay {
         send(roots[0], format_args!("overlay"))?;
         spawn(|| serve_overlay(roots[0], overlay))?;
@@ -67,7 +69,8 @@ fn serve(roots: &[Fd]) -> Result<()> {
         for &root in roots {
             let work = send(root, format_args!("poll"));
             for line in work.iter().flat_map(|work| work.as_str().lines()) {
-                // The file or thread may be gone. Other work that fails is requested again.
+                // Ignore errors, because the file or thread may no longer exist. After any other
+                // failure, the server repeats its request.
                 let _ = match line.split_once(' ') {
                     Some((thread, request)) => report_signal(root, thread, request),
                     None => {
@@ -80,7 +83,8 @@ fn serve(roots: &[Fd]) -> Result<()> {
     }
 }
 
-/// A signal changes the state of a thread that waits for the server from `S` to `D`.
+/// Tells the server if `thread`, which waits for `request`, has a pending signal. A signal shows as
+/// a change of the thread's state from `S` to `D`.
 fn report_signal(root: Fd, thread: &str, request: &str) -> Result<()> {
     let stat = read(AT_FDCWD, format_args!("/proc/{thread}/stat"))?;
     let mut after_name = stat.as_bytes().rsplit(|&byte| byte == b')');
@@ -93,7 +97,8 @@ fn report_signal(root: Fd, thread: &str, request: &str) -> Result<()> {
     Ok(())
 }
 
-/// overlayfs caches the names of its lower layer until it is remounted.
+/// Remounts the overlay whenever the server asks for it. This is necessary because overlayfs caches
+/// the names in its lower layer until it is remounted.
 fn serve_overlay(root: Fd, overlay: Fd) -> Result<()> {
     let remount = || {
         let generation = send(root, format_args!("overlay"))?;
@@ -108,7 +113,7 @@ fn serve_overlay(root: Fd, overlay: Fd) -> Result<()> {
     };
     loop {
         sleep(OVERLAY_INTERVAL_MS);
-        // The server repeats its request, and finally fails the run.
+        // Ignore errors. The server repeats its request, and fails the run if no remount succeeds.
         let _: Result<()> = remount();
     }
 }

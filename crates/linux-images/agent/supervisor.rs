@@ -1,7 +1,8 @@
-//! Sets a run up as the host's plan says, starts its command, and reports its end.
+//! The supervisor: sets up a run according to the host's plan, starts the command, and reports its
+//! exit.
 //!
-//! A guest without `/etc/plan` asks the host for one. It may be saved while it waits, so all that
-//! does not depend on the run comes first.
+//! If `/etc/plan` does not exist, the guest asks the host for a plan. The host may take a snapshot
+//! while the guest waits, so all setup that is independent of the run happens before that request.
 
 mod command;
 mod network;
@@ -20,10 +21,12 @@ use ports::Ports;
 use program::Environment;
 use steps::{Fields, Steps};
 
-/// Several times Linux's limit for arguments and environment, which grow by quoting.
+/// The maximum size of a plan. It is several times Linux's limit for arguments and environment
+/// variables, because quoting makes them longer.
 const PLAN_MAX: usize = 32 << 20;
 
-/// `device` is `ttyS` or `hvc` for the ports of stdout and stderr, or `None` at a terminal.
+/// Runs the supervisor. `device` is the name prefix of the ports for stdout and stderr (`ttyS` or
+/// `hvc`), or `None` if the command runs on a terminal.
 pub fn main(device: Option<&CStr>) -> Result<()> {
     protect();
     let ports = Ports::open(device)?;
@@ -49,7 +52,7 @@ fn supervise(ports: &Ports) -> Result<()> {
             ports.receive_plan(buffer)?
         }
     };
-    follow(
+    execute_plan(
         Steps::new(&buffer[..length]),
         ports,
         &mut command,
@@ -57,7 +60,7 @@ fn supervise(ports: &Ports) -> Result<()> {
     )
 }
 
-fn follow(
+fn execute_plan(
     mut steps: Steps<'_>,
     ports: &Ports,
     command: &mut Command<'_>,
@@ -154,7 +157,8 @@ fn reseed(seed: &[u8]) -> Result<()> {
     syscall!(IOCTL, file, RNDRESEEDCRNG).map(drop)
 }
 
-/// Reports a directory's entries to the host, which sorts them. Names must not break the line.
+/// Reports a directory's entries to the host, which sorts them. Unusual characters in a name are
+/// replaced with `?`, so that they cannot break the line-based protocol.
 fn report_discarded(ports: &Ports, directory: &CStr) -> Result<()> {
     let directory = syscall!(OPENAT, AT_FDCWD, directory)?;
     for_each_name(directory, |name| {

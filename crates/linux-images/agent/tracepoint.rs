@@ -15,7 +15,8 @@ pub fn id() -> Result<u64> {
     id.as_str().trim_end().parse().map_err(|_| EINVAL)
 }
 
-/// Opens a disabled event. The first event patches the kernel's code, which is slow.
+/// Opens a disabled perf event to register the tracepoint in advance. Opening the first event is
+/// slow, because it patches the kernel's code.
 pub fn register() -> Result<Fd> {
     let attributes = [PERF_TYPE_TRACEPOINT, id()?, 0, 0, 0, PERF_DISABLED, 0, 0];
     syscall!(
@@ -34,7 +35,8 @@ pub fn open_event(id: u64, cpu: usize, roots: &[Fd]) -> Result<Fd> {
     let attributes = [PERF_TYPE_TRACEPOINT, id, 1, PERF_SAMPLE_TID, 0, 0, 1, 0];
     let event = syscall!(PERF_EVENT_OPEN, &attributes, -1, cpu as i64, -1)?;
     let set_filter = |flags| {
-        // The server sees a close by itself, and the agent's own unlocks are not forwarded.
+        // Filter out unlocks caused by `close`, which the server detects by itself, and the agent's
+        // own unlocks, which must not be forwarded.
         let mut filter = Text::of(format_args!(
             "ret == 0 && !({flags} & {FL_CLOSE}) && comm != \"share-agent\" && ("
         ));
@@ -44,14 +46,15 @@ pub fn open_event(id: u64, cpu: usize, roots: &[Fd]) -> Result<Fd> {
         let _ = write!(filter, "s_dev == 0)");
         syscall!(IOCTL, event, PERF_EVENT_IOC_SET_FILTER, filter.as_c_str())
     };
-    // Linux 6.9 has renamed the field.
+    // Try both names of the field, because Linux 6.9 renamed `fl_flags` to `flags`.
     set_filter("fl_flags").or_else(|_| set_filter("flags"))?;
     syscall!(FCNTL, event, F_SETOWN, -syscall!(GETPGRP)?)?;
     syscall!(FCNTL, event, F_SETFL, O_ASYNC)?;
     Ok(event)
 }
 
-/// An event's control page and one page of records. A child does not inherit them.
+/// The ring buffer of a perf event: a control page and one page of records. A child process does
+/// not inherit the mapping.
 #[derive(Clone, Copy)]
 pub struct Ring(&'static [[AtomicU64; 512]; 2]);
 
@@ -67,7 +70,8 @@ impl Ring {
         control[DATA_HEAD].load(Ordering::Acquire) != control[DATA_TAIL].load(Ordering::Acquire)
     }
 
-    /// Calls `handle` for each record, and removes the record only afterwards.
+    /// Calls `handle` for each sample in the ring. A record is removed only after `handle` returns,
+    /// so [`has_records`](Self::has_records) stays true until then.
     pub fn drain(&self, mut handle: impl FnMut(Caller)) {
         let [control, records] = self.0;
         let word = |at: u64| records[at as usize / 8 % records.len()].load(Ordering::Relaxed);

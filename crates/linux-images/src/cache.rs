@@ -23,7 +23,7 @@ use crate::{Error, Result, new_file};
 pub fn directory() -> Result<PathBuf> {
     let mut reasons = Vec::new();
     for (place, is_shared) in candidate_cache_dirs() {
-        match prepare(&place, is_shared) {
+        match create_cache_dir(&place, is_shared) {
             Ok(dir) => return Ok(dir),
             Err(error) => reasons.push(format!("{}: {error}", place.display())),
         }
@@ -43,8 +43,8 @@ pub fn directory() -> Result<PathBuf> {
 pub fn protected_directories() -> Vec<PathBuf> {
     let target = build_directory();
     let below = |(place, _): (PathBuf, bool)| match Some(&place) == target.as_ref() {
-        // In a build directory, protect only these subdirectories. Nested VMs use the packages
-        // there, and need to write the lock file.
+        // In a build directory, protect only these subdirectories. The rest must stay writable,
+        // because nested VMs use the cached packages and need to write the lock file.
         true => vec![place.join("guests/private"), place.join("guests/warm")],
         false => vec![place],
     };
@@ -56,7 +56,7 @@ pub fn protected_directories() -> Vec<PathBuf> {
             .filter(|dir| dir.is_absolute())
             .map(|dir| dir.join("softmetal")),
     );
-    all.push(own_directory(Path::new("/tmp")));
+    all.push(per_user_directory(Path::new("/tmp")));
     all.sort_unstable();
     all.dedup();
     all
@@ -72,7 +72,7 @@ fn home_cache() -> Option<PathBuf> {
     Some(PathBuf::from(env::var_os("HOME")?).join(".cache"))
 }
 
-fn own_directory(shared: &Path) -> PathBuf {
+fn per_user_directory(shared: &Path) -> PathBuf {
     shared.join(format!("softmetal-{}", geteuid().as_raw()))
 }
 
@@ -83,12 +83,12 @@ fn candidate_cache_dirs() -> Vec<(PathBuf, bool)> {
     let candidates = [
         build_directory().map(|dir| (dir, false)),
         cache.map(|dir| (dir.join("softmetal"), false)),
-        Some((own_directory(&env::temp_dir()), true)),
+        Some((per_user_directory(&env::temp_dir()), true)),
     ];
     candidates.into_iter().flatten().collect()
 }
 
-fn prepare(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
+fn create_cache_dir(place: &Path, is_shared: bool) -> io::Result<PathBuf> {
     if is_shared {
         let made = DirBuilder::new().mode(0o700).create(place);
         made.or_else(|error| match error.kind() {
@@ -126,7 +126,7 @@ pub(crate) fn cached_or_derive(
     match directory().ok().filter(is_in_package) {
         Some(cache) => {
             let name = short_hash(path.as_os_str().as_encoded_bytes());
-            stored_or(&cache.join("derived-1").join(name), derive)
+            read_or_derive(&cache.join("derived-1").join(name), derive)
         }
         None => derive(),
     }
@@ -134,7 +134,7 @@ pub(crate) fn cached_or_derive(
 
 /// Reads the cached text from `file`, or computes and stores it. The file contains a checksum line
 /// followed by the text.
-fn stored_or(file: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
+fn read_or_derive(file: &Path, derive: impl FnOnce() -> Result<String>) -> Result<String> {
     let stored = fs::read_to_string(file).unwrap_or_default();
     if let Some((sum, text)) = stored.split_once('\n')
         && sum == short_hash(text.as_bytes())
@@ -184,7 +184,7 @@ mod tests {
     fn cached_text_is_reused_unless_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("derived/text");
-        let get = |text: &str| stored_or(&file, || Ok(text.to_owned())).unwrap();
+        let get = |text: &str| read_or_derive(&file, || Ok(text.to_owned())).unwrap();
         assert_eq!([get("one\n"), get("two")], ["one\n"; 2]);
         fs::write(&file, fs::read_to_string(&file).unwrap().trim_end()).unwrap();
         assert_eq!(get("two"), "two");
@@ -194,11 +194,11 @@ mod tests {
     fn untrusted_cache_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let own = dir.path().join("own");
-        assert_eq!(prepare(&own, true).unwrap(), own.join("guests"));
-        assert_eq!(prepare(&own, true).unwrap(), own.join("guests"));
+        assert_eq!(create_cache_dir(&own, true).unwrap(), own.join("guests"));
+        assert_eq!(create_cache_dir(&own, true).unwrap(), own.join("guests"));
         let link = dir.path().join("link");
         std::os::unix::fs::symlink(&own, &link).unwrap();
-        assert!(prepare(&link, true).is_err());
-        assert!(prepare(&own.join("guests").join(LOCK), false).is_err());
+        assert!(create_cache_dir(&link, true).is_err());
+        assert!(create_cache_dir(&own.join("guests").join(LOCK), false).is_err());
     }
 }

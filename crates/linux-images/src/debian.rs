@@ -45,7 +45,7 @@ pub struct Files {
 /// If apt, the network or disk space is unavailable, or a checksum does not match.
 pub fn obtain(flavour: Flavour, net: Option<Net>) -> Result<Files> {
     let apt = Apt::new(cache::directory()?)?;
-    let kernel = kernel_in(&apt.kernel(flavour)?)?;
+    let kernel = kernel_in(&apt.kernel_dir(flavour)?)?;
     Files::new(kernel, busybox(&apt)?, net)
 }
 
@@ -70,7 +70,7 @@ pub fn obtain_version(version: &str, flavour: Flavour, net: Option<Net>) -> Resu
 /// As [`obtain`]. Debian has no such kernel after release 12.
 pub fn obtain_i386() -> Result<Files> {
     let apt = Apt::open_for_architecture(&cache::directory()?, "i386")?;
-    let kernel = kernel_in(&apt.kernel_named_by(&["linux-image-686-pae"])?)?;
+    let kernel = kernel_in(&apt.kernel_dir_for_meta_packages(&["linux-image-686-pae"])?)?;
     Files::new(kernel, busybox_in(&apt.package("busybox-static")?)?, None)
 }
 
@@ -99,8 +99,9 @@ pub fn beside(kernel: &Path, net: Option<Net>) -> Result<Files> {
     Files::new(kernel.to_path_buf(), busybox, net)
 }
 
-/// The host directories from which guests load modules on demand: those of all cached kernels, and
-/// the module tree of `custom_kernel`. An export of the host's root must show them.
+/// Returns the host directories from which guests load modules on demand: those of all cached
+/// kernels, and the module tree of `custom_kernel`. When the host's root is shared with a guest,
+/// these directories must be visible in it.
 #[must_use]
 pub fn module_directories(custom_kernel: Option<&Path>) -> Vec<PathBuf> {
     let entries = |dir: &Path| {
@@ -203,7 +204,7 @@ impl Files {
             _ => files.modules(&["virtio_pci", "virtio_net"])?,
         };
         if files.modules.is_empty() {
-            let tree = files.tree().unwrap_or_default();
+            let tree = files.module_tree().unwrap_or_default();
             files.modules.push(tree.join(modules::BUILT_IN));
         }
         Ok(files)
@@ -227,7 +228,7 @@ impl Files {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        match self.tree() {
+        match self.module_tree() {
             Some(tree) => Modules::scan_tree(&tree)?.with_dependencies(names),
             None => Ok(Vec::new()),
         }
@@ -243,7 +244,7 @@ impl Files {
         if own.is_empty() {
             return self.modules(names);
         }
-        let tree = self.tree().ok_or_else(|| {
+        let tree = self.module_tree().ok_or_else(|| {
             Error::invalid(self.kernel.display(), "this kernel has no module tree")
         })?;
         let own_names: Vec<_> = own.iter().filter_map(|file| modules::name(file)).collect();
@@ -263,7 +264,7 @@ impl Files {
         if names.is_empty() {
             return Ok(Vec::new());
         }
-        let Some(tree) = self.tree() else {
+        let Some(tree) = self.module_tree() else {
             return Ok(Vec::new());
         };
         let modules = Modules::scan_tree(&tree)?;
@@ -274,12 +275,14 @@ impl Files {
     /// Whether the kernel's module tree lists a module, as a file or as built in.
     #[must_use]
     pub fn has_module(&self, name: &str) -> bool {
-        let modules = self.tree().and_then(|tree| Modules::scan_tree(&tree).ok());
+        let modules = self
+            .module_tree()
+            .and_then(|tree| Modules::scan_tree(&tree).ok());
         modules.is_some_and(|modules| modules.has(name))
     }
 
     /// The kernel's module tree. Without one, all drivers are assumed to be built in.
-    fn tree(&self) -> Option<PathBuf> {
+    fn module_tree(&self) -> Option<PathBuf> {
         trees::find_module_tree(&self.kernel)
     }
 }

@@ -45,7 +45,7 @@ pub enum Error {
         /// Why it is invalid.
         reason: String,
     },
-    /// A program of this host has failed.
+    /// An external program failed on the host.
     Program {
         /// The program's name.
         name: String,

@@ -20,7 +20,7 @@ pub fn begins(disk: &[u8]) -> bool {
 /// If e2fsprogs is missing or fails.
 pub fn make(disk: &Path, mebibytes: u32) -> Result<()> {
     let size = format!("{mebibytes}M");
-    let made = run("mke2fs", &["-q", "-t", "ext4"], disk, &[&size])?;
+    let made = run_tool("mke2fs", &["-q", "-t", "ext4"], disk, &[&size])?;
     ensure_accepted("mke2fs", &made, &[0])
 }
 
@@ -32,7 +32,7 @@ pub fn make(disk: &Path, mebibytes: u32) -> Result<()> {
 pub fn check(disk: &Path) -> Result<()> {
     // The first pass replays the journal and makes safe repairs; the second must find nothing.
     for (options, accepts) in [("-fp", &[0, 1][..]), ("-fn", &[0])] {
-        let checked = run("e2fsck", &[options], disk, &[])?;
+        let checked = run_tool("e2fsck", &[options], disk, &[])?;
         ensure_accepted("e2fsck", &checked, accepts)?;
     }
     Ok(())
@@ -44,7 +44,7 @@ pub fn check(disk: &Path) -> Result<()> {
 ///
 /// If the file does not exist, or for the same reasons as [`make`].
 pub fn read(disk: &Path, file: &str) -> Result<Vec<u8>> {
-    debug(disk, &format!("cat {file}"))
+    run_debugfs(disk, &format!("cat {file}"))
 }
 
 /// Copies all files from the image into an existing host directory.
@@ -53,11 +53,11 @@ pub fn read(disk: &Path, file: &str) -> Result<Vec<u8>> {
 ///
 /// If the directory cannot be written, or for the same reasons as [`make`].
 pub fn copy(disk: &Path, into: &Path) -> Result<()> {
-    debug(disk, &format!("rdump / \"{}\"", into.display())).map(drop)
+    run_debugfs(disk, &format!("rdump / \"{}\"", into.display())).map(drop)
 }
 
-fn debug(disk: &Path, request: &str) -> Result<Vec<u8>> {
-    let answered = run("debugfs", &["-R", request], disk, &[])?;
+fn run_debugfs(disk: &Path, request: &str) -> Result<Vec<u8>> {
+    let answered = run_tool("debugfs", &["-R", request], disk, &[])?;
     let text = String::from_utf8_lossy(&answered.stderr);
     // debugfs always exits with 0, so check stderr. Skip its version banner, and the chown errors
     // that non-root users get.
@@ -72,7 +72,7 @@ fn debug(disk: &Path, request: &str) -> Result<Vec<u8>> {
     }
 }
 
-fn run(name: &str, before: &[&str], disk: &Path, after: &[&str]) -> Result<Output> {
+fn run_tool(name: &str, before: &[&str], disk: &Path, after: &[&str]) -> Result<Output> {
     let mut command = programs::command(name)?;
     let ended = command.args(before).arg(disk).args(after).output();
     ended.doing(|| format!("run {name}"))

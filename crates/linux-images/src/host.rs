@@ -15,13 +15,13 @@ use crate::{Error, Net, Result, programs};
 /// If one of them is missing. The error suggests a fix.
 pub fn obtain(net: Option<Net>) -> Result<Files> {
     let running = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let kernel = kernel(Path::new("/"), running.trim())?;
+    let kernel = find_kernel(Path::new("/"), running.trim())?;
     let busybox =
         programs::find("busybox").ok_or_else(|| programs::missing_program_error("busybox"))?;
     Files::new(kernel, busybox, net)
 }
 
-fn kernel(root: &Path, running: &str) -> Result<PathBuf> {
+fn find_kernel(root: &Path, running: &str) -> Result<PathBuf> {
     let mut all = debian::kernels_in(root);
     let is_running = |kernel: &Path| debian::release(kernel).is_some_and(|name| name == running);
     let age = |kernel: &Path| {
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn prefers_running_kernel_then_newest() {
         let root = tempfile::tempdir().unwrap();
-        let error = kernel(root.path(), "6.2").unwrap_err();
+        let error = find_kernel(root.path(), "6.2").unwrap_err();
         assert!(error.to_string().contains("--kernel"), "{error}");
         fs::create_dir(root.path().join("boot")).unwrap();
         for (release, seconds) in [("6.1", 10), ("6.2", 20), ("6.3", 30)] {
@@ -61,7 +61,7 @@ mod tests {
             let changed = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds);
             file.set_modified(changed).unwrap();
         }
-        let found = |running| kernel(root.path(), running).unwrap();
+        let found = |running| find_kernel(root.path(), running).unwrap();
         assert_eq!(found("6.2"), root.path().join("boot/vmlinuz-6.2"));
         assert_eq!(found("5.0-other"), root.path().join("boot/vmlinuz-6.3"));
     }

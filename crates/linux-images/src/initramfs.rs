@@ -269,9 +269,10 @@ impl<'a> RamDisk<'a> {
         Self { streams, ..self }
     }
 
-    /// Runs commands with [`Streams`] under a static agent instead of shell scripts. It sends
-    /// [`Streams::STARTED`], and then handles [`Streams::SIGNAL`] and [`Streams::KILL`]. Any guest
-    /// gets `/dev/stdin`, `/dev/stdout` and `/dev/stderr`.
+    /// Runs commands that have [`Streams`] under a supervisor, a statically linked agent that
+    /// replaces the shell scripts. The supervisor sends [`Streams::STARTED`], and then handles
+    /// [`Streams::SIGNAL`] and [`Streams::KILL`]. This option also creates `/dev/stdin`,
+    /// `/dev/stdout` and `/dev/stderr`, even in a guest that runs no supervisor.
     ///
     /// This is off by default, because the digest of a run depends on each byte of the initramfs.
     #[must_use]
@@ -324,26 +325,30 @@ impl<'a> RamDisk<'a> {
         }
         if self.starts_system() {
             let init = self.shared_root.map_or("/sbin/init", |root| &root.init);
-            archive.add("init", EXECUTABLE, scripts::start(init).as_bytes())?;
+            archive.add(
+                "init",
+                EXECUTABLE,
+                scripts::switch_root_script(init).as_bytes(),
+            )?;
         } else {
             // The kernel starts /init; as PID 1 under this name, busybox is an init with an
             // inittab.
             archive.add("init", LINK, b"bin/busybox")?;
         }
         let mut setup = String::new();
-        if self.is_full() {
+        if self.has_full_setup() {
             setup += &self.add_full_setup(&mut archive)?;
         } else if self.supervisor && !self.starts_system() {
             full_setup::add_stream_links(&mut archive)?;
             setup += "cp -a /etc/dev /\n";
         }
-        setup += &self.modules(&mut archive)?;
+        setup += &self.add_boot_modules(&mut archive)?;
         if self.own_kernel {
             if self.supervisor {
                 setup += &scripts::setup_failure_shell_function();
             }
             let needs_9p = self.files.is_some() && !self.virtio_fs;
-            setup += &scripts::checks(self.streams.is_some(), needs_9p);
+            setup += &scripts::kernel_feature_checks(self.streams.is_some(), needs_9p);
         }
         if self.is_supervised() {
             setup += &self.mount_root();
@@ -358,7 +363,10 @@ impl<'a> RamDisk<'a> {
             setup += scripts::PROCESSORS;
         }
         archive.add("etc/rc", EXECUTABLE, scripts::rc(&setup).as_bytes())?;
-        if (self.later || self.reports()) && !self.is_full() && !self.is_supervised() {
+        if (self.later || self.reports_exit_code())
+            && !self.has_full_setup()
+            && !self.is_supervised()
+        {
             for pipe in streams::PIPES {
                 archive.add(pipe, PIPE, b"")?;
             }
@@ -366,12 +374,12 @@ impl<'a> RamDisk<'a> {
         if self.is_supervised() {
             self.add_supervisor(&mut archive)?;
         } else {
-            for (name, mode, text) in self.init() {
+            for (name, mode, text) in self.init_files() {
                 archive.add(name, mode, text.as_bytes())?;
             }
         }
         if self.usable_module_index().is_none() {
-            drivers::add(&mut archive, self.drivers)?;
+            drivers::add_drivers(&mut archive, self.drivers)?;
         }
         archive.finish()
     }
@@ -405,9 +413,9 @@ impl<'a> RamDisk<'a> {
                 ..described
             };
         }
-        // Include the number of shares, but not their mount points, which are sent later. With a
-        // supervisor and virtio-fs even the number can vary, because the supervisor mounts any
-        // device that the machine has.
+        // Include the number of shares in the key, but not their mount points, which are sent
+        // later. With a supervisor and virtio-fs, leave out the number too, because the supervisor
+        // can mount any device that the machine has.
         let is_fixed = !(self.is_supervised() && self.virtio_fs);
         let count = is_fixed.then_some(self.folders.len());
         let files = self.files.map(|files| (files.tools, count));
@@ -422,7 +430,7 @@ impl<'a> RamDisk<'a> {
     }
 
     /// Adds the boot-time modules, and returns the commands that load them.
-    fn modules(&self, archive: &mut Archive) -> io::Result<String> {
+    fn add_boot_modules(&self, archive: &mut Archive) -> io::Result<String> {
         let mut setup = String::new();
         let mut known = HashSet::new();
         for file in self.disk.iter().chain(self.network) {

@@ -21,10 +21,10 @@ pub fn read(path: &Path) -> Result<KernelImage, LoadError> {
         fs::create_dir_all(&dir).ok()?;
         Some(dir.join(cache_key(path)?))
     });
-    read_through(path, cached.as_deref())
+    read_with_cache(path, cached.as_deref())
 }
 
-fn read_through(path: &Path, cached: Option<&Path>) -> Result<KernelImage, LoadError> {
+fn read_with_cache(path: &Path, cached: Option<&Path>) -> Result<KernelImage, LoadError> {
     // Earlier versions did not sync the cached file, so a power cut may have left it empty or
     // zeroed.
     let is_intact = |bytes: &Vec<u8>| bytes.first().is_some_and(|&first| first != 0);
@@ -88,14 +88,14 @@ mod tests {
         assert_ne!(cache_key(&path).unwrap(), first);
         // An uncompressed kernel is not cached.
         let cached = dir.path().join("kept");
-        let kernel = read_through(&path, Some(&cached)).unwrap();
+        let kernel = read_with_cache(&path, Some(&cached)).unwrap();
         assert_eq!((&kernel.bytes[..], cached.exists()), (&b"other"[..], false));
         store(&cached, b"unpacked").unwrap();
-        let kernel = read_through(&path, Some(&cached)).unwrap();
+        let kernel = read_with_cache(&path, Some(&cached)).unwrap();
         assert_eq!(kernel.bytes, b"unpacked");
         for lost in [&b""[..], &[0; 8]] {
             fs::write(&cached, lost).unwrap();
-            let kernel = read_through(&path, Some(&cached)).unwrap();
+            let kernel = read_with_cache(&path, Some(&cached)).unwrap();
             assert_eq!(kernel.bytes, b"other");
         }
     }

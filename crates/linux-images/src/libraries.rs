@@ -25,7 +25,7 @@ pub(crate) fn read_loader_and_libraries(program: &[u8]) -> io::Result<Vec<(Strin
         let text = format!("{loader} finds no libraries: {}", stderr.trim());
         return Err(io::Error::other(text));
     }
-    let mut paths = paths(&String::from_utf8_lossy(&listed.stdout));
+    let mut paths = parse_library_paths(&String::from_utf8_lossy(&listed.stdout));
     if !paths.contains(&loader) {
         paths.push(loader);
     }
@@ -42,8 +42,9 @@ fn loader(program: &[u8]) -> Option<String> {
     Some(String::from_utf8_lossy(path).into_owned())
 }
 
-/// Lines are `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)`.
-fn paths(listed: &str) -> Vec<String> {
+/// Extracts the paths from the output of a loader's `--list`, whose lines are
+/// `NAME => PATH (ADDRESS)` or `PATH (ADDRESS)`.
+fn parse_library_paths(listed: &str) -> Vec<String> {
     let mut paths: Vec<String> = Vec::new();
     for line in listed.lines() {
         let place = line.split(" => ").last().unwrap_or_default().trim();
@@ -64,11 +65,11 @@ mod tests {
         let glibc = "\tlinux-vdso.so.1 (0x00007ffc)\n\tlibc.so.6 => /lib/x/libc.so.6 (0x00007f)\n\
                      \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n";
         assert_eq!(
-            paths(glibc),
+            parse_library_paths(glibc),
             ["/lib/x/libc.so.6", "/lib64/ld-linux-x86-64.so.2"]
         );
         let musl = "\t/lib/ld-musl-x86_64.so.1 (0x7f)\n\tlibc.musl-x86_64.so.1 => /lib/ld-musl-x86_64.so.1 (0x7f)\n";
-        assert_eq!(paths(musl), ["/lib/ld-musl-x86_64.so.1"]);
+        assert_eq!(parse_library_paths(musl), ["/lib/ld-musl-x86_64.so.1"]);
     }
 
     #[test]

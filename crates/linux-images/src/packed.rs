@@ -12,7 +12,8 @@ use crate::skipped::SkippedFiles;
 use crate::{Error, Result};
 use crate::{libraries, programs};
 
-/// Files by their path in the guest, and kernel modules.
+/// The host files collected for a guest: regular files, keyed by their path in the guest, and
+/// kernel modules.
 #[derive(Clone, Debug, Default)]
 pub struct Packed {
     files: BTreeMap<String, Vec<u8>>,
@@ -45,7 +46,7 @@ impl Packed {
             left: Self::MOST,
             skipped: SkippedFiles::default(),
         };
-        packed.take(folder, &mut walk)?;
+        packed.add_directory(folder, &mut walk)?;
         walk.skipped.warn();
         Ok(packed)
     }
@@ -53,7 +54,7 @@ impl Packed {
     /// The maximum total file size, since the files occupy guest memory.
     pub const MOST: u64 = 128 << 20;
 
-    fn take(&mut self, folder: &Path, walk: &mut DirWalk<'_>) -> Result<()> {
+    fn add_directory(&mut self, folder: &Path, walk: &mut DirWalk<'_>) -> Result<()> {
         let entries = match fs::read_dir(folder) {
             Ok(entries) => entries,
             Err(error) => {
@@ -79,17 +80,17 @@ impl Packed {
                 Ok(metadata) if metadata.is_dir() => {
                     // A directory symlink could form a cycle.
                     if !path.is_symlink() {
-                        self.take(&path, walk)?;
+                        self.add_directory(&path, walk)?;
                     }
                 }
-                Ok(metadata) if metadata.is_file() => self.take_file(path, &metadata, walk)?,
+                Ok(metadata) if metadata.is_file() => self.add_file(path, &metadata, walk)?,
                 Ok(metadata) => walk.skipped.add_special(&path, &metadata),
             }
         }
         Ok(())
     }
 
-    fn take_file(
+    fn add_file(
         &mut self,
         path: PathBuf,
         metadata: &Metadata,
@@ -117,7 +118,7 @@ impl Packed {
         walk.left = rest;
         // A program for another architecture, or with a missing interpreter, is still copied.
         if metadata.permissions().mode() & 0o111 != 0
-            && let Err(error) = self.add_needed(&bytes)
+            && let Err(error) = self.add_dependencies(&bytes)
         {
             let reason = format!("its libraries or interpreter: {error}");
             walk.skipped.add(&path, reason);
@@ -141,24 +142,24 @@ impl Packed {
         let name = path.display().to_string();
         if !self.files.contains_key(&name) {
             let bytes = fs::read(&path).at(&path)?;
-            self.add_needed(&bytes).at(&path)?;
+            self.add_dependencies(&bytes).at(&path)?;
             self.files.insert(name, bytes);
         }
         Ok(())
     }
 
     /// Adds a program's libraries and interpreter.
-    fn add_needed(&mut self, program: &[u8]) -> io::Result<()> {
+    fn add_dependencies(&mut self, program: &[u8]) -> io::Result<()> {
         for (path, library) in libraries::read_loader_and_libraries(program)? {
             self.files.entry(path).or_insert(library);
         }
-        let Some(interpreter) = interpreter(program) else {
+        let Some(interpreter) = shebang_interpreter(program) else {
             return Ok(());
         };
         if !self.files.contains_key(&interpreter) && interpreter != SHELL {
             let bytes = fs::read(&interpreter)?;
             self.files.insert(interpreter, bytes.clone());
-            self.add_needed(&bytes)?;
+            self.add_dependencies(&bytes)?;
         }
         Ok(())
     }
@@ -171,7 +172,7 @@ impl Packed {
 }
 
 /// The interpreter in a script's shebang line.
-fn interpreter(script: &[u8]) -> Option<String> {
+fn shebang_interpreter(script: &[u8]) -> Option<String> {
     let line = script
         .strip_prefix(b"#!")?
         .split(|&byte| byte == b'\n')

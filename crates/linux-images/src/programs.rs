@@ -10,7 +10,7 @@ use crate::{Error, Result};
 
 /// The path of a program.
 pub fn find(name: &str) -> Option<PathBuf> {
-    let mut files = dirs().into_iter().map(|dir| dir.join(name));
+    let mut files = search_dirs().into_iter().map(|dir| dir.join(name));
     files.find(|file| is_program(file))
 }
 
@@ -18,7 +18,7 @@ pub fn find(name: &str) -> Option<PathBuf> {
 pub fn command(name: &str) -> Result<Command> {
     let program = find(name).ok_or_else(|| missing_program_error(name))?;
     let mut command = Command::new(program);
-    let dirs = env::join_paths(dirs()).map_err(io::Error::other);
+    let dirs = env::join_paths(search_dirs()).map_err(io::Error::other);
     command.env("PATH", dirs.doing(|| format!("run {name}"))?);
     Ok(command)
 }
@@ -39,7 +39,7 @@ pub(crate) fn missing_program_error(name: &str) -> Error {
 }
 
 /// The absolute entries of `PATH`, followed by the standard directories.
-fn dirs() -> Vec<PathBuf> {
+fn search_dirs() -> Vec<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     let named = env::split_paths(&path).filter(|dir| dir.is_absolute());
     let mut dirs: Vec<_> = named.collect();

@@ -1,4 +1,5 @@
-//! The command's process: its streams, the host's signals, and its end.
+//! Manages the command's process: relays its streams, forwards the host's signals, and waits for it
+//! to exit.
 //!
 //! The supervisor and the command are one process group, so that a single `kill` reaches all of the
 //! command's processes, as Ctrl-C does. The supervisor blocks every signal.
@@ -97,10 +98,11 @@ impl<'a> Command<'a> {
         }
         self.await_filters();
         if self.ports.streams.is_none() {
-            // The host hides what the console shows after the exit code.
+            // Flush the console now, because the host hides console output that arrives after the
+            // exit code.
             ports::drain(CONSOLE);
         }
-        self.report_causes();
+        self.report_failure_causes();
         Ok(())
     }
 
@@ -110,10 +112,11 @@ impl<'a> Command<'a> {
         self.input.close();
         let (started, mut signal) = (now_ms(), SIGTERM);
         while processes::signal_all(self.leader, signal) {
-            self.pause();
+            self.serve_for_poll_interval();
             signal = match (now_ms() - started) / EXIT_TIMEOUT_MS {
                 0 => 0,
-                // A process that survives this waits for a device, and writes nothing more.
+                // Give up. A process that survives SIGKILL is blocked on a device, and will write
+                // no more output.
                 2.. if signal == SIGKILL => break,
                 _ => SIGKILL,
             };
@@ -124,8 +127,9 @@ impl<'a> Command<'a> {
         Ok(())
     }
 
-    /// After a signal, a shell may exit while its children still clean up. Other process groups
-    /// then get SIGTERM, because they end with the guest.
+    /// Waits for the command's remaining processes after a signal, because a shell may exit while
+    /// its children are still cleaning up. Processes in other groups did not get the signal, so
+    /// they get SIGTERM before the guest powers off.
     fn await_cleanup(&mut self) -> Result<()> {
         let own_group = syscall!(GETPGRP)?;
         processes::for_each(self.leader, |pid, group| {
@@ -135,7 +139,7 @@ impl<'a> Command<'a> {
             }
         });
         while self.is_signalled && processes::signal_all(self.leader, 0) {
-            self.pause();
+            self.serve_for_poll_interval();
         }
         Ok(())
     }
@@ -149,7 +153,7 @@ impl<'a> Command<'a> {
                 let line = Text::of(format_args!(
                     "softmetal: ending {name}, whose output may be unfinished: wait for it\n"
                 ));
-                // Bypass the pipe, which may be full.
+                // Write directly to the port, because the pipe may be full.
                 let stream = if self.streams[2] == self.streams[1] {
                     1
                 } else {
@@ -159,12 +163,14 @@ impl<'a> Command<'a> {
                 let _ = write_all(port, line.as_bytes());
                 return;
             }
-            self.pause();
+            self.serve_for_poll_interval();
         }
     }
 
-    /// The kernel logs these events below the level that a quiet console shows.
-    fn report_causes(&mut self) {
+    /// Searches the kernel log for illegal instructions and refused allocations, and reports them
+    /// to the host. A quiet console does not show these messages, because their log level is too
+    /// low.
+    fn report_failure_causes(&mut self) {
         const CAUSES: [(&[u8], &str); 2] = [
             (b"trap invalid opcode", "illegal"),
             (b"__vm_enough_memory:", "refused"),
@@ -172,7 +178,7 @@ impl<'a> Command<'a> {
         while let Ok(log) = self.kernel_log {
             let record = match syscall!(READ, log, &mut *self.buffer, PIPE_CAPACITY as i64) {
                 Ok(length @ 1..) => &self.buffer[..length as usize],
-                // Some records were overwritten.
+                // `EPIPE` means that some log records were overwritten. Continue with the next one.
                 Err(EPIPE) => continue,
                 _ => return,
             };
@@ -184,7 +190,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    fn pause(&mut self) {
+    fn serve_for_poll_interval(&mut self) {
         let end = now_ms() + POLL_INTERVAL_MS;
         while let left @ 1.. = end - now_ms() {
             self.serve(left);
@@ -232,7 +238,8 @@ impl<'a> Command<'a> {
             (_, Some(Ok(signal))) => {
                 self.is_signalled = true;
                 signal_and_continue(0, signal);
-                // A command such as `timeout` leads a process group of its own.
+                // Also signal the command's own process group, in case it has created one, as
+                // `timeout` does.
                 signal_and_continue(-self.leader.pid, signal);
             }
             _ => {}
@@ -246,7 +253,7 @@ impl<'a> Command<'a> {
             match status & 0x7f {
                 _ if pid != self.leader.pid => {}
                 0 => self.code = Some(status >> 8),
-                // Stopped after `PTRACE_TRACEME`.
+                // The process has not exited. It has only stopped after `PTRACE_TRACEME`.
                 0x7f => {}
                 signal => self.code = Some(128 + signal),
             }

@@ -11,18 +11,20 @@ const STALL_TIMEOUT_MS: i64 = 10_000;
 /// The maximum size of the socket table: about 100,000 sockets.
 const TABLE_MAX: usize = 16 << 20;
 
-/// Waits as long as the peers accept data, and reports a loss to the host.
+/// Waits for closed TCP connections to send their remaining data. If the peers stop accepting data,
+/// gives up and reports the unsent data to the host.
 pub fn drain(ports: &Ports) -> Result<()> {
     let buffer = allocate(TABLE_MAX)?;
     let (mut least, mut progress_at) = (u64::MAX, 0);
     loop {
-        // The first pause is also for datagrams that wait for ARP.
+        // Sleep before the first check too, so that datagrams that wait for ARP can be sent.
         sleep(POLL_INTERVAL_MS);
         let counts = read(AT_FDCWD, format_args!("/proc/net/sockstat"))?;
         if counts.as_str().contains(" orphan 0 ") {
             return Ok(());
         }
-        let unsent = unsent_in("tcp", buffer)? + unsent_in("tcp6", buffer).unwrap_or(0);
+        let unsent = unsent_bytes_in_table("tcp", buffer)?
+            + unsent_bytes_in_table("tcp6", buffer).unwrap_or(0);
         if unsent < least {
             (least, progress_at) = (unsent, now_ms());
         }
@@ -37,16 +39,17 @@ pub fn drain(ports: &Ports) -> Result<()> {
     }
 }
 
-fn unsent_in(table: &str, buffer: &mut [u8]) -> Result<u64> {
+fn unsent_bytes_in_table(table: &str, buffer: &mut [u8]) -> Result<u64> {
     let file = open(AT_FDCWD, format_args!("/proc/net/{table}"), O_RDONLY)?;
     let length = read_full(file, buffer);
     close(file);
     let rows = str::from_utf8(&buffer[..length?]).map_err(|_| EINVAL)?;
-    Ok(rows.lines().filter_map(unsent_of).sum())
+    Ok(rows.lines().filter_map(unsent_bytes_in_row).sum())
 }
 
-/// The bytes that a peer outside the guest has not acknowledged.
-fn unsent_of(row: &str) -> Option<u64> {
+/// Parses a row of a socket table, and returns the number of bytes that the peer has not
+/// acknowledged. Returns `None` for a peer inside the guest.
+fn unsent_bytes_in_row(row: &str) -> Option<u64> {
     let fields = row.split_ascii_whitespace();
     let mut fields = fields.filter_map(|field| Some(field.split_once(':')?.0));
     let (local, remote, queued) = (fields.nth(1)?, fields.next()?, fields.next()?);

@@ -34,12 +34,14 @@ impl Ports {
         Ok(Self { control, streams })
     }
 
-    /// Sends a line on the control port. The host fails a run whose exit code does not arrive.
+    /// Sends a line on the control port. Write errors are ignored, because the host fails the run
+    /// anyway if the exit code does not arrive.
     pub fn report(&self, line: Arguments<'_>) {
         let _ = write_all(self.control, Text::of(format_args!("{line}\n")).as_bytes());
     }
 
-    /// Reads the plan, which ends with the first short chunk, and returns its length.
+    /// Receives the plan from the host in chunks, and returns its total length. A chunk shorter
+    /// than [`CHUNK_MAX`] ends the plan.
     pub fn receive_plan(&self, buffer: &mut [u8]) -> Result<usize> {
         let mut total = 0;
         loop {
@@ -54,7 +56,8 @@ impl Ports {
 
     pub fn set_time(&self) -> Result<()> {
         self.report(format_args!("time-request"));
-        // The host sends nothing else before the command has started.
+        // The next line is the reply, because the host sends nothing else before the command
+        // starts.
         if let Ok(now) = read_line(self.control)?.as_str().parse::<i64>() {
             let time = [now / 1_000_000_000, now % 1_000_000_000];
             syscall!(CLOCK_SETTIME, CLOCK_REALTIME, &time)?;
@@ -82,7 +85,8 @@ pub fn make_raw(port: Fd) -> Result<()> {
     syscall!(IOCTL, port, TCSETS, &termios).map(drop)
 }
 
-/// The host sends a line or chunk at once, so these functions do not wait long once it has begun.
+/// Reads a line from `port`. The host sends each line or chunk in one piece, so this function and
+/// [`read_chunk`] do not block for long once the first byte has arrived.
 pub fn read_line(port: Fd) -> Result<Text> {
     Text::filled(|buffer| {
         for (length, byte) in (0..TEXT_MAX).zip(buffer) {

@@ -4,7 +4,7 @@ use core::fmt::Arguments;
 
 use crate::linux::*;
 
-/// In `/proc`, a process's offset is at least its ID plus this.
+/// The directory offset of a process's entry in `/proc` is at least its PID plus this value.
 const FIRST_PROCESS_ENTRY: i64 = 256;
 const PF_KTHREAD: i64 = 0x20_0000;
 /// The unit of a process's start time.
@@ -27,13 +27,15 @@ impl Leader {
 
 /// Calls `visit` with the ID and group of each live process started since `leader`.
 pub fn for_each(leader: Leader, mut visit: impl FnMut(i64, i64)) {
-    // Lower IDs are reused after a wrap or a write to `ns_last_pid`. Most are kernel threads, which
-    // `getpgid` rules out much faster than `/proc`. `tgkill` rules out a process's other threads.
+    // Check the PIDs below the leader's too, because they are reused after a wraparound or a write
+    // to `ns_last_pid`. Most belong to kernel threads, which `getpgid` detects much faster than a
+    // read of `/proc`. The `tgkill` call skips threads other than a process's main thread.
     let own = syscall!(GETPID).unwrap_or(0);
     for pid in (2..leader.pid).filter(|&pid| pid != own) {
         if let Ok(group @ 1..) = syscall!(GETPGID, pid)
             && syscall!(TGKILL, pid, pid, 0).is_ok()
-            // The setup may have started a daemon in the leader's tick.
+            // Exclude other groups' processes from the clock tick in which the leader started,
+            // because the setup may have started a daemon in that tick.
             && group_if_live(pid, leader.start_tick + i64::from(group != own)).is_some()
         {
             visit(pid, group);
@@ -56,6 +58,8 @@ pub fn signal_all(leader: Leader, signal: i64) -> bool {
     is_any_left
 }
 
+/// Returns the process group of `pid` if the process is alive and started at or after `since_tick`.
+/// Kernel threads and the share agent are excluded.
 fn group_if_live(pid: i64, since_tick: i64) -> Option<i64> {
     let stat = read(AT_FDCWD, format_args!("/proc/{pid}/stat")).ok()?;
     let mut parts = stat.as_bytes().rsplitn(2, |&byte| byte == b')');
@@ -74,8 +78,8 @@ pub fn find_filter(leader: Leader, input: Fd) -> Option<i64> {
     let mut filter = None;
     for_each(leader, |pid, _| {
         if filter.is_none()
-            && let Some(pipe) = pipe_at(format_args!("/proc/{pid}/fd/0"))
-            && Some(pipe) != pipe_at(format_args!("/proc/self/fd/{input}"))
+            && let Some(pipe) = pipe_id(format_args!("/proc/{pid}/fd/0"))
+            && Some(pipe) != pipe_id(format_args!("/proc/self/fd/{input}"))
             && !has_writer(leader, pipe)
         {
             filter = Some(pid);
@@ -89,8 +93,9 @@ fn has_writer(leader: Leader, pipe: FileId) -> bool {
     for_each(leader, |pid, _| {
         for_each_number(format_args!("/proc/{pid}/fd"), 0, |file| {
             let link = format_args!("/proc/{pid}/fd/{file}");
-            is_found |= pipe_at(link) == Some(pipe)
-                && status(link, AT_SYMLINK_NOFOLLOW).is_some_and(|(mode, _)| mode & S_IWUSR != 0);
+            is_found |= pipe_id(link) == Some(pipe)
+                && file_mode_and_id(link, AT_SYMLINK_NOFOLLOW)
+                    .is_some_and(|(mode, _)| mode & S_IWUSR != 0);
         });
     });
     is_found
@@ -99,11 +104,11 @@ fn has_writer(leader: Leader, pipe: FileId) -> bool {
 /// The inode and device numbers.
 type FileId = [u32; 4];
 
-fn pipe_at(path: Arguments<'_>) -> Option<FileId> {
-    status(path, 0).and_then(|(mode, id)| (mode & S_IFMT == S_IFIFO).then_some(id))
+fn pipe_id(path: Arguments<'_>) -> Option<FileId> {
+    file_mode_and_id(path, 0).and_then(|(mode, id)| (mode & S_IFMT == S_IFIFO).then_some(id))
 }
 
-fn status(path: Arguments<'_>, flags: i64) -> Option<(u32, FileId)> {
+fn file_mode_and_id(path: Arguments<'_>, flags: i64) -> Option<(u32, FileId)> {
     let (path, mut stat) = (Text::of(path), [0_u32; 36]);
     syscall!(NEWFSTATAT, AT_FDCWD, path.as_c_str(), &mut stat, flags).ok()?;
     Some((stat[6], *stat.first_chunk()?))

@@ -9,7 +9,7 @@ use crate::runtime;
 /// Linux limits arguments and variables, with their pointers, to 6 MiB.
 const POINTERS_BYTES: usize = 6 << 20;
 const SHELL: [&CStr; 4] = [c"/bin/sh", c"-c", c"exec \"$@\"", c"sh"];
-/// More than the kernel and init pass on.
+/// The maximum number of inherited environment variables. The kernel and init pass on fewer.
 const INHERITED_MAX: usize = 64;
 
 /// The next program's environment. Its memory is allocated before any resource limit applies.
@@ -59,7 +59,8 @@ impl Environment {
         if let Some(path) = paths.find(|&path| syscall!(ACCESS, path).is_ok()) {
             let _ = syscall!(EXECVE, path, &arguments[SHELL.len()..], variables);
         }
-        // The shell runs a script without `#!`, searches further, or explains the failure.
+        // Fall back to the shell, which can run a script without `#!`, continue the search in
+        // `PATH`, or print an error message.
         syscall!(EXECVE, SHELL[0], arguments, variables).map(drop)
     }
 

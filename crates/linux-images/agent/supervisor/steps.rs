@@ -26,33 +26,33 @@ impl<'a> Iterator for Steps<'a> {
         let count = u32::from_le_bytes(take(&mut self.0)?);
         let mut rest = Fields(self.0);
         for _ in 0..count {
-            rest.field()?;
+            rest.next_field()?;
         }
         let fields = self.0.split_off(..self.0.len() - rest.0.len())?;
         Some((operation, condition, Fields(fields)))
     }
 }
 
-/// The fields that have not been read. Missing ones are zero or empty.
+/// A cursor over the unread fields of a step. Reading past the end yields zero or empty values.
 #[derive(Clone, Copy)]
 pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     /// Reads the next field as a number. A byte string yields its address.
     pub fn number(&mut self) -> i64 {
-        self.field().unwrap_or_default().0
+        self.next_field().unwrap_or_default().0
     }
 
     pub fn bytes(&mut self) -> &'a [u8] {
-        let bytes = self.field().unwrap_or_default().1;
+        let bytes = self.next_field().unwrap_or_default().1;
         bytes.strip_suffix(&[0]).unwrap_or_default()
     }
 
     pub fn path(&mut self) -> &'a CStr {
-        CStr::from_bytes_until_nul(self.field().unwrap_or_default().1).unwrap_or_default()
+        CStr::from_bytes_until_nul(self.next_field().unwrap_or_default().1).unwrap_or_default()
     }
 
-    fn field(&mut self) -> Option<(i64, &'a [u8])> {
+    fn next_field(&mut self) -> Option<(i64, &'a [u8])> {
         Some(match u32::from_le_bytes(take(&mut self.0)?) {
             NUMBER => (i64::from_le_bytes(take(&mut self.0)?), &[]),
             length => {

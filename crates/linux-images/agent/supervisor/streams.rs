@@ -44,7 +44,9 @@ impl Output {
         false
     }
 
-    /// The host removes one carriage return before each line feed, as a terminal would add it.
+    /// Writes `bytes` to the port, and doubles each carriage return that precedes a line feed. The
+    /// host strips one carriage return before each line feed, because a terminal would have added
+    /// it.
     fn send(&mut self, bytes: &[u8]) -> Result<()> {
         let mut sent = 0;
         for (at, &byte) in bytes.iter().enumerate() {

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use durable_files::FileLock;
 
 use super::commands::{run, run_with_stderr, update_failure};
-use super::record::{Record, no_package};
+use super::record::{Record, missing_package_error};
 use super::{dependencies, kernel_packages};
 use crate::error::ErrorContext;
 use crate::output::{complain, say};
@@ -72,7 +72,7 @@ impl Apt {
     /// Fetches the private index if it is missing or a day old. Offline, an old one stays in use.
     pub(super) fn update_daily(&self, suite: &str) -> Result<()> {
         let lists = self.private_index_dir();
-        let age = stamp(&lists).map(|(_, _, modified)| modified.elapsed().unwrap_or_default());
+        let age = file_stamp(&lists).map(|(_, _, modified)| modified.elapsed().unwrap_or_default());
         if age.is_some_and(|age| age < Duration::from_secs(24 * 3600)) {
             return Ok(());
         }
@@ -108,23 +108,23 @@ impl Apt {
     }
 
     /// The directory with the newest kernel of a flavour and its modules.
-    pub(super) fn kernel(&self, flavour: Flavour) -> Result<PathBuf> {
+    pub(super) fn kernel_dir(&self, flavour: Flavour) -> Result<PathBuf> {
         // List the package names for both Debian and Ubuntu. apt ignores the one that it does not
         // know.
-        let named = match flavour {
+        let metas = match flavour {
             Flavour::Full => ["linux-image-amd64", "linux-image-generic"],
             _ => ["linux-image-cloud-amd64", "linux-image-virtual"],
         };
-        self.kernel_named_by(&named)
+        self.kernel_dir_for_meta_packages(&metas)
     }
 
     /// The directory with the kernel of the first of these meta-packages that apt knows.
-    pub(super) fn kernel_named_by(&self, named: &[&str]) -> Result<PathBuf> {
+    pub(super) fn kernel_dir_for_meta_packages(&self, metas: &[&str]) -> Result<PathBuf> {
         self.with_index(|| {
-            let query_args = [&kernel_packages::DEPENDS_ARGS[..], named].concat();
-            let packages = kernel_packages::named_by(named, &self.query(&query_args)?);
+            let query_args = [&kernel_packages::DEPENDS_ARGS[..], metas].concat();
+            let packages = kernel_packages::resolve_meta_packages(metas, &self.query(&query_args)?);
             if packages.is_empty() {
-                return Err(no_package(&named.join(" or ")));
+                return Err(missing_package_error(&metas.join(" or ")));
             }
             self.unpack_together(&packages)
         })
@@ -138,13 +138,13 @@ impl Apt {
     ) -> Result<Option<PathBuf>> {
         self.with_index(|| {
             let names = self.kernel_names()?;
-            let image = kernel_packages::of_version(version, flavour == Flavour::Cloud, &names);
+            let image = kernel_packages::newest_image(version, flavour == Flavour::Cloud, &names);
             let Some(image) = image else {
                 return Ok(None);
             };
             let query_args = [&kernel_packages::DEPENDS_ARGS[..], &[image]].concat();
             let mut packages = vec![image.to_owned()];
-            packages.extend(kernel_packages::named_by(
+            packages.extend(kernel_packages::resolve_meta_packages(
                 &[image],
                 &self.query(&query_args)?,
             ));
@@ -244,7 +244,8 @@ impl Apt {
         fs::create_dir_all(new.join("partial")).at(&new)?;
         let mut update = self.command_with("apt-get", Some(&new))?;
         let (_, stderr) = run_with_stderr(update.args(["update", "-q"]))?;
-        // apt-get exits successfully even without a network or on a full disk.
+        // Check that an index was fetched, because apt-get exits successfully even without a
+        // network or on a full disk.
         let mut names = fs::read_dir(&new)
             .at(&new)?
             .flatten()
@@ -264,15 +265,15 @@ impl Apt {
     fn index_state(&self) -> Option<String> {
         let lists = match self.private_index_dir() {
             own if own.exists() => own,
-            _ => system_lists()?,
+            _ => system_index_dir()?,
         };
         let mut hasher = DefaultHasher::new();
         // Invalidates results cached by earlier releases, which included installed packages.
         "index alone".hash(&mut hasher);
-        for file in files(&lists)?
+        for file in directory_stamps(&lists)?
             .into_iter()
-            .chain(system_settings())
-            .chain(apt_config_file().and_then(|settings| stamp(&settings)))
+            .chain(system_config_stamps())
+            .chain(apt_config_file().and_then(|settings| file_stamp(&settings)))
         {
             file.hash(&mut hasher);
         }
@@ -367,7 +368,11 @@ pub(super) fn has_sources() -> bool {
         return false;
     };
     let mut hasher = DefaultHasher::new();
-    (stamp(apt.get_program().as_ref()), system_settings()).hash(&mut hasher);
+    (
+        file_stamp(apt.get_program().as_ref()),
+        system_config_stamps(),
+    )
+        .hash(&mut hasher);
     let state = hasher.finish().to_le_bytes();
     // `APT_CONFIG` may name sources outside `/etc/apt`.
     let cache = cache::directory()
@@ -393,9 +398,9 @@ pub(super) fn has_sources() -> bool {
     found
 }
 
-fn system_settings() -> Vec<Stamp> {
+fn system_config_stamps() -> Vec<Stamp> {
     let dirs = ["", "sources.list.d", "preferences.d", "apt.conf.d"];
-    let stamps = dirs.map(|dir| files(&Path::new("/etc/apt").join(dir)));
+    let stamps = dirs.map(|dir| directory_stamps(&Path::new("/etc/apt").join(dir)));
     stamps.into_iter().flatten().flatten().collect()
 }
 
@@ -405,7 +410,7 @@ fn apt_config_file() -> Option<PathBuf> {
 }
 
 /// Where the host's own index is.
-fn system_lists() -> Option<PathBuf> {
+fn system_index_dir() -> Option<PathBuf> {
     if apt_config_file().is_none() {
         return Some(PathBuf::from("/var/lib/apt/lists"));
     }
@@ -429,15 +434,15 @@ fn file_name(query_args: &[&str]) -> String {
 type Stamp = (PathBuf, u64, SystemTime);
 
 /// The sorted path, size and mtime of each entry; `None` if the directory is unreadable.
-fn files(directory: &Path) -> Option<Vec<Stamp>> {
+fn directory_stamps(directory: &Path) -> Option<Vec<Stamp>> {
     let entries = fs::read_dir(directory).ok()?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut stamps: Vec<_> = paths.filter_map(|path| stamp(&path)).collect();
+    let mut stamps: Vec<_> = paths.filter_map(|path| file_stamp(&path)).collect();
     stamps.sort();
     Some(stamps)
 }
 
-fn stamp(path: &Path) -> Option<Stamp> {
+fn file_stamp(path: &Path) -> Option<Stamp> {
     let metadata = fs::metadata(path).ok()?;
     Some((
         path.to_path_buf(),

@@ -27,7 +27,7 @@ pub(super) fn run_with_stderr(command: &mut Command) -> Result<(String, String)>
 /// Extracts the cause of a failure from stderr: a full disk if mentioned, otherwise the last line.
 fn failure_cause(stderr: &str) -> String {
     let mut lines = stderr.lines().map(str::trim);
-    full_disk(stderr).unwrap_or_else(|| {
+    disk_full_message(stderr).unwrap_or_else(|| {
         let last = lines.rfind(|line| !line.is_empty());
         last.unwrap_or("no message").to_owned()
     })
@@ -38,10 +38,10 @@ pub(super) fn update_failure(stderr: &str) -> String {
     let first = stderr.lines().map(str::trim).find(|line| !line.is_empty());
     let first = first.map_or_else(String::new, |line| format!(" ({line})"));
     let network = || format!("check the network and /etc/apt/sources.list{first}");
-    full_disk(stderr).unwrap_or_else(network)
+    disk_full_message(stderr).unwrap_or_else(network)
 }
 
-fn full_disk(stderr: &str) -> Option<String> {
+fn disk_full_message(stderr: &str) -> Option<String> {
     let line = stderr.lines().find(|line| line.contains(DISK_FULL))?;
     let advice = "free some space, or set XDG_CACHE_HOME to a directory on another disk";
     Some(format!("{}: {advice}", line.trim()))

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::record::no_package;
+use super::record::missing_package_error;
 use crate::Result;
 
 /// The packages that `apt-get --simulate install` says it would install.
@@ -29,7 +29,7 @@ pub(super) fn transitive_dependencies<'a>(names: &[&str], output: &'a str) -> Re
     for name in names {
         let name = name.split(['=', '/', ':']).next().unwrap_or(name);
         let found = records.get_key_value(name);
-        let (name, _) = found.ok_or_else(|| no_package(name))?;
+        let (name, _) = found.ok_or_else(|| missing_package_error(name))?;
         left.push(*name);
     }
     while let Some(name) = left.pop() {
@@ -40,8 +40,8 @@ pub(super) fn transitive_dependencies<'a>(names: &[&str], output: &'a str) -> Re
         let fields = ["Pre-Depends:", "Depends:"];
         let fields = fields.map(|key| record_field(records[name], key).unwrap_or_default());
         for alternatives in fields.iter().flat_map(|field| field.split(',')) {
-            let mut alternatives = alternatives.split('|').map(first_name);
-            let found = alternatives.find_map(|name| provider(name, &records));
+            let mut alternatives = alternatives.split('|').map(package_name);
+            let found = alternatives.find_map(|name| find_provider(name, &records));
             left.extend(found.filter(|name| !is_base_system(records[name])));
         }
     }
@@ -55,19 +55,20 @@ fn record_field<'a>(record: &'a str, key: &str) -> Option<&'a str> {
 }
 
 /// Extracts `libc6` from `libc6:any (>= 2.34)`.
-fn first_name(dependency: &str) -> &str {
+fn package_name(dependency: &str) -> &str {
     let name = dependency.trim().split([' ', '(', ':']).next();
     name.unwrap_or_default()
 }
 
-/// The package called `name`, or one that provides it.
-fn provider<'a>(name: &str, records: &BTreeMap<&'a str, &'a str>) -> Option<&'a str> {
+/// Returns the name of the package that is called `name`, or else of a package that provides
+/// `name`.
+fn find_provider<'a>(name: &str, records: &BTreeMap<&'a str, &'a str>) -> Option<&'a str> {
     if let Some((name, _)) = records.get_key_value(name) {
         return Some(name);
     }
     let provides = |record| {
         let provided = record_field(record, "Provides:").unwrap_or_default();
-        provided.split(',').any(|other| first_name(other) == name)
+        provided.split(',').any(|other| package_name(other) == name)
     };
     let mut records = records.iter();
     records.find_map(|(other, record)| provides(record).then_some(*other))

@@ -17,9 +17,10 @@ pub(super) const DEPENDS_ARGS: [&str; 11] = [
     "APT::Cache::ShowOnlyFirstOr=true",
 ];
 
-/// The kernel packages of the first meta-package that apt knows, with the image package first.
-pub(super) fn named_by(metas: &[&str], output: &str) -> Vec<String> {
-    let needs = dependencies(output);
+/// Returns the kernel packages that a meta-package depends on, with the image package first. Uses
+/// the first of `metas` that has such dependencies in `output`, the output of `apt-cache depends`.
+pub(super) fn resolve_meta_packages(metas: &[&str], output: &str) -> Vec<String> {
+    let needs = parse_dependencies(output);
     for meta in metas {
         let mut found: Vec<&str> = Vec::new();
         let mut open = vec![*meta];
@@ -54,7 +55,7 @@ pub(super) fn complete_images(names: &str) -> Vec<&str> {
 }
 
 /// Selects the newest kernel image of a version, such as 6.1, from a list of package names.
-pub(super) fn of_version<'a>(
+pub(super) fn newest_image<'a>(
     version: &str,
     cloud_flavour: bool,
     names: &'a str,
@@ -81,7 +82,8 @@ pub(super) fn versions(names: &str) -> Vec<String> {
     found
 }
 
-/// The version of an ordinary kernel's image: `linux-image-6.1.0-59-amd64` has 6, 1, 0, 59.
+/// Parses the version in the name of a kernel image package: `linux-image-6.1.0-59-amd64` gives
+/// `[6, 1, 0, 59]`. Returns `None` for special builds, such as real-time and debug kernels.
 fn image_version(name: &str) -> Option<Vec<u32>> {
     let rest = name.strip_prefix("linux-image-")?;
     let (version, kind) = rest
@@ -102,7 +104,7 @@ fn version_components(version: &str) -> Vec<u32> {
 }
 
 /// Parses the output of `apt-cache depends` into each package's dependencies.
-fn dependencies(output: &str) -> HashMap<&str, Vec<&str>> {
+fn parse_dependencies(output: &str) -> HashMap<&str, Vec<&str>> {
     let mut needs: HashMap<&str, Vec<&str>> = HashMap::new();
     let mut package = "";
     for line in output.lines() {
@@ -133,7 +135,7 @@ mod tests {
                       linux-image-6.1.0-59-cloud-amd64\n  Depends: kmod\n  Depends: linux-base\n";
         let metas = ["linux-image-cloud-amd64", "linux-image-virtual"];
         assert_eq!(
-            named_by(&metas, output),
+            resolve_meta_packages(&metas, output),
             ["linux-image-6.1.0-59-cloud-amd64"]
         );
     }
@@ -144,7 +146,7 @@ mod tests {
                       linux-base-amd64\n  Depends: linux-base-7.2-amd64\n\
                       linux-image-7.2-amd64\n  Depends: <linux-initramfs-tool>\n    dracut\n  Depends: linux-base-7.2-amd64\n  \
                       Depends: linux-binary-7.2-amd64\n  Depends: linux-modules-7.2-amd64\n";
-        let mut found = named_by(&["linux-image-amd64"], output);
+        let mut found = resolve_meta_packages(&["linux-image-amd64"], output);
         assert_eq!(found.remove(0), "linux-image-7.2-amd64");
         found.sort();
         let parts = ["base", "binary", "modules"].map(|part| format!("linux-{part}-7.2-amd64"));
@@ -164,7 +166,7 @@ mod tests {
         let names = "linux-image-6.1.0-9-amd64\nlinux-image-6.1.0-10-amd64\nlinux-image-6.1.0-11-cloud-amd64\n\
                      linux-image-6.1.0-12-rt-amd64\nlinux-image-6.1.0-13-amd64-dbg\nlinux-image-amd64\n\
                      linux-image-6.12.43+deb12-amd64\nlinux-image-6.12.43+deb12-amd64-unsigned\n";
-        let of = |version, clouds| of_version(version, clouds, names);
+        let of = |version, clouds| newest_image(version, clouds, names);
         assert_eq!(of("6.1", false), Some("linux-image-6.1.0-10-amd64"));
         assert_eq!(of("6.1", true), Some("linux-image-6.1.0-11-cloud-amd64"));
         assert_eq!(of("6.1.0-9", false), Some("linux-image-6.1.0-9-amd64"));
@@ -178,9 +180,9 @@ mod tests {
         let output = "linux-image-generic\n  Depends: linux-image-6.8.0-31-generic\n  \
                       Depends: linux-modules-extra-6.8.0-31-generic\n  Depends: linux-firmware\n\
                       linux-image-6.8.0-31-generic\n  Depends: linux-modules-6.8.0-31-generic\n";
-        let found = named_by(&["linux-image-amd64", "linux-image-generic"], output);
+        let found = resolve_meta_packages(&["linux-image-amd64", "linux-image-generic"], output);
         assert_eq!(found[0], "linux-image-6.8.0-31-generic");
         assert_eq!(found.len(), 3, "{found:?}");
-        assert!(named_by(&["linux-image-amd64"], "").is_empty());
+        assert!(resolve_meta_packages(&["linux-image-amd64"], "").is_empty());
     }
 }

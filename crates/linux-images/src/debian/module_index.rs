@@ -60,7 +60,7 @@ impl Files {
     ///
     /// If the directory of modules cannot be read, or the cache cannot be written.
     pub fn module_index(&self) -> Result<Option<ModuleIndex>> {
-        let Some(tree) = self.tree() else {
+        let Some(tree) = self.module_tree() else {
             return Ok(None);
         };
         let name = cache::short_hash(tree.as_os_str().as_encoded_bytes());
@@ -186,7 +186,8 @@ fn read_modules(
                 pending.extend_from_slice(&module.dependencies);
                 all.insert(name, module);
             }
-            // A bad module is skipped, but a full disk must not leave a partial index.
+            // Skip an invalid or unreadable module. Return other errors, so that a full disk does
+            // not leave a partial index.
             Err(error) if matches!(error.kind(), Other | PermissionDenied) => {
                 skipped.add(file, error);
             }
@@ -201,13 +202,16 @@ fn read_module(name: &str, file: &Path, tree: &Path, directory: &Path) -> io::Re
     let (path, information) = if file.extension().is_some_and(|end| end == "ko") {
         let relative = file.strip_prefix(tree).unwrap_or(file);
         let path = format!("/{}/{}", ModuleIndex::TREE, relative.display());
-        (path, modinfo(&ReadCache::new(File::open(file)?))?)
+        (
+            path,
+            read_modinfo_section(&ReadCache::new(File::open(file)?))?,
+        )
     } else {
         // Decompress the module on the host. Busybox cannot unpack zstd, and other formats make the
         // kernel log an error.
         let (path, unpacked) = (format!("{name}.ko"), modules::read(file)?);
         fs::write(directory.join(&path), &unpacked)?;
-        (path, modinfo(&unpacked[..])?)
+        (path, read_modinfo_section(&unpacked[..])?)
     };
     Ok(Module {
         path,
@@ -216,7 +220,7 @@ fn read_module(name: &str, file: &Path, tree: &Path, directory: &Path) -> io::Re
     })
 }
 
-fn modinfo<'a>(module: impl ReadRef<'a>) -> io::Result<Vec<u8>> {
+fn read_modinfo_section<'a>(module: impl ReadRef<'a>) -> io::Result<Vec<u8>> {
     let elf = object::read::elf::ElfFile64::<object::Endianness, _>::parse(module).ok();
     let section = elf.as_ref().and_then(|elf| elf.section_by_name(".modinfo"));
     let data = section.and_then(|section| section.data().ok());

@@ -27,7 +27,7 @@ impl Modules {
         if let Some(modules) = known.get(tree) {
             return Ok(Arc::clone(modules));
         }
-        let listing = cache::cached_or_derive(tree, || list(tree))?;
+        let listing = cache::cached_or_derive(tree, || list_module_paths(tree))?;
         let paths = listing.split_terminator('\0').map(Path::new);
         let files = paths
             .filter_map(|path| Some((name(path)?, tree.join(path))))
@@ -56,19 +56,19 @@ impl Modules {
     pub(super) fn with_dependencies(&self, names: &[&str]) -> Result<Vec<PathBuf>> {
         let mut ordered = Vec::new();
         for name in names {
-            self.add(name, &mut ordered)?;
+            self.append_in_load_order(name, &mut ordered)?;
         }
         Ok(ordered)
     }
 
     /// Whether the kernel has a module, as a file or built in.
     pub(super) fn has(&self, name: &str) -> bool {
-        let name = key(name);
+        let name = normalize_name(name);
         self.files.contains_key(&name) || self.built_in.contains(&name)
     }
 
-    fn add(&self, name: &str, ordered: &mut Vec<PathBuf>) -> Result<()> {
-        let name = key(name);
+    fn append_in_load_order(&self, name: &str, ordered: &mut Vec<PathBuf>) -> Result<()> {
+        let name = normalize_name(name);
         let Some(path) = self.files.get(&name) else {
             return match self.built_in.contains(&name) {
                 true => Ok(()),
@@ -84,15 +84,15 @@ impl Modules {
         let list =
             cache::cached_or_derive(path, || Ok(dependencies(&read(path).at(path)?).join(",")))?;
         for needed in list.split_terminator(',') {
-            self.add(needed, ordered)?;
+            self.append_in_load_order(needed, ordered)?;
         }
         ordered.push(path.clone());
         Ok(())
     }
 }
 
-/// Lists the relative path of each module, NUL-terminated.
-fn list(tree: &Path) -> Result<String> {
+/// Returns the relative paths of all modules in `tree`, each terminated by a NUL.
+fn list_module_paths(tree: &Path) -> Result<String> {
     let mut listing = String::new();
     let mut skipped = SkippedFiles::default();
     let mut open = vec![tree.to_path_buf()];
@@ -131,7 +131,7 @@ pub fn name(file: &Path) -> Option<String> {
         let name = name.strip_suffix(packing)?;
         name.strip_suffix(".ko")
     });
-    names.next().map(key)
+    names.next().map(normalize_name)
 }
 
 /// Reads and decompresses a module, since the kernel may not support compressed modules.
@@ -148,7 +148,7 @@ pub(crate) fn dependencies(module: &[u8]) -> Vec<String> {
     let needed = modinfo_values(module, "depends").into_iter().next();
     let needed = needed.unwrap_or_default();
     let names = needed.split(',').filter(|name| !name.is_empty());
-    names.map(key).collect()
+    names.map(normalize_name).collect()
 }
 
 /// All values of `field` in the module's modinfo.
@@ -171,7 +171,7 @@ fn missing_module_advice(module: &str) -> String {
 }
 
 /// Normalizes a module name, in which `-` and `_` are interchangeable.
-fn key(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     name.replace('-', "_")
 }
 

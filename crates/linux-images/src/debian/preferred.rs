@@ -24,17 +24,19 @@ pub fn obtain_preferred(version: &str, flavour: Flavour, net: Option<Net>) -> Re
     let cache = cache::directory()?;
     let note = cache.join(format!("unavailable-{version}-{flavour:?}"));
     let apt = Apt::new(cache)?;
-    let directory = prefer(
+    let directory = preferred_or_fallback(
         version,
         &note,
         || apt.newest_kernel_dir(version, flavour),
-        || apt.kernel(flavour),
+        || apt.kernel_dir(flavour),
     )?;
     Files::new(kernel_in(&directory)?, busybox(&apt)?, net)
 }
 
-/// The file `note` holds the message of the latest fallback.
-fn prefer<T>(
+/// Returns the result of `wanted`, or that of `fallback` if `wanted` fails or finds nothing. The
+/// message about a fallback is saved in the file `note`, and `wanted` is not tried again until that
+/// file is older than [`RETRY_INTERVAL`].
+fn preferred_or_fallback<T>(
     version: &str,
     note: &Path,
     wanted: impl FnOnce() -> Result<Option<T>>,
@@ -74,7 +76,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let note = dir.path().join("note");
         let offline = || Error::missing("offline", "");
-        let choose = |wanted, fallback| prefer("6.12", &note, || wanted, || fallback).ok();
+        let choose =
+            |wanted, fallback| preferred_or_fallback("6.12", &note, || wanted, || fallback).ok();
         assert_eq!(choose(Err(offline()), Err(offline())), None);
         for failure in [Ok(None), Err(offline())] {
             assert_eq!(choose(Ok(Some(12)), Ok(1)), Some(12));

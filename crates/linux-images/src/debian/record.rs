@@ -22,7 +22,7 @@ impl<'a> Record<'a> {
         // A version that is installed but not in the index has no checksum.
         let has_file = |record: &&'a str| field(record, "SHA256:").is_some();
         let record = own.clone().find(has_file).or_else(|| own.next());
-        let record = record.ok_or_else(|| no_package(name))?;
+        let record = record.ok_or_else(|| missing_package_error(name))?;
         let needed = |key| {
             let field = field(record, key);
             field.ok_or_else(|| Error::invalid(name, format!("no {key} in the package index")))
@@ -35,7 +35,7 @@ impl<'a> Record<'a> {
     }
 }
 
-pub(super) fn no_package(name: &str) -> Error {
+pub(super) fn missing_package_error(name: &str) -> Error {
     Error::missing(format!("the package index has no {name}"), "")
 }
 
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn package_version_that_is_installed_but_not_in_index_is_skipped() {
-        // `apt-cache show`, where a package is installed that the index does not know yet.
+        // The output of `apt-cache show` when the installed version is not in the index yet.
         let output = "Package: libpcre2-8-0\nStatus: install ok installed\nVersion: 10.42-1+deb12u2\n\n\
                       Package: libpcre2-8-0\nVersion: 10.42-1\nFilename: pool/l.deb\nSHA256: 0c\n\n";
         let record = Record::find("libpcre2-8-0", output).unwrap();

@@ -11,7 +11,8 @@ use crate::{Error, Flavour, Result, cache};
 /// The version that stands for the newest kernel of Debian unstable.
 pub const LATEST: &str = "latest";
 
-/// The suites in search order. Code names would need an update with each release.
+/// The Debian suites, in search order. They are listed by role, because code names would need an
+/// update with each release.
 const SUITES: [&str; 6] = [
     "stable",
     "unstable",
@@ -57,7 +58,7 @@ pub fn kernel_sources() -> Result<Vec<KernelSource>> {
 /// Returns the directory with the newest kernel of a version and its modules.
 pub(super) fn newest_kernel_dir(host: &Apt, version: &str, flavour: Flavour) -> Result<PathBuf> {
     if version == LATEST {
-        return open_and_update_suite(host, "unstable")?.kernel(flavour);
+        return open_and_update_suite(host, "unstable")?.kernel_dir(flavour);
     }
     if let Some(directory) = host.newest_kernel_dir(version, flavour)? {
         return Ok(directory);
@@ -122,7 +123,8 @@ fn open(host: &Apt, suite: &str) -> Result<Apt> {
     Apt::with_source(directory, source(&mirror, suite))
 }
 
-/// A line of `sources.list`. Its options override a host that accepts unsigned sources.
+/// Returns the `sources.list` line for a suite. Its options enforce signature checks, even if the
+/// host's apt is configured to accept unsigned sources.
 fn source(mirror: &str, suite: &str) -> String {
     let checks = format!("signed-by={KEYRING} allow-insecure=no allow-weak=no");
     format!("deb [arch=amd64 target=Packages {checks}] {mirror} {suite} main\n")

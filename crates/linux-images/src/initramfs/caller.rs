@@ -10,7 +10,8 @@ use rustix::process::{
 use super::plan::Field::{Bytes, Number};
 use super::plan::{Call, Plan};
 
-/// Each limit with its option and unit in busybox's `ulimit`.
+/// The resource limits, each with the option letter and the unit that busybox's `ulimit` uses for
+/// it.
 const LIMITS: [(Resource, char, u64); 15] = [
     (Resource::Core, 'c', 512),
     (Resource::Data, 'd', 1024),
@@ -34,7 +35,7 @@ const NR_OPEN: u64 = 1 << 20;
 /// Resource limits, umask, nice value, ignored signals and supplementary groups of a process.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// In the order of [`LIMITS`].
+    /// The resource limits, in the order of [`LIMITS`].
     limits: [Rlimit; LIMITS.len()],
     /// The value that `fs.nr_open` needs, if more than its default.
     nr_open: Option<u64>,
@@ -83,7 +84,7 @@ impl Caller {
     }
 
     /// Adds plan steps that apply all attributes except the supplementary groups.
-    pub(super) fn apply(&self, plan: &mut Plan) {
+    pub(super) fn plan_attributes(&self, plan: &mut Plan) {
         if let Some(files) = self.nr_open {
             plan.append("/proc/sys/fs/nr_open", 0, &files.to_string());
         }
@@ -104,14 +105,15 @@ impl Caller {
         }
     }
 
-    pub(super) fn apply_groups(&self, plan: &mut Plan) {
+    pub(super) fn plan_groups(&self, plan: &mut Plan) {
         let groups: Vec<_> = self.groups.iter().flat_map(|id| id.to_le_bytes()).collect();
         let count = i64::try_from(self.groups.len()).unwrap_or(0);
         plan.call(Call::Setgroups, &[Number(count), Bytes(&groups)]);
     }
 
-    /// Like [`apply`](Self::apply), for a guest without a supervisor.
-    pub(super) fn script(&self) -> String {
+    /// Returns shell commands that do the same as [`plan_attributes`](Self::plan_attributes), for a
+    /// guest without a supervisor.
+    pub(super) fn attributes_script(&self) -> String {
         let mut script = "{\n".to_owned();
         if let Some(files) = self.nr_open {
             let _ = writeln!(script, "echo {files} > /proc/sys/fs/nr_open");
@@ -128,7 +130,7 @@ impl Caller {
                 let _ = writeln!(script, "ulimit -S -{option} {soft}");
             }
         }
-        // Old versions of busybox lack some of the options.
+        // Discard error messages, because old versions of busybox lack some `ulimit` options.
         script += "} 2> /dev/null\n";
         if let Some(umask) = self.umask {
             let _ = writeln!(script, "umask {umask:03o}");

@@ -10,7 +10,7 @@ impl RamDisk<'_> {
         let by_virtio_fs = self.virtio_fs || self.virtio_fs_tools;
         let tools = self
             .files
-            .map(|files| files.tools(by_virtio_fs, &self.complete_root("/host")));
+            .map(|files| files.mount_host_root(by_virtio_fs, &self.root_setup_script("/host")));
         tools.unwrap_or_default()
     }
 
@@ -22,8 +22,8 @@ impl RamDisk<'_> {
             let root_setup = match self.starts_system() {
                 true => String::new(),
                 false => {
-                    self.complete_root(ROOT)
-                        + &scripts::modules_of_disk()
+                    self.root_setup_script(ROOT)
+                        + &scripts::modprobe_fallback()
                         + &scripts::adopt_disk_hostname()
                 }
             };
@@ -56,7 +56,7 @@ impl RamDisk<'_> {
     }
 
     /// The path at which init finds the commands' root.
-    pub(super) fn base(&self) -> &'static str {
+    pub(super) fn root_path(&self) -> &'static str {
         match (self.has_host_tools(), self.root) {
             (true, _) => "/host",
             (false, Some(_)) => ROOT,
@@ -65,7 +65,7 @@ impl RamDisk<'_> {
     }
 
     /// The home directory of commands that run outside the initramfs.
-    pub(super) fn home(&self) -> &'static str {
+    pub(super) fn home_dir(&self) -> &'static str {
         if self.has_host_tools() {
             "/tmp"
         } else {
@@ -79,26 +79,28 @@ impl RamDisk<'_> {
             return Vec::new();
         };
         let all = std::iter::once(&files.at).chain(self.folders.iter().map(|(_, at)| at));
-        all.map(|at| format!("{}{at}", self.base())).collect()
+        all.map(|at| format!("{}{at}", self.root_path())).collect()
     }
 
-    /// Whether the guest hands over to the system on its disk.
+    /// Whether the guest boots the operating system on its root disk or shared root, instead of
+    /// running commands or a shell itself.
     pub(super) fn starts_system(&self) -> bool {
         self.shared_root.is_some()
             || self.root.is_some() && (self.streams.is_none() || self.commands.is_none())
     }
 
     /// Whether the guest reports the commands' exit code.
-    pub(super) fn reports(&self) -> bool {
+    pub(super) fn reports_exit_code(&self) -> bool {
         self.streams.is_some() && self.commands.is_some()
     }
 
     fn streams_script(&self, streams: Streams) -> String {
         let virtio_fs = self.virtio_fs_mount_points();
         let virtio_fs: Vec<_> = virtio_fs.iter().map(|path| quoted(path)).collect();
-        let script = streams.script(self.is_full(), &virtio_fs);
-        // The agent must not be killed as a leftover process. Guests without it need the unchanged
-        // script, because their digests depend on it.
+        let script = streams.script(self.has_full_setup(), &virtio_fs);
+        // Keep the share agent from being killed as a leftover process. Change the script only for
+        // guests that have the agent, because the run digests of other guests depend on its exact
+        // bytes.
         match self.share_agent {
             true => script.replace("$name in ''", &format!("$name in /{AGENT_PATH}* | ''")),
             false => script,
@@ -106,10 +108,10 @@ impl RamDisk<'_> {
     }
 
     /// The inittab and the scripts that it runs.
-    pub(super) fn init(&self) -> Vec<(&'static str, u32, String)> {
+    pub(super) fn init_files(&self) -> Vec<(&'static str, u32, String)> {
         let mut files = match self.streams {
             _ if self.later => return streams::init_files_for_deferred_commands().into(),
-            Some(streams) if self.reports() => vec![
+            Some(streams) if self.reports_exit_code() => vec![
                 ("etc/inittab", FILE, streams.inittab()),
                 ("etc/streams", EXECUTABLE, self.streams_script(streams)),
             ],
@@ -128,16 +130,17 @@ impl RamDisk<'_> {
         files
     }
 
-    /// `/etc/run`, and the commands that it starts.
+    /// Returns the files that hold the commands: `/etc/run`, and `/etc/commands` if `/etc/run` is a
+    /// launcher script.
     pub(super) fn command_files(&self) -> Vec<(&'static str, u32, String)> {
         let run = self
             .commands
             .map_or_else(String::new, |run| self.script(run));
         let enter = match self.files {
-            _ if self.is_full() => Some(self.launcher()),
-            Some(files) if files.tools => Some(scripts::run_in("/host", "/tmp", self.user)),
+            _ if self.has_full_setup() => Some(self.launcher_script()),
+            Some(files) if files.tools => Some(scripts::run_in_chroot("/host", "/tmp", self.user)),
             _ if self.root.is_some() && !self.starts_system() => {
-                Some(scripts::run_in(ROOT, "/root", self.user))
+                Some(scripts::run_in_chroot(ROOT, "/root", self.user))
             }
             _ => self.user.map(scripts::run_as),
         };
@@ -158,14 +161,14 @@ impl RamDisk<'_> {
         }
         script += &self.mounts();
         let mut programs = String::new();
-        for (name, mode, text) in self.init() {
+        for (name, mode, text) in self.init_files() {
             script += &format!("printf %s {} > /{name}\n", quoted(&text));
             if mode == EXECUTABLE {
                 programs += &format!(" /{name}");
             }
         }
         script += &format!("chmod +x{programs}\n");
-        script + self.streams.map_or("", Streams::begin)
+        script + self.streams.map_or("", Streams::exec_command)
     }
 
     /// The script that runs the commands in their working directory.

@@ -9,8 +9,8 @@ use super::archive::{Archive, FILE};
 use crate::debian::{modules, release_of_build};
 
 /// Adds `drivers`, in which each module must follow its dependencies.
-pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> {
-    let Some(tree) = drivers.first().and_then(|driver| tree(driver)) else {
+pub(super) fn add_drivers(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> {
+    let Some(tree) = drivers.first().and_then(|driver| guest_module_dir(driver)) else {
         return Ok(());
     };
     let (mut needs, mut aliases) = (String::new(), String::new());
@@ -22,7 +22,8 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
             continue;
         };
         let module = modules::read(driver)?;
-        // modprobe loads dependencies from the end of the line.
+        // List the transitive dependencies in reverse load order, because modprobe starts at the
+        // end of the line.
         let mut before: Vec<String> = Vec::new();
         for needed in modules::dependencies(&module) {
             let deeper = known.get(&needed).into_iter().flatten().cloned();
@@ -55,7 +56,7 @@ pub(super) fn add(archive: &mut Archive, drivers: &[PathBuf]) -> io::Result<()> 
 }
 
 /// Derives `lib/modules/RELEASE` from a module's host path.
-fn tree(driver: &Path) -> Option<String> {
+fn guest_module_dir(driver: &Path) -> Option<String> {
     let release = driver.ancestors().skip(1).find_map(|dir| {
         let installed = dir.parent()?.ends_with("lib/modules");
         match installed {
@@ -90,7 +91,7 @@ mod tests {
             file
         });
         let mut archive = Archive::default();
-        add(&mut archive, &drivers).unwrap();
+        add_drivers(&mut archive, &drivers).unwrap();
         let mut rest = io::Cursor::new(archive.finish().unwrap());
         let mut found = HashMap::new();
         loop {

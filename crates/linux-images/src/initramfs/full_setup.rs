@@ -12,7 +12,7 @@ use super::scripts;
 use super::{Caller, RamDisk, quoted};
 use crate::debian::ModuleIndex;
 
-/// Type and mount point of the kernel's file systems that distributions mount.
+/// The type and mount point of each kernel pseudo file system that distributions usually mount.
 const KERNEL_MOUNTS: [(&str, &str); 6] = [
     ("cgroup2", "/sys/fs/cgroup"),
     ("bpf", "/sys/fs/bpf"),
@@ -28,9 +28,10 @@ const PUBLIC_DEVICES: [&str; 2] = ["fuse", "net/tun"];
 pub(super) const HOST_FILES: &str = "host-files";
 
 impl<'a> RamDisk<'a> {
-    /// Sets the guest up as a distribution does: `/dev/stdin`, `/dev/stdout` and `/dev/stderr`,
-    /// cgroup2 and the kernel's other file systems, `/var/tmp`, `/run/lock`, and a root in which
-    /// user namespaces work. [`with_user`](Self::with_user) then also takes `UID[:GID]`.
+    /// Sets the guest up as a distribution would. This adds `/dev/stdin`, `/dev/stdout` and
+    /// `/dev/stderr`, mounts cgroup2 and the other kernel file systems, provides `/var/tmp` and
+    /// `/run/lock`, and arranges the root so that user namespaces work. It also makes
+    /// [`with_user`](Self::with_user) accept `UID[:GID]`.
     ///
     /// This is off by default, because the digest of a run depends on each byte of the initramfs. A
     /// system that is started from a disk or a shared root does its own setup.
@@ -55,7 +56,7 @@ impl<'a> RamDisk<'a> {
         Self { caller, ..self }
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn has_full_setup(&self) -> bool {
         self.full_setup && !self.starts_system()
     }
 
@@ -65,7 +66,7 @@ impl<'a> RamDisk<'a> {
 
     pub(super) fn usable_module_index(&self) -> Option<&ModuleIndex> {
         self.module_index
-            .filter(|_| self.is_full() && self.has_host_tools())
+            .filter(|_| self.has_full_setup() && self.has_host_tools())
     }
 
     /// Adds the files of the full setup, and returns the commands that install them.
@@ -86,10 +87,11 @@ impl<'a> RamDisk<'a> {
         Ok("cp -a /etc/dev /\nmount -a -T /etc/fstab.kernel 2> /dev/null\n".to_owned())
     }
 
-    /// Returns the commands that complete the root at `base`, after it is mounted.
-    pub(super) fn complete_root(&self, base: &str) -> String {
+    /// Returns the commands that mount `/proc`, `/sys`, `/dev` and the temporary directories under
+    /// the root at `base`, which must already be mounted.
+    pub(super) fn root_setup_script(&self, base: &str) -> String {
         let has_tools = self.has_host_tools();
-        if !self.is_full() {
+        if !self.has_full_setup() {
             return scripts::mount_system_dirs(base, if has_tools { "tmp run" } else { "run" });
         }
         let mut table = format!("run {base}/run tmpfs defaults\n");
@@ -112,9 +114,10 @@ impl<'a> RamDisk<'a> {
         )
     }
 
-    /// Returns the script that runs `/etc/commands` in their root, as their user.
-    pub(super) fn launcher(&self) -> String {
-        let (base, home) = (self.base(), self.home());
+    /// Returns the script that enters the commands' root, switches to their user, and runs
+    /// `/etc/commands`.
+    pub(super) fn launcher_script(&self) -> String {
+        let (base, home) = (self.root_path(), self.home_dir());
         let mut script = "#!/bin/sh\n".to_owned();
         for path in mounted_by(self.commands.unwrap_or_default()) {
             let _ = writeln!(script, "umount {base}{path} 2> /dev/null");
@@ -137,13 +140,17 @@ impl<'a> RamDisk<'a> {
                 scripts::PATH
             );
         }
-        let command = self.as_user(&mut script, root, shell);
-        let inherited = self.caller.map(Caller::script).unwrap_or_default();
+        let command = self.command_as_user(&mut script, root, shell);
+        let inherited = self
+            .caller
+            .map(Caller::attributes_script)
+            .unwrap_or_default();
         format!("{script}{inherited}exec {command}\n")
     }
 
-    /// Returns the command that runs `shell` in `root` as the user, and prepares it in `script`.
-    pub(super) fn as_user(&self, script: &mut String, root: &str, shell: &str) -> String {
+    /// Returns the command that runs `shell` in `root` as the configured user. Any setup that this
+    /// command needs is appended to `script`.
+    pub(super) fn command_as_user(&self, script: &mut String, root: &str, shell: &str) -> String {
         let groups = self.caller.map_or(&[][..], |caller| &caller.groups);
         let (uid, gid) = match self.user.map(|user| numeric_user(user).ok_or(user)) {
             None if groups.is_empty() => return format!("chroot {root} {shell}"),
@@ -197,8 +204,8 @@ pub(super) fn add_stream_links(archive: &mut Archive) -> io::Result<()> {
     Ok(())
 }
 
-/// The path at which init finds a file of the host.
-fn on_host(path: &Path) -> Vec<u8> {
+/// Translates a host path to the path at which the guest's init finds the same file.
+fn host_path_in_guest(path: &Path) -> Vec<u8> {
     let path = path.as_os_str().as_encoded_bytes();
     [b"/", HOST_FILES.as_bytes(), path].concat()
 }
@@ -207,14 +214,14 @@ fn on_host(path: &Path) -> Vec<u8> {
 /// the host and needs none.
 pub(super) fn kmod_config(index: &ModuleIndex) -> Option<Vec<u8>> {
     let installed = format!("/lib/modules/{}/modules.dep.bin", index.release);
-    let config = on_host(&index.directory.join(ModuleIndex::KMOD_CONFIG));
+    let config = host_path_in_guest(&index.directory.join(ModuleIndex::KMOD_CONFIG));
     (!Path::new(&installed).exists()).then(|| [b"/proc/1/root", &config[..]].concat())
 }
 
 fn add_module_index(archive: &mut Archive, index: &ModuleIndex) -> io::Result<()> {
     let directory = format!("lib/modules/{}", index.release);
-    archive.add_with_parents(&directory, LINK, &on_host(&index.directory))?;
-    archive.add(ModuleIndex::TREE, LINK, &on_host(&index.tree))?;
+    archive.add_with_parents(&directory, LINK, &host_path_in_guest(&index.directory))?;
+    archive.add(ModuleIndex::TREE, LINK, &host_path_in_guest(&index.tree))?;
     if let Some(config) = kmod_config(index) {
         archive.add_with_parents("etc/run.d/modprobe.d/softmetal.conf", LINK, &config)?;
     }

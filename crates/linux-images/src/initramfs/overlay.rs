@@ -1,4 +1,4 @@
-//! A host directory that the guest can write without changing it.
+//! An overlay mount that lets the guest write to a host directory without changing it on the host.
 
 use super::full_setup::HOST_FILES;
 use super::plan::Field::{Number, Text};
@@ -14,7 +14,8 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// Takes the directory's canonical path, and the mode, user and group that it has in the guest.
+    /// Creates an overlay for the directory at the canonical `path`. `mode` and `owner` (user and
+    /// group) are the attributes that the directory has in the guest.
     #[must_use]
     pub fn new(path: String, mode: u32, owner: (u32, u32)) -> Self {
         let mode = mode & 0o7777;
@@ -27,8 +28,9 @@ impl Overlay {
         &self.path
     }
 
-    /// Without overlayfs the directory is read-only.
-    pub(super) fn mount(&self, plan: &mut Plan) {
+    /// Adds the plan steps that mount the overlay. If that fails, as on a kernel without overlayfs,
+    /// the directory is bind-mounted and stays read-only.
+    pub(super) fn plan_mount(&self, plan: &mut Plan) {
         let target = format!("/host{}", self.path);
         let [mode, uid, gid] = [self.mode, self.owner.0, self.owner.1].map(|id| Number(id.into()));
         plan.create_directory(UPPER)
@@ -36,8 +38,9 @@ impl Overlay {
             .create_directory(&target)
             .call(Call::Chown, &[Text(UPPER), uid, gid])
             .call(Call::Chmod, &[Text(UPPER), mode]);
-        // Commas and colons in a path would split the option. Without `xino`, a remount would
-        // change the inode numbers of directories.
+        // Name the lower directory `.`, because commas and colons in its path would split the
+        // option. Enable `xino`, because otherwise a remount would change the inode numbers of
+        // directories.
         let options = format!("lowerdir=.,upperdir={UPPER},workdir={WORK},redirect_dir=on,xino=on");
         let lower = format!("/{HOST_FILES}{}", self.path);
         plan.call(Call::Chdir, &[Text(&lower)])

@@ -108,8 +108,8 @@ impl Plan {
         self.mount([source, target, ""], MS_BIND | flags, "")
     }
 
-    /// A `RUN` or `EXECUTE` step, whose first word is a path.
-    pub(super) fn command(&mut self, operation: u8, words: &[&str]) -> &mut Self {
+    /// Adds a `RUN` or `EXECUTE` step. `words` are the program's path and its arguments.
+    pub(super) fn program_step(&mut self, operation: u8, words: &[&str]) -> &mut Self {
         let fields: Vec<_> = words[..1]
             .iter()
             .chain(words)

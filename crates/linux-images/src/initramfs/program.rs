@@ -45,7 +45,7 @@ impl Program {
         }
     }
 
-    pub(super) fn execute(&self, plan: &mut Plan) {
+    pub(super) fn plan_execution(&self, plan: &mut Plan) {
         plan.call(Call::Chdir, &[Text(&self.directory)])
             .or_fail("enter the working directory");
         for name in Self::SET_BY_GUEST.split(' ') {

@@ -26,7 +26,8 @@ pub(super) fn insert(module: &str) -> String {
     format!("insert {module} {}\n", module.replace('-', "_"))
 }
 
-/// Like modprobe, takes module options such as `kvm_amd.npt=0` from the kernel command line.
+/// Defines the shell function `insert`, which loads a module. Like modprobe, it takes module
+/// options such as `kvm_amd.npt=0` from the kernel command line.
 const INSERT: &str = "\
 insert() {
     options=
@@ -55,7 +56,7 @@ pub(super) fn mount_shared_root(root: &SharedRoot) -> String {
 }
 
 /// An `/init` script that switches to the mounted root and runs its `init`.
-pub(super) fn start(init: &str) -> String {
+pub(super) fn switch_root_script(init: &str) -> String {
     format!(
         "#!/bin/sh\n/etc/rc\nmount --move /dev {ROOT}/dev\numount /sys /proc\nexec switch_root {ROOT} {init}\n"
     )
@@ -72,7 +73,7 @@ pub(super) fn mount_system_dirs(base: &str, temporary: &str) -> String {
 
 /// Commands that make modprobe fall back to the root disk. The kernel runs it in the initramfs,
 /// which has few modules.
-pub(super) fn modules_of_disk() -> String {
+pub(super) fn modprobe_fallback() -> String {
     MODULES_OF_DISK.replace("@ROOT@", ROOT)
 }
 
@@ -94,8 +95,10 @@ case $names in
 esac 2> /dev/null
 ";
 
-/// Covers the links that [`SETUP_RESOLV_CONF`] misses, as on WSL and NixOS. The host resolves them,
-/// because `mount` would follow an absolute link in the initramfs.
+/// Returns commands that bind-mount the guest's `resolv.conf` over the final target of the symlink
+/// `link`. This handles the symlinks that [`SETUP_RESOLV_CONF`] misses, as on WSL and NixOS. The
+/// link is resolved on the host, because `mount` would resolve an absolute link within the
+/// initramfs.
 pub(super) fn bind_resolv_conf_target(link: &std::path::Path) -> Option<String> {
     let target = link.canonicalize().ok().filter(|target| target != link)?;
     Some(format!(
@@ -132,8 +135,9 @@ pub(super) fn adopt_disk_hostname() -> String {
     )
 }
 
-/// A script that runs the commands in a chroot at `base`, from a separate file.
-pub(super) fn run_in(base: &str, home: &str, user: Option<&str>) -> String {
+/// Returns a launcher script that copies `/etc/commands` into the root at `base`, and runs it there
+/// with `chroot`.
+pub(super) fn run_in_chroot(base: &str, home: &str, user: Option<&str>) -> String {
     let (tool, shell) = match user {
         None => (String::new(), "/bin/sh /run/commands".to_owned()),
         Some(user) => (
@@ -159,7 +163,7 @@ pub(super) fn su(user: &str, command: &str) -> String {
 
 /// Commands that check for the kernel features needed by device nodes, streams and shared
 /// directories.
-pub(super) fn checks(streams: bool, folders: bool) -> String {
+pub(super) fn kernel_feature_checks(streams: bool, folders: bool) -> String {
     let mut needs = vec![("[ -c /dev/null ]", "DEVTMPFS")];
     if streams {
         needs.push(("[ -c /dev/ttyS3 ]", "SERIAL_8250_RUNTIME_UARTS=4"));
@@ -182,7 +186,8 @@ pub(super) fn checks(streams: bool, folders: bool) -> String {
     needs.collect()
 }
 
-/// A modular kernel may have been supplied without its modules.
+/// Sets `missing` to a hint for the error message if the kernel supports modules, because the user
+/// may have supplied the kernel without its modules.
 const MISSING: &str = "\
 missing=
 [ ! -e /proc/modules ] || missing=\"its modules are not here; put them into lib/modules/$(uname -r) beside it, or \"

@@ -6,8 +6,9 @@ pub(super) const AGENT_PATH: &str = "bin/share-agent";
 pub(super) const AGENT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/share-agent"));
 
 impl RamDisk<'_> {
-    /// Adds `/bin/share-agent`, and starts it for the directories that use virtio-fs. It extends
-    /// locks to mapped files and directories, and needs nothing of the host but `virtio-fs`.
+    /// Adds `/bin/share-agent`, and starts it for the directories that use virtio-fs. The agent
+    /// makes locks work for memory-mapped files and for directories. On the host it needs only the
+    /// `virtio-fs` server.
     #[must_use]
     pub fn with_share_agent(self, share_agent: bool) -> Self {
         Self {
@@ -71,14 +72,14 @@ impl HostFiles {
             true => "mount -t virtiofs".to_owned(),
             false => format!("mount -t 9p -o {}", disk.options_9p()),
         };
-        let (base, mut script) = (disk.base(), String::new());
+        let (base, mut script) = (disk.root_path(), String::new());
         for (at, tag) in self.mount_order(disk) {
             let at = quoted(&format!("{base}{at}"));
             script += &format!("mkdir -p {at}\n");
             script += &format!("{mount} {tag} {at} || cannot 'mount the shared folder'\n");
             // Open the share once, so that the 9P server learns how this kernel caches writes. Skip
-            // this in the minimal setup, where it would change stored counts.
-            if disk.is_full() && !disk.virtio_fs {
+            // this in the minimal setup, where it would change stored instruction counts.
+            if disk.has_full_setup() && !disk.virtio_fs {
                 script += &format!("true 2> /dev/null < {at} || true\n");
             }
         }
@@ -87,7 +88,7 @@ impl HostFiles {
 
     /// Returns commands that mount the host's root at `/host`, if the guest runs the host's
     /// programs.
-    pub(super) fn tools(&self, by_virtio_fs: bool, complete_root: &str) -> String {
+    pub(super) fn mount_host_root(&self, by_virtio_fs: bool, root_setup: &str) -> String {
         if !self.tools {
             return String::new();
         }
@@ -98,7 +99,7 @@ impl HostFiles {
         };
         let mount =
             format!("mkdir /host\n{mount} {TOOLS} /host || cannot 'mount the files of the host'\n");
-        mount + complete_root + scripts::SETUP_HOSTS
+        mount + root_setup + scripts::SETUP_HOSTS
     }
 }
 

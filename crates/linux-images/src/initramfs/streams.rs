@@ -74,14 +74,14 @@ impl Streams {
     pub const DISCARDED: &str = "discarded ";
 
     pub(super) fn inittab(self) -> String {
-        inittab(match self {
+        inittab_with_prefix(match self {
             Self::Terminal => "/bin/busybox cttyhack ",
             Self::Apart { .. } => "",
         })
     }
 
     /// The command that replaces the setup shell with the streams script.
-    pub(super) fn begin(self) -> &'static str {
+    pub(super) fn exec_command(self) -> &'static str {
         match self {
             Self::Terminal => "exec /bin/busybox cttyhack /etc/streams\n",
             Self::Apart { .. } => "exec /etc/streams\n",
@@ -103,8 +103,8 @@ impl Streams {
         };
         let start = match self {
             Self::Terminal if has_virtio_fs => format!("{agent}{AT_TERMINAL}"),
-            // The host handles Ctrl-C until the commands start. A Ctrl-C during the handover skips
-            // them.
+            // The host handles Ctrl-C until the commands start. If a Ctrl-C arrives while the guest
+            // is taking over, the script does not run the commands.
             Self::Terminal => AT_TERMINAL.to_owned(),
             Self::Apart {
                 input,
@@ -154,7 +154,8 @@ impl Streams {
 /// Opens descriptors 3 to 5 as the streams. With named pipes, opening `/dev/stdin` would block once
 /// all input has arrived, and so would `/dev/stdout` once its reader has gone.
 fn anonymous_pipes(input: bool, joined: bool, virtio: bool) -> String {
-    // Busybox makes a pipe for a here-document, and /proc opens its other end.
+    // Create an anonymous pipe in the shell: busybox implements a here-document as a pipe, and
+    // opening its descriptor through `/proc` gives the write end.
     let pipe = |read: u8, write: u8| format!("exec {read}<<E\nE\nexec {write}> /dev/fd/{read}\n");
     let port = if virtio { "/dev/hvc" } else { "/dev/ttyS" };
     let copy = |name: &str, stream: u8| {
@@ -185,12 +186,12 @@ pub(super) fn init_files_for_deferred_commands() -> [(&'static str, u32, String)
          stty \"$modes\" < /dev/ttyS0\nexec /bin/sh /run/start\n"
     );
     [
-        ("etc/inittab", FILE, inittab("")),
+        ("etc/inittab", FILE, inittab_with_prefix("")),
         ("etc/streams", EXECUTABLE, script),
     ]
 }
 
-fn inittab(terminal: &str) -> String {
+fn inittab_with_prefix(terminal: &str) -> String {
     format!("::sysinit:/etc/rc\n::wait:{terminal}/etc/streams\n::shutdown:/bin/busybox sync\n")
 }
 
@@ -217,8 +218,8 @@ exec 8> /dev/ttyS3
     done 2> /dev/null
 ) < /dev/ttyS3 & readers=$!
 ";
-/// Handles the host's virtio-fs requests. A signal changes the state of a waiting thread from `S`
-/// to `D`.
+/// The `case` branches that handle the host's virtio-fs requests. The `waiter` branch detects a
+/// pending signal by the waiting thread's state, which a signal changes from `S` to `D`.
 const VIRTIO_FS_REQUESTS: &str = "            sync) sync; echo flushed ;;
             refresh) eval \"share=\\${$number}\"; true < \"$share/$id\" ;;
             waiter) read -r state < /proc/$number/stat &&

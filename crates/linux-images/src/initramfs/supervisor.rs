@@ -39,14 +39,15 @@ impl RamDisk<'_> {
         plan.step(code::RESEED, &[Bytes(seed)])
             .step(code::SET_TIME, &[]);
         if self.streams == Some(Streams::Terminal) {
-            // The host may hide the console until this line.
+            // Print the ready line, because the host may hide console output until it sees that
+            // line.
             plan.print(&format!("{READY}\n"));
         }
-        self.complete(plan)
+        self.finish_plan(plan)
     }
 
     pub(super) fn is_supervised(&self) -> bool {
-        self.supervisor && (self.later || self.reports()) && !self.starts_system()
+        self.supervisor && (self.later || self.reports_exit_code()) && !self.starts_system()
     }
 
     pub(super) fn add_supervisor(&self, archive: &mut Archive) -> io::Result<()> {
@@ -69,10 +70,10 @@ impl RamDisk<'_> {
         if self.virtio_fs && self.files.is_some() {
             plan.step(code::SET_TIME, &[]);
         }
-        archive.add("etc/plan", FILE, &self.complete(plan))
+        archive.add("etc/plan", FILE, &self.finish_plan(plan))
     }
 
-    fn complete(&self, mut plan: Plan) -> Vec<u8> {
+    fn finish_plan(&self, mut plan: Plan) -> Vec<u8> {
         if let Some(files) = self.files {
             self.plan_mounts(&mut plan, files);
         }
@@ -101,10 +102,10 @@ impl RamDisk<'_> {
             self.plan_host_root(plan);
         }
         if let Some(overlay) = self.overlay {
-            overlay.mount(plan);
+            overlay.plan_mount(plan);
         }
         for (at, tag) in files.mount_order(self) {
-            let at = format!("{}{at}", self.base());
+            let at = format!("{}{at}", self.root_path());
             plan.create_directory(&at);
             match self.virtio_fs {
                 true => plan.mount([tag, &at, "virtiofs"], 0, ""),
@@ -117,11 +118,11 @@ impl RamDisk<'_> {
             }
         }
         if let Some(script) = self.resolver_setup() {
-            plan.command(code::RUN, &["/bin/sh", "-c", &script]);
+            plan.program_step(code::RUN, &["/bin/sh", "-c", &script]);
         }
         if let Some(command) = self.share_agent_command() {
             let command: Vec<_> = command.iter().map(String::as_str).collect();
-            plan.command(code::RUN, &command)
+            plan.program_step(code::RUN, &command)
                 .or_fail("start the agent for shared directories");
         }
     }
@@ -139,7 +140,7 @@ impl RamDisk<'_> {
             plan.bind(path, &format!("/host{path}"), MS_REC);
         }
         plan.mount(["tmp", "/host/tmp", "tmpfs"], 0, "");
-        if self.is_full() {
+        if self.has_full_setup() {
             plan.bind("/host", &format!("/{HOST_FILES}"), 0)
                 .mount(["tmp", "/host/var/tmp", "tmpfs"], 0, "")
                 .create_directory("/host/run/lock")
@@ -165,27 +166,27 @@ impl RamDisk<'_> {
             _ => [false; 2],
         };
         plan.step(code::SPAWN, &streams.map(|is_set| Number(is_set.into())));
-        if self.is_full() {
+        if self.has_full_setup() {
             self.plan_launch(plan);
         } else {
             for (name, mode, text) in self.command_files() {
                 plan.append(&format!("/{name}"), mode, &text);
             }
-            plan.command(code::EXECUTE, &["/etc/run"]);
+            plan.program_step(code::EXECUTE, &["/etc/run"]);
         }
         plan.print("softmetal: cannot execute /bin/sh, which the commands need\n");
     }
 
-    /// The steps of [`launcher`](Self::launcher).
+    /// Adds the plan steps that do the same as [`launcher_script`](Self::launcher_script).
     fn plan_launch(&self, plan: &mut Plan) {
-        let (base, commands) = (self.base(), self.commands.unwrap_or_default());
+        let (base, commands) = (self.root_path(), self.commands.unwrap_or_default());
         for path in full_setup::mounted_by(commands) {
             plan.call(Call::Umount, &[Text(&format!("{base}{path}"))]);
         }
         let (mut root, mut file, mut exports) = ("/", "/etc/commands", String::new());
         if !base.is_empty() {
             (root, file) = ("/..", "/run/commands");
-            exports = format!("export PATH={} HOME={}\n", scripts::PATH, self.home());
+            exports = format!("export PATH={} HOME={}\n", scripts::PATH, self.home_dir());
         }
         let mut script = self.script(commands);
         if self.user.is_none() && !exports.is_empty() {
@@ -201,7 +202,7 @@ impl RamDisk<'_> {
             plan.bind(base, "/", MS_REC).or_fail("mount the root");
         }
         if let Some(caller) = self.caller {
-            caller.apply(plan);
+            caller.plan_attributes(plan);
         }
         if self.user.is_some() {
             // Make the streams accessible to all users, because opening /dev/stdout checks the
@@ -210,21 +211,21 @@ impl RamDisk<'_> {
                 plan.call(Call::Fchmod, &[Number(stream), Number(0o666)]);
             }
             // Switch users through a shell, so that busybox looks up the account.
-            let command = self.as_user(&mut exports, root, &format!("/bin/sh {file}"));
+            let command = self.command_as_user(&mut exports, root, &format!("/bin/sh {file}"));
             let script = format!("{exports}exec {command}");
-            plan.command(code::EXECUTE, &["/bin/sh", "-c", &script]);
+            plan.program_step(code::EXECUTE, &["/bin/sh", "-c", &script]);
             return;
         }
         if let Some(caller) = self.caller {
-            caller.apply_groups(plan);
+            caller.plan_groups(plan);
         }
         plan.call(Call::Chroot, &[Text(root)])
             .or_fail("enter the root");
         if let Some(program) = self.direct_program {
-            program.execute(plan);
+            program.plan_execution(plan);
         } else {
             plan.call(Call::Chdir, &[Text("/")])
-                .command(code::EXECUTE, &["/bin/sh", file]);
+                .program_step(code::EXECUTE, &["/bin/sh", file]);
         }
     }
 }

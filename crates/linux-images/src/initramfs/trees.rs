@@ -30,7 +30,7 @@ pub fn of_dirs_excluding(roots: &[PathBuf], unused: &[&str]) -> Result<Vec<u8>> 
     let mut skipped = SkippedFiles::default();
     for root in roots {
         fs::read_dir(root).at(root)?;
-        add(&mut archive, root, root, &unused, &mut skipped);
+        add_directory(&mut archive, root, root, &unused, &mut skipped);
     }
     skipped.warn();
     archive.finish().doing(|| "build the initramfs".into())
@@ -40,7 +40,7 @@ fn path_to_string(path: &Path) -> String {
     path.display().to_string()
 }
 
-fn add(
+fn add_directory(
     archive: &mut Archive,
     root: &Path,
     dir: &Path,
@@ -64,7 +64,7 @@ fn add(
         }
         let added = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_dir() => {
-                add(archive, root, &path, unused, skipped);
+                add_directory(archive, root, &path, unused, skipped);
                 Ok(())
             }
             Ok(metadata) if metadata.is_symlink() || metadata.is_file() => {

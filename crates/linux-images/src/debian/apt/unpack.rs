@@ -19,12 +19,13 @@ impl Apt {
     /// Returns one directory for each group of packages, named after the group's first package.
     pub(super) fn unpack_groups(&self, groups: &[Vec<Record<'_>>]) -> Result<Vec<PathBuf>> {
         let (mut directories, mut missing) = (Vec::new(), Vec::new());
-        // List checksums only for a single group: a package may have a hundred dependencies.
+        // Print checksums only if there is a single group, because a package may have a hundred
+        // dependencies.
         let lists_checksums = groups.len() == 1;
         for group in groups {
             let directory = self.unpack_dir_for(group)?;
             let cached = fs::read_to_string(directory.join(CHECKSUMS));
-            if cached.is_ok_and(|cached| cached == checksums(group)) {
+            if cached.is_ok_and(|cached| cached == checksum_file_contents(group)) {
                 for record in group.iter().filter(|_| lists_checksums) {
                     let sum = record.sha256;
                     say(format_args!(
@@ -59,7 +60,7 @@ impl Apt {
             }
             new_file::sync_below(&directory).at(&directory)?;
             let path = directory.join(CHECKSUMS);
-            new_file::write(&path, checksums(group).as_bytes()).at(&path)?;
+            new_file::write(&path, checksum_file_contents(group).as_bytes()).at(&path)?;
         }
         for archive in archives {
             fs::remove_file(&archive).at(&archive)?;
@@ -101,7 +102,7 @@ impl Apt {
     }
 }
 
-fn checksums(group: &[Record<'_>]) -> String {
+fn checksum_file_contents(group: &[Record<'_>]) -> String {
     let sums: Vec<_> = group.iter().map(|record| record.sha256).collect();
     sums.join("\n")
 }
