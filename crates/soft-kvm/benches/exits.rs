@@ -39,7 +39,7 @@ fn main() {
     let null = File::open("/dev/null").expect("/dev/null");
     // SAFETY: /dev/null rejects every request, and touches no memory.
     #[expect(unsafe_code, reason = "the C library's `ioctl` is replaced")]
-    let limit = rate(calls, || unsafe {
+    let limit = measure_rate(calls, || unsafe {
         libc::syscall(libc::SYS_ioctl, null.as_raw_fd(), 0, 0);
     });
     println!("{:24}{limit:12.1}", "an empty system call");
@@ -69,13 +69,13 @@ fn exit_rate(code: &[u8], has_paging: bool, calls: u32) -> f64 {
     let mut regs = vcpu.get_regs().expect("registers");
     (regs.rip, regs.rdx, regs.rax) = (RAM_START, 0x3f8, 1);
     vcpu.set_regs(&regs).expect("valid registers");
-    rate(calls, || {
+    measure_rate(calls, || {
         vcpu.run().expect("an exit");
     })
 }
 
 /// Returns millions of calls per second, as the median of nine rounds.
-fn rate(calls: u32, mut call: impl FnMut()) -> f64 {
+fn measure_rate(calls: u32, mut call: impl FnMut()) -> f64 {
     let mut rounds = [(); 9].map(|()| {
         let began = Instant::now();
         (0..calls).for_each(|_| call());

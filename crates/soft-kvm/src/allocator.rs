@@ -11,7 +11,7 @@ const SIZE: usize = 100 << 10;
 ///
 /// glibc reads and caches the file when a thread's heap first shrinks. Under the VMM's seccomp
 /// filter, that thread could not open it.
-pub(crate) fn prepare() {
+pub(crate) fn preload_overcommit_setting() {
     /// Freeing this many blocks makes the heap shrink.
     const BLOCKS: usize = 8;
     static DONE: Once = Once::new();

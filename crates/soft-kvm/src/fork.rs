@@ -53,7 +53,7 @@ pub(crate) fn owns_state() -> bool {
 }
 
 extern "C" fn prepare() {
-    // The variable is gone if the thread is exiting.
+    // Use `try_with`, because the thread-local is already destroyed if the thread is exiting.
     let _ = LOCKS.try_with(|locks| locks.replace(Some((ForkGuard::new(), objects::table_mut()))));
 }
 

@@ -76,7 +76,7 @@ fn with_filter_if_vmm_call<T: Default>(test: impl FnOnce(&mut Filter) -> T) -> T
 }
 
 /// Reads the mappings of moved memory, or assumes a single one if `chroot` has hidden `/proc`.
-fn read_or_assume(range: &Range<u64>) -> Vec<Mapping> {
+fn read_mappings_or_assume_one(range: &Range<u64>) -> Vec<Mapping> {
     maps::read("/proc/self/smaps", range).unwrap_or_else(|_| {
         let mut mapping = Mapping::default();
         mapping.range = range.clone();
@@ -94,8 +94,8 @@ pub(crate) fn untrack_anonymous(range: &Range<u64>) {
     with_filter_if_vmm_call(|filter| filter.take_movable(range, drop));
 }
 
-/// Whether a change of the VMM's mappings in `range` must go through
-/// [`change_mappings_with_vcpus_stopped`].
+/// Whether `range` overlaps a memory slot or moved memory. If so, any change to its mappings must
+/// go through [`change_mappings_with_vcpus_stopped`].
 pub(crate) fn is_watched(range: &Range<u64>) -> bool {
     with_filter_if_vmm_call(|filter| filter.is_in_slot(range) || filter.is_moved(range))
 }
@@ -109,19 +109,19 @@ pub(crate) fn change_mappings_with_vcpus_stopped<T>(
     ranges: &[&Range<u64>],
     act: impl FnOnce(&mut HostMemory) -> T,
 ) -> T {
-    with_host_memory_locked(|memory| memory.change(ranges, act))
+    with_host_memory_locked(|memory| memory.change_mappings(ranges, act))
 }
 
 /// Turns moved memory in `range` into private anonymous memory again, and ends native execution
 /// in the range.
 pub(crate) fn make_private(range: &Range<u64>) -> Result<(), c_int> {
-    match is_watched(range) && has_files(range) {
+    match is_watched(range) && overlaps_file_backed_memory(range) {
         true => change_mappings_with_vcpus_stopped(&[range], |memory| memory.make_private(range)),
         false => Ok(()),
     }
 }
 
-fn has_files(range: &Range<u64>) -> bool {
+fn overlaps_file_backed_memory(range: &Range<u64>) -> bool {
     is_moved(range) || with_host_memory_locked(|memory| memory.shared.overlaps(range))
 }
 
@@ -164,7 +164,7 @@ pub(crate) fn set_slot(vm: &Arc<Vm>, region: &kvm_userspace_memory_region) -> Io
     };
     // SAFETY: the interposed functions report each change of the VMM's mappings.
     let answer = unsafe { vm.set_slot(region, prepare) };
-    memory.publish();
+    memory.update_filter();
     answer
 }
 
@@ -185,7 +185,11 @@ impl HostMemory {
         layout
     }
 
-    fn change<T>(&mut self, ranges: &[&Range<u64>], act: impl FnOnce(&mut Self) -> T) -> T {
+    fn change_mappings<T>(
+        &mut self,
+        ranges: &[&Range<u64>],
+        act: impl FnOnce(&mut Self) -> T,
+    ) -> T {
         let is_changed = |slot| {
             ranges
                 .iter()
@@ -194,7 +198,7 @@ impl HostMemory {
         let mut vms: Vec<_> = self.vms.iter().filter_map(|(vm, _)| vm.upgrade()).collect();
         vms.retain(|vm| vm.host_ranges().into_iter().any(is_changed));
         let result = self.while_stopped(&vms, act);
-        self.publish();
+        self.update_filter();
         result
     }
 
@@ -206,8 +210,9 @@ impl HostMemory {
         unsafe { first.change_mappings(|| (self.while_stopped(others, act), self.full_layout())) }
     }
 
-    /// Updates the filter, and forgets the protection of memory that is in no slot.
-    fn publish(&mut self) {
+    /// Updates the filter with the current slots and moved ranges, and drops the recorded
+    /// protection of memory that is no longer in any slot.
+    fn update_filter(&mut self) {
         self.vms.retain(|(vm, _)| vm.strong_count() > 0);
         let mut slots = rangemap::RangeSet::new();
         for vm in self.vms.iter().filter_map(|(vm, _)| vm.upgrade()) {
@@ -220,7 +225,7 @@ impl HostMemory {
             .moved_ranges(&(0..u64::MAX))
             .into_iter()
             .map(|(range, _)| range);
-        filter::publish(slots.into_iter().collect(), moved.collect());
+        filter::set_watched_ranges(slots.into_iter().collect(), moved.collect());
     }
 
     /// Returns the parts of `range` that were moved to a memfd.
@@ -262,14 +267,14 @@ impl HostMemory {
                 self.set_protection(&mapping.range, mapping.protection);
             }
             if mappings.iter().any(|mapping| mapping.is_shared) && native::needs_files() {
-                self.find_shared_files(range);
+                self.open_shared_files(range);
             }
         }
     }
 
     /// Opens the VMM's shared memory files in `range`. Other files are left alone: closing a
     /// second descriptor would release the VMM's POSIX locks.
-    fn find_shared_files(&mut self, range: &Range<u64>) {
+    fn open_shared_files(&mut self, range: &Range<u64>) {
         for mapping in maps::read("/proc/self/smaps", range).unwrap_or_default() {
             let is_memory =
                 mapping.name.ends_with(" (deleted)") || mapping.name.starts_with("/dev/shm/");
@@ -308,7 +313,8 @@ impl HostMemory {
     /// Records that `range` was unmapped, or remapped with `protection`.
     pub(crate) fn record_remap(&mut self, range: &Range<u64>, protection: c_int) {
         for (part, file) in self.moved_ranges(range) {
-            // Nothing maps the pages any more: a failure only delays their release.
+            // Ignore errors. Nothing maps the pages any more, so a failure only delays freeing
+            // them.
             let _ = file.discard(&part);
             self.layout.remove(part);
         }
@@ -327,7 +333,7 @@ impl HostMemory {
             self.shared.remove(range.clone());
         }
         for (part, file) in self.moved_ranges(range) {
-            for mapping in read_or_assume(&part) {
+            for mapping in read_mappings_or_assume_one(&part) {
                 file.move_out(&mapping, |done| self.layout.remove(done))?;
             }
         }
@@ -337,13 +343,15 @@ impl HostMemory {
     /// Makes moved memory private again before `fork`, so that the child gets its own copy.
     fn prepare_fork(&mut self) {
         let moved = self.moved_ranges(&(0..u64::MAX));
-        let mappings = moved.iter().flat_map(|(range, _)| read_or_assume(range));
+        let mappings = moved
+            .iter()
+            .flat_map(|(range, _)| read_mappings_or_assume_one(range));
         for range in mappings
             .filter(Mapping::is_inherited)
             .map(|mapping| mapping.range)
         {
             if self
-                .change(&[&range], |memory| memory.make_private(&range))
+                .change_mappings(&[&range], |memory| memory.make_private(&range))
                 .is_err()
             {
                 // Abort, because a fork handler cannot make `fork` fail, and a child that shares

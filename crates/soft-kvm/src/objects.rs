@@ -82,11 +82,11 @@ pub(crate) fn create_file() -> Result<OwnedFd, c_int> {
 /// Hands `file` to the VMM as the descriptor of `object`.
 pub(crate) fn register(file: OwnedFd, object: Object) -> IoctlResult {
     let inode = status(file.as_raw_fd()).ok_or_else(errno)?.st_ino;
-    set(file.as_raw_fd(), Some(Entry { object, inode }));
+    set_entry(file.as_raw_fd(), Some(Entry { object, inode }));
     Ok(file.into_raw_fd())
 }
 
-fn set(fd: c_int, entry: Option<Entry>) {
+fn set_entry(fd: c_int, entry: Option<Entry>) {
     let Some(index) = usize::try_from(fd).ok().filter(|_| fork::owns_state()) else {
         return;
     };
@@ -129,7 +129,7 @@ fn recognize(fd: c_int) -> Option<Entry> {
         _ => return None,
     };
     let entry = Some(Entry { object, inode });
-    set(fd, entry.clone());
+    set_entry(fd, entry.clone());
     entry
 }
 
@@ -137,7 +137,7 @@ fn recognize(fd: c_int) -> Option<Entry> {
 pub(crate) fn record_duplicate(from: c_int, to: c_int) {
     let original = entry(from);
     if original.is_some() || entry(to).is_some() {
-        set(to, original);
+        set_entry(to, original);
     }
 }
 
@@ -149,7 +149,7 @@ pub(crate) fn remove(fds: RangeInclusive<u32>) {
         .map(u32::cast_signed)
     {
         if entry(fd).is_some() {
-            set(fd, None);
+            set_entry(fd, None);
         }
     }
 }

@@ -43,7 +43,7 @@ fn create_vm() -> IoctlResult {
         let _ = writeln!(io::stderr(), "soft-kvm: {message}");
     }
     checked.map_err(|_| libc::EPERM)?;
-    allocator::prepare();
+    allocator::preload_overcommit_setting();
     soft_kvm_core::translations::open(true);
     let vm = Vm::new();
     vm.set_ring_file(objects::create_file()?)?;

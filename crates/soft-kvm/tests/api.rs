@@ -12,7 +12,7 @@ macro_rules! code {
                 "lea {}, [rip + 77b]", "lea {}, [rip + 78b]", out(reg) start, out(reg) end,
             );
         }
-        // SAFETY: the bytes between both labels.
+        // SAFETY: the slice covers the read-only bytes between the two labels.
         unsafe { std::slice::from_raw_parts(start, end.addr() - start.addr()) }
     }};
 }
@@ -48,10 +48,10 @@ fn check_libc_result(result: c_int) -> Result<c_int, c_int> {
     }
 }
 
-/// An `_IOW` request that `kvm-ioctls` lacks.
+/// Issues a KVM `_IOW` ioctl directly, for requests that `kvm-ioctls` does not provide.
 fn request<T>(fd: &impl AsRawFd, number: u64, argument: &T) -> Result<c_int, c_int> {
     let code = 0x4000_ae00 | (size_of::<T>() as u64) << 16 | number;
-    // SAFETY: the code has the argument's size.
+    // SAFETY: the size in the request code is the size of the argument.
     check_libc_result(unsafe { libc::ioctl(fd.as_raw_fd(), code, ptr::from_ref(argument)) })
 }
 
@@ -86,7 +86,7 @@ impl Memory {
 
     fn map(at: *mut libc::c_void, length: usize, flags: c_int) -> Self {
         let flags = flags | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
-        // SAFETY: a new mapping, or one over a test's own memory.
+        // SAFETY: this either creates a new mapping, or replaces memory that the test owns.
         let start = unsafe { libc::mmap(at, length, READ_WRITE, flags, -1, 0) };
         assert_ne!(start, libc::MAP_FAILED);
         Self {
@@ -250,7 +250,7 @@ impl Vcpu {
         self.0.set_msrs(&msrs).unwrap() == 1
     }
 
-    /// The exit's reason, or the error.
+    /// Runs the vCPU, and returns the exit reason or the errno.
     fn run(&mut self) -> Result<u32, c_int> {
         // SAFETY: `KVM_RUN` has no argument.
         check_libc_result(unsafe { libc::ioctl(self.0.as_raw_fd(), 0xae80, 0_usize) })?;

@@ -10,7 +10,7 @@ use crate::guest::{CODE, Guest};
 
 /// Runs to a debug exit, and returns its exception, DR6 and address.
 #[track_caller]
-fn stop(guest: &mut Guest) -> (u32, u64, u64) {
+fn run_to_debug_exit(guest: &mut Guest) -> (u32, u64, u64) {
     match guest.vcpu.run().unwrap() {
         VcpuExit::Debug(debug) => (debug.exception, debug.dr6, debug.pc),
         other => panic!("not a debug exit: {other:?}"),
@@ -18,7 +18,7 @@ fn stop(guest: &mut Guest) -> (u32, u64, u64) {
 }
 
 /// Sets hardware breakpoint `number`; `fields` holds its LEN and R/W bits for DR7.
-fn watch(guest: &Guest, number: usize, address: u64, fields: u64) {
+fn set_hardware_breakpoint(guest: &Guest, number: usize, address: u64, fields: u64) {
     let mut debug = kvm_guest_debug {
         control: KVM_GUESTDBG_ENABLE | KVM_GUESTDBG_USE_HW_BP,
         ..Default::default()
@@ -38,7 +38,7 @@ fn single_step_causes_debug_exit() {
     };
     guest.vcpu.set_guest_debug(&steps).unwrap();
     for at in [1, 2] {
-        assert_eq!(stop(&mut guest), (1, 0xffff_4ff0, CODE + at));
+        assert_eq!(run_to_debug_exit(&mut guest), (1, 0xffff_4ff0, CODE + at));
         assert_eq!((guest.rip(), guest.rax()), (CODE + at, 1 + at));
     }
 }
@@ -52,7 +52,7 @@ fn int3_causes_debug_exit() {
         ..Default::default()
     };
     guest.vcpu.set_guest_debug(&breakpoints).unwrap();
-    assert_eq!(stop(&mut guest), (3, 0xffff_0ff0, CODE + 1));
+    assert_eq!(run_to_debug_exit(&mut guest), (3, 0xffff_0ff0, CODE + 1));
     let mut registers = guest.vcpu.get_regs().unwrap();
     registers.rip += 1;
     guest.vcpu.set_regs(&registers).unwrap();
@@ -63,14 +63,21 @@ fn int3_causes_debug_exit() {
 fn hardware_breakpoints_stop_before_execution_and_after_writes() {
     // inc ax; inc ax; mov [0x2000], ax; mov bx, [0x2000]; hlt
     let mut guest = Guest::new(&[0x40, 0x40, 0xa3, 0x00, 0x20, 0x8b, 0x1e, 0x00, 0x20, 0xf4]);
-    watch(&guest, 2, CODE + 1, 0);
+    set_hardware_breakpoint(&guest, 2, CODE + 1, 0);
     for _ in 0..2 {
-        assert_eq!(stop(&mut guest), (1, 0xffff_0ff4, CODE + 1), "each time");
+        assert_eq!(
+            run_to_debug_exit(&mut guest),
+            (1, 0xffff_0ff4, CODE + 1),
+            "each time"
+        );
     }
     // Two-byte watchpoints: first on writes, then on any access.
     for (number, kind, at) in [(1, 0b0101, 5), (3, 0b0111, 9)] {
-        watch(&guest, number, 0x2000, kind);
-        assert_eq!(stop(&mut guest), (1, 0xffff_0ff0 | 1 << number, CODE + at));
+        set_hardware_breakpoint(&guest, number, 0x2000, kind);
+        assert_eq!(
+            run_to_debug_exit(&mut guest),
+            (1, 0xffff_0ff0 | 1 << number, CODE + at)
+        );
     }
     let none = kvm_guest_debug::default();
     guest.vcpu.set_guest_debug(&none).unwrap();

@@ -100,7 +100,7 @@ fn signal_interrupts_kvm_run() {
     let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
     action.sa_sigaction = ignore as *const () as usize;
     let change = |new: *const libc::sigaction, old: *mut libc::sigaction| {
-        // SAFETY: both are null or actions, and the handler does nothing.
+        // SAFETY: each pointer is null or points to a `sigaction`, and the handler does nothing.
         unsafe { libc::sigaction(libc::SIGUSR1, new, old) }
     };
     assert_eq!(change(&raw const action, std::ptr::null_mut()), 0);

@@ -13,7 +13,8 @@ use machine::Machine;
 use crate::api::sequences;
 use crate::server;
 
-/// This program as `bin/tests`, with its libraries beside it.
+/// Returns the files that the guest needs to run this test binary: the binary as `bin/tests`, and
+/// its shared libraries in the same directory.
 fn own_files() -> Vec<(String, Vec<u8>)> {
     let program = env::current_exe().unwrap();
     let listed =

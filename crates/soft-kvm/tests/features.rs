@@ -53,7 +53,7 @@ fn cpuid_reports_tsc_frequency_only_if_tsc_is_unscaled() {
         .unwrap()
         .get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)
         .unwrap();
-    // A step of `Some` sets the TSC rate, and a step of `None` sets the CPUID entries.
+    // In each list of steps, `Some(khz)` sets the TSC frequency, and `None` sets the CPUID entries.
     let scaled = Some(2_500_000);
     for (steps, hz) in [
         (&[scaled][..], None),

@@ -102,7 +102,8 @@ fn user_code_xsavec_respects_guest_xcr0() {
     }
 }
 
-/// With XGETBV in its page, the program runs from a masked copy on hosts with protection keys.
+/// The second case puts XGETBV into the program's page. On hosts with protection keys, the program
+/// then runs from a masked copy of that page, which must also reflect the VMM's writes.
 #[test]
 fn user_code_sees_code_written_by_vmm() {
     const FACTOR: GuestAddress = GuestAddress(PROGRAM + 12);
@@ -120,7 +121,8 @@ fn expect(program: &[u8], results: &[u8]) {
     expect_with(program, results, |_| {});
 }
 
-/// Runs a program that calls its kernel, which writes each of the program's results to a port.
+/// Runs a user-mode `program`, and checks its `results`. The program passes each result to the
+/// guest kernel in a system call, and the kernel writes it to a port.
 fn expect_with(program: &[u8], results: &[u8], after_exit: fn(&GuestMemoryMmap)) {
     let memory = allocate();
     let write = |at, bytes: &[u8]| memory.write_slice(bytes, GuestAddress(at)).unwrap();

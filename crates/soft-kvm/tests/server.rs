@@ -37,7 +37,8 @@ pub(crate) fn errors(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into()
 }
 
-/// A command that runs tests of this program over the server.
+/// Returns a command that runs the tests of this binary that match `filters`, using the server
+/// transport.
 pub(crate) fn tests(filters: &str) -> Command {
     let mut command = launcher();
     command
@@ -57,7 +58,8 @@ pub(crate) fn this_test() -> Command {
     tests(thread::current().name().unwrap())
 }
 
-/// Returns the standard error of the tests.
+/// Runs a test command, and asserts that it succeeds and runs at least one test. Returns its
+/// standard error.
 #[track_caller]
 pub(crate) fn assert_passes(command: &mut Command) -> String {
     let output = command.output().unwrap();
@@ -92,7 +94,7 @@ fn broker() -> String {
     status("self", "TracerPid").filter(|id| id != "0").unwrap()
 }
 
-/// The processes of this process's VMs.
+/// Returns the PIDs of the server processes that run this process's VMs.
 pub(crate) fn vm_processes() -> Vec<String> {
     children(&broker())
 }
@@ -115,7 +117,7 @@ pub(crate) fn deny(command: &mut Command, number: i64) -> &mut Command {
     }
 }
 
-/// The modules whose tests make requests themselves.
+/// Filters that select the tests that issue KVM ioctls directly.
 const SUITE: &str = "api:: debugger:: devices:: memory:: msi:: native::user_code registers:: \
     vcpus:: features:: --skip userfaultfd_fills";
 

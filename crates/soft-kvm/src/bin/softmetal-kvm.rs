@@ -34,7 +34,7 @@ fn main() -> ExitCode {
         return print(USAGE);
     }
     let Some(program) = arguments.next() else {
-        return refuse(2, USAGE.trim_end());
+        return print_error(2, USAGE.trim_end());
     };
     let arguments: Vec<_> = arguments.collect();
     let library = include_cdylib::include_cdylib!(soft_kvm);
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
 /// Prints to standard output. A closed pipe is not an error.
 fn print(text: &str) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => refuse(
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => print_error(
             1,
             &format!("softmetal-kvm: cannot write the help text: {error}"),
         ),
@@ -52,7 +52,7 @@ fn print(text: &str) -> ExitCode {
     }
 }
 
-fn refuse(code: u8, message: &str) -> ExitCode {
+fn print_error(code: u8, message: &str) -> ExitCode {
     eprintln!("{message}");
     ExitCode::from(code)
 }

@@ -46,7 +46,7 @@ pub(super) unsafe fn reset() {
     unsafe { FILTER.0.get().write(Mutex::new(Filter::EMPTY)) };
 }
 
-pub(super) fn publish(in_slots: Vec<Range<u64>>, moved: Vec<Range<u64>>) {
+pub(super) fn set_watched_ranges(in_slots: Vec<Range<u64>>, moved: Vec<Range<u64>>) {
     let mut filter = lock();
     let _old = (
         replace(&mut filter.in_slots, in_slots),

@@ -115,8 +115,9 @@ impl MemoryFile {
         Ok(())
     }
 
-    /// Replaces a mapping of the file by private anonymous memory, and reports each part that is
-    /// `done`. Holes stay unpopulated, which userfaultfd can see.
+    /// Replaces a mapping of the file with private anonymous memory, chunk by chunk, and calls
+    /// `done` for each replaced chunk. Holes stay unpopulated, because userfaultfd can observe the
+    /// difference.
     pub(super) fn move_out(
         &self,
         mapping: &Mapping,
@@ -165,7 +166,7 @@ impl MemoryFile {
         new: *mut c_void,
         done: impl FnOnce(Range<u64>),
     ) -> Result<(), c_int> {
-        let before = self.pages(chunk)?;
+        let before = self.read_allocated_pages(chunk)?;
         for (address, page) in &before {
             let to = new.wrapping_byte_add((address - chunk.start) as usize);
             // SAFETY: `new` has the length of the chunk.
@@ -181,7 +182,7 @@ impl MemoryFile {
         })?;
         done(chunk.clone());
         // The vCPUs are stopped, but other threads of the VMM may have written during the copy.
-        for (address, page) in &self.pages(chunk)? {
+        for (address, page) in &self.read_allocated_pages(chunk)? {
             let found = before.binary_search_by_key(address, |(address, _)| *address);
             let copied = found.map_or(&[0; PAGE], |index| &before[index].1);
             if copied != page {
@@ -192,7 +193,7 @@ impl MemoryFile {
     }
 
     /// The allocated pages in `range`, with their addresses.
-    fn pages(&self, range: &Range<u64>) -> Result<Vec<(u64, [u8; PAGE])>, c_int> {
+    fn read_allocated_pages(&self, range: &Range<u64>) -> Result<Vec<(u64, [u8; PAGE])>, c_int> {
         let (mut pages, mut next) = (Vec::new(), range.start);
         loop {
             // SAFETY: the file is open, and nothing depends on its position.

@@ -40,7 +40,7 @@ unsafe fn access_at(dirfd: c_int, path: *const c_char, mode: c_int, flags: c_int
         // SAFETY: `path` is the caller's C string or a static one, and is only read.
         let result =
             to_int(unsafe { libc::syscall(libc::SYS_faccessat2, dirfd, path, mode, flags) });
-        // Linux has this call since 5.8.
+        // `faccessat2` needs Linux 5.8. On older kernels, fall back to `faccessat`.
         if result == 0 || std::io::Error::last_os_error().raw_os_error() != Some(libc::ENOSYS) {
             return result;
         }

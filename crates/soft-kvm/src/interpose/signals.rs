@@ -22,7 +22,7 @@ static HANDLERS: [AtomicUsize; SIGNALS] = [const { AtomicUsize::new(0) }; SIGNAL
 type Plain = extern "C" fn(c_int);
 type Detailed = extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
 
-fn handler(signal: c_int) -> usize {
+fn vmm_handler(signal: c_int) -> usize {
     let at = usize::try_from(signal).unwrap_or(0);
     HANDLERS
         .get(at)
@@ -32,14 +32,14 @@ fn handler(signal: c_int) -> usize {
 extern "C" fn plain(signal: c_int) {
     on_signal();
     // SAFETY: `sigaction` was given a handler of this type with this signal.
-    let handler: Plain = unsafe { transmute(handler(signal)) };
+    let handler: Plain = unsafe { transmute(vmm_handler(signal)) };
     handler(signal);
 }
 
 extern "C" fn detailed(signal: c_int, details: *mut libc::siginfo_t, context: *mut c_void) {
     on_signal();
     // SAFETY: `sigaction` was given a three-argument (`SA_SIGINFO`) handler for this signal.
-    let handler: Detailed = unsafe { transmute(handler(signal)) };
+    let handler: Detailed = unsafe { transmute(vmm_handler(signal)) };
     handler(signal, details, context);
 }
 
@@ -72,7 +72,8 @@ unsafe extern "C" fn sigaction(
         }
         installed = ours.write(action);
     }
-    // SAFETY: the caller's promise; `installed` is null or the action above.
+    // SAFETY: the caller guarantees that `old` is valid, and `installed` is null or points to the
+    // action above.
     let result = unsafe { __sigaction(signal, installed, old) };
     if result == 0 && !old.is_null() {
         // SAFETY: `old` is not null, and `__sigaction` has initialized it.

@@ -64,7 +64,7 @@ fn irqfd_is_identified_by_its_file() {
 #[test]
 fn vm_stays_alive_while_any_duplicate_descriptor_is_open() {
     let is_vm = |file: &File| request(file, 0x48, &0xfffb_c000_u64).is_ok();
-    // SAFETY: both descriptors are the test's.
+    // SAFETY: the test owns both descriptors.
     let replace = |old: &File, new: &File| unsafe { libc::dup2(new.as_raw_fd(), old.as_raw_fd()) };
     // SAFETY: the VM is open until the end of the statement.
     let first = file_from_new_fd(unsafe { libc::dup(Vm::new(&[]).fd.as_raw_fd()) });

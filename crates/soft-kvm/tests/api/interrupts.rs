@@ -81,7 +81,7 @@ fn irqfd_is_resampled_at_ioapics_eoi() {
 
 #[test]
 fn irqfd_is_resampled_at_pics_eoi() {
-    // Vectors from 0x40, and pin 5 level-triggered.
+    // The guest sets the PIC's vector base to 0x40, and makes IRQ 5 level-triggered.
     let vm = Vm::with_irqchip(code!(
         "mov al, 0x11; out 0x20, al; mov al, 0x40; out 0x21, al; mov al, 4; out 0x21, al",
         "mov al, 1; out 0x21, al; mov al, 0x20; mov dx, 0x4d0; out dx, al",

@@ -158,7 +158,7 @@ fn userfaultfd_fills_discarded_page() {
     test_support::require!("userfaultfd", fd >= 0);
     let file = file_from_new_fd(fd.try_into().unwrap());
     let control = |code, words: &mut [usize]| {
-        // SAFETY: each request gets its structure.
+        // SAFETY: each call below passes the structure that its request expects.
         check_libc_result(unsafe { libc::ioctl(file.as_raw_fd(), code, words.as_mut_ptr()) })
     };
     let page = Memory::new(4096);

@@ -9,7 +9,7 @@ use super::*;
 /// The environment variable that names a file with another implementation's trace.
 pub(crate) const EXPECTED: &str = "SOFT_KVM_EXPECTED_TRACE";
 const STEPS: usize = 60;
-/// MSRs, and the bits that are tried in each.
+/// The MSRs to write, each with a mask of the bits that random values may set.
 const MSRS: [(u32, u64); 13] = [
     (0x12, 0xff0),
     (0x4b56_4d01, 0xff0),

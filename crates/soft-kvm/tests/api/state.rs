@@ -82,7 +82,7 @@ fn kvmclock_reports_guest_pause_and_is_disabled_through_old_msr() {
 fn unmasked_signal_interrupts_run_and_stays_pending() {
     let mut vcpu = Vm::with_irqchip(code!("hlt")).vcpu(0);
     let empty_mask = [8_u32, 0, 0];
-    // SAFETY: `KVM_SET_SIGNAL_MASK` reads a length and so many bytes.
+    // SAFETY: `KVM_SET_SIGNAL_MASK` reads a length, followed by that many bytes.
     check_libc_result(unsafe { libc::ioctl(vcpu.0.as_raw_fd(), 0x4004_ae8b, empty_mask.as_ptr()) })
         .unwrap();
     // Run on a separate thread, so that the pending signal is discarded when the thread exits.

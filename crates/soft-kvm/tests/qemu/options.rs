@@ -59,7 +59,7 @@ fn start_sector(qemu: &str, options: &str, code: &[u8]) -> Result<Vm, String> {
     let mut sector = [PRINT, code].concat();
     sector.resize(510, 0);
     sector.extend([0x55, 0xaa]);
-    // AHCI's geometry needs a whole cylinder.
+    // Pad the disk to 1 MiB, because the disk geometry for AHCI needs at least one whole cylinder.
     sector.resize(1 << 20, 0);
     std::fs::write(directory.path().join("disk"), sector).unwrap();
     Vm::start(

@@ -54,7 +54,8 @@ fn long_mkosi_boots_an_image() {
     assert_prints("mkosi.sh", &["kvm-clock"]);
 }
 
-/// Hyperlight has no emulator to fall back to.
+/// This test needs no check of the clock source, because Hyperlight has no emulator to fall back
+/// to.
 #[test]
 #[ignore = "long test"]
 fn long_hyperlight_restores_a_snapshot() {

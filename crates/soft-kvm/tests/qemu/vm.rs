@@ -39,8 +39,8 @@ fn read_line(channel: &mut impl BufRead) -> Option<String> {
 }
 
 impl Vm {
-    /// Starts `qemu` in `directory` with the words of `options`, and `more`. If QEMU refuses to
-    /// start, the error is its message.
+    /// Starts `qemu` in `directory`. Its arguments are `options`, split at whitespace, and `more`.
+    /// If QEMU refuses to start, returns its error message.
     pub(super) fn start(
         qemu: &str,
         directory: &Path,

@@ -194,7 +194,8 @@ fn run_under_timer(exits: u16) {
             other => assert_eq!(other.unwrap_err().errno(), libc::EINTR),
         }
         guest.vcpu.get_regs().unwrap();
-        // Unlike `File::open`, neither of these retries after `EINTR`.
+        // Check that signals do not make other calls fail with `EINTR`. These two calls would show
+        // that, because unlike `File::open` they do not retry.
         fs::metadata("/").unwrap();
         kvm_ioctls::Kvm::new().unwrap();
     }
