@@ -70,10 +70,14 @@ impl<'a, 'de> Members<'a, 'de> {
     }
 
     #[inline]
-    fn value<S: DeserializeSeed<'de>>(&mut self, member: &Member, seed: S) -> Result<S::Value> {
+    fn deserialize_member<S: DeserializeSeed<'de>>(
+        &mut self,
+        member: &Member,
+        seed: S,
+    ) -> Result<S::Value> {
         match seed.deserialize(Stored::new(self.reader, member.node)?) {
             Ok(value) => Ok(value),
-            Err(error) => Err(locate(error, self.node, member)),
+            Err(error) => Err(add_member_to_error_path(error, self.node, member)),
         }
     }
 
@@ -87,7 +91,7 @@ impl<'a, 'de> Members<'a, 'de> {
 }
 
 #[cold]
-fn locate(error: Error, node: &Node, member: &Member) -> Error {
+fn add_member_to_error_path(error: Error, node: &Node, member: &Member) -> Error {
     match node.kind {
         Kind::Tuple => error.prefix_field_path(&member.index.to_string()),
         _ => error.prefix_field_path(&member.name),
@@ -100,7 +104,7 @@ impl<'de> SeqAccess<'de> for Members<'_, 'de> {
     #[inline]
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         match self.next()? {
-            Some(member) => self.value(member, seed).map(Some),
+            Some(member) => self.deserialize_member(member, seed).map(Some),
             None => Ok(None),
         }
     }
@@ -119,7 +123,7 @@ impl<'de> MapAccess<'de> for Members<'_, 'de> {
             return Ok(None);
         };
         if self.node.kind == Kind::Map {
-            return self.value(member, seed).map(Some);
+            return self.deserialize_member(member, seed).map(Some);
         }
         self.field = Some(member);
         identifier(&member.name, seed).map(Some)
@@ -130,7 +134,7 @@ impl<'de> MapAccess<'de> for Members<'_, 'de> {
             Some(field) => field,
             None => self.next()?.ok_or_else(Error::corrupt_data)?,
         };
-        self.value(member, seed)
+        self.deserialize_member(member, seed)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -157,7 +161,7 @@ impl<'a, 'de> Variant<'a, 'de> {
     #[inline]
     pub(crate) fn new(reader: &'a mut Reader<'de>, member: &'de Member) -> Result<Self> {
         Ok(Self {
-            name: reader.garble(&member.name),
+            name: reader.garble_if_probed(&member.name),
             index: None,
             contents: Stored::new(reader, member.node)?,
         })
@@ -187,7 +191,7 @@ impl<'de> VariantAccess<'de> for Variant<'_, 'de> {
 
     #[inline]
     fn unit_variant(self) -> Result<()> {
-        let result = self.contents.require(Kind::Unit);
+        let result = self.contents.expect_kind(Kind::Unit);
         result.map_err(|error| error.prefix_field_path(self.name))
     }
 

@@ -1,4 +1,7 @@
-//! A slice of values with its schema: version, schema, count, count without flags, values.
+//! Encodes a slice of values together with its schema.
+//!
+//! A batch consists of the format version, the schema, the number of values, the number of leading
+//! values that have no form flag, and the values.
 
 use alloc::vec::Vec;
 

@@ -80,7 +80,7 @@ impl<'a> Comparison<'a> {
     }
 
     pub(crate) fn run(mut self, old: &Value<'_>, new: &Value<'_>) -> Result<()> {
-        match self.values(old, new)? {
+        match self.compare_values(old, new)? {
             Changes {
                 removed: Some(old),
                 added: Some(new),
@@ -89,34 +89,34 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    fn values(&mut self, old: &Value<'_>, new: &Value<'_>) -> Result<Changes> {
+    fn compare_values(&mut self, old: &Value<'_>, new: &Value<'_>) -> Result<Changes> {
         match (old, new) {
-            (Value::Some(old), Value::Some(new)) => self.values(old, new),
-            (Value::Tuple(old), Value::Tuple(new)) => self.in_order(old, new),
+            (Value::Some(old), Value::Some(new)) => self.compare_values(old, new),
+            (Value::Tuple(old), Value::Tuple(new)) => self.compare_in_order(old, new),
             (Value::Collection(old), Value::Collection(new)) => self.compare_collections(old, new),
-            (Value::Record(old), Value::Record(new)) => self.records(old, new),
+            (Value::Record(old), Value::Record(new)) => self.compare_records(old, new),
             (Value::Variant(name, old), Value::Variant(new_name, new))
                 if name == new_name || self.declares_variant(name, name) =>
             {
                 let mut changes = Changes::default();
-                changes.merge(name, self.values(old, new))?;
+                changes.merge(name, self.compare_values(old, new))?;
                 Ok(changes)
             }
             _ if old == new => Ok(Changes::default()),
             _ if self.tolerance == Tolerance::Migration => self.compare_across_kinds(old, new),
-            _ => Err(other_value()),
+            _ => Err(value_mismatch_error()),
         }
     }
 
     /// Compares values of different kinds.
     fn compare_across_kinds(&mut self, old: &Value<'_>, new: &Value<'_>) -> Result<Changes> {
         let is_equal = match (old, new) {
-            (_, Value::Some(new)) => return self.values(old, new),
-            (Value::Some(old), _) if !old.is_null() => return self.values(old, new),
+            (_, Value::Some(new)) => return self.compare_values(old, new),
+            (Value::Some(old), _) if !old.is_null() => return self.compare_values(old, new),
             (Value::Tuple(old), Value::Collection(new))
-            | (Value::Collection(old), Value::Tuple(new)) => return self.in_order(old, new),
+            | (Value::Collection(old), Value::Tuple(new)) => return self.compare_in_order(old, new),
             (Value::Variant(name, old), Value::Record(new)) => match &new.fields[..] {
-                [(key, new)] if key == name => return self.values(old, new),
+                [(key, new)] if key == name => return self.compare_values(old, new),
                 _ => false,
             },
             (Value::Number(old, _), Value::Number(new, _)) => old == new,
@@ -130,15 +130,17 @@ impl<'a> Comparison<'a> {
             (Value::Bytes(bytes), Value::Collection(numbers)) => {
                 bytes.len() == numbers.len()
                     && bytes.iter().zip(numbers).all(|(byte, value)| {
-                        matches!(value, Value::Number(n, _) if *n == Number::unsigned(*byte))
+                        matches!(value, Value::Number(n, _) if *n == Number::from_unsigned(*byte))
                     })
             }
             _ => old.is_null() && new.is_null(),
         };
-        is_equal.then(Changes::default).ok_or_else(other_value)
+        is_equal
+            .then(Changes::default)
+            .ok_or_else(value_mismatch_error)
     }
 
-    fn in_order(&mut self, old: &[Value<'_>], new: &[Value<'_>]) -> Result<Changes> {
+    fn compare_in_order(&mut self, old: &[Value<'_>], new: &[Value<'_>]) -> Result<Changes> {
         if old.len() != new.len() {
             let (old, new) = (old.len(), new.len());
             return Err(Error::new(format_args!(
@@ -147,13 +149,13 @@ impl<'a> Comparison<'a> {
         }
         let mut changes = Changes::default();
         for (old, new) in old.iter().zip(new) {
-            changes.merge("", self.values(old, new))?;
+            changes.merge("", self.compare_values(old, new))?;
         }
         Ok(changes)
     }
 
     fn compare_collections(&mut self, old: &[Value<'_>], new: &[Value<'_>]) -> Result<Changes> {
-        let error = match self.in_order(old, new) {
+        let error = match self.compare_in_order(old, new) {
             Err(error) if old.len() == new.len() && old.len() > 1 => error,
             result => return result,
         };
@@ -164,7 +166,7 @@ impl<'a> Comparison<'a> {
         new.make_contiguous().sort();
         let mut changes = Changes::default();
         for old in old {
-            let Some((position, found)) = self.find(old, new.iter().copied()) else {
+            let Some((position, found)) = self.find_match(old, new.iter().copied()) else {
                 return Err(error);
             };
             new.remove(position);
@@ -173,18 +175,19 @@ impl<'a> Comparison<'a> {
         Ok(changes)
     }
 
-    /// The position of the first candidate that holds the data of `old`.
-    fn find<'v>(
+    /// Finds the first candidate that holds the same data as `old`. Returns its position, and the
+    /// changes between the two.
+    fn find_match<'v>(
         &mut self,
         old: &Value<'_>,
         candidates: impl Iterator<Item = &'v Value<'v>>,
     ) -> Option<(usize, Changes)> {
         candidates
             .enumerate()
-            .find_map(|(position, new)| Some((position, self.values(old, new).ok()?)))
+            .find_map(|(position, new)| Some((position, self.compare_values(old, new).ok()?)))
     }
 
-    fn records(&mut self, old: &Record<'_>, new: &Record<'_>) -> Result<Changes> {
+    fn compare_records(&mut self, old: &Record<'_>, new: &Record<'_>) -> Result<Changes> {
         let (mut changes, mut removed, mut added) = (Changes::default(), Vec::new(), Vec::new());
         let mut new_fields = new.fields.iter().peekable();
         for field @ (name, value) in &old.fields {
@@ -193,11 +196,12 @@ impl<'a> Comparison<'a> {
             }));
             match new_fields
                 .next_if(|new| new.0 == *name)
-                .map(|new| self.values(value, &new.1))
+                .map(|new| self.compare_values(value, &new.1))
             {
-                Some(Err(_)) if self.is_reset(name) || self.is_tag(field) => {}
+                Some(Err(_)) if self.is_reset_to_default(name) || self.is_tag(field) => {}
                 Some(result) => changes.merge(name, result)?,
-                None if self.is_reset(name) && self.tolerance == Tolerance::SameType => {}
+                None if self.is_reset_to_default(name) && self.tolerance == Tolerance::SameType => {
+                }
                 None => removed.push(field),
             }
         }
@@ -205,7 +209,7 @@ impl<'a> Comparison<'a> {
         if self.tolerance != Tolerance::Migration {
             let differing = removed.first().or_else(|| added.first());
             return differing.map_or(Ok(changes), |(name, _)| {
-                Err(other_value().prefix_field_path(name))
+                Err(value_mismatch_error().prefix_field_path(name))
             });
         }
 
@@ -226,16 +230,17 @@ impl<'a> Comparison<'a> {
             // Look for the value among the added fields, because a field that was read through an
             // alias is written under its new name.
             if !is_ignored
-                && let Some((position, found)) = self.find(value, added.iter().map(|new| &new.1))
+                && let Some((position, found)) =
+                    self.find_match(value, added.iter().map(|new| &new.1))
             {
                 added.remove(position);
                 changes.merge(name, Ok(found))?;
             } else if is_ignored || (!value.is_null() && self.is_tagged_variant(old, new)) {
                 changes.removed.get_or_insert_with(|| name.to_string());
             } else if !value.is_null() {
-                // Reject a field that disappeared for any other reason. An untagged enum may have
-                // chosen a variant with fewer fields, and `flatten` hides new fields that are
-                // skipped.
+                // Reject a field that disappeared for any other reason, because its data would be
+                // lost. For example, an untagged enum may have chosen a variant with fewer fields,
+                // or `flatten` may hide new fields that are skipped.
                 let reason =
                     "its value would be lost; keep the field, or rename it with #[serde(alias)]";
                 return Err(Error::new(reason).prefix_field_path(name));
@@ -248,14 +253,14 @@ impl<'a> Comparison<'a> {
                 .alternatives(old.node)
                 .flat_map(|node| &node.members)
         };
-        // A field counts as new if no stored value has it. If serde buffered the value, only this
-        // value is checked, because the others may belong to other variants.
+        // A field counts as new if no stored value has it. If serde buffered the value, check only
+        // the current value, because other stored values may belong to other variants.
         let is_new = |name: &&str| {
             let has_field = old.fields.iter().any(|field| field.0 == *name);
             !has_field && (self.reader.is_buffered || stored().all(|member| member.name != *name))
         };
-        // Reject a non-empty default for a field that `skip_serializing_if` omitted. The omitted
-        // value is unknown, but usually empty or zero.
+        // Reject a field that `skip_serializing_if` omitted and that is now read as a non-empty
+        // default. The omitted value is unknown, but is usually empty or zero.
         let is_invented = |(name, value): &&&Field<'_>| !is_new(&&**name) && !value.is_empty();
         if let Some((name, _)) = added.iter().find(is_invented) {
             let reason = "it was skipped, and its default may be another value; keep its \
@@ -268,7 +273,7 @@ impl<'a> Comparison<'a> {
         Ok(changes)
     }
 
-    fn is_reset(&self, name: &str) -> bool {
+    fn is_reset_to_default(&self, name: &str) -> bool {
         self.tolerance != Tolerance::Exact
             && self
                 .reader
@@ -302,6 +307,6 @@ impl<'a> Comparison<'a> {
     }
 }
 
-fn other_value() -> Error {
+fn value_mismatch_error() -> Error {
     Error::new("it is read as another value")
 }

@@ -36,7 +36,7 @@ impl<'a, 'de> Stored<'a, 'de> {
     }
 
     #[inline]
-    pub(crate) fn require(&self, wanted: Kind) -> Result<()> {
+    pub(crate) fn expect_kind(&self, wanted: Kind) -> Result<()> {
         if self.node.kind == wanted {
             return Ok(());
         }
@@ -48,7 +48,7 @@ impl<'a, 'de> Stored<'a, 'de> {
         if self.reader.matching == Matching::ByPosition {
             return match (self.node.kind, wanted) {
                 (Kind::Struct | Kind::Tuple | Kind::Sequence, Kind::Struct | Kind::Tuple) => {
-                    self.sequence(visitor)
+                    self.read_sequence(visitor)
                 }
                 _ => self.deserialize_any(visitor),
             };
@@ -61,28 +61,29 @@ impl<'a, 'de> Stored<'a, 'de> {
     }
 
     #[inline]
-    fn sequence<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+    fn read_sequence<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let mut members = Members::new(self.reader, self.node)?;
         let value = visitor.visit_seq(&mut members)?;
         members.finish()?;
         Ok(value)
     }
 
-    /// Reads a set of scalars. Searching for duplicates is much cheaper than encoding it again.
-    fn set<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+    /// Reads a set of scalars, and flags a possible loss if it has duplicate elements. Searching
+    /// for duplicates is much cheaper than encoding the set again.
+    fn read_set<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let Self { reader, node } = self;
         let start = reader.rest;
-        let set = Stored { reader, node }.sequence(visitor)?;
+        let set = Stored { reader, node }.read_sequence(visitor)?;
         (reader.rest, reader.has_set) = (start, true);
         reader.may_lose |= has_duplicates(reader, node)?;
         Ok(set)
     }
 
-    fn any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+    fn read_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         match self.node.kind {
             Kind::Option => self.deserialize_option(visitor),
-            Kind::Sequence | Kind::Tuple => self.sequence(visitor),
-            Kind::Map | Kind::Struct => self.map(visitor),
+            Kind::Sequence | Kind::Tuple => self.read_sequence(visitor),
+            Kind::Map | Kind::Struct => self.read_map(visitor),
             Kind::Enum => {
                 // Present the variant as JSON would, as a string or a one-entry map. serde's buffer
                 // for untagged enums expects that form.
@@ -97,7 +98,7 @@ impl<'a, 'de> Stored<'a, 'de> {
         }
     }
 
-    fn map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
+    fn read_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         let mut members = Members::new(self.reader, self.node)?;
         let value = visitor.visit_map(&mut members)?;
         members.finish()?;
@@ -126,7 +127,11 @@ fn has_duplicates<'de>(reader: &mut Reader<'de>, node: &'de Node) -> Result<bool
 }
 
 /// Notes the stored fields that a struct does not declare. `fields` includes its aliases.
-fn note_ignored<'de>(reader: &mut Reader<'de>, node: &'de Node, fields: &[&str]) -> Result<()> {
+fn record_ignored_fields<'de>(
+    reader: &mut Reader<'de>,
+    node: &'de Node,
+    fields: &[&str],
+) -> Result<()> {
     let stored = || node.members.iter().map(|member| &*member.name);
     reader.may_differ = true;
     for name in stored().filter(|name| !fields.contains(name)) {
@@ -194,7 +199,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
             return Err(Error::new("it is nested too deeply"));
         }
         reader.any_depth += 1;
-        let value = Stored { reader, node }.any(visitor);
+        let value = Stored { reader, node }.read_any(visitor);
         reader.any_depth -= 1;
         value
     }
@@ -214,7 +219,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        self.require(Kind::Unit)?;
+        self.expect_kind(Kind::Unit)?;
         visitor.visit_unit()
     }
 
@@ -232,7 +237,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
             && !self.reader.tagged
             && keeps_distinct_keys::<V::Value>()
         {
-            return self.set(visitor);
+            return self.read_set(visitor);
         }
         self.reader.may_lose |= !keeps_duplicates::<V::Value>();
         // Accept stored bytes as a sequence, because handwritten implementations often serialize
@@ -245,7 +250,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         if self.node.kind != Kind::Sequence {
             return self.convert(Kind::Sequence, visitor);
         }
-        self.sequence(visitor)
+        self.read_sequence(visitor)
     }
 
     #[inline]
@@ -259,7 +264,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
                 "it was written with {stored} elements and is read with {arity}"
             )));
         }
-        self.sequence(visitor)
+        self.read_sequence(visitor)
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -279,7 +284,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         if self.node.kind != Kind::Map {
             return self.convert(Kind::Map, visitor);
         }
-        self.map(visitor)
+        self.read_map(visitor)
     }
 
     #[inline]
@@ -296,10 +301,10 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
             || (self.reader.matching == Matching::ByPosition
                 && (!self.reader.tagged || self.node.arity == fields.len()))
         {
-            return self.sequence(visitor);
+            return self.read_sequence(visitor);
         }
-        note_ignored(self.reader, self.node, fields)?;
-        self.map(visitor)
+        record_ignored_fields(self.reader, self.node, fields)?;
+        self.read_map(visitor)
     }
 
     #[inline]
@@ -309,7 +314,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value> {
-        self.require(Kind::Enum)?;
+        self.expect_kind(Kind::Enum)?;
         self.reader.may_differ = true;
         let member = self.reader.variant(self.node)?;
         let name = &*member.name;
@@ -331,8 +336,8 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        // Limit the depth and the number of skipped values, because only the stored schema
-        // determines them when a field is ignored.
+        // Limit the nesting depth and the number of empty values. For an ignored field they depend
+        // only on the stored schema, and the Rust type does not bound them.
         let Self { reader, node } = self;
         if reader.skip_depth == 0 {
             reader.skipped_empty = 0;

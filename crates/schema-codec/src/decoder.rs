@@ -83,7 +83,7 @@ impl<'de> Decoder<'de> {
         read: impl FnOnce(&mut Self) -> ReadResult<T>,
     ) -> Result<T, SchemaError> {
         let root = self.root;
-        let locate = |error: Error| error.at_root(root);
+        let locate = |error: Error| error.into_error_under_root(root);
         self.reader.rest = rest;
         self.reader.tagged = *unflagged == 0 && self.reader.flag().map_err(locate)?;
         let value = read(self).map_err(locate)?;
@@ -115,7 +115,7 @@ impl<'de> Decoder<'de> {
                 .unwrap_or(false)
             {
                 let error = Error::new("its type has changed, and keys cannot be migrated");
-                return Err(error.at_root(self.root));
+                return Err(error.into_error_under_root(self.root));
             }
         }
         Ok(key)

@@ -23,13 +23,15 @@ pub struct Run {
 }
 
 impl Run {
-    /// The number of values before the first flag. Store it for [`Decoder::read`].
+    /// Returns the number of leading values that have no form flag. Store it with the values,
+    /// because [`Decoder::read`] needs it.
     #[must_use]
     pub fn unflagged(self) -> u32 {
         self.unflagged
     }
 
-    /// Appends the result of [`Encoder::write_single`].
+    /// Appends a value that [`Encoder::write_single`] has already encoded to this run's bytes in
+    /// `out`.
     #[inline]
     pub fn append(&mut self, single: &[u8], out: &mut Vec<u8>) {
         match single {
@@ -68,8 +70,8 @@ pub struct Encoder {
     read_back: Option<ReadBack>,
     /// The state for reading values back. It is dropped when the schema grows.
     round_trip: Option<Box<RoundTrip>>,
-    /// Whether every value must be verified, because its data, and not only its schema, decides if
-    /// it reads back.
+    /// Whether every value must be verified, because a successful read depends on the value's data,
+    /// and not only on its schema.
     verifies_all: bool,
     /// Whether some value could be read back only by position, not by name.
     is_asymmetric: bool,
@@ -100,7 +102,7 @@ impl Encoder {
         encoder
     }
 
-    /// Appends the next value of `run`.
+    /// Encodes `value`, and appends it to `out` as the next value of `run`.
     ///
     /// # Errors
     ///
@@ -123,11 +125,11 @@ impl Encoder {
             }
             out.truncate(start);
         }
-        self.write_checked(value, run, out)
+        self.write_and_update_schema(value, run, out)
     }
 
     #[inline(never)]
-    fn write_checked<T: Serialize>(
+    fn write_and_update_schema<T: Serialize>(
         &mut self,
         value: &T,
         run: &mut Run,
@@ -139,7 +141,7 @@ impl Encoder {
         }
         let tagged = write(value, &mut self.schema, false, out).is_err();
         if tagged || self.verifies_all || self.schema.is_unverified() {
-            let result = self.finish_unusual(value, tagged, start, run, out);
+            let result = self.retag_and_verify(value, tagged, start, run, out);
             self.revision += 1;
             self.has_failed |= result.is_err();
             (self.schema.has_grown, self.schema.has_new_skip) = (self.has_failed, false);
@@ -149,9 +151,10 @@ impl Encoder {
         Ok(())
     }
 
-    /// Rewrites the value at `start` if it needs tags, and verifies it if necessary.
+    /// The slow path of a write. Encodes the value at `start` again if it needs the tagged form,
+    /// and verifies it if necessary.
     #[cold]
-    fn finish_unusual<T: Serialize>(
+    fn retag_and_verify<T: Serialize>(
         &mut self,
         value: &T,
         tagged: bool,

@@ -89,12 +89,13 @@ impl Error {
         self
     }
 
-    pub(crate) fn at_root(self, root: &str) -> SchemaError {
+    /// Prepends `root` to the path of the field, and returns the public error.
+    pub(crate) fn into_error_under_root(self, root: &str) -> SchemaError {
         *self.prefix_field_path(root).0
     }
 
     pub(crate) fn into_unreadable_type_error(self, type_name: &'static str) -> SchemaError {
-        let reason = match self.at_root("value") {
+        let reason = match self.into_error_under_root("value") {
             SchemaError::Incompatible { field, reason } => format!("`{field}`: {reason}"),
             other => other.to_string(),
         };

@@ -80,7 +80,7 @@ pub(crate) struct Node {
 /// A field, a variant, or the element, key or value of a container.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Member {
-    /// Empty except for fields of structs and for variants.
+    /// The name of a struct field or of a variant. Empty for all other members.
     pub(crate) name: Cow<'static, str>,
     /// The index of a variant or of an unnamed member.
     pub(crate) index: usize,
@@ -175,7 +175,7 @@ impl Schema {
     }
 
     /// Records that a value of node `id` leaves out a field.
-    pub(crate) fn skip(&mut self, id: usize, name: &'static str) {
+    pub(crate) fn record_skipped_field(&mut self, id: usize, name: &'static str) {
         let skipped = &mut self.nodes[id].skipped;
         if !skipped.contains(&name) {
             skipped.push(name);
@@ -191,7 +191,7 @@ impl Schema {
 
     /// Finds or adds a member of node `id`; returns its position and its node.
     #[inline]
-    pub(crate) fn member(
+    pub(crate) fn find_or_add_member(
         &mut self,
         id: usize,
         (name, index): (&'static str, usize),
@@ -239,7 +239,7 @@ mod tests {
             [(1, 1, true), (2, 1, false), (1, 0, false), (1, 2, false)]
         {
             let mut schema = Schema::default();
-            schema.member(0, ("field", 0), None);
+            schema.find_or_add_member(0, ("field", 0), None);
             let root = &mut schema.nodes[0];
             (root.members[0].node, root.alternative) = (member, Some(alternative));
             assert_eq!(schema.is_valid(), expected);
@@ -258,7 +258,7 @@ mod tests {
         let mut schema = Schema::default();
         for expected in [[true, false, false], [true, true, false]] {
             assert_eq!(names.map(|name| schema.describes_builtin(name)), expected);
-            schema.member(0, ("", 0), None);
+            schema.find_or_add_member(0, ("", 0), None);
         }
     }
 }

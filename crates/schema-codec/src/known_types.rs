@@ -1,6 +1,6 @@
-//! Properties of common types that serde does not reveal, by the names of the types.
+//! Recognizes common types by name, to learn properties that serde does not reveal.
 //!
-//! A type that is not recognized gets all checks, and keeps its own order.
+//! For a type that is not recognized, no check is skipped and the elements are not sorted.
 
 use core::any::type_name;
 
@@ -33,7 +33,8 @@ pub(crate) fn keeps_distinct_keys<T>() -> bool {
     key.is_some_and(|key| key == "alloc::string::String" || key.chars().all(char::is_alphanumeric))
 }
 
-/// Whether a type reads all its own values back, although it calls `deserialize_any`.
+/// Whether `T` is known to read all of its own values back correctly, even though it calls
+/// `deserialize_any`.
 #[inline]
 pub(crate) fn is_unambiguous<T>() -> bool {
     type_name::<T>() == "serde_json::value::Value"

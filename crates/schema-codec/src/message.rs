@@ -33,8 +33,8 @@ pub struct MessageCodec<T> {
     /// An encoder for each enum variant, with the header of its messages. Separate encoders keep
     /// the schemas short.
     encoders: Vec<(Discriminant<T>, Encoder, Vec<u8>)>,
-    /// The cached schemas: a message header, its parsed schema, and whether `T` has matched that
-    /// schema.
+    /// The cache of schemas for decoding. Each entry holds a message header, the schema parsed from
+    /// it, and whether `T` is known to match that schema.
     schemas: Vec<(Vec<u8>, Schema, bool)>,
 }
 

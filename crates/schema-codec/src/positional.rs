@@ -7,13 +7,14 @@ use core::fmt::Error as NeedsSchema;
 use serde::{Serialize, Serializer, ser};
 
 use crate::known_types::is_hash_table;
-use crate::writer::{exact_length, slice, varint, zigzag};
+use crate::writer::{exact_length, length_prefixed, varint, zigzag};
 
 type Result<T = ()> = core::result::Result<T, NeedsSchema>;
 
-/// The optional parts of a type, by a hash of their path from the root. Derived implementations
-/// treat all values of a branch alike, so a branch is verified once one of its values has been read
-/// back.
+/// Tracks which branches of a type have been verified. A branch is an optional part of the type,
+/// such as an enum variant, and is identified by a hash of its path from the root. Derived serde
+/// implementations treat all values of a branch alike, so a branch is verified once one of its
+/// values has been read back.
 pub(crate) struct Branches {
     /// Whether the type is built only from standard library types, which always deserialize to the
     /// same value.
@@ -44,7 +45,7 @@ impl Branches {
         self.is_root_verified && self.pending.is_empty()
     }
 
-    pub(crate) fn accept(&mut self) {
+    pub(crate) fn mark_pending_verified(&mut self) {
         self.is_root_verified = true;
         for path in self.pending.drain(..) {
             if self.verified.len() < BRANCHES_MAX
@@ -55,11 +56,11 @@ impl Branches {
         }
     }
 
-    pub(crate) fn reject(&mut self) {
+    pub(crate) fn discard_pending(&mut self) {
         self.pending.clear();
     }
 
-    fn visit(&mut self, path: u64) {
+    fn add_pending_if_unverified(&mut self, path: u64) {
         if self.verified.binary_search(&path).is_err() && self.pending.len() < BRANCHES_MAX {
             self.pending.push(path);
         }
@@ -96,22 +97,22 @@ impl<'a> Slot<'a> {
     }
 
     #[inline]
-    fn branch(mut self, choice: usize) -> Self {
+    fn enter_branch(mut self, choice: usize) -> Self {
         self.path = self.child(choice).path;
         if !self.branches.is_standard {
-            self.branches.visit(self.path);
+            self.branches.add_pending_if_unverified(self.path);
         }
         self
     }
 
     #[inline]
-    fn variant(self, index: u32) -> Self {
+    fn begin_variant(self, index: u32) -> Self {
         varint(self.out, index.into());
-        self.branch(index as usize)
+        self.enter_branch(index as usize)
     }
 
     #[inline]
-    fn members(self, announced: usize) -> Result<Container<'a>> {
+    fn begin_container(self, announced: usize) -> Result<Container<'a>> {
         Ok(Container {
             slot: self,
             announced,
@@ -119,9 +120,9 @@ impl<'a> Slot<'a> {
         })
     }
 
-    /// Writes a collection; sorts the encoded entries of a hash table.
+    /// Writes a collection. If it is a hash table, the entries are sorted by their encoded bytes.
     #[inline]
-    fn collect<I: IntoIterator>(
+    fn write_collection<I: IntoIterator>(
         self,
         entries: I,
         write: impl Fn(&mut Container<'a>, I::Item) -> Result,
@@ -200,19 +201,19 @@ impl<'a> Serializer for Slot<'a> {
             write_varint_u128(out, ((value << 1) ^ (value >> 127)).cast_unsigned());
         serialize_f32(f32) out.extend_from_slice(&value.to_le_bytes());
         serialize_f64(f64) out.extend_from_slice(&value.to_le_bytes());
-        serialize_char(char) slice(out, value.encode_utf8(&mut [0; 4]).as_bytes());
-        serialize_str(&str) slice(out, value.as_bytes());
-        serialize_bytes(&[u8]) slice(out, value);
+        serialize_char(char) length_prefixed(out, value.encode_utf8(&mut [0; 4]).as_bytes());
+        serialize_str(&str) length_prefixed(out, value.as_bytes());
+        serialize_bytes(&[u8]) length_prefixed(out, value);
     }
 
     #[inline]
     fn serialize_none(self) -> Result {
-        self.variant(0).serialize_unit()
+        self.begin_variant(0).serialize_unit()
     }
 
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
-        value.serialize(self.variant(1))
+        value.serialize(self.begin_variant(1))
     }
 
     #[inline]
@@ -227,7 +228,7 @@ impl<'a> Serializer for Slot<'a> {
 
     #[inline]
     fn serialize_unit_variant(self, _: &str, index: u32, _: &str) -> Result {
-        self.variant(index).serialize_unit()
+        self.begin_variant(index).serialize_unit()
     }
 
     #[inline]
@@ -240,14 +241,14 @@ impl<'a> Serializer for Slot<'a> {
     where
         T: Serialize + ?Sized,
     {
-        value.serialize(self.variant(index))
+        value.serialize(self.begin_variant(index))
     }
 
     #[inline]
     fn serialize_seq(self, length: Option<usize>) -> Result<Container<'a>> {
         let length = length.ok_or(NeedsSchema)?;
         varint(self.out, length as u64);
-        self.branch(length.min(1)).members(length)
+        self.enter_branch(length.min(1)).begin_container(length)
     }
 
     #[inline]
@@ -257,19 +258,19 @@ impl<'a> Serializer for Slot<'a> {
 
     #[inline]
     fn serialize_tuple(self, arity: usize) -> Result<Container<'a>> {
-        self.members(arity)
+        self.begin_container(arity)
     }
 
     #[inline]
     fn serialize_tuple_struct(self, _: &str, arity: usize) -> Result<Container<'a>> {
         // Record the arity as a branch, because it is the only sign that a field of a tuple struct
         // was skipped.
-        self.branch(arity).members(arity)
+        self.enter_branch(arity).begin_container(arity)
     }
 
     #[inline]
     fn serialize_struct(self, _: &str, arity: usize) -> Result<Container<'a>> {
-        self.members(arity)
+        self.begin_container(arity)
     }
 
     #[inline]
@@ -280,7 +281,7 @@ impl<'a> Serializer for Slot<'a> {
         _: &str,
         arity: usize,
     ) -> Result<Container<'a>> {
-        self.variant(index).serialize_tuple_struct("", arity)
+        self.begin_variant(index).serialize_tuple_struct("", arity)
     }
 
     #[inline]
@@ -291,12 +292,12 @@ impl<'a> Serializer for Slot<'a> {
         _: &str,
         arity: usize,
     ) -> Result<Container<'a>> {
-        self.variant(index).members(arity)
+        self.begin_variant(index).begin_container(arity)
     }
 
     #[inline]
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
-        self.collect(elements, |container, element| {
+        self.write_collection(elements, |container, element| {
             ser::SerializeSeq::serialize_element(container, &element)
         })
     }
@@ -305,7 +306,7 @@ impl<'a> Serializer for Slot<'a> {
         self,
         entries: I,
     ) -> Result {
-        self.collect(entries, |container, (key, value)| {
+        self.write_collection(entries, |container, (key, value)| {
             ser::SerializeMap::serialize_entry(container, &key, &value)
         })
     }

@@ -1,4 +1,4 @@
-//! The position in encoded bytes, and the decoding of scalars.
+//! A cursor over encoded bytes, which also decodes scalars.
 
 use alloc::vec::Vec;
 
@@ -101,7 +101,7 @@ impl<'de> Reader<'de> {
     }
 
     #[inline]
-    pub(crate) fn garble(&self, text: &'de str) -> &'de str {
+    pub(crate) fn garble_if_probed(&self, text: &'de str) -> &'de str {
         if self.is_garbled(text) { "\0" } else { text }
     }
 
@@ -227,7 +227,7 @@ impl<'de> Reader<'de> {
             Kind::Char => visitor.visit_char(self.character()?),
             Kind::String => {
                 let text = self.text()?;
-                visitor.visit_borrowed_str(self.garble(text))
+                visitor.visit_borrowed_str(self.garble_if_probed(text))
             }
             Kind::Bytes => visitor.visit_borrowed_bytes(self.bytes()?),
             Kind::Unit => visitor.visit_unit(),

@@ -32,18 +32,18 @@ impl RoundTrip {
         tolerance: Tolerance,
     ) -> Result<T> {
         let start = reader.rest;
-        self.attempt(reader, Matching::ByName, tolerance)
+        self.read_and_check(reader, Matching::ByName, tolerance)
             .or_else(|error| {
-                // Retry, matching by position. The type may be unchanged but use different names or
-                // kinds for reading and writing, as with `rename(deserialize = ..)`. The retry is
-                // accepted only if the result is identical.
+                // Retry, matching fields by position. The type may be unchanged but use different
+                // names or kinds for reading and writing, as with `rename(deserialize = ..)`.
+                // Accept the retry only if the value that it reads is exactly the stored one.
                 (reader.rest, reader.may_differ) = (start, true);
-                self.attempt(reader, Matching::ByPosition, Tolerance::Exact)
+                self.read_and_check(reader, Matching::ByPosition, Tolerance::Exact)
                     .map_err(|_| error)
             })
     }
 
-    fn attempt<T: Serialize + DeserializeOwned>(
+    fn read_and_check<T: Serialize + DeserializeOwned>(
         &mut self,
         reader: &mut Reader<'_>,
         matching: Matching,
@@ -54,7 +54,7 @@ impl RoundTrip {
         if reader.may_lose || tolerance == Tolerance::Exact {
             let stored = &start[..start.len() - reader.rest.len()];
             if !self.reproduces(&value, reader, stored)? {
-                self.compare(reader, stored, tolerance, |reader| {
+                self.compare_with_stored(reader, stored, tolerance, |reader| {
                     deserialize::<T>(reader, Matching::ByName).map(drop)
                 })?;
             }
@@ -62,7 +62,8 @@ impl RoundTrip {
         Ok(value)
     }
 
-    /// Encodes `value`; returns whether that gives the bytes which `reader` has just read.
+    /// Encodes `value` again, and returns whether the result equals `stored`, the bytes that
+    /// `reader` has just read.
     pub(crate) fn reproduces<T: Serialize>(
         &mut self,
         value: &T,
@@ -82,7 +83,7 @@ impl RoundTrip {
         Ok(self.tagged == reader.tagged && self.bytes == stored)
     }
 
-    fn compare<'de>(
+    fn compare_with_stored<'de>(
         &self,
         reader: &Reader<'de>,
         stored: &'de [u8],

@@ -1,6 +1,7 @@
-//! Self-contained values for data that only the same build reads.
+//! Rows: self-contained encoded values, for data that is read only by the build that wrote it.
 //!
-//! A row is a 0 and the positional form, or a length and a batch of one value with its schema.
+//! A row is either a zero byte followed by the value in positional form, or a length followed by a
+//! batch that holds one value and its schema.
 
 use alloc::vec::Vec;
 use core::any::type_name;
@@ -11,14 +12,16 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::positional::{Branches, write};
-use crate::writer::slice;
+use crate::writer::length_prefixed;
 use crate::{FormatError, SchemaError, from_bytes, to_canonical_bytes};
 
-/// Appends values that can be moved, reordered and decoded one by one, as the same type.
+/// Encodes values as rows, which can be moved, reordered and decoded one by one. A row must be
+/// decoded as the type that wrote it.
 ///
-/// The bytes depend only on the value. Reuse an encoder: it reads back only values that have a
-/// variant, a `Some` or a non-empty collection where no earlier value had one. Values that need a
-/// schema, such as untagged enums, carry their own, and are much slower than in a batch.
+/// The bytes depend only on the value. Reuse an encoder, because it reads a value back to verify it
+/// only if the value has a variant, a `Some` or a non-empty collection where no earlier value had
+/// one. A value that needs a schema, such as an untagged enum, carries its own copy, and is much
+/// slower than in a batch.
 ///
 /// ```
 /// use schema_codec::{RowEncoder, take_row};
@@ -55,7 +58,7 @@ impl<T: Serialize + DeserializeOwned> RowEncoder<T> {
         out.push(POSITIONAL);
         if !self.append_positional(value, out) {
             out.pop();
-            slice(out, &to_canonical_bytes(core::slice::from_ref(value))?);
+            length_prefixed(out, &to_canonical_bytes(core::slice::from_ref(value))?);
         }
         Ok(())
     }
@@ -69,7 +72,7 @@ impl<T: Serialize + DeserializeOwned> RowEncoder<T> {
         let is_readable = write(value, &mut self.branches, out).is_ok()
             && (self.branches.are_verified() || self.verify(&out[start..]));
         if !is_readable {
-            self.branches.reject();
+            self.branches.discard_pending();
             out.truncate(start);
         }
         is_readable
@@ -84,7 +87,7 @@ impl<T: Serialize + DeserializeOwned> RowEncoder<T> {
                 && again == bytes
         });
         if is_equal {
-            self.branches.accept();
+            self.branches.mark_pending_verified();
         }
         is_equal
     }

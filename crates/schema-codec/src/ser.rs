@@ -1,8 +1,9 @@
 //! Writes a value and adds its types to the schema.
 //!
-//! The compact form contains only data, lengths and variants. A value that deviates from the first
-//! one of its type, as with untagged enums or skipped fields, needs the tagged form: there each
-//! value begins with its node, each member with its position plus 1, and 0 ends a container.
+//! The compact form contains only data, lengths and variants. A value whose structure differs from
+//! that of the first value of its type, as with untagged enums or skipped fields, needs the tagged
+//! form. In that form, each value begins with its node ID, each member begins with its position
+//! plus 1, and a 0 ends each container.
 
 use alloc::vec::Vec;
 use core::any::type_name;
@@ -13,7 +14,7 @@ use crate::error::Error;
 use crate::graph::{Kind, Schema};
 use crate::known_types::is_hash_table;
 use crate::writer::{
-    KNOWN, Result, SORT_KEY, Writer, exact_length, needs_tags, slice, varint, zigzag,
+    KNOWN, Result, SORT_KEY, Writer, exact_length, length_prefixed, needs_tags, varint, zigzag,
 };
 
 /// Appends a value. After an error, `out` may contain a part of it.
@@ -59,7 +60,7 @@ struct Slot<'a, 'b> {
 impl<'a, 'b> Slot<'a, 'b> {
     /// Writes a variant; returns the slot of its contents.
     #[inline]
-    fn variant(
+    fn begin_variant(
         self,
         name: &'static str,
         index: u32,
@@ -74,15 +75,16 @@ impl<'a, 'b> Slot<'a, 'b> {
             varint(writer.out, index.into());
             return Ok(Self { writer, node });
         }
-        let (position, node) = writer
-            .schema
-            .member(node, (name, index as usize), rust_type);
+        let (position, node) =
+            writer
+                .schema
+                .find_or_add_member(node, (name, index as usize), rust_type);
         varint(writer.out, position as u64);
         Ok(Self { writer, node })
     }
 
     #[inline]
-    fn fields(self, kind: Kind, arity: usize) -> Result<Container<'a, 'b>> {
+    fn begin_container(self, kind: Kind, arity: usize) -> Result<Container<'a, 'b>> {
         Ok(Container {
             node: self.writer.begin(self.node, kind, arity)?,
             writer: self.writer,
@@ -92,8 +94,8 @@ impl<'a, 'b> Slot<'a, 'b> {
     }
 
     #[inline]
-    fn collection(self, kind: Kind, length: Option<usize>) -> Result<Container<'a, 'b>> {
-        let mut container = self.fields(kind, 0)?;
+    fn begin_collection(self, kind: Kind, length: Option<usize>) -> Result<Container<'a, 'b>> {
+        let mut container = self.begin_container(kind, 0)?;
         if !container.writer.tagged {
             container.announced = length.ok_or_else(needs_tags)?;
             varint(container.writer.out, container.announced as u64);
@@ -101,9 +103,10 @@ impl<'a, 'b> Slot<'a, 'b> {
         Ok(container)
     }
 
-    /// Writes a collection. The entries of a hash table are sorted before they add to the schema.
+    /// Writes a collection. In canonical mode, the entries of a hash table are sorted first, so
+    /// that they also extend the schema in a fixed order.
     #[inline]
-    fn collect<I: IntoIterator>(
+    fn write_collection<I: IntoIterator>(
         self,
         kind: Kind,
         entries: I,
@@ -111,12 +114,13 @@ impl<'a, 'b> Slot<'a, 'b> {
         write: impl Fn(&mut Container<'a, 'b>, &I::Item) -> Result,
     ) -> Result {
         let entries = entries.into_iter();
-        let mut container = self.collection(kind, exact_length(&entries))?;
+        let mut container = self.begin_collection(kind, exact_length(&entries))?;
         if is_hash_table::<I>() && container.writer.schema.is_canonical {
             let entries = Vec::from_iter(entries);
-            let order = sorted(container.writer.schema, entries.len(), &|index, slot| {
-                write_key(&entries[index], slot)
-            })?;
+            let order =
+                indices_sorted_by_key(container.writer.schema, entries.len(), &|index, slot| {
+                    write_key(&entries[index], slot)
+                })?;
             for index in order {
                 write(&mut container, &entries[index])?;
             }
@@ -130,7 +134,7 @@ impl<'a, 'b> Slot<'a, 'b> {
 }
 
 /// The indices of `count` entries, in the order of their sort keys.
-fn sorted(
+fn indices_sorted_by_key(
     schema: &mut Schema,
     count: usize,
     write_key: &dyn Fn(usize, Slot<'_, '_>) -> Result,
@@ -213,7 +217,7 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
     #[inline]
     fn serialize_str(self, value: &str) -> Result {
         self.writer.begin(self.node, Kind::String, 0)?;
-        slice(self.writer.out, value.as_bytes());
+        length_prefixed(self.writer.out, value.as_bytes());
         Ok(())
     }
 
@@ -226,7 +230,7 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
 
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
-        let mut option = self.fields(Kind::Option, 0)?;
+        let mut option = self.begin_container(Kind::Option, 0)?;
         // Write the `Some` flag only in the compact form. In the tagged form, the member's position
         // is encoded as the same byte.
         if !option.writer.tagged {
@@ -246,7 +250,7 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
 
     #[inline]
     fn serialize_unit_variant(self, _: &'static str, index: u32, name: &'static str) -> Result {
-        self.variant(name, index, None)?.serialize_unit()
+        self.begin_variant(name, index, None)?.serialize_unit()
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Result {
@@ -260,32 +264,32 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         name: &'static str,
         value: &T,
     ) -> Result {
-        value.serialize(self.variant(name, index, Some(type_name::<T>()))?)
+        value.serialize(self.begin_variant(name, index, Some(type_name::<T>()))?)
     }
 
     #[inline]
     fn serialize_seq(self, length: Option<usize>) -> Result<Container<'a, 'b>> {
-        self.collection(Kind::Sequence, length)
+        self.begin_collection(Kind::Sequence, length)
     }
 
     #[inline]
     fn serialize_map(self, length: Option<usize>) -> Result<Container<'a, 'b>> {
-        self.collection(Kind::Map, length)
+        self.begin_collection(Kind::Map, length)
     }
 
     #[inline]
     fn serialize_tuple(self, arity: usize) -> Result<Container<'a, 'b>> {
-        self.fields(Kind::Tuple, arity)
+        self.begin_container(Kind::Tuple, arity)
     }
 
     #[inline]
     fn serialize_tuple_struct(self, _: &'static str, arity: usize) -> Result<Container<'a, 'b>> {
-        self.fields(Kind::Tuple, arity)
+        self.begin_container(Kind::Tuple, arity)
     }
 
     #[inline]
     fn serialize_struct(self, _: &'static str, arity: usize) -> Result<Container<'a, 'b>> {
-        self.fields(Kind::Struct, arity)
+        self.begin_container(Kind::Struct, arity)
     }
 
     #[inline]
@@ -296,7 +300,8 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         name: &'static str,
         arity: usize,
     ) -> Result<Container<'a, 'b>> {
-        self.variant(name, index, None)?.fields(Kind::Tuple, arity)
+        self.begin_variant(name, index, None)?
+            .begin_container(Kind::Tuple, arity)
     }
 
     #[inline]
@@ -307,12 +312,13 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         name: &'static str,
         arity: usize,
     ) -> Result<Container<'a, 'b>> {
-        self.variant(name, index, None)?.fields(Kind::Struct, arity)
+        self.begin_variant(name, index, None)?
+            .begin_container(Kind::Struct, arity)
     }
 
     #[inline]
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, elements: I) -> Result {
-        self.collect(
+        self.write_collection(
             Kind::Sequence,
             elements,
             |element, slot| element.serialize(slot),
@@ -324,7 +330,7 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         self,
         entries: I,
     ) -> Result {
-        self.collect(
+        self.write_collection(
             Kind::Map,
             entries,
             |(key, _), slot| key.serialize(slot),
@@ -356,7 +362,7 @@ impl Container<'_, '_> {
         let writer = &mut *self.writer;
         let node = match self.node {
             KNOWN => KNOWN,
-            node => writer.member(node, position, name, type_name::<T>())?,
+            node => writer.begin_member(node, position, name, type_name::<T>())?,
         };
         value.serialize(Slot { writer, node })
     }
@@ -393,7 +399,7 @@ macro_rules! containers {
                     return Err(needs_tags());
                 }
                 if self.node != SORT_KEY {
-                    self.writer.schema.skip(self.node, $key);
+                    self.writer.schema.record_skipped_field(self.node, $key);
                 }
                 Ok(())
             })?

@@ -49,14 +49,14 @@ pub(crate) enum Number {
 }
 
 impl Number {
-    pub(crate) fn unsigned(magnitude: impl Into<u128>) -> Self {
+    pub(crate) fn from_unsigned(magnitude: impl Into<u128>) -> Self {
         Self::Integer {
             is_negative: false,
             magnitude: magnitude.into(),
         }
     }
 
-    fn signed(number: i128) -> Self {
+    fn from_signed(number: i128) -> Self {
         Self::Integer {
             is_negative: number < 0,
             magnitude: number.unsigned_abs(),
@@ -68,7 +68,7 @@ impl Number {
         clippy::cast_sign_loss,
         reason = "checked below"
     )]
-    fn float(number: f64) -> Self {
+    fn from_float(number: f64) -> Self {
         let magnitude = number.abs() as u128;
         if magnitude < u128::MAX && magnitude as f64 == number.abs() {
             return Self::Integer {
@@ -86,7 +86,7 @@ impl<'a> Value<'a> {
         match self {
             Self::Unit | Self::None | Self::Bool(false) => true,
             Self::Bool(true) | Self::Some(_) | Self::Variant(..) => false,
-            Self::Number(number, _) => *number == Number::unsigned(0u8),
+            Self::Number(number, _) => *number == Number::from_unsigned(0u8),
             Self::Text(text) => text.is_empty(),
             Self::Bytes(bytes) => bytes.is_empty(),
             Self::Collection(values) => values.is_empty(),
@@ -113,22 +113,22 @@ impl<'a> Value<'a> {
                 ))
             }
             Kind::Sequence | Kind::Tuple | Kind::Map | Kind::Struct => {
-                Self::container(reader, node, id)
+                Self::parse_container(reader, node, id)
             }
-            kind => Self::scalar(reader, kind),
+            kind => Self::parse_scalar(reader, kind),
         }
     }
 
-    fn scalar(reader: &mut Reader<'a>, kind: Kind) -> Result<Self> {
+    fn parse_scalar(reader: &mut Reader<'a>, kind: Kind) -> Result<Self> {
         let number = match kind {
-            Kind::U8 => Number::unsigned(u8::from_le_bytes(reader.array()?)),
-            Kind::I8 => Number::signed(i8::from_le_bytes(reader.array()?).into()),
-            Kind::U16 | Kind::U32 | Kind::U64 => Number::unsigned(reader.unsigned::<u64>()?),
-            Kind::I16 | Kind::I32 | Kind::I64 => Number::signed(reader.signed()?),
-            Kind::U128 => Number::unsigned(u128::from_le_bytes(reader.array()?)),
-            Kind::I128 => Number::signed(i128::from_le_bytes(reader.array()?)),
-            Kind::F32 => Number::float(f32::from_le_bytes(reader.array()?).into()),
-            Kind::F64 => Number::float(f64::from_le_bytes(reader.array()?)),
+            Kind::U8 => Number::from_unsigned(u8::from_le_bytes(reader.array()?)),
+            Kind::I8 => Number::from_signed(i8::from_le_bytes(reader.array()?).into()),
+            Kind::U16 | Kind::U32 | Kind::U64 => Number::from_unsigned(reader.unsigned::<u64>()?),
+            Kind::I16 | Kind::I32 | Kind::I64 => Number::from_signed(reader.signed()?),
+            Kind::U128 => Number::from_unsigned(u128::from_le_bytes(reader.array()?)),
+            Kind::I128 => Number::from_signed(i128::from_le_bytes(reader.array()?)),
+            Kind::F32 => Number::from_float(f32::from_le_bytes(reader.array()?).into()),
+            Kind::F64 => Number::from_float(f64::from_le_bytes(reader.array()?)),
             Kind::Bool => return reader.flag().map(Self::Bool),
             Kind::Char => return Ok(Self::Text(reader.character()?.to_string().into())),
             Kind::String => return Ok(Self::Text(reader.text()?.into())),
@@ -139,7 +139,7 @@ impl<'a> Value<'a> {
         Ok(Self::Number(number, kind))
     }
 
-    fn container(reader: &mut Reader<'a>, node: &'a Node, id: usize) -> Result<Self> {
+    fn parse_container(reader: &mut Reader<'a>, node: &'a Node, id: usize) -> Result<Self> {
         let (mut members, mut values) = (Members::new(reader, node)?, Vec::new());
         while let Some(member) = members.next()? {
             if node.kind == Kind::Struct {
@@ -150,12 +150,12 @@ impl<'a> Value<'a> {
         Ok(match node.kind {
             Kind::Sequence => Self::Collection(values),
             Kind::Tuple => Self::Tuple(values),
-            kind => Self::entries(values, (kind == Kind::Struct).then_some(id)),
+            kind => Self::from_keys_and_values(values, (kind == Kind::Struct).then_some(id)),
         })
     }
 
     /// Pairs alternating keys and values.
-    fn entries(values: Vec<Self>, node: Option<usize>) -> Self {
+    fn from_keys_and_values(values: Vec<Self>, node: Option<usize>) -> Self {
         let has_names = values
             .iter()
             .step_by(2)

@@ -57,7 +57,7 @@ pub(crate) fn zigzag(out: &mut Vec<u8>, number: i64) {
 }
 
 #[inline]
-pub(crate) fn slice(out: &mut Vec<u8>, bytes: &[u8]) {
+pub(crate) fn length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
     varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
@@ -94,11 +94,11 @@ impl Writer<'_> {
         if known.kind == kind && known.arity == arity && !self.tagged {
             return Ok(node);
         }
-        self.begin_other(node, kind, arity)
+        self.begin_slow(node, kind, arity)
     }
 
     #[cold]
-    fn begin_other(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
+    fn begin_slow(&mut self, node: usize, kind: Kind, arity: usize) -> Result<usize> {
         let found = self.schema.alternative(node, kind, arity);
         if self.tagged {
             varint(self.out, found as u64);
@@ -108,9 +108,9 @@ impl Writer<'_> {
         Ok(found)
     }
 
-    /// Begins a member that the compact form has at `position`; returns its node.
+    /// Begins a member, and returns its node. `position` is the member's index in the compact form.
     #[inline(never)]
-    pub(crate) fn member(
+    pub(crate) fn begin_member(
         &mut self,
         node: usize,
         position: usize,
@@ -119,7 +119,7 @@ impl Writer<'_> {
     ) -> Result<usize> {
         if node == SORT_KEY {
             self.out.push(1);
-            slice(self.out, name.unwrap_or_default().as_bytes());
+            length_prefixed(self.out, name.unwrap_or_default().as_bytes());
             return Ok(SORT_KEY);
         }
         match self.schema.nodes[node].members.get(position) {
@@ -128,12 +128,12 @@ impl Writer<'_> {
             {
                 Ok(member.node)
             }
-            _ => self.other_member(node, position, name, rust_type),
+            _ => self.begin_member_slow(node, position, name, rust_type),
         }
     }
 
     #[cold]
-    fn other_member(
+    fn begin_member_slow(
         &mut self,
         node: usize,
         position: usize,
@@ -141,7 +141,7 @@ impl Writer<'_> {
         rust_type: &'static str,
     ) -> Result<usize> {
         let label = name.map_or(("", position), |name| (name, 0));
-        let (found, node) = self.schema.member(node, label, Some(rust_type));
+        let (found, node) = self.schema.find_or_add_member(node, label, Some(rust_type));
         if self.tagged {
             varint(self.out, found as u64 + 1);
         } else if found != position {

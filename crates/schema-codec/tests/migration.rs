@@ -1,4 +1,4 @@
-//! The rules for changed types, one by one.
+//! Tests each rule for reading values whose type has changed.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,4 +1,5 @@
-//! Each generated type reads the values of each other one: losslessly, or not at all.
+//! Reads the values of each generated type as every other one, and checks that each read either is
+//! lossless or fails.
 //!
 //! The oracle is the `Debug` output, which serde does not influence: the same numbers must appear
 //! in it.
