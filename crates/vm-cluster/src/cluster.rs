@@ -154,7 +154,7 @@ impl Cluster {
             self.machines.advance(next.unwrap_or(end).min(end))?;
             let at = self.machines.now() - self.start_ns;
             for (node, progress) in progress.iter_mut().enumerate() {
-                for text in progress.read(&self.machines, node) {
+                for text in progress.read_new_lines(&self.machines, node) {
                     let parsed = clients.parse_line(node, at, &text);
                     let is_client_event = parsed.map_err(|source| Error::Client {
                         node,
@@ -224,7 +224,8 @@ impl Cluster {
             .iter()
             .enumerate()
             .filter_map(|(number, progress)| {
-                let reason = progress.failure(self.machines.ended(number), verdict.is_some())?;
+                let reason =
+                    progress.describe_failure(self.machines.ended(number), verdict.is_some())?;
                 Some(format!("n{number}: {reason}"))
             });
         Ok(Run {

@@ -56,7 +56,7 @@ pub enum Error {
     NotReady {
         /// The node's index.
         node: usize,
-        /// How the wait ended.
+        /// The reason why the node did not become ready.
         source: Unfinished,
     },
     /// A client printed a malformed or unexpected event.
@@ -66,7 +66,7 @@ pub enum Error {
         node: usize,
         /// The printed line.
         line: String,
-        /// The mistake in it.
+        /// The error from parsing the line.
         source: ParseError,
     },
     /// The gdb session failed.

@@ -22,7 +22,7 @@ impl FromStr for GdbStop {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        // Nodes and times have the same syntax as in faults.
+        // Reuse the parser for faults, because nodes and times have the same syntax there.
         let fault = format!("cut {text}+0").parse::<Fault>();
         let fault = fault.ok().filter(|_| !text.contains('>'));
         let ports = fault.iter().flat_map(|fault| fault.links.ports());
@@ -43,7 +43,8 @@ pub(crate) fn serve_session(machines: &mut Machines, node: usize) -> Result<bool
     let server = Server::new(0)?;
     let address = server.address()?;
     let left = machines.look_back(node, move |machine, travel| {
-        // Printed only once reverse execution is set up, as gdb times out after two seconds.
+        // Print the command only once reverse execution is set up, because gdb times out after two
+        // seconds without a reply.
         output::complain(format_args!(
             "n{node} waits for gdb: gdb -ex 'set architecture i386:x86-64' -ex 'target remote {address}'"
         ));

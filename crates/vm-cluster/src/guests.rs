@@ -143,7 +143,7 @@ impl Software {
     /// Any change to the script's bytes changes the run that a seed produces.
     fn script(&self, number: usize, count: usize) -> String {
         let names: String = (0..count)
-            .map(|other| format!("{} n{other}\\n", address(other)))
+            .map(|other| format!("{} n{other}\\n", node_ip_address(other)))
             .collect();
         let start = self.start.as_ref().map(|start| {
             let start = initramfs::quoted(start);
@@ -166,13 +166,13 @@ impl Software {
              hostname n{number}\nifconfig lo 127.0.0.1 up\nifconfig eth0 {} netmask 255.255.255.0 up\n\
              printf '{names}' >> /etc/hosts\nexport NODE={number} NODES={count} RESTARTS\n\
              {exports}{disk}{}echo {READY_MARKER}\nread -r SEED\nexport SEED\n{CLOCK}echo {BEGIN_MARKER}\n{commands} < /dev/null\necho \"{END_MARKER}$?\"\n",
-            address(number),
+            node_ip_address(number),
             start.unwrap_or_default(),
         )
     }
 }
 
-fn address(number: usize) -> String {
+fn node_ip_address(number: usize) -> String {
     format!("10.0.0.{}", number + 1)
 }
 

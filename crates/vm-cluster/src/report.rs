@@ -51,7 +51,7 @@ pub fn html_report(run: &Run, schedule: &Schedule, nodes: usize, command: &str) 
             } else {
                 "asked"
             };
-            bar(&mut page, class, &position(answer.from, answer.to), answer);
+            write_operation_bar(&mut page, class, &position(answer.from, answer.to), answer);
         }
         page += "</div>\n";
     }
@@ -64,16 +64,16 @@ pub fn html_report(run: &Run, schedule: &Schedule, nodes: usize, command: &str) 
         );
     }
     page += "</div>\n</div>\n";
-    table(
+    write_log_table(
         &mut page,
         run.lines.iter().filter(|line| !line.is_client_event),
     );
     page += "<details><summary>All lines, with what clients asked and were answered</summary>\n";
-    table(&mut page, run.lines.iter());
+    write_log_table(&mut page, run.lines.iter());
     page + "</details>\n</html>\n"
 }
 
-fn table<'a>(page: &mut String, lines: impl Iterator<Item = &'a LogLine>) {
+fn write_log_table<'a>(page: &mut String, lines: impl Iterator<Item = &'a LogLine>) {
     *page += "<table>\n";
     for line in lines {
         let source = line
@@ -94,7 +94,7 @@ fn table<'a>(page: &mut String, lines: impl Iterator<Item = &'a LogLine>) {
     *page += "</table>\n";
 }
 
-fn bar(page: &mut String, class: &str, position: &str, answer: &ClientOperation) {
+fn write_operation_bar(page: &mut String, class: &str, position: &str, answer: &ClientOperation) {
     let title = escaped(&answer.to_string());
     let _ = write!(
         page,

@@ -75,7 +75,7 @@ impl Run {
 
 impl NodeProgress {
     /// Returns the complete lines that the node's commands have printed since the last call.
-    pub(crate) fn read(&mut self, machines: &Machines, number: usize) -> Vec<String> {
+    pub(crate) fn read_new_lines(&mut self, machines: &Machines, number: usize) -> Vec<String> {
         let mut lines = Vec::new();
         for line in machines.lines_from(number, &mut self.read).lines() {
             if let Some(code) = line.strip_prefix(END_MARKER) {
@@ -89,7 +89,11 @@ impl NodeProgress {
     }
 
     /// Describes the node's failure, if any. Clients whose history is checked need not exit.
-    pub(crate) fn failure(&self, ended: Option<Stop>, has_history: bool) -> Option<String> {
+    pub(crate) fn describe_failure(
+        &self,
+        ended: Option<Stop>,
+        has_history: bool,
+    ) -> Option<String> {
         Some(match (self.code, ended) {
             (Some(0), _) => return None,
             (None, None) if has_history => return None,

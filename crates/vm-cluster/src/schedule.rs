@@ -20,7 +20,8 @@ pub enum ScheduledFault {
     Node {
         /// The effect on each node.
         kind: NodeFault,
-        /// The nodes and the time span, in the form of a network fault whose effect is unused.
+        /// The affected nodes and the time span. They are stored as a network fault, whose effect
+        /// is ignored.
         scope: Fault,
     },
 }
@@ -44,15 +45,15 @@ impl FromStr for ScheduledFault {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let invalid = |reason: &str| ParseError::new(format!("{text:?}: {reason}"));
-        let (first, rest) = first_word(text);
+        let (first, rest) = split_first_word(text);
         let first = first.to_ascii_lowercase();
         let (kind, rest) = match &*first {
             "pause" => (NodeFault::Pause, rest.to_owned()),
             "suspend" => (NodeFault::Suspend, rest.to_owned()),
             "kill" => (NodeFault::Kill, rest.to_owned()),
             "clock" => {
-                let (machines, rest) = first_word(rest);
-                let (seconds, rest) = first_word(rest);
+                let (machines, rest) = split_first_word(rest);
+                let (seconds, rest) = split_first_word(rest);
                 let seconds = seconds.parse().map_err(|error| {
                     invalid(&format!(
                         "say by how many seconds, as in `clock n1 -5 @3`: {error}"
@@ -70,7 +71,7 @@ impl FromStr for ScheduledFault {
                 ));
             }
         };
-        // Kills and clock jumps need no duration.
+        // The duration is optional for kills and clock jumps, and defaults to zero.
         let no_time = match kind {
             NodeFault::Kill | NodeFault::Clock(_) if !rest.contains('+') => "+0",
             _ => "",
@@ -112,7 +113,7 @@ impl fmt::Display for ScheduledFault {
     }
 }
 
-fn first_word(text: &str) -> (&str, &str) {
+fn split_first_word(text: &str) -> (&str, &str) {
     let text = text.trim_start();
     text.split_once(char::is_whitespace).unwrap_or((text, ""))
 }
