@@ -1,4 +1,4 @@
-//! The device: virtio 1.3, 5.4.
+//! The entropy device, as specified in section 5.4 of virtio 1.3.
 
 use virtqueue::features::Negotiated;
 use virtqueue::vm_memory::GuestMemory;
@@ -128,7 +128,7 @@ impl VirtioRng {
         source: &mut dyn FnMut(&mut [u8]),
     ) -> u32 {
         self.counts.requests += 1;
-        // 5.4.6.2: the device must write at least one byte.
+        // Section 5.4.6.2 requires at least one byte, so the device need not fill a large buffer.
         let room = usize::try_from(chain.writable_bytes()).unwrap_or(usize::MAX);
         self.bytes.resize(room.min(CHAIN_MAX), 0);
         source(&mut self.bytes);

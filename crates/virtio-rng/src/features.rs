@@ -1,4 +1,5 @@
-//! Feature bits: virtio 1.3, 6; the device has no specific ones (5.4.3).
+//! The feature bits from section 6 of virtio 1.3. The entropy device defines none of its own
+//! (section 5.4.3).
 
 virtqueue::feature_set! {
     /// A set of feature bits.
