@@ -33,7 +33,8 @@ pub struct BlockingStore {
 enum Executor {
     /// Polls on the calling thread, without sockets or timers.
     Inline,
-    /// Runs on a shared runtime, which the waiting threads drive. A `Handle` could not drive it.
+    /// Runs on a shared runtime, which the waiting threads drive. This holds the `Runtime` itself,
+    /// because `Handle::block_on` cannot drive a current-thread runtime.
     Shared(&'static Runtime),
     User(Handle),
 }

@@ -39,7 +39,7 @@ impl BlockingStore {
 }
 
 impl Reader {
-    fn request(&mut self) -> io::Result<()> {
+    fn fetch_next_range(&mut self) -> io::Result<()> {
         let Range { start, end } = self.unrequested;
         let length = self.request_bytes.min(end - start);
         let options = GetOptions::new().with_range(Some(start..start + length));
@@ -47,7 +47,8 @@ impl Reader {
             let response = self.store.store.get_opts(&self.path, options).await?;
             Ok((response.meta.e_tag.clone(), response.bytes().await?))
         })?;
-        // Not every store honours `If-Match`, and some quote the tag only in headers.
+        // Compare the `ETag`s here, because not every store honours `If-Match`. Ignore quotes,
+        // because some stores quote the tag only in headers.
         let tags = self.e_tag.as_deref().zip(e_tag.as_deref());
         if tags.is_some_and(|(a, b)| a.trim_matches('"') != b.trim_matches('"'))
             || bytes.len() as u64 != length
@@ -66,7 +67,7 @@ impl Reader {
 impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.buffer.is_empty() && !self.unrequested.is_empty() {
-            self.request()?;
+            self.fetch_next_range()?;
         }
         (&mut self.buffer).reader().read(buffer)
     }
