@@ -36,7 +36,7 @@ Exit codes: 0 linearizable, 1 not, 2 unreadable, 3 undecided within the budget.
 ";
 
 fn main() -> ExitCode {
-    match Request::read(std::env::args().skip(1)) {
+    match Request::parse(std::env::args().skip(1)) {
         Err(wrong) => {
             eprint!("check: {wrong}\n\n{USAGE}");
             ExitCode::from(UNREADABLE)
@@ -76,7 +76,7 @@ struct Request {
 
 impl Request {
     /// Parses the arguments. Returns `None` for `--help`.
-    fn read(mut arguments: impl Iterator<Item = String>) -> Result<Option<Self>, String> {
+    fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Self>, String> {
         let (mut positional, mut initial) = (Vec::new(), None);
         while let Some(argument) = arguments.next() {
             match argument.split_once('=').unwrap_or((&argument, "")) {
@@ -96,7 +96,7 @@ impl Request {
             path: positional.next().ok_or("no history is named")?,
             kind: positional.next(),
             page: positional.next(),
-            initial: initial.map(|value| as_written(&value)),
+            initial: initial.map(|value| to_history_syntax(&value)),
         };
         match positional.next() {
             Some(more) => Err(format!("unexpected argument {more:?}")),
@@ -189,7 +189,7 @@ fn check_each_key<H, W: Write>(
 }
 
 /// Converts an argument to history syntax, restoring the string quotes that the shell removed.
-fn as_written(value: &str) -> String {
+fn to_history_syntax(value: &str) -> String {
     let is_whole = value.starts_with([':', '"', '[']) || ["nil", "true", "false"].contains(&value);
     match value.parse::<f64>() {
         _ if value == "null" => NIL.to_owned(),
@@ -302,7 +302,7 @@ mod tests {
         let arguments = [path]
             .into_iter()
             .chain(kind.iter().map(ToString::to_string));
-        let request = Request::read(arguments).unwrap().unwrap();
+        let request = Request::parse(arguments).unwrap().unwrap();
         let mut report = Vec::new();
         let code = request
             .check_and_report(&mut report)
@@ -361,7 +361,7 @@ mod tests {
         let refused = judge_text(&text, &[]).unwrap_err();
         assert!(refused.contains("say which"), "{refused}");
         assert_eq!(judge_text(&text, &["registers"]).unwrap().0, LINEARIZABLE);
-        // A read without a key shows that the pairs are values.
+        // A read whose invocation has no key shows that the pairs are the values of one register.
         let read = text.clone() + &completed_operation_events(0, "read", "nil", "[0 3]");
         let (code, report) = judge_text(&read, &[]).unwrap();
         assert!(

@@ -41,7 +41,7 @@ impl PrefixSet {
     }
 
     /// Appends an encoding that is unique among sets of the same capacity.
-    pub(crate) fn write(&self, key: &mut Vec<u64>) {
+    pub(crate) fn append_encoding(&self, key: &mut Vec<u64>) {
         key.push(self.low as u64);
         key.extend(self.words.get(self.low..self.high).unwrap_or_default());
     }
@@ -73,7 +73,7 @@ mod tests {
                 }
                 prop_assert_eq!(set.contains(rank), model.contains(&rank));
                 let mut key = Vec::new();
-                set.write(&mut key);
+                set.append_encoding(&mut key);
                 if let Some(same) = seen.get(&key) {
                     prop_assert_eq!(same, &model);
                 }

@@ -42,7 +42,9 @@ pub fn check_with<M: Model>(
     let parts = split(model, history);
     let mut steps = budget.steps;
     match race(model, parts.clone(), engines, &mut steps, budget) {
-        Ok(RaceResult::Yes(orders)) => Outcome::Linearizable(merge(history, &orders)),
+        Ok(RaceResult::Yes(orders)) => {
+            Outcome::Linearizable(merge_linearizations(history, &orders))
+        }
         Ok(RaceResult::No { part, until }) => {
             let left = Budget { steps, ..budget };
             Outcome::NotLinearizable(shrink(model, &parts[part], until, left, engines))
@@ -83,7 +85,7 @@ fn split<'a, M: Model>(
 }
 
 /// Merges the partitions' linearizations, placing each operation as early as its partition allows.
-fn merge<I, O>(history: &History<I, O>, orders: &[Vec<usize>]) -> Witness {
+fn merge_linearizations<I, O>(history: &History<I, O>, orders: &[Vec<usize>]) -> Witness {
     let operations = history.operations();
     let mut timed = Vec::new();
     for order in orders {

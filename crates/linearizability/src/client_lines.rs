@@ -77,7 +77,7 @@ pub(crate) fn read(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
                 let request = open
                     .remove(client)
                     .ok_or_else(|| line.expected_error(none))?;
-                line.answer(client, &kind[1..], &request)?
+                line.completion_event(client, &kind[1..], &request)?
             }
             _ => continue,
         };
@@ -102,7 +102,7 @@ impl<'t> Line<'t> {
         self.edn(self.text, Value::Word).expected(what)
     }
 
-    /// A value, always as text.
+    /// Converts a word to a value: `nil` stays `nil`, and every other word becomes a string.
     fn value(&self, word: &'t str) -> Edn<'t> {
         let value = match word {
             "nil" => Value::Nil,
@@ -125,7 +125,7 @@ impl<'t> Line<'t> {
         })
     }
 
-    fn answer(
+    fn completion_event(
         &self,
         client: &'t str,
         kind: &'t str,

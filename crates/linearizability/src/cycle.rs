@@ -11,19 +11,19 @@ use crate::{Counterexample, History, Operation, Register, RegisterInput, Registe
 /// Why one operation must come before another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Because {
-    /// The first returned before the second was invoked.
+    /// The first operation returned before the second was invoked.
     Ended,
-    /// The second read the value that the first wrote.
+    /// The second operation read the value that the first one wrote.
     Read,
-    /// The first read a value that the second replaced.
+    /// The first operation read a value that the second one replaced.
     Replaced,
-    /// The second operation's value was still read after the first, so the first did not overwrite
-    /// it.
+    /// The second operation's value was still read after the first operation, so the first cannot
+    /// have overwritten it and must come earlier.
     Overwritten,
 }
 
 impl fmt::Display for Because {
-    /// The phrase to put between the two operations.
+    /// Writes the phrase that links the two operations in a sentence, such as "was read by".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Ended => "ended before",
@@ -76,10 +76,10 @@ impl Counterexample {
         let seen: HashSet<_> = self
             .answered
             .iter()
-            .filter_map(|&index| read(&all[index])?)
+            .filter_map(|&index| observed_value(&all[index])?)
             .collect();
-        // Add the writers of all observed values: the counterexample omits those invoked after the
-        // read.
+        // Add the writers of all observed values, because the counterexample omits a writer that
+        // was invoked after the read.
         let wrote =
             |index: &usize| written_value(&all[*index]).is_some_and(|value| seen.contains(value));
         let mut unanswered: BTreeSet<_> = (0..all.len()).filter(wrote).collect();
@@ -136,7 +136,7 @@ impl PrecedenceGraph {
         };
         let mut sources = vec![None; count];
         for (place, (source, operation)) in sources.iter_mut().zip(operations).enumerate() {
-            if let Some(value) = read(operation) {
+            if let Some(value) = observed_value(operation) {
                 let writer = value.map_or(Some(None), wrote)?;
                 let is_first = value == register.initial.as_ref();
                 if writer.is_some() == is_first || writer == Some(place) {
@@ -245,7 +245,7 @@ impl PrecedenceGraph {
 }
 
 /// The register value that an operation observed, if any.
-fn read<V>(operation: &RegisterOp<V>) -> Option<Option<&V>> {
+fn observed_value<V>(operation: &RegisterOp<V>) -> Option<Option<&V>> {
     match (&operation.input, operation.output()) {
         (RegisterInput::Read, Some(RegisterOutput::Value(value))) => Some(value.as_ref()),
         (RegisterInput::CompareAndSet { expected, .. }, Some(RegisterOutput::Swapped(true))) => {

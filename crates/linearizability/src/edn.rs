@@ -138,9 +138,9 @@ impl<'t> Reader<'t> {
         let value = match self.peek() {
             Some('[') => Value::Vector(self.sequence(']', depth)?),
             Some('(') => Value::Vector(self.sequence(')', depth)?),
-            Some('{') => Value::Map(self.pairs(depth)?),
+            Some('{') => Value::Map(self.parse_map_entries(depth)?),
             Some('"') => Value::Text(self.string()?),
-            Some('\\') => self.character(),
+            Some('\\') => self.parse_character(),
             Some('#') => self.dispatch_form(depth)?,
             _ => match self.read_word() {
                 "" => return Err(self.expected("a value")),
@@ -196,7 +196,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    fn pairs(&mut self, depth: usize) -> Result<Vec<(Edn<'t>, Edn<'t>)>, ReadError> {
+    fn parse_map_entries(&mut self, depth: usize) -> Result<Vec<(Edn<'t>, Edn<'t>)>, ReadError> {
         let mut values = self.sequence('}', depth)?.into_iter();
         let mut pairs = Vec::with_capacity(values.len() / 2);
         while let Some(key) = values.next() {
@@ -268,7 +268,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Parses a character literal, such as `\a`, `\newline` or `\{`.
-    fn character(&mut self) -> Value<'t> {
+    fn parse_character(&mut self) -> Value<'t> {
         self.bump();
         self.bump();
         self.read_word();

@@ -25,7 +25,7 @@ pub(crate) struct EventList {
 
 impl EventList {
     pub(crate) fn new<M: Model>(entries: &[Entry<'_, M>]) -> Self {
-        let nodes = events(entries);
+        let nodes = sorted_events(entries);
         let count = nodes.len();
         let mut invocation = vec![0; entries.len()];
         let mut returning = vec![None; entries.len()];
@@ -65,6 +65,7 @@ impl EventList {
         }
     }
 
+    /// Removes the invocation and the return of `op` from the list.
     pub(crate) fn lift(&mut self, op: usize) {
         self.unlink(self.invocation[op]);
         if let Some(returning) = self.returning[op] {
@@ -94,7 +95,7 @@ impl EventList {
 }
 
 /// All events in order of time.
-pub(crate) fn events<M: Model>(entries: &[Entry<'_, M>]) -> Vec<Node> {
+pub(crate) fn sorted_events<M: Model>(entries: &[Entry<'_, M>]) -> Vec<Node> {
     let mut events = Vec::with_capacity(2 * entries.len());
     for (op, entry) in entries.iter().enumerate() {
         events.push((entry.invoked, false, Node::Invocation(op)));

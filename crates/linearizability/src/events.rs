@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::client_lines;
 use crate::edn::{Edn, Value, read};
 use crate::jepsen_log::{is_log, read_log};
-use crate::order::in_order;
+use crate::order::sort_events;
 use crate::read_error::{ReadError, ReadProblem};
 use crate::{EventError, History, Recorder};
 
@@ -60,7 +60,7 @@ pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
             ),
         });
     }
-    in_order(events)
+    sort_events(events)
 }
 
 fn is_client(event: &Edn<'_>) -> Result<bool, ReadError> {
@@ -121,7 +121,7 @@ pub(crate) fn record<I, O>(
         }
         Some("fail") => {
             let request = recorder.waiting(process).filter(|_| event.fail_is_response);
-            match request.and_then(|request| reader.refusal(request, edn)) {
+            match request.and_then(|request| reader.failure_output(request, edn)) {
                 Some(answer) => recorder.respond(process, answer),
                 None => recorder.fail(process),
             }
@@ -164,14 +164,14 @@ pub(crate) trait Reader {
     ) -> Result<Option<Self::Output>, ReadError>;
 
     /// The output that a `:fail` event represents, if any.
-    fn refusal(&self, request: &Self::Input, event: &Edn<'_>) -> Option<Self::Output> {
+    fn failure_output(&self, request: &Self::Input, event: &Edn<'_>) -> Option<Self::Output> {
         let _ = (request, event);
         None
     }
 }
 
-/// The history of one object.
-pub(crate) fn history<R: Reader>(
+/// Parses `text` as the history of a single object.
+pub(crate) fn parse_history<R: Reader>(
     text: &str,
     mut reader: R,
 ) -> Result<History<R::Input, R::Output>, ReadError> {

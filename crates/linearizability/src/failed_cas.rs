@@ -11,8 +11,9 @@ pub(crate) struct FailedCas {
     pub(crate) expected: Option<usize>,
 }
 
-/// Inserts `failed_cas` into the legal `order`. `held` gives the range of positions in which each
-/// value is current. Returns `None` if one does not fit, although another order might work.
+/// Inserts the operations in `failed_cas` into `order`, a legal linearization. `held` returns, for
+/// each value, the range of positions in which that value is current. Returns `None` if some
+/// operation has no legal position, although it might have one in another order.
 pub(crate) fn insert<I, O>(
     operations: &[Operation<I, O>],
     order: Vec<usize>,
@@ -27,11 +28,11 @@ pub(crate) fn insert<I, O>(
         let operation = &operations[index];
         (operation.invoked, operation.returned().unwrap_or(u64::MAX))
     };
-    let (invoked_before, returned_after) = bounds(order.iter().map(|index| span(*index)));
+    let (invoked_before, returned_after) = time_bounds(order.iter().map(|index| span(*index)));
     failed_cas.sort_by_key(|refusal| span(refusal.index).0);
     let mut placed: Vec<(usize, usize)> = Vec::with_capacity(failed_cas.len());
-    // Respect real-time order. Greedily taking the earliest position leaves the most room for
-    // others.
+    // Place each operation at the earliest position that real-time order allows, which leaves the
+    // most room for the others.
     let mut returning = Vec::from_iter(0..failed_cas.len());
     returning.sort_by_key(|position| span(failed_cas[*position].index).1);
     let (mut returned, mut first) = (returning.into_iter().peekable(), 0);
@@ -57,11 +58,11 @@ pub(crate) fn insert<I, O>(
         }
         placed.push((position, index));
     }
-    Some(merge(order, placed))
+    Some(merge_placed(order, placed))
 }
 
 /// For each position in an order, the latest invocation before it and the earliest return after it.
-fn bounds(order: impl DoubleEndedIterator<Item = (u64, u64)> + Clone) -> (Vec<u64>, Vec<u64>) {
+fn time_bounds(order: impl DoubleEndedIterator<Item = (u64, u64)> + Clone) -> (Vec<u64>, Vec<u64>) {
     let latest = order.clone().scan(0, |latest, (invoked, _)| {
         *latest = invoked.max(*latest);
         Some(*latest)
@@ -77,7 +78,7 @@ fn bounds(order: impl DoubleEndedIterator<Item = (u64, u64)> + Clone) -> (Vec<u6
 }
 
 /// Merges `placed` into `order`, breaking ties by invocation time.
-fn merge(order: Vec<usize>, mut placed: Vec<(usize, usize)>) -> Vec<usize> {
+fn merge_placed(order: Vec<usize>, mut placed: Vec<(usize, usize)>) -> Vec<usize> {
     placed.sort_by_key(|(position, _)| *position);
     let mut merged = Vec::with_capacity(order.len() + placed.len());
     let mut placed = placed.into_iter().peekable();

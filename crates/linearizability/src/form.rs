@@ -43,17 +43,17 @@ pub fn form(text: &str) -> Result<Form, ReadError> {
         match (edn.field("f").and_then(Edn::name), value) {
             (Some("get" | "put" | "append"), _) => return Ok(Form::KeyValue),
             (Some("read"), value) if asks => {
-                let found = value.map_or(Form::Register, of_read);
+                let found = value.map_or(Form::Register, form_of_read);
                 if by_reads.is_some_and(|before| before != found) {
                     return Err(edn.expected("reads that all name a key, or none"));
                 }
                 by_reads = Some(found);
             }
-            (Some("write"), Some(value)) => match of_write(value) {
+            (Some("write"), Some(value)) => match form_of_write(value) {
                 Some(found) => by_writes = Some(found),
                 None => pair = Some(value),
             },
-            (Some("cas"), Some(value)) => match of_swap(value) {
+            (Some("cas"), Some(value)) => match form_of_cas(value) {
                 Some(found) => by_writes = by_writes.or(Some(found)),
                 None => pair = Some(value),
             },
@@ -84,7 +84,7 @@ fn is_nil(value: &Edn<'_>) -> bool {
     value.value == Value::Nil
 }
 
-fn of_read(value: &Edn<'_>) -> Form {
+fn form_of_read(value: &Edn<'_>) -> Form {
     match as_two_element_vector(value) {
         None => Form::Register,
         Some((first, second)) if is_nil(first) && is_nil(second) => Form::VersionedRegister,
@@ -97,7 +97,7 @@ fn of_read(value: &Edn<'_>) -> Form {
 
 /// Infers the data model from the value of a write invocation. In a versioned history, the version
 /// in an invocation is always `nil`.
-fn of_write(value: &Edn<'_>) -> Option<Form> {
+fn form_of_write(value: &Edn<'_>) -> Option<Form> {
     let Some((first, second)) = as_two_element_vector(value) else {
         return Some(Form::Register);
     };
@@ -108,7 +108,7 @@ fn of_write(value: &Edn<'_>) -> Option<Form> {
     is_nil(version).then_some(Form::VersionedRegisters)
 }
 
-fn of_swap(value: &Edn<'_>) -> Option<Form> {
+fn form_of_cas(value: &Edn<'_>) -> Option<Form> {
     let (first, second) = as_two_element_vector(value)?;
     let is_plain =
         as_two_element_vector(first).is_none() && as_two_element_vector(second).is_none();

@@ -57,7 +57,7 @@ pub struct History<I, O> {
 }
 
 impl<I, O> History<I, O> {
-    /// Takes operations in any order and keeps that order.
+    /// Creates a history from `operations`, which may be in any order. Their order is preserved.
     ///
     /// # Errors
     ///
@@ -118,7 +118,7 @@ impl<I, O> Recorder<I, O> {
             return Err(EventError::Busy { process });
         }
         self.open.insert(process, self.operations.len());
-        let invoked = self.tick();
+        let invoked = self.next_timestamp();
         self.operations.push(Some(Operation {
             process,
             input,
@@ -135,7 +135,7 @@ impl<I, O> Recorder<I, O> {
     /// [`EventError::Idle`] if it has no open operation.
     pub fn respond(&mut self, process: u64, output: O) -> Result<(), EventError> {
         let index = self.close(process)?;
-        let returned = self.tick();
+        let returned = self.next_timestamp();
         if let Some(operation) = &mut self.operations[index] {
             operation.response = Some(Response { output, returned });
         }
@@ -187,7 +187,7 @@ impl<I, O> Recorder<I, O> {
         self.tie_group = tie_group;
     }
 
-    fn tick(&mut self) -> u64 {
+    fn next_timestamp(&mut self) -> u64 {
         self.now += u64::from(!self.is_tied);
         self.now
     }

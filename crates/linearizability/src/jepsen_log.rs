@@ -14,7 +14,7 @@ use crate::read_error::ReadError;
 pub(crate) fn read_log(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     let mut events = Vec::new();
     for (number, line) in text.lines().enumerate() {
-        let Some(printed) = operation(line) else {
+        let Some(printed) = operation_text(line) else {
             continue;
         };
         let column = line[..line.len() - printed.len()].chars().count() + 1;
@@ -39,14 +39,14 @@ pub(crate) fn read_log(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
 /// a timestamp.
 pub(crate) fn is_log(text: &str) -> bool {
     match text.trim_start().chars().next() {
-        Some('[') => text.lines().any(|line| operation(line).is_some()),
+        Some('[') => text.lines().any(|line| operation_text(line).is_some()),
         Some(first) => !"{(;#\"".contains(first),
         None => false,
     }
 }
 
-/// The rest of a line from its process number, if the line is an operation.
-fn operation(line: &str) -> Option<&str> {
+/// If `line` logs an operation, returns the part of the line that starts at the process number.
+fn operation_text(line: &str) -> Option<&str> {
     let printed = match line.rfind("jepsen.") {
         Some(logger) => {
             let after = line[logger..].split_once(char::is_whitespace)?.1;

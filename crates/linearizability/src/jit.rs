@@ -7,7 +7,7 @@
 use rustc_hash::FxHashSet;
 
 use crate::Model;
-use crate::event_list::{Node, events};
+use crate::event_list::{Node, sorted_events};
 use crate::state_space::{SearchResult, SliceBudget, StateId, StateSpace};
 
 /// The search state, which can be suspended between steps.
@@ -57,9 +57,10 @@ impl Jit {
         Self::from_states(space, [(state, Vec::new())])
     }
 
-    /// Starts from any of `states`, each with the entries already linearized in it.
+    /// Creates a search that may start from any of `states`. Each state comes with the entries that
+    /// are already linearized in it.
     ///
-    /// The entries named must be pending and be invoked before all others.
+    /// Those entries must be pending, and must be invoked before all other entries.
     pub(crate) fn from_states<M: Model>(
         space: &StateSpace<'_, M>,
         states: impl IntoIterator<Item = (StateId, Vec<usize>)>,
@@ -74,7 +75,7 @@ impl Jit {
             }
         });
         Self {
-            events: events(&space.entries),
+            events: sorted_events(&space.entries),
             position: 0,
             slots: Vec::new(),
             slot_of: vec![0; space.entries.len()],
@@ -139,7 +140,8 @@ impl Jit {
         self.configurations = self.expansion.take().expect("just expanded").done;
     }
 
-    /// Finds every configuration in which `op` is linearized. Returns `Some` if it must stop early.
+    /// Finds every configuration in which `op` is linearized. Returns `None` when that is done,
+    /// `Some(None)` if the slice ran out of steps, and `Some(Some(_))` if the search has ended.
     #[expect(
         clippy::option_option,
         reason = "suspending without a result differs from continuing"
@@ -175,7 +177,7 @@ impl Jit {
             {
                 return Some(Some(SearchResult::Full));
             }
-            expansion.take(configuration, target, &mut expander);
+            expansion.keep_or_expand(configuration, target, &mut expander);
         }
         None
     }
@@ -193,7 +195,7 @@ impl Jit {
 
 impl Expansion {
     /// Keeps `configuration` if `target` is linearized in it; otherwise queues its successors.
-    fn take<M: Model>(
+    fn keep_or_expand<M: Model>(
         &mut self,
         mut configuration: Configuration,
         target: usize,
@@ -288,7 +290,8 @@ impl<M: Model> Expander<'_, '_, '_, M> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Slots {
     first: u64,
-    /// Has no trailing zeros, so that equal sets compare equal.
+    /// The words for slots 64 and above. Trailing zero words are removed, so that equal sets
+    /// compare equal.
     rest: Vec<u64>,
 }
 

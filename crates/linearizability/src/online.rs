@@ -38,7 +38,7 @@ pub struct OnlineLimits {
 }
 
 impl Default for OnlineLimits {
-    /// 10,000 operations, 100,000 configurations, 10 million steps.
+    /// Allows 10,000 operations, 100,000 configurations and 10 million steps per window.
     fn default() -> Self {
         Self {
             window: 10_000,
@@ -49,7 +49,8 @@ impl Default for OnlineLimits {
 }
 
 struct Part<M: Model> {
-    /// Abandoned operations first, in order of invocation.
+    /// The buffered operations, in order of invocation. Those abandoned in earlier windows come
+    /// first.
     window: Vec<Slot<M>>,
     /// The possible start states, each with the abandoned operations already linearized.
     before: Vec<(M::State, Vec<usize>)>,
@@ -122,7 +123,7 @@ where
     pub fn respond(&mut self, process: u64, output: M::Output) -> Result<(), Rejected<M>> {
         self.now += 1;
         let returned = self.now;
-        self.end(process, |slot| {
+        self.end_operation(process, |slot| {
             if let Some(operation) = slot {
                 operation.response = Some(Response { output, returned });
             }
@@ -135,7 +136,7 @@ where
     ///
     /// As [`abandon`](Self::abandon).
     pub fn fail(&mut self, process: u64) -> Result<(), Rejected<M>> {
-        self.end(process, |slot| *slot = None)
+        self.end_operation(process, |slot| *slot = None)
     }
 
     /// Records that `process` stops waiting for its operation.
@@ -147,7 +148,7 @@ where
     /// [`OnlineError::Configurations`] if a limit is hit. These three reset the partition to its
     /// initial state.
     pub fn abandon(&mut self, process: u64) -> Result<(), Rejected<M>> {
-        self.end(process, |_| ())
+        self.end_operation(process, |_| ())
     }
 
     /// The number of buffered operations, a measure of memory use.
@@ -162,12 +163,16 @@ where
     /// As [`abandon`](Self::abandon), for the first partition that fails.
     pub fn finish(mut self) -> Result<(), Rejected<M>> {
         for part in self.parts.values_mut() {
-            part.retire(&self.model, self.limits)?;
+            part.check_window(&self.model, self.limits)?;
         }
         Ok(())
     }
 
-    fn end(&mut self, process: u64, end: impl FnOnce(&mut Slot<M>)) -> Result<(), Rejected<M>> {
+    fn end_operation(
+        &mut self,
+        process: u64,
+        end: impl FnOnce(&mut Slot<M>),
+    ) -> Result<(), Rejected<M>> {
         let idle = || OnlineError::Event(EventError::Idle { process });
         let name = self.open.remove(&process).ok_or_else(idle)?;
         let part = self
@@ -180,7 +185,7 @@ where
             .expect("an open operation waits in its part");
         end(&mut part.window[place]);
         if part.waiting.is_empty() {
-            let retired = part.retire(&self.model, self.limits);
+            let retired = part.check_window(&self.model, self.limits);
             if retired.is_err() {
                 self.parts.remove(&name);
             }
@@ -200,7 +205,7 @@ impl<M: Model> Part<M> {
     }
 
     /// Checks the window and keeps its possible end states.
-    fn retire(&mut self, model: &M, limits: OnlineLimits) -> Result<(), Rejected<M>> {
+    fn check_window(&mut self, model: &M, limits: OnlineLimits) -> Result<(), Rejected<M>> {
         let entries = self.window.iter().enumerate();
         let entries = entries.filter_map(|(at, slot)| Some(Entry::new(at, slot.as_ref()?)));
         let mut space = StateSpace::new(model, entries.collect());
@@ -266,13 +271,13 @@ pub enum OnlineError<I, O> {
     /// The event cannot follow those before it.
     #[error("{0}")]
     Event(EventError),
-    /// A window holds [`OnlineLimits::window`] operations, some of them open or abandoned.
+    /// The window has reached [`OnlineLimits::window`] operations, some of them open or abandoned.
     #[error("too many operations in a window")]
     Window,
-    /// The window has more than [`OnlineLimits::configurations`].
+    /// Checking the window needs more configurations than [`OnlineLimits::configurations`] allows.
     #[error("the budget of configurations was used up")]
     Configurations,
-    /// The window takes more than [`OnlineLimits::steps`].
+    /// Checking the window needs more steps than [`OnlineLimits::steps`] allows.
     #[error("the budget of steps was used up")]
     Steps,
     /// These operations cannot be linearized from any possible start state.

@@ -10,8 +10,8 @@ use crate::edn::{Edn, Value};
 use crate::events::{Event, parse_process_number};
 use crate::read_error::ReadError;
 
-/// Puts events in order.
-pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadError> {
+/// Sorts events chronologically, by the rules in the module documentation.
+pub(crate) fn sort_events(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadError> {
     let times = event_timestamps(&events, "time");
     if let Some(back) = first_decrease(&times) {
         let Some(times) = times.into_iter().collect::<Option<Vec<_>>>() else {
@@ -21,9 +21,9 @@ pub(crate) fn in_order(events: Vec<Event<'_>>) -> Result<Vec<Event<'_>>, ReadErr
         };
         let mut all: Vec<_> = times.into_iter().zip(events).collect();
         // Events of the same time stay in the order of the text.
-        all.sort_by(|(one, _), (other, _)| one.order(other).unwrap_or(Ordering::Equal));
+        all.sort_by(|(one, _), (other, _)| one.compare(other).unwrap_or(Ordering::Equal));
         return Ok(all
-            .chunk_by(|(one, _), (other, _)| one.order(other) == Some(Ordering::Equal))
+            .chunk_by(|(one, _), (other, _)| one.compare(other) == Some(Ordering::Equal))
             .enumerate()
             .flat_map(|(number, same)| order_ties(number, same.iter().map(|(_, event)| event)))
             .collect());
@@ -118,8 +118,8 @@ impl Timestamp {
             .or_else(|| is_date.then(|| Self::Text(text.to_owned())))
     }
 
-    /// Returns `None` if the formats differ.
-    fn order(&self, other: &Self) -> Option<Ordering> {
+    /// Compares two timestamps. Returns `None` if their formats differ.
+    fn compare(&self, other: &Self) -> Option<Ordering> {
         match (self, other) {
             (Self::Number(one), Self::Number(other)) => Some(one.cmp(other)),
             (Self::Text(one), Self::Text(other)) if one.len() == other.len() => {
@@ -144,8 +144,8 @@ fn event_timestamps(events: &[Event<'_>], name: &str) -> Vec<Option<Timestamp>> 
     let stamp = |event: &Event<'_>| event.edn.field(name).and_then(Timestamp::from_edn);
     let all: Vec<_> = events.iter().map(stamp).collect();
     let known: Vec<_> = all.iter().flatten().collect();
-    let comparable = known.windows(2).all(|two| two[0].order(two[1]).is_some());
-    // Ignore timestamps in mixed formats.
+    let comparable = known.windows(2).all(|two| two[0].compare(two[1]).is_some());
+    // Ignore all timestamps if their formats differ, because they cannot be compared.
     if comparable {
         all
     } else {
@@ -160,7 +160,7 @@ fn first_decrease(stamps: &[Option<Timestamp>]) -> Option<usize> {
         let Some(stamp) = stamp else {
             return false;
         };
-        let is_back = last.is_some_and(|last| stamp.order(last) == Some(Ordering::Less));
+        let is_back = last.is_some_and(|last| stamp.compare(last) == Some(Ordering::Less));
         last = Some(stamp);
         is_back
     })

@@ -8,7 +8,8 @@ use crate::{Budget, Engines, Model, Reason, Shortcut, Witness};
 /// The number of steps in the first slice.
 const FIRST_SLICE: u64 = 4096;
 
-/// Depth-first steps per breadth-first step. The depth-first engine usually finishes first.
+/// The number of depth-first steps for each breadth-first step. The depth-first engine gets more,
+/// because it usually finishes first.
 const BREADTH_FIRST_SHARE: u64 = 4;
 
 /// A partition and its running engines.
@@ -46,14 +47,14 @@ impl<'a, M: Model> Race<'a, M> {
             jit,
             jit_waits,
         } = self;
-        run(wgl, slice, steps, configurations, |wgl, turn| {
+        run_engine(wgl, slice, steps, configurations, |wgl, turn| {
             wgl.advance(space, turn)
         })
         .or_else(|| {
             if std::mem::take(jit_waits) {
                 *jit = Some(Jit::new(space));
             }
-            run(
+            run_engine(
                 jit,
                 slice / BREADTH_FIRST_SHARE,
                 steps,
@@ -61,16 +62,19 @@ impl<'a, M: Model> Race<'a, M> {
                 |jit, turn| jit.advance(space, turn),
             )
         })
-        .map(|answer| Ok(self.decision(answer)))
-        .or_else(|| self.is_over().then_some(Err(Reason::Configurations)))
+        .map(|answer| Ok(self.to_decision(answer)))
+        .or_else(|| {
+            self.has_no_engine_left()
+                .then_some(Err(Reason::Configurations))
+        })
     }
 
-    fn is_over(&self) -> bool {
+    fn has_no_engine_left(&self) -> bool {
         self.wgl.is_none() && self.jit.is_none()
     }
 
     /// Maps an engine's entry indices back to the history.
-    fn decision(&self, answer: SearchResult) -> Decision {
+    fn to_decision(&self, answer: SearchResult) -> Decision {
         let index = |op: usize| self.space.entries[op].index;
         match answer {
             SearchResult::Yes(order) => Decision::Yes(order.into_iter().map(index).collect()),
@@ -87,13 +91,13 @@ impl<'a, M: Model> Race<'a, M> {
 pub(crate) enum Decision {
     /// Linearizable, in this order of operations.
     Yes(Vec<usize>),
-    /// Not linearizable. If known, holds the return time at which the search failed, given the
-    /// outputs of the operations invoked by then.
+    /// Not linearizable. Holds the time of the return at which the search failed, if known. That
+    /// failure also depends on the outputs of all operations invoked by that time.
     No(Option<u64>),
 }
 
 /// Runs one engine for a slice, and drops it if it hits the configuration limit.
-fn run<E>(
+fn run_engine<E>(
     engine: &mut Option<E>,
     slice: u64,
     steps: &mut u64,
@@ -115,9 +119,10 @@ fn run<E>(
     answer
 }
 
-/// Searches all partitions round-robin, so that a violation in one ends the work on the others.
+/// Searches all partitions round-robin, so that a violation in one partition ends the search in all
+/// others.
 ///
-/// Returns each partition's linearization, or the partition that has none.
+/// Returns a linearization for each partition, or else identifies a partition that has none.
 ///
 /// # Errors
 ///
@@ -131,7 +136,7 @@ pub(crate) fn race<'a, M: Model>(
 ) -> Result<RaceResult, Reason> {
     let (mut orders, mut open, mut full) = (Vec::new(), Vec::new(), None);
     for (part, entries) in parts.into_iter().enumerate() {
-        match shortcut(model, &entries, engines, steps) {
+        match try_shortcut(model, &entries, engines, steps) {
             Some(Decision::Yes(order)) => orders.push(order),
             Some(Decision::No(until)) => return Ok(RaceResult::No { part, until }),
             None => open.push((part, Race::new(model, entries, engines))),
@@ -158,7 +163,7 @@ pub(crate) fn race<'a, M: Model>(
 /// Tries the model's shortcut, charging one step per operation.
 ///
 /// Skipped if a single engine was requested, so that tests exercise that engine.
-fn shortcut<M: Model>(
+fn try_shortcut<M: Model>(
     model: &M,
     entries: &[Entry<'_, M>],
     engines: Engines,
@@ -184,6 +189,6 @@ fn shortcut<M: Model>(
 pub(crate) enum RaceResult {
     /// All are linearizable, in these orders.
     Yes(Vec<Vec<usize>>),
-    /// This partition is not linearizable; `until` is as in [`Decision::No`].
+    /// Partition number `part` is not linearizable. `until` is the time from [`Decision::No`].
     No { part: usize, until: Option<u64> },
 }

@@ -1,14 +1,15 @@
 //! Shrinks a non-linearizable history to a small counterexample.
 //!
-//! Dropping a write could invent violations, such as a read of a value never written. Only steps
-//! that preserve linearizability are used: truncating the history, making a completed operation
-//! pending, and dropping a read-only operation.
+//! Dropping a write could create a false violation, such as a read of a value that was never
+//! written. Shrinking therefore uses only steps that preserve linearizability: truncating the
+//! history, making a completed operation pending, and dropping a read-only operation.
 
 use crate::race::{RaceResult, race};
 use crate::state_space::Entry;
 use crate::{Budget, Counterexample, Engines, Model};
 
-/// Step limits per shrink attempt, for coarse and for precise passes.
+/// The step limit for each shrink attempt in the coarse passes. [`LAST_ATTEMPT`] is the limit for
+/// the precise passes.
 const ATTEMPT: u64 = 100_000;
 const LAST_ATTEMPT: u64 = 2_000_000;
 
@@ -27,7 +28,7 @@ pub(crate) fn shrink<M: Model>(
         engines,
     };
     let mut entries = shrinker.shortest_prefix(&prefix_with_responses(part, until));
-    shrinker.weaken(&mut entries);
+    shrinker.drop_responses_in_batches(&mut entries);
     let minimal = shrinker.minimize(&mut entries);
     let indexes = |answered: bool| {
         let mut indexes: Vec<usize> = entries
@@ -72,23 +73,29 @@ impl<M: Model> Shrinker<'_, M> {
     }
 
     /// Drops responses in ever smaller batches while the violation persists.
-    fn weaken(&mut self, entries: &mut Vec<Entry<'_, M>>) {
+    fn drop_responses_in_batches(&mut self, entries: &mut Vec<Entry<'_, M>>) {
         let mut size = entries.len().div_ceil(2);
         while size > 1 {
-            self.weaken_by(size, ATTEMPT, entries);
+            self.try_dropping_batches(size, ATTEMPT, entries);
             size = size.div_ceil(2);
         }
     }
 
     /// Drops responses one at a time, and returns whether the result is known to be minimal. One
-    /// pass suffices, since a needed response stays needed.
+    /// pass is enough, because a response that the violation needs is still needed after others are
+    /// dropped.
     fn minimize(&mut self, entries: &mut Vec<Entry<'_, M>>) -> bool {
-        self.weaken_by(1, LAST_ATTEMPT, entries)
+        self.try_dropping_batches(1, LAST_ATTEMPT, entries)
     }
 
-    /// Tries to drop the responses of each run of `size` operations. Returns `false` if an attempt
-    /// was undecided.
-    fn weaken_by(&mut self, size: usize, steps: u64, entries: &mut Vec<Entry<'_, M>>) -> bool {
+    /// Tries to drop the responses of each batch of `size` consecutive operations. Returns `false`
+    /// if any attempt ran out of budget.
+    fn try_dropping_batches(
+        &mut self,
+        size: usize,
+        steps: u64,
+        entries: &mut Vec<Entry<'_, M>>,
+    ) -> bool {
         let mut all_known = true;
         let mut first = 0;
         while first < entries.len() {
@@ -150,7 +157,8 @@ fn response_count<M: Model>(entries: &[Entry<'_, M>]) -> usize {
     entries.iter().filter(|e| e.returned.is_some()).count()
 }
 
-/// The prefix up to the last response of any operation invoked by `time`; everything for `None`.
+/// Returns the prefix that ends with the last response to any operation invoked by `time`. Returns
+/// the whole history if `time` is `None`.
 fn prefix_with_responses<'e, M: Model>(
     part: &[Entry<'e, M>],
     time: Option<u64>,

@@ -143,7 +143,7 @@ impl<'a, M: Model> StateSpace<'a, M> {
         if let Some(&next) = self.transitions.get(&(state, op)) {
             return next;
         }
-        let next = self.compute(state, op);
+        let next = self.compute_successors(state, op);
         self.transitions.insert((state, op), next);
         next
     }
@@ -157,7 +157,7 @@ impl<'a, M: Model> StateSpace<'a, M> {
         }
     }
 
-    fn compute(&mut self, state: StateId, op: usize) -> Next {
+    fn compute_successors(&mut self, state: StateId, op: usize) -> Next {
         let mut nexts = std::mem::take(&mut self.scratch);
         let entry = &self.entries[op];
         self.model
@@ -195,8 +195,8 @@ impl<'a, M: Model> StateSpace<'a, M> {
 pub(crate) enum SearchResult {
     /// Linearizable in this order of entries.
     Yes(Vec<usize>),
-    /// Not linearizable. If known, holds the entry at whose return the search failed, given the
-    /// outputs of the operations open at that point.
+    /// Not linearizable. Holds the entry at whose return the search failed, if known. That failure
+    /// also depends on the outputs of the operations that were open at that point.
     No(Option<usize>),
     /// The search has exceeded its limit on the number of configurations.
     Full,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::edn::{Edn, Value};
 use crate::events::{
-    Reader, ValueInterner, canonical_text, events, history, parse_process_number, record,
+    Reader, ValueInterner, canonical_text, events, parse_history, parse_process_number, record,
     required_field,
 };
 use crate::read_error::ReadError;
@@ -36,7 +36,7 @@ pub type KeyValueHistory = History<KeyValueInput, KeyValueOutput>;
 /// On a syntax error, an impossible event sequence, or text that contains no history. Time and
 /// memory are linear in the input.
 pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
-    history(text, KeyValues)
+    parse_history(text, KeyValues)
 }
 
 /// Reads events of one register, such as `{:process 0, :type :invoke, :f :cas, :value [1 2]}`, with
@@ -52,7 +52,7 @@ pub fn key_value_history(text: &str) -> Result<KeyValueHistory, ReadError> {
 /// As [`key_value_history`].
 pub fn register_history(text: &str) -> Result<RegisterHistory, ReadError> {
     let mut numbers = ValueInterner::default();
-    history(
+    parse_history(
         text,
         Registers::with_value_parser(|value: &Edn<'_>| numbers.intern_value(value)),
     )
@@ -64,7 +64,7 @@ pub fn register_history(text: &str) -> Result<RegisterHistory, ReadError> {
 ///
 /// As [`key_value_history`].
 pub fn text_register_history(text: &str) -> Result<TextRegisterHistory, ReadError> {
-    history(text, Registers::with_value_parser(canonical_text))
+    parse_history(text, Registers::with_value_parser(canonical_text))
 }
 
 /// The representation of `nil` in [`nullable_register_history`].
@@ -79,7 +79,7 @@ pub const NIL: &str = "nil";
 ///
 /// As [`key_value_history`].
 pub fn nullable_register_history(text: &str) -> Result<TextRegisterHistory, ReadError> {
-    history(text, Registers::nullable(written_or_nil))
+    parse_history(text, Registers::nullable(canonical_text_or_nil))
 }
 
 /// Like [`independent_registers`], but represents values as [`nullable_register_history`] does.
@@ -88,10 +88,10 @@ pub fn nullable_register_history(text: &str) -> Result<TextRegisterHistory, Read
 ///
 /// As [`key_value_history`].
 pub fn nullable_registers(text: &str) -> Result<BTreeMap<String, TextRegisterHistory>, ReadError> {
-    registers(text, Registers::nullable(written_or_nil))
+    histories_by_key(text, Registers::nullable(canonical_text_or_nil))
 }
 
-pub(crate) fn written_or_nil(value: &Edn<'_>) -> Result<String, ReadError> {
+pub(crate) fn canonical_text_or_nil(value: &Edn<'_>) -> Result<String, ReadError> {
     match value.value {
         Value::Nil => Ok(NIL.to_owned()),
         _ => canonical_text(value),
@@ -124,7 +124,7 @@ pub fn jepsen_log(text: &str) -> Result<RegisterHistory, ReadError> {
 /// As [`key_value_history`].
 pub fn independent_registers(text: &str) -> Result<BTreeMap<String, RegisterHistory>, ReadError> {
     let mut numbers = ValueInterner::default();
-    registers(
+    histories_by_key(
         text,
         Registers::with_value_parser(|value: &Edn<'_>| numbers.intern_value(value)),
     )
@@ -133,7 +133,7 @@ pub fn independent_registers(text: &str) -> Result<BTreeMap<String, RegisterHist
 pub(crate) type ByKey<I, O> = BTreeMap<String, History<I, O>>;
 
 /// Splits keyed events into one history per key.
-pub(crate) fn registers<R: Reader>(
+pub(crate) fn histories_by_key<R: Reader>(
     text: &str,
     mut reader: R,
 ) -> Result<ByKey<R::Input, R::Output>, ReadError> {
@@ -148,7 +148,7 @@ pub(crate) fn registers<R: Reader>(
                 event.edn = event.edn.with_field("value", value);
                 key
             }
-            None | Some((_, Value::Nil)) if !is_answer(&event.edn) => {
+            None | Some((_, Value::Nil)) if !requires_key(&event.edn) => {
                 let before = process.and_then(|process| request.get(&process));
                 before.cloned().ok_or_else(|| event.edn.expected(PAIR))?
             }
@@ -167,8 +167,8 @@ pub(crate) fn registers<R: Reader>(
 
 const PAIR: &str = "a key and a value in brackets";
 
-/// Whether the event's type is neither `:fail` nor `:info`.
-fn is_answer(event: &Edn<'_>) -> bool {
+/// Whether the event must carry its own key, because its type is neither `:fail` nor `:info`.
+fn requires_key(event: &Edn<'_>) -> bool {
     !matches!(
         event.field("type").and_then(Edn::name),
         Some("fail" | "info")
@@ -179,14 +179,14 @@ fn is_answer(event: &Edn<'_>) -> bool {
 /// `"1"`, `:1` and `1` are distinct keys.
 #[derive(Default)]
 struct KeyNames {
-    /// The source text of each name's key.
+    /// Maps each display name to the source text of the key that uses it.
     written: HashMap<String, String>,
 }
 
 impl KeyNames {
     fn name_for_key(&mut self, key: &Edn<'_>) -> Result<String, ReadError> {
         let written = canonical_text(key)?;
-        let name = name(key).unwrap_or_else(|_| written.clone());
+        let name = unquoted_text(key).unwrap_or_else(|_| written.clone());
         match self.written.get(&name) {
             Some(known) if *known != written => return Ok(written),
             Some(_) => {}
@@ -199,7 +199,7 @@ impl KeyNames {
 }
 
 /// A key or a string as text without its quotes or its colon.
-fn name(edn: &Edn<'_>) -> Result<String, ReadError> {
+fn unquoted_text(edn: &Edn<'_>) -> Result<String, ReadError> {
     match (&edn.value, edn.name()) {
         (_, Some(name)) => Ok(name.to_owned()),
         (Value::Integer(number), _) => Ok(number.to_string()),
@@ -210,12 +210,12 @@ fn name(edn: &Edn<'_>) -> Result<String, ReadError> {
 struct KeyValues;
 
 impl KeyValues {
-    fn value(event: &Edn<'_>) -> Result<String, ReadError> {
+    fn string_value(event: &Edn<'_>) -> Result<String, ReadError> {
         let value = required_field(event, "value")?;
         if value.value == Value::Nil {
             return Ok(String::new());
         }
-        name(value)
+        unquoted_text(value)
     }
 }
 
@@ -224,12 +224,12 @@ impl Reader for KeyValues {
     type Output = KeyValueOutput;
 
     fn input(&mut self, event: &Edn<'_>) -> Result<KeyValueInput, ReadError> {
-        let key = name(required_field(event, "key")?)?;
+        let key = unquoted_text(required_field(event, "key")?)?;
         let function = required_field(event, "f")?;
         let request = match function.name() {
             Some("get") => KeyValueRequest::Get,
-            Some("put") => KeyValueRequest::Put(Self::value(event)?),
-            Some("append") => KeyValueRequest::Append(Self::value(event)?),
+            Some("put") => KeyValueRequest::Put(Self::string_value(event)?),
+            Some("append") => KeyValueRequest::Append(Self::string_value(event)?),
             _ => return Err(function.expected(":get, :put or :append")),
         };
         Ok(KeyValueInput { key, request })
@@ -240,12 +240,12 @@ impl Reader for KeyValues {
         request: &KeyValueInput,
         event: &Edn<'_>,
     ) -> Result<Option<KeyValueOutput>, ReadError> {
-        if name(required_field(event, "key")?)? != request.key {
+        if unquoted_text(required_field(event, "key")?)? != request.key {
             return Ok(None);
         }
         match (&request.request, required_field(event, "f")?.name()) {
             (KeyValueRequest::Get, Some("get")) => {
-                Ok(Some(KeyValueOutput::Value(Self::value(event)?)))
+                Ok(Some(KeyValueOutput::Value(Self::string_value(event)?)))
             }
             (KeyValueRequest::Put(_), Some("put"))
             | (KeyValueRequest::Append(_), Some("append")) => Ok(Some(KeyValueOutput::Done)),
@@ -263,7 +263,7 @@ fn is_pair_with_nil(value: &Edn<'_>) -> bool {
 const ONE_REGISTER: &str = "values of one register: [key value] belongs to several, which are read as `registers`, and [version value] to a \
                             register with versions";
 
-/// Reads register events, parsing values with `F`.
+/// A [`Reader`] for register events, which parses their values with the function `F`.
 pub(crate) struct Registers<F> {
     value: F,
     /// Whether `nil` is an ordinary value.
@@ -335,7 +335,11 @@ impl<V, F: FnMut(&Edn<'_>) -> Result<V, ReadError>> Reader for Registers<F> {
         })
     }
 
-    fn refusal(&self, request: &RegisterInput<V>, event: &Edn<'_>) -> Option<RegisterOutput<V>> {
+    fn failure_output(
+        &self,
+        request: &RegisterInput<V>,
+        event: &Edn<'_>,
+    ) -> Option<RegisterOutput<V>> {
         // Treat `:fail` as a failed comparison only if the event has its value pair. Otherwise the
         // event reports an error.
         let is_pair =
@@ -652,7 +656,7 @@ mod tests {
         }
     }
 
-    /// A stale read, in every supported format.
+    /// Parses the same history, which contains a stale read, in every supported format.
     #[test]
     fn all_formats_parse_identically() {
         let events = [

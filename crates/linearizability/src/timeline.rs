@@ -29,8 +29,8 @@ pub fn timeline<I: Debug, O: Debug>(history: &History<I, O>, outcome: &Outcome) 
         ),
         Outcome::Unknown(reason) => format!("Unknown: {reason}."),
     };
-    let times = ranks(history.operations());
-    let rows = rows(history.operations());
+    let times = time_ranks(history.operations());
+    let rows = operations_by_client(history.operations());
     let marks = operation_marks(outcome, history.operations().len());
     let _ = write!(
         page,
@@ -40,7 +40,7 @@ pub fn timeline<I: Debug, O: Debug>(history: &History<I, O>, outcome: &Outcome) 
     for (process, row) in rows {
         let _ = write!(page, "<div class=r><b>{process}</b>");
         for index in row {
-            bar(
+            write_bar(
                 &mut page,
                 &history.operations()[index],
                 &times,
@@ -111,7 +111,7 @@ fn operation_marks(outcome: &Outcome, count: usize) -> Vec<Mark> {
     marks
 }
 
-fn bar<I: Debug, O: Debug>(
+fn write_bar<I: Debug, O: Debug>(
     page: &mut String,
     operation: &Operation<I, O>,
     times: &BTreeMap<u64, usize>,
@@ -142,7 +142,7 @@ fn bar<I: Debug, O: Debug>(
     );
 }
 
-fn ranks<I, O>(operations: &[Operation<I, O>]) -> BTreeMap<u64, usize> {
+fn time_ranks<I, O>(operations: &[Operation<I, O>]) -> BTreeMap<u64, usize> {
     let times = operations
         .iter()
         .flat_map(|o| o.returned().into_iter().chain([o.invoked]));
@@ -155,7 +155,7 @@ fn ranks<I, O>(operations: &[Operation<I, O>]) -> BTreeMap<u64, usize> {
 }
 
 /// The operations of each client.
-fn rows<I, O>(operations: &[Operation<I, O>]) -> BTreeMap<u64, Vec<usize>> {
+fn operations_by_client<I, O>(operations: &[Operation<I, O>]) -> BTreeMap<u64, Vec<usize>> {
     let mut rows: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
     for (index, operation) in operations.iter().enumerate() {
         rows.entry(operation.process).or_default().push(index);

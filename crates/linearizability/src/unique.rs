@@ -10,7 +10,7 @@ use std::hash::Hash;
 use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::failed_cas::{FailedCas, insert};
-use crate::zones::{Run, arrange};
+use crate::zones::{Run, order_runs};
 use crate::{History, Operation, RegisterInput, RegisterOutput, Shortcut, Witness};
 
 type RegisterOp<'a, V> = Operation<&'a RegisterInput<V>, &'a RegisterOutput<V>>;
@@ -37,7 +37,7 @@ pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
     let failed_cas = values.record_responses();
     let order = failed_cas
         .as_ref()
-        .and_then(|_| arrange(values.build_runs()?));
+        .and_then(|_| order_runs(values.build_runs()?));
     let (Some(failed_cas), Some(order)) = (failed_cas, order) else {
         return Shortcut::NotLinearizable;
     };
@@ -52,7 +52,7 @@ pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
 /// A value's writer, its readers, and the value that replaced it by compare-and-set.
 #[derive(Debug, Default)]
 struct Value {
-    /// `None` for the initial value.
+    /// The index of the operation that wrote the value; `None` for the initial value.
     writer: Option<usize>,
     reads: Vec<usize>,
     next: Option<usize>,
@@ -158,7 +158,8 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
             }
             runs.push(run);
         }
-        // Any value not reached is part of a compare-and-set cycle.
+        // Fail if some certain value was not reached, because it is then part of a cycle of
+        // compare-and-sets.
         (held == certain).then_some(runs)
     }
 
@@ -186,7 +187,7 @@ impl<'a, V: Eq + Hash> Values<'a, V> {
         Some(certain)
     }
 
-    /// The expected value of the compare-and-set that wrote this one.
+    /// If a compare-and-set wrote value `number`, returns the value that it expected.
     fn cas_expected_value(&self, number: usize) -> Option<&'a V> {
         match self.operations[self.all[number].writer?].input {
             RegisterInput::CompareAndSet { expected, .. } => Some(expected),

@@ -28,7 +28,8 @@ const DUPLICATES_MAX: usize = 8;
 /// The ID of the initial string. Any other string's ID is its writer's index plus one.
 const EMPTY: usize = 0;
 
-/// Decides one key's operations, if each read identifies its writers.
+/// Decides the history of one key without a search, provided that each string that was read
+/// identifies its writers.
 pub(crate) fn unique_pieces(part: &[KeyValueOp<'_>]) -> Shortcut {
     match as_register(part) {
         Ok(operations) => {
@@ -42,7 +43,7 @@ pub(crate) fn unique_pieces(part: &[KeyValueOp<'_>]) -> Shortcut {
 /// Translates to a register history, or returns an early verdict.
 fn as_register(part: &[KeyValueOp<'_>]) -> Result<Vec<RegisterOp>, Shortcut> {
     let mut strings = StringIndex::from_writes(part).ok_or(Shortcut::NotApplicable)?;
-    let read = strings.read()?;
+    let read = strings.attribute_reads()?;
     let translate = |(index, operation): (usize, &KeyValueOp<'_>)| {
         let (input, output) = match (&operation.input.request, operation.output()) {
             (KeyValueRequest::Get, None | Some(KeyValueOutput::Value(_))) => {
@@ -53,7 +54,7 @@ fn as_register(part: &[KeyValueOp<'_>]) -> Result<Vec<RegisterOp>, Shortcut> {
             (KeyValueRequest::Get, _) | (_, Some(KeyValueOutput::Value(_))) => {
                 return Err(Shortcut::NotLinearizable);
             }
-            _ => strings.write(index),
+            _ => strings.as_register_write(index),
         };
         Ok(Operation {
             process: operation.process,
@@ -130,7 +131,7 @@ impl<'a> StringIndex<'a> {
     }
 
     /// Attributes every string read to its writers, and returns each operation's string ID.
-    fn read(&mut self) -> Result<Vec<usize>, Shortcut> {
+    fn attribute_reads(&mut self) -> Result<Vec<usize>, Shortcut> {
         let mut reads = Vec::with_capacity(self.part.len());
         for (index, operation) in self.part.iter().enumerate() {
             if let Some(response) = &operation.response
@@ -143,13 +144,13 @@ impl<'a> StringIndex<'a> {
         reads.sort_unstable();
         let mut read = vec![EMPTY; self.part.len()];
         for (returned, index, text) in reads {
-            read[index] = self.trace(text, returned)?;
+            read[index] = self.attribute_string(text, returned)?;
         }
         Ok(read)
     }
 
     /// Records the writers of a string that was read by time `returned`, and returns its ID.
-    fn trace(&mut self, text: &'a [u8], returned: u64) -> Result<usize, Shortcut> {
+    fn attribute_string(&mut self, text: &'a [u8], returned: u64) -> Result<usize, Shortcut> {
         let (mut unknown, mut length, mut number) = (Vec::new(), text.len(), EMPTY);
         while length > 0 {
             let string = &text[..length];
@@ -157,7 +158,7 @@ impl<'a> StringIndex<'a> {
             let is_known =
                 |writer: &usize| self.made[*writer].is_some_and(|made| made.text == string);
             if let Some(writer) = self.suffix_writers(string, start).find(is_known) {
-                if self.may_be_made_again(string, returned)? {
+                if self.could_be_rebuilt(string, returned)? {
                     return Err(Shortcut::NotApplicable);
                 }
                 number = writer + 1;
@@ -167,13 +168,13 @@ impl<'a> StringIndex<'a> {
             length = start;
         }
         for (start, length) in unknown.into_iter().rev() {
-            number = self.choose(&text[..length], start, number, returned)?;
+            number = self.attribute_piece(&text[..length], start, number, returned)?;
         }
         Ok(number)
     }
 
     /// Whether unattributed writes could have rebuilt a known string by time `returned`.
-    fn may_be_made_again(&self, string: &[u8], returned: u64) -> Result<bool, Shortcut> {
+    fn could_be_rebuilt(&self, string: &[u8], returned: u64) -> Result<bool, Shortcut> {
         let mut length = string.len();
         while length > 0 {
             let string = &string[..length];
@@ -207,7 +208,7 @@ impl<'a> StringIndex<'a> {
 
     /// Finds the write that turned string `before` into `string`, whose last piece is at `start`.
     /// Returns the new string's ID.
-    fn choose(
+    fn attribute_piece(
         &mut self,
         string: &'a [u8],
         start: usize,
@@ -261,7 +262,7 @@ impl<'a> StringIndex<'a> {
     }
 
     /// The register input and output equivalent to the put or append at `index`.
-    fn write(&self, index: usize) -> (RegisterInput<usize>, RegisterOutput<usize>) {
+    fn as_register_write(&self, index: usize) -> (RegisterInput<usize>, RegisterOutput<usize>) {
         let new = index + 1;
         match (written_string(&self.part[index]), self.made[index]) {
             (Some((WriteKind::Append, _)), Some(ObservedString { before, .. })) => (

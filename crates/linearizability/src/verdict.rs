@@ -12,7 +12,8 @@ pub struct Budget {
 }
 
 impl Default for Budget {
-    /// 100 million steps (a few seconds) and 4 million configurations (a few hundred megabytes).
+    /// Allows 100 million steps (a few seconds) and 4 million configurations (a few hundred
+    /// megabytes).
     fn default() -> Self {
         Self {
             steps: 100_000_000,
@@ -43,8 +44,8 @@ pub struct Witness {
 /// A part of a history that is not linearizable by itself.
 ///
 /// The operations in `answered` keep their times and responses. Those in `unanswered` may have
-/// happened at any time after they were invoked, or never. No order explains this weaker history,
-/// so none explains the whole.
+/// taken effect at any time after they were invoked, or never. This weakened history has no
+/// linearization, so the full history has none either.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Counterexample {
     /// Indexes of the operations whose responses contradict each other, ascending.

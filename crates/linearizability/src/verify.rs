@@ -67,7 +67,8 @@ pub enum WitnessError {
         /// The operation's index in the history.
         index: usize,
     },
-    /// An operation follows one that was invoked only after it had returned.
+    /// The order violates real time: this operation returned before one that precedes it in the
+    /// order was invoked.
     #[error("operation {index} had returned before one ahead of it was invoked")]
     TooLate {
         /// The operation's index in the history.

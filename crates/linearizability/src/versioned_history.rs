@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::edn::{Edn, Value};
-use crate::events::{Reader, history, required_field};
+use crate::events::{Reader, parse_history, required_field};
 use crate::read_error::ReadError;
-use crate::text_history::{Registers, registers, written_or_nil};
+use crate::text_history::{Registers, canonical_text_or_nil, histories_by_key};
 use crate::{History, RegisterInput, RegisterOutput, Versioned};
 
 /// A history of a register with versions, with values as they were written.
@@ -21,7 +21,7 @@ pub type VersionedHistory = History<RegisterInput<String>, Versioned<String>>;
 ///
 /// As [`key_value_history`](crate::key_value_history).
 pub fn versioned_register_history(text: &str) -> Result<VersionedHistory, ReadError> {
-    history(text, Versions(Registers::nullable(written_or_nil)))
+    parse_history(text, Versions(Registers::nullable(canonical_text_or_nil)))
 }
 
 /// Like [`versioned_register_history`], for several registers with `:value [key [version value]]`.
@@ -30,7 +30,7 @@ pub fn versioned_register_history(text: &str) -> Result<VersionedHistory, ReadEr
 ///
 /// As [`key_value_history`](crate::key_value_history).
 pub fn versioned_registers(text: &str) -> Result<BTreeMap<String, VersionedHistory>, ReadError> {
-    registers(text, Versions(Registers::nullable(written_or_nil)))
+    histories_by_key(text, Versions(Registers::nullable(canonical_text_or_nil)))
 }
 
 /// Strips the version from each event, and parses the rest with `R`.

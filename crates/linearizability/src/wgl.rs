@@ -80,7 +80,7 @@ impl Wgl {
         }
     }
 
-    /// Searches until there is a result or the slice's steps run out (`None`).
+    /// Searches until there is a result. Returns `None` if the slice runs out of steps first.
     pub(crate) fn advance<M: Model>(
         &mut self,
         space: &mut StateSpace<'_, M>,
@@ -99,7 +99,7 @@ impl Wgl {
                     if !budget.charge_step() {
                         return None;
                     }
-                    self.attempt(space, budget, op);
+                    self.try_linearize(space, budget, op);
                 }
                 None if self.backtrack() => {}
                 None => return Some(SearchResult::No(None)),
@@ -108,7 +108,7 @@ impl Wgl {
         Some(SearchResult::Yes(self.order.clone()))
     }
 
-    fn attempt<M: Model>(
+    fn try_linearize<M: Model>(
         &mut self,
         space: &mut StateSpace<'_, M>,
         budget: &mut SliceBudget<'_>,
@@ -132,7 +132,7 @@ impl Wgl {
         self.state = next;
         self.linearize(op);
         self.linearize_reads(space, budget);
-        if !self.is_new() {
+        if !self.mark_visited() {
             self.backtrack();
         }
     }
@@ -206,13 +206,13 @@ impl Wgl {
     }
 
     /// Records the current search configuration; returns false if it was already visited.
-    fn is_new(&mut self) -> bool {
+    fn mark_visited(&mut self) -> bool {
         self.key.clear();
         self.key.extend([self.state as u64, 0]);
-        self.answered.write(&mut self.key);
+        self.answered.append_encoding(&mut self.key);
         // Record the boundary between the two sets.
         self.key[1] = self.key.len() as u64;
-        self.pending.write(&mut self.key);
+        self.pending.append_encoding(&mut self.key);
         self.seen.insert(Configuration::from(self.key.as_slice()))
     }
 }
@@ -228,7 +228,8 @@ impl From<&[u64]> for Configuration {
     fn from(words: &[u64]) -> Self {
         let mut short = [0; 6];
         match short.get_mut(..words.len()) {
-            // Zero padding is unambiguous, since neither set ends in a zero word.
+            // Pad the key with zeros. This is unambiguous, because neither set's encoding ends in a
+            // zero word.
             Some(start) => {
                 start.copy_from_slice(words);
                 Self::Short(short)

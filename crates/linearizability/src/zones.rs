@@ -1,9 +1,10 @@
-//! Orders the runs of a register's values by their zones.
+//! Orders runs of register operations by their zones, which are time intervals.
 //!
-//! A run has a forward zone if its earliest return precedes its latest invocation: the register
-//! must hold the run's values for that whole interval. Otherwise all its operations overlap, and
-//! one instant in the overlap is enough: this is a backward zone. The runs can be ordered if and
-//! only if no two forward zones overlap, and no backward zone lies within a forward one.
+//! A run has a forward zone if its earliest return precedes its latest invocation. The register
+//! must then hold the run's values for that whole interval. Otherwise all operations of the run
+//! overlap, and the run needs only one instant within the overlap, which is its backward zone. The
+//! runs can be ordered if and only if no two forward zones overlap, and no backward zone lies
+//! within a forward one.
 
 use crate::Operation;
 
@@ -60,7 +61,7 @@ enum Zone {
 }
 
 /// All operations of the runs in order, if their zones allow one.
-pub(crate) fn arrange(runs: Vec<Run>) -> Option<Vec<usize>> {
+pub(crate) fn order_runs(runs: Vec<Run>) -> Option<Vec<usize>> {
     let mut forward: Vec<_> = runs.iter().filter_map(forward_zone).collect();
     forward.sort_unstable();
     if forward.windows(2).any(|pair| pair[1].0 < pair[0].1) {

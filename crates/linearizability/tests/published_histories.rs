@@ -111,7 +111,8 @@ fn assert_verdict<M>(
                 Ok(false),
                 "{name}"
             );
-            // With 50 clients, one more pending operation exceeds the search budget.
+            // Let a single engine give up on the history with 50 clients, where even one more
+            // pending operation exceeds the search budget.
             let many = name == "c50-bad";
             for engines in [Engines::WingGongLowe, Engines::JustInTime] {
                 let budget = Budget {

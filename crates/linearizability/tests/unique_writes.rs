@@ -70,7 +70,7 @@ fn strings(piece: fn(usize) -> String) -> impl Strategy<Value = KeyValueHistory>
                 KeyValueRequest::Get => KeyValueOutput::Value(string.clone()),
                 KeyValueRequest::Put(_) | KeyValueRequest::Append(_) => KeyValueOutput::Done,
             };
-            // Pending operations take effect only sometimes.
+            // A completed operation always takes effect, and a pending one only sometimes.
             if fate < 7 || lie % 2 == 0 {
                 match &request {
                     KeyValueRequest::Get => {}
