@@ -27,7 +27,7 @@ pub enum RegisterFile {
 /// the operand's address.
 #[must_use]
 pub fn register_file(i: &Instruction) -> Option<RegisterFile> {
-    if i.flow_control() != FlowControl::Next || !(0..i.op_count()).all(|n| is_data(i, n)) {
+    if i.flow_control() != FlowControl::Next || !(0..i.op_count()).all(|n| is_data_operand(i, n)) {
         return None;
     }
     let file = match i.encoding() {
@@ -42,7 +42,7 @@ pub fn register_file(i: &Instruction) -> Option<RegisterFile> {
     (i.cpuid_features().iter().all(is_vector_feature) && !is_control(i.mnemonic())).then_some(file)
 }
 
-fn is_data(i: &Instruction, operand: u32) -> bool {
+fn is_data_operand(i: &Instruction, operand: u32) -> bool {
     match i.op_kind(operand) {
         OpKind::Register => {
             let it = i.op_register(operand);

@@ -8,7 +8,9 @@
 use core::arch::asm;
 
 use crate::flags::{CF, STATUS};
-use crate::undefined::{BY_COUNTS, BY_PRODUCTS, BY_SCANS, by_rotation, by_shift};
+use crate::undefined::{
+    BY_COUNTS, BY_PRODUCTS, BY_SCANS, undefined_by_rotation, undefined_by_shift,
+};
 
 /// An operand width (`u8`, `u16`, `u32` or `u64`), with its arithmetic.
 ///
@@ -94,8 +96,8 @@ pub trait Width: Copy + Eq + Default + core::fmt::Debug + 'static {
     fn swap_bytes(self) -> Self;
 }
 
-/// Converts the status flags of RFLAGS to the AX value that `add al, 127; sahf` restores them from:
-/// AH in LAHF format, and OF in AL.
+/// Converts the status flags of RFLAGS to an AX value from which `add al, 127; sahf` can restore
+/// them. AH holds the flags in LAHF format, and AL holds OF.
 #[inline(always)]
 pub fn image(flags: u64) -> u64 {
     ((flags & 0xd5) << 8) | ((flags >> 11) & 1)
@@ -114,7 +116,7 @@ pub fn has_counts() -> bool {
 }
 
 #[inline(always)]
-fn merge(flags: &mut u64, ax: u64, mask: u64) {
+fn merge_status_flags(flags: &mut u64, ax: u64, mask: u64) {
     *flags = (*flags & !mask) | (status(ax) & mask);
 }
 
@@ -134,7 +136,7 @@ macro_rules! binary {
                 asm!($op, "lahf", "seto al", a = inout($class) self, b = in($class) other,
                      out("rax") ax, options(pure, nomem, nostack));
             }
-            merge(flags, ax, STATUS);
+            merge_status_flags(flags, ax, STATUS);
             self
         }
     };
@@ -152,7 +154,7 @@ macro_rules! with_carry {
                      b = in($class) other, f = in(reg) *flags, out("rax") ax,
                      options(pure, nomem, nostack));
             }
-            merge(flags, ax, STATUS);
+            merge_status_flags(flags, ax, STATUS);
             self
         }
     };
@@ -168,7 +170,7 @@ macro_rules! unary {
                 asm!($op, "lahf", "seto al", a = inout($class) self, out("rax") ax,
                      options(pure, nomem, nostack));
             }
-            merge(flags, ax, $mask);
+            merge_status_flags(flags, ax, $mask);
             self
         }
     };
@@ -196,8 +198,8 @@ macro_rules! shift {
 
 /// Returns the flags that RCL and RCR leave undefined. They rotate through the carry flag, so their
 /// period is the operand width plus one.
-fn by_carry_rotation<T: Width>(count: u8) -> u64 {
-    by_rotation(count % (T::BITS as u8 + 1))
+fn undefined_by_carry_rotation<T: Width>(count: u8) -> u64 {
+    undefined_by_rotation(count % (T::BITS as u8 + 1))
 }
 
 macro_rules! double_shift {
@@ -213,7 +215,7 @@ macro_rules! double_shift {
                 asm!($op, "lahf", "seto al", a = inout(reg) self, b = in(reg) other,
                      in("cl") count, out("rax") ax, options(pure, nomem, nostack));
             }
-            set_status_flags(flags, ax, by_shift(count & Self::COUNT_MASK));
+            set_status_flags(flags, ax, undefined_by_shift(count & Self::COUNT_MASK));
             self
         }
     };
@@ -294,22 +296,32 @@ macro_rules! common {
         unary!(inc, $class, concat!("inc ", $a), STATUS & !CF);
         unary!(dec, $class, concat!("dec ", $a), STATUS & !CF);
         unary!(neg, $class, concat!("neg ", $a), STATUS);
-        shift!(shl, $class, concat!("shl ", $a, ", cl"), by_shift);
-        shift!(shr, $class, concat!("shr ", $a, ", cl"), by_shift);
-        shift!(sar, $class, concat!("sar ", $a, ", cl"), by_shift);
-        shift!(rol, $class, concat!("rol ", $a, ", cl"), by_rotation);
-        shift!(ror, $class, concat!("ror ", $a, ", cl"), by_rotation);
+        shift!(shl, $class, concat!("shl ", $a, ", cl"), undefined_by_shift);
+        shift!(shr, $class, concat!("shr ", $a, ", cl"), undefined_by_shift);
+        shift!(sar, $class, concat!("sar ", $a, ", cl"), undefined_by_shift);
+        shift!(
+            rol,
+            $class,
+            concat!("rol ", $a, ", cl"),
+            undefined_by_rotation
+        );
+        shift!(
+            ror,
+            $class,
+            concat!("ror ", $a, ", cl"),
+            undefined_by_rotation
+        );
         shift!(
             rcl,
             $class,
             concat!("rcl ", $a, ", cl"),
-            by_carry_rotation::<$t>
+            undefined_by_carry_rotation::<$t>
         );
         shift!(
             rcr,
             $class,
             concat!("rcr ", $a, ", cl"),
-            by_carry_rotation::<$t>
+            undefined_by_carry_rotation::<$t>
         );
         #[inline(always)]
         fn not(self) -> Self {
@@ -357,7 +369,7 @@ macro_rules! count {
         fn $name(self, flags: &mut u64) -> Self {
             if !has_counts() {
                 let count = self.$count() as Self;
-                count_flags(flags, self == 0, count == 0);
+                set_zero_count_flags(flags, self == 0, count == 0);
                 return count;
             }
             let mut count: Self = 0;
@@ -374,8 +386,9 @@ macro_rules! count {
     };
 }
 
-/// The flags on a host without TZCNT and LZCNT: CF if the source is zero, ZF if the result is zero.
-fn count_flags(flags: &mut u64, source_zero: bool, result_zero: bool) {
+/// Sets the flags of TZCNT or LZCNT on a host that lacks those instructions: CF if the source is
+/// zero, and ZF if the result is zero.
+fn set_zero_count_flags(flags: &mut u64, source_zero: bool, result_zero: bool) {
     *flags &= !STATUS;
     *flags |= u64::from(source_zero) | (u64::from(result_zero) << 6);
 }

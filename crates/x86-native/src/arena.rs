@@ -45,20 +45,24 @@ pub struct Parts {
 impl Arena {
     /// Maps `budget` bytes, rounded up to whole pages.
     pub fn new(budget: usize) -> io::Result<Self> {
-        Self::mapped_by(budget, |writable, executable| {
+        Self::with_mapper(budget, |writable, executable| {
             let memory = memfd(writable.len)?;
             writable.map(&memory, libc::PROT_READ | libc::PROT_WRITE)?;
             executable.map(&memory, libc::PROT_READ | libc::PROT_EXEC)
         })
     }
 
-    /// Like [`new`](Self::new), without a memfd: `perf` reads symbol maps only for anonymous
-    /// memory. More sandboxes forbid this kind of mapping.
+    /// Like [`new`](Self::new), but uses anonymous memory instead of a memfd, because `perf` reads
+    /// symbol maps only for anonymous memory. Sandboxes are more likely to forbid this kind of
+    /// mapping.
     pub fn anonymous(budget: usize) -> io::Result<Self> {
-        Self::mapped_by(budget, Mapping::map_anonymous_code)
+        Self::with_mapper(budget, Mapping::map_anonymous_code)
     }
 
-    fn mapped_by(budget: usize, map: fn(&Mapping, &Mapping) -> io::Result<()>) -> io::Result<Self> {
+    fn with_mapper(
+        budget: usize,
+        map: fn(&Mapping, &Mapping) -> io::Result<()>,
+    ) -> io::Result<Self> {
         let len = budget.next_multiple_of(PAGE);
         assert!(u32::try_from(len).is_ok(), "a handle's offset has 32 bits");
         let (writable, executable) = (Mapping::reserve(len)?, Mapping::reserve(len)?);
@@ -92,8 +96,9 @@ impl Arena {
         })
     }
 
-    /// Finds space for code in two parts; the rarely executed part is placed at the end. `None` if
-    /// the budget is used up.
+    /// Finds space for `hot` bytes of frequently executed code, and for `cold` bytes of rarely
+    /// executed code, which are placed at the end of the arena. Returns `None` if the budget is
+    /// used up.
     pub fn room(&self, hot: usize, cold: usize) -> Option<Parts> {
         let taken = self.cold + cold;
         let at = self.writable.len.checked_sub(taken)?;
@@ -109,7 +114,8 @@ impl Arena {
         assert_eq!(self.room(hot.len(), cold.len()), Some(at));
         self.write(at.cold as usize, &cold);
         self.cold = self.writable.len - at.cold as usize;
-        // `push` also executes the serializing instruction that new code needs.
+        // Write the hot part last, because `push` also executes the serializing instruction that
+        // both parts need.
         self.push(&hot).expect("there is room");
     }
 
@@ -138,9 +144,9 @@ impl Arena {
         }
     }
 
-    /// Allocates the huge pages before there is any code, for the expected number of bytes of
-    /// frequently (`hot`) and rarely (`cold`) executed code. This takes a millisecond per huge
-    /// page.
+    /// Preallocates huge pages for the expected number of bytes of frequently (`hot`) and rarely
+    /// (`cold`) executed code. This has an effect only while the arena is empty, and takes a
+    /// millisecond per huge page.
     pub fn expect(&mut self, hot: usize, cold: usize) {
         let len = self.executable.len;
         while self.used + self.cold == 0 && self.huge[0] + self.huge[1] + HUGE_PAGE <= len {

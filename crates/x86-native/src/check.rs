@@ -20,7 +20,7 @@ use crate::{FxState, NativeIo, NativeUnit};
 pub(super) trait Convention {
     /// The arguments that point into the [`FxState`].
     const POINTERS: &[Register];
-    /// The offsets from them at which [`Self::SIZE`] bytes may be accessed.
+    /// The offsets from each of these pointers at which [`Self::SIZE`] bytes may be accessed.
     const OFFSETS: &[usize] = &[0];
     const SIZE: usize = 16;
 }
@@ -115,7 +115,7 @@ fn validate_stub_code<C: Convention>(
     let mut host = HostState::default();
     for i in Decoder::new(64, body, DecoderOptions::NONE) {
         let operand = host.operand::<C>(&i)?;
-        host.step(&i, operand)?;
+        host.track_instruction(&i, operand)?;
         host.write_registers(&i, factory.info(&i))?;
     }
     let is_changed = [host.mxcsr, host.fcw].contains(&ControlWord::Changed);
@@ -125,7 +125,7 @@ fn validate_stub_code<C: Convention>(
 /// The target of a memory operand.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operand {
-    /// The guest's data, or no operand.
+    /// The operand is the guest's data, or the instruction has no memory operand.
     Data,
     Image,
     Flags,
@@ -151,7 +151,7 @@ const FIELDS: [(usize, usize, Operand); 9] = [
 enum ControlWord {
     #[default]
     Unsaved,
-    /// Both the register and its save field hold the host's value.
+    /// The host's value is in the register, and also in the [`NativeIo`] field that saves it.
     Saved,
     Changed,
 }
@@ -195,7 +195,7 @@ impl HostState {
         })
     }
 
-    fn step(&mut self, i: &Instruction, operand: Operand) -> Result<(), Violation> {
+    fn track_instruction(&mut self, i: &Instruction, operand: Operand) -> Result<(), Violation> {
         use ControlWord::{Changed, Saved, Unsaved};
         use std::mem::replace;
         Violation::HostState.fail_unless(match (i.code(), operand) {

@@ -66,7 +66,7 @@ pub(super) fn move_operands(instruction: &Instruction) -> (Instruction, Operands
             xmm_count += 1;
         } else if register.is_gpr() {
             operands.gpr = Some(register);
-            moved.set_op_register(op, accumulator(register));
+            moved.set_op_register(op, accumulator_of_same_size(register));
         }
     }
     (moved, operands)
@@ -84,8 +84,8 @@ pub(super) fn describe(
         info.op0_access(),
         OpAccess::Write | OpAccess::ReadWrite | OpAccess::CondWrite | OpAccess::ReadCondWrite
     );
-    let memory = memory(instruction, writes_op0);
-    let (gpr_in, gpr_out) = gprs(instruction, operands, writes_op0);
+    let memory = memory_operand(instruction, writes_op0);
+    let (gpr_in, gpr_out) = gpr_operands(instruction, operands, writes_op0);
     let fx = uses_fx(instruction).then(|| fx_kind(instruction));
     let plan = Plan {
         moved,
@@ -97,7 +97,7 @@ pub(super) fn describe(
         gpr_in: gpr_in.iter().flatten().count(),
         gpr_out: gpr_out.map(|register| {
             if operands.gpr.is_some() {
-                accumulator(register)
+                accumulator_of_same_size(register)
             } else {
                 register
             }
@@ -107,7 +107,7 @@ pub(super) fn describe(
         mxcsr: uses_mxcsr(instruction.mnemonic()),
     };
     Description {
-        class: class(instruction),
+        class: native_class(instruction),
         memory,
         alignment: alignment(instruction, memory),
         gpr_in,
@@ -118,9 +118,9 @@ pub(super) fn describe(
     }
 }
 
-/// Returns whether the decoder has merged a preceding WAIT into the instruction. This avoids the
-/// decoder's own instruction table, which takes milliseconds to build at guest startup. The next
-/// function avoids that table for the same reason.
+/// Returns whether the decoder has merged a preceding WAIT into the instruction. This function and
+/// [`has_xmm`] list mnemonics instead of using the decoder's instruction table, which would take
+/// milliseconds to build at guest startup.
 pub(super) fn begins_with_wait(mnemonic: Mnemonic) -> bool {
     use Mnemonic as M;
     let settings = matches!(
@@ -147,7 +147,7 @@ pub(super) fn has_xmm(instruction: &Instruction) -> bool {
     (0..instruction.op_count()).any(is_xmm) || to_mmx || to_integer
 }
 
-fn class(instruction: &Instruction) -> NativeClass {
+fn native_class(instruction: &Instruction) -> NativeClass {
     if has_xmm(instruction) {
         NativeClass::Sse
     } else if is_x87(instruction) {
@@ -157,7 +157,7 @@ fn class(instruction: &Instruction) -> NativeClass {
     }
 }
 
-fn memory(instruction: &Instruction, writes_op0: bool) -> NativeMemory {
+fn memory_operand(instruction: &Instruction, writes_op0: bool) -> NativeMemory {
     let Some(op) =
         (0..instruction.op_count()).find(|&op| instruction.op_kind(op) == OpKind::Memory)
     else {
@@ -171,8 +171,8 @@ fn memory(instruction: &Instruction, writes_op0: bool) -> NativeMemory {
     }
 }
 
-/// SDM volume 1, 4.1.1: 16-byte operands of legacy SSE instructions must be aligned, except for
-/// these instructions.
+/// Returns the required alignment of the memory operand. The 16-byte operands of legacy SSE
+/// instructions must be aligned, except for the instructions listed below (SDM volume 1, 4.1.1).
 fn alignment(instruction: &Instruction, memory: NativeMemory) -> u8 {
     let unaligned = matches!(
         instruction.mnemonic(),
@@ -195,7 +195,7 @@ fn alignment(instruction: &Instruction, memory: NativeMemory) -> u8 {
 
 type Gprs = ([Option<Register>; 2], Option<Register>);
 
-fn gprs(instruction: &Instruction, operands: Operands, writes_op0: bool) -> Gprs {
+fn gpr_operands(instruction: &Instruction, operands: Operands, writes_op0: bool) -> Gprs {
     let implicit = |a, b| [Some(a), Some(b)];
     match instruction.mnemonic() {
         Mnemonic::Pcmpestri => (implicit(Register::EAX, Register::EDX), Some(Register::ECX)),
@@ -255,7 +255,7 @@ fn is_xmm_operand(instruction: &Instruction, op: u32) -> bool {
 }
 
 /// The accumulator of the same size, which a stub uses as its general register.
-fn accumulator(register: Register) -> Register {
+fn accumulator_of_same_size(register: Register) -> Register {
     match register.size() {
         8 => Register::RAX,
         4 => Register::EAX,

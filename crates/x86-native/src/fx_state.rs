@@ -61,7 +61,7 @@ impl FxState {
     /// zero.
     pub fn set_fcw(&mut self, value: u16) {
         self.put_u16(FCW, value & FCW_WRITABLE | FCW_FIXED);
-        self.summarize();
+        self.update_exception_summary();
     }
 
     /// The x87 status word. ES (bit 7) and B (bit 15) are set if and only if an unmasked exception
@@ -78,7 +78,7 @@ impl FxState {
     /// ES and B of `value` are ignored; they are derived from the flags and the masks of FCW.
     pub fn set_fsw(&mut self, value: u16) {
         self.put_u16(FSW, value);
-        self.summarize();
+        self.update_exception_summary();
     }
 
     /// Number of the physical register that is ST(0), 0 to 7.
@@ -283,16 +283,16 @@ impl FxState {
         (&raw mut *self).cast()
     }
 
-    /// Restores the invariants and the fields that depend on the processor, after the host's
-    /// FXSAVE64 wrote the image.
+    /// Fixes up the image after the host's FXSAVE64 has written it. This resets `MXCSR_MASK`, FOP,
+    /// FIP and FDP, whose stored values depend on the host's processor.
     #[inline]
     pub fn adopt_host_image(&mut self, fop: u16, fip: u64, fdp: u64) {
         self.put_u32(MXCSR_MASK_FIELD, MXCSR_MASK);
         self.set_pointers(fop, fip, fdp);
     }
 
-    /// Computes ES and B from the flags and the masks.
-    pub(super) fn summarize(&mut self) {
+    /// Recomputes the ES and B bits of FSW from the exception flags and masks.
+    pub(super) fn update_exception_summary(&mut self) {
         let summary = if self.x87_pending() {
             FSW_ES | FSW_B
         } else {

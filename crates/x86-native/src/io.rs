@@ -212,7 +212,7 @@ pub(super) enum Run {
     Soft(Soft),
 }
 
-/// The rules for an instruction that runs on the whole state.
+/// Selects the rules for an instruction that runs with the whole FXSAVE state loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FxKind {
     /// Updates FIP, FOP and (with a memory operand) FDP; stores are suppressed by unmasked
@@ -220,7 +220,7 @@ pub(super) enum FxKind {
     X87,
     /// Preserves the x87 instruction and data pointers.
     Mmx,
-    /// Keeps the x87 pointers, and may raise SIMD floating-point exceptions.
+    /// Like `Mmx`, but may also raise SIMD floating-point exceptions.
     MmxSimd,
 }
 

@@ -217,7 +217,7 @@ impl NativeUnit {
         } else {
             state.adopt_host_image(fop, fip, fdp);
         }
-        merge_flags(op, io);
+        merge_eflags(op, io);
         let writes = matches!(op.memory, NativeMemory::Write(_));
         NativeOutcome::Done {
             store: !(writes && store_suppressed(state)),
@@ -309,12 +309,12 @@ fn merge_flags_unless_stale(ran: bool, op: &NativeOp, io: &mut NativeIo) -> Nati
     if !ran {
         return NativeOutcome::Stale;
     }
-    merge_flags(op, io);
+    merge_eflags(op, io);
     NativeOutcome::Done { store: true }
 }
 
 #[inline]
-fn merge_flags(op: &NativeOp, io: &mut NativeIo) {
+fn merge_eflags(op: &NativeOp, io: &mut NativeIo) {
     if op.writes_flags {
         io.eflags = io.eflags & !EFLAGS_ARITHMETIC | io.flags & EFLAGS_ARITHMETIC;
     }

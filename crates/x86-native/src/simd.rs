@@ -8,7 +8,7 @@ mod unmasked;
 use super::call::Call;
 use super::fx_state::{FxState, MXCSR_FLAGS};
 use super::io::{NativeIo, NativeOp, NativeOutcome};
-use super::{NativeUnit, merge_flags, merge_flags_unless_stale};
+use super::{NativeUnit, merge_eflags, merge_flags_unless_stale};
 use crate::check::{FxArgs, Stub};
 
 impl NativeUnit {
@@ -28,7 +28,7 @@ impl NativeUnit {
             return merge_flags_unless_stale(ran, op, io);
         }
         let before = state.clone();
-        let Some(flags) = self.flags_when_unmasked(call, state, io) else {
+        let Some(flags) = self.run_masked_for_flags(call, state, io) else {
             return NativeOutcome::Stale;
         };
         let flags = unmasked::correct_flags(op, call, &before, io, flags);
@@ -65,7 +65,7 @@ impl NativeUnit {
     /// If underflow is masked, an exact tiny result does not set the flag; if unmasked,
     /// every tiny result does. Flush-to-zero sets it for every tiny result too, so it is used to
     /// detect them.
-    fn flags_when_unmasked(
+    fn run_masked_for_flags(
         &self,
         call: Call,
         state: &mut FxState,
@@ -90,7 +90,7 @@ fn commit_or_raise(
     let unmasked = !(before.mxcsr() >> MASK_SHIFT) & MXCSR_FLAGS;
     if flags & unmasked == 0 {
         add_flags(state, flags);
-        merge_flags(op, io);
+        merge_eflags(op, io);
         return NativeOutcome::Done { store: true };
     }
     let entered_mmx = op.waits && state.top() == 0 && state.ftw_abridged() == 0xff;
@@ -119,7 +119,7 @@ fn add_flags(state: &mut FxState, flags: u32) {
     debug_assert!(accepted, "flags are not reserved bits");
 }
 
-/// IM DM ZM OM UM PM.
+/// The six exception mask bits of MXCSR: IM, DM, ZM, OM, UM and PM.
 const MASKS: u32 = 0x3f << MASK_SHIFT;
 const MASK_SHIFT: u32 = 7;
 /// IE, DE and ZE, which are detected by checking the operands.

@@ -12,14 +12,15 @@ use super::fx_image::FxFormat;
 use super::fx_state::{FxState, MXCSR, X87_EXCEPTIONS};
 use super::io::{NativeClass, NativeIo, NativeMemory, NativeOutcome};
 
-/// A control instruction.
+/// A control instruction, which is emulated in Rust instead of running in a stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Soft {
     /// WAIT, prefetches, FNENI and similar instructions, which do nothing apart from the checks for
     /// every instruction. This includes LFENCE and SFENCE, because the host already orders loads
     /// with loads and stores with stores.
     Nothing,
-    /// MFENCE: on the host, too, a load can overtake an earlier store.
+    /// MFENCE, which needs a real fence, because the host can also reorder a load before an earlier
+    /// store.
     Fence,
     Fninit,
     Fnclex,
@@ -72,7 +73,8 @@ impl Environment {
         if self.wide { 28 } else { 14 }
     }
 
-    /// The part of a pointer that is stored: all of it, or only the offset.
+    /// Splits FIP or FDP into offset and selector. The selector is zero if this format does not
+    /// store selectors.
     fn pointer(self, value: u64) -> Pointer {
         Pointer {
             offset: low32(value),
@@ -91,7 +93,7 @@ struct Pointer {
 impl Pointer {
     /// Returns the linear address (selector * 16 + offset), which the real-mode x87 environment
     /// format stores.
-    fn linear(self) -> u32 {
+    fn linear_address(self) -> u32 {
         (u32::from(self.selector) << 4).wrapping_add(self.offset)
     }
 
@@ -146,7 +148,7 @@ impl Soft {
     }
 
     /// Like [`from_instruction`](Self::from_instruction), for a VEX-encoded instruction.
-    pub(super) fn of_vex(instruction: &Instruction) -> Option<Self> {
+    pub(super) fn from_vex_instruction(instruction: &Instruction) -> Option<Self> {
         let count = if instruction.code_size() == CodeSize::Code64 {
             16
         } else {
@@ -183,7 +185,7 @@ impl Soft {
 
     pub(super) fn memory(self, instruction: &Instruction) -> NativeMemory {
         match self {
-            Self::Nothing if is_line_operation(instruction.code()) => NativeMemory::Touch,
+            Self::Nothing if is_cache_line_flush(instruction.code()) => NativeMemory::Touch,
             Self::Nothing
             | Self::Fence
             | Self::Fninit
@@ -279,7 +281,7 @@ fn store_environment(state: &FxState, io: &mut NativeIo, environment: Environmen
             write_u32(io, 4 * i, 0xffff_0000 | u32::from(word));
         }
         let pointers = if io.real_mode {
-            let [fip, fdp] = [fip.linear(), fdp.linear()];
+            let [fip, fdp] = [fip.linear_address(), fdp.linear_address()];
             let (high_fip, high_fdp) = (fip >> 16 << 12 | fop, fdp >> 16 << 12);
             [
                 0xffff_0000 | fip & 0xffff,
@@ -299,7 +301,7 @@ fn store_environment(state: &FxState, io: &mut NativeIo, environment: Environmen
             write(io, 2 * i, &word.to_le_bytes());
         }
         let pointers = if io.real_mode {
-            let [fip, fdp] = [fip.linear(), fdp.linear()];
+            let [fip, fdp] = [fip.linear_address(), fdp.linear_address()];
             [fip, fip >> 4 & 0xf000 | fop, fdp, fdp >> 4 & 0xf000]
         } else {
             [
@@ -319,22 +321,22 @@ fn load_environment(state: &mut FxState, io: &NativeIo, environment: Environment
     let step = if environment.wide { 4 } else { 2 };
     let [fcw, fsw, ftw] = [0, step, 2 * step].map(|at| read_u16(io, at));
     let (fip, fdp, fop) = if environment.wide {
-        pointers_32(io)
+        read_pointers_32(io)
     } else {
-        pointers_16(io)
+        read_pointers_16(io)
     };
     let kept = |pointer| {
         let Pointer { offset, selector } = environment.pointer(pointer);
         Pointer::from_parts(offset, selector)
     };
-    state.set_top(state_top(fsw));
+    state.set_top(top_from_fsw(fsw));
     state.set_fcw(fcw);
     state.set_fsw(fsw);
     state.set_ftw_abridged(abridge_tag_word(ftw));
     state.set_pointers(fop, kept(fip), kept(fdp));
 }
 
-fn pointers_32(io: &NativeIo) -> (u64, u64, u16) {
+fn read_pointers_32(io: &NativeIo) -> (u64, u64, u16) {
     if io.real_mode {
         let linear =
             |at| u64::from(read_u16(io, at)) | u64::from(read_u32(io, at + 4) & 0x0fff_f000) << 4;
@@ -347,7 +349,7 @@ fn pointers_32(io: &NativeIo) -> (u64, u64, u16) {
 
 /// Reads the pointers from a 16-bit x87 environment. The 14-byte protected-mode format has no
 /// opcode field.
-fn pointers_16(io: &NativeIo) -> (u64, u64, u16) {
+fn read_pointers_16(io: &NativeIo) -> (u64, u64, u16) {
     if io.real_mode {
         let linear =
             |at| u64::from(read_u16(io, at)) | (u64::from(read_u16(io, at + 2)) & 0xf000) << 4;
@@ -396,12 +398,12 @@ fn register_numbers(instruction: &Instruction) -> (u8, u8) {
     (registers.next().unwrap_or(0), registers.next().unwrap_or(0))
 }
 
-fn is_line_operation(code: Code) -> bool {
+fn is_cache_line_flush(code: Code) -> bool {
     matches!(code, Code::Clflush_m8 | Code::Clflushopt_m8 | Code::Clwb_m8)
 }
 
 fn is_cache_control(code: Code) -> bool {
-    is_line_operation(code)
+    is_cache_line_flush(code)
         || matches!(
             code,
             Code::Prefetchnta_m8
@@ -444,7 +446,7 @@ fn selector(pointer: u64) -> u16 {
 }
 
 /// The TOP field of a status word.
-fn state_top(fsw: u16) -> u8 {
+fn top_from_fsw(fsw: u16) -> u8 {
     fsw.to_le_bytes()[1] >> 3 & 7
 }
 

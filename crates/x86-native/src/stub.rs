@@ -1,8 +1,8 @@
 //! Assembles the host code around one guest instruction.
 //!
-//! Register convention inside a stub: RDI is the [`NativeIo`], so `[rdi]` is the memory operand. An
-//! XMM stub has the instruction's first and second XMM operand at RSI and RDX (held in XMM1 and
-//! XMM2) and the guest's XMM0 at RCX; an FX stub has the whole state at RSI.
+//! Inside a stub, RDI points to the [`NativeIo`], so `[rdi]` is the memory operand. In an XMM stub,
+//! RSI and RDX point to the instruction's first and second XMM operands, which are loaded into XMM1
+//! and XMM2, and RCX points to the guest's XMM0. In an FX stub, RSI points to the whole state.
 
 use core::mem::offset_of;
 
@@ -100,8 +100,8 @@ pub(super) fn fx_stub(plan: &Plan) -> Result<Vec<u8>, IcedError> {
     a.finish()
 }
 
-/// Moves the memory operand to `[rdi]`, and removes everything that only affects the guest's
-/// address.
+/// Rewrites the memory operand to `[rdi]`, and removes the prefixes and addressing fields that
+/// affect only the guest's address.
 pub(super) fn move_memory(instruction: &mut Instruction) {
     if (0..instruction.op_count()).any(|op| instruction.op_kind(op) == OpKind::Memory) {
         instruction.set_memory_base(Register::RDI);

@@ -18,19 +18,19 @@ pub(crate) const BY_COUNTS: u64 = OF | SF | AF | PF;
 
 /// Flags that a rotation by `count` leaves undefined.
 #[inline]
-pub(crate) const fn by_rotation(count: u8) -> u64 {
+pub(crate) const fn undefined_by_rotation(count: u8) -> u64 {
     if count > 1 { OF } else { 0 }
 }
 
 /// Flags that a shift by `count` leaves undefined; none if the count is 0.
 #[inline]
-pub(crate) const fn by_shift(count: u8) -> u64 {
-    AF | by_rotation(count)
+pub(crate) const fn undefined_by_shift(count: u8) -> u64 {
+    AF | undefined_by_rotation(count)
 }
 
-/// The flags, as in RFLAGS, that `instruction` leaves undefined and that differ between processors.
-/// If the count is in CL, the flags for a count above 1: a count of 1 defines OF, and a count of 0
-/// changes no flags.
+/// Returns the RFLAGS bits that `instruction` leaves undefined and that differ between processors.
+/// For a count in CL, the result assumes a count above 1, because a count of 1 defines OF, and a
+/// count of 0 changes no flags.
 ///
 /// AND, OR, XOR, TEST, BT and similar instructions are not included: the flags that they leave
 /// undefined are the same on all processors. Neither is the carry flag after a byte or word is

@@ -45,7 +45,7 @@ impl NativeUnit {
         if !self.offers_vex || !is_offered(instruction) {
             return None;
         }
-        if let Some(soft) = Soft::of_vex(instruction) {
+        if let Some(soft) = Soft::from_vex_instruction(instruction) {
             let vex = Some(Vex::Vector);
             let op = soft_op(soft, instruction);
             return Some(NativeOp { vex, ..op });
@@ -157,15 +157,17 @@ impl Plan {
                         NativeMemory::Read(size)
                     };
                 }
-                OpKind::Register => plan.take(op, instruction.op_register(op), writes(op)),
+                OpKind::Register => {
+                    plan.assign_host_register(op, instruction.op_register(op), writes(op))
+                }
                 _ => {}
             }
         }
-        plan.take_unnamed(instruction.mnemonic());
+        plan.add_implicit_registers(instruction.mnemonic());
         plan
     }
 
-    fn take(&mut self, op: u32, register: Register, is_written: bool) {
+    fn assign_host_register(&mut self, op: u32, register: Register, is_written: bool) {
         if register.is_gpr() {
             let (list, hosts) = if is_written {
                 (&mut self.writes, [Register::RAX, Register::R9])
@@ -175,7 +177,7 @@ impl Plan {
             let host = hosts[list.len()];
             list.push((register, host));
             self.moved
-                .set_op_register(op, of_size(host, register.size()));
+                .set_op_register(op, gpr_with_size(host, register.size()));
         } else {
             let first = if register.is_ymm() {
                 Register::YMM1
@@ -189,7 +191,7 @@ impl Plan {
     }
 
     /// Adds the general registers that an instruction uses implicitly.
-    fn take_unnamed(&mut self, mnemonic: Mnemonic) {
+    fn add_implicit_registers(&mut self, mnemonic: Mnemonic) {
         use Mnemonic as M;
         match mnemonic {
             M::Vpcmpestri | M::Vpcmpestrm => {
@@ -334,7 +336,7 @@ fn alignment(instruction: &Instruction, memory: NativeMemory) -> u8 {
 }
 
 /// The low part of the 64-bit `register` with `size` bytes, 4 or 8.
-fn of_size(register: Register, size: usize) -> Register {
+fn gpr_with_size(register: Register, size: usize) -> Register {
     let number = u32::from(register_number(register));
     match size {
         4 => Register::EAX + number,

@@ -4,11 +4,12 @@
 use core::arch::asm;
 
 use super::exact::is_exact_fma;
-use super::unmasked::{Operands, with_precision};
+use super::unmasked::{Operands, correct_precision_flag};
 use super::{FLUSH_TO_ZERO, MASKS, UNDERFLOW};
 use crate::MXCSR_FLAGS;
 
-/// The flags up to the first step with an `unmasked` exception.
+/// Returns the exception flags of a dot product, accumulated up to and including the first step
+/// that raises an `unmasked` exception.
 pub(super) fn flags(operands: &Operands, immediate: u8, unmasked: u32) -> u32 {
     let (group, steps) = if operands.is_double { (2, 2) } else { (4, 3) };
     let factors = |lane| match immediate >> (4 + lane % group) & 1 {
@@ -28,7 +29,7 @@ pub(super) fn flags(operands: &Operands, immediate: u8, unmasked: u32) -> u32 {
     for step in 0..steps {
         let mut flags = 0;
         let compute = |pair: &[u64]| {
-            let (result, raised) = scalar(
+            let (result, raised) = run_scalar_op(
                 step == 0,
                 operands.is_double,
                 (pair[0], pair[1]),
@@ -36,7 +37,9 @@ pub(super) fn flags(operands: &Operands, immediate: u8, unmasked: u32) -> u32 {
             );
             let [a, b] = [pair[0], pair[1]].map(|bits| operands.value(bits));
             let fma = if step == 0 { [a, b, 0.0] } else { [a, 1.0, b] };
-            flags |= with_precision(raised, unmasked, || is_exact_fma(fma, operands.precision()));
+            flags |= correct_precision_flag(raised, unmasked, || {
+                is_exact_fma(fma, operands.precision())
+            });
             result
         };
         values = values.chunks(2).map(compute).collect();
@@ -48,9 +51,15 @@ pub(super) fn flags(operands: &Operands, immediate: u8, unmasked: u32) -> u32 {
     earlier
 }
 
-/// One masked multiplication or addition; returns the result and its flags.
+/// Performs one scalar multiplication or addition with all exceptions masked. Returns the result
+/// and the exception flags.
 #[expect(unsafe_code, reason = "assembly under the guest's MXCSR")]
-fn scalar(multiplies: bool, is_double: bool, (mut a, b): (u64, u64), mxcsr: u32) -> (u64, u32) {
+fn run_scalar_op(
+    multiplies: bool,
+    is_double: bool,
+    (mut a, b): (u64, u64),
+    mxcsr: u32,
+) -> (u64, u32) {
     let mut guest_and_host = [mxcsr & !MXCSR_FLAGS | MASKS, 0];
     macro_rules! run {
         ($instruction:literal) => {

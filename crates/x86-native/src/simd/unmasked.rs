@@ -103,7 +103,8 @@ impl Operands {
         let sign = |is_negative| if is_negative { -1.0 } else { 1.0 };
         let is_even = lane.is_multiple_of(2);
         let fma = match (table, opcode) {
-            // FMA: the high digit orders the operands, and the low one gives the signs.
+            // FMA. The opcode's high nibble selects the operand order, and its low nibble the
+            // signs.
             (Table::T0F38, _) => {
                 let order = match opcode >> 4 {
                     0x9 => [2, 0, 1],
@@ -118,15 +119,16 @@ impl Operands {
                 };
                 [a, b, c * sign(subtracts)]
             }
-            // VCVTPS2PH; CVTPD2PS and CVTSD2SS.
+            // Conversions to a narrower format: first VCVTPS2PH, then CVTPD2PS and CVTSD2SS.
             (Table::T0F3A, _) => return is_exact_fma([source(0), 1.0, 0.0], HALF_PRECISION),
             (_, 0x5a) => return is_exact_fma([source(0), 1.0, 0.0], 24),
-            // ADD and SUB; ADDSUB; MUL; DIV.
+            // The next four arms are for ADD and SUB, for ADDSUB, for MUL, and for DIV.
             (_, 0x58 | 0x5c) => [source(0), sign(opcode == 0x5c), source(1)],
             (_, 0xd0) => [source(0), sign(is_even), source(1)],
             (_, 0x59) => [source(0), source(1), 0.0],
             (_, 0x5e) => return is_exact_quotient(source(1), source(0)),
-            // HADD and HSUB. Each pair occurs once; their order does not matter.
+            // HADD and HSUB. Over all lanes, each pair of elements is checked once. It does not
+            // matter which lane checks which pair.
             (_, 0x7c | 0x7d) => [
                 element(lane & 1, lane | 1),
                 sign(opcode == 0x7d),
@@ -171,13 +173,18 @@ pub(super) fn correct_flags(
         flags |= UNDERFLOW;
     }
     super::reported_exception_flags(
-        with_precision(flags, unmasked, || (0..operands.lanes).all(is_exact)),
+        correct_precision_flag(flags, unmasked, || (0..operands.lanes).all(is_exact)),
         unmasked,
     )
 }
 
-/// Decides the precision flag if there is an unmasked overflow or underflow.
-pub(super) fn with_precision(flags: u32, unmasked: u32, is_exact: impl FnOnce() -> bool) -> u32 {
+/// Returns `flags` with the precision flag corrected for an unmasked overflow or underflow. Without
+/// such an exception, `flags` is returned unchanged.
+pub(super) fn correct_precision_flag(
+    flags: u32,
+    unmasked: u32,
+    is_exact: impl FnOnce() -> bool,
+) -> u32 {
     let range = flags & (OVERFLOW | UNDERFLOW);
     if range & unmasked == 0 {
         flags

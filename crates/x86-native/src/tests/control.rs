@@ -12,7 +12,7 @@ fn sample() -> FxState {
     fx.set_fsw(0x3800 | 0x4500);
     fx.set_ftw_abridged(0b1000_0011);
     fx.set_pointers(0x5a5, 0x1023_0001_2345, 0x102b_000a_bcde);
-    // Stack order from physical register 7: ST(0) = R7, ST(1) = R0, ST(2) = R1.
+    // TOP is 7, so ST(0) is physical register R7, ST(1) is R0, and ST(2) is R1.
     fx.set_st(0, [0, 0, 0, 0, 0, 0, 0, 0x80, 0xff, 0x3f]);
     fx.set_st(1, [0; 10]);
     fx.set_st(2, [0, 0, 0, 0, 0, 0, 0, 0x80, 0xff, 0x7f]);
@@ -50,7 +50,7 @@ fn reading_xmm16_panics() {
     let _ = FxState::power_on().xmm(16);
 }
 
-/// SDM volume 1, figures 8-9 to 8-12.
+/// The expected layouts are those of SDM volume 1, figures 8-9 to 8-12.
 #[test]
 fn x87_environment_layouts_are_correct() {
     let dwords = |dwords: [u32; 7]| dwords.map(u32::to_le_bytes).concat();

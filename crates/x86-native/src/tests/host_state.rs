@@ -61,7 +61,8 @@ fn control_words() -> (u16, u32) {
     (fcw, mxcsr)
 }
 
-/// Only the rounding mode differs from that of the ABI, for the integer code between two calls.
+/// Loads the host's FCW and MXCSR. The values may differ from the ABI's defaults only in the
+/// rounding mode, which does not affect the integer code that runs until they are restored.
 fn set_control_words((fcw, mxcsr): (u16, u32)) {
     // SAFETY: loads 2 bytes of a local; no exception is unmasked.
     unsafe { asm!("fldcw [{}]", in(reg) &raw const fcw) };

@@ -76,7 +76,7 @@ fn implicit_xmm0_works_as_mask_and_as_destination() {
     assert_eq!(m.fx.xmm(0), 0b10_0100_1001_0010);
 }
 
-/// FIPS 197, appendix B: round 1 of the cipher example, in memory order.
+/// The vectors are from round 1 of the cipher example in FIPS 197, appendix B, in memory order.
 #[test]
 fn aesenc_matches_first_round_of_fips_197_example() {
     let mut m = Machine::new();
@@ -87,7 +87,8 @@ fn aesenc_matches_first_round_of_fips_197_example() {
     assert_eq!(m.fx.xmm(1), bytes("a49c7ff2689f352b6b5bea43026a5049"));
 }
 
-/// SDM volume 1, table 4-8: rounding modes 0 to 3, of the immediate and of MXCSR.
+/// Tests rounding modes 0 to 3 (SDM volume 1, table 4-8), selected first by the immediate and then
+/// by MXCSR.
 #[test]
 fn rounding_follows_the_mode() {
     let mut m = Machine::new();

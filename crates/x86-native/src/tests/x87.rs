@@ -8,7 +8,7 @@ use proptest::prelude::{any, prop_assert_eq, proptest};
 use super::{DONE, Machine};
 use crate::{FCW_DEFAULT, FSW_B, FSW_ES, NativeOutcome, X87_EXCEPTIONS};
 
-/// Sign with exponent, and significand.
+/// Returns ST(`index`) in two parts: the sign and exponent, and the significand.
 fn st(m: &Machine, index: usize) -> (u16, u64) {
     let bytes = m.fx.st(index);
     let (significand, exponent) = bytes.split_at(8);
