@@ -254,7 +254,7 @@ fn refuse(request: &[u8], reply: &mut Vec<u8>) {
 
 /// Maximum length of a message in bytes: Linux uses at most 500 KiB over virtio.
 pub const MSIZE_MAX: usize = 512 * 1024;
-/// Size, type and tag.
+/// Length of a message header, which holds the size, the type and the tag.
 const HEADER: usize = 7;
 const RLERROR: u8 = 7;
 const TWRITE: u8 = 118;

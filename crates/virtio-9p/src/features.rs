@@ -1,4 +1,4 @@
-//! Feature bits: virtio 1.3, 6, and the device's own one.
+//! The feature bits from section 6 of virtio 1.3, and the one bit that is specific to this device.
 
 virtqueue::feature_set! {
     /// A set of feature bits.

@@ -105,7 +105,8 @@ fn requests_reach_server_and_replies_reach_driver() {
     }
 }
 
-/// Without a reply, a driver would wait forever.
+/// A request that cannot be served gets an error reply, because without any reply the driver would
+/// wait forever.
 #[test]
 fn unanswerable_request_is_an_error() {
     let memory = memory();
@@ -128,7 +129,7 @@ fn unanswerable_request_is_an_error() {
         500,
     );
     assert_eq!(fits.len(), 500);
-    // A size that exceeds the message, exceeds the limit, or is less than that of a header.
+    // Try sizes that exceed the message, exceed the limit, or are smaller than a header.
     for size in [[8, 0, 0, 0], [0, 0, 0x10, 0], [6, 0, 0, 0], [0xff; 4]] {
         let request = [&size[..], &[200, 1, 2]].concat();
         assert_eq!(
@@ -203,7 +204,7 @@ fn config_holds_tag_length_and_tag() {
 }
 
 #[test]
-fn reset_reaches_server_and_restore_resumes() {
+fn reset_is_passed_to_server_and_saved_state_is_restored() {
     let memory = memory();
     let mut device = device(P9Features::EVENT_IDX);
     let mut echo = Echo::default();

@@ -1,4 +1,4 @@
-//! Attempts to leave the directory, all of which fail.
+//! Tests that attempts to escape from the shared directory fail.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -9,8 +9,8 @@ use virtio_9p::{Folder, FolderError};
 use crate::client::Field::{Name, Word};
 use crate::client::{ACCES, Client, INVAL, NOENT, NOTDIR, ROOT};
 
-/// A shared directory, and a secret file next to it.
-fn beside_a_secret() -> (TempDir, Client) {
+/// Creates a shared directory, and a secret file next to it that the guest must not reach.
+fn share_with_secret_outside() -> (TempDir, Client) {
     let outside = tempfile::tempdir().unwrap();
     fs::write(outside.path().join("secret"), "secret").unwrap();
     let share = tempfile::tempdir_in(outside.path()).unwrap();
@@ -20,7 +20,7 @@ fn beside_a_secret() -> (TempDir, Client) {
 
 #[test]
 fn path_traversal_is_rejected() {
-    let (outside, mut client) = beside_a_secret();
+    let (outside, mut client) = share_with_secret_outside();
     let absolute = outside.path().join("secret");
     let absolute = absolute.to_str().unwrap().as_bytes();
     let inner = client.fid("inner");
@@ -62,7 +62,7 @@ fn path_traversal_is_rejected() {
 
 #[test]
 fn server_never_follows_symlinks() {
-    let (outside, mut client) = beside_a_secret();
+    let (outside, mut client) = share_with_secret_outside();
     symlink(outside.path(), client.path("out")).unwrap();
     symlink("../secret", client.path("inner/secret")).unwrap();
     symlink("/proc/self/root", client.path("magic")).unwrap();
@@ -80,7 +80,7 @@ fn server_never_follows_symlinks() {
     assert_eq!(client.lopen(link, 1), Err(ACCES));
     let truncated = client.setattr(link, [8, 0, 0, 0], 0, [0; 4]);
     assert_eq!(truncated, Err(ACCES));
-    // This must not change the mode or times of the link's target.
+    // Change the link's mode and times, which must not affect the link's target.
     let _ = client.setattr(link, [1, 0o777, 0, 0], 0, [0; 4]);
     client
         .setattr(link, [0x1b0, 0, 0, 0], 0, [1, 0, 1, 0])
@@ -98,7 +98,7 @@ fn server_never_follows_symlinks() {
 
 #[test]
 fn subdirectory_can_be_attached() {
-    let (_outside, mut client) = beside_a_secret();
+    let (_outside, mut client) = share_with_secret_outside();
     fs::write(client.path("inner/file"), "").unwrap();
     client.attach(100, b"/inner/").unwrap();
     client.walk(100, &[b"file"]).unwrap();

@@ -1,4 +1,4 @@
-//! Names: created, changed and removed, with any bytes.
+//! Tests creating, renaming and removing names, which may contain arbitrary bytes.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -14,7 +14,7 @@ const UNCHANGED: u32 = u32::MAX;
 
 /// Replaces the client's server with a new one that maps owners.
 fn restart(client: &mut Client) {
-    // Capabilities belong to a thread, so other tests keep theirs.
+    // Drop this thread's capabilities. They are per thread, so other tests are not affected.
     let mut sets = capabilities(None).unwrap();
     sets.effective = CapabilitySet::empty();
     set_capabilities(None, sets).unwrap();

@@ -1,4 +1,4 @@
-//! A guest that continues with its open files on another server.
+//! Tests that a guest keeps its open files when the server's state is restored into a new server.
 
 use std::fs;
 

@@ -8,7 +8,7 @@ use crate::client::{Client, u32_at};
 const RDWR: u32 = 2;
 const APPEND: u32 = 0o2000;
 const DSYNC: u32 = 0o10_000;
-/// Linux 6.1 sends `O_LARGEFILE` with a program's `Tlopen`, and 6.12 does not.
+/// Linux 6.1 sets `O_LARGEFILE` in the `Tlopen` for a program's `open`, and 6.12 does not.
 const LARGEFILE: u32 = 0o100_000;
 
 /// Opens a file with `text` once for each of `flags`.

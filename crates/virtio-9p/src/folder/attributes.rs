@@ -80,8 +80,8 @@ impl Folder {
         if has(ATIME | MTIME) {
             let [atime, atime_nsec, mtime, mtime_nsec] = times;
             let times = Timestamps {
-                last_access: time(has(ATIME), has(ATIME_SET), atime, atime_nsec),
-                last_modification: time(has(MTIME), has(MTIME_SET), mtime, mtime_nsec),
+                last_access: new_timestamp(has(ATIME), has(ATIME_SET), atime, atime_nsec),
+                last_modification: new_timestamp(has(MTIME), has(MTIME_SET), mtime, mtime_nsec),
             };
             self.export.set_times(&fid.path, &times)?;
         }
@@ -127,7 +127,7 @@ fn resize(export: &Export, fid: &Fid, size: u64) -> Result<(), Errno> {
 }
 
 /// Returns the new value of a time: unchanged, now, or as given.
-fn time(changes: bool, is_given: bool, seconds: u64, nanoseconds: u64) -> Timespec {
+fn new_timestamp(changes: bool, is_given: bool, seconds: u64, nanoseconds: u64) -> Timespec {
     let tv_nsec = match (changes, is_given) {
         (false, _) => UTIME_OMIT,
         (true, false) => UTIME_NOW,

@@ -27,7 +27,7 @@ pub(super) struct Audit {
     pub(super) appenders: HashMap<u32, Appender>,
     /// The size in the latest GETATTR of each file, by device and inode.
     reported: HashMap<(u64, u64), u64>,
-    /// A file to which the host appended data at a different offset than the guest requested.
+    /// A file in which appended data landed at a different offset than the guest requested.
     misplaced: Option<PathBuf>,
     pub(super) has_changed: bool,
     /// The fids of open directories that were neither listed nor synced.
@@ -48,18 +48,18 @@ pub(super) struct Appender {
     concurrent_size: Option<u64>,
 }
 
-fn identity(file: &Metadata) -> (u64, u64) {
+fn file_id(file: &Metadata) -> (u64, u64) {
     (file.dev(), file.ino())
 }
 
-fn version(file: &Metadata) -> Version {
+fn file_version(file: &Metadata) -> Version {
     (file.len(), file.mtime(), file.mtime_nsec())
 }
 
 fn has_changed(path: &Path, old: Version) -> bool {
     !path
         .symlink_metadata()
-        .is_ok_and(|now| version(&now) == old)
+        .is_ok_and(|now| file_version(&now) == old)
 }
 
 impl Audit {
@@ -87,14 +87,14 @@ impl Audit {
             .filter(|cached| cached.len() < CACHED_MAX)
             && let Ok(path) = host::location(file)
         {
-            cached.entry(path).or_insert_with(|| version(metadata));
+            cached.entry(path).or_insert_with(|| file_version(metadata));
         }
         if self.reported.len() == CACHED_MAX {
             self.reported.clear();
         }
-        self.reported.insert(identity(metadata), metadata.len());
+        self.reported.insert(file_id(metadata), metadata.len());
         for appender in self.appenders.values_mut() {
-            if appender.file == identity(metadata) {
+            if appender.file == file_id(metadata) {
                 appender.size_min = appender.size_min.min(metadata.len());
                 if appender.has_written {
                     appender.concurrent_size = Some(metadata.len());
@@ -104,7 +104,7 @@ impl Audit {
     }
 
     pub(super) fn note_append_open(&mut self, fid: u32, metadata: &Metadata) {
-        let file = identity(metadata);
+        let file = file_id(metadata);
         let size_min = self
             .reported
             .get(&file)
@@ -184,8 +184,8 @@ impl Folder {
         Ok(())
     }
 
-    /// A file in the guest's loose cache that the host has changed. The guest may not have used it
-    /// since.
+    /// Returns a file that the host has changed since the guest cached it under `cache=loose`. The
+    /// guest has not necessarily used the file since the change.
     #[must_use]
     pub fn changed_file(&self) -> Option<&Path> {
         let mut cached = self.audit.cached.iter().flatten();

@@ -1,4 +1,5 @@
-//! A directory that looks the same to a guest wherever the same files are at the same paths.
+//! Makes a shared directory deterministic: what the guest sees does not depend on which copy of the
+//! files is shared.
 
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;

@@ -63,7 +63,8 @@ impl Folder {
         self.finish_open(number, flags, how, reply)
     }
 
-    /// Writes the qid, and the maximum message length, which is the negotiated one.
+    /// Records a newly opened fid, and writes the reply: the qid, and an `iounit` of 0, which means
+    /// that the negotiated message length applies.
     fn finish_open(
         &mut self,
         number: u32,
@@ -258,7 +259,7 @@ pub(super) fn put_entry(
     reply.put_string(name);
 }
 
-/// Writes the length of the data after `start` in front of it.
+/// Writes `count`, the length of the data at `start`, into the field that precedes that data.
 fn put_count(reply: &mut [u8], start: usize, count: usize) {
     let count = u32::try_from(count).unwrap_or(0);
     reply[start - COUNT..start].copy_from_slice(&count.to_le_bytes());

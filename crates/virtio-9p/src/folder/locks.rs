@@ -45,7 +45,8 @@ impl Folder {
         self
     }
 
-    /// The locks to save with [`state`](Self::state), or `None` unless the guest is uncached.
+    /// Returns the locks to save along with [`state`](Self::state). Returns `None` if the guest
+    /// uses a cache.
     #[must_use]
     pub fn lock_state(&self) -> Option<LockState> {
         let files = self.locks.as_ref()?.values();
@@ -124,7 +125,8 @@ impl Folder {
         let mut set = |kind| {
             let mut set = |class, kind| file.locks.set(&self.export, Lock::new(class, kind, 0));
             match set(LockClass::Record, kind) {
-                // Unlike `flock`, an exclusive record lock needs write access.
+                // Fall back to a shared lock, because an exclusive record lock needs write access,
+                // unlike `flock`.
                 Err(Errno::ROFS | Errno::ACCESS | Errno::TXTBSY) => {
                     set(LockClass::Record, LockKind::Shared)
                 }

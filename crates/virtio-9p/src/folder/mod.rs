@@ -203,7 +203,7 @@ impl Folder {
         }
     }
 
-    /// Starts a new session: all fids are dropped.
+    /// Handles `Tversion`, which starts a new session and drops all fids.
     fn version(&mut self, fields: &mut Fields<'_>, reply: &mut Vec<u8>) -> Result<(), Errno> {
         let msize = usize::try_from(fields.u32()?).unwrap_or(usize::MAX);
         let version = fields.string()?;
@@ -355,7 +355,8 @@ impl Server for Folder {
     }
 }
 
-/// Requests that change nothing; `Tlopen` checks its own flags, and `Tremove` must remove its fid.
+/// The requests that a read-only share allows, because they change nothing. `Tlopen` is included
+/// because it checks its own flags, and `Tremove` because it must release its fid even if it fails.
 const READ_ONLY_REQUESTS: [u8; 16] = [
     TVERSION, TATTACH, TFLUSH, TWALK, TCLUNK, TREMOVE, TLOPEN, TREAD, TREADDIR, TFSYNC, TLOCK,
     TGETLOCK, TGETATTR, TSTATFS, TREADLINK, TXATTRWALK,

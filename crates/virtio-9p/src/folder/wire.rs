@@ -107,7 +107,7 @@ pub(super) struct Qid {
 /// Maximum length of a name in Linux.
 const NAME_MAX: usize = 255;
 
-// Types of requests; the type of a reply is one higher.
+// Message types. The type of a reply is that of its request plus one.
 pub(super) const RLERROR: u8 = 7;
 pub(super) const TSTATFS: u8 = 8;
 pub(super) const TLOPEN: u8 = 12;

@@ -106,7 +106,7 @@ pub(super) enum Opened {
     ByOpen,
     /// `Tlcreate`.
     NewFile,
-    /// `Tlcreate`, after the host had created the file.
+    /// `Tlcreate`, for a file that the host had already created.
     ExistingFile,
 }
 
@@ -138,21 +138,22 @@ impl WriteBack {
         if !metadata.is_file() {
             return Ok(());
         }
-        let open = self.files.entry(id(&metadata)).or_default();
+        let open = self.files.entry(file_id(&metadata)).or_default();
         if open.fids.is_empty() || is_emptied {
             (open.size, open.cached_end) = (metadata.len(), 0);
             let reported = self
                 .reported
                 .iter()
-                .find(|(file, _)| *file == id(&metadata));
+                .find(|(file, _)| *file == file_id(&metadata));
             open.is_size_certain =
                 is_emptied || reported.is_some_and(|&(_, size)| size == open.size);
-            self.reported.retain(|(file, _)| *file != id(&metadata));
+            self.reported
+                .retain(|(file, _)| *file != file_id(&metadata));
         }
-        let role = open.role(flags, self.caches_writes, self.is_mount_cached);
+        let role = open.role_for_new_fid(flags, self.caches_writes, self.is_mount_cached);
         let guest_chooses_offsets = matches!(role, Role::Cached) && flags & APPEND != 0;
         open.fids.insert(fid, role);
-        self.file_of_fid.insert(fid, id(&metadata));
+        self.file_of_fid.insert(fid, file_id(&metadata));
         if guest_chooses_offsets {
             fcntl_setfl(file, fcntl_getfl(file)? - OFlags::APPEND)?;
         }
@@ -163,7 +164,7 @@ impl WriteBack {
     /// pages that the guest has read.
     pub(super) fn restore(&mut self, fid: u32, file: &File) -> io::Result<()> {
         let (metadata, flags) = (file.metadata()?, fcntl_getfl(file)?);
-        let open = self.files.entry(id(&metadata)).or_default();
+        let open = self.files.entry(file_id(&metadata)).or_default();
         (open.size, open.cached_end) = (metadata.len(), metadata.len());
         let role = match (flags.contains(OFlags::RDWR), flags.contains(OFlags::APPEND)) {
             (true, true) => Role::Appending {
@@ -173,7 +174,7 @@ impl WriteBack {
             (false, _) => Role::Plain,
         };
         open.fids.insert(fid, role);
-        self.file_of_fid.insert(fid, id(&metadata));
+        self.file_of_fid.insert(fid, file_id(&metadata));
         Ok(())
     }
 
@@ -190,18 +191,22 @@ impl WriteBack {
 
     /// Whether the guest must send each `write` on this fid at once, for the host to append.
     pub(super) fn must_bypass_cache(&mut self, fid: u32) -> bool {
-        let role = self.file(fid).and_then(|open| open.fids.get(&fid));
+        let role = self
+            .open_file_for_fid(fid)
+            .and_then(|open| open.fids.get(&fid));
         matches!(role, Some(Role::Appending { .. }))
     }
 
-    /// Whether a `Tgetattr` should report the file's size. `is_stat` is false for a lookup.
+    /// Whether the reply to a `Tgetattr` should include the file's size. `is_stat` is true for
+    /// `stat`, and false for a lookup.
     ///
-    /// Linux 6.12 adopts the reported size even if it has extended the file in its cache since the
-    /// request, and then loses data or hangs. So `stat` gets only a size that is new to the guest.
+    /// Linux 6.12 adopts the reported size even if it has extended the file in its cache since it
+    /// sent the request, and then loses data or hangs. A `stat` therefore gets the size only if the
+    /// guest does not know it already.
     pub(super) fn reports_size(&mut self, metadata: &Metadata, is_stat: bool) -> bool {
         let size = metadata.len();
-        let Some(open) = self.files.get_mut(&id(metadata)) else {
-            self.reported.push_front((id(metadata), size));
+        let Some(open) = self.files.get_mut(&file_id(metadata)) else {
+            self.reported.push_front((file_id(metadata), size));
             self.reported.truncate(RECENT_MAX);
             return true;
         };
@@ -218,7 +223,7 @@ impl WriteBack {
     /// Records that the guest has set a file's size. The guest may then cache the new pages without
     /// reading them.
     pub(super) fn note_resize(&mut self, metadata: &Metadata) {
-        let Some(open) = self.files.get_mut(&id(metadata)) else {
+        let Some(open) = self.files.get_mut(&file_id(metadata)) else {
             return;
         };
         (open.size, open.cached_end) = (metadata.len(), metadata.len());
@@ -234,7 +239,7 @@ impl WriteBack {
     /// Notes a read, which may have filled cached pages.
     pub(super) fn note_read(&mut self, fid: u32, offset: u64, length: usize) {
         let fills_pages = offset.is_multiple_of(PAGE) && length > 0;
-        let Some(open) = self.file(fid).filter(|_| fills_pages) else {
+        let Some(open) = self.open_file_for_fid(fid).filter(|_| fills_pages) else {
             return;
         };
         let range = range(offset, length);
@@ -253,7 +258,7 @@ impl WriteBack {
         data: &[u8],
         offset: u64,
     ) -> io::Result<usize> {
-        let Some(open) = self.file(fid) else {
+        let Some(open) = self.open_file_for_fid(fid) else {
             return file.write_at(data, offset);
         };
         let wanted = range(offset, data.len());
@@ -281,13 +286,18 @@ impl WriteBack {
         Ok(count)
     }
 
-    fn file(&mut self, fid: u32) -> Option<&mut OpenFile> {
+    fn open_file_for_fid(&mut self, fid: u32) -> Option<&mut OpenFile> {
         self.files.get_mut(self.file_of_fid.get(&fid)?)
     }
 }
 
 impl OpenFile {
-    fn role(&self, flags: u32, caches_writes: Option<bool>, is_mount_cached: bool) -> Role {
+    fn role_for_new_fid(
+        &self,
+        flags: u32,
+        caches_writes: Option<bool>,
+        is_mount_cached: bool,
+    ) -> Role {
         let is_read_write = flags & ACCESS == RDWR;
         let may_cache = is_read_write && caches_writes != Some(false);
         let has_uncached = self.any_fid_has_role(|role| matches!(role, Role::Uncached { .. }));
@@ -362,7 +372,7 @@ impl OpenFile {
     }
 }
 
-fn id(metadata: &Metadata) -> FileId {
+fn file_id(metadata: &Metadata) -> FileId {
     (metadata.dev(), metadata.ino())
 }
 
@@ -370,7 +380,7 @@ fn range(offset: u64, length: usize) -> Range<u64> {
     offset..offset.saturating_add(length as u64)
 }
 
-/// Writes `data` at `offset`, except for the file's ranges `kept`.
+/// Writes `data` at `offset`, but skips the file ranges in `kept`, which retain their contents.
 fn write_except(
     file: &File,
     data: &[u8],

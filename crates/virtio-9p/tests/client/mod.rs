@@ -61,7 +61,8 @@ pub(crate) fn message(kind: u8, fields: &[Field<'_>]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the data after the header, or the error number.
+/// Checks the header of a reply, and returns the data after it, or the error number of an
+/// `Rlerror`.
 pub(crate) fn outcome(kind: u8, reply: &[u8]) -> Result<Vec<u8>, u32> {
     let length = u32::from_le_bytes(reply[..4].try_into().unwrap());
     assert_eq!(usize::try_from(length).unwrap(), reply.len());
@@ -229,7 +230,8 @@ impl Client {
         self.call(24, &[Word(fid), Long(0x7ff)])
     }
 
-    /// `valid`, `mode`, `uid`, `gid`, `size`, and access and modification times.
+    /// Sends a `Tsetattr`. `times` holds the seconds and nanoseconds of the access time, and then
+    /// those of the modification time.
     pub(crate) fn setattr(
         &mut self,
         fid: u32,
