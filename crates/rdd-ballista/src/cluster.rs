@@ -20,7 +20,7 @@ use crate::error::Error;
 use crate::lower::Lowering;
 use crate::node::Codec;
 use crate::registry::Registry;
-use crate::rows::sort_in;
+use crate::rows::group_by_partition;
 
 /// A scheduler, with timeouts and retries.
 #[derive(Clone, Debug)]
@@ -85,7 +85,7 @@ impl Cluster {
         }
         let mut rows = std::collections::BTreeMap::new();
         last.iter()
-            .try_for_each(|batch| sort_in(batch, &mut rows))?;
+            .try_for_each(|batch| group_by_partition(batch, &mut rows))?;
         let tasks = job.plan().last().map_or(0, |stage| stage.tasks);
         let whole = rows.len() == tasks && rows.values().all(|rows| rows.len() == 1);
         if !whole {

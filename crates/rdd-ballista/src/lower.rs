@@ -19,7 +19,7 @@ use crate::registry::Registry;
 use crate::rows::{NO_SHUFFLE, Row, TOKEN, schema, to_batch};
 use crate::work::Work;
 
-/// Translates one job.
+/// The inputs for translating one job into Ballista plans.
 pub(crate) struct Lowering<'a> {
     pub(crate) job: &'a Job,
     pub(crate) name: &'a str,
@@ -33,11 +33,11 @@ impl Lowering<'_> {
     /// store, then the one of the result.
     pub(crate) fn plans(&self) -> Result<Vec<Arc<dyn ExecutionPlan>>> {
         let stages = self.job.plan();
-        let stored = self.stored(&stages);
+        let stored = self.find_stored_stages(&stages);
         let last = stages.len() - 1;
         let mut tokens = BTreeMap::new();
         for stage in 0..last {
-            if let Some(reduces) = self.reduces(stage) {
+            if let Some(reduces) = self.reduce_partition_count(stage) {
                 tokens.entry(reduces).or_insert(token_table(reduces)?);
             }
         }
@@ -49,14 +49,14 @@ impl Lowering<'_> {
         };
         (0..=last)
             .filter(|stage| *stage == last || stored[*stage])
-            .map(|stage| context.tree(stage, true))
+            .map(|stage| context.build_plan(stage, true))
             .collect()
     }
 
     /// Returns which stages write their blocks to the store. A plan is a tree, so a stage that two
     /// others read would run twice. Also, a task receives only the blocks of its own partition, so
     /// tasks that need blocks of other partitions read them from the store.
-    fn stored(&self, stages: &[StagePlan]) -> Vec<bool> {
+    fn find_stored_stages(&self, stages: &[StagePlan]) -> Vec<bool> {
         let mut readers = vec![0; stages.len()];
         let mut stored = vec![false; stages.len()];
         for (number, stage) in stages.iter().enumerate() {
@@ -69,7 +69,7 @@ impl Lowering<'_> {
         stored
     }
 
-    fn reduces(&self, stage: usize) -> Option<usize> {
+    fn reduce_partition_count(&self, stage: usize) -> Option<usize> {
         self.job.reduces(self.job.shuffle(StageId(stage))?)
     }
 }
@@ -82,18 +82,18 @@ struct Stages<'a> {
 }
 
 impl Stages<'_> {
-    fn tree(&self, stage: usize, root: bool) -> Result<Arc<dyn ExecutionPlan>> {
+    fn build_plan(&self, stage: usize, root: bool) -> Result<Arc<dyn ExecutionPlan>> {
         let StagePlan { tasks, parents, .. } = &self.stages[stage];
         let mut children = Vec::new();
         for parent in parents.iter().filter(|parent| !self.stored[parent.0]) {
             let token = Arc::new(Column::new("token", TOKEN));
             children.push(Arc::new(RepartitionExec::try_new(
-                self.tree(parent.0, false)?,
+                self.build_plan(parent.0, false)?,
                 Partitioning::Hash(vec![token], *tasks),
             )?) as Arc<dyn ExecutionPlan>);
         }
         if children.is_empty() {
-            children.push(source(*tasks)?);
+            children.push(partition_source(*tasks)?);
         }
         let Lowering {
             job,
@@ -104,7 +104,7 @@ impl Stages<'_> {
         } = self.lowering;
         let tokens = self
             .lowering
-            .reduces(stage)
+            .reduce_partition_count(stage)
             .filter(|_| !root)
             .map_or_else(Vec::new, |reduces| self.tokens[&reduces].clone());
         let shuffle = |parent: &StageId| job.shuffle(*parent).map(|shuffle| shuffle.0);
@@ -128,7 +128,7 @@ impl Stages<'_> {
 
 /// Builds a source with one row per task, which contains only the partition number. This is the
 /// only kind of source for which Ballista limits each task to its own partition.
-fn source(tasks: usize) -> Result<Arc<dyn ExecutionPlan>> {
+fn partition_source(tasks: usize) -> Result<Arc<dyn ExecutionPlan>> {
     let partition = |reduce: usize| {
         let row = Row {
             shuffle: NO_SHUFFLE,
@@ -147,7 +147,8 @@ fn source(tasks: usize) -> Result<Arc<dyn ExecutionPlan>> {
     )?)
 }
 
-/// For each partition, the smallest token that Ballista hashes to it.
+/// Returns, for each partition, the smallest token that Ballista's hash partitioning sends to that
+/// partition.
 fn token_table(partitions: usize) -> Result<Vec<i32>> {
     let token = Arc::new(Column::new("token", TOKEN));
     let mut table: Vec<Option<i32>> = vec![None; partitions];
@@ -167,7 +168,7 @@ fn token_table(partitions: usize) -> Result<Vec<i32>> {
         let mut partitioner = BatchPartitioner::try_new(hash, Time::new(), 0, 1)?;
         partitioner.partition(to_batch(&rows)?, |partition, batch| {
             let mut sorted = BTreeMap::new();
-            crate::rows::sort_in(&batch, &mut sorted)?;
+            crate::rows::group_by_partition(&batch, &mut sorted)?;
             for row in sorted.into_values().flatten() {
                 table[partition].get_or_insert(row.token);
             }

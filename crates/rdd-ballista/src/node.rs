@@ -20,7 +20,7 @@ use datafusion_proto::physical_plan::{PhysicalExtensionCodec, PhysicalProtoConve
 use futures::StreamExt;
 
 use crate::registry::Registry;
-use crate::rows::{schema, sort_in, to_batch};
+use crate::rows::{group_by_partition, schema, to_batch};
 use crate::work::Work;
 
 /// Runs the tasks of one stage on the blocks of its child nodes.
@@ -124,7 +124,7 @@ impl ExecutionPlan for RddExec {
             let mut rows = BTreeMap::new();
             for mut input in inputs {
                 while let Some(batch) = input.next().await {
-                    sort_in(&batch?, &mut rows)?;
+                    group_by_partition(&batch?, &mut rows)?;
                 }
             }
             // Run on a blocking thread, because closures may compute for a long time and accesses

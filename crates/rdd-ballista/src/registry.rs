@@ -12,8 +12,8 @@ use crate::error::Error;
 
 type Build = dyn Fn(&Context, &[u8]) -> Job + Send + Sync;
 
-/// The jobs that driver, scheduler and executors share. All of them must be built from the same
-/// source code.
+/// The set of jobs that the driver, the scheduler and the executors share. All three programs must
+/// be built from the same source code.
 #[deprecated(
     since = "0.1.0",
     note = "start `rdd-ballista cluster`, and use `rdd::Context::connect`"

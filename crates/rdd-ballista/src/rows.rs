@@ -26,7 +26,8 @@ pub(crate) struct Row {
     pub(crate) block: Vec<u8>,
 }
 
-/// Marks rows of sources, which contain only a partition number, and rows of results.
+/// The value of [`Row::shuffle`] in rows that belong to no shuffle: source rows, which hold only a
+/// partition number, and result rows.
 pub(crate) const NO_SHUFFLE: u64 = u64::MAX;
 /// The column that Ballista hashes.
 pub(crate) const TOKEN: usize = 3;
@@ -56,8 +57,8 @@ pub(crate) fn to_batch(rows: &[Row]) -> Result<RecordBatch> {
     Ok(RecordBatch::try_new(schema(), columns)?)
 }
 
-/// Adds the rows of a batch, grouped by the partition that reads them.
-pub(crate) fn sort_in(
+/// Adds the rows of `batch` to `rows`, grouped by the partition that reads them.
+pub(crate) fn group_by_partition(
     batch: &RecordBatch,
     rows: &mut BTreeMap<u32, Vec<Row>>,
 ) -> Result<(), Error> {

@@ -58,8 +58,8 @@ pub struct Executor<'a> {
     pub scheduler: SocketAddr,
     /// Address where other executors fetch blocks. The scheduler uses the next port.
     pub address: SocketAddr,
-    /// Number of concurrent tasks. With only one, Ballista 55 loses the slot when another executor
-    /// fails.
+    /// Number of concurrent tasks. Avoid 1, because Ballista 55 loses an executor's only slot when
+    /// another executor fails.
     pub slots: usize,
     /// Folder for blocks.
     pub folder: &'a Path,

@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::registry::Registry;
 use crate::rows::{NO_SHUFFLE, Row};
 
-/// A stage as it is sent to executors.
+/// The description of a stage that is sent to executors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Work {
     pub(crate) job: String,
@@ -28,8 +28,8 @@ pub(crate) struct Work {
     pub(crate) store: String,
     /// Shuffles whose blocks are in the store.
     pub(crate) stored: Vec<u64>,
-    /// For each partition of the shuffle that this stage writes, a token that Ballista hashes to
-    /// it. Empty if the blocks are written to the store.
+    /// For each partition of the shuffle that this stage writes, a token that Ballista's hash
+    /// partitioning sends to that partition. Empty if the blocks are written to the store.
     pub(crate) tokens: Vec<i32>,
 }
 
@@ -71,12 +71,12 @@ impl Work {
                     partition: partition as usize,
                     source,
                 })?;
-            made.extend(self.rows(job, partition, &outputs, &*store)?);
+            made.extend(self.output_rows(job, partition, &outputs, &*store)?);
         }
         Ok(made)
     }
 
-    fn rows(
+    fn output_rows(
         &self,
         job: &Job,
         partition: u32,
@@ -128,7 +128,7 @@ impl Work {
         format!("{}/shuffle-{}/{map}-{reduce}", self.folder(), shuffle.0)
     }
 
-    fn kept_name(&self, rdd: RddId, partition: usize) -> String {
+    fn persisted_partition_name(&self, rdd: RddId, partition: usize) -> String {
         format!("{}/rdd-{}/{partition}", self.folder(), rdd.0)
     }
 
@@ -180,14 +180,18 @@ impl TaskEnv for Env<'_> {
 
     /// Persisted partitions are in the store, regardless of their storage level.
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
-        let bytes = self.store.read(&self.work.kept_name(rdd, partition)).ok()?;
+        let bytes = self
+            .store
+            .read(&self.work.persisted_partition_name(rdd, partition))
+            .ok()?;
         Some(Block::Bytes(bytes.into()))
     }
 
     fn cache(&self, rdd: RddId, partition: usize, _: StorageLevel, values: Output) {
         // Ignore errors, because a block that was not stored is recomputed.
-        let _ = self
-            .store
-            .write(&self.work.kept_name(rdd, partition), &values.bytes());
+        let _ = self.store.write(
+            &self.work.persisted_partition_name(rdd, partition),
+            &values.bytes(),
+        );
     }
 }

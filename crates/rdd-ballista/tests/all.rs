@@ -1,5 +1,5 @@
 //! Runs the tests of `rdd` and its examples on real clusters. Cargo builds them in their own
-//! workspace, so they are the very programs that also run on threads.
+//! workspace, so these are the same binaries that also run locally on threads.
 
 mod named_jobs;
 mod namespaces;

@@ -101,7 +101,8 @@ fn cluster_without_executors_fails_the_action() {
     assert!(stderr.contains("the cluster has no executor"), "{stderr}");
 }
 
-/// In each lineage a task kills its executor, which this test replaces.
+/// In each lineage, one task kills its executor. The test starts a replacement for each executor
+/// that dies.
 #[test]
 fn seeded_lineages_survive_killed_executors() {
     let (tests, (cluster, address)) = (program("all"), Server::cluster("127.0.0.1:0", "0"));

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_rdd-ballista");
 
-/// The executable of an example, or of `rdd`'s tests for `all`.
+/// Returns the path of an example's executable. The name `all` selects the test binary of `rdd`.
 pub(crate) fn program(name: &str) -> PathBuf {
     static ARTIFACTS: LazyLock<Vec<Value>> = LazyLock::new(|| {
         let messages = succeed(
@@ -41,7 +41,8 @@ pub(crate) fn program(name: &str) -> PathBuf {
         .into()
 }
 
-/// A command of a user with this configuration directory, and no other settings.
+/// Creates a command that uses `configuration` as the user's configuration directory, and inherits
+/// no other credentials setting.
 pub(crate) fn as_user(configuration: &Path, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command
@@ -50,7 +51,7 @@ pub(crate) fn as_user(configuration: &Path, program: impl AsRef<OsStr>) -> Comma
     command
 }
 
-/// Returns the standard output of a command that must succeed.
+/// Runs a command, asserts that it succeeds, and returns its standard output.
 pub(crate) fn succeed(command: &mut Command) -> String {
     let output = command.output().unwrap();
     let [stdout, stderr] =
@@ -59,7 +60,8 @@ pub(crate) fn succeed(command: &mut Command) -> String {
     stdout.into_owned()
 }
 
-/// Polls a state of another process. The limit only ends a test that would hang.
+/// Polls until `condition` holds. The timeout is generous, and serves only to fail a test that
+/// would otherwise hang.
 pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
@@ -116,7 +118,8 @@ impl Server {
         Gateway::connect_with(parse_address(address).unwrap(), &self.credentials()).unwrap()
     }
 
-    /// A command of the user who started this cluster.
+    /// Creates a command with the configuration directory of this cluster, and so with its
+    /// credentials.
     pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
         as_user(self.directory.path(), program)
     }

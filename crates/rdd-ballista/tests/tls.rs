@@ -23,7 +23,8 @@ fn issue(configuration: &Path, target: &Path) {
     );
 }
 
-/// Whether a server sends data to a TLS client that trusts it, and has the certificate in `own`.
+/// Connects to a server over TLS, and returns whether the server sends any data. The client trusts
+/// the CA in the directory `trusted`, and presents the certificate in `own`, if given.
 fn is_served(address: &str, is_gateway: bool, trusted: &Path, own: Option<&Path>) -> bool {
     let certificate = |path| CertificateDer::from_pem_file(path).unwrap();
     let mut roots = rustls::RootCertStore::empty();

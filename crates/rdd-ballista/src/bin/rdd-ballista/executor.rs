@@ -32,7 +32,7 @@ use tokio::task::spawn_blocking;
 use crate::flight::BlockFiles;
 use crate::plan::Codec;
 use crate::workers::Workers;
-use crate::{grpc, listen, slots};
+use crate::{grpc, listen, slots_per_executor};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -67,7 +67,7 @@ pub(crate) async fn serve(
 
     let listener = listen(SocketAddr::new(own_ip, args.port))?;
     let own = listener.local_addr()?;
-    let executor = new_executor(own, directory, slots(args.slots, 1))?;
+    let executor = new_executor(own, directory, slots_per_executor(args.slots, 1))?;
     let service = create_grpc_server(&GrpcServerConfig::default()).add_service(
         FlightServiceServer::new(BallistaFlightService::new(executor.work_dir.clone())),
     );

@@ -167,8 +167,8 @@ impl Client {
             Request::AwaitEnd => {
                 match &self.session {
                     Some(session) if !self.is_owner => *session.ended.wait(),
-                    // For an executor, block until it disconnects. It stays connected to detect the
-                    // exit of this process.
+                    // Otherwise block until the peer disconnects. An executor keeps this connection
+                    // open to detect when this process exits.
                     _ => _ = self.stream.socket().peek(&mut [0])?,
                 }
                 self.reply(())

@@ -40,7 +40,8 @@ pub(crate) async fn serve(
     router.serve_with_incoming(accepted).await
 }
 
-/// Returns `None` if the handshake fails.
+/// Performs the server's TLS handshake on an accepted socket. Returns `None` if the handshake fails
+/// or times out.
 async fn accept(
     socket: io::Result<TcpStream>,
     credentials: Credentials,

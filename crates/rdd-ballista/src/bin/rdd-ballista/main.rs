@@ -150,7 +150,7 @@ async fn cluster(
     ));
     let mut executors = Vec::new();
     for _ in 0..args.executors {
-        let slots = slots(args.slots, args.executors).to_string();
+        let slots = slots_per_executor(args.slots, args.executors).to_string();
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["executor", &address, "--slots", &slots]);
         command.arg("--directory").arg(directory).envs(variable);
@@ -202,7 +202,7 @@ fn next_port(port: u16) -> Result<u16> {
     next.context("the next port is needed too: choose one below 65535")
 }
 
-fn slots(chosen: Option<NonZeroU16>, executors: u16) -> usize {
+fn slots_per_executor(chosen: Option<NonZeroU16>, executors: u16) -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     chosen.map_or(processors.div_ceil(executors.into()), |slots| {
         slots.get().into()
@@ -217,7 +217,7 @@ fn private_directory(parent: &Path) -> Result<tempfile::TempDir> {
     directory.with_context(|| format!("cannot create a directory in {}", parent.display()))
 }
 
-/// A number that names a session or file, also across restarts.
+/// Returns a random ID for a session or file, so that IDs do not repeat after a restart.
 fn random_number() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().1
 }

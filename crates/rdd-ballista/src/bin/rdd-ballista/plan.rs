@@ -1,5 +1,6 @@
-//! The physical plan of a stage: one row per partition number, and a node that passes each to a
-//! worker. It outputs no rows, since blocks must outlive the job.
+//! The physical plan of a stage: a source with one row per partition number, and a node that passes
+//! each number to a worker. The plan outputs no rows, because the blocks must outlive the Ballista
+//! job.
 
 use std::fmt;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::workers::Workers;
 /// Prefix of a serialized node. No protobuf message starts with field number 0.
 const MAGIC: &[u8] = b"\0rdd2";
 
-/// Names the description of a stage at the gateway.
+/// Identifies a submitted stage, whose description the gateway holds.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Submission {
     pub(crate) session: u64,
@@ -47,13 +48,13 @@ impl Submission {
             let column = Arc::new(UInt64Array::from(vec![*partition]));
             batches.push(vec![RecordBatch::try_new(schema.clone(), vec![column])?]);
         }
-        self.node(
+        self.stage_node(
             &[MemorySourceConfig::try_new_exec(&batches, schema, None)?],
             None,
         )
     }
 
-    fn node(
+    fn stage_node(
         self,
         inputs: &[Arc<dyn ExecutionPlan>],
         workers: Option<Arc<Workers>>,
@@ -73,7 +74,7 @@ impl Submission {
 struct StageExec {
     submission: Submission,
     input: Arc<dyn ExecutionPlan>,
-    /// `None` in the scheduler.
+    /// The executor's workers; `None` in the scheduler.
     workers: Option<Arc<Workers>>,
 }
 
@@ -107,7 +108,7 @@ impl ExecutionPlan for StageExec {
         self: Arc<Self>,
         children: Vec<Arc<dyn ExecutionPlan>>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
-        self.submission.node(&children, self.workers.clone())
+        self.submission.stage_node(&children, self.workers.clone())
     }
 
     fn execute(
@@ -162,7 +163,9 @@ impl PhysicalExtensionCodec for Codec {
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         match bytes.strip_prefix(MAGIC) {
-            Some(bytes) => from_bytes::<Submission>(bytes)?.node(inputs, self.workers.clone()),
+            Some(bytes) => {
+                from_bytes::<Submission>(bytes)?.stage_node(inputs, self.workers.clone())
+            }
             None => self.others.try_decode(bytes, inputs, context, converter),
         }
     }

@@ -92,7 +92,8 @@ fn has_files(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-/// Creates a private directory with a new certificate and one more file, as a whole.
+/// Atomically creates the private directory `target`, which holds the CA's certificate, a newly
+/// issued certificate with its key, and the file `extra`.
 fn write_credentials(
     target: &Path,
     authority_pem: &[u8],

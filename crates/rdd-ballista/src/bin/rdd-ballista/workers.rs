@@ -74,14 +74,15 @@ impl Workers {
         Gateway::connect_with(&self.gateway, &self.credentials)
     }
 
-    /// Runs a task. Its failure goes to the driver, since Ballista would abort the whole stage.
+    /// Runs a task. A failure is reported to the driver and not to Ballista, which would abort the
+    /// whole stage.
     pub(crate) fn run(self: &Arc<Self>, submission: Submission, partition: u64) {
         let Err(error) = self.try_run(submission, partition) else {
             return;
         };
         let message = format!("executor {}: {error:#}", self.files.address);
         let reported = self.connect().and_then(|gateway| {
-            // No report is needed if the program has ended.
+            // Skip the report if the session is gone, because its program has then ended.
             let Ok(mut gateway) = gateway.in_session(submission.session) else {
                 return Ok(());
             };
