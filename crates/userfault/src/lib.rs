@@ -107,7 +107,7 @@ impl Userfaultfd {
 
     /// Leaves the faults of `pages` to the kernel again, and wakes the threads that wait for them.
     pub fn unregister(&self, pages: Pages) -> Result<()> {
-        // SAFETY: memory is unchanged.
+        // SAFETY: this request does not change the contents of memory.
         unsafe { self.request::<UNREGISTER, raw::uffdio_range>(&mut pages.into()) }
     }
 
@@ -134,7 +134,7 @@ impl Userfaultfd {
 
     /// Makes the threads that wait for `pages` retry their access.
     pub fn wake(&self, pages: Pages) -> Result<()> {
-        // SAFETY: memory is unchanged.
+        // SAFETY: this request does not change the contents of memory.
         unsafe { self.request::<WAKE, raw::uffdio_range>(&mut pages.into()) }
     }
 
@@ -156,7 +156,8 @@ impl Userfaultfd {
             };
             // SAFETY: the source is `bytes`, and the caller vouches for the destination.
             let result = unsafe { self.request::<COPY, _>(&mut argument) };
-            // After an error, this is negative, or the number of bytes that were copied before it.
+            // After an error, `argument.copy` is either negative or the number of bytes copied
+            // before the error.
             done += usize::try_from(argument.copy).unwrap_or(0);
             match result {
                 Ok(()) | Err(Errno::AGAIN) => {}
@@ -180,7 +181,7 @@ impl Userfaultfd {
             zeropage: 0,
         };
         // SAFETY: guaranteed by the caller.
-        match repeat(|| unsafe { self.request::<ZEROPAGE, _>(&mut argument) }) {
+        match retry_on_eagain(|| unsafe { self.request::<ZEROPAGE, _>(&mut argument) }) {
             Err(Errno::EXIST) => Ok(false),
             result => result.map(|()| true),
         }
@@ -194,7 +195,7 @@ impl Userfaultfd {
             mapped: 0,
         };
         // SAFETY: the page gets the contents that it would have without a userfaultfd.
-        repeat(|| unsafe { self.request::<CONTINUE, _>(&mut argument) })
+        retry_on_eagain(|| unsafe { self.request::<CONTINUE, _>(&mut argument) })
     }
 
     /// Sets or clears write protection. Clearing it wakes the threads that wait for `pages`.
@@ -203,8 +204,8 @@ impl Userfaultfd {
             range: pages.into(),
             mode: if is_writable { 0 } else { WRITEPROTECT_MODE_WP },
         };
-        // SAFETY: memory is unchanged.
-        repeat(|| unsafe { self.request::<WRITEPROTECT, _>(&mut argument) })
+        // SAFETY: this request does not change the contents of memory.
+        retry_on_eagain(|| unsafe { self.request::<WRITEPROTECT, _>(&mut argument) })
     }
 
     /// Makes all accesses to one unmapped page raise `SIGBUS`.
@@ -215,7 +216,7 @@ impl Userfaultfd {
             updated: 0,
         };
         // SAFETY: the kernel accepts only registered pages, whose users tolerate the signal.
-        repeat(|| unsafe { self.request::<POISON, _>(&mut argument) })
+        retry_on_eagain(|| unsafe { self.request::<POISON, _>(&mut argument) })
     }
 
     /// # Safety
@@ -232,7 +233,7 @@ impl Userfaultfd {
 
 /// Retries `request` while it fails with `EAGAIN`, which the kernel returns while the process's
 /// mappings are changing.
-fn repeat(mut request: impl FnMut() -> Result<()>) -> Result<()> {
+fn retry_on_eagain(mut request: impl FnMut() -> Result<()>) -> Result<()> {
     loop {
         match request() {
             Err(Errno::AGAIN) => std::thread::yield_now(),

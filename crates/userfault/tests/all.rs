@@ -1,4 +1,5 @@
-//! Missing pages. The tests of `page-dsm` cover minor faults, write protection and poison.
+//! Tests the handling of missing pages. The tests of `page-dsm` cover minor faults, write
+//! protection and poisoning.
 #![cfg(target_os = "linux")]
 
 use std::sync::atomic::{AtomicU8, Ordering};
