@@ -14,13 +14,13 @@ type Capabilities = std::convert::Infallible;
 pub fn describe(processors: u8, pci: PciRoot, iommu: Option<&Capabilities>) -> AcpiTables {
     let tables = AcpiTables::new(processors).with_pci(pci);
     match iommu {
-        Some(capabilities) => tables.with_table(remapping_table(capabilities)),
+        Some(capabilities) => tables.with_table(dmar_table(capabilities)),
         None => tables,
     }
 }
 
 #[cfg(feature = "iommu")]
-fn remapping_table(capabilities: &Capabilities) -> Vec<u8> {
+fn dmar_table(capabilities: &Capabilities) -> Vec<u8> {
     use crate::layout::{IOAPIC_ID, IOAPIC_SOURCE, IOMMU};
 
     let source = vtd::SourceId(IOAPIC_SOURCE);
@@ -30,6 +30,6 @@ fn remapping_table(capabilities: &Capabilities) -> Vec<u8> {
 }
 
 #[cfg(not(feature = "iommu"))]
-fn remapping_table(capabilities: &Capabilities) -> Vec<u8> {
+fn dmar_table(capabilities: &Capabilities) -> Vec<u8> {
     match *capabilities {}
 }

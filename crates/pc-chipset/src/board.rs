@@ -240,7 +240,7 @@ impl Board {
     ///
     /// If there is no such vCPU, or `sharers` is zero.
     pub fn switch_to(&mut self, processor: usize, retired: u64, sharers: u64) {
-        self.clock.switch(retired, sharers);
+        self.clock.switch_vcpu(retired, sharers);
         self.interrupts.select(processor);
     }
 

@@ -54,16 +54,16 @@ impl InstructionClock {
 
     /// Switches to a vCPU that has retired `retired` instructions, one of `sharers` time-sliced
     /// vCPUs. Rounding loses less than a nanosecond.
-    pub(super) fn switch(&mut self, retired: u64, sharers: u64) {
+    pub(super) fn switch_vcpu(&mut self, retired: u64, sharers: u64) {
         assert!(sharers > 0, "at least one processor runs");
         self.base_ns = self.now();
         (self.from, self.retired) = (retired, retired);
         self.sharers = sharers;
     }
 
-    /// Changes the time of the following instructions.
+    /// Sets the time that each instruction takes from now on.
     pub(super) fn set_rate(&mut self, ns_per_instruction: NonZeroU16) {
-        self.switch(self.retired, self.sharers);
+        self.switch_vcpu(self.retired, self.sharers);
         self.ns_per_instruction = ns_per_instruction.get().into();
     }
 
@@ -102,7 +102,7 @@ impl InstructionClock {
     }
 
     /// The instruction count at which the clock reaches `ns`.
-    pub(super) fn instruction_at(&self, ns: u64) -> u64 {
+    pub(super) fn instruction_count_at(&self, ns: u64) -> u64 {
         let wait = ns.saturating_sub(self.base_ns).saturating_mul(self.sharers);
         let instructions = wait.div_ceil(self.ns_per_instruction);
         self.from.saturating_add(instructions)
@@ -159,27 +159,30 @@ mod tests {
     fn clock_time_is_instruction_time_plus_skipped_time() {
         let mut clock = InstructionClock::new(10);
         clock.set_retired(5);
-        assert_eq!((clock.now(), clock.instruction_at(101)), (50, 11));
+        assert_eq!((clock.now(), clock.instruction_count_at(101)), (50, 11));
         clock.skip_to(1_000);
-        assert_eq!((clock.now(), clock.instruction_at(1_000)), (1_000, 5));
+        assert_eq!((clock.now(), clock.instruction_count_at(1_000)), (1_000, 5));
         clock.skip_to(3);
         clock.set_retired(6);
         assert_eq!(clock.now(), 1_010);
         assert_eq!(clock.linear_form(), Some((950, 10)));
         clock.set_rate(NonZeroU16::MIN);
         clock.set_retired(9);
-        assert_eq!((clock.now(), clock.instruction_at(1_020)), (1_013, 16));
+        assert_eq!(
+            (clock.now(), clock.instruction_count_at(1_020)),
+            (1_013, 16)
+        );
     }
 
     #[test]
     fn time_sliced_vcpus_share_clock() {
         let mut clock = InstructionClock::new(10);
-        clock.switch(0, 3);
+        clock.switch_vcpu(0, 3);
         clock.set_retired(100);
-        assert_eq!((clock.now(), clock.instruction_at(400)), (333, 120));
-        clock.switch(7_000, 2);
-        assert_eq!((clock.now(), clock.instruction_at(333)), (333, 7_000));
-        let due = clock.instruction_at(1_000);
+        assert_eq!((clock.now(), clock.instruction_count_at(400)), (333, 120));
+        clock.switch_vcpu(7_000, 2);
+        assert_eq!((clock.now(), clock.instruction_count_at(333)), (333, 7_000));
+        let due = clock.instruction_count_at(1_000);
         clock.set_retired(due - 1);
         assert!(clock.now() < 1_000);
         clock.set_retired(due);

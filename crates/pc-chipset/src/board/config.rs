@@ -32,7 +32,7 @@ pub enum Chipset {
     Acpi,
 }
 
-/// The names of earlier releases.
+/// Aliases for the variant names of earlier releases.
 impl Chipset {
     /// [`Legacy`](Self::Legacy).
     pub const M0: Self = Self::Legacy;
@@ -211,8 +211,13 @@ impl Board {
         self.pci.honour_low_address_bits();
         self.add_builtin(DeviceKind::Test, TestDevice::new());
         let make = |socket: &Socket| Edu::new(socket.memory(ram)).with_claims();
-        self.put_at(slot(EDU_SLOT), EDU_IRQ, Some(DeviceKind::Test), make)
-            .expect("the board has PCI, and the slot is free");
+        self.put_at(
+            bdf_on_bus_0(EDU_SLOT),
+            EDU_IRQ,
+            Some(DeviceKind::Test),
+            make,
+        )
+        .expect("the board has PCI, and the slot is free");
     }
 
     /// Assigns a PCI function, backed by another process or by host hardware, to the guest.
@@ -231,7 +236,7 @@ impl Board {
             self.device::<Assigned>().is_none(),
             "only one device can be assigned"
         );
-        let place = slot(ASSIGNED_SLOT);
+        let place = bdf_on_bus_0(ASSIGNED_SLOT);
         let assigned = Assigned::new(config, &self.socket(place))?;
         self.written.pin();
         self.put_at(place, ASSIGNED_IRQ, Some(DeviceKind::Assigned), |_| {
@@ -242,7 +247,7 @@ impl Board {
     }
 }
 
-fn slot(device: u8) -> Bdf {
+fn bdf_on_bus_0(device: u8) -> Bdf {
     Bdf::new(0, device, 0).expect("a place on bus 0")
 }
 

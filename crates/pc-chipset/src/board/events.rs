@@ -72,7 +72,8 @@ impl Board {
         self.interrupts.set_lines(self.slots.lines());
         #[cfg(feature = "iommu")]
         if let Some(remapping) = &self.remapping {
-            // `set_lines` has drained the IOMMU's invalidation events.
+            // The `set_lines` call above has drained the IOMMU's invalidation events, so the list
+            // of changed scopes is up to date.
             let changed = remapping.take_changed();
             if !changed.is_empty() {
                 for slot in self.slots.iter_mut() {

@@ -28,18 +28,18 @@ impl std::error::Error for DeviceFailure {}
 impl Board {
     /// Takes each device's most recent error since the last call.
     pub fn take_failures(&mut self) -> Vec<DeviceFailure> {
-        self.failures(|device| device.take_error())
+        self.collect_failures(|device| device.take_error())
     }
 
     /// Flushes all devices at shutdown, which makes in-place disk writes durable. Returns the flush
     /// errors and any errors since the last [`take_failures`](Self::take_failures).
     pub fn finish(&mut self) -> Vec<DeviceFailure> {
         let mut failures = self.take_failures();
-        failures.extend(self.failures(|device| device.finish().err()));
+        failures.extend(self.collect_failures(|device| device.finish().err()));
         failures
     }
 
-    fn failures(
+    fn collect_failures(
         &mut self,
         ask: impl Fn(&mut dyn HostSide) -> Option<io::Error>,
     ) -> Vec<DeviceFailure> {

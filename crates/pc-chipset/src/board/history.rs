@@ -19,7 +19,7 @@ pub(super) struct InterruptTrace {
     since: [Option<u64>; 256],
     /// The vCPU is halted.
     pub(super) idle: bool,
-    /// The last event sent an IPI.
+    /// Whether the last recorded event was the sending of an IPI.
     sent: bool,
 }
 
@@ -84,9 +84,9 @@ impl InterruptTrace {
         });
     }
 
-    /// Records delivery of `vector`. A delay of one in-flight instruction does not count as
-    /// waiting.
-    fn take(&mut self, vector: u8, clock: &InstructionClock) {
+    /// Records the delivery of `vector`, and whether the interrupt had to wait. A delay of one
+    /// instruction, which was already executing, does not count as waiting.
+    fn record_delivery(&mut self, vector: u8, clock: &InstructionClock) {
         let since = self.since[usize::from(vector)].take();
         let waited = since.is_some_and(|since| clock.retired() > since + 1);
         self.push(ApicEvent::Take { vector, waited });
@@ -148,7 +148,7 @@ impl Board {
             if vector == ApicEvent::EXTERNAL {
                 history.external = false;
             }
-            history.take(vector, &self.clock);
+            history.record_delivery(vector, &self.clock);
         }
     }
 

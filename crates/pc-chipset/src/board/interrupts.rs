@@ -62,7 +62,7 @@ impl Interrupts {
             }
         });
         Self {
-            pic: prepared_pic(chipset),
+            pic: initial_pic(chipset),
             apics,
             lines: 0,
             requested: false,
@@ -103,7 +103,7 @@ impl Interrupts {
         self.requested = match &mut self.apics {
             None => self.pic.intr(),
             Some(apics) => {
-                apics.drain();
+                apics.deliver_ioapic_messages();
                 // The PIC is wired only to the BSP.
                 apics.lapics[0].set_lint(0, self.pic.intr());
                 apics.lapic().pending().is_some()
@@ -158,7 +158,7 @@ impl Interrupts {
     }
 
     /// The APIC mapped at `gpa`, and the offset into its registers.
-    pub(super) fn window(&self, gpa: u64) -> Option<(ApicRegion, u64)> {
+    pub(super) fn apic_at(&self, gpa: u64) -> Option<(ApicRegion, u64)> {
         let apics = self.apics.as_ref()?;
         let within =
             |base: u64, length: u64| gpa.checked_sub(base).filter(|&offset| offset < length);
@@ -185,7 +185,7 @@ impl Interrupts {
         match window {
             ApicRegion::LocalApic => {
                 let output = apics.lapic_mut().write(offset, data);
-                apics.route(output);
+                apics.route_lapic_output(output);
             }
             ApicRegion::IoApic => apics.ioapic.write(offset, data),
         }
@@ -203,14 +203,14 @@ impl Interrupts {
         let Ok(output) = apics.lapic_mut().write_msr(index, value) else {
             return false;
         };
-        apics.route(output);
+        apics.route_lapic_output(output);
         self.propagate();
         true
     }
 }
 
-/// The 8259A pair as firmware leaves it.
-fn prepared_pic(chipset: Chipset) -> I8259Pair {
+/// Creates the 8259A pair in the state in which firmware leaves it.
+fn initial_pic(chipset: Chipset) -> I8259Pair {
     let mut pic = I8259Pair::new();
     if chipset == Chipset::Acpi {
         // The SCI and PCI's interrupts are level triggered.
@@ -324,7 +324,7 @@ impl Apics {
         &mut self.lapics[self.current]
     }
 
-    fn route(&mut self, output: Option<Output>) {
+    fn route_lapic_output(&mut self, output: Option<Output>) {
         match output {
             Some(Output::EndOfInterrupt(vector)) => self.ioapic.end_of_interrupt(vector),
             Some(Output::Message(message)) => self.deliver(&message, Some(self.current)),
@@ -332,7 +332,7 @@ impl Apics {
         }
     }
 
-    fn drain(&mut self) {
+    fn deliver_ioapic_messages(&mut self) {
         let Self {
             lapics,
             ioapic,

@@ -140,12 +140,12 @@ impl Board {
     }
 
     pub(super) fn count(&mut self, device: DeviceKind, write: bool) {
-        self.exits[device as usize].add(write);
+        self.exits[device as usize].record_access(write);
     }
 }
 
 impl Exits {
-    pub(super) fn add(&mut self, write: bool) {
+    pub(super) fn record_access(&mut self, write: bool) {
         self.reads += u64::from(!write);
         self.writes += u64::from(write);
     }

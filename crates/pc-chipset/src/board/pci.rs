@@ -126,7 +126,7 @@ impl Board {
         read: impl FnOnce(&mut Pci, &mut [u8]),
     ) {
         let slot =
-            found.and_then(|(place, register)| Some((self.slots.of_function(place)?, register)));
+            found.and_then(|(place, register)| Some((self.slots.find_by_bdf(place)?, register)));
         let now = self.now();
         if let Some((slot, register)) = slot {
             let (device, mut context) = self.slots.slot(slot).with_context(now, &mut self.pci.bus);
@@ -156,7 +156,7 @@ impl Board {
         let Some((place, register)) = found else {
             return;
         };
-        let Some(slot) = self.slots.of_function(place) else {
+        let Some(slot) = self.slots.find_by_bdf(place) else {
             return;
         };
         self.slots.refresh_bars(&self.pci.bus);

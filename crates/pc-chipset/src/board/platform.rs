@@ -68,7 +68,7 @@ impl PortIo for Board {
 
 impl Mmio for Board {
     fn mmio_read(&mut self, gpa: u64, data: &mut [u8]) {
-        if let Some((window, offset)) = self.interrupts.window(gpa) {
+        if let Some((window, offset)) = self.interrupts.apic_at(gpa) {
             return self.controller_read(window, offset, data);
         }
         if let (Some(offset), Some(remapping)) = (Remapping::offset(gpa), &self.remapping) {
@@ -80,7 +80,7 @@ impl Mmio for Board {
             self.ecam_read(offset, data);
             return self.propagate();
         }
-        match self.slots.at_memory(gpa) {
+        match self.slots.find_by_mmio_address(gpa) {
             Some((slot, place)) => {
                 self.access(slot, false, |device, context| {
                     device.read(place, data, context);
@@ -98,7 +98,7 @@ impl Mmio for Board {
     }
 
     fn mmio_write(&mut self, gpa: u64, data: &[u8]) {
-        if let Some((window, offset)) = self.interrupts.window(gpa) {
+        if let Some((window, offset)) = self.interrupts.apic_at(gpa) {
             return self.controller_write(window, offset, data);
         }
         if let (Some(offset), Some(remapping)) = (Remapping::offset(gpa), &self.remapping) {
@@ -111,7 +111,7 @@ impl Mmio for Board {
             self.ecam_write(offset, data);
             return self.propagate();
         }
-        match self.slots.at_memory(gpa) {
+        match self.slots.find_by_mmio_address(gpa) {
             Some((slot, place)) => {
                 self.access(slot, true, |device, context| {
                     device.write(place, data, context);
@@ -238,7 +238,7 @@ impl Clock for Board {
             Some(_) => 0,
             None => self
                 .clock
-                .instruction_at(self.deadline_ns.min(self.alarm_ns)),
+                .instruction_count_at(self.deadline_ns.min(self.alarm_ns)),
         }
     }
 }
@@ -253,7 +253,7 @@ enum Target {
 
 impl Board {
     fn target(&self, port: u16) -> Target {
-        if let Some((slot, place)) = self.slots.at_port(port) {
+        if let Some((slot, place)) = self.slots.find_by_port(port) {
             Target::Slot(slot, place)
         } else if is_i8259(port) {
             Target::I8259
@@ -274,7 +274,7 @@ impl Board {
     ) -> u64 {
         let now = self.now();
         let found = self.slots.slot(slot);
-        found.exits.add(write);
+        found.exits.record_access(write);
         found.output.access_ns = self.port_ns;
         let (device, mut context) = found.with_context(now, &mut self.pci.bus);
         device.advance(&mut context);

@@ -211,7 +211,8 @@ impl Board {
         for number in 0..=virtual_functions {
             let place = Bdf::from_requester_id(physical.requester_id() + u16::from(number));
             self.put_at(place, SLOT_IRQ, None, |socket| make(number, socket))?;
-            self.slots.share((place, SLOT_IRQ), physical);
+            self.slots
+                .set_last_sriov_function((place, SLOT_IRQ), physical);
         }
         Ok(())
     }

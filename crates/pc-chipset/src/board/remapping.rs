@@ -107,7 +107,7 @@ impl Remapping {
     }
 
     /// Updates a device's shadow copy of its IOMMU mappings.
-    pub(crate) fn copy(
+    pub(crate) fn update_shadow(
         &self,
         shadow: &mut Shadow,
         scope: Scope,

@@ -15,7 +15,8 @@ use crate::layout::{
 const PCI_CONFIG_PORTS: [(u16, u16); 2] = [(0xcf8, 1), (0xcfc, 4)];
 
 impl Board {
-    /// Fails if `claims` overlap a range that is in use without being a device's fixed claim.
+    /// Fails if `claims` overlap the chipset's own registers or an assigned BAR. Overlaps with the
+    /// fixed claims of other devices are checked separately.
     pub(super) fn check_reserved(
         &self,
         device: &dyn Device,

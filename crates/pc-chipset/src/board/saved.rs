@@ -291,7 +291,7 @@ impl Board {
     /// The hashes of the devices' host files, by slot; see [`HostSide::contents`].
     pub fn contents(&mut self) -> Vec<(usize, u64)> {
         let slots = self.slots.iter_mut().enumerate();
-        let contents = slots.filter_map(|(index, slot)| Some((index, slot.contents()?)));
+        let contents = slots.filter_map(|(index, slot)| Some((index, slot.contents_hash()?)));
         contents.collect()
     }
 
@@ -303,7 +303,7 @@ impl Board {
     pub fn compare_contents(&mut self, saved: &[(usize, u64)]) -> Result<(), SaveError> {
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let saved = saved.iter().find(|(saved, _)| *saved == index);
-            if let (Some((_, saved)), Some(own)) = (saved, slot.contents())
+            if let (Some((_, saved)), Some(own)) = (saved, slot.contents_hash())
                 && *saved != own
             {
                 let device = slot.device().name().to_owned();

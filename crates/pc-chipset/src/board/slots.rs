@@ -38,7 +38,7 @@ pub(super) struct Slot {
     /// The category in [`Board::exits`](super::Board::exits).
     pub(super) kind: Option<DeviceKind>,
     pub(super) exits: Exits,
-    /// The asserted IRQ lines and the deadline, as of the last poll.
+    /// The device's asserted IRQ lines and next deadline, as of the last time that it was polled.
     lines: u32,
     deadline: u64,
 }
@@ -225,19 +225,19 @@ impl Slots {
     }
 
     /// The slot that handles `port`.
-    pub(super) fn at_port(&self, port: u16) -> Option<(usize, Place)> {
+    pub(super) fn find_by_port(&self, port: u16) -> Option<(usize, Place)> {
         if let Some((_, &slot)) = self.ports.device(PioAddress(port)) {
             return Some((slot, Place::Port(port)));
         }
-        self.window(port.into(), true)
+        self.find_by_window(port.into(), true)
     }
 
     /// The slot that handles an MMIO address.
-    pub(super) fn at_memory(&self, address: u64) -> Option<(usize, Place)> {
-        self.window(address, false)
+    pub(super) fn find_by_mmio_address(&self, address: u64) -> Option<(usize, Place)> {
+        self.find_by_window(address, false)
     }
 
-    fn window(&self, address: u64, ports: bool) -> Option<(usize, Place)> {
+    fn find_by_window(&self, address: u64, ports: bool) -> Option<(usize, Place)> {
         let mut windows = self.windows.iter();
         let window = windows.find(|w| w.ports == ports && (w.start..w.end).contains(&address))?;
         let place = match window.bar {
@@ -251,13 +251,13 @@ impl Slots {
     }
 
     /// The slot of the PCI function at `place`.
-    pub(super) fn of_function(&self, place: Bdf) -> Option<usize> {
+    pub(super) fn find_by_bdf(&self, place: Bdf) -> Option<usize> {
         let mut all = self.all.iter();
         all.position(|slot| slot.function.is_some_and(|(own, _)| own == place))
     }
 
     /// Marks the last added device as `function` of the SR-IOV NIC whose PF is at `adapter`.
-    pub(super) fn share(&mut self, function: (Bdf, u8), adapter: Bdf) {
+    pub(super) fn set_last_sriov_function(&mut self, function: (Bdf, u8), adapter: Bdf) {
         if let Some(slot) = self.all.last_mut() {
             (slot.function, slot.adapter) = (Some(function), Some(adapter));
         }
@@ -354,7 +354,7 @@ impl Slot {
     }
 
     /// The hash of the device's host files.
-    pub(super) fn contents(&mut self) -> Option<u64> {
+    pub(super) fn contents_hash(&mut self) -> Option<u64> {
         self.device.host()?.contents()
     }
 

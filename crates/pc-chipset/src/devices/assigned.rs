@@ -105,7 +105,7 @@ impl Assigned {
         for (number, word) in bytes.chunks_exact_mut(4).enumerate() {
             device.read(CONFIGURATION, number as u64 * 4, word, &NoMemory)?;
         }
-        let mut space = function(&bytes)?;
+        let mut space = config_space_from_header(&bytes)?;
         for bar in 0..6 {
             add_bar(&mut space, &bytes, bar, device.window(bar))?;
         }
@@ -333,7 +333,7 @@ impl PciFunction for Assigned {
             };
             // Ignore errors. If the tables cannot be shadowed, nothing is mapped and the guest sees
             // device errors.
-            let _ = remapping.copy(shadow, scope, &mut copy);
+            let _ = remapping.update_shadow(shadow, scope, &mut copy);
             self.failure = copy.done.err();
         }
     }
@@ -388,8 +388,9 @@ impl MappingObserver for DmaMapper<'_> {
     }
 }
 
-/// Copies the device's PCI header. BARs and supported capabilities are added separately.
-fn function(bytes: &[u8; 256]) -> Result<ConfigSpace, AssignError> {
+/// Creates a configuration space from the device's PCI header in `bytes`. BARs and supported
+/// capabilities are added separately.
+fn config_space_from_header(bytes: &[u8; 256]) -> Result<ConfigSpace, AssignError> {
     let word = |at: usize| u16::from_le_bytes([bytes[at], bytes[at + 1]]);
     if word(0) == u16::MAX {
         return Err(AssignError::Absent);

@@ -35,7 +35,10 @@ impl Trigger for NoTrigger {
 struct BlockingConsole(Console);
 
 impl BlockingConsole {
-    fn wait<T>(&mut self, mut step: impl FnMut(&mut Console) -> io::Result<T>) -> io::Result<T> {
+    fn retry_while_blocked<T>(
+        &mut self,
+        mut step: impl FnMut(&mut Console) -> io::Result<T>,
+    ) -> io::Result<T> {
         loop {
             match step(&mut self.0) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => thread::sleep(RETRY),
@@ -47,11 +50,11 @@ impl BlockingConsole {
 
 impl Write for BlockingConsole {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.wait(|console| console.write(bytes))
+        self.retry_while_blocked(|console| console.write(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.wait(|console| console.flush())
+        self.retry_while_blocked(|console| console.flush())
     }
 }
 
@@ -403,7 +406,7 @@ mod tests {
 
     #[test]
     fn output_retries_on_would_block() {
-        /// Refuses every other call.
+        /// A writer that fails with `WouldBlock` on every other call.
         struct Slow(std::sync::mpsc::Sender<u8>, bool);
         impl Write for Slow {
             fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

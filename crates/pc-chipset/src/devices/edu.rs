@@ -55,7 +55,7 @@ impl Edu {
         }
     }
 
-    fn start(&mut self, command: u64, master: bool) {
+    fn start_dma(&mut self, command: u64, master: bool) {
         let r = &mut self.registers;
         if command & START != 0 && master {
             let to_memory = command & TO_MEMORY != 0;
@@ -64,9 +64,9 @@ impl Edu {
             } else {
                 (r.destination, r.source)
             };
-            r.transfer(&self.memory, inside, GuestAddress(outside), to_memory);
+            r.transfer_dma(&self.memory, inside, GuestAddress(outside), to_memory);
             if command & INTERRUPT != 0 {
-                r.raise(DMA_CAUSE);
+                r.raise_interrupt(DMA_CAUSE);
             }
         }
         r.command = command & !START;
@@ -115,7 +115,7 @@ impl Device for Edu {
         bytes[..length].copy_from_slice(&data[..length]);
         let value = u64::from_le_bytes(bytes);
         match offset {
-            0x98 => self.start(value, board.is_bus_master()),
+            0x98 => self.start_dma(value, board.is_bus_master()),
             _ => self.registers.write(offset, value),
         }
     }
@@ -186,9 +186,9 @@ impl Registers {
         let word = u32::try_from(value & 0xffff_ffff).unwrap_or(0);
         match offset {
             0x04 => self.alive = word,
-            0x08 => self.compute(word),
+            0x08 => self.compute_factorial(word),
             0x20 => self.status = word & FACTORIAL_INTERRUPT,
-            0x60 => self.raise(word),
+            0x60 => self.raise_interrupt(word),
             0x64 => self.interrupts &= !word,
             0x80 => self.source = value,
             0x88 => self.destination = value,
@@ -197,22 +197,22 @@ impl Registers {
         }
     }
 
-    fn raise(&mut self, causes: u32) {
+    fn raise_interrupt(&mut self, causes: u32) {
         self.interrupts |= causes;
         self.raised |= causes != 0;
     }
 
-    fn compute(&mut self, number: u32) {
+    fn compute_factorial(&mut self, number: u32) {
         self.factorial = (1..=number)
             .take(FACTORIAL_STEPS)
             .fold(1, u32::wrapping_mul);
         if self.status & FACTORIAL_INTERRUPT != 0 {
-            self.raise(1);
+            self.raise_interrupt(1);
         }
     }
 
     /// Performs DMA. Transfers outside the buffer and memory faults are silently ignored.
-    fn transfer(
+    fn transfer_dma(
         &mut self,
         memory: &BusMemory,
         inside: u64,

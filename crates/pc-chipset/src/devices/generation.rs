@@ -36,8 +36,8 @@ impl GenerationId {
         device
     }
 
-    /// Changes the ID and notifies the guest. Call it after a restore, since a snapshot can be
-    /// restored many times.
+    /// Changes the ID and notifies the guest. Call it after every restore, so that VMs restored
+    /// from the same snapshot get different IDs.
     pub fn renew(&mut self, id: [u8; 16]) {
         self.write_id(id);
         self.status |= 1 << GENERATION_EVENT;

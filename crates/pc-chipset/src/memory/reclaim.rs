@@ -65,7 +65,7 @@ impl PageReclaimer {
         let first = region.start_addr().0;
         let mut at = pages.start;
         while at < pages.end {
-            let (is_own, end) = self.anonymous_run(at, pages.end);
+            let (is_own, end) = self.next_mapping_run(at, pages.end);
             let (is_zero, end) = match is_own {
                 true => (true, end),
                 false => {
@@ -79,7 +79,7 @@ impl PageReclaimer {
                 advise(region, &(at..end), Advice::LinuxDontNeed)?;
             } else {
                 self.record_anonymous(at..end)?;
-                replace(region, &(at..end))?;
+                replace_with_anonymous(region, &(at..end))?;
             }
             at = end;
         }
@@ -87,7 +87,7 @@ impl PageReclaimer {
     }
 
     /// Whether `at` is anonymously mapped, and where that changes, capped at `end`.
-    fn anonymous_run(&self, at: u64, end: u64) -> (bool, u64) {
+    fn next_mapping_run(&self, at: u64, end: u64) -> (bool, u64) {
         let next = self.own.iter().find(|own| own.end > at);
         match next {
             Some(own) if own.start <= at => (true, own.end.min(end)),
@@ -96,8 +96,8 @@ impl PageReclaimer {
         }
     }
 
-    /// Records a new anonymous range. Fails for an isolated range that is too small or exceeds the
-    /// mapping limit.
+    /// Records a new anonymous range. If it does not touch an existing one, this fails when the
+    /// range is too small or the limit on mappings has been reached.
     fn record_anonymous(&mut self, range: Range<u64>) -> io::Result<()> {
         let at = self.own.partition_point(|own| own.end < range.start);
         let joins = |own: &&Range<u64>| own.start <= range.end;
@@ -120,8 +120,8 @@ impl PageReclaimer {
     }
 }
 
-/// Whether the first page of a file range is zero, and where that run of zero or nonzero pages
-/// ends.
+/// Finds the run of zero or nonzero pages at the start of a file range. Returns whether the run is
+/// zero, and the offset at which it ends.
 fn zero_run(file: &File, pages: Range<u64>) -> io::Result<(bool, u64)> {
     let mut first = None;
     for at in pages.clone().step_by(PAGE) {
@@ -144,7 +144,7 @@ fn advise(region: &GuestRegionMmap, pages: &Range<u64>, advice: Advice) -> io::R
 }
 
 /// Replaces `pages` with a zeroed anonymous mapping.
-fn replace(region: &GuestRegionMmap, pages: &Range<u64>) -> io::Result<()> {
+fn replace_with_anonymous(region: &GuestRegionMmap, pages: &Range<u64>) -> io::Result<()> {
     let (at, length) = host_range(region, pages);
     let flags = MapFlags::PRIVATE | MapFlags::FIXED | MapFlags::NORESERVE;
     let access = ProtFlags::READ | ProtFlags::WRITE;
@@ -276,17 +276,17 @@ mod tests {
         reclaimer.record_anonymous(mapped..mapped + 4096).unwrap();
         reclaimer.record_anonymous(5 * mapped..8 * mapped).unwrap();
         assert_eq!(reclaimer.own, [0..mapped + 4096, 4 * mapped..9 * mapped]);
-        assert_eq!(reclaimer.anonymous_run(0, mapped), (true, mapped));
+        assert_eq!(reclaimer.next_mapping_run(0, mapped), (true, mapped));
         assert_eq!(
-            reclaimer.anonymous_run(2 * mapped, 9 * mapped),
+            reclaimer.next_mapping_run(2 * mapped, 9 * mapped),
             (false, 4 * mapped)
         );
         assert_eq!(
-            reclaimer.anonymous_run(4 * mapped, 10 * mapped),
+            reclaimer.next_mapping_run(4 * mapped, 10 * mapped),
             (true, 9 * mapped)
         );
         assert_eq!(
-            reclaimer.anonymous_run(9 * mapped, 10 * mapped),
+            reclaimer.next_mapping_run(9 * mapped, 10 * mapped),
             (false, 10 * mapped)
         );
     }

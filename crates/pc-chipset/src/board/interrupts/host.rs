@@ -122,7 +122,7 @@ mod tests {
     use super::*;
     use crate::board::{BoardConfig, Claims, Context, Device, Outcome, Place};
 
-    /// Writing 1 raises IRQ 7; writing 2 powers off.
+    /// A test device. Writing 1 to it raises IRQ 7, and writing 2 powers the VM off.
     struct IrqDevice(bool);
 
     impl Device for IrqDevice {

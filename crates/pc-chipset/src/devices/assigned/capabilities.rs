@@ -136,7 +136,7 @@ enum Part {
 /// Adds read-only copies of the vendor-specific capabilities, through which virtio drivers locate
 /// their registers. Skips those that do not fit.
 pub(super) fn add_vendor_capabilities(space: &mut ConfigSpace, bytes: &[u8; 256]) {
-    for at in list(bytes).filter(|&at| bytes[at] == VENDOR_SPECIFIC) {
+    for at in capability_offsets(bytes).filter(|&at| bytes[at] == VENDOR_SPECIFIC) {
         let length = usize::from(bytes[at + 2]);
         if let Some(contents) = bytes.get(at + 2..at + length) {
             let read_only = vec![0; contents.len()];
@@ -147,11 +147,11 @@ pub(super) fn add_vendor_capabilities(space: &mut ConfigSpace, bytes: &[u8; 256]
 
 /// The offset of capability `id`, if it lies entirely within configuration space.
 fn find(bytes: &[u8; 256], id: u8) -> Option<usize> {
-    list(bytes).find(|&at| bytes[at] == id && at + 12 <= bytes.len())
+    capability_offsets(bytes).find(|&at| bytes[at] == id && at + 12 <= bytes.len())
 }
 
 /// The offsets of all capabilities. The walk is bounded in case the list has a cycle.
-fn list(bytes: &[u8; 256]) -> impl Iterator<Item = usize> {
+fn capability_offsets(bytes: &[u8; 256]) -> impl Iterator<Item = usize> {
     let has_list = bytes[STATUS] & HAS_LIST != 0;
     let link = |at: usize| {
         let next = usize::from(bytes[at] & !3);
