@@ -18,7 +18,8 @@ struct Backoff {
     stack: Option<StackPage>,
 }
 
-/// A mapping of the program's stack, which another program is unlikely to share.
+/// The linear and guest-physical address of a program's stack. Another program is unlikely to have
+/// the same mapping, so it reveals when a page-table root has been reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StackPage {
     pub(crate) linear: u64,
@@ -49,8 +50,13 @@ impl Backoffs {
         self.0.insert(root, backoff);
     }
 
-    /// Clears the backoff if another program has reused `root`. `translate` walks its page tables.
-    pub(crate) fn check(&mut self, root: u64, translate: impl FnOnce(u64) -> Option<u64>) {
+    /// Clears the backoff if another program has reused `root`. `translate` converts a linear
+    /// address to a guest-physical one, using the page tables at `root`.
+    pub(crate) fn clear_if_root_reused(
+        &mut self,
+        root: u64,
+        translate: impl FnOnce(u64) -> Option<u64>,
+    ) {
         let stack = self.0.get(&root).and_then(|backoff| backoff.stack);
         if stack.is_some_and(|stack| translate(stack.linear) != Some(stack.gpa)) {
             self.0.remove(&root);
@@ -67,9 +73,9 @@ impl Backoffs {
         }
     }
 
-    /// Clears the backoff once the program has run profitably for a `native` time of four times its
-    /// last delay.
-    pub(crate) fn record_profit(&mut self, root: u64, native: Duration) {
+    /// Clears the backoff once `native`, the time for which the program has run natively, reaches
+    /// four times its last delay.
+    pub(crate) fn record_native_time(&mut self, root: u64, native: Duration) {
         let backoff = self.0.get(&root);
         if backoff.is_some_and(|backoff| native >= backoff.delay_duration() * 4) {
             self.0.remove(&root);
@@ -77,7 +83,7 @@ impl Backoffs {
     }
 }
 
-/// The base of the exponential backoff: half of the first delay.
+/// The base of the exponential backoff. After `n` fallbacks the delay is 2^`n` times this value.
 const BASE_DELAY: Duration = Duration::from_millis(5);
 const DOUBLINGS: u32 = 7;
 const THRESHOLD_DOUBLINGS: u32 = 5;
@@ -108,14 +114,14 @@ mod tests {
             );
             now = backoff.0[&ROOT].until;
             assert_eq!(backoff.threshold_factor(ROOT, now), Some(threshold_factor));
-            backoff.record_profit(ROOT, BASE_DELAY);
+            backoff.record_native_time(ROOT, BASE_DELAY);
             assert_eq!(
                 backoff.threshold_factor(ROOT, now),
                 Some(threshold_factor),
                 "only briefly profitable"
             );
         }
-        backoff.record_profit(ROOT, Duration::from_secs(3));
+        backoff.record_native_time(ROOT, Duration::from_secs(3));
         assert_eq!(
             backoff.threshold_factor(ROOT, now),
             Some(1),
@@ -131,9 +137,9 @@ mod tests {
         let (mut backoff, now) = (Backoffs::default(), Instant::now());
         let (linear, gpa) = (0x7ffd_0000_0000, 0x5000);
         backoff.add(ROOT, Some(StackPage { linear, gpa }), now);
-        backoff.check(ROOT, |at| (at == linear).then_some(gpa));
+        backoff.clear_if_root_reused(ROOT, |at| (at == linear).then_some(gpa));
         assert_eq!(backoff.threshold_factor(ROOT, now), None);
-        backoff.check(ROOT, |_| None);
+        backoff.clear_if_root_reused(ROOT, |_| None);
         assert_eq!(backoff.threshold_factor(ROOT, now), Some(1));
     }
 }

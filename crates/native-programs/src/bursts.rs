@@ -3,13 +3,15 @@
 //! System calls come in bursts, such as `open`, `fstat` and `read`, and so do page faults. The
 //! translator runs the code between them in less time than one stop takes.
 
-/// The instructions after which a translated program returns to its stub.
+/// The number of instructions that a program runs in the translator, when a burst is predicted,
+/// before it returns to its stub.
 pub(crate) const BUDGET: u64 = 8000;
-/// The counter value from which a burst is predicted. After this many short native runs,
+/// A burst is predicted when a counter is at least this high. After this many short native runs,
 /// translating the code is likely to be faster.
 const THRESHOLD: i8 = 8;
 const COUNT_MAX: i8 = 48;
-/// The cost of one long translated run, as a multiple of the gain from a short one.
+/// The amount subtracted from a counter when a predicted burst turns out to be a long run. Each
+/// short run adds 1, so one long translated run cancels this many short ones.
 const PENALTY: i8 = 3;
 const INDEX_BITS: u32 = 14;
 
@@ -36,7 +38,7 @@ impl Default for Bursts {
 
 impl Bursts {
     /// Whether the code after this return from the kernel should be translated.
-    pub(crate) fn predict(&mut self, rip: u64, rsp: u64) -> bool {
+    pub(crate) fn predict_burst(&mut self, rip: u64, rsp: u64) -> bool {
         let (old_rip, old_rsp) = std::mem::replace(&mut self.previous, (rip, rsp));
         // Build the key only from values that address randomization does not affect. The change in
         // stack depth distinguishes callers.
@@ -56,6 +58,8 @@ impl Bursts {
         });
     }
 
+    /// Updates the counter of the last prediction after a run in the translator. The prediction was
+    /// correct if the program has entered the kernel again.
     pub(crate) fn ran_translated(&mut self, has_entered_kernel: bool) {
         self.update(|count| match has_entered_kernel {
             true => count + 1,
@@ -75,11 +79,12 @@ impl Bursts {
 mod tests {
     use super::*;
 
-    /// Runs a process that makes the same call from two depths, and computes after the second.
+    /// Simulates a process that returns from the same system call at two stack depths. The run
+    /// after the second return is always long. Returns whether each of the two runs was translated.
     fn run(bursts: &mut Bursts, base: u64, is_first_short: bool) -> [bool; 2] {
-        bursts.predict(base, base);
+        bursts.predict_burst(base, base);
         [(64, is_first_short), (256, false)].map(|(depth, is_short)| {
-            let is_translated = bursts.predict(base + 0x123, base - depth);
+            let is_translated = bursts.predict_burst(base + 0x123, base - depth);
             match is_translated {
                 true => bursts.ran_translated(is_short),
                 false => bursts.ran_natively(is_short),

@@ -55,7 +55,7 @@ impl Checker {
 
     /// Takes a checkpoint before a native run; `None` once enough runs were checked. The stub's
     /// writable pages must be unmapped before it runs.
-    pub(crate) fn begin(&mut self, cpu: &Cpu, user: &UserContext) -> Option<RunStart> {
+    pub(crate) fn begin_run(&mut self, cpu: &Cpu, user: &UserContext) -> Option<RunStart> {
         self.left = self.left.checked_sub(1)?;
         Some(RunStart {
             checkpoint: cpu.ram().checkpoint(),
@@ -64,7 +64,7 @@ impl Checker {
     }
 
     /// Skips a run whose end point cannot be reproduced.
-    pub(crate) fn skip(&mut self, cpu: &Cpu, start: &RunStart) {
+    pub(crate) fn skip_run(&mut self, cpu: &Cpu, start: &RunStart) {
         self.found.unfinished += 1;
         cpu.ram().remove_checkpoint(start.checkpoint);
     }
@@ -74,23 +74,23 @@ impl Checker {
     pub(crate) fn compare(&mut self, cpu: &mut Cpu, start: &RunStart, exit: StubExit) {
         let mut native = UserState::from_cpu(cpu);
         let rip = native.state.registers.rip;
-        if rip == start.user.registers.rip && reads_host(cpu, rip) {
-            // The run stopped at its first instruction.
-            return self.skip(cpu, start);
+        if rip == start.user.registers.rip && is_cpuid_or_tsc_read(cpu, rip) {
+            // The run stopped at its first instruction, so there is nothing to compare.
+            return self.skip_run(cpu, start);
         }
-        let native_pages = pages(cpu, start.checkpoint);
-        start.go_back(cpu);
+        let native_pages = changed_pages(cpu, start.checkpoint);
+        start.restore(cpu);
         let began = cpu.ticks();
         let mut differences = run_to(cpu, exit, rip);
         let emulated = UserState::from_cpu(cpu);
         let [a, b] = [&native, &emulated].map(|side| side.state.registers.rflags & STATUS);
         if a != b {
-            let undefined = start.undefined_flags(cpu, cpu.ticks() - began, a ^ b);
+            let undefined = start.find_undefined_flags(cpu, cpu.ticks() - began, a ^ b);
             native.state.registers.rflags ^= (a ^ b) & undefined;
         }
-        differences.extend(registers(&native, &emulated, exit));
-        let emulated = pages(cpu, start.checkpoint);
-        differences.extend(memory(native_pages, emulated));
+        differences.extend(register_differences(&native, &emulated, exit));
+        let emulated = changed_pages(cpu, start.checkpoint);
+        differences.extend(memory_differences(native_pages, emulated));
         cpu.ram().remove_checkpoint(start.checkpoint);
         if differences.is_empty() {
             self.found.same += 1;
@@ -106,7 +106,7 @@ impl Checker {
 }
 
 /// Returns the contents of the pages that changed since the checkpoint.
-fn pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
+fn changed_pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
     let changed = cpu.ram().changed_since(since).unwrap_or_default();
     let page = |gpa| {
         let mut bytes = vec![0; 4096];
@@ -118,7 +118,7 @@ fn pages(cpu: &Cpu, since: Checkpoint) -> Vec<(u64, Vec<u8>)> {
 }
 
 impl RunStart {
-    fn go_back(&self, cpu: &mut Cpu) {
+    fn restore(&self, cpu: &mut Cpu) {
         cpu.ram().restore(self.checkpoint);
         // Flush the TLB, so that the page walks set the accessed bits again.
         cpu.mmu_mut().flush_tlb();
@@ -128,11 +128,11 @@ impl RunStart {
     /// The status flags that are undefined after `length` instructions. Single-steps a growing tail
     /// of the run until it finds the last writer of each flag in `wanted`. `cpu` is at the end of
     /// the run before and after the call.
-    fn undefined_flags(&self, cpu: &mut Cpu, length: u64, wanted: u64) -> u64 {
+    fn find_undefined_flags(&self, cpu: &mut Cpu, length: u64, wanted: u64) -> u64 {
         let mut latest = LOOKBACK;
         loop {
             latest = latest.min(length);
-            self.go_back(cpu);
+            self.restore(cpu);
             let began = cpu.ticks();
             cpu.resume(&mut Isolated, length - latest);
             let (mut written, mut undefined) = (0, 0);
@@ -165,11 +165,12 @@ impl UserState {
     }
 }
 
-/// Emulates up to the native run's exit at `rip`. Reports a difference if the stop reason is
-/// another one.
+/// Runs the emulator up to `rip`, where the native run ended with `exit`. Returns a description of
+/// the difference if the emulator stops for another reason.
 fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
-    // These instructions trap only in the stub, so the emulator needs a breakpoint.
-    let is_emulated = reads_host(cpu, rip);
+    // RDTSC, CPUID and RDTSCP trap only in the stub, so the emulator needs a breakpoint to stop at
+    // them.
+    let is_emulated = is_cpuid_or_tsc_read(cpu, rip);
     if is_emulated {
         cpu.debug_mut().add_breakpoint(rip);
     }
@@ -203,14 +204,14 @@ fn run_to(cpu: &mut Cpu, exit: StubExit, rip: u64) -> Vec<String> {
 }
 
 /// Whether the instruction at `rip` is RDTSC, CPUID or RDTSCP, which can trap in the stub.
-fn reads_host(cpu: &Cpu, rip: u64) -> bool {
+fn is_cpuid_or_tsc_read(cpu: &Cpu, rip: u64) -> bool {
     let mut code = [0; 3];
     cpu.read_linear(rip, &mut code);
     matches!(code, [0x0f, 0x31 | 0xa2, _] | [0x0f, 0x01, 0xf9])
 }
 
 /// Describes the differences between the registers.
-fn registers(native: &UserState, emulated: &UserState, exit: StubExit) -> Vec<String> {
+fn register_differences(native: &UserState, emulated: &UserState, exit: StubExit) -> Vec<String> {
     const NAMES: [&str; 16] = [
         "rax", "rcx", "rdx", "rbx", "rsp", "rbp", "rsi", "rdi", "r8", "r9", "r10", "r11", "r12",
         "r13", "r14", "r15",
@@ -243,7 +244,7 @@ fn registers(native: &UserState, emulated: &UserState, exit: StubExit) -> Vec<St
 }
 
 /// Describes the differences between the modified pages.
-fn memory(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<String> {
+fn memory_differences(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<String> {
     let (native, emulated): (BTreeMap<_, _>, BTreeMap<_, _>) =
         (native.into_iter().collect(), emulated.into_iter().collect());
     let gpas: BTreeSet<_> = native.keys().chain(emulated.keys()).collect();
@@ -266,9 +267,11 @@ fn memory(native: Vec<(u64, Vec<u8>)>, emulated: Vec<(u64, Vec<u8>)>) -> Vec<Str
     gpas.into_iter().filter_map(difference).collect()
 }
 
-/// The instruction limit of the emulated run: more than a host executes in `CHECKED_RUN_MAX`.
+/// The instruction limit of the emulated run. It exceeds the number of instructions that a host can
+/// execute within `CHECKED_RUN_MAX`.
 const LENGTH_MAX: u64 = 1 << 33;
-/// The initial number of instructions searched for the last write of a flag.
+/// The number of instructions at the end of a run that are searched first for the last write to a
+/// flag.
 const LOOKBACK: u64 = 8;
 /// CF, PF, AF, ZF, SF, OF.
 const STATUS: u64 = 0x8d5;
@@ -277,7 +280,8 @@ const REPORTED_MAX: usize = 16;
 /// The last x87 opcode and pointers in the FXSAVE area, which vary between CPU models.
 const X87_LATEST: Range<usize> = 6..24;
 const XMM_END: usize = 416;
-/// The byte of the XSAVE area with the `MXCSR_MASK` bit for AMD's misaligned mode.
+/// The offset in the XSAVE area of the `MXCSR_MASK` byte that holds the bit for AMD's misaligned
+/// SSE mode.
 const MXCSR_MASK: usize = 30;
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ pub(crate) const PAGE: usize = 4096;
 const MARGIN: usize = 64;
 const LENGTH: usize = PAGE + 2 * MARGIN;
 const INSTRUCTION_MAX: usize = 15;
-/// The number of instructions after a short opcode that must look like code.
+/// The number of instructions after a short sensitive opcode that are checked to decide whether the
+/// opcode is code or data.
 const FOLLOWERS: usize = 24;
 const NOP: u8 = 0x90;
 pub(crate) const HLT: u8 = 0xf4;
@@ -24,8 +25,8 @@ pub(crate) const HLT: u8 = 0xf4;
 /// The offsets in a page whose bytes are replaced by HLT.
 pub(crate) type Mask = BTreeSet<usize>;
 
-/// A page with the nearest bytes of its neighbours. An instruction that crosses a page boundary is
-/// found when the second of its two pages is scanned.
+/// The bytes of a page, plus [`MARGIN`] bytes of each adjacent page. An instruction that crosses a
+/// page boundary is found when the second of its two pages is scanned.
 pub(crate) struct CodePage([u8; LENGTH]);
 
 impl CodePage {
@@ -44,8 +45,8 @@ impl CodePage {
         XxHash3_64::oneshot_with_seed(seed, &self.0)
     }
 
-    /// Whether some offset has a sensitive instruction that is followed by plausible code. Only
-    /// then must the whole page be decoded.
+    /// Whether the whole page must be decoded. That is necessary only if, at some offset, a
+    /// sensitive instruction is followed by plausible code.
     pub(crate) fn needs_decoding(&self, traps: Traps) -> bool {
         self.sensitive_instructions(traps)
             .any(|(instruction, encoding)| {
@@ -59,7 +60,7 @@ impl CodePage {
         traps: Traps,
     ) -> impl Iterator<Item = (Instruction, Encoding)> {
         const CHUNK: usize = 64;
-        // Constant lengths let the compiler unroll the filter.
+        // Use chunks of constant length, so that the compiler can unroll `has_opcode`.
         let chunks = (0..MARGIN + PAGE).step_by(CHUNK).map(|at| at + MARGIN / 2);
         let chunks = chunks.filter(move |&at| has_opcode(&self.0[at..][..CHUNK + 3], traps));
         let offsets = chunks.flat_map(|at| at..at + CHUNK);
@@ -91,8 +92,9 @@ impl CodePage {
         let mut pending: Vec<usize> = candidates.map(|(found, _)| found.ip16().into()).collect();
         let mut mask = Mask::new();
         while let Some(at) = pending.pop() {
-            // Give up near the start of the page, because the previous page can change without this
-            // one being rescanned.
+            // Give up if the byte is near the start of the page. An instruction that begins in the
+            // previous page could overlap it, and that page can change without this page being
+            // rescanned.
             if !(MARGIN + INSTRUCTION_MAX..MARGIN + PAGE).contains(&at)
                 || replaced.contains(&(at - MARGIN))
             {
@@ -152,7 +154,7 @@ impl CodePage {
                     // Ignore branch targets early in the margin. Until the decoders converge, most
                     // apparent branches are fragments of other instructions.
                     Search::WholePage if at < MARGIN / 2 => None,
-                    Search::WholePage => other_start(&instruction),
+                    Search::WholePage => likely_instruction_start(&instruction),
                 };
                 starts.extend(
                     start
@@ -160,7 +162,7 @@ impl CodePage {
                         .and_then(|start| usize::try_from(start).ok()),
                 );
                 if search == Search::ControlFlow
-                    && (ends_flow(&instruction) || is_data(&instruction))
+                    && (ends_flow(&instruction) || looks_like_data(&instruction))
                 {
                     break;
                 }
@@ -174,8 +176,9 @@ impl CodePage {
         Decoder::with_ip(64, &self.0[at..], at as u64, DecoderOptions::NONE)
     }
 
-    /// Whether a sensitive opcode that ends at `end` may be code. JIT compilers keep data between
-    /// their functions, so that short opcodes occur in most of their pages.
+    /// Whether a sensitive opcode that ends at offset `end` may be code rather than data, judging
+    /// by the instructions after it. JIT compilers keep data between their functions, so short
+    /// sensitive opcodes occur by chance in most of their pages.
     fn is_plausible(&self, encoding: Encoding, end: usize) -> bool {
         let is_last = match encoding {
             Encoding::Rare => return true,
@@ -185,11 +188,11 @@ impl CodePage {
         };
         for instruction in self.decoder(end).into_iter().take(FOLLOWERS) {
             if instruction.ip() > (LENGTH - INSTRUCTION_MAX) as u64
-                || is_last(&instruction) && !is_unusual(&instruction)
+                || is_last(&instruction) && !is_never_compiler_generated(&instruction)
             {
                 break;
             }
-            if is_data(&instruction) || is_unusual(&instruction) {
+            if looks_like_data(&instruction) || is_never_compiler_generated(&instruction) {
                 return false;
             }
         }
@@ -201,7 +204,8 @@ impl CodePage {
 enum Search {
     /// Follows direct branches from a known instruction, so it finds only code.
     ControlFlow,
-    /// Decodes from every likely start, so it also decodes data.
+    /// Decodes from every offset at which an instruction is likely to start, so it also decodes
+    /// data.
     WholePage,
 }
 
@@ -215,15 +219,15 @@ fn ends_flow(instruction: &Instruction) -> bool {
             )
 }
 
-/// Like [`ends_flow`], but assumes that code follows calls and traps, because their opcodes often
-/// occur in data.
+/// Like [`ends_flow`], but assumes that CALL, INT3 and UD0 are followed by more code. Their opcodes
+/// often occur in data, so stopping at them would mistake data for code.
 fn ends_function(instruction: &Instruction) -> bool {
     use Mnemonic as M;
     ends_flow(instruction) && !matches!(instruction.mnemonic(), M::Call | M::Int3 | M::Ud0)
 }
 
 /// Whether compilers never generate `instruction` for 64-bit programs.
-fn is_unusual(instruction: &Instruction) -> bool {
+fn is_never_compiler_generated(instruction: &Instruction) -> bool {
     use Mnemonic as M;
     matches!(
         instruction.mnemonic(),
@@ -251,13 +255,14 @@ fn is_unusual(instruction: &Instruction) -> bool {
 }
 
 /// Whether `instruction` looks like data: it is invalid, or has opcode 0 like padding.
-fn is_data(instruction: &Instruction) -> bool {
+fn looks_like_data(instruction: &Instruction) -> bool {
     matches!(instruction.code(), Code::INVALID | Code::Add_rm8_r8)
 }
 
-/// Another likely instruction start: a branch or LEA target, or the next byte after data.
-fn other_start(instruction: &Instruction) -> Option<u64> {
-    if is_data(instruction) {
+/// Returns another offset at which an instruction is likely to start: the target of a branch or
+/// LEA, or the next byte if `instruction` looks like data.
+fn likely_instruction_start(instruction: &Instruction) -> Option<u64> {
+    if looks_like_data(instruction) {
         Some(instruction.ip() + 1)
     } else if instruction.mnemonic() == Mnemonic::Lea && instruction.is_ip_rel_memory_operand() {
         Some(instruction.ip_rel_memory_address())

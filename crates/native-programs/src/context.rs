@@ -24,7 +24,7 @@ pub(crate) fn from_stub(user: &mut UserContext, context: &Context) {
 }
 
 /// The selectors in the order of [`UserContext::selectors`].
-pub(crate) fn in_order(selectors: Selectors) -> [u16; 6] {
+pub(crate) fn selectors_to_array(selectors: Selectors) -> [u16; 6] {
     let Selectors {
         cs,
         ss,

@@ -1,7 +1,9 @@
-//! Detects a native program that computes too little between its stops.
+//! Detects a native program that does too little computation between its stops to be worth running
+//! natively.
 //!
-//! Native code is not counted in instructions, so this is only an estimate. The program keeps its
-//! stub, and the [profiler](crate::profiler) returns it there if translation turns out slower.
+//! Instructions are not counted in native code, so this is only an estimate. Such a program moves
+//! to the translator but keeps its stub. The [profiler](crate::profiler) moves it back to the stub
+//! if translation turns out to be slower.
 
 use std::mem::{replace, take};
 use std::time::Duration;
@@ -11,12 +13,13 @@ use std::time::Duration;
 pub(crate) struct CostTracker {
     /// The cost of entering and leaving a stub.
     round_trip: Duration,
-    /// One balance for each [`StopCause`].
+    /// The cost of stops that has not been offset by gains yet, tracked separately for each
+    /// [`StopCause`].
     debt: Duration,
     emulation_debt: Duration,
-    /// The gain that the program has accumulated, which offsets later bursts of stops. This avoids
-    /// leaving the stub too early, which is expensive because natively run code has not been
-    /// translated yet.
+    /// The time saved so far by native execution, which offsets the cost of later bursts of stops.
+    /// This keeps the program from leaving the stub too early. Leaving is expensive, because code
+    /// that has run natively has not been translated yet.
     credit: Duration,
     /// Mappings that the next stub entry must create.
     pending_mappings: u32,
@@ -25,7 +28,7 @@ pub(crate) struct CostTracker {
     window: Window,
 }
 
-/// Sums over the stub entries whose gain was not yet compared with the stub's CPU time.
+/// Totals for the stub entries since the gain was last compared with the stub's CPU time.
 #[derive(Debug, Default)]
 struct Window {
     entries: u64,
@@ -39,7 +42,7 @@ struct Window {
 pub(crate) enum StopCause {
     /// A system call or a guest page fault.
     Kernel,
-    /// A sensitive instruction, or a write to code. The profiler cannot see these.
+    /// A sensitive instruction, or a write to a code page. The profiler cannot detect these stops.
     Emulation,
 }
 
@@ -64,8 +67,9 @@ impl CostTracker {
     /// Records the wall-clock time of one stub entry.
     pub(crate) fn record_run_time(&mut self, time: Duration) {
         let mappings = take(&mut self.pending_mappings);
-        // Subtract the overhead to estimate the time in guest code. With cold caches, a round trip
-        // costs twice its measured time, and each mapping costs half of that measured time.
+        // Subtract the overhead to estimate the time spent in guest code. With cold caches,
+        // entering and leaving the stub takes twice `round_trip`, and each mapping adds half of
+        // `round_trip`.
         let guest_code = time.saturating_sub(self.round_trip * (4 + mappings) / 2);
         // Cap the gain, so that preemption by the host is not mistaken for a long computation.
         let gain = native_gain(guest_code).min(self.round_trip * GAIN_MAX);
@@ -83,8 +87,9 @@ impl CostTracker {
         self.window.entries >= WINDOW_ENTRIES
     }
 
-    /// Reduces the recent gain to what the stub's total `cpu_time` makes possible. Gain is measured
-    /// in wall-clock time, which on a busy host may include time spent in other processes.
+    /// Caps the recent gain at the amount that the stub's CPU time can account for. `cpu_time` is
+    /// the total since the stub started. The cap is needed because gain is measured in wall-clock
+    /// time, which on a busy host may include time spent in other processes.
     pub(crate) fn limit_gain(&mut self, cpu_time: Duration) {
         let window = take(&mut self.window);
         let used = cpu_time.saturating_sub(replace(&mut self.cpu_time, cpu_time));
@@ -98,8 +103,9 @@ impl CostTracker {
         self.credit = self.credit.saturating_sub(excess);
     }
 
-    /// Records a stop. Returns the main cause of the loss if the program should be translated.
-    pub(crate) fn stop(&mut self, cause: StopCause) -> Option<StopCause> {
+    /// Records a stop. Returns `cause` if stops of that kind have cost so much that the program
+    /// should move to the translator.
+    pub(crate) fn record_stop(&mut self, cause: StopCause) -> Option<StopCause> {
         let (debt, debt_max) = match cause {
             StopCause::Kernel => (&mut self.debt, DEBT_MAX),
             StopCause::Emulation => (&mut self.emulation_debt, EMULATION_DEBT_MAX),
@@ -116,20 +122,21 @@ impl CostTracker {
     }
 }
 
-/// The estimated time saved by guest code that ran natively for `time`.
+/// Estimates the time saved, compared with translation, by running guest code natively for `time`.
 fn native_gain(time: Duration) -> Duration {
     time * 3 / 4
 }
 
 /// The number of entries between readings of the stub's CPU time, which take a system call.
 const WINDOW_ENTRIES: u64 = 64;
-/// The loss after which a program is translated, in round trips.
+/// The net cost of kernel stops, in round trips, above which a program moves to the translator.
 const DEBT_MAX: u32 = 64;
-/// The loss limit for emulation stops. It is higher, because exceeding it starts a backoff.
+/// Like [`DEBT_MAX`], but for emulation stops. This limit is higher, because exceeding it also
+/// starts a backoff.
 const EMULATION_DEBT_MAX: u32 = 512;
-/// The longest burst that earlier gain pays for, in round trips.
+/// The maximum gain that a program can accumulate to offset later stops, in round trips.
 const CREDIT_MAX: u32 = 4096;
-/// The largest gain from one stub entry, in round trips.
+/// The maximum gain that is credited for one stub entry, in round trips.
 const GAIN_MAX: u32 = 32;
 
 #[cfg(test)]
@@ -146,7 +153,7 @@ mod tests {
         (1..10_000).find(|&stop| {
             (0..mappings).for_each(|_| cost.add_mapping());
             cost.record_run_time(Duration::from_micros(micros(stop)));
-            cost.stop(cause) == Some(cause)
+            cost.record_stop(cause) == Some(cause)
         })
     }
 
@@ -166,7 +173,7 @@ mod tests {
 
     #[test]
     fn estimated_time_saving_is_capped_by_cpu_time() {
-        // Each entry takes 200 us on the wall clock.
+        // Each stub entry takes 200 us of wall-clock time, and `cpu_micros` of CPU time.
         let stops_until_loss = |cpu_micros: u64| {
             let mut cost = CostTracker::new(Duration::from_micros(10));
             (1..10_000_u64).find(|&stop| {
@@ -174,7 +181,7 @@ mod tests {
                 if cost.needs_cpu_time() {
                     cost.limit_gain(Duration::from_micros(stop * cpu_micros));
                 }
-                cost.stop(StopCause::Kernel).is_some()
+                cost.record_stop(StopCause::Kernel).is_some()
             })
         };
         assert_eq!(stops_until_loss(9), Some(128), "a busy host");

@@ -1,4 +1,4 @@
-//! Guest memory as files, which other processes can map.
+//! Describes the files that back guest memory, so that stub processes can map it.
 
 use std::cell::RefCell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -71,7 +71,7 @@ impl MemoryFiles {
     /// The file index and offset that back `gpa`; `None` outside file-backed RAM.
     pub(crate) fn find(&self, gpa: u64) -> Option<(usize, u64)> {
         if let Some(lazy) = &self.lazy {
-            lazy.borrow_mut().share(gpa);
+            lazy.borrow_mut().share_chunk(gpa);
         }
         self.ranges.iter().find_map(|(number, range)| {
             let offset = gpa.checked_sub(range.gpa);

@@ -25,9 +25,9 @@ impl HostClock {
         }
     }
 
-    /// Returns the counter's scale: `None` during calibration, and for a counter of 1 GHz or less.
-    /// The order of the reads makes the scale err low, so the guest's clock never runs ahead of the
-    /// host's.
+    /// Returns the scale of the host's TSC, or `None` during calibration or if the TSC runs at 1
+    /// GHz or less. The TSC is read first at the start of calibration and last at its end. This
+    /// underestimates the scale, so the guest's clock never runs ahead of the host's.
     pub(crate) fn scale(&mut self) -> Option<Scale> {
         if self.scale.is_none() {
             let time = Some(self.start.1.elapsed()).filter(|&time| time >= CALIBRATION)?;

@@ -41,7 +41,8 @@ struct Region {
     base: usize,
     /// The file offsets of aligned 2 MiB ranges that are not huge pages yet.
     small: BTreeSet<usize>,
-    /// The offsets of the latest huge pages that were made in ascending order.
+    /// The file offsets covered by the most recent run of consecutive huge pages, which were
+    /// created in ascending order.
     sequence: Range<usize>,
 }
 
@@ -108,7 +109,7 @@ pub fn prepare_memory(memory: &GuestMemoryMmap, ranges: &[Range<u64>]) {
 }
 
 impl HugePages {
-    /// Makes huge pages for a range of guest-physical addresses that is about to be written.
+    /// Allocates huge pages for a range of guest-physical addresses that is about to be written.
     pub fn prepare(&mut self, range: &Range<u64>) {
         for region in &mut self.regions {
             let offset = |gpa: u64| {
@@ -166,7 +167,8 @@ impl HugePages {
                             self.pause = PAUSE;
                             region.prepare_after(page);
                         }
-                        // Linux before 6.1, or one without huge pages.
+                        // The host kernel is older than Linux 6.1 or lacks huge pages, so stop
+                        // trying.
                         Err(libc::EINVAL) => self.regions.clear(),
                         Err(_) => {}
                     }

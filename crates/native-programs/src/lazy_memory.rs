@@ -1,7 +1,8 @@
 //! Guest memory that is read from a snapshot on demand.
 //!
-//! This process maps the snapshot privately over the memory's file, so the host loads and copies
-//! single pages. A stub sees only that file, so a chunk moves there before a stub maps any of it.
+//! This process replaces its mapping of the memory's backing file with a private mapping of the
+//! snapshot, so the host loads and copies one page at a time. A stub can map only the backing file,
+//! so each chunk is copied into that file before a stub maps any part of it.
 #![expect(unsafe_code, reason = "replacing a mapping has no safe interface")]
 
 use std::collections::BTreeSet;
@@ -15,8 +16,8 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestM
 
 /// The size of a huge page.
 const CHUNK: u64 = 2 << 20;
-/// How long the guest runs before all chunks are moved. From then on, the gain from huge pages
-/// outweighs the cost of moving.
+/// How long the guest runs before the remaining chunks are moved to the backing file. After this
+/// time, the gain from huge pages outweighs the cost of moving them.
 const MOVE_ALL_AFTER: Duration = Duration::from_secs(1);
 
 /// File-backed guest memory, of which some chunks are still mapped from a snapshot.
@@ -78,8 +79,9 @@ impl LazyMemory {
         Ok(lazy)
     }
 
-    /// Moves the chunk with `gpa` to the memory's file, unless it is there.
-    pub(crate) fn share(&mut self, gpa: u64) {
+    /// Moves the chunk that contains `gpa` to the memory's backing file, unless it is already
+    /// there.
+    pub(crate) fn share_chunk(&mut self, gpa: u64) {
         let chunk = gpa - gpa % CHUNK;
         if self.private.remove(&chunk) {
             self.move_to_file(chunk)
@@ -92,13 +94,14 @@ impl LazyMemory {
         if let Some(&chunk) = self.private.first()
             && now > self.created + MOVE_ALL_AFTER
         {
-            self.share(chunk);
+            self.share_chunk(chunk);
         }
     }
 
+    /// Moves all remaining chunks to the memory's backing file.
     pub(crate) fn share_all(mut self) {
         while let Some(&chunk) = self.private.first() {
-            self.share(chunk);
+            self.share_chunk(chunk);
         }
     }
 
@@ -160,7 +163,7 @@ mod tests {
         ram.write_obj(9_u8, GuestAddress(CHUNK + 4096)).unwrap();
         lazy.share_next(lazy.created);
         assert_eq!(in_file(), [0; 4]);
-        lazy.share(CHUNK + 5);
+        lazy.share_chunk(CHUNK + 5);
         assert_eq!(in_file(), [0, 7, 8, 9]);
         lazy.share_next(lazy.created + 2 * MOVE_ALL_AFTER);
         ram.write_obj(6_u8, GuestAddress(CHUNK)).unwrap();

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Compares the time of a program's translated user code with the cost of one native stop for each
-/// of its kernel entries.
+/// Estimates whether a translated program would run faster natively. It compares the time spent in
+/// the program's user code with the cost of one native stop for each kernel entry.
 ///
 /// Profiles one program at a time, identified by its page-table root. Reuse of a root is harmless:
 /// a starting program enters the kernel so often that profiling restarts.
@@ -16,25 +16,26 @@ pub(crate) struct Profiler {
     /// The time that native execution would have saved, and the cost of its stops.
     gain: Duration,
     loss: Duration,
-    /// Consecutive runs that ended in other programs.
+    /// The number of consecutive runs that ended in a program other than the profiled one.
     missed: u32,
-    /// The tick before which no other program is profiled.
+    /// The tick count at which profiling may start again.
     resume_at: u64,
 }
 
 /// One run of the translator that began in the profiled program.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
-    /// The number of user-mode instructions at the start of the run, and whether they ended in a
-    /// kernel entry.
+    /// The number of instructions executed in user mode from the start of the run, and whether the
+    /// program then entered the kernel.
     pub(crate) user: (u64, bool),
-    /// The instructions and wall-clock time of the whole run.
+    /// The instruction count and wall-clock time of the whole run.
     pub(crate) instructions: u64,
     pub(crate) time: Duration,
 }
 
 impl Profiler {
-    /// The profiled address space, in which each return to user mode must end the run.
+    /// The page-table root of the profiled program. The translator must end its run whenever the
+    /// kernel returns to user mode in this address space.
     pub(crate) fn root(&self) -> Option<u64> {
         self.root
     }
@@ -42,7 +43,7 @@ impl Profiler {
     /// Records a run that ended at `ticks`, and returns whether the program should go native. It
     /// must have executed at least `threshold` instructions, which is 0 for a program that already
     /// has a stub.
-    pub(crate) fn count(
+    pub(crate) fn record_sample(
         &mut self,
         sample: Sample,
         ticks: u64,
@@ -58,8 +59,8 @@ impl Profiler {
         let saved = picos.clamp(2 * NATIVE_PICOS, TRANSLATED_PICOS_MAX) - NATIVE_PICOS;
         self.instructions += user;
         self.gain += Duration::from_nanos(saved.saturating_mul(user) / 1000);
-        // Estimate a stop at several round trips, because real stops have cold caches. A program
-        // without a stub pays more, since it must also map its pages.
+        // Charge several round trips for each stop, because real stops run with cold caches. Charge
+        // more if the program has no stub yet, since it must also map its pages.
         let stop = round_trip * if threshold == 0 { 3 } else { 5 };
         self.loss += stop * u32::from(has_called);
         let is_profitable =
@@ -67,13 +68,13 @@ impl Profiler {
         if is_profitable {
             *self = Self::default();
         } else if self.loss > self.gain + stop * CALL_BURST {
-            self.end(ticks);
+            self.stop_profiling(ticks);
         }
         is_profitable
     }
 
     /// Records that a run ended in user mode in address space `root`.
-    pub(crate) fn observe(&mut self, root: u64, ticks: u64) {
+    pub(crate) fn observe_program(&mut self, root: u64, ticks: u64) {
         match self.root {
             None if ticks >= self.resume_at => {
                 *self = Self {
@@ -84,14 +85,14 @@ impl Profiler {
             Some(profiled) if profiled != root => {
                 self.missed += 1;
                 if self.missed > MISSED_MAX {
-                    self.end(ticks);
+                    self.stop_profiling(ticks);
                 }
             }
             _ => self.missed = 0,
         }
     }
 
-    fn end(&mut self, ticks: u64) {
+    fn stop_profiling(&mut self, ticks: u64) {
         *self = Self {
             resume_at: ticks + PROFILE_INTERVAL,
             ..Self::default()
@@ -102,14 +103,17 @@ impl Profiler {
 /// The assumed time of a native instruction. Translated ones take 2 to 20 times as long, so the
 /// exact value hardly matters.
 const NATIVE_PICOS: u64 = 300;
-/// Longer times come from preemption by the host, or from code that is not translated yet.
+/// The upper limit on the measured time of a translated instruction. Longer times are caused by
+/// preemption on the host, or by code that has not been translated yet.
 const TRANSLATED_PICOS_MAX: u64 = 10_000;
-/// The net gain after which a program goes native, in round trips.
+/// The estimated net time saving, in round trips, above which a program switches to native
+/// execution.
 const GAIN_MIN: u32 = 16;
-/// The net loss after which profiling ends, in stops.
+/// Profiling ends once the estimated cost exceeds the gain by the cost of this many stops.
 const CALL_BURST: u32 = 16;
 const MISSED_MAX: u32 = 8;
-/// Instructions between profiling attempts, each of which intercepts several system calls.
+/// The number of instructions between profiling attempts. Each attempt intercepts several system
+/// calls.
 const PROFILE_INTERVAL: u64 = 500_000;
 
 #[cfg(test)]
@@ -122,7 +126,7 @@ mod tests {
     /// system call every `between` instructions, and each instruction takes `nanos`.
     fn instructions_until_native(between: u64, nanos: u64, threshold: u64) -> Option<u64> {
         let mut profiler = Profiler::default();
-        profiler.observe(0x1000, 0);
+        profiler.observe_program(0x1000, 0);
         let sample = Sample {
             user: (between, true),
             instructions: between,
@@ -131,7 +135,7 @@ mod tests {
         let mut runs = (1..=2 * THRESHOLD / between).map(|run| run * between);
         runs.find(|&ticks| {
             profiler.root().is_some()
-                && profiler.count(sample, ticks, threshold, Duration::from_micros(10))
+                && profiler.record_sample(sample, ticks, threshold, Duration::from_micros(10))
         })
     }
 
@@ -166,15 +170,15 @@ mod tests {
     #[test]
     fn profiler_drops_its_candidate_after_repeated_samples_of_another_program() {
         let mut profiler = Profiler::default();
-        profiler.observe(0x1000, PROFILE_INTERVAL);
+        profiler.observe_program(0x1000, PROFILE_INTERVAL);
         for _ in 0..=MISSED_MAX {
             assert_eq!(profiler.root(), Some(0x1000));
-            profiler.observe(0x2000, PROFILE_INTERVAL);
+            profiler.observe_program(0x2000, PROFILE_INTERVAL);
         }
         assert_eq!(profiler.root(), None);
-        profiler.observe(0x2000, 2 * PROFILE_INTERVAL - 1);
+        profiler.observe_program(0x2000, 2 * PROFILE_INTERVAL - 1);
         assert_eq!(profiler.root(), None, "not at once");
-        profiler.observe(0x2000, 2 * PROFILE_INTERVAL);
+        profiler.observe_program(0x2000, 2 * PROFILE_INTERVAL);
         assert_eq!(profiler.root(), Some(0x2000));
     }
 }

@@ -45,7 +45,7 @@ pub struct NativePrograms {
     has_v3: bool,
     /// Whether the host has execute-only pages.
     can_mask: bool,
-    /// Present if programs may read the time without a stop.
+    /// The host clock, if programs may read the time without leaving their stub.
     clock: Option<HostClock>,
     affinity: Option<OneProcessor>,
     /// The differential checker, if enabled.
@@ -72,9 +72,9 @@ impl NativePrograms {
         Ok(programs)
     }
 
-    /// Enables native execution in `memory`; only the translator accesses other memory. A program
-    /// goes native after `after` instructions, or immediately for 0. `has_v3` is true if the vCPU
-    /// has x86-64-v3.
+    /// Enables native execution of code in `memory`. Any other guest memory is accessed only by the
+    /// translator. A program switches to native execution after `after` instructions, or
+    /// immediately if `after` is 0. `has_v3` is true if the vCPU supports x86-64-v3.
     ///
     /// # Errors
     ///
@@ -85,7 +85,7 @@ impl NativePrograms {
         let affinity = OneProcessor::here();
         let (mut stub, masked) = new_stub(&files, true)?;
         let round_trip = round_trip::measure(&mut stub)?;
-        let can_mask = masked.is_some_and(|masked| masked.are_unreadable(&mut stub));
+        let can_mask = masked.is_some_and(|masked| masked.probe_execute_only(&mut stub));
         drop(affinity);
         Ok(Self {
             files,
@@ -116,7 +116,8 @@ impl NativePrograms {
         self
     }
 
-    /// Takes over memory that is loaded on demand. Call it before the only vCPU runs.
+    /// Takes ownership of guest memory that is loaded from a snapshot on demand. The VM must have
+    /// only one vCPU, and this must be called before it runs.
     pub fn set_lazy_memory(&mut self, memory: crate::LazyMemory) {
         self.files.lazy = Some(memory.into());
     }
@@ -138,7 +139,7 @@ impl NativePrograms {
     /// compares the results. This is many times slower, and meant for tests.
     pub fn check(&mut self, stretches: u64) {
         self.check = Some(Checker::new(stretches));
-        // The emulated rerun would read a different time.
+        // Disable the native clock, because the emulated rerun would read a different time.
         self.clock = None;
         self.spaces.retain(|space| !space.has_clock_patch());
     }
@@ -191,7 +192,7 @@ impl NativePrograms {
         }
         self.evict_idle(started);
         cpu.mmu_mut().set_speculative_walks(true);
-        self.set_stops(cpu);
+        self.update_user_stops(cpu);
         let mut has_returned = false;
         loop {
             if std::mem::take(&mut has_returned) && self.is_in_burst(cpu) {
@@ -210,7 +211,7 @@ impl NativePrograms {
                 }
                 continue;
             }
-            if let Some(mut context) = self.user_code(cpu, platform) {
+            if let Some(mut context) = self.prepare_native_run(cpu, platform) {
                 match self.enter(cpu, platform, &mut context) {
                     Some(exit) => return exit,
                     None if platform.is_over() || started.elapsed() > SLICE => {
@@ -232,12 +233,13 @@ impl NativePrograms {
         }
     }
 
-    /// Whether the kernel has returned to a native program that will soon enter it again.
+    /// Whether the kernel has just returned to a native program that is predicted to enter the
+    /// kernel again soon.
     fn is_in_burst(&mut self, cpu: &Cpu) -> bool {
         let (root, registers) = (cpu.mmu().page_table_root(), cpu.registers());
         self.after > 0
             && self.native_roots().any(|native| native == root)
-            && self.bursts.predict(registers.rip, registers.gpr[RSP])
+            && self.bursts.predict_burst(registers.rip, registers.gpr[RSP])
     }
 
     /// Runs the translator, and measures the current program if it is profiled.
@@ -265,7 +267,7 @@ impl NativePrograms {
             .map_or_else(|| self.after.saturating_mul(factor), |_| 0);
         if self
             .profiler
-            .count(sample, cpu.ticks(), threshold, self.round_trip)
+            .record_sample(sample, cpu.ticks(), threshold, self.round_trip)
         {
             match paused {
                 Some(space) => space.resume(),
@@ -273,7 +275,7 @@ impl NativePrograms {
             }
         }
         if self.profiler.root().is_none() {
-            self.set_stops(cpu);
+            self.update_user_stops(cpu);
         }
         exit
     }
@@ -287,7 +289,11 @@ impl NativePrograms {
     }
 
     /// The user-mode registers, if the current program should run natively now.
-    fn user_code(&mut self, cpu: &mut Cpu, platform: &mut dyn NativeTime) -> Option<UserContext> {
+    fn prepare_native_run(
+        &mut self,
+        cpu: &mut Cpu,
+        platform: &mut dyn NativeTime,
+    ) -> Option<UserContext> {
         let root = cpu.mmu().page_table_root();
         let is_known = self.native_roots().any(|native| native == root);
         if !is_known && self.after > 0 || platform.is_interrupted() || platform.is_over() {
@@ -316,8 +322,8 @@ impl NativePrograms {
         let root = cpu.mmu().page_table_root();
         let is_known = self.native_roots().any(|native| native == root);
         if !is_known && cpu.native().context().is_ok() && self.is_eligible(cpu) {
-            self.profiler.observe(root, cpu.ticks());
-            self.set_stops(cpu);
+            self.profiler.observe_program(root, cpu.ticks());
+            self.update_user_stops(cpu);
         }
     }
 
@@ -325,7 +331,7 @@ impl NativePrograms {
     fn is_eligible(&mut self, cpu: &Cpu) -> bool {
         let root = cpu.mmu().page_table_root();
         self.backoff
-            .check(root, |linear| cpu.physical_address(linear));
+            .clear_if_root_reused(root, |linear| cpu.physical_address(linear));
         self.backoff
             .threshold_factor(root, Instant::now())
             .is_some()
@@ -356,7 +362,7 @@ impl NativePrograms {
         self.count_fallback(reason);
         self.spaces.pop();
         self.start_backoff(cpu);
-        self.set_stops(cpu);
+        self.update_user_stops(cpu);
     }
 
     /// Moves the current program to the translator, but keeps its stub.
@@ -371,7 +377,7 @@ impl NativePrograms {
                 self.start_backoff(cpu);
             }
         }
-        self.set_stops(cpu);
+        self.update_user_stops(cpu);
     }
 
     fn start_backoff(&mut self, cpu: &Cpu) {
@@ -399,7 +405,7 @@ impl NativePrograms {
         self.profiler = Profiler::default();
     }
 
-    fn set_stops(&mut self, cpu: &mut Cpu) {
+    fn update_user_stops(&mut self, cpu: &mut Cpu) {
         if self.spaces.is_empty() {
             self.affinity = None;
         }

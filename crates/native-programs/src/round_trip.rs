@@ -5,7 +5,8 @@ use std::time::Duration;
 use rustix::time::{ClockId, clock_gettime};
 use user_stubs::{Context, Stub, StubError};
 
-/// Returns the best average of several rounds. `stub` must have no mappings.
+/// Measures the CPU time of one stub entry and exit, and returns the lowest average of several
+/// rounds. `stub` must have no mappings.
 pub(crate) fn measure(stub: &mut Stub) -> Result<Duration, StubError> {
     const ROUNDS: u32 = 4;
     const ROUND_TRIPS: u32 = 16;

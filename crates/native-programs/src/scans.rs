@@ -7,15 +7,17 @@ use std::hash::BuildHasher;
 use crate::code_page::{CodePage, Mask};
 use crate::sensitive::Traps;
 
-/// The cache is cleared when its results and masked bytes together reach this number.
+/// The cache is cleared when the number of results plus the number of masked bytes reaches this
+/// limit.
 const SIZE_MAX: usize = 1 << 17;
 
 /// The reason why a page is mapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum PageUse {
-    /// The next instruction is in the page, and begins at this offset or in the previous page.
+    /// The next instruction lies in the page. Holds its offset, or `None` if it begins in the
+    /// previous page.
     Running(Option<usize>),
-    /// The page is only near the next instruction.
+    /// The page is mapped ahead of use, because it is near the page of the next instruction.
     Neighbour,
 }
 
@@ -23,9 +25,11 @@ pub(crate) enum PageUse {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Scan {
     Harmless,
-    /// The whole page must be decoded before it runs. Most neighbours never do.
+    /// The page needs a full decode, which is postponed until it runs. Most neighbouring pages
+    /// never run.
     Postponed,
-    /// The page has sensitive instructions, which a mask may cover.
+    /// The page has sensitive instructions. Holds the mask that replaces them with HLT, if masking
+    /// is possible.
     Sensitive(Option<Mask>),
 }
 
@@ -44,8 +48,8 @@ impl Scans {
         }
         // The seed is random, so a hash collision does not recur in every run.
         let hash = code.hash(self.results.hasher().hash_one(0));
-        // Reuse the result for a page that has already run. Postponing its scan again would cost a
-        // fault and three mappings.
+        // Reuse the result if the page is already known to be harmless. Postponing its scan again
+        // would cost a fault and three mappings.
         if page_use == PageUse::Neighbour && self.harmless.contains(&(hash, traps)) {
             return &Scan::Harmless;
         }

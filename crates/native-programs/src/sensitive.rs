@@ -1,9 +1,11 @@
-//! Instructions that do not trap in a stub, but would show or change the host's state.
+//! Classifies sensitive instructions, which do not trap in a stub but would reveal or change the
+//! host's state.
 
 use iced_x86::{Instruction, Mnemonic as M, OpKind, Register};
 
-/// The instructions that a stub traps. Each trap changes a control register at every context
-/// switch, which can double the cost of a stop if the host is a virtual machine.
+/// The instructions that are made to trap in a stub. For each enabled trap, the host rewrites a
+/// control register at every context switch. This can double the cost of a stop if the host is a
+/// virtual machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Traps {
     pub(crate) cpuid: bool,
@@ -14,20 +16,23 @@ pub(crate) struct Traps {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Encoding {
     Rare,
-    /// Has a two-byte opcode.
+    /// The opcode has only two bytes, so it commonly occurs in data.
     Common,
-    /// Begins with `0f 00` to `0f 03`: frequent in tables and bitmaps, and rare in programs.
+    /// The opcode is `0f 00` to `0f 03`, which is frequent in tables and bitmaps but rare in code.
     Frequent,
-    /// Begins with the bytes of the integer 15.
+    /// The encoding begins with `0f 00`, like the little-endian integer 15.
     SmallInteger,
 }
 
-/// `None` if `instruction` may run natively.
+/// Classifies the encoding of a sensitive instruction. Returns `None` if `instruction` may run
+/// natively.
 pub(crate) fn classify(instruction: &Instruction, traps: Traps) -> Option<Encoding> {
     match instruction.mnemonic() {
         M::Cpuid if traps.cpuid => None,
         M::Rdtsc | M::Rdtscp if traps.rdtsc => None,
-        M::Xsave | M::Xsaveopt | M::Xsavec | M::Xrstor if !is_variable(instruction) => {
+        M::Xsave | M::Xsaveopt | M::Xsavec | M::Xrstor
+            if !accesses_stack_or_static(instruction) =>
+        {
             Some(Encoding::Common)
         }
         M::Rdtscp
@@ -51,7 +56,8 @@ pub(crate) fn classify(instruction: &Instruction, traps: Traps) -> Option<Encodi
         | M::Vmgexit
         | M::Vmfunc => Some(Encoding::Rare),
         M::Sldt | M::Str
-            if instruction.op0_kind() == OpKind::Memory && !is_variable(instruction) =>
+            if instruction.op0_kind() == OpKind::Memory
+                && !accesses_stack_or_static(instruction) =>
         {
             Some(Encoding::SmallInteger)
         }
@@ -64,7 +70,7 @@ pub(crate) fn classify(instruction: &Instruction, traps: Traps) -> Option<Encodi
 }
 
 /// Whether the memory operand looks like a local or static variable.
-fn is_variable(instruction: &Instruction) -> bool {
+fn accesses_stack_or_static(instruction: &Instruction) -> bool {
     matches!(
         instruction.memory_base(),
         Register::RSP | Register::RBP | Register::RIP

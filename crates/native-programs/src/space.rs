@@ -32,7 +32,8 @@ pub(crate) struct AddressSpace {
     /// Stops the stub from other threads.
     pub(crate) interrupter: Arc<dyn Fn() + Send + Sync>,
     mappings: Mappings,
-    /// Regions to be compared with the page tables before the stub runs.
+    /// The 2 MiB regions whose mappings must be compared with the guest's page tables before the
+    /// stub runs.
     stale: BTreeSet<u64>,
     all_stale: bool,
     /// The last fault address, and how often it recurred without a change of its mapping.
@@ -89,7 +90,7 @@ impl AddressSpace {
     }
 
     /// Applies the vCPU's invalidations. `written` lists scanned code pages that were modified.
-    pub(crate) fn apply(
+    pub(crate) fn apply_invalidations(
         &mut self,
         changes: &UserChanges,
         written: &[u64],
@@ -99,17 +100,18 @@ impl AddressSpace {
             self.stale.extend(self.mappings.regions_of_page(linear));
         }
         for &gpa in &changes.code {
-            self.unmap(self.mappings.aliases(gpa, gpa, WRITE))?;
+            self.unmap(self.mappings.find_aliases(gpa, gpa, WRITE))?;
         }
         for &gpa in written {
-            self.unmap(self.mappings.aliases(gpa, gpa, SEARCHED))?;
+            self.unmap(self.mappings.find_aliases(gpa, gpa, SEARCHED))?;
         }
         Ok(())
     }
 
-    /// Unmaps pages whose guest PTEs have changed; this address space must be current. Returns
-    /// `false` if none is left, which means that another program has reused the root.
-    pub(crate) fn refresh(&mut self, cpu: &Cpu) -> Result<bool, StubError> {
+    /// Unmaps pages whose guest PTEs have changed. This address space must be the current one.
+    /// Returns `false` if that removes every mapping, which means that another program has reused
+    /// the page-table root.
+    pub(crate) fn unmap_changed_pages(&mut self, cpu: &Cpu) -> Result<bool, StubError> {
         let was_empty = self.mappings.is_empty();
         if std::mem::take(&mut self.all_stale) {
             self.stale = self.mappings.region_numbers().collect();
@@ -123,10 +125,10 @@ impl AddressSpace {
                 .page_table_entries(number * REGION, &mut entries);
             let mut outdated = Vec::new();
             for ((at, &mapped), &entry) in (0..).zip(region).zip(&entries) {
-                // Also unmap writable pages that now contain code. After too many changes, the vCPU
-                // does not list such pages individually.
+                // Also unmap writable pages that now contain code. The vCPU normally reports such
+                // pages, but stops listing them individually after too many changes.
                 let writes_code = || mapped & WRITE != 0 && cpu.native().has_code(mapped & ADDRESS);
-                if mapped != 0 && (!is_still_valid(mapped, entry) || writes_code()) {
+                if mapped != 0 && (!is_mapping_valid(mapped, entry) || writes_code()) {
                     outdated.push(number * REGION + at * PAGE);
                 }
             }
@@ -137,8 +139,8 @@ impl AddressSpace {
     }
 
     /// Unmaps all writable pages, so that the next write to each is seen.
-    pub(crate) fn protect_all(&mut self) -> Result<(), StubError> {
-        self.unmap(self.mappings.aliases(0, u64::MAX, WRITE))
+    pub(crate) fn unmap_writable_pages(&mut self) -> Result<(), StubError> {
+        self.unmap(self.mappings.find_aliases(0, u64::MAX, WRITE))
     }
 
     fn unmap(&mut self, pages: Vec<u64>) -> Result<(), StubError> {
@@ -176,7 +178,7 @@ pub(crate) fn new_stub(
 }
 
 /// Whether the guest PTE `entry` still permits every access that `mapped` allows.
-fn is_still_valid(mapped: u64, entry: u64) -> bool {
+fn is_mapping_valid(mapped: u64, entry: u64) -> bool {
     let is_same = (mapped ^ entry) & (ADDRESS | PRESENT) == 0;
     let writes = mapped & WRITE == 0 || entry & WRITE != 0 && entry & DIRTY != 0;
     let executes = mapped & NO_EXECUTE != 0 || entry & NO_EXECUTE == 0;
@@ -195,24 +197,24 @@ mod tests {
         let page = 0x5000 | PRESENT | ACCESSED;
         let written = page | WRITE | DIRTY;
         assert!(
-            is_still_valid(page, page) && is_still_valid(page, written),
+            is_mapping_valid(page, page) && is_mapping_valid(page, written),
             "extra guest permissions are harmless"
         );
         assert!(
-            !is_still_valid(written, page | WRITE),
+            !is_mapping_valid(written, page | WRITE),
             "the dirty bit was cleared"
         );
         assert!(
-            !is_still_valid(written, page | DIRTY),
+            !is_mapping_valid(written, page | DIRTY),
             "it is read-only now"
         );
-        assert!(!is_still_valid(page, page + 0x1000) && !is_still_valid(page, 0));
+        assert!(!is_mapping_valid(page, page + 0x1000) && !is_mapping_valid(page, 0));
         assert!(
-            !is_still_valid(page, page & !ACCESSED),
+            !is_mapping_valid(page, page & !ACCESSED),
             "the accessed bit was cleared"
         );
         assert!(
-            !is_still_valid(page, page | NO_EXECUTE) && is_still_valid(page | NO_EXECUTE, page)
+            !is_mapping_valid(page, page | NO_EXECUTE) && is_mapping_valid(page | NO_EXECUTE, page)
         );
     }
 }

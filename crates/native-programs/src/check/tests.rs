@@ -65,7 +65,7 @@ fn check_with_flipped_flags(
 
     let mut check = Checker::new(1);
     let user = cpu.native().context().unwrap();
-    let start = check.begin(cpu, &user).unwrap();
+    let start = check.begin_run(cpu, &user).unwrap();
     cpu.resume(&mut Isolated, length);
     let mut native = cpu.native().context().unwrap();
     native.registers.rflags ^= flags;
@@ -75,7 +75,7 @@ fn check_with_flipped_flags(
 }
 
 #[test]
-fn only_undefined_flags_may_differ() {
+fn checker_ignores_flag_differences_only_for_undefined_flags() {
     let shift = |a: &mut CodeAssembler| {
         a.mov(eax, 9)?;
         a.shr(eax, 2)?;

@@ -97,10 +97,11 @@ fn sensitive_bytes_in_jit_data_are_ignored_unless_reachable() {
     for data in [
         &b"\x0f\0\0\xe8\x10\0\0"[..],
         b"\x0f\xa2\x01\x01\x01\x01\0\0",
-        // As in V8's safepoint tables: XSAVEOPT, then STR before a call.
+        // Data as found in V8's safepoint tables. The first decodes as XSAVEOPT, and the second as
+        // STR followed by a call.
         b"\x0f\xae\x77\x39\xaf\x14\0\0\0",
         b"\x0f\0\xc8\xe8\x01\xfe\xff\x01\0\0",
-        // As in HotSpot's debug information: LAR before INT3.
+        // Data as found in HotSpot's debug information. It decodes as LAR followed by INT3.
         b"\x0f\x02\x06\xcc\x04\0\0\xd6",
     ] {
         let page = page(MIDDLE - 1, &[b"\xc3", data].concat());

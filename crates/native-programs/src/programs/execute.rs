@@ -9,7 +9,7 @@ use x86_dbt::native::{UserContext, UserUnfit};
 use x86_dbt::{Cpu, ExitReason};
 
 use super::{NativePlatform, NativePrograms};
-use crate::context::{from_stub, in_order, to_stub};
+use crate::context::{from_stub, selectors_to_array, to_stub};
 use crate::cost::StopCause;
 use crate::host_clock::{HostClock, Scale};
 use crate::space::FaultOutcome;
@@ -27,15 +27,16 @@ impl NativePrograms {
         debug_assert!(self.spaces.last().is_some_and(|space| space.root == root));
         let mut context = to_stub(user);
         let check = self.check.as_mut();
-        let checked = check.and_then(|check| check.begin(cpu, user));
+        let checked = check.and_then(|check| check.begin_run(cpu, user));
         let due = platform.time_left().unwrap_or(RUN_MAX);
         let entered = Instant::now();
         let due = match checked {
-            // A checked run should reach a reproducible stop rather than time out.
+            // Give a checked run a long time limit, so that it reaches a reproducible stop instead
+            // of timing out.
             Some(_) => CHECKED_RUN_MAX,
             None => due.clamp(RUN_MIN, RUN_MAX),
         };
-        let clock = self.scale().map(|scale| (scale, scale.now()));
+        let clock = self.tsc_scale().map(|scale| (scale, scale.now()));
         cpu.native_mut().enter();
         let stop = self
             .set_clock(cpu, platform, clock)
@@ -46,7 +47,8 @@ impl NativePrograms {
         let passed = entered.elapsed().max(Duration::from_nanos(read));
         self.counters.time += passed;
         if matches!(stop, Ok(NativeStop::Instruction(_) | NativeStop::Masked)) {
-            // With cold caches, the stop alone takes twice its measured time.
+            // With cold caches, entering and leaving the stub alone takes twice `round_trip`, so a
+            // run below this limit has done almost no work.
             self.bursts.ran_natively(passed < self.round_trip * 5 / 2);
         }
         // Do this even after an error, since the program may already have run and written to
@@ -62,13 +64,13 @@ impl NativePrograms {
             let _ = writeln!(io::stderr(), "{KILLED}");
         }
         if let Ok(NativeStop::Segments(_, selectors)) = stop {
-            user.selectors = in_order(selectors);
+            user.selectors = selectors_to_array(selectors);
         }
         cpu.native_mut().set_context(user);
         if let (Some(check), Some(start)) = (&mut self.check, checked) {
             match &stop {
                 Ok(NativeStop::Instruction(exit)) => check.compare(cpu, &start, *exit),
-                _ => check.skip(cpu, &start),
+                _ => check.skip_run(cpu, &start),
             }
         }
         // Advance device time only after the comparison, since devices write to memory.
@@ -77,7 +79,7 @@ impl NativePrograms {
             Ok(NativeStop::Interrupted | NativeStop::CodeWritten) => {}
             Ok(NativeStop::Trapped) => cpu.native_mut().trap_after_step(),
             Ok(NativeStop::Instruction(_)) => return step(cpu, platform),
-            Ok(NativeStop::Masked) => return self.run_masked(cpu, platform),
+            Ok(NativeStop::Masked) => return self.emulate_masked_instructions(cpu, platform),
             Ok(NativeStop::Translate) => return run_page(cpu, platform),
             Ok(NativeStop::Segments(exit, _)) => {
                 if exit == DEBUG {
@@ -92,7 +94,7 @@ impl NativePrograms {
         None
     }
 
-    fn scale(&mut self) -> Option<Scale> {
+    fn tsc_scale(&mut self) -> Option<Scale> {
         self.clock.as_mut().and_then(HostClock::scale)
     }
 
@@ -112,12 +114,12 @@ impl NativePrograms {
     }
 
     /// Emulates one instruction, and the masked ones that follow it.
-    fn run_masked(
+    fn emulate_masked_instructions(
         &mut self,
         cpu: &mut Cpu,
         platform: &mut dyn NativePlatform,
     ) -> Option<ExitReason> {
-        let has_clock = self.scale().is_some();
+        let has_clock = self.tsc_scale().is_some();
         let space = self.spaces.last_mut().expect(CURRENT);
         for _ in 0..STEP_BUDGET {
             if has_clock && let Err(error) = space.patch_clock(cpu, cpu.registers().rip) {
@@ -146,7 +148,7 @@ impl NativePrograms {
             return Ok(stop);
         };
         self.backoff
-            .record_profit(root, space.entered - space.began);
+            .record_native_time(root, space.entered - space.began);
         let cause = match stop {
             NativeStop::Instruction(StubExit::Exception { .. })
             | NativeStop::Translate
@@ -161,7 +163,7 @@ impl NativePrograms {
         {
             space.cost.limit_gain(time);
         }
-        let loss = space.cost.stop(cause).filter(|_| self.after > 0);
+        let loss = space.cost.record_stop(cause).filter(|_| self.after > 0);
         Ok(loss.map_or(stop, NativeStop::Unprofitable))
     }
 
@@ -173,30 +175,32 @@ impl NativePrograms {
         is_checked: bool,
         context: &mut Context,
     ) -> Result<NativeStop, StubError> {
-        if !self.synchronize(cpu)? {
+        if !self.synchronize_stubs(cpu)? {
             return Ok(NativeStop::Interrupted);
         }
         let space = self.spaces.last_mut().expect(CURRENT);
         space.unmap_stale_copies(cpu)?;
         if is_checked {
-            space.protect_all()?;
+            space.unmap_writable_pages()?;
         }
         space.entered = Instant::now();
         let end = space.entered + due;
         if space.is_translated(context.rip) {
             return Ok(NativeStop::Translate);
         }
-        // The guest kernel has handled a page fault. Map the page now to avoid a second fault.
+        // If the guest kernel has just handled a page fault for this instruction, map the page now
+        // to avoid a second fault.
         if let Some((rip, address, error)) = space.awaited.take()
             && rip == context.rip
-            && space.fault(cpu, &self.files, &mut self.scans, rip, (address, error))?
+            && space.handle_fault(cpu, &self.files, &mut self.scans, rip, (address, error))?
                 == FaultOutcome::Mapped
         {
             self.counters.faults += 1;
         }
         cpu.kicker().relay(Arc::clone(&space.interrupter));
-        // Each fault may change which pages have code.
-        while self.synchronize(cpu)? {
+        // Synchronize before every stub entry, because handling a fault may change which pages
+        // contain code.
+        while self.synchronize_stubs(cpu)? {
             if let Some(stop) = self.run_stub(cpu, end, context)? {
                 self.counters.exits += u64::from(matches!(
                     stop,
@@ -223,7 +227,8 @@ impl NativePrograms {
         let entered = Instant::now();
         let left = end.saturating_duration_since(entered).max(RUN_MIN);
         let kicker = cpu.kicker();
-        // Kicks reach the stub through the relay.
+        // Do not enter the stub if a kick is already pending. Later kicks interrupt the stub
+        // through the relay that `run_until_stop` has registered.
         if kicker.listen()?.is_none() {
             return Ok(Some(NativeStop::Interrupted));
         }
@@ -248,7 +253,7 @@ impl NativePrograms {
             StubExit::SystemCall | StubExit::Exception { .. } => NativeStop::Instruction(exit),
             StubExit::PageFault { address, error } => {
                 let fault = (address, error);
-                match space.fault(cpu, &self.files, &mut self.scans, context.rip, fault)? {
+                match space.handle_fault(cpu, &self.files, &mut self.scans, context.rip, fault)? {
                     FaultOutcome::Mapped => return Ok(None),
                     FaultOutcome::CodeWritten => NativeStop::CodeWritten,
                     FaultOutcome::Guest => {
@@ -265,22 +270,24 @@ impl NativePrograms {
         }))
     }
 
-    /// Applies page-table and code changes to all stubs; `false` if the current program has exited.
-    fn synchronize(&mut self, cpu: &mut Cpu) -> Result<bool, StubError> {
+    /// Applies page-table and code changes to all stubs. Returns `false` if the current program has
+    /// exited.
+    fn synchronize_stubs(&mut self, cpu: &mut Cpu) -> Result<bool, StubError> {
         let (changes, written) = (
             cpu.native_mut().take_changes(),
             cpu.native_mut().take_written_code(),
         );
         let root = cpu.mmu().page_table_root();
         // An inactive stub holds no guest state, so it can be dropped on error.
-        self.spaces
-            .retain_mut(|space| space.root == root || space.apply(&changes, &written).is_ok());
+        self.spaces.retain_mut(|space| {
+            space.root == root || space.apply_invalidations(&changes, &written).is_ok()
+        });
         let space = self.spaces.last_mut().expect(CURRENT);
-        space.apply(&changes, &written)?;
-        let remains = space.refresh(cpu)?;
+        space.apply_invalidations(&changes, &written)?;
+        let remains = space.unmap_changed_pages(cpu)?;
         if !remains {
             self.spaces.pop();
-            self.set_stops(cpu);
+            self.update_user_stops(cpu);
         }
         Ok(remains)
     }
@@ -305,7 +312,8 @@ fn step(cpu: &mut Cpu, platform: &mut dyn NativePlatform) -> Option<ExitReason> 
     exit_for_caller(cpu.debug_mut().step(platform)?, cpu)
 }
 
-/// The first exit of a short emulation that must end native execution.
+/// Returns the first exit, among `first` and the CPU's pending exits, that the caller must handle.
+/// Deadlines, pauses and returns to user mode are skipped.
 fn exit_for_caller(first: ExitReason, cpu: &mut Cpu) -> Option<ExitReason> {
     std::iter::once(first)
         .chain(cpu.pending_exits())
@@ -321,7 +329,8 @@ fn exit_for_caller(first: ExitReason, cpu: &mut Cpu) -> Option<ExitReason> {
 enum NativeStop {
     /// A timeout or kick, which needs no handling.
     Interrupted,
-    /// The program writes to a code page, which costs as much as a guest page fault.
+    /// The program wrote to a code page. This counts as a stop, because it costs as much as a guest
+    /// page fault.
     CodeWritten,
     /// A single-step trap.
     Trapped,
@@ -346,11 +355,12 @@ const NON_CANONICAL_RIP: u64 = 1 << 47;
 const RUN_MAX: Duration = Duration::from_millis(4);
 const RUN_MIN: Duration = Duration::from_micros(50);
 const CHECKED_RUN_MAX: Duration = Duration::from_secs(1);
-/// The number and length of short runs in a page that cannot run natively. Reading a clock takes
-/// about 60 instructions.
+/// A page that cannot run natively is first emulated in up to `PAGE_STEPS` short runs of
+/// `STEP_BUDGET` instructions each. For comparison, reading a clock takes about 60 instructions.
 const PAGE_STEPS: u32 = 4;
 const STEP_BUDGET: u64 = 80;
-/// The instruction budget of the translator if the program is still in the page after those runs.
+/// The translator's instruction budget if the program is still in the page after [`PAGE_STEPS`]
+/// short runs.
 const LOOP_BUDGET: u64 = 200_000;
 const CURRENT: &str = "the current program has the last space";
 const KILLED: &str = "softmetal: the host process `user-stub` ended while it ran a guest program, \

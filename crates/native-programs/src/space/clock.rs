@@ -22,7 +22,7 @@ const READS_MAX: usize = PAGE_BYTES / TRAMPOLINE_BYTES;
 /// fourth byte is a HLT, because a program may resume at the NOP that used to be at that address.
 const DISTANCES: [i64; 4] = [0x76f4_8000, -0x760b_8000, 0x32f4_8000, -0x320b_8000];
 
-/// The counter reads in one page that are replaced by jumps.
+/// The TSC reads in one page that have been replaced by jumps to trampolines.
 #[derive(Clone, Debug)]
 pub(super) struct ClockPatch {
     pub(super) page: u64,
@@ -32,7 +32,8 @@ pub(super) struct ClockPatch {
 }
 
 impl AddressSpace {
-    /// Replaces the masked instruction at `rip`, if it is Linux's read of the counter.
+    /// Replaces the masked instruction at `rip` with a jump to a trampoline, if it is Linux's TSC
+    /// read sequence.
     pub(crate) fn patch_clock(&mut self, cpu: &Cpu, rip: u64) -> Result<(), StubError> {
         let mut bytes = [0; READ_LENGTH];
         let _ = cpu.read_linear(rip, &mut bytes);
@@ -59,8 +60,8 @@ impl AddressSpace {
             return Ok(());
         };
         let mut copy = code.masked_bytes(&mask);
-        let trampolines = patch.apply(&mut copy);
-        let location = masked.replace(page, &copy, mask, &trampolines)?;
+        let trampolines = patch.write_jumps(&mut copy);
+        let location = masked.replace_copy(page, &copy, mask, &trampolines)?;
         let at = self.clock.insert(patch).trampolines;
         self.stub.map_execute_only(at, PAGE, location)
     }
@@ -85,8 +86,9 @@ impl AddressSpace {
         self.clock.is_some()
     }
 
-    /// Calibrates the trampolines to return the guest's counter and `IA32_TSC_AUX` as of host time
-    /// `now`. Removes them if the guest has forbidden reads, or has changed either page.
+    /// Calibrates the trampolines, so that at host time `now` they return the TSC and
+    /// `IA32_TSC_AUX` values in `guest`. Removes them if the guest has disabled TSC reads, or has
+    /// changed the mapping of the patched page or the trampoline page.
     pub(crate) fn set_clock(
         &mut self,
         cpu: &Cpu,
@@ -114,8 +116,9 @@ impl AddressSpace {
         self.unmap(vec![patch.page])
     }
 
-    /// Maps a stub's stop address `rip` to the guest instruction at which to resume. A trampoline
-    /// changes only the outputs of its read, so the read can start again.
+    /// Converts the address `rip` at which a stub stopped to the guest instruction at which to
+    /// resume. A stop inside a trampoline resumes at the original TSC read. That is safe, because a
+    /// trampoline changes only the registers that the read overwrites.
     pub(crate) fn guest_rip(&self, rip: u64) -> u64 {
         let read = self.clock.as_ref().and_then(|patch| {
             let number =
@@ -128,14 +131,14 @@ impl AddressSpace {
 
 impl ClockPatch {
     /// Writes the jumps into `copy`, and returns the page with the trampolines.
-    fn apply(&self, copy: &mut [u8]) -> Vec<u8> {
+    fn write_jumps(&self, copy: &mut [u8]) -> Vec<u8> {
         let mut code = Vec::new();
         for &offset in &self.reads {
             let (start, read) = (code.len(), self.page + offset as u64);
             copy[offset..][..READ_LENGTH]
-                .copy_from_slice(&jump(read, self.trampolines + start as u64));
-            code.extend(conversion());
-            code.extend(jump(
+                .copy_from_slice(&encode_jump(read, self.trampolines + start as u64));
+            code.extend(emit_tsc_conversion());
+            code.extend(encode_jump(
                 self.trampolines + code.len() as u64,
                 read + READ_LENGTH as u64,
             ));
@@ -146,14 +149,14 @@ impl ClockPatch {
     }
 }
 
-fn jump(from: u64, to: u64) -> [u8; READ_LENGTH] {
+fn encode_jump(from: u64, to: u64) -> [u8; READ_LENGTH] {
     let [a, b, c, d, ..] = to.wrapping_sub(from + READ_LENGTH as u64).to_le_bytes();
     [JMP, a, b, c, d]
 }
 
 /// Generates code that computes the result of the guest's RDTSCP. It uses BMI2 to preserve the
 /// flags.
-fn conversion() -> Vec<u8> {
+fn emit_tsc_conversion() -> Vec<u8> {
     let load_rax = |word: u64| {
         [
             [0x48, 0xa1].as_slice(),
@@ -193,7 +196,7 @@ mod tests {
                     reads,
                 };
                 let mut copy = [0; PAGE_BYTES];
-                patch.apply(&mut copy);
+                patch.write_jumps(&mut copy);
                 assert!(
                     ascending
                         .iter()

@@ -1,6 +1,7 @@
-//! Page faults in a stub: maps the page and its neighbours, if the guest's page tables have them.
+//! Handles page faults in a stub by mapping the page and its neighbours, if the guest's page tables
+//! map them.
 //!
-//! No page is both writable and executable in stubs, so that code is searched after every write.
+//! No page is both writable and executable in a stub, so code is scanned again after every write.
 
 use std::ops::Range;
 
@@ -17,14 +18,14 @@ use crate::scans::{PageUse, Scan, Scans};
 /// The outcome of a page fault in the stub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FaultOutcome {
-    /// Only the stub lacked the page, which is now mapped.
+    /// The guest maps the page but the stub did not. The stub now maps it too.
     Mapped,
-    /// Like `Mapped`, for a write to a code page.
+    /// Like `Mapped`, but the fault was a write to a page that contained code.
     CodeWritten,
     /// A guest page fault, or an MMIO access.
     Guest,
-    /// The code must be emulated: it has a sensitive instruction, or writes to a page still used as
-    /// code.
+    /// The code must be emulated, because it has a sensitive instruction or writes to a page that
+    /// is still used as code.
     Translate,
     /// The instruction must be emulated, because the stub has only a masked copy of the page.
     ReadOfMasked,
@@ -40,7 +41,7 @@ const INSTRUCTION_MAX: u64 = 15;
 impl AddressSpace {
     /// Maps the page of a fault at `rip` if the guest's page tables, which must be current, allow
     /// the access.
-    pub(crate) fn fault(
+    pub(crate) fn handle_fault(
         &mut self,
         cpu: &mut Cpu,
         files: &MemoryFiles,
@@ -59,7 +60,7 @@ impl AddressSpace {
         if execute && self.is_translated(page) {
             return Ok(FaultOutcome::Translate);
         }
-        if !write && !execute && self.emulates_read(page) {
+        if !write && !execute && self.record_masked_read(page) {
             return Ok(FaultOutcome::ReadOfMasked);
         }
         let mut entries = [0; 512];
@@ -71,7 +72,7 @@ impl AddressSpace {
             return Ok(FaultOutcome::Guest);
         }
         let writes_code = write && cpu.native().has_code(gpa);
-        if writes_code && !release_code(cpu, gpa, rip) {
+        if writes_code && !invalidate_code_for_write(cpu, gpa, rip) {
             return Ok(FaultOutcome::Translate);
         }
         let before = self.mappings.get(page);
@@ -103,8 +104,8 @@ impl AddressSpace {
         self.mappings.get(linear) & (SEARCHED | NO_EXECUTE) == SEARCHED | NO_EXECUTE
     }
 
-    /// The addresses and entries of `page` and its new neighbours, executable only if the fault was
-    /// to `execute`.
+    /// Returns the linear addresses and PTEs to map for a fault on `page`: the page itself, and its
+    /// neighbours that are not mapped yet. They are executable only if `execute` is set.
     fn pages_to_map(
         &self,
         files: &MemoryFiles,
@@ -131,7 +132,8 @@ impl AddressSpace {
         pages
     }
 
-    /// Maps the page at `linear` for execution, as far as its sensitive instructions allow.
+    /// Scans the page at `linear` and maps it. A harmless page becomes executable, and a sensitive
+    /// page is replaced by a masked copy if possible. Any other page is mapped non-executable.
     fn map_code(
         &mut self,
         cpu: &Cpu,
@@ -156,7 +158,7 @@ impl AddressSpace {
                 if self.map_masked(linear, entry | SEARCHED, &code, mask.as_ref())? {
                     return Ok(());
                 }
-                SEARCHED | NO_EXECUTE | traps::needed_by(&code, start)
+                SEARCHED | NO_EXECUTE | traps::required_trap_bits(&code, start)
             }
         };
         self.map(cpu, files, linear, entry | bits)
@@ -189,7 +191,7 @@ impl AddressSpace {
 
 /// Invalidates the code in page `gpa`. Returns whether the instruction at `rip` may write there
 /// natively.
-fn release_code(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
+fn invalidate_code_for_write(cpu: &mut Cpu, gpa: u64, rip: u64) -> bool {
     let is_here = |linear| {
         cpu.physical_address(linear)
             .is_some_and(|at| at & ADDRESS == gpa)

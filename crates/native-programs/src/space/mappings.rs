@@ -11,14 +11,16 @@ use super::{PAGE, REGION};
 pub(super) const SEARCHED: u64 = 1 << 9;
 const GIB: u64 = 1 << 30;
 
-/// Each mapping is a page-table entry with the stub's rights, or 0.
+/// The stub's mappings. Each is the guest's page-table entry with the access rights that the stub
+/// has, or 0 if the page is not mapped.
 #[derive(Default)]
 pub(super) struct Mappings {
     /// Keyed by linear address / 2 MiB.
     regions: BTreeMap<u64, Box<[u64; 512]>>,
-    /// Guest-physical and linear addresses of the pages that are writable or searched.
+    /// The guest-physical and linear addresses of the pages that are writable or have been scanned.
     by_gpa: BTreeSet<(u64, u64)>,
-    /// Regions that may be part of a 1 GiB page, judging by the alignment of a mapping.
+    /// The 2 MiB regions that may be part of a 1 GiB guest page, judging by the alignment of one of
+    /// their mappings.
     gigantic: BTreeSet<u64>,
 }
 
@@ -72,7 +74,7 @@ impl Mappings {
     }
 
     /// The linear pages that map GPAs `first..=last` and have `bit` (`WRITE` or [`SEARCHED`]) set.
-    pub(super) fn aliases(&self, first: u64, last: u64, bit: u64) -> Vec<u64> {
+    pub(super) fn find_aliases(&self, first: u64, last: u64, bit: u64) -> Vec<u64> {
         let all = self.by_gpa.range((first, 0)..=(last, u64::MAX));
         all.map(|&(_, linear)| linear)
             .filter(|&linear| self.get(linear) & bit != 0)
@@ -107,9 +109,9 @@ mod tests {
         let mut mappings = Mappings::default();
         mappings.set(0x10_000, PAGE | WRITE);
         mappings.set(0x20_000, PAGE | SEARCHED);
-        assert_eq!(mappings.aliases(PAGE, PAGE, WRITE), [0x10_000]);
-        assert_eq!(mappings.aliases(PAGE, PAGE, SEARCHED), [0x20_000]);
+        assert_eq!(mappings.find_aliases(PAGE, PAGE, WRITE), [0x10_000]);
+        assert_eq!(mappings.find_aliases(PAGE, PAGE, SEARCHED), [0x20_000]);
         mappings.set(0x10_000, (2 * PAGE) | WRITE);
-        assert!(mappings.aliases(PAGE, PAGE, WRITE).is_empty());
+        assert!(mappings.find_aliases(PAGE, PAGE, WRITE).is_empty());
     }
 }

@@ -1,8 +1,8 @@
-//! Runs a page with sensitive instructions natively, from a copy in which they are
+//! Runs a page with sensitive instructions natively, from a copy in which those instructions are
 //! [masked](CodePage::mask) by HLT.
 //!
-//! The copy is execute-only, so programs cannot see it: a load faults, and is emulated on the
-//! guest's own bytes. Hosts need protection keys for that.
+//! The copy is execute-only, so programs cannot read it: a load faults, and is emulated using the
+//! guest's original bytes. Execute-only pages require protection keys on the host.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -28,10 +28,11 @@ const READS_MAX: u32 = 64;
 /// For tests: imitates a host without protection keys.
 const DISABLE_VARIABLE: &str = "NATIVE_PROGRAMS_NO_MASKS";
 
-/// The copies of one stub, by linear address. The file's first page is for trampolines.
+/// The masked page copies of one stub, indexed by linear address. The first page of the file is
+/// reserved for the clock trampolines.
 pub(crate) struct MaskedPages {
     file: File,
-    /// The number of `file` in the stub.
+    /// The index of `file` among the files passed to the stub.
     number: usize,
     copies: HashMap<u64, MaskedPage>,
     /// [`outside_write_events`](x86_dbt::mmu::Mmu::outside_write_events) when the copies were last
@@ -62,8 +63,9 @@ impl MaskedPages {
         self.file.as_fd()
     }
 
-    /// Tests in an unused `stub` whether the host denies loads from execute-only pages.
-    pub(crate) fn are_unreadable(&self, stub: &mut Stub) -> bool {
+    /// Tests whether the host denies loads from execute-only pages. `stub` must not have been used
+    /// to run guest code.
+    pub(crate) fn probe_execute_only(&self, stub: &mut Stub) -> bool {
         const AT: u64 = 0x40_0000;
         // mov al, [rip]; hlt
         const CODE: &[u8] = b"\x8a\x05\0\0\0\0\xf4";
@@ -81,7 +83,7 @@ impl MaskedPages {
     }
 
     /// Writes a masked copy of `code`, and returns its file and offset.
-    fn store(&mut self, linear: u64, code: &CodePage, mask: Mask) -> Option<(usize, u64)> {
+    fn store_copy(&mut self, linear: u64, code: &CodePage, mask: Mask) -> Option<(usize, u64)> {
         let (offset, reads) = match self.copies.get(&linear) {
             Some(copy) if !copy.is_data => (copy.offset, copy.reads),
             None if self.copies.len() < COPIES_MAX => ((self.copies.len() as u64 + 1) * PAGE, 0),
@@ -103,8 +105,9 @@ impl MaskedPages {
         Some((self.number, offset))
     }
 
-    /// Overwrites the existing copy of `page`, and returns the location of its `trampolines`.
-    pub(super) fn replace(
+    /// Overwrites the existing copy of `page` with `bytes`, and writes `trampolines` to the first
+    /// page of the file. Returns the file index and offset of the trampolines.
+    pub(super) fn replace_copy(
         &mut self,
         page: u64,
         bytes: &[u8],
@@ -120,7 +123,7 @@ impl MaskedPages {
 }
 
 impl AddressSpace {
-    /// Maps a masked copy of `code` at `linear`; returns whether that is possible.
+    /// Maps a masked copy of `code` at `linear`. Returns `false` if no copy can be made.
     pub(super) fn map_masked(
         &mut self,
         linear: u64,
@@ -135,7 +138,7 @@ impl AddressSpace {
         {
             self.remove_clock_patch()?;
         }
-        let store = |all: &mut MaskedPages| all.store(linear, code, mask?.clone());
+        let store = |all: &mut MaskedPages| all.store_copy(linear, code, mask?.clone());
         let Some(location) = self.masked.as_mut().and_then(store) else {
             return Ok(false);
         };
@@ -144,8 +147,9 @@ impl AddressSpace {
         Ok(true)
     }
 
-    /// Unmaps the copies of pages that a device has overwritten without notice. This address space
-    /// must be current. The stub runs all other pages from guest memory itself.
+    /// Unmaps the masked copies of pages that a device has overwritten without notifying the vCPU.
+    /// Other pages need no check, because the stub runs them directly from guest memory. This
+    /// address space must be the current one.
     pub(crate) fn unmap_stale_copies(&mut self, cpu: &Cpu) -> Result<(), StubError> {
         let events = cpu.mmu().outside_write_events();
         let Some(masked) = self.masked.as_mut().filter(|all| all.compared_at != events) else {
@@ -167,8 +171,9 @@ impl AddressSpace {
             && copy().is_some_and(|copy| copy.mask.contains(&((rip % PAGE) as usize)))
     }
 
-    /// Counts a load from `page`; returns whether the page is masked, and should stay so.
-    pub(super) fn emulates_read(&mut self, page: u64) -> bool {
+    /// Records a load from `page`, and returns whether the load must be emulated because the page
+    /// stays masked. After [`READS_MAX`] loads, the page is treated as data instead.
+    pub(super) fn record_masked_read(&mut self, page: u64) -> bool {
         self.mappings.get(page) & MASKED != 0
             && (self.masked.as_mut())
                 .and_then(|all| all.copies.get_mut(&page))
@@ -179,8 +184,9 @@ impl AddressSpace {
                 })
     }
 
-    /// Counts a stop in `page`; returns whether the page is data, and should be masked again.
-    pub(super) fn is_code_again(&mut self, page: u64) -> bool {
+    /// Records a stop in `page` if it is currently treated as data. Returns `true` once the page
+    /// has caused enough stops that it should be masked again.
+    pub(super) fn record_stop_in_data_page(&mut self, page: u64) -> bool {
         let copy = self
             .masked
             .as_mut()

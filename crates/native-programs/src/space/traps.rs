@@ -1,7 +1,8 @@
-//! Turns on the traps for CPUID and RDTSC only in programs that gain from them.
+//! Enables the CPUID and RDTSC traps only for programs that benefit from them.
 //!
-//! Without a trap or a [mask](super::masked), the whole page of such an instruction is translated.
-//! That is cheaper unless hot code shares the page, as `__tls_get_addr` does in Debian 12.
+//! Without a trap or a [mask](super::masked), the whole page that contains such an instruction is
+//! translated. That is cheaper than a trap unless the page also holds hot code, such as
+//! `__tls_get_addr` in Debian 12.
 
 use user_stubs::{StubError, hides_cpuid};
 
@@ -10,15 +11,18 @@ use super::{AddressSpace, PAGE};
 use crate::code_page::CodePage;
 use crate::sensitive::Traps;
 
-/// Software PTE bits of a translated page that could run natively with these traps.
+/// Software PTE bits that mark a translated page which could run natively if CPUID or RDTSC
+/// trapped.
 const NEEDS_CPUID_TRAP: u64 = 1 << 10;
 const NEEDS_RDTSC_TRAP: u64 = 1 << 11;
-/// The number of avoidable stops after which a trap is enabled. It is below the threshold for
-/// translating the whole program, and above the threshold for masking a page again.
+/// The number of avoidable stops after which a trap is enabled. It is lower than the number of
+/// stops that moves the whole program to the translator, and higher than the number after which a
+/// data page is masked again.
 const AVOIDABLE_STOPS_MAX: u32 = 256;
 
-/// The PTE bits for the fewest traps with which a sensitive page could run natively, or 0.
-pub(super) fn needed_by(code: &CodePage, entry: Option<usize>) -> u64 {
+/// Returns the PTE bits for the smallest set of traps that would let a sensitive page run natively,
+/// or 0 if no set would.
+pub(super) fn required_trap_bits(code: &CodePage, entry: Option<usize>) -> u64 {
     let suffices = |bits: &u64| {
         let traps = Traps {
             cpuid: bits & NEEDS_CPUID_TRAP != 0 && hides_cpuid(),
@@ -35,16 +39,16 @@ pub(super) fn needed_by(code: &CodePage, entry: Option<usize>) -> u64 {
 }
 
 impl AddressSpace {
-    /// Records a stop at `rip`, and turns on the traps that its page needs if most recent stops
-    /// were in such pages.
+    /// Records a stop at `rip`. Enables the traps that its page needs, if the majority of recent
+    /// stops were in pages that need a trap.
     pub(crate) fn count_stop(&mut self, rip: u64) -> Result<(), StubError> {
         let (page, mapping) = (rip - rip % PAGE, self.mappings.get(rip));
-        if self.is_code_again(page) {
+        if self.record_stop_in_data_page(page) {
             return self.unmap(vec![page]);
         }
         if mapping & (NEEDS_CPUID_TRAP | NEEDS_RDTSC_TRAP) == 0 {
-            // Do not count stops in masked pages against the trap. A page with both hot code and
-            // hot data is masked half of the time.
+            // Other stops lower the count, except those in masked pages. A page with both hot code
+            // and hot data is masked half of the time, and would otherwise never get its trap.
             let is_other = mapping & MASKED == 0;
             self.avoidable_stops = self.avoidable_stops.saturating_sub(is_other.into());
             return Ok(());
@@ -58,7 +62,7 @@ impl AddressSpace {
         self.traps.rdtsc |= mapping & NEEDS_RDTSC_TRAP != 0;
         self.stub.trap_cpuid(self.traps.cpuid);
         self.stub.trap_rdtsc(self.traps.rdtsc);
-        // The next fault scans the page again.
+        // Unmap the page, so that the next fault scans it again with the new traps.
         self.unmap(vec![page])
     }
 }
