@@ -320,13 +320,13 @@ impl ConfigSpace {
 
     /// Clears everything that the guest has written (PCI Express Base 5.0, 6.6.2).
     fn reset(&mut self) {
-        self.bytes = self.after_reset(0).collect();
+        self.bytes = self.reset_values_from(0).collect();
         self.bar_written = [0; 6];
         self.resets += 1;
     }
 
     /// The reset values of the bytes from `start` on.
-    fn after_reset(&self, start: usize) -> impl Iterator<Item = u8> + use<'_> {
+    fn reset_values_from(&self, start: usize) -> impl Iterator<Item = u8> + use<'_> {
         let bytes = self.bytes[start..].iter().zip(&self.writable[start..]);
         bytes.map(|(byte, by_guest)| byte & !by_guest)
     }
@@ -363,7 +363,7 @@ impl ConfigSpace {
     pub fn restore(&mut self, state: &ConfigSpaceState) -> Result<(), InvalidState> {
         let mut bytes = state.bytes.clone();
         if bytes.len() == SIZE {
-            bytes.extend(self.after_reset(SIZE));
+            bytes.extend(self.reset_values_from(SIZE));
         }
         if bytes.len() != self.bytes.len() {
             let offset = self.bytes.len();

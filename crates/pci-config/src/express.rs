@@ -14,7 +14,7 @@ pub fn add_express(space: &mut ConfigSpace) -> Result<u8, CapabilityError> {
         (LINK_CAPABILITIES, ONE_LANE | SPEED_2_5),
         (LINK_CONTROL, (ONE_LANE | SPEED_2_5) << 16),
     ];
-    add(space, ENDPOINT, ROLE_BASED_ERRORS, &link)
+    add_express_capability(space, ENDPOINT, ROLE_BASED_ERRORS, &link)
 }
 
 /// Adds the capability, version 2, of an endpoint that is integrated into the root complex: it has
@@ -25,12 +25,12 @@ pub fn add_express(space: &mut ConfigSpace) -> Result<u8, CapabilityError> {
 ///
 /// If the configuration space is full.
 pub fn add_integrated_express(space: &mut ConfigSpace) -> Result<u8, CapabilityError> {
-    let at = add(space, INTEGRATED, ROLE_BASED_ERRORS | CAN_BE_RESET, &[])?;
+    let at = add_express_capability(space, INTEGRATED, ROLE_BASED_ERRORS | CAN_BE_RESET, &[])?;
     space.let_guest_reset(usize::from(at) + DEVICE_CONTROL, INITIATE_RESET);
     Ok(at)
 }
 
-fn add(
+fn add_express_capability(
     space: &mut ConfigSpace,
     kind: u16,
     capabilities: u32,

@@ -158,7 +158,7 @@ impl MsixTable {
         Some(self.message(vector))
     }
 
-    /// Clears all pending bits, when the events that set them no longer need a message.
+    /// Clears all pending bits. Call it when the events that set them no longer need a message.
     pub fn clear_pending(&mut self) {
         self.s.pending.fill(0);
     }

@@ -56,7 +56,7 @@ impl ConfigSpace {
             6 => self.rom_register(),
             _ => BAR_0 + 4 * index,
         };
-        // Offsets in the header.
+        // The registers are in the header, so the offset always fits.
         let at = u16::try_from(at).unwrap_or(u16::MAX);
         match self.bars.get(index) {
             Some(Some((BarKind::Memory64 { .. }, _))) => self.write(at, &[low, high].concat()),

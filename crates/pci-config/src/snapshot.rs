@@ -7,7 +7,7 @@ use crate::registers::*;
 
 /// The serialized form of a [`ConfigSpace`]; untrusted until it is converted.
 #[derive(serde::Serialize, serde::Deserialize)]
-// Some formats store the name of the type.
+// Keep the serialized name fixed, because some formats store the name of the type.
 #[serde(rename = "Whole")]
 pub(crate) struct SerializedSpace {
     bytes: Vec<u8>,
@@ -31,7 +31,8 @@ pub(crate) struct Invalid(&'static str);
 
 impl From<ConfigSpace> for SerializedSpace {
     fn from(space: ConfigSpace) -> Self {
-        // Offsets in a space of 4 KiB; those of the lower half are checked by the space itself.
+        // These conversions cannot fail: offsets are within 4 KiB, and the configuration space
+        // itself checks those that must fit in a byte.
         let short = |offset: usize| u16::try_from(offset).unwrap_or(u16::MAX);
         let byte = |offset: usize| u8::try_from(offset).unwrap_or(u8::MAX);
         Self {

@@ -111,7 +111,7 @@ impl PhysicalFunction {
                 stride,
             });
         }
-        let windows = windows(&config.bars, PAGE)?;
+        let windows = build_vf_bars(&config.bars, PAGE)?;
         let capability = match space.length() {
             CAPABILITY => CAPABILITY,
             _ => {
@@ -323,7 +323,8 @@ impl PhysicalFunction {
     /// loses its address when the page size changes.
     fn lay_out_vf_bars(&mut self) {
         let page = u64::from(self.page_size) * PAGE;
-        self.windows = windows(&self.config.bars, page).expect("a page is a size for a window");
+        self.windows =
+            build_vf_bars(&self.config.bars, page).expect("a page is a size for a window");
     }
 }
 
@@ -392,7 +393,7 @@ fn read_or_zeros(space: &mut ConfigSpace, offset: u16, data: &mut [u8]) {
 
 /// Creates the base address registers in a separate configuration space. Each range is at least one
 /// page.
-fn windows(bars: &[Option<(BarKind, u64)>; 6], page: u64) -> Result<ConfigSpace, SriovError> {
+fn build_vf_bars(bars: &[Option<(BarKind, u64)>; 6], page: u64) -> Result<ConfigSpace, SriovError> {
     let mut space = ConfigSpace::new(Header::default());
     for (index, bar) in bars.iter().enumerate() {
         let &Some((kind, size)) = bar else { continue };

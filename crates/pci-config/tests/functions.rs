@@ -28,7 +28,8 @@ fn rom_bar_sizes_and_relocates() {
     space.add_rom(0x1_0000).unwrap();
     assert!(space.add_rom(0x1_0000).is_err(), "there is one");
     write(&mut space, COMMAND, 2);
-    // Linux leaves bit 0 as it was.
+    // Probe with both values, because Linux leaves the enable bit (bit 0) unchanged when it probes
+    // the size.
     for probe in [0xffff_f800, 0xffff_ffff] {
         write(&mut space, 0x30, probe);
         assert_eq!(read(&mut space, 0x30), 0xffff_0000 | probe & 1);

@@ -246,7 +246,7 @@ fn colliding_vf_requester_ids_are_rejected() {
 }
 
 #[test]
-fn restore_resumes_and_rejects_forged_state() {
+fn restore_accepts_saved_state_and_rejects_forged_state() {
     let mut machine = Machine::new();
     machine.write(0x120, &0x10_u32.to_le_bytes());
     machine.write(0x124, &0x10_0000_0000_u64.to_le_bytes());
