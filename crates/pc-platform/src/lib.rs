@@ -20,8 +20,10 @@ pub trait PortIo {
     fn must_wait(&mut self) -> bool {
         false
     }
-    /// Whether a REP INS or REP OUTS may transfer many elements in one call of the string methods
-    /// below. Only the timing differs for the guest.
+    /// Whether a REP INS or REP OUTS may transfer many elements in one call to
+    /// [`port_read_string`](Self::port_read_string) or
+    /// [`port_write_string`](Self::port_write_string). The guest can observe only a difference in
+    /// timing.
     fn takes_strings(&self) -> bool {
         false
     }
@@ -87,9 +89,10 @@ pub trait InterruptSource {
     fn msr_write(&mut self, _index: u32, _value: u64) -> bool {
         false
     }
-    /// Lets a hypervisor intercept any RDMSR, or any WRMSR of the value `written`. It is called
-    /// before the processor handles the access, and again with `refuses` set if the processor is
-    /// about to raise #GP. `None` leaves the access to the processor.
+    /// Lets a hypervisor intercept any RDMSR or WRMSR. `written` is the value for WRMSR, and `None`
+    /// for RDMSR. This is called before the processor handles the access, and again with `refuses`
+    /// set if the processor is about to raise #GP. Returning `None` leaves the access to the
+    /// processor.
     fn msr_access(
         &mut self,
         _index: u32,
