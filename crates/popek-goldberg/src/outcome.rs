@@ -25,7 +25,7 @@ pub enum Difference {
     FlagsKept,
     /// The instruction reveals state of the real machine: the real CPL, descriptors, or flags.
     StateShown,
-    /// Its privilege checks use the real CPL.
+    /// The instruction's privilege checks use the real CPL.
     CheckedWithRealCpl,
 }
 
@@ -52,17 +52,17 @@ impl Entry {
             Guard::Ring0Protected => trap_unless(cpl == 0),
             Guard::Ring0Long if mode != Mode::Long64 => Outcome::InvalidOpcode,
             Guard::Ring0Long => trap_unless(cpl == 0),
-            Guard::InterruptFlag => interrupt_flag(environment),
+            Guard::InterruptFlag => cli_sti_outcome(environment),
             Guard::Ports => trap_unless(mode != Mode::Virtual8086 && cpl <= iopl),
             Guard::TimeStamp => trap_unless(!environment.tsd || cpl == 0),
             Guard::Umip if environment.umip && cpl > 0 => Outcome::GeneralProtection,
-            Guard::Umip => reveals_state(cpl),
+            Guard::Umip => state_read_outcome(cpl),
             Guard::UmipProtected if !environment.is_protected() => Outcome::InvalidOpcode,
             Guard::UmipProtected if environment.umip && cpl > 0 => Outcome::GeneralProtection,
-            Guard::UmipProtected => reveals_state(cpl),
-            Guard::FlagImage => flag_image(environment),
-            Guard::FlagShown => match flag_image(environment) {
-                Outcome::Differs(Difference::FlagsKept) => reveals_state(cpl),
+            Guard::UmipProtected => state_read_outcome(cpl),
+            Guard::FlagImage => flag_image_outcome(environment),
+            Guard::FlagShown => match flag_image_outcome(environment) {
+                Outcome::Differs(Difference::FlagsKept) => state_read_outcome(cpl),
                 other => other,
             },
             Guard::Selector if !environment.is_protected() => Outcome::InvalidOpcode,
@@ -88,7 +88,7 @@ impl Entry {
     }
 }
 
-fn reveals_state(cpl: u8) -> Outcome {
+fn state_read_outcome(cpl: u8) -> Outcome {
     if cpl == 0 {
         Outcome::Executes
     } else {
@@ -105,7 +105,7 @@ fn checks_real_cpl(environment: Environment) -> Outcome {
 }
 
 /// CLI and STI. Intel SDM volume 2, CLI, table 3-7.
-fn interrupt_flag(environment: Environment) -> Outcome {
+fn cli_sti_outcome(environment: Environment) -> Outcome {
     let Environment {
         mode,
         cpl,
@@ -125,8 +125,8 @@ fn interrupt_flag(environment: Environment) -> Outcome {
     }
 }
 
-/// POPF, PUSHF and IRET with 16-bit operands. Intel SDM volume 2, POPF, table 4-16.
-fn flag_image(environment: Environment) -> Outcome {
+/// The outcome of POPF, PUSHF and IRET with 16-bit operands (Intel SDM volume 2, POPF, table 4-16).
+fn flag_image_outcome(environment: Environment) -> Outcome {
     let Environment {
         mode,
         cpl,

@@ -11,7 +11,7 @@ use iced_x86::{Instruction, Mnemonic, OpKind};
 pub enum Group {
     /// Access to the interrupt flag.
     InterruptFlag,
-    /// Visibility into segment descriptors.
+    /// Instructions that reveal the contents of segment descriptors.
     Descriptors,
     /// Segment manipulation.
     Segments,
@@ -58,11 +58,11 @@ pub enum Guard {
     FlagImage,
     /// PUSHF: reveals the real flags.
     FlagShown,
-    /// A selector is checked against the real CPL, and ZF reveals the result; #UD outside protected
-    /// mode.
+    /// The instruction checks a selector against the real CPL, and reveals the result in ZF. It
+    /// raises #UD outside protected mode.
     Selector,
-    /// A segment register is loaded or stored, or the code segment changes: the real CPL is visible
-    /// or is checked.
+    /// The instruction loads or stores a segment register, or changes the code segment. It either
+    /// reveals the real CPL or checks privileges against it.
     Segment,
     /// INT n: the gate is checked against the real CPL.
     SoftwareInterrupt,
@@ -99,7 +99,7 @@ const fn entry(
     }
 }
 
-const fn ring0(mnemonic: Mnemonic) -> Entry {
+const fn ring0_entry(mnemonic: Mnemonic) -> Entry {
     entry(mnemonic, "", Group::Privileged, Kind::Control, Guard::Ring0)
 }
 
@@ -153,16 +153,16 @@ pub const TABLE: &[Entry] = &[
     entry(Mnemonic::Lldt, "", Group::Privileged, Kind::Control, Guard::Ring0Protected),
     entry(Mnemonic::Ltr, "", Group::Privileged, Kind::Control, Guard::Ring0Protected),
     entry(Mnemonic::Swapgs, "", Group::Privileged, Kind::Control, Guard::Ring0Long),
-    ring0(Mnemonic::Lgdt),
-    ring0(Mnemonic::Lidt),
-    ring0(Mnemonic::Lmsw),
-    ring0(Mnemonic::Clts),
-    ring0(Mnemonic::Hlt),
-    ring0(Mnemonic::Invd),
-    ring0(Mnemonic::Wbinvd),
-    ring0(Mnemonic::Invlpg),
-    ring0(Mnemonic::Rdmsr),
-    ring0(Mnemonic::Wrmsr),
+    ring0_entry(Mnemonic::Lgdt),
+    ring0_entry(Mnemonic::Lidt),
+    ring0_entry(Mnemonic::Lmsw),
+    ring0_entry(Mnemonic::Clts),
+    ring0_entry(Mnemonic::Hlt),
+    ring0_entry(Mnemonic::Invd),
+    ring0_entry(Mnemonic::Wbinvd),
+    ring0_entry(Mnemonic::Invlpg),
+    ring0_entry(Mnemonic::Rdmsr),
+    ring0_entry(Mnemonic::Wrmsr),
 ];
 
 /// The entry of a decoded instruction; `None` if the instruction is not sensitive.
