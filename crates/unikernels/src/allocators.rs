@@ -19,7 +19,7 @@ pub struct Outcome {
     pub used: u64,
 }
 
-/// Runs the load with one of `bump`, `pools` and `buddy`.
+/// Runs the workload with `allocator`, which is `bump`, `pools` or `buddy`.
 ///
 /// # Errors
 ///

@@ -13,7 +13,7 @@ use crate::image::Image;
 pub struct FirstWord {
     /// Wall-clock time on the host.
     pub host: Duration,
-    /// Instructions of the guest.
+    /// The number of guest instructions executed.
     pub instructions: u64,
     /// The time from building the VM to the guest's exit.
     pub whole: Duration,
@@ -74,7 +74,7 @@ pub fn table(runs: u16) -> Result<Table> {
         table.add_row([
             name.to_owned(),
             image.kernel()?.bytes.len().to_string(),
-            plain_size(name)?,
+            size_without_lto(name)?,
             format!("{} us", word.host.as_micros()),
             word.instructions.to_string(),
             format!("{:.1} ms", word.whole.as_secs_f64() * 1e3),
@@ -82,12 +82,19 @@ pub fn table(runs: u16) -> Result<Table> {
     }
     for name in ["kv", "web", "linux"] {
         let size = Image::build_with_lto(name)?.kernel()?.bytes.len();
-        table.add_row([name, &size.to_string(), &plain_size(name)?, "", "", ""]);
+        table.add_row([
+            name,
+            &size.to_string(),
+            &size_without_lto(name)?,
+            "",
+            "",
+            "",
+        ]);
     }
     Ok(table)
 }
 
-fn plain_size(name: &str) -> Result<String> {
+fn size_without_lto(name: &str) -> Result<String> {
     let image = Image::build_without_lto(name)?;
     Ok(image.kernel()?.bytes.len().to_string())
 }

@@ -15,7 +15,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::image::Image;
 
-/// A table of both costs, on the host CPU and on the `dbt` engine.
+/// Builds a table of the cost of a system call and of a function call, on the host CPU and on the
+/// `dbt` engine.
 ///
 /// # Errors
 ///
@@ -25,22 +26,22 @@ pub fn table() -> Result<Table> {
     table.load_style(presets::ASCII_MARKDOWN);
     table.set_header(["call", "this processor", "dbt engine", "published"]);
     let ns = |time: f64| format!("{time:.1} ns");
-    let system = per_call(NATIVE, || {
+    let system = nanos_per_call(NATIVE, || {
         black_box(getppid());
     });
     let function = black_box(function as fn(u64) -> u64);
-    let function = per_call(NATIVE, || {
+    let function = nanos_per_call(NATIVE, || {
         black_box(function(7));
     });
     table.add_row([
         "system call of Linux".to_owned(),
         ns(system),
-        ns(system_call()?),
+        ns(measure_system_call()?),
         "61 ns".to_owned(),
     ]);
     let name = "function call: what a unikernel has in its place".to_owned();
     table.add_row([name, ns(function), ns(function_call()?), "1 ns".to_owned()]);
-    let [registers, everything] = switches()?;
+    let [registers, everything] = measure_thread_switches()?;
     let name = "thread switch in a unikernel, saving only what a call preserves".to_owned();
     table.add_row([name, String::new(), ns(registers)]);
     let name = "the same, and the floating-point state".to_owned();
@@ -93,7 +94,7 @@ fn function(number: u64) -> u64 {
     number + 1
 }
 
-fn per_call(count: u32, mut call: impl FnMut()) -> f64 {
+fn nanos_per_call(count: u32, mut call: impl FnMut()) -> f64 {
     let began = processor_time();
     for _ in 0..count {
         call();
@@ -102,7 +103,7 @@ fn per_call(count: u32, mut call: impl FnMut()) -> f64 {
 }
 
 /// Nanoseconds per system call in a Debian guest: `dd` makes two per byte, and little else.
-fn system_call() -> Result<f64> {
+fn measure_system_call() -> Result<f64> {
     const BYTES: u32 = 200_000;
     let files = debian::obtain(Flavour::Cloud, None)?;
     let busybox = fs::read(&files.busybox)?;
@@ -126,7 +127,7 @@ fn function_call() -> Result<f64> {
 }
 
 /// Nanoseconds per thread switch, without and with the floating-point state.
-fn switches() -> Result<[f64; 2]> {
+fn measure_thread_switches() -> Result<[f64; 2]> {
     let image = Image::build("switches")?;
     let mut machine = Machine::builder(image.kernel()?).memory(8 << 20).build()?;
     // The count of 200,000 includes the context switches of both threads.

@@ -48,7 +48,7 @@ pub struct Forms {
     pub unikernel: Description,
     /// In a Debian guest.
     pub guest: Description,
-    /// In a container of that guest.
+    /// In a container inside a Debian guest.
     pub container: Description,
     /// The server's files as a cpio archive, in which `etc/service` starts it.
     pub archive: Vec<u8>,
@@ -66,7 +66,7 @@ impl Program {
         // `redis-check-rdb` is a multi-call binary, which runs as the server if `argv[0]` is
         // `redis-server`.
         let file = "usr/bin/redis-check-rdb";
-        Self::obtain("redis-server", "redis-tools", file, &REDIS_LIBRARIES)
+        Self::download("redis-server", "redis-tools", file, &REDIS_LIBRARIES)
     }
 
     /// Downloads the packages of nginx, unless they are cached.
@@ -75,10 +75,10 @@ impl Program {
     ///
     /// Without apt or network.
     pub fn nginx() -> Result<Self> {
-        Self::obtain("nginx", "nginx", "usr/sbin/nginx", &NGINX_LIBRARIES)
+        Self::download("nginx", "nginx", "usr/sbin/nginx", &NGINX_LIBRARIES)
     }
 
-    fn obtain(name: &'static str, package: &str, file: &str, needed: &[&str]) -> Result<Self> {
+    fn download(name: &'static str, package: &str, file: &str, needed: &[&str]) -> Result<Self> {
         let file = debian::package(package)?.join(file);
         let mut libraries = Vec::new();
         let mut installed = Vec::new();
@@ -109,7 +109,8 @@ impl Program {
         })
     }
 
-    /// Combines `unikernel` with Debian guests that have `memory` bytes of RAM.
+    /// Prepares all deployments of this server for comparison: `unikernel`, and Debian guests that
+    /// have `memory` bytes of RAM.
     ///
     /// # Errors
     ///
@@ -121,7 +122,7 @@ impl Program {
             unikernel,
             guest: self.guest(service, memory)?,
             container: self.container(Service { files, ..service }, memory)?,
-            archive: self.archive(files)?,
+            archive: self.build_archive(files)?,
             program: self,
         })
     }
@@ -133,7 +134,7 @@ impl Program {
     /// When the kernel is unavailable, or a file cannot be read.
     pub fn guest(&self, service: Service<'_>, memory: u64) -> Result<Description> {
         let script = format!("ip address add 10.0.2.15/24 dev eth0\n{}", service.script);
-        self.guest_with(&script, &[], service, memory)
+        self.describe_guest(&script, &[], service, memory)
     }
 
     /// A Debian guest that runs `etc/service` in a container: in namespaces of its own, behind a
@@ -142,10 +143,10 @@ impl Program {
         let scripts = [("etc/container", CONTAINER.as_bytes())];
         let files = &[service.files, &scripts].concat();
         let service = Service { files, ..service };
-        self.guest_with(CONTAINER_HOST, &["veth", "bridge"], service, memory)
+        self.describe_guest(CONTAINER_HOST, &["veth", "bridge"], service, memory)
     }
 
-    fn guest_with(
+    fn describe_guest(
         &self,
         script: &str,
         modules: &[&str],
@@ -161,7 +162,7 @@ impl Program {
             .build()?;
         // An initramfs may be several concatenated archives, each aligned to four bytes.
         initrd.resize(initrd.len().next_multiple_of(4), 0);
-        initrd.extend(self.archive(service.files)?);
+        initrd.extend(self.build_archive(service.files)?);
         Ok(Description {
             kernel: linux_guests::kernel::read(&files.kernel)?,
             initrd: Some(initrd),
@@ -174,7 +175,7 @@ impl Program {
         })
     }
 
-    fn archive(&self, others: &[(&str, &[u8])]) -> Result<Vec<u8>> {
+    fn build_archive(&self, others: &[(&str, &[u8])]) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         let mut add = |name: &str, mode, contents: &[u8]| -> Result<()> {
             let entry = newc::Builder::new(name).mode(mode).nlink(1);

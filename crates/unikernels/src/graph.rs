@@ -79,7 +79,7 @@ pub fn on_linux(pages: usize, frames: usize) -> Result<Vec<[u64; 3]>> {
 /// Runs a VM with the graph on its disk, and parses its `count` result lines.
 fn run_and_parse(builder: MachineBuilder, pages: usize, count: usize) -> Result<Vec<[u64; 3]>> {
     let mut disk = tempfile::NamedTempFile::new()?;
-    disk.write_all(&edges(pages))?;
+    disk.write_all(&generate_edges(pages))?;
     let mut machine = with_disk(builder, disk.path())?.build()?;
     machine.run_to_end()?;
     let console = machine.console();
@@ -97,7 +97,7 @@ fn run_and_parse(builder: MachineBuilder, pages: usize, count: usize) -> Result<
     Ok(lines)
 }
 
-/// A table of the walks.
+/// Builds a table of the page-ins of each graph traversal.
 ///
 /// # Errors
 ///
@@ -132,7 +132,7 @@ pub fn table() -> Result<Table> {
 }
 
 /// Each page has 64 vertices of 16 edges. Low vertex numbers have the highest in-degree.
-fn edges(pages: usize) -> Vec<u8> {
+fn generate_edges(pages: usize) -> Vec<u8> {
     let vertices = pages * 64;
     let mut random = 7_u64;
     let mut neighbour = || {

@@ -21,7 +21,7 @@ pub fn description(image: &Image, memory: u64) -> Result<Description> {
     Ok(Description {
         kernel: image.kernel()?,
         initrd: None,
-        command_line: format!("ip=10.0.2.15/24 maxmemory={}", limit(memory)),
+        command_line: format!("ip=10.0.2.15/24 maxmemory={}", max_memory(memory)),
         memory,
         disk: None,
         port: 6379,
@@ -31,7 +31,7 @@ pub fn description(image: &Image, memory: u64) -> Result<Description> {
 }
 
 /// The `maxmemory` of a guest with `memory` bytes. The rest is for clients and growing tables.
-fn limit(memory: u64) -> u64 {
+fn max_memory(memory: u64) -> u64 {
     (2 << 20) + memory.saturating_sub(8 << 20) / 4 * 3
 }
 

@@ -1,4 +1,4 @@
-//! How the modules of Debian's kernel depend on each other and on the rest of the kernel.
+//! Reports how the modules of Debian's kernel depend on each other and on the rest of the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -75,7 +75,7 @@ pub fn report() -> Result<String> {
         ]);
     }
     let driver = files.modules(&["virtio_net"])?;
-    let names: Vec<_> = driver.iter().filter_map(|file| name(file)).collect();
+    let names: Vec<_> = driver.iter().filter_map(|file| module_name(file)).collect();
     let driver: Vec<_> = names.iter().filter_map(|name| modules.get(name)).collect();
     Ok(format!(
         "Linux's modules depend on each other, and all on a core of {} packed bytes that cannot be split \
@@ -88,7 +88,7 @@ pub fn report() -> Result<String> {
 }
 
 /// The name of the module in a file, as other modules spell it.
-fn name(file: &Path) -> Option<String> {
+fn module_name(file: &Path) -> Option<String> {
     let (name, _) = file.file_name()?.to_str()?.split_once(".ko")?;
     Some(name.replace('-', "_"))
 }
@@ -99,21 +99,21 @@ fn read_directory(directory: &Path, modules: &mut BTreeMap<String, Module>) -> R
         let path = entry.path();
         if entry.file_type()?.is_dir() {
             read_directory(&path, modules)?;
-        } else if let Some(name) = name(&path) {
+        } else if let Some(name) = module_name(&path) {
             if !path.exists() {
                 eprintln!("left out: {} (a dangling symbolic link)", path.display());
                 continue;
             }
             modules.insert(
                 name,
-                read(&path).with_context(|| path.display().to_string())?,
+                read_module(&path).with_context(|| path.display().to_string())?,
             );
         }
     }
     Ok(())
 }
 
-fn read(path: &Path) -> Result<Module> {
+fn read_module(path: &Path) -> Result<Module> {
     let bytes = KernelImage::read(path)?.decompressed()?.bytes;
     let file = object::File::parse(&*bytes)?;
     let information = file.section_by_name(".modinfo").context("no .modinfo")?;

@@ -18,7 +18,7 @@ use crate::image::Image;
 /// The mean cost of one lookup.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
-    /// Reads of the disk.
+    /// The number of disk reads.
     pub reads: f64,
     /// Time in the guest, in microseconds.
     pub time: f64,
@@ -60,10 +60,10 @@ pub fn on_shfs() -> Result<Cost> {
         [5; 16],
     )?;
     for number in 0..FILES {
-        store.put(&name(number), b"x")?;
+        store.put(&file_name(number), b"x")?;
     }
     let image = Image::build("lookup")?;
-    let builder = Machine::builder(image.kernel()?).command_line(&names(" "));
+    let builder = Machine::builder(image.kernel()?).command_line(&lookup_names(" "));
     let mut machine = with_disk(builder.memory(8 << 20), disk.path())?.build()?;
     let began = step_until(&mut machine, "begin\r\n")?;
     let ended = step_until(&mut machine, "begin\r\nf")?;
@@ -80,7 +80,7 @@ pub fn on_ext4() -> Result<Cost> {
     let directory = tempfile::tempdir()?;
     let (tree, disk) = (directory.path().join("tree"), directory.path().join("disk"));
     for number in 0..FILES {
-        let path = tree.join(name(number));
+        let path = tree.join(file_name(number));
         fs::create_dir_all(path.parent().context("a folder")?)?;
         fs::write(path, b"x")?;
     }
@@ -101,7 +101,7 @@ pub fn on_ext4() -> Result<Cost> {
     // Writing 4 turns off the kernel's log message for each drop.
     let silent = "echo 4 > /proc/sys/vm/drop_caches";
     let drop = "echo 3 > /proc/sys/vm/drop_caches";
-    let names = names(" ");
+    let names = lookup_names(" ");
     let script = format!(
         "mount -o ro /dev/vda /mnt\ncd /mnt\n{silent}\necho base\nfor file in {names}; do {drop}; done\necho begin\n\
          found=0\nfor file in {names}; do {drop}; [ -f $file ] && found=$((found+1)); done\necho found $found"
@@ -114,10 +114,10 @@ pub fn on_ext4() -> Result<Cost> {
     let builder = Machine::builder(linux_guests::kernel::read(&files.kernel)?).initrd(initrd);
     let mut machine = with_disk(builder, &disk)?.build()?;
     machine.run_until("base\r\n")?;
-    let base = Sample::of(&machine);
+    let base = Sample::capture(&machine);
     let began = step_until(&mut machine, "base\r\nb")?;
     step_until(&mut machine, "begin\r\n")?;
-    let lookups = Sample::of(&machine);
+    let lookups = Sample::capture(&machine);
     let ended = step_until(&mut machine, "begin\r\nf")?;
     machine.run_until(&format!("ound {LOOKUPS}"))?;
     let (all, dropping) = (ended.since(lookups), began.since(base));
@@ -135,7 +135,7 @@ struct Sample {
 }
 
 impl Sample {
-    fn of(machine: &Machine) -> Self {
+    fn capture(machine: &Machine) -> Self {
         let board = machine.board();
         let disk = board.device::<VirtioSlot<VirtioDisk>>();
         Self {
@@ -161,17 +161,18 @@ fn step_until(machine: &mut Machine, text: &str) -> Result<Sample> {
             machine.console()
         );
     }
-    Ok(Sample::of(machine))
+    Ok(Sample::capture(machine))
 }
 
-fn name(number: usize) -> String {
+fn file_name(number: usize) -> String {
     format!("{:02}/{number:04}", number % 20)
 }
 
-/// Joins the names of `LOOKUPS` files that are spread over the volume.
-fn names(between: &str) -> String {
+/// Returns the names of `LOOKUPS` files that are spread over the volume, each followed by
+/// `between`.
+fn lookup_names(between: &str) -> String {
     (0..LOOKUPS).fold(String::new(), |mut names, number| {
-        let _ = write!(names, "{}{between}", name(number * 97 % FILES));
+        let _ = write!(names, "{}{between}", file_name(number * 97 % FILES));
         names
     })
 }

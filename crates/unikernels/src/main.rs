@@ -54,13 +54,13 @@ enum Command {
         after_help = "Example: unikernels program --package redis-server --port 6379 redis-server --protected-mode no"
     )]
     Program {
-        /// MiB of memory, including its files.
+        /// Guest memory in MiB, which must also hold the program's files.
         #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(8..=1000))]
         memory: u64,
         #[command(flatten)]
         program: ProgramArgs,
         /// Forward a port of 127.0.0.1 to one of the program's.
-        #[arg(long, value_name = "PORT[:PORT]", value_parser = ports)]
+        #[arg(long, value_name = "PORT[:PORT]", value_parser = parse_port_pair)]
         port: Option<(u16, u16)>,
         /// Share a host directory, at /mnt or PLACE; with :ro it is read-only. May be repeated.
         #[arg(long, value_name = "FOLDER[:PLACE][:ro]", conflicts_with_all = ["save", "restore"])]
@@ -118,7 +118,7 @@ enum Command {
     Graph,
     /// The dependency graph of the unikernel's modules, as SVG.
     Modules {
-        /// Instead, a table of how the modules of Debian's kernel depend on each other.
+        /// Print a table of the dependencies between the modules of Debian's kernel instead.
         #[arg(long)]
         linux: bool,
     },
@@ -162,14 +162,14 @@ enum Command {
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 struct Server {
-    /// MiB of memory; all beyond 8 is for keys and values, or for files.
+    /// Guest memory in MiB. Memory beyond 8 MiB is used for keys and values, or for files.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(4..=1000))]
     memory: u64,
-    /// The port of 127.0.0.1 to serve at; any free one otherwise.
+    /// The port to listen on at 127.0.0.1; by default, any free port.
     #[arg(long, default_value_t = 0)]
     port: u16,
-    /// Benchmark with this many requests, beside Debian's server in a guest, in a container and on
-    /// this host, and exit.
+    /// Run a benchmark with this many requests, compare with Debian's server in a guest, in a
+    /// container and on this host, and exit.
     #[arg(long, value_name = "REQUESTS", value_parser = at_least_one)]
     measure: Option<usize>,
     /// Number of connections for --measure.
@@ -182,7 +182,7 @@ struct Server {
 
 /// Parses `HOST_PORT[:GUEST_PORT]`; a single number is used for both. A lone 0 is for restored
 /// programs: any free host port, and the saved guest port.
-fn ports(text: &str) -> Result<(u16, u16), String> {
+fn parse_port_pair(text: &str) -> Result<(u16, u16), String> {
     let (own, other) = text.split_once(':').unwrap_or((text, text));
     match (own.parse(), other.parse()) {
         (Ok(own), Ok(other)) if other > 0 || text == "0" => Ok((own, other)),
@@ -200,7 +200,7 @@ fn at_least_one(text: &str) -> Result<usize, String> {
 }
 
 impl Server {
-    fn load(self, requests: usize) -> Load {
+    fn to_load(self, requests: usize) -> Load {
         Load {
             clients: self.clients,
             pipeline: self.pipeline,
@@ -234,7 +234,7 @@ fn main() -> ExitCode {
             None if port.is_some_and(|(_, inner)| inner == 0) => {
                 Err(anyhow!("--port needs {PORTS}"))
             }
-            None => program.gather().and_then(|program| {
+            None => program.build_program().and_then(|program| {
                 let program = share.into_iter().fold(program, Program::share);
                 match (write_initrd, save, port) {
                     (Some(file), ..) => write_initramfs(&program, &file),
@@ -246,14 +246,14 @@ fn main() -> ExitCode {
                 }
             }),
         },
-        Command::Image { image, file } => write(&image, &file),
+        Command::Image { image, file } => write_image(&image, &file),
         Command::Kv { server } => match server.measure {
-            Some(requests) => kv::table(server.memory << 20, server.load(requests), RUNS)
+            Some(requests) => kv::table(server.memory << 20, server.to_load(requests), RUNS)
                 .map(|table| show_beside_published(&table, kv::PUBLISHED)),
             None => serve_kv(server),
         },
         Command::Web { volume, server } => match (server.measure, volume) {
-            (Some(requests), _) => web::table(server.memory << 20, server.load(requests), RUNS)
+            (Some(requests), _) => web::table(server.memory << 20, server.to_load(requests), RUNS)
                 .map(|table| show_beside_published(&table, web::PUBLISHED)),
             (None, volume) => serve_web(&volume.unwrap_or_default(), server),
         },
@@ -262,7 +262,7 @@ fn main() -> ExitCode {
             requests,
             clients,
             pipeline,
-        } => show_under_kvm(
+        } => show_kvm_benchmark(
             server,
             Load {
                 clients,
@@ -311,7 +311,7 @@ fn write_initramfs(program: &Program, file: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn write(image: &str, file: &Path) -> Result<ExitCode> {
+fn write_image(image: &str, file: &Path) -> Result<ExitCode> {
     let kernel = Image::build(image)?.kernel()?;
     std::fs::write(file, &kernel.bytes).with_context(|| file.display().to_string())?;
     println!("{} bytes", kernel.bytes.len());
@@ -331,7 +331,7 @@ fn show_beside_published(table: &Table, published: &str) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn show_under_kvm(server: kvm::Server, load: Load) -> Result<ExitCode> {
+fn show_kvm_benchmark(server: kvm::Server, load: Load) -> Result<ExitCode> {
     let published = match server {
         kvm::Server::Redis => kv::PUBLISHED,
         kvm::Server::Nginx => web::PUBLISHED,

@@ -21,7 +21,7 @@ pub fn picture() -> Result<String> {
     let modules = modules()?;
     let mut rows: Vec<Vec<&str>> = Vec::new();
     for name in modules.keys() {
-        let row = height(&modules, name);
+        let row = dependency_depth(&modules, name);
         if rows.len() <= row {
             rows.resize(row + 1, Vec::new());
         }
@@ -32,7 +32,8 @@ pub fn picture() -> Result<String> {
     let mut positions = BTreeMap::new();
     for (row, names) in rows.iter().enumerate() {
         for (column, name) in names.iter().enumerate() {
-            // Centres each box in its share of the row. A lone box goes right, clear of the edges.
+            // Centre each box in its share of the row. Put a lone box at the right, where no
+            // dependency arrows cross it.
             let x = match names.len() {
                 1 => width - COLUMN / 2,
                 count => (2 * column + 1) * width / (2 * count),
@@ -69,9 +70,9 @@ pub fn picture() -> Result<String> {
 }
 
 /// The length of the longest dependency chain below a module.
-fn height(modules: &Modules, name: &str) -> usize {
+fn dependency_depth(modules: &Modules, name: &str) -> usize {
     let below = modules.get(name).into_iter().flatten();
-    let below = below.map(|other| height(modules, other) + 1);
+    let below = below.map(|other| dependency_depth(modules, other) + 1);
     below.max().unwrap_or(0)
 }
 

@@ -15,8 +15,8 @@ use crate::program_args::ProgramArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct OnDemand {
-    /// Ports of 127.0.0.1 that wait for clients, each for a guest of its own, and the server's
-    /// port: 8080:80, 7000-7099:6379.
+    /// The ports to listen on at 127.0.0.1, each served by its own guest, and the server's port in
+    /// the guest. Examples: 8080:80, 7000-7099:6379.
     #[arg(long, required = true, value_name = "PORT[-PORT][:PORT]", value_parser = ports::parse)]
     port: Vec<(Vec<u16>, Option<u16>)>,
     /// Maximum number of guests; further clients are refused.
@@ -28,8 +28,8 @@ pub(crate) struct OnDemand {
     /// Give each client a guest of its own.
     #[arg(long)]
     per_client: bool,
-    /// Measure the time to answer this request, for clients one by one and for --guests clients at
-    /// once, and exit: PING, "GET / HTTP/1.0".
+    /// Measure the time to answer this request, first for one client at a time and then for
+    /// --guests clients at once, and exit. Examples: PING, "GET / HTTP/1.0".
     #[arg(long, value_name = "REQUEST")]
     measure: Option<String>,
     #[command(subcommand)]
@@ -52,9 +52,9 @@ enum ServerKind {
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(4..=1000))]
         memory: u64,
     },
-    /// A program for Linux that serves the port that --port names.
+    /// A Linux program that listens on the port given by --port.
     Program {
-        /// MiB of memory, including its files.
+        /// Guest memory in MiB, which must also hold the program's files.
         #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u64).range(8..=1000))]
         memory: u64,
         #[command(flatten)]
@@ -107,7 +107,7 @@ impl ServerKind {
             }
             Self::Program { memory, program } => {
                 ensure!(port > 0, "name the program's port: --port 0:6379");
-                let program = program.gather()?;
+                let program = program.build_program()?;
                 process::server(&program, memory << 20, port, "")?
             }
         })

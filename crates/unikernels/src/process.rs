@@ -32,8 +32,8 @@ pub fn server(program: &Program, memory: u64, port: u16, ready: &str) -> Result<
     Ok(unikernel::server(kernel, program, memory, port, ready)?)
 }
 
-/// Boots a program until it accepts connections at the second of the `ports`, and saves it to a
-/// file.
+/// Boots a program until it accepts connections on its guest port, `ports.1`, and saves a snapshot
+/// to the file `to`.
 ///
 /// # Errors
 ///

@@ -12,7 +12,7 @@ pub(crate) struct ProgramArgs {
     /// installed.
     #[arg(long, value_name = "NAME")]
     package: Vec<String>,
-    /// Copy this file or directory into the guest, to the same path or the second one.
+    /// Copy this file or directory into the guest, at the same path unless a second path is given.
     #[arg(long, value_name = "PATH[:PATH]")]
     file: Vec<String>,
     /// Set an environment variable.
@@ -32,7 +32,7 @@ impl ProgramArgs {
         self.command.first().map(String::as_str)
     }
 
-    pub(crate) fn gather(&self) -> Result<Program> {
+    pub(crate) fn build_program(&self) -> Result<Program> {
         let (name, arguments) = self.command.split_first().context("no program")?;
         let packages: Vec<_> = self.package.iter().map(String::as_str).collect();
         let mut program = match &packages[..] {

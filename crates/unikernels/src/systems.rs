@@ -26,7 +26,7 @@ const QEMU: &str = "qemu-system-x86_64";
 const XEN: &str = "xen-hypervisor-4.17-amd64";
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Parts of a system, by the start of their symbols' names.
+/// The symbol name prefix of each subsystem, and the subsystem's name.
 const PARTS: [(&str, &str); 6] = [
     ("unikernel::heap", "heap"),
     ("unikernel::scheduler", "scheduler"),
@@ -53,7 +53,7 @@ pub fn left_out() -> Result<String> {
     Ok(text)
 }
 
-/// Why the times of [`table`] differ from the published ones.
+/// A note that explains why the times in [`table`] differ from the published ones.
 pub const REMARK: &str = "Times include the start of the monitor, and of Xen itself. The published \
     ones are with KVM on hardware; here the processor is emulated.";
 
@@ -82,7 +82,7 @@ pub fn table(runs: u16) -> Result<Table> {
     row("hello", "ours", bytes, time, "Unikraft on Solo5: 3.1 ms");
     let mut file = NamedTempFile::new()?;
     file.write_all(&hello.bytes)?;
-    let time = firecracker(file.path(), runs)?;
+    let time = time_in_firecracker(file.path(), runs)?;
     row("hello", "Firecracker", bytes, time, "Unikraft: 3.1 ms");
     for (name, machine, published) in [
         (
@@ -101,7 +101,7 @@ pub fn table(runs: u16) -> Result<Table> {
         let time = median(runs, || time_in_vmm(&mut qemu)).context(name)?;
         row("hello", name, bytes, time, published);
     }
-    row("hello", "Xen, on ours", bytes, xen(&hello)?, "");
+    row("hello", "Xen, on ours", bytes, time_in_xen(&hello)?, "");
     let files = debian::obtain(Flavour::Cloud, None)?;
     let kernel = linux_guests::kernel::read(&files.kernel)?;
     let initrd = RamDisk::new(&fs::read(&files.busybox)?, Addressing::Manual)
@@ -141,7 +141,7 @@ pub fn published() -> Table {
 /// The time to the first line, or the name of a missing prerequisite.
 type Time = Result<Duration, String>;
 
-fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
+fn time_in_firecracker(kernel: &Path, runs: u16) -> Result<Time> {
     let mut file = NamedTempFile::new()?;
     let settings = json!({
         "boot-source": { "kernel_image_path": kernel.to_string_lossy(), "boot_args": "console=ttyS0" },
@@ -150,7 +150,8 @@ fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
     });
     serde_json::to_writer(&mut file, &settings)?;
     let mut command = Command::new("firecracker");
-    // Seccomp would block soft-kvm's system calls, and the log would interleave with the console.
+    // Turn off seccomp, which would block soft-kvm's system calls, and the log, which would
+    // interleave with the console.
     command.args([
         "--no-api",
         "--no-seccomp",
@@ -166,7 +167,7 @@ fn firecracker(kernel: &Path, runs: u16) -> Result<Time> {
 }
 
 /// Boots `guest` as Xen's dom0, which gets the serial port if Xen has no console.
-fn xen(guest: &KernelImage) -> Result<Time> {
+fn time_in_xen(guest: &KernelImage) -> Result<Time> {
     let Ok(package) = debian::package(XEN) else {
         return Ok(Err(XEN.into()));
     };

@@ -72,7 +72,7 @@ pub fn table(memory: u64, load: Load, runs: usize) -> Result<Table> {
     fs::write(directory.path().join("index.html"), &page.0)?;
     let written = |port: u16| {
         let mut file = fs::File::create(directory.path().join("nginx.conf"))?;
-        file.write_all(configuration(&format!("127.0.0.1:{port}"), root).as_bytes())
+        file.write_all(nginx_config(&format!("127.0.0.1:{port}"), root).as_bytes())
     };
     let native = forms.program.native(|port| {
         // If the write fails, nginx reports the missing file and does not start.
@@ -99,7 +99,7 @@ pub fn page() -> Page {
 /// When the image cannot be built, or a package cannot be downloaded.
 pub fn forms() -> Result<Forms> {
     let Page(page) = page();
-    let settings = configuration("80", "/etc");
+    let settings = nginx_config("80", "/etc");
     // At level `notice`, nginx logs a line at startup that serves as the ready marker.
     let verbose = settings.replace("stderr;", "stderr notice;");
     let nginx = program::Program::of_packages(&["nginx"], "nginx")?;
@@ -121,7 +121,7 @@ pub fn forms() -> Result<Forms> {
 }
 
 /// Configures a single nginx process that serves `root`, and keeps connections alive.
-fn configuration(listen: &str, root: &str) -> String {
+fn nginx_config(listen: &str, root: &str) -> String {
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
     let temporary = temporary.map(|kind| format!("{kind}_temp_path /tmp/nginx-{kind};"));
     format!(

@@ -1,4 +1,4 @@
-//! The reports about the images.
+//! Tests the reports and measurements of the images.
 
 use std::fs;
 
@@ -19,7 +19,8 @@ fn module_diagram_is_up_to_date() {
     );
 }
 
-/// The traversals are the same, but Linux chooses the pages to evict.
+/// Both run the same traversals, so the results must match even though Linux chooses different
+/// pages to evict.
 #[test]
 #[ignore = "long test"]
 fn long_graph_walks_give_the_same_results_with_linux_paging() {
@@ -94,7 +95,7 @@ fn image_dependency_versions_match_the_workspace() {
 fn report_lists_linux_nic_driver_dependencies() {
     require!(program "apt-get");
     let report = linux_modules::report().unwrap();
-    // NFS is in `fs`, and needs the remote procedure calls of `net`.
+    // `fs` must depend on `net`, because NFS uses the RPC modules there.
     assert!(cli::cells(&report, "fs")[3].contains("net"), "{report}");
     let (_, driver) = report.split_once("One network driver takes ").unwrap();
     let (modules, rest) = driver.split_once(", which use ").unwrap();

@@ -64,7 +64,8 @@ fn guest_runs_while_port_has_clients() {
     );
     assert_eq!(front.counts(), [2, 2, 0]);
     drop(first);
-    // The guest stops once it sees its last client leave, so a later client gets a fresh one.
+    // The guest stops some time after its last client leaves. Retry until a new client gets a fresh
+    // guest, which no longer has the key.
     while ask(&mut connect(one), "GET k") != "$-1" {}
     assert_eq!(ask(&mut second, "SET k two"), "+OK");
     assert!(front.counts()[1] >= 3, "{front:?}");

@@ -1,4 +1,4 @@
-//! The program, as a user runs it.
+//! End-to-end tests that run the `unikernels` binary as a user would.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -25,7 +25,7 @@ fn ask(guest: &Guest, stream: &mut TcpStream, request: &str, length: usize) -> S
 }
 
 #[test]
-fn keys_and_values_are_served() {
+fn kv_server_stores_and_returns_values() {
     let image = Image::build("kv").unwrap();
     let guest = Guest::start(kv::description(&image, 7 << 20).unwrap(), TIMEOUT).unwrap();
 
@@ -44,7 +44,8 @@ fn keys_and_values_are_served() {
     assert_eq!(ask(&guest, &mut client, "NG\r\n", 7), "+PONG\r\n");
 
     let before = guest.console();
-    // A value larger than any buffer on its path; then enough of them to exhaust memory.
+    // Store a value that is larger than any buffer on its path, then enough such values to exhaust
+    // memory.
     let value = "v".repeat(300_000);
     let set = |key: &str| format!("*3\r\n$3\r\nSET\r\n$1\r\n{key}\r\n$300000\r\n{value}\r\n");
     assert_eq!(ask(&guest, &mut client, &set("a"), 5), "+OK\r\n");
@@ -126,7 +127,7 @@ fn files_of_a_volume_are_served() {
     assert!(head.contains("Content-Length: 700\r\n"), "{head}");
     let (head, _) = get(client, "GET /none HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(head.starts_with("HTTP/1.1 404 "), "{head}");
-    // These files exceed the cache.
+    // Together, these files are larger than the cache.
     for number in 0..10 {
         let (_, body) = get(
             client,
@@ -144,7 +145,7 @@ fn files_of_a_volume_are_served() {
     assert_eq!(guest.console().lines().count(), 1, "{}", guest.console());
 }
 
-/// A volume of `files`, and the web server for it.
+/// Creates a volume that contains `files`, and starts a web server for it.
 fn web(files: &[(&str, &[u8])]) -> (tempfile::NamedTempFile, Guest) {
     let volume = tempfile::NamedTempFile::new().unwrap();
     volume.as_file().set_len(8 << 20).unwrap();
@@ -242,8 +243,8 @@ fn extra_memory_is_usable_for_values() {
     }
 }
 
-/// The responses exceed the server's memory, and one client never reads its own. All others get a
-/// response, and the value survives.
+/// Together the responses exceed the server's memory, and one client never reads its response. All
+/// other clients must get a response, and the value must stay intact.
 #[test]
 fn server_survives_concurrent_large_reads() {
     const LENGTH: usize = 700_000;

@@ -93,27 +93,31 @@ pub(crate) const COMMANDS: &[Command] = &[
     (b"watch", 2, ANY),
 ];
 
-fn find(name: &[u8]) -> Option<&'static Command> {
+fn find_command(name: &[u8]) -> Option<&'static Command> {
     let mut all = COMMANDS.iter();
     all.find(|(known, ..)| known.eq_ignore_ascii_case(name))
 }
 
 impl Client {
     /// An upper bound on the size of a request's reply, in bytes.
-    pub(crate) fn answer_size(&self, store: &mut Store, request: &Request<'_>) -> usize {
+    pub(crate) fn max_reply_size(&self, store: &mut Store, request: &Request<'_>) -> usize {
         store.select(self.database);
-        let name = request.arguments().next().and_then(find);
+        let name = request.arguments().next().and_then(find_command);
         let command = name.map_or(&b""[..], |(name, ..)| *name);
         match &self.transaction {
             Some(transaction) if command == b"exec" => {
                 let mut rest = &transaction.requests[..];
                 let mut size = SHORT;
                 while let Ok(Parsed::Whole(request, length)) = Request::parse(rest) {
-                    let name = request.arguments().next().and_then(find);
+                    let name = request.arguments().next().and_then(find_command);
                     // Allow for the size of the queued requests, because a GET may return a value
                     // that this transaction stores.
                     let stored = transaction.requests.len();
-                    size += size_of_answer(name.map_or(b"", |(name, ..)| *name), store, &request);
+                    size += max_command_reply_size(
+                        name.map_or(b"", |(name, ..)| *name),
+                        store,
+                        &request,
+                    );
                     size += if name.is_some_and(|(name, ..)| name.starts_with(b"get")) {
                         stored
                     } else {
@@ -124,7 +128,7 @@ impl Client {
                 size
             }
             Some(_) => SHORT,
-            None => size_of_answer(command, store, request),
+            None => max_command_reply_size(command, store, request),
         }
     }
 
@@ -136,7 +140,7 @@ impl Client {
     }
 
     /// Executes a request and appends the reply. `raw` is the request in wire format.
-    pub(crate) fn answer(
+    pub(crate) fn handle_request(
         &mut self,
         store: &mut Store,
         request: &Request<'_>,
@@ -147,11 +151,11 @@ impl Client {
             return Ok(());
         };
         let mut replies = Replies::new(output, self.introduction.is_resp3);
-        let known = find(name);
+        let known = find_command(name);
         let command = match known {
             Some((name, least, most)) if (*least..=*most).contains(&request.len()) => *name,
             _ => {
-                refuse(name, known.is_some(), &mut replies);
+                reject_command(name, known.is_some(), &mut replies);
                 self.fail_transaction();
                 return Ok(());
             }
@@ -176,7 +180,7 @@ impl Client {
                 replies.error(format_args!("ERR WATCH inside MULTI is not allowed"));
             }
             (b"reset", _) => {
-                replies.word("RESET");
+                replies.simple_string("RESET");
                 *self = Self::default();
             }
             (b"quit", _) => {
@@ -188,13 +192,13 @@ impl Client {
                 if store.charge_budget(2 * raw.len()) && requests.try_reserve(raw.len()).is_ok() {
                     requests.extend(raw);
                     transaction.count += 1;
-                    replies.word("QUEUED");
+                    replies.simple_string("QUEUED");
                 } else {
                     transaction.is_spoiled = true;
-                    replies.full();
+                    replies.out_of_memory();
                 }
             }
-            (_, None) => self.perform(command, store, request, output),
+            (_, None) => self.run_command(command, store, request, output),
         }
         Ok(())
     }
@@ -214,19 +218,19 @@ impl Client {
         }
         let is_same = |it: &Watched| it.fingerprint == store.fingerprint(it.database, &it.key);
         if !watched.iter().all(is_same) {
-            replies.no_array();
+            replies.null_array();
             return Ok(());
         }
-        replies.array(transaction.count);
+        replies.begin_array(transaction.count);
         let mut rest = &transaction.requests[..];
         while let Ok(Parsed::Whole(request, length)) = Request::parse(rest) {
-            self.answer(store, &request, &rest[..length], output)?;
+            self.handle_request(store, &request, &rest[..length], output)?;
             rest = &rest[length..];
         }
         Ok(())
     }
 
-    fn perform(
+    fn run_command(
         &mut self,
         command: &[u8],
         store: &mut Store,
@@ -249,12 +253,14 @@ impl Client {
                     replies.error(format_args!("ERR DB index is out of range"));
                 }
             }
-            b"client" => self.introduction.describe(store, request, &mut replies),
+            b"client" => self
+                .introduction
+                .handle_client(store, request, &mut replies),
             b"watch" => {
                 let mut keys = request.arguments().skip(1);
                 match keys.all(|key| self.watch(store, key)) {
                     true => replies.ok(),
-                    false => replies.full(),
+                    false => replies.out_of_memory(),
                 }
             }
             b"unwatch" => {
@@ -262,8 +268,8 @@ impl Client {
                 replies.ok();
             }
             _ => {
-                if !values::answer(command, store, request, &mut replies) {
-                    server::answer(command, store, request, &mut replies);
+                if !values::handle_command(command, store, request, &mut replies) {
+                    server::handle_command(command, store, request, &mut replies);
                 }
             }
         }
@@ -291,7 +297,7 @@ impl Client {
     }
 }
 
-pub(crate) fn refuse(name: &[u8], is_known: bool, replies: &mut Replies<'_>) {
+pub(crate) fn reject_command(name: &[u8], is_known: bool, replies: &mut Replies<'_>) {
     let name = name[..name.len().min(64)].escape_ascii();
     if is_known {
         replies.error(format_args!(
@@ -302,7 +308,7 @@ pub(crate) fn refuse(name: &[u8], is_known: bool, replies: &mut Replies<'_>) {
     }
 }
 
-fn size_of_answer(command: &[u8], store: &Store, request: &Request<'_>) -> usize {
+fn max_command_reply_size(command: &[u8], store: &Store, request: &Request<'_>) -> usize {
     let arguments = || request.arguments().skip(1);
     let length = |key| SHORT + store.get(key).map_or(0, <[u8]>::len);
     match command {

@@ -41,5 +41,5 @@ pub fn random_walk(vertices: usize, neighbours: &dyn Fn(usize) -> Neighbours) ->
     sum
 }
 
-/// Edges that begin at a vertex.
+/// The number of outgoing edges of each vertex.
 const EDGES: u32 = 16;

@@ -26,7 +26,7 @@ pub struct Request {
 /// The response status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
-    /// The file follows.
+    /// Success: the response contains the file.
     Ok,
     /// The client's cached copy is current.
     NotModified,
@@ -91,7 +91,7 @@ impl Request {
         };
         let path = path(request.path.unwrap_or("/")).ok_or(Status::BadRequest)?;
         let request = Self {
-            name: name(path).ok_or(Status::BadRequest)?,
+            name: path_to_file_name(path).ok_or(Status::BadRequest)?,
             is_head,
             stays: !says("close") && (!is_old || says("keep-alive")),
             known: header("if-none-match").map(Into::into),
@@ -112,13 +112,13 @@ impl Request {
     /// Appends the response header for a body of `length` bytes. HEAD and 304 responses omit the
     /// body.
     pub fn answer(&self, output: &mut Vec<u8>, status: Status, length: usize, tag: &str) {
-        begin(output, status, length);
+        write_status_and_length(output, status, length);
         if status == Status::Moved {
             let path = &self.path;
             append(output, format_args!("Location: {path}/\r\n"));
         }
         if !tag.is_empty() {
-            let kind = kind(&self.name);
+            let kind = media_type(&self.name);
             append(
                 output,
                 format_args!("Content-Type: {kind}\r\nETag: {tag}\r\n"),
@@ -135,11 +135,11 @@ impl Request {
 
 /// Appends a complete error response, after which the connection must be closed.
 pub fn refuse(output: &mut Vec<u8>, status: Status) {
-    begin(output, status, 0);
+    write_status_and_length(output, status, 0);
     output.extend(b"Connection: close\r\n\r\n");
 }
 
-fn begin(output: &mut Vec<u8>, status: Status, length: usize) {
+fn write_status_and_length(output: &mut Vec<u8>, status: Status, length: usize) {
     let line = match status {
         Status::Ok => "200 OK",
         Status::NotModified => "304 Not Modified",
@@ -167,7 +167,7 @@ pub fn tag(digest: &[u8; 32]) -> String {
     tag
 }
 
-/// The path of a request target, which may be in absolute form: RFC 9112, 3.2.2.
+/// Extracts the path from a request target, which may be in absolute form (RFC 9112, 3.2.2).
 fn path(target: &str) -> Option<&str> {
     let target = target.split(['?', '#']).next()?;
     match target.split_once("://") {
@@ -178,7 +178,7 @@ fn path(target: &str) -> Option<&str> {
     }
 }
 
-fn name(path: &str) -> Option<String> {
+fn path_to_file_name(path: &str) -> Option<String> {
     let path = path.strip_prefix('/')?;
     let mut bytes = Vec::with_capacity(path.len());
     let mut rest = path.bytes();
@@ -199,7 +199,7 @@ fn name(path: &str) -> Option<String> {
 }
 
 /// The media type for a file name.
-fn kind(name: &str) -> &'static str {
+fn media_type(name: &str) -> &'static str {
     let extension = name.rsplit_once('.').map_or("", |(_, extension)| extension);
     let known = KINDS.iter().find(|(extensions, _)| {
         let mut extensions = extensions.split(' ');
@@ -322,7 +322,7 @@ mod tests {
             ("a.b.PDF", "application/pdf"),
             ("gif", "application/octet-stream"),
         ] {
-            assert_eq!(kind(name), expected);
+            assert_eq!(media_type(name), expected);
         }
     }
 

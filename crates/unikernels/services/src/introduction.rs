@@ -44,25 +44,25 @@ impl ClientIdentity {
                 return;
             }
         }
-        let id = self.id(store);
+        let id = self.get_or_assign_id(store);
         let mut replies = Replies::new(output, self.is_resp3);
-        replies.map(6);
+        replies.begin_map(6);
         for (name, value) in [("server", "redis"), ("version", VERSION)] {
-            replies.string(Some(name.as_bytes()));
-            replies.string(Some(value.as_bytes()));
+            replies.bulk_string(Some(name.as_bytes()));
+            replies.bulk_string(Some(value.as_bytes()));
         }
         for (name, value) in [("proto", if self.is_resp3 { 3 } else { 2 }), ("id", id)] {
-            replies.string(Some(name.as_bytes()));
-            replies.number(value);
+            replies.bulk_string(Some(name.as_bytes()));
+            replies.integer(value);
         }
         for (name, value) in [("mode", "standalone"), ("role", "master")] {
-            replies.string(Some(name.as_bytes()));
-            replies.string(Some(value.as_bytes()));
+            replies.bulk_string(Some(name.as_bytes()));
+            replies.bulk_string(Some(value.as_bytes()));
         }
     }
 
     /// Handles the CLIENT command.
-    pub(crate) fn describe(
+    pub(crate) fn handle_client(
         &mut self,
         store: &mut Store,
         request: &Request<'_>,
@@ -72,9 +72,9 @@ impl ClientIdentity {
         let asked = arguments.next().unwrap_or_default();
         let is = |name: &[u8]| asked.eq_ignore_ascii_case(name);
         match (arguments.next(), arguments.next()) {
-            (None, _) if is(b"id") => replies.number(self.id(store)),
+            (None, _) if is(b"id") => replies.integer(self.get_or_assign_id(store)),
             (None, _) if is(b"getname") => {
-                replies.string(Some(&self.name[..]).filter(|name| !name.is_empty()));
+                replies.bulk_string(Some(&self.name[..]).filter(|name| !name.is_empty()));
             }
             (Some(name), None) if is(b"setname") => {
                 self.set_name(name);
@@ -96,7 +96,7 @@ impl ClientIdentity {
         self.name = name[..name.len().min(NAME_MAX)].into();
     }
 
-    fn id(&mut self, store: &mut Store) -> i64 {
+    fn get_or_assign_id(&mut self, store: &mut Store) -> i64 {
         *self.id.get_or_insert_with(|| store.next_client())
     }
 }

@@ -30,9 +30,9 @@ pub struct Over;
 pub enum Next {
     /// Read more input.
     Read,
-    /// Send the output, then call again: the next request needs more room for its answer.
+    /// Send the output, then call again: the reply to the next request needs more buffer space.
     Continue,
-    /// Call again when there is more memory, or refuse the waiting request with
+    /// Call again when more memory is available, or reject the waiting request with
     /// [`Session::refuse`].
     Wait,
 }
@@ -98,11 +98,11 @@ impl Session {
         self.end += count;
         let mut at = 0;
         let next = loop {
-            match self.step(&mut at, store, output)? {
+            match self.process_next_request(&mut at, store, output)? {
                 Step::Done => {}
                 Step::Needs(length) => {
                     self.consume_input(at);
-                    if self.resize(length, store) {
+                    if self.resize_input(length, store) {
                         return Ok(Next::Read);
                     }
                     // Out of memory: discard the request, including its buffered part.
@@ -116,17 +116,17 @@ impl Session {
         Ok(next)
     }
 
-    /// Refuses the request that waits for memory.
+    /// Rejects the request that is waiting for memory, and appends an error reply.
     pub fn refuse(&mut self, output: &mut Vec<u8>) {
         if let Ok(Parsed::Whole(_, length)) = Request::parse(&self.input[..self.end]) {
             self.client.fail_transaction();
-            output.extend(SkipReason::Memory.error());
+            output.extend(SkipReason::Memory.error_reply());
             self.consume_input(length);
         }
     }
 
-    /// Processes the next request, or discards more of a rejected one.
-    fn step(
+    /// Processes the next request, or continues to discard a rejected request.
+    fn process_next_request(
         &mut self,
         at: &mut usize,
         store: &mut Store,
@@ -134,12 +134,14 @@ impl Session {
     ) -> Result<Step, Over> {
         let input = &self.input[*at..self.end];
         if let Some(skip) = &mut self.skip {
-            let (passed, ends) = skip.pass(input).map_err(|error| refuse(error, output))?;
+            let (passed, ends) = skip
+                .consume(input)
+                .map_err(|error| reply_protocol_error(error, output))?;
             *at += passed;
             if !ends {
                 return Ok(Step::Needs(0));
             }
-            output.extend(skip.why.error());
+            output.extend(skip.why.error_reply());
             self.skip = None;
             self.client.fail_transaction();
             return Ok(Step::Done);
@@ -153,9 +155,9 @@ impl Session {
                 self.skip = Some(Skip::new(SkipReason::TooLong));
                 return Ok(Step::Done);
             }
-            Err(error) => return Err(refuse(error, output)),
+            Err(error) => return Err(reply_protocol_error(error, output)),
         };
-        let needed = self.client.answer_size(store, &request);
+        let needed = self.client.max_reply_size(store, &request);
         if !make_room(output, needed, store) {
             return Ok(Step::Stops(match output.is_empty() {
                 true => Next::Wait,
@@ -163,11 +165,12 @@ impl Session {
             }));
         }
         if request.has_quotes() {
-            let plain = unquoted(&input[..length]).map_err(|error| refuse(error, output))?;
-            self.answer(&plain, store, output)?;
+            let plain =
+                unquoted(&input[..length]).map_err(|error| reply_protocol_error(error, output))?;
+            self.execute_converted_request(&plain, store, output)?;
         } else {
             let raw = &self.input[*at..*at + length];
-            self.client.answer(store, &request, raw, output)?;
+            self.client.handle_request(store, &request, raw, output)?;
         }
         *at += length;
         Ok(Step::Done)
@@ -180,20 +183,22 @@ impl Session {
     }
 
     /// Parses and executes a request that was converted to a RESP array.
-    fn answer(
+    fn execute_converted_request(
         &mut self,
         request: &[u8],
         store: &mut Store,
         output: &mut Vec<u8>,
     ) -> Result<(), Over> {
         match Request::parse(request) {
-            Ok(Parsed::Whole(parsed, _)) => self.client.answer(store, &parsed, request, output),
-            _ => Err(refuse(ProtocolError::Length, output)),
+            Ok(Parsed::Whole(parsed, _)) => {
+                self.client.handle_request(store, &parsed, request, output)
+            }
+            _ => Err(reply_protocol_error(ProtocolError::Length, output)),
         }
     }
 
     /// Grows the input buffer for a request of `needed` bytes, or shrinks it after a large one.
-    fn resize(&mut self, needed: usize, store: &mut Store) -> bool {
+    fn resize_input(&mut self, needed: usize, store: &mut Store) -> bool {
         let length = match needed {
             ..=INPUT => INPUT,
             // An inline command has no length prefix, so grow geometrically.
@@ -217,13 +222,13 @@ impl Session {
 /// The result of processing the next request.
 enum Step {
     Done,
-    /// The request is incomplete and has at least this many bytes.
+    /// The request is incomplete. Its full length is at least this many bytes.
     Needs(usize),
     Stops(Next),
 }
 
 impl SkipReason {
-    fn error(self) -> &'static [u8] {
+    fn error_reply(self) -> &'static [u8] {
         match self {
             Self::TooLong => b"-ERR a key or a value may have 1048576 bytes at most\r\n",
             Self::Memory => b"-OOM there is no memory for this request or its answer now\r\n",
@@ -243,7 +248,7 @@ fn make_room(output: &mut Vec<u8>, needed: usize, store: &mut Store) -> bool {
     })
 }
 
-fn refuse(error: ProtocolError, output: &mut Vec<u8>) -> Over {
+fn reply_protocol_error(error: ProtocolError, output: &mut Vec<u8>) -> Over {
     append(output, format_args!("-ERR Protocol error: {error}\r\n"));
     Over
 }

@@ -35,11 +35,11 @@ pub(crate) fn matches(pattern: &[u8], text: &[u8]) -> bool {
 fn match_element(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     match pattern {
         [b'?', rest @ ..] => Some(rest),
-        [b'[', b'^', set @ ..] => match class(set, byte) {
+        [b'[', b'^', set @ ..] => match match_class(set, byte) {
             (false, rest) => Some(rest),
             (true, _) => None,
         },
-        [b'[', set @ ..] => match class(set, byte) {
+        [b'[', set @ ..] => match match_class(set, byte) {
             (true, rest) => Some(rest),
             (false, _) => None,
         },
@@ -50,7 +50,7 @@ fn match_element(pattern: &[u8], byte: u8) -> Option<&[u8]> {
 
 /// Returns whether a character class contains `byte`, and the pattern after its `]`. As in Redis,
 /// an unclosed class extends to the end of the pattern, and `a-]` is a range.
-fn class(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
+fn match_class(mut set: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_in = false;
     loop {
         set = match set {

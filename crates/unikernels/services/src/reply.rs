@@ -18,10 +18,10 @@ impl<'a> Replies<'a> {
     }
 
     pub(crate) fn ok(&mut self) {
-        self.word("OK");
+        self.simple_string("OK");
     }
 
-    pub(crate) fn word(&mut self, word: &str) {
+    pub(crate) fn simple_string(&mut self, word: &str) {
         append(self.output, format_args!("+{word}\r\n"));
     }
 
@@ -30,21 +30,21 @@ impl<'a> Replies<'a> {
         append(self.output, format_args!("-{text}\r\n"));
     }
 
-    pub(crate) fn full(&mut self) {
+    pub(crate) fn out_of_memory(&mut self) {
         self.error(format_args!(
             "OOM command not allowed when used memory > 'maxmemory'."
         ));
     }
 
-    pub(crate) fn number(&mut self, number: i64) {
+    pub(crate) fn integer(&mut self, number: i64) {
         append(self.output, format_args!(":{number}\r\n"));
     }
 
     pub(crate) fn count(&mut self, count: usize) {
-        self.number(i64::try_from(count).unwrap_or(i64::MAX));
+        self.integer(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    pub(crate) fn string(&mut self, string: Option<&[u8]>) {
+    pub(crate) fn bulk_string(&mut self, string: Option<&[u8]>) {
         match string {
             None if self.is_resp3 => self.output.extend(b"_\r\n"),
             None => self.output.extend(b"$-1\r\n"),
@@ -53,7 +53,7 @@ impl<'a> Replies<'a> {
                 self.output.extend(string);
                 self.output.extend(b"\r\n");
             }
-            Some(_) => self.full(),
+            Some(_) => self.out_of_memory(),
         }
     }
 
@@ -68,7 +68,7 @@ impl<'a> Replies<'a> {
     }
 
     /// The null array: the reply to an aborted transaction.
-    pub(crate) fn no_array(&mut self) {
+    pub(crate) fn null_array(&mut self) {
         self.output.extend(if self.is_resp3 {
             &b"_\r\n"[..]
         } else {
@@ -77,16 +77,16 @@ impl<'a> Replies<'a> {
     }
 
     /// Starts an array of `length` elements.
-    pub(crate) fn array(&mut self, length: usize) {
+    pub(crate) fn begin_array(&mut self, length: usize) {
         append(self.output, format_args!("*{length}\r\n"));
     }
 
     /// Starts a map of `length` pairs.
-    pub(crate) fn map(&mut self, length: usize) {
+    pub(crate) fn begin_map(&mut self, length: usize) {
         if self.is_resp3 {
             append(self.output, format_args!("%{length}\r\n"));
         } else {
-            self.array(2 * length);
+            self.begin_array(2 * length);
         }
     }
 }

@@ -24,7 +24,7 @@ enum Kind {
 pub enum Parsed<'a> {
     /// A complete request, and its length in bytes.
     Whole(Request<'a>, usize),
-    /// The request is incomplete and has at least this many bytes.
+    /// The request is incomplete. Its full length is at least this many bytes.
     Part(usize),
 }
 
@@ -60,18 +60,18 @@ impl<'a> Request<'a> {
     pub fn parse(input: &'a [u8]) -> Result<Parsed<'a>, ProtocolError> {
         match input.first() {
             None => Ok(Parsed::Part(1)),
-            Some(b'*') => Self::array(input),
-            Some(_) => Self::line(input),
+            Some(b'*') => Self::parse_array(input),
+            Some(_) => Self::parse_inline(input),
         }
     }
 
-    fn array(input: &'a [u8]) -> Result<Parsed<'a>, ProtocolError> {
-        let Some((count, mut at)) = number(input, 1, ARGUMENTS_MAX)? else {
+    fn parse_array(input: &'a [u8]) -> Result<Parsed<'a>, ProtocolError> {
+        let Some((count, mut at)) = parse_length(input, 1, ARGUMENTS_MAX)? else {
             return Ok(Parsed::Part(input.len() + 1));
         };
         let begins = at;
         for _ in 0..count {
-            match string(input, at)? {
+            match parse_bulk_string(input, at)? {
                 ParsedString::Whole(_, end) => at = end,
                 ParsedString::Part(length) => return Ok(Parsed::Part(length)),
             }
@@ -84,7 +84,7 @@ impl<'a> Request<'a> {
         Ok(Parsed::Whole(request, at))
     }
 
-    fn line(input: &'a [u8]) -> Result<Parsed<'a>, ProtocolError> {
+    fn parse_inline(input: &'a [u8]) -> Result<Parsed<'a>, ProtocolError> {
         let searched = &input[..input.len().min(LINE_MAX)];
         match searched.iter().position(|&byte| byte == b'\n') {
             None if searched.len() == LINE_MAX => Err(ProtocolError::Length),
@@ -123,7 +123,7 @@ impl<'a> Request<'a> {
     pub fn arguments(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let Self { kind, count, body } = *self;
         let strings = (0..count).scan(0, move |at, _| {
-            let Ok(ParsedString::Whole(string, end)) = string(body, *at) else {
+            let Ok(ParsedString::Whole(string, end)) = parse_bulk_string(body, *at) else {
                 return None;
             };
             *at = end;
@@ -156,7 +156,7 @@ pub fn unquoted(line: &[u8]) -> Result<Vec<u8>, ProtocolError> {
             && !first.is_ascii_whitespace()
         {
             rest = match first {
-                b'"' | b'\'' => quoted(after, *first, &mut word)?,
+                b'"' | b'\'' => parse_quoted(after, *first, &mut word)?,
                 byte => {
                     word.push(*byte);
                     after
@@ -176,7 +176,7 @@ pub fn unquoted(line: &[u8]) -> Result<Vec<u8>, ProtocolError> {
 }
 
 /// Parses a quoted string, and returns the input after the closing quote.
-fn quoted<'a>(
+fn parse_quoted<'a>(
     mut rest: &'a [u8],
     quote: u8,
     word: &mut Vec<u8>,
@@ -231,13 +231,13 @@ enum ParsedString<'a> {
 }
 
 /// Parses a bulk string such as `$3\r\nGET\r\n` at offset `at`.
-fn string(input: &[u8], at: usize) -> Result<ParsedString<'_>, ProtocolError> {
+fn parse_bulk_string(input: &[u8], at: usize) -> Result<ParsedString<'_>, ProtocolError> {
     match input.get(at) {
         None => return Ok(ParsedString::Part(at + 1)),
         Some(b'$') => {}
         Some(&byte) => return Err(ProtocolError::Byte(byte)),
     }
-    let Some((length, at)) = number(input, at + 1, STRING_MAX)? else {
+    let Some((length, at)) = parse_length(input, at + 1, STRING_MAX)? else {
         return Ok(ParsedString::Part(input.len() + 1));
     };
     let end = at + length;
@@ -249,7 +249,7 @@ fn string(input: &[u8], at: usize) -> Result<ParsedString<'_>, ProtocolError> {
 }
 
 /// Parses a decimal number up to the end of a line, and also returns the offset of the next line.
-pub(crate) fn number(
+pub(crate) fn parse_length(
     input: &[u8],
     at: usize,
     max: usize,

@@ -10,7 +10,7 @@ use crate::store::{DATABASES, Store};
 use crate::text::{append, integer};
 
 /// Executes a server command, and appends its reply.
-pub(crate) fn answer(
+pub(crate) fn handle_command(
     command: &[u8],
     store: &mut Store,
     request: &Request<'_>,
@@ -19,8 +19,8 @@ pub(crate) fn answer(
     let argument = request.arguments().nth(1);
     let is = |word: &[u8]| argument.is_some_and(|argument| argument.eq_ignore_ascii_case(word));
     match command {
-        b"ping" if argument.is_none() => replies.word("PONG"),
-        b"ping" | b"echo" => replies.string(argument),
+        b"ping" if argument.is_none() => replies.simple_string("PONG"),
+        b"ping" | b"echo" => replies.bulk_string(argument),
         b"dbsize" => replies.count(store.count()),
         // Flushing is synchronous, even with ASYNC.
         b"flushdb" | b"flushall" if argument.is_some() && !is(b"async") && !is(b"sync") => {
@@ -39,17 +39,17 @@ pub(crate) fn answer(
         }
         b"info" => handle_info(store, replies),
         b"type" => match argument.is_some_and(|key| store.get(key).is_some()) {
-            true => replies.word("string"),
-            false => replies.word("none"),
+            true => replies.simple_string("string"),
+            false => replies.simple_string("none"),
         },
-        b"keys" => list(store, argument.unwrap_or_default(), replies),
-        b"scan" => scan(store, request, replies),
+        b"keys" => list_keys(store, argument.unwrap_or_default(), replies),
+        b"scan" => handle_scan(store, request, replies),
         // Clients send these at startup. The server has no command documentation and no settings to
         // report.
         b"command" if is(b"count") => replies.count(COMMANDS.len()),
-        b"command" if is(b"docs") => replies.map(0),
-        b"command" => replies.array(0),
-        _ if is(b"get") => replies.map(0),
+        b"command" if is(b"docs") => replies.begin_map(0),
+        b"command" => replies.begin_array(0),
+        _ if is(b"get") => replies.begin_map(0),
         _ => replies.error(format_args!("ERR nothing can be configured here")),
     }
 }
@@ -70,23 +70,23 @@ fn handle_info(store: &mut Store, replies: &mut Replies<'_>) {
     for database in 0..DATABASES {
         store.select(database);
         if store.count() > 0 {
-            let (keys, expires) = (store.count(), store.expiring());
+            let (keys, expires) = (store.count(), store.expiring_count());
             let line = format_args!("db{database}:keys={keys},expires={expires},avg_ttl=0\r\n");
             append(&mut text, line);
         }
     }
-    replies.string(Some(&text));
+    replies.bulk_string(Some(&text));
 }
 
-fn list(store: &Store, pattern: &[u8], replies: &mut Replies<'_>) {
+fn list_keys(store: &Store, pattern: &[u8], replies: &mut Replies<'_>) {
     let found = || store.keys().filter(|key| matches(pattern, key));
-    replies.array(found().count());
-    found().for_each(|key| replies.string(Some(key)));
+    replies.begin_array(found().count());
+    found().for_each(|key| replies.bulk_string(Some(key)));
 }
 
 /// Handles SCAN by returning all keys at once, which the protocol allows. Cursor 0 means that there
 /// are no more.
-fn scan(store: &Store, request: &Request<'_>, replies: &mut Replies<'_>) {
+fn handle_scan(store: &Store, request: &Request<'_>, replies: &mut Replies<'_>) {
     let mut arguments = request.arguments().skip(1);
     let cursor = arguments
         .next()
@@ -112,12 +112,12 @@ fn scan(store: &Store, request: &Request<'_>, replies: &mut Replies<'_>) {
             }
         }
     }
-    replies.array(2);
-    replies.string(Some(b"0"));
+    replies.begin_array(2);
+    replies.bulk_string(Some(b"0"));
     if cursor == 0 && is_string {
-        list(store, pattern, replies);
+        list_keys(store, pattern, replies);
     } else {
-        replies.array(0);
+        replies.begin_array(0);
     }
 }
 

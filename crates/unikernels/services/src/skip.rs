@@ -1,6 +1,6 @@
 //! Discards an oversized request as it arrives, so that the connection stays usable.
 
-use crate::resp::{ARGUMENTS_MAX, ProtocolError, number};
+use crate::resp::{ARGUMENTS_MAX, ProtocolError, parse_length};
 
 /// Parser state within the request being discarded.
 #[derive(Debug)]
@@ -15,7 +15,7 @@ pub(crate) struct Skip {
 /// Why a request is discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SkipReason {
-    /// One of its strings exceeds the maximum length.
+    /// One of the request's strings exceeds the maximum length.
     TooLong,
     /// There is not enough memory for the request now.
     Memory,
@@ -36,7 +36,7 @@ impl Skip {
     /// # Errors
     ///
     /// If the request is malformed.
-    pub(crate) fn pass(&mut self, input: &[u8]) -> Result<(usize, bool), ProtocolError> {
+    pub(crate) fn consume(&mut self, input: &[u8]) -> Result<(usize, bool), ProtocolError> {
         let mut at = 0;
         loop {
             let passed = self.bytes.min(input.len() - at);
@@ -53,7 +53,7 @@ impl Skip {
                 Some(byte) if *byte == first => {}
                 Some(byte) => return Err(ProtocolError::Byte(*byte)),
             }
-            let Some((count, next)) = number(input, at + 1, most)? else {
+            let Some((count, next)) = parse_length(input, at + 1, most)? else {
                 return Ok((at, false));
             };
             at = next;
@@ -85,12 +85,12 @@ mod tests {
                 (Skip::new(SkipReason::TooLong), 0, 0, false);
             while !is_over {
                 waiting = (waiting + size).min(input.len() - passed);
-                let (count, ends) = skip.pass(&input[passed..passed + waiting]).unwrap();
+                let (count, ends) = skip.consume(&input[passed..passed + waiting]).unwrap();
                 (passed, waiting, is_over) = (passed + count, waiting - count, ends);
             }
             assert_eq!(passed, request.len(), "{size}");
         }
-        let wrong = Skip::new(SkipReason::Memory).pass(b"*1\r\n$999999999\r\n");
+        let wrong = Skip::new(SkipReason::Memory).consume(b"*1\r\n$999999999\r\n");
         assert_eq!(wrong, Err(ProtocolError::Length));
     }
 }

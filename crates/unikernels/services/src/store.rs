@@ -111,17 +111,17 @@ impl Store {
         if now >= self.sweep_at {
             self.sweep_at = now + SWEEP_EVERY;
             for database in 0..DATABASES {
-                self.sweep(database, now);
+                self.remove_expired(database, now);
             }
         }
     }
 
-    fn sweep(&mut self, database: usize, now: u64) {
+    fn remove_expired(&mut self, database: usize, now: u64) {
         let used = &mut self.used;
         self.databases[database].retain(|key, value| {
             let stays = value.until > now;
             if !stays {
-                *used -= size(key, &value.bytes);
+                *used -= entry_size(key, &value.bytes);
             }
             stays
         });
@@ -156,14 +156,14 @@ impl Store {
     }
 
     /// The number of keys that have an expiry time.
-    pub(crate) fn expiring(&self) -> usize {
+    pub(crate) fn expiring_count(&self) -> usize {
         let values = self.values().values();
         values.filter(|value| value.until != NEVER).count()
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
         let all = self.values().iter();
-        let alive = all.filter(|(_, value)| self.is_alive(value));
+        let alive = all.filter(|(_, value)| self.is_unexpired(value));
         alive.map(|(key, _)| &**key)
     }
 
@@ -171,7 +171,7 @@ impl Store {
     pub(crate) fn clear(&mut self) {
         let hasher = *self.values().hasher();
         let old = mem::replace(self.values_mut(), HashMap::with_hasher(hasher));
-        let sizes = old.iter().map(|(key, value)| size(key, &value.bytes));
+        let sizes = old.iter().map(|(key, value)| entry_size(key, &value.bytes));
         self.used -= sizes.sum::<usize>();
     }
 
@@ -181,24 +181,24 @@ impl Store {
     ///
     /// [`Over`] if the client quits.
     pub fn answer(&mut self, request: &Request<'_>, output: &mut Vec<u8>) -> Result<(), Over> {
-        Client::default().answer(self, request, &[], output)
+        Client::default().handle_request(self, request, &[], output)
     }
 
-    fn is_alive(&self, value: &Value) -> bool {
+    fn is_unexpired(&self, value: &Value) -> bool {
         self.now.is_none_or(|now| value.until > now)
     }
 
     fn find(&self, key: &[u8]) -> Option<&Value> {
         let found = self.values().get(key);
-        found.filter(|value| self.is_alive(value))
+        found.filter(|value| self.is_unexpired(value))
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&[u8]> {
         self.find(key).map(|value| &*value.bytes)
     }
 
-    /// A key's expiry time; `None` if the key is absent.
-    pub(crate) fn until(&self, key: &[u8]) -> Option<u64> {
+    /// Returns a key's expiry time, or `None` if the key is absent.
+    pub(crate) fn expires_at(&self, key: &[u8]) -> Option<u64> {
         self.find(key).map(|value| value.until)
     }
 
@@ -214,7 +214,7 @@ impl Store {
     /// A hash of a key's value, by which WATCH notices changes.
     pub(crate) fn fingerprint(&self, database: usize, key: &[u8]) -> Option<u64> {
         let values = &self.databases[database];
-        let value = values.get(key).filter(|value| self.is_alive(value))?;
+        let value = values.get(key).filter(|value| self.is_unexpired(value))?;
         Some(values.hasher().hash_one(&value.bytes))
     }
 
@@ -254,7 +254,7 @@ impl Store {
             return;
         };
         if let Some(place) = self.databases[self.selected].get_mut(key) {
-            self.used = self.used - room(&place.bytes) + room(&before.bytes);
+            self.used = self.used - allocated_size(&place.bytes) + allocated_size(&before.bytes);
             *place = before;
         }
     }
@@ -264,14 +264,18 @@ impl Store {
         let old = self.values().get(key);
         let until = match (until, old) {
             (Until::At(until), _) => until,
-            (Until::Kept, Some(old)) if self.is_alive(old) => old.until,
+            (Until::Kept, Some(old)) if self.is_unexpired(old) => old.until,
             (Until::Kept, _) => NEVER,
         };
         let used = match old {
-            Some(old) => self.used - room(&old.bytes) + room(value),
-            None => self.used + size(key, value),
+            Some(old) => self.used - allocated_size(&old.bytes) + allocated_size(value),
+            None => self.used + entry_size(key, value),
         };
-        if used > self.limit || !self.charge_budget(room(key) + room(value) + self.growth()) {
+        if used > self.limit
+            || !self.charge_budget(
+                allocated_size(key) + allocated_size(value) + self.table_growth_bytes(),
+            )
+        {
             return None;
         }
         // Allocation can fail below the limit, because of fragmentation.
@@ -290,7 +294,7 @@ impl Store {
     }
 
     /// Estimated bytes that the next insertion allocates to grow the hash table.
-    fn growth(&self) -> usize {
+    fn table_growth_bytes(&self) -> usize {
         let values = self.values();
         match values.len() < values.capacity() {
             true => 0,
@@ -308,19 +312,20 @@ impl Store {
     pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
         let removed = self.values_mut().remove(key);
         if let Some(value) = &removed {
-            self.used -= size(key, &value.bytes);
+            self.used -= entry_size(key, &value.bytes);
         }
-        removed.is_some_and(|value| self.is_alive(&value))
+        removed.is_some_and(|value| self.is_unexpired(&value))
     }
 }
 
 /// The memory that a key and its value use, in bytes.
-fn size(key: &[u8], value: &[u8]) -> usize {
-    ENTRY + room(key) + room(value)
+fn entry_size(key: &[u8], value: &[u8]) -> usize {
+    ENTRY + allocated_size(key) + allocated_size(value)
 }
 
-/// A string's allocated size: a power of two if it is short, otherwise whole pages.
-fn room(string: &[u8]) -> usize {
+/// The number of bytes allocated for a string: a power of two if it is short, and otherwise whole
+/// pages.
+fn allocated_size(string: &[u8]) -> usize {
     match string.len() {
         length @ ..=2048 => length.next_power_of_two().max(16),
         length => length.next_multiple_of(4096),

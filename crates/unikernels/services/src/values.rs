@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use crate::commands::refuse;
+use crate::commands::reject_command;
 use crate::reply::Replies;
 use crate::resp::Request;
 use crate::store::{NEVER, Store, Until, allocate};
@@ -10,7 +10,7 @@ use crate::text::{append, integer};
 
 /// Executes a value command, or returns `false` if the command is not one. A write that does not
 /// fit is refused and changes nothing.
-pub(crate) fn answer(
+pub(crate) fn handle_command(
     command: &[u8],
     store: &mut Store,
     request: &Request<'_>,
@@ -22,24 +22,24 @@ pub(crate) fn answer(
     let all = request.arguments().skip(1);
     let stays = Until::At(NEVER);
     match command {
-        b"get" => replies.string(store.get(key)),
-        b"set" => set(store, key, value, arguments, replies),
-        b"setnx" if store.get(key).is_some() => replies.number(0),
-        b"setnx" if store.set(key, value, stays) => replies.number(1),
-        b"setnx" => replies.full(),
+        b"get" => replies.bulk_string(store.get(key)),
+        b"set" => handle_set(store, key, value, arguments, replies),
+        b"setnx" if store.get(key).is_some() => replies.integer(0),
+        b"setnx" if store.set(key, value, stays) => replies.integer(1),
+        b"setnx" => replies.out_of_memory(),
         b"setex" | b"psetex" => {
             let unit = if command == b"setex" { 1000 } else { 1 };
             let value = arguments.next().unwrap_or_default();
             let length = request.arguments().nth(2).unwrap_or_default();
             match expiry_time(store, length, unit) {
                 Ok(until) if store.set(key, value, Until::At(until)) => replies.ok(),
-                Ok(_) => replies.full(),
+                Ok(_) => replies.out_of_memory(),
                 Err(error) => error.write_reply(command, replies),
             }
         }
-        b"getset" => exchange(store, key, value, stays, replies),
+        b"getset" => get_and_set(store, key, value, stays, replies),
         b"getdel" => {
-            replies.string(store.get(key));
+            replies.bulk_string(store.get(key));
             store.remove(key);
         }
         b"append" => {
@@ -54,55 +54,56 @@ pub(crate) fn answer(
                 Some(new) if store.charge_budget(length) && store.set(key, &new, Until::Kept) => {
                     replies.count(new.len());
                 }
-                _ => replies.full(),
+                _ => replies.out_of_memory(),
             }
         }
         b"strlen" => replies.count(store.get(key).unwrap_or_default().len()),
         b"del" | b"unlink" => replies.count(all.filter(|key| store.remove(key)).count()),
         b"exists" | b"touch" => replies.count(all.filter(|key| store.get(key).is_some()).count()),
         b"mget" => {
-            replies.array(count);
-            all.for_each(|key| replies.string(store.get(key)));
+            replies.begin_array(count);
+            all.for_each(|key| replies.bulk_string(store.get(key)));
         }
-        b"mset" | b"msetnx" if count % 2 != 0 => refuse(command, true, replies),
-        b"msetnx" if all.step_by(2).any(|key| store.get(key).is_some()) => replies.number(0),
+        b"mset" | b"msetnx" if count % 2 != 0 => reject_command(command, true, replies),
+        b"msetnx" if all.step_by(2).any(|key| store.get(key).is_some()) => replies.integer(0),
         b"mset" | b"msetnx" => {
             let mut all = request.arguments().skip(1);
             let pairs = core::iter::from_fn(|| all.next().zip(all.next()));
             match store.set_all(count / 2, pairs) {
                 true if command == b"mset" => replies.ok(),
-                true => replies.number(1),
-                false => replies.full(),
+                true => replies.integer(1),
+                false => replies.out_of_memory(),
             }
         }
-        b"incr" => increase(store, key, Some(1), replies),
-        b"decr" => increase(store, key, Some(-1), replies),
-        b"incrby" => increase(store, key, integer(value), replies),
+        b"incr" => increment(store, key, Some(1), replies),
+        b"decr" => increment(store, key, Some(-1), replies),
+        b"incrby" => increment(store, key, integer(value), replies),
         b"decrby" if integer(value) == Some(i64::MIN) => {
             replies.error(format_args!("ERR decrement would overflow"));
         }
         b"decrby" => {
             let amount = integer(value).and_then(i64::checked_neg);
-            increase(store, key, amount, replies);
+            increment(store, key, amount, replies);
         }
-        b"expire" | b"pexpire" => expire(command, store, key, value, replies),
+        b"expire" | b"pexpire" => handle_expire(command, store, key, value, replies),
         b"persist" => {
-            let expires = store.until(key).is_some_and(|until| until != NEVER);
-            replies.number(i64::from(expires && store.set_expiry(key, NEVER)));
+            let expires = store.expires_at(key).is_some_and(|until| until != NEVER);
+            replies.integer(i64::from(expires && store.set_expiry(key, NEVER)));
         }
-        b"ttl" | b"pttl" => replies.number(time_left(command, store, key)),
+        b"ttl" | b"pttl" => replies.integer(time_left(command, store, key)),
         _ => return false,
     }
     true
 }
 
-/// Sets a new value and replies with the old one, if there is room.
-fn exchange(store: &mut Store, key: &[u8], new: &[u8], until: Until, replies: &mut Replies<'_>) {
+/// Sets a new value and replies with the old one. Replies with an error instead if the new value
+/// does not fit.
+fn get_and_set(store: &mut Store, key: &[u8], new: &[u8], until: Until, replies: &mut Replies<'_>) {
     let before = replies.mark();
-    replies.string(store.get(key));
+    replies.bulk_string(store.get(key));
     if !store.set(key, new, until) {
         replies.discard_since(before);
-        replies.full();
+        replies.out_of_memory();
     }
 }
 
@@ -116,14 +117,14 @@ struct Options {
     until: Option<Until>,
 }
 
-fn set<'a>(
+fn handle_set<'a>(
     store: &mut Store,
     key: &[u8],
     value: &[u8],
     options: impl Iterator<Item = &'a [u8]>,
     replies: &mut Replies<'_>,
 ) {
-    let options = match Options::read(store, options) {
+    let options = match Options::parse(store, options) {
         Ok(options) => options,
         Err(error) => return error.write_reply(b"set", replies),
     };
@@ -132,16 +133,16 @@ fn set<'a>(
         options.until.unwrap_or(Until::At(NEVER)),
     );
     match options.if_there {
-        Some(wanted) if wanted != is_there && options.is_get => replies.string(store.get(key)),
-        Some(wanted) if wanted != is_there => replies.string(None),
-        _ if options.is_get => exchange(store, key, value, until, replies),
+        Some(wanted) if wanted != is_there && options.is_get => replies.bulk_string(store.get(key)),
+        Some(wanted) if wanted != is_there => replies.bulk_string(None),
+        _ if options.is_get => get_and_set(store, key, value, until, replies),
         _ if store.set(key, value, until) => replies.ok(),
-        _ => replies.full(),
+        _ => replies.out_of_memory(),
     }
 }
 
 impl Options {
-    fn read<'a>(
+    fn parse<'a>(
         store: &Store,
         mut words: impl Iterator<Item = &'a [u8]>,
     ) -> Result<Self, ExpiryError> {
@@ -210,7 +211,13 @@ fn expiry_time(store: &Store, length: &[u8], unit: u64) -> Result<u64, ExpiryErr
 }
 
 /// EXPIRE and PEXPIRE. A time that has passed removes the key.
-fn expire(command: &[u8], store: &mut Store, key: &[u8], length: &[u8], replies: &mut Replies<'_>) {
+fn handle_expire(
+    command: &[u8],
+    store: &mut Store,
+    key: &[u8],
+    length: &[u8],
+    replies: &mut Replies<'_>,
+) {
     let unit = if command == b"expire" { 1000 } else { 1 };
     let done = match expiry_time(store, length, unit) {
         Ok(until) => store.set_expiry(key, until),
@@ -219,12 +226,12 @@ fn expire(command: &[u8], store: &mut Store, key: &[u8], length: &[u8], replies:
         }
         Err(error) => return error.write_reply(command, replies),
     };
-    replies.number(i64::from(done));
+    replies.integer(i64::from(done));
 }
 
 /// Handles TTL and PTTL, which reply -1 for a key without expiry and -2 for a missing key.
 fn time_left(command: &[u8], store: &Store, key: &[u8]) -> i64 {
-    match (store.until(key), store.time()) {
+    match (store.expires_at(key), store.time()) {
         (None, _) => -2,
         (Some(NEVER), _) | (_, None) => -1,
         (Some(until), Some(now)) => {
@@ -239,7 +246,7 @@ fn time_left(command: &[u8], store: &Store, key: &[u8]) -> i64 {
     }
 }
 
-fn increase(store: &mut Store, key: &[u8], amount: Option<i64>, replies: &mut Replies<'_>) {
+fn increment(store: &mut Store, key: &[u8], amount: Option<i64>, replies: &mut Replies<'_>) {
     let value = integer(store.get(key).unwrap_or(b"0"));
     let Some((value, amount)) = value.zip(amount) else {
         replies.error(format_args!("ERR value is not an integer or out of range"));
@@ -252,8 +259,8 @@ fn increase(store: &mut Store, key: &[u8], amount: Option<i64>, replies: &mut Re
     let mut text = Vec::new();
     append(&mut text, format_args!("{sum}"));
     if store.set(key, &text, Until::Kept) {
-        replies.number(sum);
+        replies.integer(sum);
     } else {
-        replies.full();
+        replies.out_of_memory();
     }
 }

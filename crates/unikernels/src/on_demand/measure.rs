@@ -21,7 +21,7 @@ pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
         let began = Instant::now();
-        let client = answered(connected(server, request)?)?;
+        let client = wait_for_response(connect_and_send(server, request)?)?;
         times.push(began.elapsed());
         drop(client);
         // Wait until the guest has shut down, so that its shutdown does not affect the next
@@ -33,16 +33,16 @@ pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
     let first = times[0];
     times.sort();
     let began = Instant::now();
-    let clients = (0..guests).map(|_| connected(server, request));
+    let clients = (0..guests).map(|_| connect_and_send(server, request));
     let clients = clients.collect::<Result<Vec<_>>>()?;
     let clients = clients
         .into_iter()
-        .map(answered)
+        .map(wait_for_response)
         .collect::<Result<Vec<_>>>()?;
     let all = began.elapsed();
-    let memory = memory()?;
+    let memory = proportional_set_size()?;
     let began = Instant::now();
-    let refused = connected(server, request).and_then(answered);
+    let refused = connect_and_send(server, request).and_then(wait_for_response);
     ensure!(refused.is_err(), "there are more guests than {guests}");
     let refused = began.elapsed();
     drop(clients);
@@ -65,7 +65,7 @@ pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
     Ok(table)
 }
 
-fn connected(server: SocketAddr, request: &str) -> Result<TcpStream> {
+fn connect_and_send(server: SocketAddr, request: &str) -> Result<TcpStream> {
     let mut client = TcpStream::connect(server)?;
     client.set_read_timeout(Some(TIMEOUT))?;
     // Append an empty line, which ends an HTTP request and which Redis ignores.
@@ -73,14 +73,14 @@ fn connected(server: SocketAddr, request: &str) -> Result<TcpStream> {
     Ok(client)
 }
 
-fn answered(mut client: TcpStream) -> Result<TcpStream> {
+fn wait_for_response(mut client: TcpStream) -> Result<TcpStream> {
     let count = client.read(&mut [0; 512]).context("no answer")?;
     ensure!(count > 0, "the server has closed the connection");
     Ok(client)
 }
 
 /// This process's proportional set size (PSS) in bytes, which counts shared pages once.
-fn memory() -> Result<u64> {
+fn proportional_set_size() -> Result<u64> {
     let text = fs::read_to_string("/proc/self/smaps_rollup")?;
     let line = text.lines().find_map(|line| line.strip_prefix("Pss:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB"));

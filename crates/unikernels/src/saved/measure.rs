@@ -17,7 +17,7 @@ use comfy_table::{Table, presets};
 ///
 /// When there is no response.
 pub fn table(file: &Path, request: &str) -> Result<Table> {
-    let waits = (0..RUNS).map(|_| first_answer(file, request));
+    let waits = (0..RUNS).map(|_| time_first_response(file, request));
     let (mut waits, mut times): (Vec<_>, Vec<_>) =
         waits.collect::<Result<Vec<_>>>()?.into_iter().unzip();
     let mut table = Table::new();
@@ -36,7 +36,7 @@ pub fn table(file: &Path, request: &str) -> Result<Table> {
 }
 
 /// Returns the latency, and the CPU time of the guest's thread, which excludes other threads.
-fn first_answer(file: &Path, request: &str) -> Result<(Duration, Duration)> {
+fn time_first_response(file: &Path, request: &str) -> Result<(Duration, Duration)> {
     let began = Instant::now();
     let mut program = Command::new(env::current_exe()?)
         .args(["program", "--port", "0", "--restore"])

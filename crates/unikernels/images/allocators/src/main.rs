@@ -42,7 +42,7 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let mut changes = 0;
     // About 2 MiB are in use during this phase.
-    while changes < CHANGES && load.change(&mut places[..PLACES / 4]) {
+    while changes < CHANGES && load.allocate_or_free(&mut places[..PLACES / 4]) {
         changes += 1;
     }
     let ns = began.elapsed().as_nanos() as usize / changes;
@@ -94,12 +94,14 @@ impl Load {
         (!start.is_null()).then_some(Block { start, layout })
     }
 
-    /// Frees a random slot's block, or allocates one if it is empty; `false` if out of memory.
-    fn change(&mut self, places: &mut [Option<Block>]) -> bool {
+    /// Picks a random slot, and frees its block or allocates one if the slot is empty. Returns
+    /// `false` if out of memory.
+    fn allocate_or_free(&mut self, places: &mut [Option<Block>]) -> bool {
         let place = self.next() % places.len();
         match places[place].take() {
             Some(block) => {
-                // SAFETY: it was allocated like this, and is no longer used.
+                // SAFETY: the block was allocated from this heap with this layout, and is no longer
+                // used.
                 unsafe { self.heap.dealloc(block.start, block.layout) };
                 true
             }

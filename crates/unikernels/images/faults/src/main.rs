@@ -21,9 +21,9 @@ fn main() -> ExitCode {
             let value = unsafe { black_box(with_exposed_provenance::<u64>(8)).read_volatile() };
             println!("{value}");
         }
-        "stack" => println!("{}", deeper(1)),
+        "stack" => println!("{}", overflow_stack(1)),
         "instruction" => {
-            // SAFETY: ends the guest.
+            // SAFETY: UD2 only raises an exception, which ends the guest.
             unsafe { core::arch::asm!("ud2") };
         }
         _ => println!("nothing to do"),
@@ -32,6 +32,6 @@ fn main() -> ExitCode {
 }
 
 #[expect(unconditional_recursion, reason = "until the stack is full")]
-fn deeper(level: u64) -> u64 {
-    black_box([level; 32])[7] + deeper(black_box(level + 1))
+fn overflow_stack(level: u64) -> u64 {
+    black_box([level; 32])[7] + overflow_stack(black_box(level + 1))
 }

@@ -18,7 +18,7 @@ static HEAP: Bump = Bump::new();
 unikernel::image!(main);
 
 fn main() -> ExitCode {
-    match print() {
+    match print_files() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("files: {error}");
@@ -27,7 +27,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn print() -> Result<(), alloc::boxed::Box<dyn Error>> {
+fn print_files() -> Result<(), alloc::boxed::Box<dyn Error>> {
     let mut disk = Disk::find(0)?;
     let mut header = [0; SECTOR];
     disk.read(0, &mut header)?;

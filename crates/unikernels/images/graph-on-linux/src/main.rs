@@ -21,7 +21,8 @@ struct Edges {
 impl Edges {
     fn map(file: &File, pages: usize) -> Result<Self> {
         let size = pages * PAGE;
-        // SAFETY: a new mapping, which nobody writes to and which stays until the program ends.
+        // SAFETY: this creates a new mapping, which is never written and is kept until the program
+        // ends.
         let start = unsafe {
             libc::mmap(
                 null_mut(),
@@ -71,7 +72,7 @@ impl Edges {
 }
 
 /// Number of major page faults so far.
-fn faults() -> i64 {
+fn major_faults() -> i64 {
     // SAFETY: `rusage` contains only integers, so all zeros is valid.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: `usage` is valid for writes.
@@ -105,9 +106,13 @@ fn main() -> Result<()> {
             }
             limit = (limit + frames * PAGE).saturating_sub(resident * PAGE);
         }
-        let before = faults();
+        let before = major_faults();
         let result = walk();
-        println!("Linux {} {result} {}", faults() - before, edges.resident());
+        println!(
+            "Linux {} {result} {}",
+            major_faults() - before,
+            edges.resident()
+        );
     }
     Ok(())
 }

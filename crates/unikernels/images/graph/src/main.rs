@@ -1,5 +1,5 @@
-//! Walks a graph whose edges are on the machine's disk and do not fit into memory, once with the
-//! default page eviction policy and once with its own.
+//! Traverses a graph whose edges are on the machine's disk and do not fit into memory: once with
+//! the default page eviction policy, and once with an application-specific one.
 //!
 //! Each page has 64 vertices with 16 neighbours. Vertices with many incoming edges come first.
 #![no_std]

@@ -76,7 +76,9 @@ fn serve(mut stream: TcpStream, store: &Mutex<Store>) -> Result<(), net::Error> 
     let mut output = Vec::new();
     loop {
         let count = stream.read(session.room())?;
-        if count == 0 || answer(&mut stream, &mut session, count, store, &mut output)?.is_err() {
+        if count == 0
+            || reply_to_requests(&mut stream, &mut session, count, store, &mut output)?.is_err()
+        {
             return Ok(());
         }
     }
@@ -84,7 +86,7 @@ fn serve(mut stream: TcpStream, store: &Mutex<Store>) -> Result<(), net::Error> 
 
 /// Replies to the requests that have arrived. A request whose reply does not fit in memory waits
 /// until other replies are sent.
-fn answer(
+fn reply_to_requests(
     stream: &mut TcpStream,
     session: &mut Session,
     mut count: usize,

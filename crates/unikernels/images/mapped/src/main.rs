@@ -26,7 +26,7 @@ impl Pager for Text {
 
 fn main() {
     let memory = paging::map(1 << 18, 1, Text);
-    // SAFETY: the last page of the paged memory, which has as many bytes.
+    // SAFETY: the pointer is to the last page of the paged memory, and the text fits in a page.
     let text = unsafe {
         memory
             .as_ptr()

@@ -23,18 +23,18 @@ fn main() {
     let mut checked = 0_u32;
     for length in (0..100).chain([255, 256, 511, 512, 513, 600]) {
         for distance in [0, 1, 2, 7, 8, 15, 16, 17, 31, 33, 40, 80] {
-            checked += u32::from(moves(
+            checked += u32::from(check_memmove(
                 PLACE,
                 PLACE + distance.min(ROOM - PLACE - length),
                 length,
             ));
-            checked += u32::from(moves(
+            checked += u32::from(check_memmove(
                 PLACE + distance.min(ROOM - PLACE - length),
                 PLACE,
                 length,
             ));
         }
-        checked += u32::from(sets(length)) + u32::from(compares(length));
+        checked += u32::from(check_memset(length)) + u32::from(check_memcmp(length));
     }
     println!("{checked} as byte by byte");
 }
@@ -43,7 +43,7 @@ fn pattern() -> [u8; ROOM] {
     core::array::from_fn(|at| (at * 7 % 251) as u8)
 }
 
-fn moves(to: usize, from: usize, length: usize) -> bool {
+fn check_memmove(to: usize, from: usize, length: usize) -> bool {
     let (old, mut new) = (pattern(), pattern());
     let start = new.as_mut_ptr();
     // SAFETY: both ranges are within the array.
@@ -63,7 +63,7 @@ fn moves(to: usize, from: usize, length: usize) -> bool {
     is_right
 }
 
-fn sets(length: usize) -> bool {
+fn check_memset(length: usize) -> bool {
     let (old, mut new) = (pattern(), pattern());
     // SAFETY: the range is within the array.
     unsafe { memset(new.as_mut_ptr().add(PLACE), 0x1ee, length) };
@@ -79,7 +79,7 @@ fn sets(length: usize) -> bool {
     is_right
 }
 
-fn compares(length: usize) -> bool {
+fn check_memcmp(length: usize) -> bool {
     let one = pattern();
     for at in 0..=length.min(40) {
         for change in [-1_i8, 0, 1, 100] {

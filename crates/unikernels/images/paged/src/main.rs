@@ -20,7 +20,7 @@ unikernel::image!(main);
 
 fn main() {
     match command_line().trim() {
-        "empty" => println!("{} bytes", map(0).size()),
+        "empty" => println!("{} bytes", map_paged_memory(0).size()),
         "disk" => copy_sectors(),
         other => panic!("no case {other}"),
     }
@@ -30,7 +30,7 @@ fn main() {
 /// frames. Inverts the bytes on the way.
 fn copy_sectors() {
     let mut disk = Disk::find(0).unwrap();
-    let paged = map(10);
+    let paged = map_paged_memory(10);
     // SAFETY: the whole mapping is accessible, and nothing else refers to it.
     let memory = unsafe { core::slice::from_raw_parts_mut(paged.as_ptr(), paged.size()) };
     let buffer = &mut memory[100..100 + 70 * 512];
@@ -42,7 +42,7 @@ fn copy_sectors() {
     disk.flush().unwrap();
 }
 
-fn map(pages: usize) -> Paged {
+fn map_paged_memory(pages: usize) -> Paged {
     paging::map(pages, 3, Swap(vec![[0; PAGE]; pages]))
 }
 
@@ -62,7 +62,8 @@ impl Pager for Swap {
 /// An allocator that rejects size 0, which `GlobalAlloc` forbids.
 struct Checked(Bump);
 
-// SAFETY: `Bump` serves all requests, and a panic does not unwind in an image.
+// SAFETY: all requests are forwarded to `Bump`. The assertion cannot unwind, because panics do not
+// unwind in an image.
 unsafe impl GlobalAlloc for Checked {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         assert!(layout.size() > 0, "an allocation of size 0");

@@ -25,7 +25,7 @@ fn main() {
     match command_line() {
         "wake-before-park" => wake_before_park(),
         "spurious-wake" => spurious_wake(),
-        _ => busy_threads(),
+        _ => run_busy_threads(),
     }
 }
 
@@ -63,11 +63,11 @@ fn spurious_wake() {
     println!("locked {} times", *COUNT.lock().unwrap());
 }
 
-fn busy_threads() {
+fn run_busy_threads() {
     let threads: Vec<_> = ROUNDS
         .iter()
         .enumerate()
-        .map(|(number, rounds)| thread::spawn(move || compute(number as u32, rounds)))
+        .map(|(number, rounds)| thread::spawn(move || compute_until_stopped(number as u32, rounds)))
         .collect();
     while ROUNDS
         .iter()
@@ -84,7 +84,7 @@ fn busy_threads() {
 
 /// Sums in floating-point registers and allocates, while other threads do the same with different
 /// values.
-fn compute(number: u32, rounds: &AtomicU32) -> f64 {
+fn compute_until_stopped(number: u32, rounds: &AtomicU32) -> f64 {
     let expected = f64::from(number + 1) * 100_000.0;
     while !STOP.load(Ordering::Relaxed) {
         let mut sum = 0.0;

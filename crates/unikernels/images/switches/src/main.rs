@@ -16,29 +16,29 @@ static HEAP: Pools = Pools::new();
 unikernel::image!(main);
 
 fn main() {
-    for change in [thread::yield_now as fn(), save_everything] {
-        let other = thread::spawn(move || turns(change));
+    for change in [thread::yield_now as fn(), yield_with_fpu_state] {
+        let other = thread::spawn(move || switch_repeatedly(change));
         println!("begin");
-        turns(change);
+        switch_repeatedly(change);
         println!("end");
         other.join().unwrap();
     }
 }
 
-fn turns(change: fn()) {
+fn switch_repeatedly(change: fn()) {
     for _ in 0..100_000 {
         change();
     }
 }
 
 /// Also saves the floating-point state, as a general-purpose kernel must.
-fn save_everything() {
+fn yield_with_fpu_state() {
     #[repr(align(16))]
     struct State([u8; 512]);
     let mut state = State([0; 512]);
-    // SAFETY: 512 bytes, aligned to 16; every 64-bit processor has the instruction.
+    // SAFETY: the buffer has 512 bytes and is aligned to 16, and every 64-bit processor has FXSAVE.
     unsafe { _fxsave64(state.0.as_mut_ptr()) };
     thread::yield_now();
-    // SAFETY: what was saved above.
+    // SAFETY: the buffer holds the state that FXSAVE stored above.
     unsafe { _fxrstor64(state.0.as_ptr()) };
 }

@@ -21,7 +21,7 @@ unikernel::image!(main);
 
 fn main() {
     if command_line() == "overflow" {
-        let _ = thread::spawn(|| deeper(1)).join();
+        let _ = thread::spawn(|| overflow_stack(1)).join();
     }
     let words = Arc::new(Mutex::new(BTreeMap::<String, usize>::new()));
     let counters: Vec<_> = (0..20)
@@ -76,8 +76,8 @@ fn main() {
     println!("largest: {}", largest / 7);
 }
 
-/// Needs more stack than any thread has.
-fn deeper(number: u64) -> u64 {
+/// Recurses without end, to overflow the thread's stack.
+fn overflow_stack(number: u64) -> u64 {
     let kept = core::hint::black_box([number; 64]);
-    deeper(number + 1) + kept[63]
+    overflow_stack(number + 1) + kept[63]
 }

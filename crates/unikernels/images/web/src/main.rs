@@ -60,7 +60,7 @@ fn serve(files: &Arc<Mutex<Files>>) -> Result<(), net::Error> {
         // If there is no memory for a thread, drop the connection.
         let _ = Builder::new().try_spawn(move || {
             // An I/O error only ends this connection.
-            let _ = answer(&client, &files);
+            let _ = serve_client(&client, &files);
             ours.lock().unwrap().remove(&client);
         });
         clients.lock().unwrap().forget_gone();
@@ -68,7 +68,7 @@ fn serve(files: &Arc<Mutex<Files>>) -> Result<(), net::Error> {
     Ok(())
 }
 
-fn answer(client: &Client, files: &Mutex<Files>) -> Result<(), net::Error> {
+fn serve_client(client: &Client, files: &Mutex<Files>) -> Result<(), net::Error> {
     let mut stream = &client.stream;
     let mut input = Vec::new();
     let mut output = Vec::new();
@@ -94,7 +94,7 @@ fn answer(client: &Client, files: &Mutex<Files>) -> Result<(), net::Error> {
                 Ok(None) => break true,
                 Ok(Some((request, length))) => {
                     at += length;
-                    send(client, &mut output, &request, files)?;
+                    respond(client, &mut output, &request, files)?;
                     if !request.stays {
                         break false;
                     }
@@ -114,7 +114,7 @@ fn answer(client: &Client, files: &Mutex<Files>) -> Result<(), net::Error> {
 }
 
 /// Responds to a request. Short responses are batched in `output`.
-fn send(
+fn respond(
     client: &Client,
     output: &mut Vec<u8>,
     request: &Request,
@@ -137,7 +137,7 @@ fn send(
             };
             request.answer(output, status, 0, "");
         }
-        Err(error) => fail(output, request, &error),
+        Err(error) => respond_with_error(output, request, &error),
     }
     Ok(())
 }
@@ -163,7 +163,7 @@ fn send_file(
     let mut piece = match buffer(PIECE) {
         Ok(piece) => piece,
         Err(error) => {
-            fail(output, request, &error);
+            respond_with_error(output, request, &error);
             return Ok(());
         }
     };
@@ -183,7 +183,7 @@ fn send_file(
     Ok(())
 }
 
-fn fail(output: &mut Vec<u8>, request: &Request, error: &files::Error) {
+fn respond_with_error(output: &mut Vec<u8>, request: &Request, error: &files::Error) {
     let status = match error {
         files::Error::Memory => Status::Busy,
         error => {

@@ -51,7 +51,8 @@ fn command_replies_match_redis() {
     assert!(ask(store, "set k v ex 5\r\n").starts_with("-ERR nothing can expire"));
 }
 
-/// Handshake commands of client libraries, and counters.
+/// Covers the commands that client libraries send when they connect, and the commands that
+/// increment and decrement values.
 #[test]
 fn handshake_and_counter_commands_work() {
     let store = &mut Store::new(1 << 20, [1, 2]);
@@ -166,7 +167,7 @@ fn input_buffer_shrinks_after_large_request() {
 }
 
 #[test]
-fn values_expire() {
+fn values_expire_after_their_ttl() {
     let store = &mut Store::new(1 << 20, [1, 2]);
     let all = store.room();
     store.set_time(5_000);
@@ -236,7 +237,7 @@ fn watched_key_change_aborts_transaction() {
     assert!(say(store, "multi\r\nset n 5\r\nexec\r\n").ends_with("*1\r\n+OK\r\n"));
 }
 
-/// Sends the request in fragments, as a network would.
+/// Sends `requests` in fragments, as a network would, and returns the replies.
 fn send(session: &mut Session, store: &mut Store, mut requests: &[u8]) -> String {
     let mut output = Vec::new();
     while !requests.is_empty() {
@@ -275,7 +276,7 @@ fn connection_survives_oversized_value() {
 
 /// Buffer allocations stay within the memory budget.
 #[test]
-fn requests_and_answers_wait_for_memory() {
+fn requests_wait_until_reply_fits_memory_budget() {
     let store = &mut Store::new(8 << 20, [1, 2]);
     send(&mut Session::new(), store, &set(500_000));
     let mut session = Session::new();
