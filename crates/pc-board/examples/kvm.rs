@@ -87,7 +87,7 @@ fn boot(
         ..kvm_pit_config::default()
     })?;
     vm.set_gsi_routing(&gsi_routing()?)?;
-    map(&vm, &ram)?;
+    register_guest_memory(&vm, &ram)?;
     let mut vcpu = vm.create_vcpu(0)?;
     vcpu.set_cpuid2(&kvm.get_supported_cpuid(KVM_MAX_CPUID_ENTRIES)?)?;
     kvm_host::vcpu::set_start_state(&vcpu, &start)?;
@@ -138,7 +138,7 @@ fn run(vm: &VmFd, vcpu: &mut VcpuFd, board: &mut Board) -> Result<Outcome, Box<d
 
 /// Maps guest memory into the VM. `ram` must outlive `vm`.
 #[expect(unsafe_code, reason = "KVM takes host addresses")]
-fn map(vm: &VmFd, ram: &Ram) -> Result<(), Box<dyn Error>> {
+fn register_guest_memory(vm: &VmFd, ram: &Ram) -> Result<(), Box<dyn Error>> {
     for (slot, region) in (0..).zip(ram.iter()) {
         let region = kvm_userspace_memory_region {
             slot,

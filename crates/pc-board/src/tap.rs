@@ -55,7 +55,7 @@ impl Tap {
     ///
     /// If the name is invalid or the host denies access.
     pub fn open(name: &str) -> Result<Self, TapError> {
-        let request = request(name).ok_or_else(|| TapError::Name { name: name.into() })?;
+        let request = build_ifreq(name).ok_or_else(|| TapError::Name { name: name.into() })?;
         let device = OpenOptions::new()
             .read(true)
             .write(true)
@@ -112,7 +112,7 @@ impl Wire for Tap {
     }
 }
 
-fn request(name: &str) -> Option<libc::ifreq> {
+fn build_ifreq(name: &str) -> Option<libc::ifreq> {
     let fits = !name.is_empty() && name.len() < libc::IFNAMSIZ && !name.contains('\0');
     let flags = i16::try_from(libc::IFF_TAP | libc::IFF_NO_PI).ok()?;
     let mut request = libc::ifreq {

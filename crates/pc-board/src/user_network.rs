@@ -58,7 +58,7 @@ pub struct UserNetwork {
 struct EventLog {
     /// The router's start time and restart count.
     started: (u64, u64),
-    /// The counters at that start.
+    /// The traffic counters at the time when the router started.
     counts: UserNetworkCounts,
     /// Timestamped guest frames and polls (no frame). `None` once the log has overflowed.
     events: Option<Vec<(u64, Option<ByteBuf>)>>,
@@ -109,7 +109,7 @@ impl UserNetwork {
 
     /// Restarts the router and drops a long log, once no connection depends on it.
     fn compact_log(&mut self, now: u64) {
-        if self.log_bytes > LOG_COMPACT_BYTES && self.router.is_quiet() {
+        if self.log_bytes > LOG_COMPACT_BYTES && self.router.is_idle() {
             let (_, before) = self.log.started;
             *self = Self::from_start_state((now, before + 1), self.router.counts);
         }
@@ -125,7 +125,7 @@ impl Wire for UserNetwork {
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
         if self.router.next_poll.is_some_and(|at| at <= now) {
             self.log_event(now, None);
-            self.router.work(now);
+            self.router.poll(now);
             self.router.take_frames(frames);
             self.compact_log(now);
         }

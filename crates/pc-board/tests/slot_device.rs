@@ -7,7 +7,8 @@ use pc_board::{
     Board, BoardConfig, Claims, Context, Outcome, Place, PortIo, Section, SlotDevice, StateError,
 };
 
-/// A PCI function with an I/O BAR, a timer and saved state.
+/// A test device that implements `SlotDevice`: a PCI function with an I/O BAR, a timer and saved
+/// state.
 #[derive(Default)]
 struct Old {
     value: u8,

@@ -94,7 +94,8 @@ mod tests {
     #[test]
     fn restored_sound_card_plays_and_interrupts() {
         let ram = allocate_ram(SIZE).unwrap();
-        // Two buffers of a millisecond, of which the second interrupts.
+        // A descriptor list with two buffers of one millisecond each. The second raises an
+        // interrupt on completion.
         let list = [0x2000_u32, 96, 0x2000, 96 | 1 << 31];
         ram.write_obj(list, GuestAddress(0x1000)).unwrap();
         ram.write_slice(&[5; 192], GuestAddress(0x2000)).unwrap();

@@ -21,8 +21,8 @@ use vtd::{Counters, iotlb::IotlbCounters};
 
 use super::Board;
 
-/// Defines methods that call the chipset's methods of the same name. Generic parameters stand in
-/// square brackets, which a macro can match.
+/// Defines methods that call the chipset's methods of the same name. Generic parameters are written
+/// in square brackets, because a macro can match those as a group, unlike angle brackets.
 macro_rules! forward {
     (&self => $($rest:tt)*) => { forward!(@methods (&Self) $($rest)*); };
     (&mut self => $($rest:tt)*) => { forward!(@methods (&mut Self) $($rest)*); };

@@ -26,7 +26,7 @@ use medium::{Medium, Writes};
 /// [`Board::attach_ata`](crate::Board::attach_ata).
 #[derive(Debug)]
 pub struct AtaDisk {
-    /// Two on each channel, in order.
+    /// The disks in order: first the two on the primary channel, then the two on the secondary.
     disks: Vec<Ata<Medium>>,
     timing: IdeTiming,
 }
@@ -183,12 +183,12 @@ impl Saved for AtaDisk {
             Ok(SavedParts {
                 channel: disk.state(),
                 timing,
-                writes: disk.disk().writes()?,
+                writes: disk.disk().save_writes()?,
             })
         });
         let saved = saved.collect::<Result<Vec<_>, StateError>>()?;
         Ok(match &saved[..] {
-            // A single disk keeps the version 1 format.
+            // Use the version 1 format for a single disk, and version 2 for several.
             [saved] => Section::new(1, saved),
             _ => Section::new(2, &saved),
         })
@@ -231,7 +231,10 @@ impl HostSide for AtaDisk {
     }
 
     fn contents(&mut self) -> Option<u64> {
-        let contents = self.disks.iter().filter_map(|disk| disk.disk().contents());
+        let contents = self
+            .disks
+            .iter()
+            .filter_map(|disk| disk.disk().base_image_hash());
         contents.reduce(|all, one| all.rotate_left(1) ^ one)
     }
 }

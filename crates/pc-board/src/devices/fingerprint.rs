@@ -28,7 +28,7 @@ pub(super) fn hash(
     let mut hash = XxHash3_64::new();
     hash.write_u64(sectors);
     let mut bytes = [0; BLOCK];
-    for block in blocks(sectors.div_ceil(SECTORS)) {
+    for block in sampled_blocks(sectors.div_ceil(SECTORS)) {
         let first = block * SECTORS;
         if (first..first + SECTORS).all(&is_written) {
             continue;
@@ -47,7 +47,7 @@ pub(super) fn hash(
     Some(hash.finish())
 }
 
-fn blocks(count: u64) -> BTreeSet<u64> {
+fn sampled_blocks(count: u64) -> BTreeSet<u64> {
     if count <= WHOLE {
         return (0..count).collect();
     }
@@ -88,7 +88,7 @@ mod tests {
             assert_ne!(fingerprint_image(&other, 0..0), Some(before), "{at}");
         }
         assert_ne!(fingerprint_image(&image[512..], 0..0), Some(before));
-        // The base image may differ in overwritten sectors.
+        // Changes to the base image in overwritten sectors do not affect the fingerprint.
         let mut other = image.clone();
         other[BLOCK] = 8;
         assert_eq!(

@@ -4,7 +4,8 @@
 use pc_chipset::{Claimed, Claims, Context, Device, Place, Saved, Section, StateError};
 use pci_config::{ConfigSpace, Header};
 
-/// The timing registers. Drivers skip a channel whose enable bit is clear.
+/// The IDE timing registers in PCI configuration space. They also hold each channel's enable bit,
+/// and drivers skip a channel whose bit is clear.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(super) struct IdeTiming([u8; WRITABLE]);
 
@@ -41,7 +42,7 @@ impl IdeTiming {
 
 /// The IDE controller's configuration space.
 pub(super) fn ide_function() -> ConfigSpace {
-    function(0x7010, [0x01, 0x01, 0x00], false)
+    intel_config_space(0x7010, [0x01, 0x01, 0x00], false)
 }
 
 /// The PIIX3 ISA bridge. It exists only so that guests enumerate the IDE function.
@@ -49,7 +50,7 @@ pub(crate) struct SouthBridge;
 
 impl Claimed for SouthBridge {
     fn claims(&mut self) -> Claims {
-        Claims::function(function(0x7000, [0x06, 0x01, 0x00], true))
+        Claims::function(intel_config_space(0x7000, [0x06, 0x01, 0x00], true))
     }
 }
 
@@ -83,7 +84,7 @@ impl Saved for SouthBridge {
     }
 }
 
-fn function(device: u16, class: [u8; 3], multi_function: bool) -> ConfigSpace {
+fn intel_config_space(device: u16, class: [u8; 3], multi_function: bool) -> ConfigSpace {
     ConfigSpace::new(Header {
         vendor: 0x8086,
         device,
@@ -95,5 +96,5 @@ fn function(device: u16, class: [u8; 3], multi_function: bool) -> ConfigSpace {
 
 const TIMING: usize = 0x40;
 const WRITABLE: usize = 5;
-/// Bit 15 of a channel's register.
+/// The enable bit: bit 15 of a channel's timing register, which is bit 7 of its high byte.
 const ENABLED: u8 = 1 << 7;

@@ -11,7 +11,10 @@ use super::fingerprint;
 
 /// A hash of the base image, excluding sectors for which `is_written` holds. `None` for an image
 /// that is written in place.
-pub(super) fn contents(image: &MovableImage, is_written: impl Fn(u64) -> bool) -> Option<u64> {
+pub(super) fn hash_unwritten_sectors(
+    image: &MovableImage,
+    is_written: impl Fn(u64) -> bool,
+) -> Option<u64> {
     if image.access() == Access::Write {
         return None;
     }
@@ -95,5 +98,5 @@ pub(super) fn base_image_hash(image: &MovableImage) -> Option<u64> {
         |image: &mut DiskImage| Ok(image.overlay_blocks().map(|(sector, _)| sector).collect());
     let written: HashSet<u64> = image.with(blocks).ok()?;
     let block = |sector| sector - sector % (BLOCK / SECTOR) as u64;
-    contents(image, |sector| written.contains(&block(sector)))
+    hash_unwritten_sectors(image, |sector| written.contains(&block(sector)))
 }

@@ -43,7 +43,7 @@ pub struct NetworkConfig {
     pub adapter: AdapterKind,
     /// The MAC address.
     pub mac: [u8; 6],
-    /// Memory for its rings and buffers.
+    /// The guest memory that holds the NIC's rings and buffers.
     pub ram: Ram,
     /// The network backend.
     pub wire: Box<dyn Wire>,
@@ -100,7 +100,7 @@ pub(crate) enum SriovRole {
     Virtual,
 }
 
-/// The adapter on the board.
+/// A NIC as a board device: the NIC model, its view of memory and its network backend.
 pub(crate) struct Network {
     card: NicModel,
     memory: Arc<BusMemory>,
@@ -194,16 +194,16 @@ impl Network {
     fn after_write(&mut self, board: &Context<'_>) {
         if self.card.has_work() {
             if self.service_ns == 0 {
-                self.serve(board);
+                self.process_queued_work(board);
             } else {
                 let at = board.now().saturating_add(self.service_ns);
                 self.service_at.get_or_insert(at);
             }
         }
-        self.exchange(board);
+        self.receive_frames(board);
     }
 
-    fn serve(&mut self, board: &Context<'_>) {
+    fn process_queued_work(&mut self, board: &Context<'_>) {
         if !board.is_bus_master() {
             return;
         }
@@ -211,15 +211,16 @@ impl Network {
             inject_stray_dma(&self.memory, GuestAddress(address));
         }
         let now = board.now();
-        self.card.process(&self.memory, &mut self.cable, now);
-        // Remaining work is served after another delay.
+        self.card.transmit(&self.memory, &mut self.cable, now);
+        // If work remains, schedule another round after the service delay.
         if self.card.has_work() {
             self.service_at = Some(now.saturating_add(self.service_ns.max(1)));
         }
     }
 
-    /// Receives frames while the guest has buffers. Flow control is left to higher protocols.
-    fn exchange(&mut self, board: &Context<'_>) {
+    /// Advances the backend, and delivers its frames while the guest has receive buffers. Flow
+    /// control is left to higher-level protocols.
+    fn receive_frames(&mut self, board: &Context<'_>) {
         self.cable.advance(board.now());
         if board.is_bus_master() {
             let now = board.now();
@@ -247,9 +248,9 @@ impl Device for Network {
         self.card.advance(now);
         if self.service_at.is_some_and(|at| at <= now) {
             self.service_at = None;
-            self.serve(board);
+            self.process_queued_work(board);
         }
-        self.exchange(board);
+        self.receive_frames(board);
     }
 
     fn next_deadline(&self) -> Option<u64> {

@@ -40,7 +40,7 @@ impl SoundCard {
     }
 
     /// Advances playback to the current time, if bus mastering is enabled.
-    fn catch_up(&mut self, board: &Context<'_>) {
+    fn advance_playback(&mut self, board: &Context<'_>) {
         if board.is_bus_master() {
             self.card.advance(board.now(), &*self.memory);
         }
@@ -79,7 +79,7 @@ impl Device for SoundCard {
     }
 
     fn read(&mut self, at: Place, data: &mut [u8], board: &mut Context<'_>) {
-        self.catch_up(board);
+        self.advance_playback(board);
         match at {
             Place::Window { bar: 0, offset } => self.card.read_mixer(offset, data),
             Place::Window { offset, .. } => self.card.read_bus_master(offset, data),
@@ -88,17 +88,17 @@ impl Device for SoundCard {
     }
 
     fn write(&mut self, at: Place, data: &[u8], board: &mut Context<'_>) {
-        self.catch_up(board);
+        self.advance_playback(board);
         match at {
             Place::Window { bar: 0, offset } => self.card.write_mixer(offset, data),
             Place::Window { offset, .. } => self.card.write_bus_master(offset, data),
             _ => {}
         }
-        self.catch_up(board);
+        self.advance_playback(board);
     }
 
     fn advance(&mut self, board: &mut Context<'_>) {
-        self.catch_up(board);
+        self.advance_playback(board);
     }
 
     fn next_deadline(&self) -> Option<u64> {

@@ -89,7 +89,7 @@ impl UserAddresses {
         Self { names, ..self }.validated()
     }
 
-    /// The router, which stands for the host.
+    /// The router's address, which also represents the host.
     #[must_use]
     pub fn router(&self) -> Ipv4Addr {
         self.router

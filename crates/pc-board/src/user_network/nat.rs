@@ -19,7 +19,7 @@ use smoltcp::wire::{
 };
 
 use self::stack::{Connection, Stack};
-use super::router::{FrameQueues, ROUTER, ROUTER_MAC, instant, udp_socket};
+use super::router::{FrameQueues, ROUTER, ROUTER_MAC, to_smoltcp_instant, udp_socket};
 use super::{UserAddresses, dhcp};
 use crate::devices::Wire;
 
@@ -106,7 +106,7 @@ impl Nat {
     #[must_use]
     pub fn with_addresses(addresses: UserAddresses) -> Self {
         let mut queues = FrameQueues::default();
-        let interface = stack::interface(&mut queues, 0, &addresses);
+        let interface = stack::new_interface(&mut queues, 0, &addresses);
         let mut sockets = SocketSet::new(Vec::new());
         let dhcp = sockets.add(udp_socket(67));
         Self {
@@ -174,7 +174,7 @@ impl Nat {
         }
         // Cycle through the ephemeral ports, so that each is reused as late as possible.
         let own = EPHEMERAL + u16::try_from(self.next % u64::from(u16::MAX - EPHEMERAL)).ok()?;
-        let (id, stack) = self.stack_for(port, own);
+        let (id, stack) = self.allocate_connection(port, own);
         stack.connect(id, port, own).then_some(id)
     }
 
@@ -247,7 +247,7 @@ impl Nat {
     }
 
     /// Selects the stack for a new connection, and allocates an ID that encodes the stack's index.
-    fn stack_for(&mut self, one: u16, other: u16) -> (ConnectionId, &mut Stack) {
+    fn allocate_connection(&mut self, one: u16, other: u16) -> (ConnectionId, &mut Stack) {
         let number = stack_index_for_ports(one, other);
         let id = ConnectionId(self.next * STACKS + number);
         self.next += 1;
@@ -261,7 +261,7 @@ impl Nat {
 
     /// Dispatches a guest frame, turning outbound traffic into requests. Returns whether the
     /// router's own interface should receive it.
-    fn is_for_router(&mut self, bytes: &[u8]) -> bool {
+    fn dispatch_guest_frame(&mut self, bytes: &[u8]) -> bool {
         let Ok(frame) = EthernetFrame::new_checked(bytes) else {
             return false;
         };
@@ -286,7 +286,7 @@ impl Nat {
                 Ok(segment) => {
                     let to = SocketAddrV4::new(to, segment.dst_port());
                     let begins = segment.syn() && !segment.ack();
-                    !self.is_for_connection(bytes, begins, to, segment.src_port())
+                    !self.dispatch_tcp_segment(bytes, begins, to, segment.src_port())
                 }
                 Err(_) => false,
             },
@@ -310,9 +310,9 @@ impl Nat {
         }
     }
 
-    /// Passes a TCP segment to its stack, creating a connection for a SYN. Returns whether a stack
-    /// took it.
-    fn is_for_connection(
+    /// Passes a TCP segment to the stack of its connection, and creates the connection if the
+    /// segment is a SYN. Returns whether a stack accepted the segment.
+    fn dispatch_tcp_segment(
         &mut self,
         frame: &[u8],
         begins: bool,
@@ -321,7 +321,7 @@ impl Nat {
     ) -> bool {
         let mut is_new = false;
         if begins && self.count() < Self::CONNECTIONS_MAX {
-            let (id, stack) = self.stack_for(to.port(), from);
+            let (id, stack) = self.allocate_connection(to.port(), from);
             is_new = stack.listen(id, to, from);
             if is_new {
                 self.requests.push_back(NatRequest::Connect { id, to });
@@ -351,7 +351,7 @@ impl Nat {
         let now = self.now;
         let is_due = |at: Option<u64>| at.is_some_and(|at| at <= now);
         if is_due(self.next_poll) {
-            let time = instant(now);
+            let time = to_smoltcp_instant(now);
             self.interface
                 .poll(time, &mut self.queues, &mut self.sockets);
             let dhcp = self.sockets.get_mut::<udp::Socket<'_>>(self.dhcp);
@@ -381,7 +381,7 @@ fn stack_index_for_ports(one: u16, other: u16) -> u64 {
 impl Wire for Nat {
     fn send(&mut self, frame: &[u8], now: u64) {
         self.now = now;
-        if self.is_for_router(frame) {
+        if self.dispatch_guest_frame(frame) {
             self.queues.to_router.push_back(frame.to_vec());
             self.next_poll = Some(now);
         }

@@ -37,7 +37,7 @@ impl Router {
         let mut queues = FrameQueues::default();
         let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
         config.random_seed = start + 1;
-        let mut interface = Box::new(Interface::new(config, &mut queues, instant(now)));
+        let mut interface = Box::new(Interface::new(config, &mut queues, to_smoltcp_instant(now)));
         interface.update_ip_addrs(|addresses| {
             let address = IpCidr::new(IpAddress::Ipv4(ROUTER), PREFIX);
             addresses.push(address).expect("room for one address");
@@ -74,7 +74,7 @@ impl Router {
     }
 
     /// Whether the router can be restarted safely: no connection is open and no frame is in flight.
-    pub(super) fn is_quiet(&mut self) -> bool {
+    pub(super) fn is_idle(&mut self) -> bool {
         let Services {
             echo,
             discard,
@@ -90,14 +90,15 @@ impl Router {
             })
     }
 
-    pub(super) fn work(&mut self, now: u64) {
-        let time = instant(now);
+    pub(super) fn poll(&mut self, now: u64) {
+        let time = to_smoltcp_instant(now);
         // Poll repeatedly, because services may reply to data that a poll has received. The number
         // of rounds is bounded in case the guest never stops sending.
         for _ in 0..ROUNDS {
             self.interface
                 .poll(time, &mut self.queues, &mut self.sockets);
-            let served = self.dhcp() | self.dns() | self.udp_echo() | self.tcp_services();
+            let served =
+                self.serve_dhcp() | self.serve_dns() | self.serve_udp_echo() | self.serve_tcp();
             if !served && self.queues.to_router.is_empty() {
                 break;
             }
@@ -108,14 +109,14 @@ impl Router {
         self.next_poll = delay.map(|delay| now.saturating_add(delay.total_micros().max(1) * 1_000));
     }
 
-    fn dhcp(&mut self) -> bool {
+    fn serve_dhcp(&mut self) -> bool {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.services.dhcp);
         let answered = dhcp::serve_dhcp_request(socket, &UserAddresses::default());
         self.counts.leases += u64::from(answered == Some(true));
         answered.is_some()
     }
 
-    fn dns(&mut self) -> bool {
+    fn serve_dns(&mut self) -> bool {
         let socket = self.sockets.get_mut::<udp::Socket<'_>>(self.services.dns);
         let Ok((question, from)) = socket.recv() else {
             return false;
@@ -131,7 +132,7 @@ impl Router {
         true
     }
 
-    fn udp_echo(&mut self) -> bool {
+    fn serve_udp_echo(&mut self) -> bool {
         let socket = self
             .sockets
             .get_mut::<udp::Socket<'_>>(self.services.udp_echo);
@@ -145,15 +146,15 @@ impl Router {
         true
     }
 
-    fn tcp_services(&mut self) -> bool {
-        self.tcp_echo() | self.tcp_discard() | self.tcp_generator()
+    fn serve_tcp(&mut self) -> bool {
+        self.serve_tcp_echo() | self.serve_tcp_discard() | self.serve_tcp_chargen()
     }
 
-    fn tcp_echo(&mut self) -> bool {
+    fn serve_tcp_echo(&mut self) -> bool {
         let socket = listening_socket(&mut self.sockets, self.services.echo, 7);
         let room = socket.send_capacity() - socket.send_queue();
         if room == 0 || !socket.can_recv() {
-            return finish(socket);
+            return close_if_peer_closed(socket);
         }
         let received = socket.recv(|bytes| {
             let count = bytes.len().min(room);
@@ -165,17 +166,17 @@ impl Router {
         true
     }
 
-    fn tcp_discard(&mut self) -> bool {
+    fn serve_tcp_discard(&mut self) -> bool {
         let socket = listening_socket(&mut self.sockets, self.services.discard, 9);
         if !socket.can_recv() {
-            return finish(socket);
+            return close_if_peer_closed(socket);
         }
         let taken = socket.recv(|bytes| (bytes.len(), bytes.len()));
         self.counts.discarded += taken.unwrap_or(0) as u64;
         true
     }
 
-    fn tcp_generator(&mut self) -> bool {
+    fn serve_tcp_chargen(&mut self) -> bool {
         let socket = listening_socket(&mut self.sockets, self.services.generator, 19);
         if !socket.may_send() || !socket.can_send() {
             if !socket.is_active() {
@@ -220,7 +221,7 @@ fn listening_socket<'s>(
 }
 
 /// Closes our side of the connection once the guest has closed its side and no data is left.
-fn finish(socket: &mut tcp::Socket<'_>) -> bool {
+fn close_if_peer_closed(socket: &mut tcp::Socket<'_>) -> bool {
     if socket.state() == tcp::State::CloseWait && socket.recv_queue() == 0 {
         socket.close();
     }
@@ -244,7 +245,7 @@ pub(super) fn tcp_socket() -> tcp::Socket<'static> {
     socket
 }
 
-pub(super) fn instant(now: u64) -> Instant {
+pub(super) fn to_smoltcp_instant(now: u64) -> Instant {
     Instant::from_micros(i64::try_from(now / 1_000).unwrap_or(i64::MAX))
 }
 

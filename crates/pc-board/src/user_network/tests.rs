@@ -10,7 +10,9 @@ use smoltcp::socket::{AnySocket, tcp, udp};
 use smoltcp::time::Instant;
 use smoltcp::wire::{EthernetAddress, HardwareAddress, IpAddress, IpCidr, IpEndpoint, Ipv4Address};
 
-use super::router::{FrameQueues, GUEST, PREFIX, ROUTER, instant, tcp_socket, udp_socket};
+use super::router::{
+    FrameQueues, GUEST, PREFIX, ROUTER, tcp_socket, to_smoltcp_instant, udp_socket,
+};
 use super::*;
 
 const GUEST_MAC: EthernetAddress = EthernetAddress([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
@@ -51,7 +53,7 @@ impl<N: Wire> Guest<N> {
     /// Runs both stacks for a millisecond. Returns the bytes sent in each direction.
     pub(super) fn step(&mut self) -> [usize; 2] {
         self.now += 1_000_000;
-        let time = instant(self.now);
+        let time = to_smoltcp_instant(self.now);
         self.interface
             .poll(time, &mut self.queues, &mut self.sockets);
         let mut passed = [0; 2];
@@ -159,7 +161,8 @@ fn network_is_deterministic() {
     assert_eq!(first, run());
 }
 
-/// A datagram from `source` port to `port`, as the guest's driver would hand it over.
+/// Builds the frame of a UDP datagram, as the guest's driver would send it. `ports` holds the
+/// source and destination port.
 fn datagram(from: Ipv4Address, to: Ipv4Address, ports: [u16; 2], payload: &[u8]) -> Vec<u8> {
     let udp = UdpRepr {
         src_port: ports[0],

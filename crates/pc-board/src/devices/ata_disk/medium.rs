@@ -40,16 +40,16 @@ impl Medium {
     }
 
     /// A hash of the base image, excluding overwritten sectors.
-    pub(super) fn contents(&self) -> Option<u64> {
+    pub(super) fn base_image_hash(&self) -> Option<u64> {
         if is_in_memory(&self.image) {
             return None;
         }
         let written = self.written.as_ref();
         let is_written = |sector| written.is_some_and(|written| written.contains(&sector));
-        image::contents(&self.image, is_written)
+        image::hash_unwritten_sectors(&self.image, is_written)
     }
 
-    pub(super) fn writes(&self) -> Result<Writes, StateError> {
+    pub(super) fn save_writes(&self) -> Result<Writes, StateError> {
         if !image::is_saved(&self.image)? {
             return Ok(Writes::File(Vec::new()));
         }
@@ -89,7 +89,7 @@ impl Medium {
                     *written = saved.iter().map(|&(sector, _)| sector).collect();
                 }
                 image
-                    .with(|image| write_over(image, &saved))
+                    .with(|image| replace_overlay(image, &saved))
                     .map_err(StateError::invalid)
             }
             _ => Err(StateError::invalid("it belongs to a different disk")),
@@ -133,7 +133,7 @@ fn is_in_memory(image: &MovableImage) -> bool {
 }
 
 /// Replaces the image's overlay with `sectors`.
-fn write_over(image: &mut DiskImage, sectors: &[(u64, ByteBuf)]) -> io::Result<()> {
+fn replace_overlay(image: &mut DiskImage, sectors: &[(u64, ByteBuf)]) -> io::Result<()> {
     image.restore(iter::empty()).map_err(io::Error::other)?;
     for (sector, data) in sectors {
         if data.len() != SECTOR {

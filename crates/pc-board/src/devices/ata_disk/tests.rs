@@ -109,7 +109,8 @@ fn two_channels_have_two_disks_each() {
             .into_iter()
             .fold(AtaDisk::new(of(0)), AtaDisk::and)
     };
-    // Sector 1 of both disks of both channels, and its interrupt.
+    // Reads sector 1 from both disks of both channels, and records which interrupt lines each read
+    // raises.
     let read = |disks: AtaDisk| {
         let mut board = Board::new(BoardConfig::new(1 << 20, Box::new(io::sink())));
         board.attach_ata(disks);

@@ -61,7 +61,7 @@ impl NicModel {
                 (Adapter::E1000(nic), function)
             }
             AdapterKind::Virtio(features) => {
-                let (features, pairs) = queues(features, processors);
+                let (features, pairs) = features_and_queue_pairs(features, processors);
                 let (device, function) =
                     VirtioPci::new::<Cable>(config.mac, features, pairs, memory, config.messages);
                 (Adapter::Virtio(Box::new(device)), function)
@@ -78,7 +78,7 @@ impl NicModel {
         processors: u8,
         role: SriovRole,
     ) -> (Self, Claims) {
-        let (features, pairs) = queues(features, processors);
+        let (features, pairs) = features_and_queue_pairs(features, processors);
         let (device, claims) =
             VirtioPci::new_sriov_function::<Cable>(mac, features, pairs, memory, role);
         (
@@ -141,7 +141,7 @@ impl NicModel {
     }
 
     /// Transmits the frames that the guest queued.
-    pub(super) fn process(&mut self, memory: &BusMemory, cable: &mut Cable, now: u64) {
+    pub(super) fn transmit(&mut self, memory: &BusMemory, cable: &mut Cable, now: u64) {
         match &mut self.adapter {
             Adapter::E1000(nic) => nic.process(memory, &mut |frame| cable.send(frame, now)),
             Adapter::Virtio(device) => device.process(cable, now),
@@ -222,7 +222,7 @@ impl NicModel {
 }
 
 /// A virtio NIC's offered features and number of queue pairs, for `processors` vCPUs.
-fn queues(features: NetFeatures, processors: u8) -> (NetFeatures, u16) {
+fn features_and_queue_pairs(features: NetFeatures, processors: u8) -> (NetFeatures, u16) {
     // Drivers reject a modern virtio device without `VERSION_1`.
     let features = NetFeatures(features.0 | NetFeatures::VERSION_1.0);
     let has_several = features.contains(NetFeatures::MQ);

@@ -13,7 +13,7 @@ use virtual_lan::{Lan, Link};
 use super::Wire;
 use super::backend::BACKLOG_MAX;
 
-/// One function's port.
+/// The switch port of one PCI function. All ports share the switch's state.
 pub(crate) struct Switch {
     shared: Rc<RefCell<Shared>>,
     port: usize,
@@ -33,7 +33,7 @@ struct Frames {
     arriving: Vec<VecDeque<(u64, ByteBuf)>>,
 }
 
-/// The shared state, saved by port 0.
+/// The saved form of the state that all ports share. Only port 0 saves it.
 #[derive(Serialize, Deserialize)]
 struct Saved {
     wire: Section,

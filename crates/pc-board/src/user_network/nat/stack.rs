@@ -10,7 +10,7 @@ use smoltcp::time::Duration;
 use smoltcp::wire::{HardwareAddress, IpAddress, IpCidr, IpListenEndpoint};
 
 use super::super::UserAddresses;
-use super::super::router::{FrameQueues, ROUTER_MAC, instant};
+use super::super::router::{FrameQueues, ROUTER_MAC, to_smoltcp_instant};
 use super::ConnectionId;
 
 pub(super) struct Stack {
@@ -37,7 +37,7 @@ impl Stack {
         let mut queues = FrameQueues::default();
         Self {
             addresses,
-            interface: interface(&mut queues, number, &addresses),
+            interface: new_interface(&mut queues, number, &addresses),
             sockets: SocketSet::new(Vec::new()),
             queues,
             connections: BTreeMap::new(),
@@ -86,7 +86,8 @@ impl Stack {
         listens
     }
 
-    /// Connects from the router's port `own` to the guest's `port`.
+    /// Opens a connection from port `own` of the router to port `port` of the guest. Returns
+    /// `false` on failure.
     pub(super) fn connect(&mut self, id: ConnectionId, port: u16, own: u16) -> bool {
         let mut socket = tcp_socket();
         let context = self.interface.context();
@@ -132,7 +133,7 @@ impl Stack {
     /// Runs the stack up to `now` and appends frames for the guest. Returns whether any connection
     /// may have changed.
     pub(super) fn poll(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) -> bool {
-        let time = instant(now);
+        let time = to_smoltcp_instant(now);
         let result = self
             .interface
             .poll(time, &mut self.queues, &mut self.sockets);
@@ -140,7 +141,7 @@ impl Stack {
         let sockets = &mut self.sockets;
         self.connections.retain(|id, known| {
             let socket = sockets.get_mut(known.socket);
-            let is_over = known.eof_reported && is_over(socket);
+            let is_over = known.eof_reported && is_finished(socket);
             if is_over {
                 sockets.remove(known.socket);
                 self.time_wait.remove(id);
@@ -165,14 +166,14 @@ impl Stack {
 
 /// Creates a router interface that accepts any destination address. It is boxed because it contains
 /// a 64 KiB buffer, and copies of it would overflow the stack in unoptimized builds.
-pub(super) fn interface(
+pub(super) fn new_interface(
     queues: &mut FrameQueues,
     seed: u64,
     own: &UserAddresses,
 ) -> Box<Interface> {
     let mut config = Config::new(HardwareAddress::Ethernet(ROUTER_MAC));
     config.random_seed = seed;
-    let mut interface = Box::new(Interface::new(config, queues, instant(0)));
+    let mut interface = Box::new(Interface::new(config, queues, to_smoltcp_instant(0)));
     interface.update_ip_addrs(|addresses| {
         let address = IpCidr::new(IpAddress::Ipv4(own.router), own.prefix());
         addresses.push(address).expect("room for one address");
@@ -191,7 +192,7 @@ fn tcp_socket() -> tcp::Socket<'static> {
 }
 
 /// Whether the socket can be dropped.
-fn is_over(socket: &tcp::Socket<'_>) -> bool {
+fn is_finished(socket: &tcp::Socket<'_>) -> bool {
     match socket.state() {
         State::Closed => socket.remote_endpoint().is_none(),
         // The guest gave up before it was connected.

@@ -31,7 +31,7 @@ fn read_to_end(guest: &mut Guest<Nat>, id: ConnectionId) -> (Vec<u8>, FromGuest)
     for _ in 0..10_000 {
         guest.step();
         let taken = guest.network.take(id, |piece| {
-            // Unconsumed bytes are offered again.
+            // Consume at most 1,000 bytes, to check that the rest is offered again.
             let count = piece.len().min(1000);
             bytes.extend_from_slice(&piece[..count]);
             count

@@ -1,4 +1,4 @@
-//! RFC 2131, from the guest's side.
+//! Tests the DHCP server against RFC 2131, acting as the guest's client.
 
 use smoltcp::wire::{DhcpMessageType, DhcpPacket, DhcpRepr};
 
@@ -59,8 +59,8 @@ fn dhcp_offers_and_acknowledges_the_address() {
     }
 }
 
-/// Sends `request` from a configured guest. Returns the reply's type, its address and whether it
-/// was broadcast.
+/// Sends `request` from a guest that already has an address. Returns the reply's message type, the
+/// address that it assigns, and whether it was broadcast.
 fn asked_by_guest(request: &DhcpRepr<'_>) -> Option<(DhcpMessageType, Ipv4Address, bool)> {
     let mut guest = Guest::new();
     let handle = guest.add(udp_socket(68));
