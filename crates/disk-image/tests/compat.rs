@@ -14,7 +14,8 @@ fn deprecated_names_still_resolve() {
     assert_eq!(found, 1);
 }
 
-/// Clippy fails if one of these names gives no warning.
+/// Checks that the old names are deprecated: `expect(deprecated)` makes Clippy fail if one of them
+/// causes no warning.
 #[expect(unused_imports)]
 mod warnings {
     #[expect(deprecated)]

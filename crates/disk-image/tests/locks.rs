@@ -63,7 +63,7 @@ fn qemu_respects_our_locks() {
 
 #[test]
 #[ignore = "system test"]
-fn we_respect_qemus_locks() {
+fn open_respects_locks_held_by_qemu() {
     require!(program "qemu-system-x86_64");
     let dir = TestDir::new();
     let path = dir.file("disk.img", &sectors(8));

@@ -58,11 +58,11 @@ impl Header {
             name => name,
         };
         header.backing_format = read_extension(file, extensions, end, BACKING_FORMAT);
-        header.check()?;
+        header.check_supported()?;
         Ok(header)
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn check_supported(&self) -> io::Result<()> {
         if self.encryption != 0 {
             return Err(unsupported(
                 "it is encrypted: make a plain copy (qemu-img convert)",

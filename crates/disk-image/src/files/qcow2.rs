@@ -171,7 +171,7 @@ struct FileOpener<'a> {
     depth: u32,
     /// The format that the current image records for its backing file, if any.
     backing_format: Option<String>,
-    /// The format that the next backing file records for its own backing file.
+    /// The format that the most recently opened backing file records for its own backing file.
     next_backing_format: Option<String>,
     /// The typed error of a failed open, which `imago` would reduce to a string.
     saved_error: &'a RefCell<Option<OpenError>>,
@@ -228,7 +228,7 @@ impl FileOpener<'_> {
 
     /// Saves the typed error for our own caller, and returns a placeholder error to pass to
     /// `imago`.
-    fn fail(&self, error: OpenError) -> io::Error {
+    fn save_error(&self, error: OpenError) -> io::Error {
         *self.saved_error.borrow_mut() = Some(error);
         io::Error::other("a file that the image needs")
     }
@@ -244,7 +244,7 @@ impl ImplicitOpenGate<Storage> for FileOpener<'_> {
             let source =
                 io::Error::other("its backing files have too many backing files, or a loop");
             let path = self.path.to_owned();
-            return Err(self.fail(OpenError::File { path, source }));
+            return Err(self.save_error(OpenError::File { path, source }));
         }
         let image = builder.open(FileOpener {
             depth,
@@ -263,7 +263,7 @@ impl ImplicitOpenGate<Storage> for FileOpener<'_> {
         // image, and never requests it for a backing file. The flag therefore tells the two apart.
         let is_data = options.get_writable();
         let file = self.open(&needed, is_data);
-        let file = file.map_err(|error| self.fail(error))?;
+        let file = file.map_err(|error| self.save_error(error))?;
         Storage::from_open_file(file, options.write(is_data && self.write))
     }
 }
