@@ -104,7 +104,7 @@ impl<'a> Raw<'a> {
 
     /// Returns whether this is a complete entry of this volume, for this block.
     pub(crate) fn is_valid(self, seed: &[u8; 16], block: u64) -> bool {
-        // The maximum sequence number is not valid, as it has no successor.
+        // Reject the maximum sequence number, because no later entry could supersede it.
         self.sequence() < u64::MAX && self.u64_at(0) == checksum(seed, block, self.0)
     }
 

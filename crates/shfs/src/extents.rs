@@ -59,7 +59,7 @@ impl Extents {
 
     /// Allocates `blocks` contiguous blocks. The search starts at the previous allocation, and
     /// wraps around.
-    pub(crate) fn take(&mut self, blocks: u64) -> Option<u64> {
+    pub(crate) fn allocate(&mut self, blocks: u64) -> Option<u64> {
         if blocks == 0 {
             return Some(self.within.start);
         }
@@ -104,14 +104,14 @@ mod tests {
     #[test]
     fn extent_is_freed_with_last_reference() {
         let mut extents = Extents::new(10..20);
-        assert_eq!(extents.take(6), Some(10));
+        assert_eq!(extents.allocate(6), Some(10));
         assert!(extents.insert(10, 6), "a second entry");
-        assert_eq!(extents.take(5), None);
+        assert_eq!(extents.allocate(5), None);
         assert_eq!(extents.longest_free_range(), 4);
         extents.remove(10, 6);
-        assert_eq!(extents.take(5), None);
+        assert_eq!(extents.allocate(5), None);
         extents.remove(10, 6);
-        assert_eq!(extents.take(5), Some(10));
+        assert_eq!(extents.allocate(5), Some(10));
         assert!(!extents.insert(14, 2), "overlaps");
         assert!(!extents.insert(9, 2), "overlaps");
     }
@@ -128,7 +128,7 @@ mod tests {
                     .filter(|run| run[0].is_none())
                     .map(|run| run.len() as u64).max().unwrap_or(0);
                 prop_assert_eq!(extents.longest_free_range(), room);
-                match extents.take(blocks) {
+                match extents.allocate(blocks) {
                     None => prop_assert!(room < blocks),
                     Some(start) => {
                         for block in start..start + blocks {

@@ -123,8 +123,8 @@ impl<D: Device> Store<D> {
         &self.volume
     }
 
-    /// Returns the device. Others may then change it, since the cached state of this store is
-    /// dropped.
+    /// Consumes the store and returns its device. The store's cached state is dropped, so other
+    /// programs may then change the volume.
     #[must_use]
     pub fn into_device(self) -> D {
         self.device
@@ -136,7 +136,7 @@ impl<D: Device> Store<D> {
     ///
     /// Returns [`StoreError::Corrupt`], or an error from the device.
     pub fn find(&mut self, key: Key<'_>) -> Result<Option<File>, StoreError<D::Error>> {
-        let bucket = self.block(self.volume.bucket(key))?;
+        let bucket = self.read_block(self.volume.bucket(key))?;
         self.volume.find(key, &bucket).map_err(StoreError::Corrupt)
     }
 
@@ -148,7 +148,7 @@ impl<D: Device> Store<D> {
     pub fn read(&mut self, file: &File) -> Result<Vec<u8>, StoreError<D::Error>> {
         let length = |bytes: u64| usize::try_from(bytes).expect("the device has as many bytes");
         let mut bytes = alloc::vec![0; length(file.blocks() * BLOCK as u64)];
-        self.sectors(file.start, &mut bytes)?;
+        self.read_sectors(file.start, &mut bytes)?;
         bytes.truncate(length(file.length));
         if <[u8; 32]>::from(Sha256::digest(&bytes)) == file.digest {
             Ok(bytes)
@@ -163,7 +163,7 @@ impl<D: Device> Store<D> {
     ///
     /// Returns [`StoreError::Write`], or an error from the device.
     pub fn put(&mut self, name: &str, contents: &[u8]) -> Result<File, StoreError<D::Error>> {
-        self.add(Key::Name(name), contents)
+        self.add_file(Key::Name(name), contents)
     }
 
     /// Adds another key for a file.
@@ -172,7 +172,7 @@ impl<D: Device> Store<D> {
     ///
     /// Returns [`StoreError::Write`], or an error from the device.
     pub fn link(&mut self, key: Key<'_>, file: &File) -> Result<(), StoreError<D::Error>> {
-        let bucket = self.block(self.volume.bucket(key))?;
+        let bucket = self.read_block(self.volume.bucket(key))?;
         let change = self.writer()?.link(key, file, &bucket)?;
         self.apply(change)
     }
@@ -183,7 +183,7 @@ impl<D: Device> Store<D> {
     ///
     /// Returns [`StoreError::Write`], or an error from the device.
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool, StoreError<D::Error>> {
-        let bucket = self.block(self.volume.bucket(key))?;
+        let bucket = self.read_block(self.volume.bucket(key))?;
         let change = self.writer()?.remove(key, &bucket)?;
         let found = change.is_some();
         if let Some(change) = change {
@@ -202,7 +202,7 @@ impl<D: Device> Store<D> {
         mut each: impl FnMut(Listed<'_>) -> Result<(), StoreError<D::Error>>,
     ) -> Result<(), StoreError<D::Error>> {
         for number in self.volume.table() {
-            let bucket = self.block(number)?;
+            let bucket = self.read_block(number)?;
             for listed in self.volume.list(number, &bucket) {
                 each(listed.map_err(StoreError::Corrupt)?)?;
             }
@@ -210,7 +210,7 @@ impl<D: Device> Store<D> {
         Ok(())
     }
 
-    fn add(&mut self, key: Key<'_>, contents: &[u8]) -> Result<File, StoreError<D::Error>> {
+    fn add_file(&mut self, key: Key<'_>, contents: &[u8]) -> Result<File, StoreError<D::Error>> {
         let length = contents.len() as u64;
         let space = self.writer()?.allocate(length)?;
         let digest = Sha256::digest(contents).into();
@@ -233,7 +233,7 @@ impl<D: Device> Store<D> {
         space: Space,
         digest: [u8; 32],
     ) -> Result<(), StoreError<D::Error>> {
-        let bucket = self.block(self.volume.bucket(key))?;
+        let bucket = self.read_block(self.volume.bucket(key))?;
         let writer = self.writer()?;
         match writer.publish(key, space, digest, &bucket) {
             Ok(change) => self.apply(change),
@@ -281,20 +281,20 @@ impl<D: Device> Store<D> {
         if self.writer.is_none() {
             let mut writer = Writer::new(self.volume);
             for number in self.volume.table() {
-                writer.read(number, &*self.block(number)?)?;
+                writer.read(number, &*self.read_block(number)?)?;
             }
             self.writer = Some(writer);
         }
         Ok(self.writer.as_mut().expect("it was just made"))
     }
 
-    fn block(&mut self, number: u64) -> Result<Box<[u8; BLOCK]>, StoreError<D::Error>> {
+    fn read_block(&mut self, number: u64) -> Result<Box<[u8; BLOCK]>, StoreError<D::Error>> {
         let mut block = Box::new([0; BLOCK]);
-        self.sectors(number, &mut block[..])?;
+        self.read_sectors(number, &mut block[..])?;
         Ok(block)
     }
 
-    fn sectors(&mut self, block: u64, into: &mut [u8]) -> Result<(), StoreError<D::Error>> {
+    fn read_sectors(&mut self, block: u64, into: &mut [u8]) -> Result<(), StoreError<D::Error>> {
         let read = self.device.read(block * SECTORS, into);
         read.map_err(StoreError::Device)
     }

@@ -70,8 +70,9 @@ pub struct Listed<'a> {
 }
 
 impl Volume {
-    /// Creates the dimensions of a new volume. Only its [`header`](Self::header) must be written:
-    /// entries of an older volume have another seed, and are invalid.
+    /// Describes a new volume with the given dimensions. Only its [`header`](Self::header) needs to
+    /// be written to the device, because entries left by an older volume have a different seed and
+    /// are therefore invalid.
     ///
     /// # Errors
     ///

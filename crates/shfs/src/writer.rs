@@ -1,9 +1,9 @@
-//! Changes to a volume, as lists of writes. After each of them, and even in the middle of one, the
-//! volume contains either the old file or the new one.
+//! Expresses changes to a volume as lists of writes. After each write, and even in the middle of
+//! one, the volume contains either the old file or the new one.
 //!
-//! A file's content is written to free blocks. Then a free slot of the table gets an entry with a
-//! higher sequence number, and only then the old entry is cleared. Data in use is never
-//! overwritten.
+//! A file's content is first written to free blocks. Then an entry with a higher sequence number is
+//! written to a free slot of the table, and only after that is the old entry cleared. Data in use
+//! is never overwritten.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -80,7 +80,7 @@ pub enum WriteError {
     },
     /// Two files have blocks in common.
     Overlap {
-        /// The table block in which this was found.
+        /// The table block in which the overlap was found.
         bucket: u64,
         /// First block of one of the files.
         start: u64,
@@ -138,7 +138,7 @@ impl Writer {
     /// If no free range is long enough.
     pub fn allocate(&mut self, length: u64) -> Result<Space, WriteError> {
         let blocks = length.div_ceil(BLOCK as u64);
-        match self.extents.take(blocks) {
+        match self.extents.allocate(blocks) {
             Some(start) => Ok(Space { start, length }),
             None => Err(WriteError::NoRoom {
                 blocks,
@@ -210,8 +210,8 @@ impl Writer {
             return Ok(None);
         }
         let mut table = Table::new(self.volume.bucket(key), bucket);
-        // The newest entry is cleared last, as an older one would otherwise become valid for a
-        // while.
+        // Clear the newest entry last. Otherwise an older entry would temporarily become the
+        // current one.
         let steps = versions.iter().flat_map(|&(slot, _)| {
             let cleared = table.set(slot, [0; ENTRY]);
             [cleared, Step::Flush]

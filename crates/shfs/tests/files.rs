@@ -1,4 +1,4 @@
-//! Files compared with a map from names to contents.
+//! Tests file operations against a model: a map from names to contents.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,8 @@ proptest! {
         for (name, length, value) in changes {
             let name = ["a", "b", "c", "d", "e", "f"][name];
             match length {
-                // Empty files are frequent, as they have no blocks.
+                // Subtract one block from the length to make empty files frequent. They are a
+                // special case, because they have no blocks.
                 Some(length) => {
                     let contents = vec![value; length.saturating_sub(BLOCK)];
                     match store.put(name, &contents) {

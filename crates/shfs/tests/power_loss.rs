@@ -1,5 +1,5 @@
-//! Power is lost at every write, in the middle of every write, and while a device delays writes in
-//! any combination: each file has either its old or its new content.
+//! Simulates power loss at every write, in the middle of every write, and with any combination of
+//! writes delayed by the device. Each file must have either its old or its new content.
 
 use std::collections::BTreeMap;
 
@@ -100,7 +100,8 @@ fn each_subset(durable: &[u8], held: &[(usize, &[u8])], check: &mut dyn FnMut(&[
 }
 
 fn empty_volume() -> Vec<u8> {
-    // One table block, so that all entries are adjacent, and old data on the device.
+    // Use a single table block so that all entries are adjacent, and fill the device with stale
+    // data.
     let medium = vec![0x5a; 8 * BLOCK];
     let store = Store::make(Recorder::new(medium), 1, *b"0123456789abcdef").unwrap();
     store.into_device().medium
@@ -138,7 +139,8 @@ fn power_loss_leaves_old_or_new_contents() {
     assert!(losses > 1_000);
 }
 
-/// Further changes work after any power failure, and may be interrupted too.
+/// After any power failure, further changes must work, and must themselves survive a second power
+/// failure.
 #[test]
 fn second_power_loss_leaves_old_or_new_contents() {
     let mut medium = empty_volume();

@@ -138,7 +138,7 @@ fn full_volume_is_an_error() {
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
     let (image, site) = (path("site.img"), path("site"));
     fs::create_dir(&site).unwrap();
-    // Without a line end, the text stays in a buffer until it is flushed.
+    // The content has no newline, so standard output buffers it until it is flushed.
     fs::write(path("site/a"), "text").unwrap();
     run_successfully(&["make", &image, &site], b"");
     for arguments in [&["--help"][..], &["list", &image], &["get", &image, "a"]] {

@@ -36,7 +36,7 @@ impl Image {
         }
     }
 
-    pub(crate) fn store(path: &str, write: bool) -> Result<Store<Self>> {
+    pub(crate) fn open_store(path: &str, write: bool) -> Result<Store<Self>> {
         let store = Store::open(Self::open(Path::new(path), write)?);
         store.map_err(|error| format!("{path}: {error}").into())
     }
@@ -74,8 +74,8 @@ pub(crate) struct NewImage {
 
 impl NewImage {
     /// Starts a volume of `length` bytes at `path`.
-    pub(crate) fn begin(path: &Path, length: u64) -> Result<(Self, HostFile)> {
-        // A symbolic link is kept, and refers to the new file.
+    pub(crate) fn create(path: &Path, length: u64) -> Result<(Self, HostFile)> {
+        // Resolve symbolic links, so that a link is kept and refers to the new file afterwards.
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
         let old = fs::metadata(&path);

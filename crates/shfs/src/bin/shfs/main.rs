@@ -73,10 +73,10 @@ fn make_volume(image: &Path, folder: &Path, free: u64) -> Result<()> {
     for (path, _) in &files {
         blocks += fs::metadata(path)?.len().div_ceil(BLOCK as u64);
     }
-    let seed = seed();
-    let buckets = buckets(&files, blocks, seed)?;
+    let seed = random_seed();
+    let buckets = choose_bucket_count(&files, blocks, seed)?;
     let all = 1 + buckets + blocks.max(1);
-    let (new, device) = NewImage::begin(image, all * BLOCK as u64)?;
+    let (new, device) = NewImage::create(image, all * BLOCK as u64)?;
     let mut store = Store::make(device.without_flushes(), buckets, seed)?;
     for (path, name) in &files {
         let contents = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -89,9 +89,9 @@ fn make_volume(image: &Path, folder: &Path, free: u64) -> Result<()> {
     Ok(())
 }
 
-/// Returns a hash table size that leaves every bucket at most half full, so that files can be added
-/// later.
-fn buckets(files: &[(PathBuf, String)], blocks: u64, seed: [u8; 16]) -> Result<u64> {
+/// Returns a number of buckets that leaves every bucket of the hash table at most half full, so
+/// that files can be added later.
+fn choose_bucket_count(files: &[(PathBuf, String)], blocks: u64, seed: [u8; 16]) -> Result<u64> {
     let mut buckets = (files.len() as u64 / 4).max(1);
     loop {
         let volume = Volume::new(buckets + blocks + 2, buckets, seed)?;
@@ -166,7 +166,7 @@ fn list_files_with_names(store: &mut Store<Image>) -> Result<Vec<(String, shfs::
 }
 
 fn list(image: &str) -> Result<()> {
-    for (name, file) in list_files_with_names(&mut Image::store(image, false)?)? {
+    for (name, file) in list_files_with_names(&mut Image::open_store(image, false)?)? {
         let digest = hexadecimal(&file.digest);
         println!("{:>12}  {digest}  {name}", file.length);
     }
@@ -174,7 +174,7 @@ fn list(image: &str) -> Result<()> {
 }
 
 fn check_volume(image: &str) -> Result<()> {
-    let mut store = Image::store(image, false)?;
+    let mut store = Image::open_store(image, false)?;
     let files = list_files_with_names(&mut store)?;
     let mut wrong = 0;
     for (name, file) in &files {
@@ -191,7 +191,7 @@ fn check_volume(image: &str) -> Result<()> {
 }
 
 fn extract(image: &str, folder: &Path) -> Result<()> {
-    let mut store = Image::store(image, false)?;
+    let mut store = Image::open_store(image, false)?;
     let files = list_files_with_names(&mut store)?;
     fs::create_dir(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     for (name, file) in &files {
@@ -215,7 +215,7 @@ fn extract(image: &str, folder: &Path) -> Result<()> {
 }
 
 fn get(image: &str, name: &str) -> Result<()> {
-    let mut store = Image::store(image, false)?;
+    let mut store = Image::open_store(image, false)?;
     let file = store.find(Key::Name(name))?;
     let file =
         file.ok_or_else(|| format!("{image} has no file {name:?}; `shfs list` shows them"))?;
@@ -226,12 +226,12 @@ fn get(image: &str, name: &str) -> Result<()> {
 fn put_from_stdin(image: &str, name: &str) -> Result<()> {
     let mut contents = Vec::new();
     io::stdin().lock().read_to_end(&mut contents)?;
-    Image::store(image, true)?.put(name, &contents)?;
+    Image::open_store(image, true)?.put(name, &contents)?;
     Ok(())
 }
 
 fn remove(image: &str, name: &str) -> Result<()> {
-    if Image::store(image, true)?.remove(Key::Name(name))? {
+    if Image::open_store(image, true)?.remove(Key::Name(name))? {
         Ok(())
     } else {
         Err(format!("{image} has no file {name:?}; `shfs list` shows them").into())
@@ -239,7 +239,7 @@ fn remove(image: &str, name: &str) -> Result<()> {
 }
 
 /// Returns a random seed, derived from the standard library's randomly keyed hasher.
-fn seed() -> [u8; 16] {
+fn random_seed() -> [u8; 16] {
     let mut seed = [0; 16];
     for half in seed.as_chunks_mut::<8>().0 {
         *half = RandomState::new().build_hasher().finish().to_le_bytes();
