@@ -239,7 +239,8 @@ impl Lan {
 
         let starts_at = state.free_at.max(release_at);
         state.free_at = starts_at.saturating_add(link.transmission_time(frame.len()));
-        // Changing the order of these draws would change the outcome of every existing seed.
+        // Keep the order of these random draws. Changing it would change the outcome of every
+        // existing seed.
         let is_lost = rng.hits(loss);
         let is_duplicated = rng.hits(link.copies);
         let damage = rng.hits(link.damage).then(|| rng.draw());

@@ -67,8 +67,8 @@ fn hold_and_delay_postpone_delivery() {
     );
 }
 
-/// Removing one fault must not change the fate of other frames, because schedule shrinking relies
-/// on that.
+/// Removing one fault must not change what happens to other frames. Shrinking a fault schedule
+/// relies on that.
 #[test]
 fn removing_fault_does_not_affect_other_frames() {
     let arrivals = |faults: &str| {
@@ -82,7 +82,8 @@ fn removing_fault_does_not_affect_other_frames() {
     let [first, second] = arrivals("lose 30% 0>1 @0+2; lose 30% 2>3 @0.5+1; cut 0 @1+0.1");
     let [alone, _] = arrivals("lose 30% 0>1 @0+2");
     assert_eq!(arrivals("lose 30% 2>3 @0.5+1")[1], second);
-    // During the cut no frame arrived; all other frames have the same random events.
+    // No frame arrives during the cut. Every other frame has the same outcome with and without the
+    // other faults.
     for (now, (with, without)) in first.iter().zip(&alone).enumerate() {
         assert!(with == without || (1_000..1_100).contains(&now) && with.is_none());
     }

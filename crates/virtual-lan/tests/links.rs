@@ -41,7 +41,7 @@ fn switch_learns_mac_addresses() {
     );
     // The frame is not sent back to its own port.
     assert!(send_frame(&mut lan, 2, 0, &frame(address(2), 9, b"")).is_empty());
-    // The address moves to another port.
+    // When the address is seen on another port, the switch learns the new port.
     send_frame(&mut lan, 3, 0, &frame(BROADCAST, 1, b""));
     assert_eq!(
         ports(&send_frame(&mut lan, 2, 0, &frame(address(1), 2, b""))),
