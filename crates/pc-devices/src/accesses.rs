@@ -37,7 +37,7 @@ impl<const N: usize> Accesses<N> {
 }
 
 /// Splits a read into byte accesses, as for an 8-bit device on the ISA bus.
-pub(crate) fn each_byte_read(port: u16, data: &mut [u8], mut read: impl FnMut(u16) -> u8) {
+pub(crate) fn read_bytewise(port: u16, data: &mut [u8], mut read: impl FnMut(u16) -> u8) {
     let mut at = port;
     for byte in data {
         *byte = read(at);
@@ -46,7 +46,7 @@ pub(crate) fn each_byte_read(port: u16, data: &mut [u8], mut read: impl FnMut(u1
 }
 
 /// Splits a write into byte accesses.
-pub(crate) fn each_byte_write(port: u16, data: &[u8], mut write: impl FnMut(u16, u8)) {
+pub(crate) fn write_bytewise(port: u16, data: &[u8], mut write: impl FnMut(u16, u8)) {
     let mut at = port;
     for &byte in data {
         write(at, byte);

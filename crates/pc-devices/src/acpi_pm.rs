@@ -2,7 +2,7 @@
 //!
 //! Reference: ACPI 6.5, 4.8.3 (fixed hardware registers) and 4.8.4.1 (GPE blocks).
 
-use crate::accesses::{Accesses, each_byte_read, each_byte_write};
+use crate::accesses::{Accesses, read_bytewise, write_bytewise};
 use crate::state_error::{InvalidState, ensure_valid_field};
 
 /// Width of the PM timer's counter.
@@ -116,12 +116,12 @@ impl AcpiPm {
 
     /// Reads bytes from consecutive ports; ports of other devices read as 0xff.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |port| self.read_byte(port));
+        read_bytewise(port, data, |port| self.read_byte(port));
     }
 
     /// Writes bytes to consecutive ports; ports of other devices are ignored.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |port, value| self.write_byte(port, value));
+        write_bytewise(port, data, |port, value| self.write_byte(port, value));
     }
 
     /// The level of the system control interrupt.

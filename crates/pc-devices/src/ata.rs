@@ -174,7 +174,7 @@ impl<D: Sectors> Ata<D> {
         &self.disk
     }
 
-    /// The disk, for changes by the host.
+    /// Mutable access to the disk's backing storage, so that the host can change it.
     pub fn disk_mut(&mut self) -> &mut D {
         &mut self.disk
     }

@@ -1,6 +1,6 @@
 //! Three simple ports through which test guests and firmware communicate with their machine.
 
-use crate::accesses::{each_byte_read, each_byte_write};
+use crate::accesses::{read_bytewise, write_bytewise};
 
 /// The debug-exit port: a write of `value` requests that the machine exits with status
 /// `value << 1 | 1`.
@@ -96,12 +96,12 @@ impl DebugConsole {
 
     /// Reads as 0xe9, which shows firmware that the port exists.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |at| if is_console(at) { 0xe9 } else { 0xff });
+        read_bytewise(port, data, |at| if is_console(at) { 0xe9 } else { 0xff });
     }
 
     /// Appends the byte.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |at, byte| match is_console(at) {
+        write_bytewise(port, data, |at, byte| match is_console(at) {
             true if self.output.len() < Self::CAPACITY => self.output.push(byte),
             true => self.dropped += 1,
             false => {}

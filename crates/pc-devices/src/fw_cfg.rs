@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_do_not_fit_are_refused() {
+    fn invalid_file_names_are_rejected() {
         let mut device = FwCfg::new();
         let before = device.clone();
         for name in ["", "a\0b", &"n".repeat(56)] {

@@ -3,7 +3,7 @@
 //! Reference: IBM PS/2 Hardware Interface Technical Reference (1988), "Keyboard and Auxiliary
 //! Device Controller".
 
-use crate::accesses::{Accesses, each_byte_read, each_byte_write};
+use crate::accesses::{Accesses, read_bytewise, write_bytewise};
 use crate::ps2::{Keyboard, KeyboardState, Mouse, MouseState, SET_2_TO_1};
 use crate::state_error::{InvalidState, ensure_valid_field};
 
@@ -117,13 +117,13 @@ impl I8042 {
     /// Returns when a waiting byte reaches the output buffer, in nanoseconds.
     #[must_use]
     pub fn next_deadline(&self) -> Option<u64> {
-        let waits = self.keyboard_waits() || self.mouse_waits();
+        let waits = self.keyboard_has_data() || self.mouse_has_data();
         (waits && self.s.output.is_none()).then_some(self.s.wire_free_at)
     }
 
     /// Reads bytes from consecutive ports; ports of other devices read as 0xff.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |port| match port {
+        read_bytewise(port, data, |port| match port {
             0x60 => {
                 self.accesses.count_read(0);
                 self.read_data()
@@ -138,7 +138,7 @@ impl I8042 {
 
     /// Writes bytes to consecutive ports; ports of other devices are ignored.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |port, value| match port {
+        write_bytewise(port, data, |port, value| match port {
             0x60 => {
                 self.accesses.count_write(0);
                 self.write_data(value);
@@ -180,7 +180,7 @@ impl I8042 {
     ///
     /// Returns `false`, without effect, if the keyboard's queue of 16 bytes is too full.
     pub fn key(&mut self, scan_codes: &[u8]) -> bool {
-        self.keyboard.key(scan_codes)
+        self.keyboard.queue_key(scan_codes)
     }
 
     /// Moves the mouse to the right and upwards; `buttons` are left, right, middle in bits 0 to 2.
@@ -301,23 +301,23 @@ impl I8042 {
         self.interrupts[1] += u64::from(self.mouse_irq());
     }
 
-    fn keyboard_waits(&self) -> bool {
+    fn keyboard_has_data(&self) -> bool {
         self.s.command_byte & KEYBOARD_DISABLED == 0 && !self.keyboard.s.queue.is_empty()
     }
 
-    fn mouse_waits(&self) -> bool {
+    fn mouse_has_data(&self) -> bool {
         self.s.command_byte & MOUSE_DISABLED == 0 && !self.mouse.s.queue.is_empty()
     }
 
     fn take_from_device(&mut self) {
-        if self.keyboard_waits() {
+        if self.keyboard_has_data() {
             let byte = self.keyboard.s.queue.remove(0);
             match self.translate(byte) {
                 Some(byte) => self.set_output_buffer(byte, false),
                 // Translation has consumed a prefix byte, so fetch the next byte.
                 None => self.take_from_device(),
             }
-        } else if self.mouse_waits() {
+        } else if self.mouse_has_data() {
             let byte = self.mouse.s.queue.remove(0);
             self.set_output_buffer(byte, true);
         }
@@ -455,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_byte_is_translated_and_causes_an_irq_edge() {
+    fn key_bytes_are_translated_and_each_raises_irq() {
         let mut kbc = I8042::new();
         assert!(kbc.key(&[0x1c]), "A");
         assert!(kbc.key(&[0xf0, 0x1c]));

@@ -6,7 +6,7 @@
 pub(crate) mod channel;
 mod tones;
 
-use crate::accesses::{Accesses, each_byte_read, each_byte_write};
+use crate::accesses::{Accesses, read_bytewise, write_bytewise};
 use crate::state_error::InvalidState;
 use channel::{Channel, ChannelState};
 pub use tones::Tone;
@@ -23,7 +23,8 @@ pub struct I8254State {
     pub port_61: u8,
 }
 
-/// Three counters with a clock of 105/88 MHz, which count exactly according to the given time.
+/// The 8254 timer: three counters with a 105/88 MHz clock. They count exactly according to the time
+/// that the caller supplies.
 ///
 /// Registers: 0x40 to 0x43 and 0x61. Channel 0 drives IRQ 0 through [`irq`](Self::irq).
 #[derive(Clone, Debug)]
@@ -89,12 +90,12 @@ impl I8254 {
 
     /// Reads bytes from consecutive ports; ports of other devices read as 0xff.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |port| self.read_byte(port));
+        read_bytewise(port, data, |port| self.read_byte(port));
     }
 
     /// Writes bytes to consecutive ports; ports of other devices are ignored.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |port, value| self.write_byte(port, value));
+        write_bytewise(port, data, |port, value| self.write_byte(port, value));
     }
 
     /// OUT of channel 0, which is connected to IRQ 0.
@@ -139,7 +140,7 @@ impl I8254 {
         self.accesses.count_read(register);
         match register {
             PORT_61 => self.read_port_61(),
-            // "Counter and mode word: no-operation" on a read of the control word.
+            // Reading the control word register is a no-op ("Counter and mode word: no-operation").
             CONTROL => 0xff,
             counter => self.channels[counter].read(),
         }

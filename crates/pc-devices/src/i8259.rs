@@ -4,7 +4,7 @@
 
 pub(crate) mod chip;
 
-use crate::accesses::{Accesses, each_byte_read, each_byte_write};
+use crate::accesses::{Accesses, read_bytewise, write_bytewise};
 use crate::state_error::InvalidState;
 use chip::{Chip, ChipState};
 
@@ -59,14 +59,14 @@ impl I8259Pair {
 
     /// Reads bytes from consecutive ports; ports of other devices read as 0xff.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |port| self.read_byte(port));
-        self.cascade();
+        read_bytewise(port, data, |port| self.read_byte(port));
+        self.update_cascade();
     }
 
     /// Writes bytes to consecutive ports; ports of other devices are ignored.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |port, value| self.write_byte(port, value));
-        self.cascade();
+        write_bytewise(port, data, |port, value| self.write_byte(port, value));
+        self.update_cascade();
     }
 
     /// Sets the level of interrupt line `irq`.
@@ -83,7 +83,7 @@ impl I8259Pair {
             0..8 => self.master.set_line(irq, level),
             _ => self.slave.set_line(irq - 8, level),
         }
-        self.cascade();
+        self.update_cascade();
     }
 
     /// The INTR output.
@@ -112,7 +112,7 @@ impl I8259Pair {
             Some(irq) => self.acknowledged[usize::from(irq)] += 1,
             None => self.spurious += 1,
         }
-        self.cascade();
+        self.update_cascade();
         vector
     }
 
@@ -143,16 +143,17 @@ impl I8259Pair {
         }
     }
 
-    /// The slave's INT goes low at an acknowledge, so that a later request causes a new edge.
+    /// Lowers the master's cascade input. The slave's INT output goes low during an acknowledge
+    /// cycle, so that a later request causes a new edge.
     fn drop_cascade(&mut self) {
-        self.master.withdraw(CASCADE_IRQ);
+        self.master.clear_request(CASCADE_IRQ);
     }
 
-    fn cascade(&mut self) {
+    fn update_cascade(&mut self) {
         if self.slave.output() {
             self.master.set_line(CASCADE_IRQ, true);
         } else {
-            self.master.withdraw(CASCADE_IRQ);
+            self.master.clear_request(CASCADE_IRQ);
         }
     }
 
@@ -164,7 +165,7 @@ impl I8259Pair {
         match register {
             0 | 1 => self.master.read(register == 1),
             2 | 3 => {
-                if self.slave.polling() {
+                if self.slave.is_poll_pending() {
                     self.drop_cascade();
                 }
                 self.slave.read(register == 3)
@@ -195,7 +196,7 @@ impl TryFrom<I8259PairState> for I8259Pair {
         let master = Chip::restore(state.master, ELCR_MASK_MASTER)?;
         let slave = Chip::restore(state.slave, ELCR_MASK_SLAVE)?;
         let mut pair = Self::with_chips(master, slave);
-        pair.cascade();
+        pair.update_cascade();
         Ok(pair)
     }
 }

@@ -5,7 +5,7 @@
 
 mod calendar;
 
-use crate::accesses::{Accesses, each_byte_read, each_byte_write};
+use crate::accesses::{Accesses, read_bytewise, write_bytewise};
 use crate::state_error::{InvalidState, ensure_valid_field};
 use calendar::Calendar;
 
@@ -133,8 +133,8 @@ impl Mc146818 {
         }
         let enabled = |bit| self.s.ram[REGISTER_B] & bit != 0;
         let periodic = enabled(PF).then(|| self.next_period()).flatten();
-        let update = (enabled(UF) && !self.is_set()).then(|| self.second_at(1));
-        let alarm = (enabled(AF) && !self.is_set())
+        let update = (enabled(UF) && !self.is_set_bit_on()).then(|| self.second_at(1));
+        let alarm = (enabled(AF) && !self.is_set_bit_on())
             .then(|| self.seconds_to_alarm())
             .flatten()
             .map(|seconds| self.second_at(seconds));
@@ -143,7 +143,7 @@ impl Mc146818 {
 
     /// Reads bytes from consecutive ports; ports of other devices read as 0xff.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |port| match port {
+        read_bytewise(port, data, |port| match port {
             0x70 => {
                 self.accesses.count_read(0);
                 0xff
@@ -158,7 +158,7 @@ impl Mc146818 {
 
     /// Writes bytes to consecutive ports; ports of other devices are ignored.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |port, value| match port {
+        write_bytewise(port, data, |port, value| match port {
             0x70 => {
                 self.accesses.count_write(0);
                 // Ignore bit 7, which masks NMIs on a PC, because this machine has no NMI source
@@ -219,7 +219,7 @@ impl Mc146818 {
                 irqf | std::mem::take(&mut self.s.flags)
             }
             REGISTER_D => D_VALID,
-            _ if !self.is_set() && is_time(index) => self.time_bytes()[time_slot(index)],
+            _ if !self.is_set_bit_on() && is_time(index) => self.time_bytes()[time_slot(index)],
             _ => self.s.ram[index],
         }
     }
@@ -230,7 +230,7 @@ impl Mc146818 {
             REGISTER_A => self.write_a(value),
             REGISTER_B => self.write_b(value),
             REGISTER_C | REGISTER_D => {}
-            _ if !self.is_set() && is_time(index) => {
+            _ if !self.is_set_bit_on() && is_time(index) => {
                 self.store_time_bytes();
                 self.s.ram[index] = value;
                 self.load_time_bytes();
@@ -249,7 +249,7 @@ impl Mc146818 {
     }
 
     fn write_b(&mut self, value: u8) {
-        let was_set = self.is_set();
+        let was_set = self.is_set_bit_on();
         if !was_set && value & B_SET != 0 {
             self.store_time_bytes();
         }
@@ -350,7 +350,7 @@ impl Mc146818 {
         self.decode_bcd_or_binary(raw & !HOUR_PM) % 12 + afternoon
     }
 
-    fn is_set(&self) -> bool {
+    fn is_set_bit_on(&self) -> bool {
         self.s.ram[REGISTER_B] & B_SET != 0
     }
 
@@ -362,7 +362,7 @@ impl Mc146818 {
     /// Returns the update-in-progress bit: set 244 us before the update and for 1984 us during it.
     fn is_update_in_progress(&self) -> bool {
         let phase = clamp_ns_to_i64(self.s.now) - self.s.second_began;
-        self.divider_runs() && !self.is_set() && phase >= SECOND - UPDATE_NS
+        self.divider_runs() && !self.is_set_bit_on() && phase >= SECOND - UPDATE_NS
     }
 
     fn advance_periods(&mut self, before: u64) {
@@ -380,7 +380,7 @@ impl Mc146818 {
             return;
         }
         self.s.second_began += passed * SECOND;
-        if self.is_set() {
+        if self.is_set_bit_on() {
             return;
         }
         self.s.flags |= UF;

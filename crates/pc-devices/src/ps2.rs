@@ -78,7 +78,7 @@ impl Keyboard {
     }
 
     /// Queues a complete key event; returns whether there was enough space.
-    pub(crate) fn key(&mut self, scan_codes: &[u8]) -> bool {
+    pub(crate) fn queue_key(&mut self, scan_codes: &[u8]) -> bool {
         let fits = self.s.queue.len() + scan_codes.len() <= QUEUE_SIZE;
         if fits && self.s.scanning {
             self.s.queue.extend_from_slice(scan_codes);
@@ -88,52 +88,52 @@ impl Keyboard {
 
     pub(crate) fn receive(&mut self, byte: u8) {
         match self.s.awaiting.take() {
-            Some(command) => self.parameter(command, byte),
-            None => self.command(byte),
+            Some(command) => self.handle_parameter(command, byte),
+            None => self.handle_command(byte),
         }
     }
 
-    fn command(&mut self, command: u8) {
+    fn handle_command(&mut self, command: u8) {
         match command {
             0xff => {
                 *self = Self::new();
-                self.answer(&[ACK, SELF_TEST_PASSED]);
+                self.queue_response(&[ACK, SELF_TEST_PASSED]);
             }
-            0xf2 => self.answer(&[ACK, 0xab, 0x83]),
-            0xee => self.answer(&[0xee]),
+            0xf2 => self.queue_response(&[ACK, 0xab, 0x83]),
+            0xee => self.queue_response(&[0xee]),
             0xed | 0xf0 | 0xf3 => {
                 self.s.awaiting = Some(command);
-                self.answer(&[ACK]);
+                self.queue_response(&[ACK]);
             }
             0xf4 => {
                 self.s.scanning = true;
-                self.answer(&[ACK]);
+                self.queue_response(&[ACK]);
             }
             0xf5 | 0xf6 => {
                 self.s = KeyboardState {
                     scanning: command == 0xf6,
                     ..Self::new().s
                 };
-                self.answer(&[ACK]);
+                self.queue_response(&[ACK]);
             }
             // Set all or single keys' typematic behaviour (set 3): accepted without effect.
-            0xf7..=0xfa => self.answer(&[ACK]),
-            _ => self.answer(&[RESEND]),
+            0xf7..=0xfa => self.queue_response(&[ACK]),
+            _ => self.queue_response(&[RESEND]),
         }
     }
 
-    fn parameter(&mut self, command: u8, value: u8) {
+    fn handle_parameter(&mut self, command: u8, value: u8) {
         match command {
             0xed => self.s.leds = value & 7,
-            0xf0 if value == 0 => return self.answer(&[ACK, self.s.scan_code_set]),
+            0xf0 if value == 0 => return self.queue_response(&[ACK, self.s.scan_code_set]),
             0xf0 if value <= 3 => self.s.scan_code_set = value,
-            0xf0 => return self.answer(&[RESEND]),
+            0xf0 => return self.queue_response(&[RESEND]),
             _ => {}
         }
-        self.answer(&[ACK]);
+        self.queue_response(&[ACK]);
     }
 
-    fn answer(&mut self, bytes: &[u8]) {
+    fn queue_response(&mut self, bytes: &[u8]) {
         push(&mut self.s.queue, bytes);
     }
 }
@@ -176,13 +176,13 @@ impl Mouse {
         self.s.dy = self.s.dy.saturating_add(dy);
         self.s.buttons = buttons & 7;
         if self.s.reporting && !self.s.remote && self.s.queue.len() + 3 <= QUEUE_SIZE {
-            self.report();
+            self.send_movement_packet();
         }
     }
 
     pub(crate) fn receive(&mut self, byte: u8) {
         if self.s.wrap && !matches!(byte, 0xff | 0xec) {
-            return self.answer(&[byte]);
+            return self.queue_response(&[byte]);
         }
         match self.s.awaiting.take() {
             Some(command) => {
@@ -190,29 +190,29 @@ impl Mouse {
                     0xf3 => self.s.sample_rate = byte,
                     _ => self.s.resolution = byte & 3,
                 }
-                self.answer(&[ACK]);
+                self.queue_response(&[ACK]);
             }
-            None => self.command(byte),
+            None => self.handle_command(byte),
         }
     }
 
-    fn command(&mut self, command: u8) {
+    fn handle_command(&mut self, command: u8) {
         if command == 0xff {
             *self = Self::new();
-            return self.answer(&[ACK, SELF_TEST_PASSED, 0]);
+            return self.queue_response(&[ACK, SELF_TEST_PASSED, 0]);
         }
         let known = matches!(command, 0xe6..=0xec | 0xee | 0xf0 | 0xf2..=0xf6);
-        self.answer(&[if known { ACK } else { RESEND }]);
+        self.queue_response(&[if known { ACK } else { RESEND }]);
         match command {
             0xe6 | 0xe7 => self.s.scaling = command == 0xe7,
             0xe8 | 0xf3 => self.s.awaiting = Some(command),
             0xe9 => self.report_status(),
             0xea => self.s.remote = false,
-            0xeb => self.report(),
+            0xeb => self.send_movement_packet(),
             0xec | 0xee => self.s.wrap = command == 0xee,
             0xf0 => self.s.remote = true,
             // Device id 0: three bytes per packet, no wheel.
-            0xf2 => self.answer(&[0]),
+            0xf2 => self.queue_response(&[0]),
             0xf4 | 0xf5 => self.s.reporting = command == 0xf4,
             0xf6 => {
                 self.s = MouseState {
@@ -229,12 +229,12 @@ impl Mouse {
         let right_left = s.buttons >> 1 & 1 | (s.buttons & 1) << 2 | s.buttons >> 2 << 1;
         let modes = u8::from(s.scaling) << 4 | u8::from(s.reporting) << 5 | u8::from(s.remote) << 6;
         let status = [modes | right_left, s.resolution, s.sample_rate];
-        self.answer(&status);
+        self.queue_response(&status);
     }
 
     /// Sends a movement packet. Any movement that does not fit into nine bits is kept for the next
     /// packet.
-    fn report(&mut self) {
+    fn send_movement_packet(&mut self) {
         let dx = self.s.dx.clamp(-256, 255);
         let dy = self.s.dy.clamp(-256, 255);
         self.s.dx -= dx;
@@ -245,10 +245,10 @@ impl Mouse {
             dx.to_le_bytes()[0],
             dy.to_le_bytes()[0],
         ];
-        self.answer(&packet);
+        self.queue_response(&packet);
     }
 
-    fn answer(&mut self, bytes: &[u8]) {
+    fn queue_response(&mut self, bytes: &[u8]) {
         push(&mut self.s.queue, bytes);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! References: Intel 82371SB (PIIX3) data sheet, 2.5.5 (port 92) and 2.5.7 (reset control).
 
-use crate::accesses::{each_byte_read, each_byte_write};
+use crate::accesses::{read_bytewise, write_bytewise};
 
 /// System control port A, 0x92: fast A20 and fast reset.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,12 +20,12 @@ impl SystemControlA {
     /// Reads the register.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
         let value = u8::from(self.a20) << 1 | u8::from(self.init);
-        each_byte_read(port, data, |at| if at == 0x92 { value } else { 0xff });
+        read_bytewise(port, data, |at| if at == 0x92 { value } else { 0xff });
     }
 
     /// Writes the register; bit 0 resets the processor when it changes from 0 to 1.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |at, value| {
+        write_bytewise(port, data, |at, value| {
             if at == 0x92 {
                 self.a20 = value & 2 != 0;
                 self.reset_requested |= value & 1 != 0 && !self.init;
@@ -63,12 +63,12 @@ impl ResetControl {
 
     /// Reads the register.
     pub fn read(&mut self, port: u16, data: &mut [u8]) {
-        each_byte_read(port, data, |at| if at == 0xcf9 { self.value } else { 0xff });
+        read_bytewise(port, data, |at| if at == 0xcf9 { self.value } else { 0xff });
     }
 
     /// Writes the register; bit 2 resets the machine when it changes from 0 to 1.
     pub fn write(&mut self, port: u16, data: &[u8]) {
-        each_byte_write(port, data, |at, value| {
+        write_bytewise(port, data, |at, value| {
             if at == 0xcf9 {
                 self.reset_requested |= value & 4 != 0 && self.value & 4 == 0;
                 self.value = value & 0x06;

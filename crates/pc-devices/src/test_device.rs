@@ -43,7 +43,8 @@ impl TestDevice {
         }
     }
 
-    /// Writes the latch, or sets an input: low for zero, otherwise high.
+    /// Writes the latch, or sets the level of an interrupt input: low if the data is zero, and high
+    /// otherwise.
     pub fn write(&mut self, port: u16, data: &[u8]) {
         if let line @ 0..24 = port.wrapping_sub(LINES) {
             let bit = 1 << line;

@@ -7,7 +7,7 @@ use std::fmt::Debug;
 use pc_devices::{AcpiPm, Button, I8042, I8254, I8259Pair, Mc146818, TimerWidth};
 use serde_json::{from_str, to_string};
 
-/// Converts a state to text and back.
+/// Serializes a state to JSON and back, and checks that it is unchanged.
 fn serde_round_trip<S>(state: &S) -> S
 where
     S: serde::Serialize + serde::de::DeserializeOwned + PartialEq + Debug,

@@ -1,4 +1,4 @@
-//! Commands and their data blocks.
+//! Executes ATA commands and transfers their data blocks.
 
 use super::{
     Ata, DEFAULT_GEOMETRY, DEVICE_LBA, DIAGNOSTIC_PASSED, ERROR_ABORTED, ERROR_NOT_FOUND,
@@ -62,8 +62,8 @@ impl<D: Sectors> Ata<D> {
             WRITE_EXT => self.write_sectors(true, 1),
             WRITE_MULTIPLE if self.multiple > 0 => self.write_sectors(false, self.multiple),
             WRITE_MULTIPLE_EXT if self.multiple > 0 => self.write_sectors(true, self.multiple),
-            VERIFY | VERIFY_NO_RETRY => self.verify(false),
-            VERIFY_EXT => self.verify(true),
+            VERIFY | VERIFY_NO_RETRY => self.verify_sectors(false),
+            VERIFY_EXT => self.verify_sectors(true),
             IDENTIFY => self.identify(),
             SET_MULTIPLE => self.set_multiple(),
             INITIALIZE_PARAMETERS => self.set_geometry(),
@@ -97,7 +97,7 @@ impl<D: Sectors> Ata<D> {
         data[..length].copy_from_slice(&available[..length]);
         block.moved += length;
         if block.moved == block.bytes.len() {
-            self.block_moved();
+            self.complete_block();
         }
     }
 
@@ -110,30 +110,30 @@ impl<D: Sectors> Ata<D> {
         room[..length].copy_from_slice(&data[..length]);
         block.moved += length;
         if block.moved == block.bytes.len() {
-            self.block_moved();
+            self.complete_block();
         }
     }
 
-    fn block_moved(&mut self) {
+    fn complete_block(&mut self) {
         self.accesses += 1;
         match std::mem::take(&mut self.progress) {
-            Progress::In(block) if block.left > 0 => self.fetch(block),
+            Progress::In(block) if block.left > 0 => self.read_next_block(block),
             // The last block of a read is not followed by an interrupt.
             Progress::In(_) => self.registers.status = STATUS_READY | STATUS_SEEK_COMPLETE,
-            Progress::Out(block) => self.store(block),
+            Progress::Out(block) => self.write_received_block(block),
             Progress::Idle => {}
         }
     }
 
     fn read_sectors(&mut self, extended: bool, size: u8) {
-        match self.extent(extended) {
-            Ok(extent) => self.fetch(Block::from_extent(extent, size)),
+        match self.requested_extent(extended) {
+            Ok(extent) => self.read_next_block(Block::from_extent(extent, size)),
             Err(error) => self.finish(error),
         }
     }
 
     /// Reads the next block for the guest.
-    fn fetch(&mut self, mut block: Block) {
+    fn read_next_block(&mut self, mut block: Block) {
         let count = block.advance();
         let first = block.lba - u64::from(count);
         for (lba, bytes) in (first..).zip(block.bytes.as_chunks_mut::<SECTOR>().0) {
@@ -142,15 +142,15 @@ impl<D: Sectors> Ata<D> {
             }
         }
         self.sectors.read += u64::from(count);
-        self.offer(Progress::In(block));
+        self.start_transfer(Progress::In(block));
     }
 
     fn write_sectors(&mut self, extended: bool, size: u8) {
-        match self.extent(extended) {
+        match self.requested_extent(extended) {
             Ok(extent) => {
                 let mut block = Block::from_extent(extent, size);
                 block.advance();
-                self.offer(Progress::Out(block));
+                self.start_transfer(Progress::Out(block));
                 // There is no interrupt before the first block.
                 self.interrupt = false;
             }
@@ -159,7 +159,7 @@ impl<D: Sectors> Ata<D> {
     }
 
     /// Writes the block received from the guest.
-    fn store(&mut self, mut block: Block) {
+    fn write_received_block(&mut self, mut block: Block) {
         let sectors = block.bytes.as_chunks::<SECTOR>().0;
         let count = u64::try_from(sectors.len()).unwrap_or(0);
         for (lba, bytes) in (block.lba - count..).zip(sectors) {
@@ -172,20 +172,22 @@ impl<D: Sectors> Ata<D> {
             return self.finish(0);
         }
         block.advance();
-        self.offer(Progress::Out(block));
+        self.start_transfer(Progress::Out(block));
     }
 
-    fn verify(&mut self, extended: bool) {
-        let error = self.extent(extended).err();
+    fn verify_sectors(&mut self, extended: bool) {
+        let error = self.requested_extent(extended).err();
         self.finish(error.unwrap_or(0));
     }
 
     fn identify(&mut self) {
         let block = Block {
-            bytes: self.identity.words(self.disk.count(), self.multiple),
+            bytes: self
+                .identity
+                .identify_data(self.disk.count(), self.multiple),
             ..Block::default()
         };
-        self.offer(Progress::In(block));
+        self.start_transfer(Progress::In(block));
     }
 
     fn set_multiple(&mut self) {
@@ -219,8 +221,8 @@ impl<D: Sectors> Ata<D> {
         self.finish(0);
     }
 
-    /// Lets the guest transfer a block.
-    fn offer(&mut self, progress: Progress) {
+    /// Starts the transfer of a block through the data register: sets DRQ and raises the interrupt.
+    fn start_transfer(&mut self, progress: Progress) {
         self.progress = progress;
         self.registers.status = STATUS_READY | STATUS_SEEK_COMPLETE | STATUS_DATA;
         self.interrupt = true;
@@ -236,7 +238,7 @@ impl<D: Sectors> Ata<D> {
     }
 
     /// Returns the sectors selected by the registers, or the error if they do not exist.
-    fn extent(&self, extended: bool) -> Result<Extent, u8> {
+    fn requested_extent(&self, extended: bool) -> Result<Extent, u8> {
         let r = &self.registers;
         let low = |n: usize| u64::from(r.lba[n][0]) << (8 * n);
         let high = |n: usize| u64::from(r.lba[n][1]) << (8 * n + 24);
@@ -248,7 +250,7 @@ impl<D: Sectors> Ata<D> {
             let lba = (0..3).map(low).sum::<u64>() | head << 24;
             (lba, u32::from(r.count[0]))
         } else {
-            (self.by_cylinder(head)?, u32::from(r.count[0]))
+            (self.chs_to_lba(head)?, u32::from(r.count[0]))
         };
         let most = if extended { 1 << 16 } else { 1 << 8 };
         let count = if count == 0 { most } else { count };
@@ -258,7 +260,7 @@ impl<D: Sectors> Ata<D> {
         Ok(Extent { lba, count })
     }
 
-    fn by_cylinder(&self, head: u64) -> Result<u64, u8> {
+    fn chs_to_lba(&self, head: u64) -> Result<u64, u8> {
         let [sector, low, high] = self.registers.lba.map(|register| u64::from(register[0]));
         let (heads, sectors) = (u64::from(self.geometry.0), u64::from(self.geometry.1));
         if sector == 0 || sector > sectors || head >= heads {

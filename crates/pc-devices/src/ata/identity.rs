@@ -2,7 +2,7 @@
 
 use super::SECTOR;
 
-/// The name of a disk.
+/// The model and serial number of a disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
     model: String,
@@ -31,10 +31,10 @@ impl Identity {
     }
 
     /// Returns the 256 words for a disk of `sectors` sectors, as bytes.
-    pub(super) fn words(&self, sectors: u64, multiple: u8) -> Vec<u8> {
+    pub(super) fn identify_data(&self, sectors: u64, multiple: u8) -> Vec<u8> {
         let mut words = [0u16; SECTOR / 2];
-        let [low, high, higher, highest] = split(sectors.min(MAX_LBA_48));
-        let [low_28, high_28, ..] = split(sectors.min(MAX_LBA_28));
+        let [low, high, higher, highest] = split_into_words(sectors.min(MAX_LBA_48));
+        let [low_28, high_28, ..] = split_into_words(sectors.min(MAX_LBA_28));
         let cylinders = u16::try_from(sectors / (16 * 63)).unwrap_or(u16::MAX);
         words[0] = 0x0040;
         words[1] = cylinders.min(16383);
@@ -47,7 +47,7 @@ impl Identity {
         // Words 54-58, 64-70 and 88 are valid.
         words[53] = 0b111;
         (words[54], words[55], words[56]) = (words[1], 16, 63);
-        let [current_low, current_high, ..] = split(u64::from(words[1]) * 16 * 63);
+        let [current_low, current_high, ..] = split_into_words(u64::from(words[1]) * 16 * 63);
         (words[57], words[58]) = (current_low, current_high);
         words[59] = if multiple > 0 {
             0x100 | u16::from(multiple)
@@ -66,7 +66,7 @@ impl Identity {
     }
 }
 
-fn split(number: u64) -> [u16; 4] {
+fn split_into_words(number: u64) -> [u16; 4] {
     let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
     [[a, b], [c, d], [e, f], [g, h]].map(u16::from_le_bytes)
 }

@@ -52,9 +52,9 @@ fn identify_reports_capacity_and_model() {
     assert_eq!(inb(&mut ata, 7), 0x50);
 }
 
-/// Linux flushes a disk only if it reports a cache.
+/// Linux sends flush commands only to a disk that reports a write cache.
 #[test]
-fn the_disk_has_a_write_cache_that_stays_on() {
+fn write_cache_is_reported_and_cannot_be_disabled() {
     let mut ata = channel(1);
     write_register(&mut ata, 7, 0xec);
     let identity = read_data_words(&mut ata, 256);
@@ -68,7 +68,8 @@ fn the_disk_has_a_write_cache_that_stays_on() {
         write_register(&mut ata, 7, 0xef);
         inb(&mut ata, 7)
     };
-    // Enable the cache, PIO mode 4, disable the cache, DMA mode 2, read look-ahead.
+    // The requests are: enable the write cache, select PIO mode 4, disable the write cache, select
+    // DMA mode 2, and enable read look-ahead. Only the first two are supported.
     let statuses =
         [(0x02, 0), (0x03, 0x0c), (0x82, 0), (0x03, 0x22), (0xaa, 0)].map(|(f, c)| set(f, c));
     assert_eq!(statuses, [0x50, 0x50, 0x51, 0x51, 0x51]);
@@ -147,7 +148,7 @@ fn lba48_and_chs_address_same_sectors() {
     write_register(&mut ata, 7, 0x24);
     let by_lba = read_data_words(&mut ata, 256);
     assert_eq!(by_lba[0], u8::try_from(1000 % 251).unwrap());
-    // 1000 = 15 * 63 + 55.
+    // LBA 1000 = 15 * 63 + 55, which is cylinder 0, head 15, sector 56 (sectors count from 1).
     for (register, value) in [(2, 1), (3, 56), (4, 0), (5, 0), (6, 0xaf), (7, 0x20)] {
         write_register(&mut ata, register, value);
     }
@@ -231,7 +232,7 @@ fn reset_aborts_command() {
 }
 
 #[test]
-fn restore_resumes_and_rejects_forged_state() {
+fn restore_resumes_transfer_and_rejects_forged_state() {
     let mut ata = channel(20);
     command(&mut ata, 0x20, 5, 2);
     read_data_words(&mut ata, 100);

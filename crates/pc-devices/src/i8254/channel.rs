@@ -130,7 +130,7 @@ impl Channel {
         self.s.count_register = whole;
         self.s.null_count = true;
         self.s.count_written = true;
-        self.whole_count_written();
+        self.on_count_written();
     }
 
     pub(crate) fn read(&mut self) -> u8 {
@@ -216,8 +216,8 @@ impl Channel {
     pub(crate) fn ticks_to_output_change(&self) -> Option<u64> {
         let mut ahead = self.clone();
         let mut pulses = 0;
-        // Simulate up to four events, because OUT changes at the latest after a load, a terminal
-        // count and the end of a strobe. The only exception is mode 2 with the illegal count 1.
+        // Simulate up to four events. OUT changes at the latest after a load, a terminal count and
+        // the end of a strobe, except in mode 2 with the illegal count 1.
         for _ in 0..4 {
             let distance = ahead.next_event()?;
             ahead.count_down(distance - 1);
@@ -286,7 +286,7 @@ impl Channel {
         s.loaded = true;
         s.initial = initial;
         s.armed = true;
-        // Mode 3 counts by two from an even number.
+        // Mode 3 decrements by two, so round the count down to an even number.
         s.counting_element = if mode == 3 { initial & !1 } else { initial };
         match mode {
             0 | 1 => s.out = false,
@@ -294,7 +294,7 @@ impl Channel {
         }
     }
 
-    fn whole_count_written(&mut self) {
+    fn on_count_written(&mut self) {
         match self.mode() {
             0 => {
                 self.s.out = false;

@@ -21,7 +21,8 @@ fn channel(mode: u8, count: u16) -> Channel {
     channel
 }
 
-/// Returns OUT after each of `pulses` pulses, drawn as in the data sheet's figures.
+/// Applies `pulses` CLK pulses, and returns the level of OUT after each one: `-` for high and `_`
+/// for low, as in the data sheet's figures.
 fn waveform(channel: &mut Channel, pulses: usize) -> String {
     (0..pulses)
         .map(|_| {
@@ -33,7 +34,7 @@ fn waveform(channel: &mut Channel, pulses: usize) -> String {
 
 // The figures of the 82C54 data sheet use counts of 3, 4 and 5.
 #[test]
-fn mode_0_goes_high_n_plus_1_pulses_after_the_count() {
+fn mode_0_output_goes_high_n_plus_1_pulses_after_count_is_written() {
     assert_eq!(waveform(&mut channel(0, 4), 7), "____---");
 }
 
@@ -112,7 +113,7 @@ fn mode_3_is_a_square_wave_with_longer_high_half_for_odd_counts() {
 }
 
 #[test]
-fn mode_4_strobes_once_n_plus_1_pulses_after_the_count() {
+fn mode_4_strobes_once_n_plus_1_pulses_after_count_is_written() {
     assert_eq!(waveform(&mut channel(4, 3), 8), "---_----");
 }
 
@@ -143,7 +144,7 @@ fn count_of_zero_means_maximum_count() {
 }
 
 #[test]
-fn advancing_to_the_reload_of_the_maximum_count_keeps_the_period() {
+fn maximum_count_keeps_its_period_across_reload() {
     for (mode, changes) in [(2, [1, 65_536, 65_537]), (3, [1, 32_769, 65_537])] {
         let mut channel = channel(mode, 0);
         let mut pulses = 0;
@@ -277,9 +278,9 @@ fn the_refresh_bit_toggles_every_15_microseconds() {
 }
 
 #[test]
-fn every_edge_of_irq_0_has_a_deadline() {
+fn next_deadline_reports_every_irq_0_edge() {
     let mut pit = I8254::new();
-    // 100 Hz, as Linux programs it for HZ=100: 11932.
+    // Program a count of 11932, which gives 100 Hz, as Linux does for HZ=100.
     for (port, value) in [(0x43, 0x34), (0x40, 0x9c), (0x40, 0x2e)] {
         write_port(&mut pit, port, value);
     }
@@ -346,7 +347,7 @@ proptest! {
         }
     }
 
-    /// OUT does not change before the announced time.
+    /// OUT does not change before the time that `ticks_to_output_change` reports.
     #[test]
     fn output_changes_at_reported_deadline(steps in prop::collection::vec(step(), 1..20)) {
         let mut channel = Channel::new();

@@ -1,4 +1,4 @@
-//! Recording of the speaker's output.
+//! Records the tones that the speaker plays.
 
 use super::{GATE_2, I8254, SPEAKER_DATA, tick_to_ns};
 
@@ -30,7 +30,7 @@ impl I8254 {
 
     /// Records the current tone, if it has changed.
     pub(super) fn record_tone(&mut self) {
-        let hertz = self.hertz();
+        let hertz = self.speaker_frequency();
         let at = tick_to_ns(self.tick);
         if let Some(tones) = &mut self.tones
             && tones.last().map_or(0, |tone| tone.hertz) != hertz
@@ -41,7 +41,7 @@ impl I8254 {
     }
 
     /// Returns the current frequency: programs use a square wave of channel 2.
-    fn hertz(&self) -> u32 {
+    fn speaker_frequency(&self) -> u32 {
         let timer = self.channels[2].state();
         let is_square = timer.control >> 1 & 3 == SQUARE_WAVE && timer.count_written;
         if !is_square || self.port_61 & (GATE_2 | SPEAKER_DATA) != GATE_2 | SPEAKER_DATA {

@@ -94,7 +94,7 @@ impl Chip {
     }
 
     /// Returns whether the next read is a poll, which acknowledges an interrupt.
-    pub(crate) fn polling(&self) -> bool {
+    pub(crate) fn is_poll_pending(&self) -> bool {
         self.state.poll
     }
 
@@ -116,7 +116,7 @@ impl Chip {
     }
 
     /// Clears the line and its latched edge.
-    pub(crate) fn withdraw(&mut self, irq: u8) {
+    pub(crate) fn clear_request(&mut self, irq: u8) {
         self.state.lines &= !(1 << irq);
         self.state.edges &= !(1 << irq);
     }
@@ -154,7 +154,7 @@ impl Chip {
 
     pub(crate) fn write(&mut self, odd: bool, value: u8) {
         match odd {
-            true => self.write_odd(value),
+            true => self.write_data_port(value),
             false if value & ICW1 != 0 => self.write_icw1(value),
             false if value & OCW3 != 0 => self.write_ocw3(value),
             false => self.write_ocw2(value),
@@ -184,16 +184,16 @@ impl Chip {
         let Some(serving) = self.highest_priority(holding) else {
             return Some(request);
         };
-        let urgent = self.rank(request) < self.rank(serving);
-        // Special fully nested mode: another request on the line in service is accepted. Special
-        // mask mode enables all other unmasked levels, including lower ones.
+        let urgent = self.priority_rank(request) < self.priority_rank(serving);
+        // In special fully nested mode, also accept another request on the line in service. In
+        // special mask mode, accept all other unmasked levels, including those of lower priority.
         let admitted = urgent
             || (s.special_fully_nested && request == serving)
             || (s.special_mask && holding & (1 << request) == 0);
         admitted.then_some(request)
     }
 
-    fn rank(&self, irq: u8) -> u8 {
+    fn priority_rank(&self, irq: u8) -> u8 {
         irq.wrapping_sub(self.state.lowest_priority + 1) & 7
     }
 
@@ -223,7 +223,7 @@ impl Chip {
         };
     }
 
-    fn write_odd(&mut self, value: u8) {
+    fn write_data_port(&mut self, value: u8) {
         let s = &mut self.state;
         let after_icw3 = if s.wants_icw4 {
             InitStep::Icw4

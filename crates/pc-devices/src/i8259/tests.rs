@@ -197,7 +197,7 @@ fn automatic_eoi_keeps_nothing_in_service() {
 }
 
 #[test]
-fn two_slave_lines_in_automatic_eoi_are_both_delivered() {
+fn two_slave_irqs_are_both_delivered_in_auto_eoi_mode() {
     let mut pic = I8259Pair::new();
     init(&mut pic, 0x03, 0x03);
     pic.set_line(8, true);
@@ -243,7 +243,7 @@ fn set_priority_and_specific_rotate_change_lowest_irq() {
 }
 
 #[test]
-fn special_mask_mode_lets_lower_levels_through() {
+fn special_mask_mode_allows_lower_priority_irqs() {
     let mut pic = linux_pair();
     pulse(&mut pic, 1);
     pic.acknowledge();

@@ -83,7 +83,7 @@ mod tests {
 
     #[test]
     fn known_timestamps_convert_to_dates() {
-        // `date -u -d @N`.
+        // The expected values come from `date -u -d @N`.
         for (seconds, fields) in [
             (0, [0, 0, 0, 4, 1, 1, 70, 19]),
             (951_827_696, [56, 34, 12, 2, 29, 2, 0, 20]),

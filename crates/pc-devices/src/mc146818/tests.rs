@@ -52,7 +52,7 @@ fn twelve_hour_mode_sets_pm_bit() {
 }
 
 #[test]
-fn time_passes_and_rolls_over_into_march() {
+fn leap_day_rolls_over_to_march_1() {
     let mut rtc = Mc146818::new(LEAP);
     rtc.advance(86_400 * S);
     assert_eq!(time(&mut rtc), [0x56, 0x34, 0x12, 4, 0x01, 3, 0, 0x20]);
