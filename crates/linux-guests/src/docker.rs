@@ -171,7 +171,7 @@ impl Daemon {
             disk: settings.disk.clone(),
             space_limit: space::reserve_or_limit(&settings.disk),
         };
-        match daemon.prepare(settings) {
+        match daemon.start_dockerd(settings) {
             Ok(()) => Ok(daemon),
             // If the VM has crashed, report that as the cause.
             Err(error) => {
@@ -181,8 +181,8 @@ impl Daemon {
         }
     }
 
-    fn prepare(&mut self, settings: &Settings) -> Result<()> {
-        self.attach(&settings.disk)?;
+    fn start_dockerd(&mut self, settings: &Settings) -> Result<()> {
+        self.mount_disk(&settings.disk)?;
         if let Some(bytes) = self.space_limit {
             self.guest
                 .run("limit the disk", &format!("limit_disk {bytes}"))?;
@@ -202,7 +202,7 @@ impl Daemon {
 
     /// Mounts the disk. A new disk is renamed into place only after formatting, so that a damaged
     /// disk is never mistaken for an empty one.
-    fn attach(&self, disk: &Path) -> Result<()> {
+    fn mount_disk(&self, disk: &Path) -> Result<()> {
         let is_new = !disk.try_exists().at(disk)?;
         let mut file = disk.to_path_buf();
         if is_new {
@@ -219,7 +219,7 @@ impl Daemon {
         let image = DiskImage::open(&file, options).doing(|| "open the disk of images".into())?;
         let device = VirtioDisk::with_serial(MovableImage::from(image), "images");
         self.guest
-            .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
+            .plug_device(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
         // Round up, so that host files never have timestamps in the guest's future.
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.unwrap_or_default().as_secs() + 1;
@@ -234,7 +234,8 @@ impl Daemon {
         Ok(())
     }
 
-    /// Mounts a directory in the guest until the daemon stops, unless the guest has it already.
+    /// Mounts a host directory in the guest, unless an existing mount already provides it. It stays
+    /// mounted until the daemon stops.
     ///
     /// # Errors
     ///
@@ -260,18 +261,20 @@ impl Daemon {
         let (path, read_only, owner) = (&folder.path, folder.read_only, share::host_user());
         // Check for the virtio-fs driver, because a snapshot from an earlier release supports only
         // 9p.
-        let drivers = guest::output(self.guest.ports(), &action, "cat /proc/filesystems")?;
+        let drivers = guest::run_script(self.guest.ports(), &action, "cat /proc/filesystems")?;
         if drivers.contains("virtiofs") {
             let opened =
                 share::open_virtio_fs(path, read_only, Some(owner))?.with_guest(&self.servers);
             let device = VirtioDirectory::new(&tag, opened).doing(|| action.clone())?;
-            self.guest
-                .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
+            self.guest.plug_device(|board, ram| {
+                board.plug(|socket| VirtioSlot::new(device, ram, socket))
+            })?;
         } else {
             let opened = share::open_mapped(path, read_only, owner)?.with_caching_guest();
             let device = VirtioShare::new(&tag, opened).doing(|| action.clone())?;
-            self.guest
-                .plug(|board, ram| board.plug(|socket| VirtioSlot::new(device, ram, socket)))?;
+            self.guest.plug_device(|board, ram| {
+                board.plug(|socket| VirtioSlot::new(device, ram, socket))
+            })?;
         }
         self.shares += 1;
         let script = format!("mount_folder {tag} {}", quoted(&folder.at));
@@ -316,8 +319,8 @@ impl Daemon {
     }
 }
 
-/// Commands that give the daemon this process's time zone, proxies and certificate authorities:
-/// sandboxes often reach registries through a proxy of their own.
+/// Returns shell commands that pass this process's time zone, proxy settings and CA certificates to
+/// the daemon. Sandboxes often reach registries only through their own proxy.
 fn environment_script() -> String {
     let mut script = time_zone::script("/etc".as_ref());
     for upper in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {

@@ -85,7 +85,7 @@ impl Server {
     /// If `accept` fails.
     pub fn wait(&self) -> io::Result<TcpStream> {
         self.0.set_nonblocking(false)?;
-        ready(self.0.accept()?.0)
+        configure_stream(self.0.accept()?.0)
     }
 
     /// Accepts a pending connection without blocking.
@@ -96,14 +96,14 @@ impl Server {
     pub fn look(&self) -> io::Result<Option<TcpStream>> {
         self.0.set_nonblocking(true)?;
         match self.0.accept() {
-            Ok((stream, _)) => ready(stream).map(Some),
+            Ok((stream, _)) => configure_stream(stream).map(Some),
             Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),
             Err(error) => Err(error),
         }
     }
 }
 
-fn ready(stream: TcpStream) -> io::Result<TcpStream> {
+fn configure_stream(stream: TcpStream) -> io::Result<TcpStream> {
     stream.set_nonblocking(false)?;
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -140,7 +140,7 @@ pub fn debug(
         Err(error) if error.is_connection_error() => Left::Running,
         Err(error) => return Err(Error::program("gdb", error.to_string())),
     };
-    let replay = target.leave().map_err(|Failure(error)| error)?;
+    let replay = target.detach().map_err(|Failure(error)| error)?;
     engine.resume(board);
     Ok((left, replay))
 }
@@ -176,6 +176,6 @@ impl<'s> BlockingEventLoop for Loop<'s> {
     }
 
     fn on_interrupt(target: &mut DebugTarget<'s>) -> Result<Option<Self::StopReason>, Failure> {
-        Ok(Some(target.stopped_by(Signal::SIGINT)))
+        Ok(Some(target.signal_stop_reason(Signal::SIGINT)))
     }
 }

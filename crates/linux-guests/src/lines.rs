@@ -61,7 +61,7 @@ impl Lines {
         places: &[(u64, &str, u64)],
     ) -> Vec<Vec<InlineFrame>> {
         let found = match module {
-            Some(module) => self.levels_in(module, places),
+            Some(module) => self.module_inline_frames(module, places),
             None => self.kernel.as_ref().map(|kernel| {
                 let addresses: Vec<_> = places.iter().map(|place| place.0).collect();
                 addr2line(kernel, &[], &addresses)
@@ -70,7 +70,7 @@ impl Lines {
         found.unwrap_or_else(|| vec![Vec::new(); places.len()])
     }
 
-    fn levels_in(
+    fn module_inline_frames(
         &self,
         module: &str,
         places: &[(u64, &str, u64)],
@@ -132,7 +132,14 @@ fn addr2line(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Inline
         // After each address, addr2line prints a function and a source line for each inline frame.
         let text: Vec<_> = text.lines().collect();
         let answers = text.split(|line| line.starts_with("0x")).skip(1);
-        let levels = |answer: &[&str]| answer.as_chunks().0.iter().filter_map(level).collect();
+        let levels = |answer: &[&str]| {
+            answer
+                .as_chunks()
+                .0
+                .iter()
+                .filter_map(parse_inline_frame)
+                .collect()
+        };
         let mut all: Vec<_> = answers.map(levels).collect();
         all.resize(addresses.len(), Vec::new());
         all
@@ -140,7 +147,7 @@ fn addr2line(file: &Path, options: &[&str], addresses: &[u64]) -> Vec<Vec<Inline
     addresses.chunks(BATCH_SIZE).flat_map(some).collect()
 }
 
-fn level([function, position]: &[&str; 2]) -> Option<InlineFrame> {
+fn parse_inline_frame([function, position]: &[&str; 2]) -> Option<InlineFrame> {
     let line = position.split(" (discriminator").next()?;
     // addr2line prints `??:0` without debug information, and `?` for an unknown line.
     let (path, number) = line.rsplit_once(':')?;

@@ -24,7 +24,7 @@ use self::worker::Worker;
 use crate::server::{Description, Generations};
 use crate::{Error, Result, share};
 
-/// How guests are started, and how many.
+/// Controls when guests are started and stopped, and how many may run.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     /// Maximum number of concurrent guests. Clients that would need another are refused.
@@ -35,7 +35,8 @@ pub struct Policy {
     pub is_per_client: bool,
 }
 
-/// The front end, which serves its ports until it is dropped.
+/// The front end that accepts clients and starts guests for them. It serves its ports until it is
+/// dropped.
 #[derive(Debug)]
 pub struct Front {
     /// The listening address of each requested port.
@@ -104,7 +105,7 @@ impl Front {
             let work = move || {
                 let worker = Worker::new(poll, listeners, template, counts, policy);
                 if let Err(error) = worker.and_then(Worker::run) {
-                    // There is no receiver once the front was dropped.
+                    // Ignore send errors: the receiver is gone once the `Front` has been dropped.
                     let _ = report.send(error);
                 }
             };

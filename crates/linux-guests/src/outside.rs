@@ -171,7 +171,7 @@ impl Outside {
                 self.ports.remove(&address);
                 let _ = reply.send(());
             }
-            PortRequest::Connect { socket, to } => self.open(as_link(socket), to),
+            PortRequest::Connect { socket, to } => self.open(unix_to_tcp_stream(socket), to),
         }
     }
 
@@ -231,7 +231,7 @@ impl Outside {
         let service = self.services.start(to);
         let is_open = service.is_some();
         let socket = match service {
-            Some(started) => started.ok().map(as_link),
+            Some(started) => started.ok().map(unix_to_tcp_stream),
             None => self
                 .host_address(to)
                 .and_then(|to| TcpStream::connect(to).ok()),
@@ -353,7 +353,7 @@ fn is_local(address: Ipv4Addr) -> bool {
 
 /// Wraps a Unix socket as a `TcpStream`. This works because links only read, write and shut down
 /// their socket.
-fn as_link(socket: UnixStream) -> TcpStream {
+fn unix_to_tcp_stream(socket: UnixStream) -> TcpStream {
     TcpStream::from_std(OwnedFd::from(socket).into())
 }
 

@@ -27,7 +27,8 @@ pub(crate) struct RealtimeVm {
 }
 
 impl RealtimeVm {
-    /// `network` must be the VM's network backend. Guest time counts from `epoch`.
+    /// Creates a VM whose guest time counts from `epoch`. `network` must be the network backend of
+    /// `machine`.
     pub(crate) fn new(machine: Machine, network: Network, epoch: Instant) -> Self {
         Self {
             machine,
@@ -39,8 +40,8 @@ impl RealtimeVm {
     }
 
     /// Takes the port on which the guest last refused a connection, if any.
-    pub(crate) fn refused(&self) -> Option<u16> {
-        self.network.refused()
+    pub(crate) fn take_refused_port(&self) -> Option<u16> {
+        self.network.take_refused_port()
     }
 
     /// Connects a client to a guest port. Returns `false` if there are too many connections.
@@ -121,7 +122,7 @@ pub(crate) struct Network(pub(crate) Rc<RefCell<Nat>>, Rc<Cell<Option<u16>>>);
 
 impl Network {
     /// Takes the port on which the guest last refused a connection, if any.
-    pub(crate) fn refused(&self) -> Option<u16> {
+    pub(crate) fn take_refused_port(&self) -> Option<u16> {
         self.1.take()
     }
 }

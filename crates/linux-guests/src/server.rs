@@ -41,7 +41,7 @@ pub struct Description {
     pub port: u16,
     /// The console text that signals readiness.
     pub ready: String,
-    /// Whether its console is shown on standard error.
+    /// Whether the guest's console is shown on standard error.
     pub shown: bool,
 }
 
@@ -77,7 +77,7 @@ impl Guest {
             .doing(|| format!("forward port {port}"))?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let ready = description.ready.clone();
-        let machine = Running::new(move || build(description, network))?;
+        let machine = Running::new(move || build_machine(description, network))?;
         let began = Instant::now();
         machine.run();
         machine.wait_for(&ready, limit)?;
@@ -94,7 +94,7 @@ impl Guest {
         self.machine.console()
     }
 
-    /// Waits until the guest ends by itself.
+    /// Waits until the guest exits on its own.
     pub fn wait(self) {
         let _ = self.machine.wait();
     }
@@ -114,7 +114,7 @@ impl Drop for Guest {
     }
 }
 
-fn build(description: Description, cable: impl Wire + 'static) -> Result<Machine> {
+fn build_machine(description: Description, cable: impl Wire + 'static) -> Result<Machine> {
     let ram = kernel::allocate_ram(description.memory)?;
     let acpi = acpi_tables(1, PciRoot::Shown, None);
     let loaded = Loaded {

@@ -22,7 +22,7 @@ use libraries::{LIBRARY_DIRS, find, list, read_with_dependencies, without_versio
 pub use run::{Lines, run, server};
 pub use snapshot::{CLOCK, restore, save};
 
-/// A program with its files.
+/// A Linux program to run as a unikernel, with its arguments, environment and files.
 #[derive(Clone, Debug, Default)]
 pub struct Program {
     /// The program's path in the guest.
@@ -51,7 +51,7 @@ pub struct Share {
 
 impl Share {
     /// The mount tag of share `number`.
-    pub(crate) fn tag(number: usize) -> String {
+    pub(crate) fn mount_tag(number: usize) -> String {
         format!("share{number}")
     }
 }
@@ -101,7 +101,7 @@ impl Program {
         let (files, _) = packed.files();
         let is_named = |path: &str| Path::new(path).file_name() == Path::new(name).file_name();
         let path = files.iter().find(|(path, _)| is_named(path));
-        let (path, bytes) = path.ok_or_else(|| no_program(name))?;
+        let (path, bytes) = path.ok_or_else(|| program_not_found(name))?;
         if !bytes.starts_with(b"\x7fELF") {
             let remedy = "is a script: name its interpreter, and the script with --file";
             return Err(Error::invalid(path, remedy));
@@ -111,13 +111,13 @@ impl Program {
             ..Self::default()
         };
         for (path, bytes) in files {
-            program.add(&path, bytes, 0o755);
+            program.add_file(&path, bytes, 0o755);
         }
         let c_library = program.files.keys().find(|path| path.ends_with(C_LIBRARY));
         if let Some(path) = c_library.map(|path| format!("/{}", path.replace(C_LIBRARY, UNWINDER)))
             && let Ok(bytes) = fs::read(&path)
         {
-            program.add(&path, bytes, 0o755);
+            program.add_file(&path, bytes, 0o755);
         }
         Ok(program)
     }
@@ -130,18 +130,18 @@ impl Program {
     /// Without apt or network, and when no package has the program or a library of it.
     pub fn of_packages(packages: &[&str], name: &str) -> Result<Self> {
         let folders = debian::packages(packages)?;
-        let mut program = Self::of_folders(&folders, name)?;
+        let mut program = Self::from_roots(&folders, name)?;
         for folder in &folders {
-            program.take_settings(folder, "etc");
-            program.take_settings(folder, "var");
+            program.add_package_tree(folder, "etc");
+            program.add_package_tree(folder, "var");
         }
-        program.take_modules(&folders);
+        program.add_modules(&folders);
         Ok(program)
     }
 
     /// Adds directories named after the program, ignoring versions: `usr/lib/python3.11` for
     /// `python3`. Skips modules whose libraries are unavailable.
-    fn take_modules(&mut self, packages: &[PathBuf]) {
+    fn add_modules(&mut self, packages: &[PathBuf]) {
         let name = Path::new(&self.path).file_name().unwrap_or_default();
         let name = without_version(&name.to_string_lossy()).to_owned();
         let mut modules = Vec::new();
@@ -161,13 +161,14 @@ impl Program {
             let with_libraries =
                 file.and_then(|file| read_with_dependencies(packages, vec![(path, file)]).ok());
             for (path, bytes) in with_libraries.into_iter().flatten() {
-                self.add(&path, bytes, 0o755);
+                self.add_file(&path, bytes, 0o755);
             }
         }
     }
 
-    /// Adds a package's tree under `folder`, such as `etc` or `var`. Skips symlinks.
-    fn take_settings(&mut self, package: &Path, folder: &str) {
+    /// Adds the files of `package` under `folder`, such as `etc` or `var`, recursively. Skips
+    /// symlinks.
+    fn add_package_tree(&mut self, package: &Path, folder: &str) {
         let Ok(entries) = fs::read_dir(package.join(folder)) else {
             return;
         };
@@ -175,10 +176,10 @@ impl Program {
         for entry in entries.flatten() {
             let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
             match entry.metadata() {
-                Ok(metadata) if metadata.is_dir() => self.take_settings(package, &name),
+                Ok(metadata) if metadata.is_dir() => self.add_package_tree(package, &name),
                 Ok(metadata) if metadata.is_file() => {
                     if let Ok(bytes) = fs::read(entry.path()) {
-                        self.add(&name, bytes, 0o644);
+                        self.add_file(&name, bytes, 0o644);
                     }
                 }
                 _ => {}
@@ -187,7 +188,7 @@ impl Program {
     }
 
     /// Packs a program found in `folders`, each of which is treated as a root.
-    pub(crate) fn of_folders(folders: &[PathBuf], name: &str) -> Result<Self> {
+    pub(crate) fn from_roots(folders: &[PathBuf], name: &str) -> Result<Self> {
         let mut program = Self::default();
         let places = if name.contains('/') {
             vec![name.to_owned()]
@@ -212,7 +213,7 @@ impl Program {
         let found = unwinders.filter_map(|place| Some((find(folders, &place)?, place)));
         missing.extend(found.take(1).map(|(file, place)| (place, file)));
         for (path, bytes) in read_with_dependencies(folders, missing)? {
-            program.add(&path, bytes, 0o755);
+            program.add_file(&path, bytes, 0o755);
         }
         Ok(program)
     }
@@ -251,7 +252,7 @@ impl Program {
     /// Sets the contents of standard input.
     #[must_use]
     pub fn input(mut self, bytes: Vec<u8>) -> Self {
-        self.add("/run/stdin", bytes, 0o600);
+        self.add_file("/run/stdin", bytes, 0o600);
         self.options.push("stdin=/run/stdin".into());
         self
     }
@@ -259,7 +260,7 @@ impl Program {
     /// Shares a host directory, which is accessed in place instead of being copied.
     #[must_use]
     pub fn share(mut self, share: Share) -> Self {
-        let tag = Share::tag(self.shares.len());
+        let tag = Share::mount_tag(self.shares.len());
         self.options.push(format!("share={tag}:{}", share.place));
         self.shares.push(share);
         self
@@ -268,7 +269,7 @@ impl Program {
     /// Adds a file.
     #[must_use]
     pub fn file(mut self, path: &str, bytes: Vec<u8>) -> Self {
-        self.add(path, bytes, 0o644);
+        self.add_file(path, bytes, 0o644);
         self
     }
 
@@ -280,12 +281,12 @@ impl Program {
     /// When it cannot be read.
     pub fn files(mut self, from: &Path, to: &str) -> Result<Self> {
         let mut skipped = SkippedFiles::default();
-        self.take(from, to, &mut skipped)?;
+        self.add_host_path(from, to, &mut skipped)?;
         skipped.warn();
         Ok(self)
     }
 
-    fn take(&mut self, from: &Path, to: &str, skipped: &mut SkippedFiles) -> Result<()> {
+    fn add_host_path(&mut self, from: &Path, to: &str, skipped: &mut SkippedFiles) -> Result<()> {
         let metadata = from.metadata().at(from)?;
         if metadata.is_dir() {
             for entry in fs::read_dir(from).at(from)? {
@@ -293,7 +294,7 @@ impl Program {
                 let name = entry.file_name();
                 let to = format!("{}/{}", to.trim_end_matches('/'), name.to_string_lossy());
                 if !skipped.add_if_dangling(&entry.path()) {
-                    self.take(&entry.path(), &to, skipped)?;
+                    self.add_host_path(&entry.path(), &to, skipped)?;
                 }
             }
             return Ok(());
@@ -302,14 +303,14 @@ impl Program {
             return Err(Error::invalid(from.display(), "not a regular file"));
         }
         let bytes = fs::read(from).at(from)?;
-        self.add(to, bytes, metadata.permissions().mode() & 0o777);
+        self.add_file(to, bytes, metadata.permissions().mode() & 0o777);
         if let Some(file) = self.files.get_mut(to.trim_start_matches('/')) {
             file.modified = u32::try_from(metadata.mtime()).unwrap_or(0);
         }
         Ok(())
     }
 
-    fn add(&mut self, path: &str, bytes: Vec<u8>, mode: u32) {
+    fn add_file(&mut self, path: &str, bytes: Vec<u8>, mode: u32) {
         let path = path.trim_start_matches('/').to_owned();
         let modified = 0;
         let file = File {
@@ -368,7 +369,7 @@ impl Program {
     }
 }
 
-fn no_program(name: &str) -> Error {
+fn program_not_found(name: &str) -> Error {
     Error::missing(format!("there is no program {name}"), "")
 }
 

@@ -62,7 +62,8 @@ fn archive_contains_init_files() {
     }
 }
 
-/// Users store digests and counts of instructions, which depend on each byte of the initramfs.
+/// The initramfs must not change by a single byte, because users store digests and instruction
+/// counts that depend on it.
 #[test]
 fn default_initramfs_is_byte_stable() {
     let files = HostFiles {

@@ -48,7 +48,7 @@ impl Guest {
         let thread = limits::spawn(move || {
             let machine = restore_machine(system, &saved, network);
             let machine = machine.doing(|| format!("resume {}", saved.display()));
-            let result = machine.and_then(|machine| drive(machine, &taken));
+            let result = machine.and_then(|machine| run_vm(machine, &taken));
             ended();
             result
         })?;
@@ -64,7 +64,7 @@ impl Guest {
     }
 
     /// Adds a device, which the guest finds when it scans its PCI bus again.
-    pub(super) fn plug(
+    pub(super) fn plug_device(
         &self,
         plug: impl FnOnce(&mut Board, &Ram) -> Result<(), PlugError> + Send + 'static,
     ) -> Result<()> {
@@ -85,7 +85,7 @@ impl Guest {
 
     /// Runs commands with the functions of `guest.sh`. If they fail, the error has their output.
     pub(super) fn run(&self, action: &str, script: &str) -> Result<()> {
-        output(&self.ports, action, script).map(drop)
+        run_script(&self.ports, action, script).map(drop)
     }
 
     /// Stops the VM and waits until its disk is flushed.
@@ -97,7 +97,7 @@ impl Guest {
 }
 
 /// Like [`Guest::run`], but callable from any thread. Returns the output.
-pub(super) fn output(ports: &Ports, action: &str, script: &str) -> Result<String> {
+pub(super) fn run_script(ports: &Ports, action: &str, script: &str) -> Result<String> {
     let script = format!(
         ". /etc/docker.sh\n(\nset -e\n{script}\n) < /dev/null 2>&1\necho \"{STATUS}$?\"; exit\n"
     );
@@ -146,7 +146,7 @@ fn restore_machine(
         false => ForkPoint::open(File::open(saved)?).ok(),
     };
     let mut machine = if let Some((point, _)) = point {
-        let machine = system.without_kernel(network);
+        let machine = system.restore_builder(network);
         machine.engine_by(engine).fork(&point)?
     } else {
         let ram = match system.direct {
@@ -156,7 +156,10 @@ fn restore_machine(
             false => kernel::allocate_ram(system.mebibytes << 20)?,
         };
         let machine = Machine::loaded(ram, StartState::reset());
-        let mut machine = system.devices(machine, network).engine_by(engine).build()?;
+        let mut machine = system
+            .configure_machine(machine, network)
+            .engine_by(engine)
+            .build()?;
         machine.restore(&SavedMachine::open(file)?.0)?;
         machine
     };
@@ -166,7 +169,7 @@ fn restore_machine(
     Ok(machine)
 }
 
-fn drive(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
+fn run_vm(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
     let mut failures = Vec::new();
     let mut warnings = BTreeSet::new();
     let crash = loop {

@@ -1,4 +1,5 @@
-//! Diagnoses bind mounts of unshared paths in the cases that never reach `runtime.sh`.
+//! Reports bind mounts of host paths that are not shared with the guest. `runtime.sh` catches most
+//! of them; this module handles the cases that never reach that script.
 
 use serde_json::Value;
 
@@ -8,7 +9,7 @@ use crate::initramfs::quoted;
 
 /// Returns an error message if the request is a `docker cp` into a container that mounts an
 /// unshared path.
-pub(super) fn copy_refusal(api: &Api, request: &[u8]) -> Option<String> {
+pub(super) fn copy_request_error(api: &Api, request: &[u8]) -> Option<String> {
     let path = request
         .strip_prefix(b"PUT /")?
         .split(|byte| b" ?".contains(byte))
@@ -27,7 +28,7 @@ pub(super) fn copy_refusal(api: &Api, request: &[u8]) -> Option<String> {
         return None;
     }
     let script = format!("/etc/runtime.sh --check {}", sources.join(" "));
-    match guest::output(&api.ports, "check the container's mounts", &script) {
+    match guest::run_script(&api.ports, "check the container's mounts", &script) {
         Ok(source) if source.is_empty() => None,
         Ok(source) => Some(format!("{source} is not shared: {ADVICE}")),
         Err(error) => Some(format!("{error:#}")),
@@ -35,7 +36,7 @@ pub(super) fn copy_refusal(api: &Api, request: &[u8]) -> Option<String> {
 }
 
 /// Adds advice to an HTTP error about a missing mount source, which may exist on the host.
-pub(super) fn with_advice(response: &[u8]) -> Option<String> {
+pub(super) fn add_mount_advice(response: &[u8]) -> Option<String> {
     if !matches!(response.strip_prefix(b"HTTP/1.1 ")?, [b'4' | b'5', ..]) {
         return None;
     }
@@ -53,7 +54,8 @@ pub(super) fn with_advice(response: &[u8]) -> Option<String> {
     Some(format!("{head}\r\n\r\n{advised}"))
 }
 
-/// Parts of the messages for `--mount`, a symbolic link, and a volume with `o=bind`.
+/// Substrings that identify Docker's errors for a missing mount source. The entries are for
+/// `--mount`, a symbolic link, and a volume with `o=bind`.
 const MISSING_SOURCE: [&[&str]; 3] = [
     &["bind source path does not exist"],
     &["error while creating mount source path", "file exists"],
@@ -76,7 +78,7 @@ mod tests {
 
     #[test]
     fn advice_is_added_only_to_missing_bind_source_errors() {
-        let advised = |status, message| with_advice(response(status, message).as_bytes());
+        let advised = |status, message| add_mount_advice(response(status, message).as_bytes());
         let missing = "bind source path does not exist: /data";
         assert_eq!(
             advised(400, missing),

@@ -1,5 +1,5 @@
-//! Ports that containers publish: each is forwarded from the same address and port of the host's
-//! loopback interface.
+//! Forwards the ports that containers publish. Each is forwarded from the same address and port on
+//! the host's loopback interface.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read};
@@ -53,7 +53,8 @@ struct Binding {
     /// Whether a proxy is needed in the guest. Forwarded connections arrive at the guest's
     /// 127.0.0.1, but the port is published on another address.
     needs_proxy: bool,
-    /// A bind failure is ignored: Docker adds `::` by itself, even if the host has no IPv6.
+    /// Whether a failure to bind may be ignored. Docker adds `::` by itself, even if the host has
+    /// no IPv6.
     is_optional: bool,
 }
 
@@ -95,7 +96,7 @@ impl Container {
     }
 
     /// Whether `name` is this container's name or a prefix of its ID.
-    fn is_called(&self, name: &str) -> bool {
+    fn matches_name_or_id(&self, name: &str) -> bool {
         let mut names = self.names.iter().flatten();
         self.id.starts_with(name) || names.any(|own| own.trim_start_matches('/') == name)
     }
@@ -132,7 +133,9 @@ impl PublishedPorts {
     /// Takes the bind error for which the named container was killed, if any.
     pub(super) fn take_refusal(&self, name: &str) -> Option<String> {
         let refused = &mut self.state().refused;
-        let found = refused.iter().position(|(one, _)| one.is_called(name))?;
+        let found = refused
+            .iter()
+            .position(|(one, _)| one.matches_name_or_id(name))?;
         Some(refused.remove(found).1)
     }
 
@@ -158,7 +161,7 @@ impl PublishedPorts {
             is_wanted
         });
         for container in containers {
-            if let Err(reason) = self.open(&container, &mut state.open) {
+            if let Err(reason) = self.open_ports(&container, &mut state.open) {
                 say(format_args!("docker: killed {}: {reason}", container.id));
                 let kill = format!("/containers/{}/kill", container.id);
                 let _ = self.api.request("POST", &kill);
@@ -169,7 +172,7 @@ impl PublishedPorts {
         }
     }
 
-    fn open(
+    fn open_ports(
         &self,
         container: &Container,
         open: &mut BTreeMap<Binding, Option<u32>>,
@@ -203,7 +206,7 @@ impl PublishedPorts {
 
     fn start_proxy(&self, to: SocketAddr) -> io::Result<(u32, u16)> {
         let script = format!("start_proxy '{to}'");
-        let printed = guest::output(&self.api.ports, "start a proxy", &script);
+        let printed = guest::run_script(&self.api.ports, "start a proxy", &script);
         let printed = printed.map_err(io::Error::other)?;
         let words = printed.trim().split_once(' ');
         let proxy = words.and_then(|(id, port)| id.parse().ok().zip(port.parse().ok()));
@@ -212,7 +215,7 @@ impl PublishedPorts {
 
     fn stop_proxy(&self, process: Option<u32>) {
         if let Some(id) = process {
-            let _ = guest::output(&self.api.ports, "stop a proxy", &format!("kill {id}"));
+            let _ = guest::run_script(&self.api.ports, "stop a proxy", &format!("kill {id}"));
         }
     }
 
@@ -261,7 +264,9 @@ mod tests {
                 "127.0.0.2:81 true"
             ]
         );
-        assert!(containers[0].is_called("web") && containers[0].is_called("8df"));
-        assert!(!containers[0].is_called("we") && !containers[1].is_called("web"));
+        assert!(containers[0].matches_name_or_id("web") && containers[0].matches_name_or_id("8df"));
+        assert!(
+            !containers[0].matches_name_or_id("we") && !containers[1].matches_name_or_id("web")
+        );
     }
 }

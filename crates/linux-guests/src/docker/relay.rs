@@ -38,8 +38,8 @@ impl Relay {
                 thread::sleep(Duration::from_millis(50));
                 continue;
             };
-            if let Err(error) = self.connect(&client) {
-                refuse(
+            if let Err(error) = self.spawn_relay(&client) {
+                send_error_response(
                     &client,
                     &format!("cannot serve another connection: {error}"),
                 );
@@ -48,20 +48,25 @@ impl Relay {
     }
 
     /// Starts a thread for each direction.
-    fn connect(&self, client: &Arc<UnixStream>) -> io::Result<()> {
+    fn spawn_relay(&self, client: &Arc<UnixStream>) -> io::Result<()> {
         let (client, daemon) = (Arc::clone(client), self.api.connect()?);
         let relay = self.clone();
         limits::spawn(move || {
             let (changes, changed) = mpsc::channel();
             thread::scope(|scope| {
                 let started = thread::Builder::new().spawn_scoped(scope, || {
-                    let _ = relay.requests(&client, &daemon, &changes);
+                    let _ = relay.relay_requests(&client, &daemon, &changes);
                     // The input of an attached container has ended; its output continues.
                     let _ = daemon.shutdown(Shutdown::Write);
                 });
                 match started.map_err(limits::explained) {
-                    Ok(_) => drop(relay.responses(&daemon, &client, &changed)),
-                    Err(error) => refuse(&client, &format!("cannot serve a connection: {error}")),
+                    Ok(_) => drop(relay.relay_responses(&daemon, &client, &changed)),
+                    Err(error) => {
+                        send_error_response(
+                            &client,
+                            &format!("cannot serve a connection: {error}"),
+                        );
+                    }
                 }
                 // Shut down both sockets, which also ends the thread for the other direction.
                 let _ = (
@@ -73,15 +78,15 @@ impl Relay {
         Ok(())
     }
 
-    fn requests(
+    fn relay_requests(
         &self,
         client: &UnixStream,
         daemon: &UnixStream,
         changes: &Sender<PortChange>,
     ) -> io::Result<()> {
         copy(client, daemon, |bytes| {
-            if let Some(reason) = mounts::copy_refusal(&self.api, bytes) {
-                refuse(client, &reason);
+            if let Some(reason) = mounts::copy_request_error(&self.api, bytes) {
+                send_error_response(client, &reason);
                 // Drain the client's archive. Otherwise the client would report a broken pipe
                 // instead of our error.
                 let _ = io::copy(&mut &*client, &mut io::sink());
@@ -98,7 +103,7 @@ impl Relay {
         })
     }
 
-    fn responses(
+    fn relay_responses(
         &self,
         daemon: &UnixStream,
         client: &UnixStream,
@@ -109,14 +114,14 @@ impl Relay {
                 Ok(PortChange::Start(name)) if bytes.starts_with(b"HTTP/") => {
                     self.published.update();
                     if let Some(reason) = self.published.take_refusal(&name) {
-                        refuse(client, &reason);
+                        send_error_response(client, &reason);
                         return None;
                     }
                 }
                 Ok(PortChange::Stop) if self.published.has_ports() => self.published.update(),
                 _ => {}
             }
-            let advised = mounts::with_advice(bytes);
+            let advised = mounts::add_mount_advice(bytes);
             Some(advised.map_or_else(|| bytes.into(), |text| text.into_bytes().into()))
         })
     }
@@ -159,7 +164,7 @@ fn detect_port_change(bytes: &[u8]) -> Option<PortChange> {
 }
 
 /// Sends an error response in the daemon's format.
-fn refuse(mut client: &UnixStream, message: &str) {
+fn send_error_response(mut client: &UnixStream, message: &str) {
     let body = serde_json::json!({ "message": message }).to_string();
     let response = format!(
         "HTTP/1.1 500 Internal Server Error\r\nContent-Type: application/json\r\n\

@@ -1,5 +1,6 @@
-//! Free space on the host. The disk is a sparse file, so even deleting an image needs some. A
-//! reserve file sets space aside, and is released when the host's file system is full.
+//! Manages free space on the host. The guest's disk is a sparse file, so even deleting an image
+//! needs some free space. A reserve file sets space aside, and is deleted when the host's file
+//! system is full.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -22,13 +23,14 @@ pub(super) fn reserve_or_limit(disk: &Path) -> Option<u64> {
     if reserved < RESERVE_BYTES
         && let Ok(file) = File::create(&reserve)
     {
-        // Not every file system can allocate, and the daemon works without a reserve.
+        // Ignore errors. Not every file system supports `fallocate`, and the daemon works without a
+        // reserve.
         let _ = fallocate(file, FallocateFlags::empty(), 0, RESERVE_BYTES);
     }
     None
 }
 
-/// Whether the file system of `disk` is full, or nearly so.
+/// Whether the host file system that holds `disk` is full or nearly full.
 pub(super) fn is_low(disk: &Path) -> bool {
     free_bytes(disk).is_some_and(|free| free < RESERVE_BYTES)
 }

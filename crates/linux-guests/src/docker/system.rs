@@ -1,4 +1,5 @@
-//! The guest's system: Debian's packages in an initramfs, booted once and saved.
+//! Builds the guest system: packs Debian's packages into an initramfs, boots it once and saves a
+//! snapshot.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -69,7 +70,7 @@ impl System {
         getrandom::fill(&mut seed).map_err(Error::random)?;
         let kernel = kernel::read(&files.kernel)?;
         let mut machine = self
-            .devices(Machine::builder(kernel), Outside::new()?)
+            .configure_machine(Machine::builder(kernel), Outside::new()?)
             .initrd(initrd)
             .command_line(COMMAND_LINE)
             .seed(seed)
@@ -87,14 +88,19 @@ impl System {
         new.keep().map(drop).at(saved)
     }
 
-    /// A builder for restoring a snapshot, which needs no kernel image.
-    pub(super) fn without_kernel(self, network: Outside) -> MachineBuilder {
+    /// Returns a machine builder for restoring a snapshot, which needs no kernel image.
+    pub(super) fn restore_builder(self, network: Outside) -> MachineBuilder {
         let (name, bytes) = Default::default();
-        self.devices(Machine::builder(KernelImage { name, bytes }), network)
+        self.configure_machine(Machine::builder(KernelImage { name, bytes }), network)
     }
 
-    /// The disk and directories are added after the VM is resumed.
-    pub(super) fn devices(self, machine: MachineBuilder, network: Outside) -> MachineBuilder {
+    /// Configures the VM's CPUs, memory and devices. The disk and shared directories are added
+    /// later, after the VM is resumed.
+    pub(super) fn configure_machine(
+        self,
+        machine: MachineBuilder,
+        network: Outside,
+    ) -> MachineBuilder {
         let machine = if self.has_v3 {
             machine.x86_64_v3()
         } else {
@@ -160,9 +166,10 @@ pub(super) fn mount_hides_guest_files(path: &Path) -> bool {
 
 const SYSTEM: &str = "/bin /dev /etc /lib /lib64 /proc /run/containerd /run/docker \
     /run/docker.sock /sbin /sys /usr/bin /usr/lib /usr/libexec /usr/sbin /var/lib/docker /var/run";
-/// crun starts a container in less time than runc, which comes with Docker.
+/// The Debian packages in the guest. crun is included because it starts a container faster than
+/// runc, Docker's default runtime.
 const PACKAGES: [&str; 4] = ["docker.io", "crun", "e2fsprogs", "socat"];
-/// Large files that would only take the guest's memory.
+/// Large files that are left out, because they are not needed and would take up guest memory.
 const UNUSED: [&str; 7] = [
     "bin/docker",
     "bin/ctr",
@@ -176,7 +183,7 @@ const UNUSED: [&str; 7] = [
 const LOADED: &str = "vmgenid virtio_blk virtiofs crc32c_generic ext4 overlay br_netfilter \
     veth iptable_filter iptable_nat xt_nat xt_tcpudp xt_MASQUERADE xt_addrtype xt_conntrack \
     xt_cgroup ipt_REJECT nf_conntrack_netlink xfrm_user";
-/// Modules for other versions of Docker, and for containers.
+/// Kernel modules that are loaded only on demand, by other versions of Docker or by containers.
 const ON_DEMAND: &str = "iptable_raw iptable_mangle ip6table_filter ip6table_nat ip6table_raw \
     nft_compat nft_chain_nat xt_set ip_set_hash_net xt_comment xt_mark xt_multiport xt_REDIRECT \
     xt_owner tun fuse loop dummy macvlan ipvlan vxlan sch_netem binfmt_misc";

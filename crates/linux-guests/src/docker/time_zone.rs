@@ -5,9 +5,10 @@ use std::path::Path;
 
 use crate::initramfs::quoted;
 
-/// Commands that write both files in the guest, from those in the host's directory `etc`.
+/// Returns shell commands that write `/etc/localtime` and `/etc/timezone` in the guest, based on
+/// the files in the host directory `etc`.
 pub(super) fn script(etc: &Path) -> String {
-    let (name, rules) = read(etc);
+    let (name, rules) = read_time_zone(etc);
     let rules: String = rules.iter().map(|byte| format!("\\{byte:03o}")).collect();
     format!(
         "printf '{rules}' > /etc/localtime\necho {} > /etc/timezone\n",
@@ -15,7 +16,7 @@ pub(super) fn script(etc: &Path) -> String {
     )
 }
 
-fn read(etc: &Path) -> (String, Vec<u8>) {
+fn read_time_zone(etc: &Path) -> (String, Vec<u8>) {
     let localtime = etc.join("localtime");
     let name = fs::read_to_string(etc.join("timezone")).ok().or_else(|| {
         let target = fs::read_link(&localtime).ok()?;
@@ -49,12 +50,12 @@ mod tests {
     fn time_zone_falls_back_to_localtime_link_and_then_utc() {
         let etc = tempfile::tempdir().unwrap();
         let etc = etc.path();
-        assert_eq!(read(etc), ("Etc/UTC".into(), utc_tzif_file()));
+        assert_eq!(read_time_zone(etc), ("Etc/UTC".into(), utc_tzif_file()));
         fs::create_dir_all(etc.join("zoneinfo/Asia")).unwrap();
         fs::write(etc.join("zoneinfo/Asia/Tokyo"), "rules").unwrap();
         std::os::unix::fs::symlink("zoneinfo/Asia/Tokyo", etc.join("localtime")).unwrap();
-        assert_eq!(read(etc), ("Asia/Tokyo".into(), b"rules".into()));
+        assert_eq!(read_time_zone(etc), ("Asia/Tokyo".into(), b"rules".into()));
         fs::write(etc.join("timezone"), "Japan\n").unwrap();
-        assert_eq!(read(etc).0, "Japan");
+        assert_eq!(read_time_zone(etc).0, "Japan");
     }
 }

@@ -3,7 +3,7 @@
 
 use gdbstub_arch::x86::reg::X86_64CoreRegs;
 
-pub(super) fn read(image: &[u8; 512], to: &mut X86_64CoreRegs) {
+pub(super) fn fxsave_to_gdb(image: &[u8; 512], to: &mut X86_64CoreRegs) {
     let word = |at: usize| u32::from(u16::from_le_bytes([image[at], image[at + 1]]));
     let double = |at: usize| word(at) | word(at + 2) << 16;
     for (register, bytes) in to.st.iter_mut().zip(image[ST].chunks_exact(16)) {
@@ -27,7 +27,7 @@ pub(super) fn read(image: &[u8; 512], to: &mut X86_64CoreRegs) {
     to.mxcsr = double(24);
 }
 
-pub(super) fn write(from: &X86_64CoreRegs, image: &mut [u8; 512]) {
+pub(super) fn gdb_to_fxsave(from: &X86_64CoreRegs, image: &mut [u8; 512]) {
     for (bytes, register) in image[ST].chunks_exact_mut(16).zip(&from.st) {
         bytes[..10].copy_from_slice(register);
     }
@@ -89,20 +89,21 @@ mod tests {
             register[10..].fill(0);
         }
         let mut registers = X86_64CoreRegs::default();
-        read(&image, &mut registers);
+        fxsave_to_gdb(&image, &mut registers);
         let mut again = [0; 512];
-        write(&registers, &mut again);
+        gdb_to_fxsave(&registers, &mut again);
         assert_eq!(again, image);
     }
 
     #[test]
     fn tag_word_classifies_values() {
         let mut image = [0; 512];
-        // 1.0 on top of the stack, in register 7; 0.0 in register 0; the others are empty.
+        // Put 1.0 in register 7, the top of the stack, and 0.0 in register 0. The other registers
+        // are empty.
         (image[3], image[4]) = (7 << 3, 0b1000_0001);
         image[39..42].copy_from_slice(&[0x80, 0xff, 0x3f]);
         let mut registers = X86_64CoreRegs::default();
-        read(&image, &mut registers);
+        fxsave_to_gdb(&image, &mut registers);
         assert_eq!(registers.fpu.ftag, 0b00_11_11_11_11_11_11_01);
     }
 }

@@ -6,7 +6,7 @@ use machine::x86_dbt::State;
 use super::target::{DebugTarget, Failure, Writer, tid};
 
 impl DebugTarget<'_> {
-    fn command(&mut self, text: &str) -> Result<String, Failure> {
+    fn run_monitor_command(&mut self, text: &str) -> Result<String, Failure> {
         let words: Vec<_> = text.split_whitespace().collect();
         let number = |text: &str| match text.strip_prefix("0x") {
             Some(digits) => u64::from_str_radix(digits, 16).ok(),
@@ -19,14 +19,14 @@ impl DebugTarget<'_> {
                 let now = self.engine.ticks();
                 Ok(format!("at instruction {now}: flushregs shows it"))
             }
-            (["writer", _], Some(address)) => Ok(match self.writer(address)? {
+            (["writer", _], Some(address)) => Ok(match self.find_last_writer(address)? {
                 Writer::Instruction {
                     processor,
                     rip,
                     ticks,
                 } => format!(
                     "{address:#x} was written by the instruction at {rip:#x}{}: monitor goto {ticks}",
-                    self.of_processor(processor)
+                    self.thread_suffix(processor)
                 ),
                 Writer::Nobody => format!("{address:#x} was not written before"),
                 Writer::Unknown => "interrupted".to_owned(),
@@ -39,7 +39,7 @@ impl DebugTarget<'_> {
                 let texts = states.iter().enumerate().map(|(number, state)| {
                     let head = format!("thread {}\n", tid(number));
                     let head = if several { head } else { String::new() };
-                    head + &system_registers(state)
+                    head + &format_system_registers(state)
                 });
                 Ok(texts.collect::<Vec<_>>().join("\n"))
             }
@@ -47,8 +47,9 @@ impl DebugTarget<'_> {
         }
     }
 
-    /// A suffix that names the thread; empty with a single vCPU.
-    fn of_processor(&mut self, number: usize) -> String {
+    /// Returns a message suffix that names the vCPU's gdb thread, or an empty string if there is
+    /// only one vCPU.
+    fn thread_suffix(&mut self, number: usize) -> String {
         match self.engine.all_processors().len() {
             1 => String::new(),
             _ => format!(" in thread {}", tid(number)),
@@ -56,7 +57,7 @@ impl DebugTarget<'_> {
     }
 }
 
-fn system_registers(state: &State) -> String {
+fn format_system_registers(state: &State) -> String {
     format!(
         "cr0 {:#x}\ncr2 {:#x}\ncr3 {:#x}\ncr4 {:#x}\nefer {:#x}\ncpl {}\nfs_base {:#x}\ngs_base {:#x}\nidtr {:#x}\ngdtr {:#x}",
         state.cr0,
@@ -78,7 +79,7 @@ impl MonitorCmd for DebugTarget<'_> {
         text: &[u8],
         mut out: ConsoleOutput<'_>,
     ) -> Result<(), Failure> {
-        let answer = self.command(&String::from_utf8_lossy(text))?;
+        let answer = self.run_monitor_command(&String::from_utf8_lossy(text))?;
         outputln!(out, "{answer}");
         Ok(())
     }

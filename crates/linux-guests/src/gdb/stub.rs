@@ -51,14 +51,14 @@ impl MultiThreadBase for DebugTarget<'_> {
         let segments = &mut to.segments;
         (segments.es, segments.cs, segments.ss) = (es, cs, ss);
         (segments.ds, segments.fs, segments.gs) = (ds, fs, gs);
-        floating_point::read(&state.fx, to);
+        floating_point::fxsave_to_gdb(&state.fx, to);
         Ok(())
     }
 
     /// Writes the general, x87 and SSE registers, RIP and flags. Selectors are ignored, since their
     /// descriptors would have to be loaded.
     fn write_registers(&mut self, from: &X86_64CoreRegs, thread: Tid) -> TargetResult<(), Self> {
-        let changed = self.change(|debugged| {
+        let changed = self.modify_guest(|debugged| {
             let processor = debugged.processor(thread);
             let mut state = processor.state();
             for (value, number) in from.regs.into_iter().zip(ORDER) {
@@ -66,7 +66,7 @@ impl MultiThreadBase for DebugTarget<'_> {
             }
             state.registers.rip = from.rip;
             state.registers.rflags = from.eflags.into();
-            floating_point::write(from, &mut state.fx);
+            floating_point::gdb_to_fxsave(from, &mut state.fx);
             processor.set_state(&state);
         });
         let changed = changed.map_err(TargetError::Fatal)?;
@@ -86,7 +86,8 @@ impl MultiThreadBase for DebugTarget<'_> {
     }
 
     fn write_addrs(&mut self, start: u64, data: &[u8], thread: Tid) -> TargetResult<(), Self> {
-        let written = self.change(|debugged| debugged.processor(thread).write_linear(start, data));
+        let written =
+            self.modify_guest(|debugged| debugged.processor(thread).write_linear(start, data));
         match written.map_err(TargetError::Fatal)? {
             Some(count) if count == data.len() => Ok(()),
             _ => Err(TargetError::NonFatal),

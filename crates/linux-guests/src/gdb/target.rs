@@ -108,8 +108,8 @@ impl<'s> DebugTarget<'s> {
     }
 
     /// Detaches at the furthest instruction reached, and returns the replay log.
-    pub(super) fn leave(mut self) -> Result<Replay, Failure> {
-        self.set_stops(&[], &[]);
+    pub(super) fn detach(mut self) -> Result<Replay, Failure> {
+        self.set_debug_points(&[], &[]);
         if self.engine.ticks() < self.furthest {
             self.go_to(self.furthest)?;
         }
@@ -126,30 +126,30 @@ impl<'s> DebugTarget<'s> {
                     travel.step_back(engine, board, processor)
                 })?;
                 Ok(Some(if stepped {
-                    stepped_by(processor)
+                    step_stop_reason(processor)
                 } else {
                     BEGIN
                 }))
             }
             Resume::Back => {
-                Ok(match self.back_to_stop()? {
+                Ok(match self.reverse_to_stop()? {
                     ReverseOutcome::Stop(reason) => Some(self.to_gdb_stop_reason(reason)),
                     ReverseOutcome::Begin => Some(BEGIN),
-                    // The event loop handles the input that interrupted the search.
+                    // Input from gdb interrupted the search. The event loop will handle it.
                     ReverseOutcome::Enough => None,
                 })
             }
         }
     }
 
-    /// Runs to where the recorded run ends.
+    /// Runs the guest to the end of the recording.
     pub(super) fn go_to_end(&mut self) -> Result<(), Failure> {
         while self.run_slice(None)?.is_none() {}
         Ok(())
     }
 
     /// Runs backwards to a breakpoint or watchpoint, unless gdb interrupts or disconnects.
-    fn back_to_stop(&mut self) -> Result<ReverseOutcome, Failure> {
+    fn reverse_to_stop(&mut self) -> Result<ReverseOutcome, Failure> {
         let connection = Rc::clone(&self.connection);
         self.with_output_muted(|travel, engine, board| {
             travel.back_to_stop_unless(engine, board, &mut || has_pending_input(&connection))
@@ -159,7 +159,7 @@ impl<'s> DebugTarget<'s> {
     /// Runs one time slice, or single-steps a vCPU.
     fn run_slice(&mut self, stepping: Option<usize>) -> Result<Option<Stopped>, Failure> {
         let now = self.engine.ticks();
-        // Re-executed instructions only repeat earlier output.
+        // Mute the output while re-executing instructions, because it has already been printed.
         let again = now < self.furthest;
         let goal = now + SLICE;
         let goal = if again { goal.min(self.furthest) } else { goal };
@@ -174,7 +174,7 @@ impl<'s> DebugTarget<'s> {
         self.furthest = self.furthest.max(self.engine.ticks());
         Ok(match (played?, stepping) {
             (None, _) | (Some(ReplayOutcome::Paused), None) => None,
-            (Some(ReplayOutcome::Paused), Some(processor)) => Some(stepped_by(processor)),
+            (Some(ReplayOutcome::Paused), Some(processor)) => Some(step_stop_reason(processor)),
             (Some(ReplayOutcome::Break(reason)), _) => Some(self.to_gdb_stop_reason(reason)),
             (Some(ReplayOutcome::Stopped(stop)), _) => {
                 self.ended = Some(stop);
@@ -213,7 +213,7 @@ impl<'s> DebugTarget<'s> {
 
     /// Applies a change from gdb and discards the execution history, which no longer leads to this
     /// state. Returns `None` for a recording, which is read-only.
-    pub(super) fn change<T>(
+    pub(super) fn modify_guest<T>(
         &mut self,
         change: impl FnOnce(&mut Self) -> T,
     ) -> Result<Option<T>, Failure> {
@@ -226,34 +226,34 @@ impl<'s> DebugTarget<'s> {
         Ok(Some(changed))
     }
 
-    fn set_stops(&mut self, breakpoints: &[u64], watchpoints: &[Watchpoint]) {
+    fn set_debug_points(&mut self, breakpoints: &[u64], watchpoints: &[Watchpoint]) {
         for processor in self.engine.all_processors() {
             processor.debug_mut().set_breakpoints(breakpoints);
             processor.debug_mut().set_watchpoints(watchpoints);
         }
     }
 
-    fn update_stops(&mut self) {
+    fn sync_debug_points(&mut self) {
         let (breakpoints, watchpoints) = (self.breakpoints.clone(), self.watchpoints.clone());
-        self.set_stops(&breakpoints, &watchpoints);
+        self.set_debug_points(&breakpoints, &watchpoints);
     }
 
     pub(super) fn add_breakpoint(&mut self, address: u64) -> bool {
         self.breakpoints.push(address);
-        self.update_stops();
+        self.sync_debug_points();
         true
     }
 
     pub(super) fn remove_breakpoint(&mut self, address: u64) -> bool {
         let found = self.breakpoints.iter().position(|&other| other == address);
         found.map(|at| self.breakpoints.swap_remove(at));
-        self.update_stops();
+        self.sync_debug_points();
         found.is_some()
     }
 
     pub(super) fn add_watchpoint(&mut self, address: u64, length: u64, kind: WatchKind) -> bool {
         self.watchpoints.push(watchpoint(address, length, kind));
-        self.update_stops();
+        self.sync_debug_points();
         true
     }
 
@@ -261,19 +261,19 @@ impl<'s> DebugTarget<'s> {
         let watch = watchpoint(address, length, kind);
         let found = self.watchpoints.iter().position(|other| *other == watch);
         found.map(|at| self.watchpoints.swap_remove(at));
-        self.update_stops();
+        self.sync_debug_points();
         found.is_some()
     }
 
     /// Finds the instruction that last wrote to `address`.
-    pub(super) fn writer(&mut self, address: u64) -> Result<Writer, Failure> {
+    pub(super) fn find_last_writer(&mut self, address: u64) -> Result<Writer, Failure> {
         let now = self.engine.ticks();
-        self.set_stops(&[], &[watchpoint(address, 1, WatchKind::Write)]);
-        let found = self.back_to_stop();
+        self.set_debug_points(&[], &[watchpoint(address, 1, WatchKind::Write)]);
+        let found = self.reverse_to_stop();
         let processor = self.engine.stopped_processor();
         let rip = self.processor(tid(processor)).registers().rip;
         let ticks = self.engine.ticks();
-        self.update_stops();
+        self.sync_debug_points();
         let found = found?;
         self.go_to(now)?;
         Ok(match found {
@@ -288,7 +288,7 @@ impl<'s> DebugTarget<'s> {
     }
 
     /// A stop reason that reports `signal` on the last stopped vCPU.
-    pub(super) fn stopped_by(&self, signal: Signal) -> Stopped {
+    pub(super) fn signal_stop_reason(&self, signal: Signal) -> Stopped {
         let tid = tid(self.engine.stopped_processor());
         Stopped::SignalWithThread { tid, signal }
     }
@@ -311,7 +311,7 @@ impl<'s> DebugTarget<'s> {
                 },
                 addr: watched_address(&self.watchpoints, (linear, length), write),
             },
-            _ => self.stopped_by(Signal::SIGTRAP),
+            _ => self.signal_stop_reason(Signal::SIGTRAP),
         }
     }
 }
@@ -328,7 +328,7 @@ fn has_pending_input(connection: &TcpStream) -> bool {
     !found.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
-/// gdb counts threads from 1.
+/// Converts a vCPU index to a gdb thread ID. gdb counts threads from 1.
 pub(super) fn tid(processor: usize) -> Tid {
     NonZeroUsize::MIN.saturating_add(processor)
 }
@@ -337,7 +337,7 @@ pub(super) fn tid_to_vcpu_index(tid: Tid) -> usize {
     tid.get() - 1
 }
 
-fn stepped_by(processor: usize) -> Stopped {
+fn step_stop_reason(processor: usize) -> Stopped {
     Stopped::SignalWithThread {
         tid: tid(processor),
         signal: Signal::SIGTRAP,

@@ -1,4 +1,4 @@
-//! A guest with its clients.
+//! A guest forked from the template, together with its client connections.
 
 use std::time::{Duration, Instant};
 
@@ -51,7 +51,7 @@ impl Guest {
 
     /// Rolls back to the initial checkpoint for reuse, discarding all client state but keeping
     /// translated code. Returns `false` if that is impossible.
-    pub(super) fn go_back(&mut self) -> bool {
+    pub(super) fn roll_back(&mut self) -> bool {
         // Clients that are still connected are disconnected.
         self.live.set_tokens(Token(0));
         (self.live.due, self.idle_since) = (None, None);

@@ -101,7 +101,7 @@ impl Worker {
         Ok(())
     }
 
-    /// The poll timeout: the time until the next deadline.
+    /// Returns the poll timeout, which is the time until the next deadline.
     fn wait(&self) -> Option<Duration> {
         let guests = self.guests.iter().flatten();
         let times =
@@ -130,7 +130,7 @@ impl Worker {
             None => self.start(),
         };
         let Some(number) = guest else {
-            return refuse(&client);
+            return reset_connection(&client);
         };
         if !self.policy.is_per_client {
             self.ports[port].guest = Some(number);
@@ -209,7 +209,7 @@ impl Worker {
             }
             if is_stopped {
                 let mut guest = place.take();
-                if self.spare.len() < SPARE && guest.as_mut().is_some_and(Guest::go_back) {
+                if self.spare.len() < SPARE && guest.as_mut().is_some_and(Guest::roll_back) {
                     self.spare.extend(guest);
                 }
                 self.counts.guests.fetch_sub(1, Ordering::Relaxed);
@@ -222,7 +222,7 @@ impl Worker {
 }
 
 /// Closes the connection with a reset, so that the client need not wait.
-fn refuse(client: &TcpStream) {
+fn reset_connection(client: &TcpStream) {
     let _ = set_socket_linger(client, Some(Duration::ZERO));
 }
 

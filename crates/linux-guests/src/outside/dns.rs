@@ -130,7 +130,7 @@ impl Forwarder {
 
     /// Answers a query for a local name, which has one A record and no other records.
     fn local_response(&self, query: &[u8]) -> Option<Vec<u8>> {
-        let (name, kind) = question(query)?.split_last_chunk()?;
+        let (name, kind) = first_question(query)?.split_last_chunk()?;
         let mut names = self.local_names.iter();
         let (_, address) = names.find(|(local, _)| local.eq_ignore_ascii_case(name))?;
         let mut response = response(query, NOERROR);
@@ -187,7 +187,7 @@ fn send(message: &[u8], server: SocketAddr, registry: &Registry) -> io::Result<U
 }
 
 /// The first question: name, type and class (RFC 1035, 4.1.2).
-fn question(query: &[u8]) -> Option<&[u8]> {
+fn first_question(query: &[u8]) -> Option<&[u8]> {
     let mut end = HEADER;
     while let length @ 1.. = *query.get(end)? {
         end += 1 + usize::from(length);
@@ -197,7 +197,7 @@ fn question(query: &[u8]) -> Option<&[u8]> {
 
 /// A response without records (RFC 1035, 4.1.1).
 fn response(query: &[u8], code: u8) -> Vec<u8> {
-    let question = question(query).unwrap_or_default();
+    let question = first_question(query).unwrap_or_default();
     // QR and RA are set; the opcode and RD are the query's.
     let flags = [0x80 | query[2] & 0x79, 0x80 | code];
     let counts = [u16::from(!question.is_empty()), 0, 0, 0].map(u16::to_be_bytes);

@@ -1,4 +1,4 @@
-//! The libraries of a program, found in unpacked packages.
+//! Finds the shared libraries of a program in unpacked packages.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -47,7 +47,7 @@ pub fn run(
     }
     for (number, shared) in program.shares.iter().enumerate() {
         let folder = share::open(&shared.folder, shared.is_read_only)?;
-        let share = VirtioShare::new(&Share::tag(number), folder)
+        let share = VirtioShare::new(&Share::mount_tag(number), folder)
             .doing(|| format!("share {}", shared.folder.display()))?;
         builder =
             builder.device(|board, ram| board.plug(|socket| VirtioSlot::new(share, ram, socket)));
@@ -103,7 +103,7 @@ fn run_until_exit(
         {
             return Ok(stop);
         }
-        if let Some(port) = live.refused().filter(|_| !has_warned) {
+        if let Some(port) = live.take_refused_port().filter(|_| !has_warned) {
             has_warned = true;
             say(format_args!(
                 "a client was refused: the program does not listen on port {port} now. If it has another one, name both: --port {port}:PORT"
@@ -126,7 +126,8 @@ fn run_until_exit(
         {
             next_poll = loop {
                 match listener.accept() {
-                    // At the connection limit, the client is dropped.
+                    // If the connection limit has been reached, this closes the client's
+                    // connection.
                     Ok((client, _)) => drop(live.connect(client, *port, poll.registry())),
                     Err(error) if error.kind() == ErrorKind::WouldBlock => break None,
                     Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
@@ -170,7 +171,7 @@ pub struct Lines<W: Write> {
 }
 
 impl<W: Write> Lines<W> {
-    /// Writes the lines to `to`.
+    /// Creates a writer that passes the converted output to `to`.
     pub fn new(to: W) -> Self {
         let has_return = false;
         Self { to, has_return }

@@ -1,4 +1,4 @@
-//! The forwarder against mock servers on the loopback interface.
+//! Tests the DNS forwarder against mock servers on the loopback interface.
 
 use std::net::UdpSocket;
 use std::thread;
