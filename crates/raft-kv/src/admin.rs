@@ -52,17 +52,17 @@ pub(crate) enum Admin {
 
 pub(crate) fn run(command: &Admin) -> Result<()> {
     match command {
-        Admin::Status { to } => println!("{}", table(&statuses(to)?)),
-        Admin::Add { id, address, to } => add(to, *id, address)?,
-        Admin::Remove { id, to } => remove(to, *id)?,
+        Admin::Status { to } => println!("{}", table(&discover_statuses(to)?)),
+        Admin::Add { id, address, to } => add_server(to, *id, address)?,
+        Admin::Remove { id, to } => remove_server(to, *id)?,
         Admin::Transfer { id, to } => {
-            let mut leader = leader(to)?;
+            let mut leader = connect_to_leader(to)?;
             if leader.status.node == *id {
                 println!("server {id} leads already");
                 return Ok(());
             }
             leader.client.admin(&Request::Transfer { to: *id })?;
-            wait(to, |status| status.leader == Some(*id))?;
+            wait_for_status(to, |status| status.leader == Some(*id))?;
         }
         Admin::Snapshot { to } => {
             let timeout = Duration::from_millis(to.timeout);
@@ -83,7 +83,7 @@ struct Leader {
 
 /// Queries the given servers concurrently, then the further members that they report. An
 /// unreachable server therefore costs one timeout.
-fn statuses(to: &ClientArgs) -> Result<Vec<Status>> {
+fn discover_statuses(to: &ClientArgs) -> Result<Vec<Status>> {
     let mut known = to.servers()?;
     let mut found: Vec<Status> = Vec::new();
     let mut asked = 0;
@@ -134,8 +134,8 @@ fn query_statuses(to: &ClientArgs, addresses: &[String]) -> Result<Vec<Status>> 
     Ok(found)
 }
 
-fn leader(to: &ClientArgs) -> Result<Leader> {
-    let status = wait(to, |status| status.role == "leader")?;
+fn connect_to_leader(to: &ClientArgs) -> Result<Leader> {
+    let status = wait_for_status(to, |status| status.role == "leader")?;
     let address = status.addresses.iter().find(|(id, _)| *id == status.node);
     let only = [address.map_or_else(String::new, |(_, address)| address.clone())];
     let client = to.client_of(&only, Duration::from_millis(to.timeout))?;
@@ -143,10 +143,12 @@ fn leader(to: &ClientArgs) -> Result<Leader> {
 }
 
 /// Polls until a server's status satisfies `wanted`. Returns the match with the highest term.
-fn wait(to: &ClientArgs, wanted: impl Fn(&Status) -> bool) -> Result<Status> {
+fn wait_for_status(to: &ClientArgs, wanted: impl Fn(&Status) -> bool) -> Result<Status> {
     let deadline = Instant::now() + Duration::from_millis(to.timeout);
     loop {
-        let found = statuses(to)?.into_iter().filter(|status| wanted(status));
+        let found = discover_statuses(to)?
+            .into_iter()
+            .filter(|status| wanted(status));
         if let Some(status) = found.max_by_key(|status| status.term) {
             return Ok(status);
         }
@@ -158,8 +160,8 @@ fn wait(to: &ClientArgs, wanted: impl Fn(&Status) -> bool) -> Result<Status> {
     }
 }
 
-fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
-    let Leader { mut client, status } = leader(to)?;
+fn add_server(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
+    let Leader { mut client, status } = connect_to_leader(to)?;
     let present = status.addresses.iter().find(|(node, _)| *node == id);
     if status.voters.contains(&id) {
         let present = present.map_or("an address that is not known", |(_, address)| address);
@@ -198,7 +200,7 @@ fn add(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
 fn wait_for_learner(to: &ClientArgs, id: u64) -> Result<()> {
     let (mut last_progress, mut highest) = (Instant::now(), 0);
     loop {
-        let all = statuses(to)?;
+        let all = discover_statuses(to)?;
         let is_installing = all
             .iter()
             .any(|status| status.node == id && status.role == "installing");
@@ -250,10 +252,10 @@ fn check_server_id(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
     }
 }
 
-fn remove(to: &ClientArgs, id: u64) -> Result<()> {
+fn remove_server(to: &ClientArgs, id: u64) -> Result<()> {
     let Status {
         voters, learners, ..
-    } = leader(to)?.status;
+    } = connect_to_leader(to)?.status;
     let members = voters.union(&learners).map(ToString::to_string);
     let members = members.collect::<Vec<_>>().join(", ");
     ensure!(
@@ -267,7 +269,8 @@ fn remove(to: &ClientArgs, id: u64) -> Result<()> {
 }
 
 /// Applies `change` to the leader's current voters and learners, until it has no further effect and
-/// joint consensus has ended. So it is repeated after a concurrent change or an election.
+/// joint consensus has ended. The change is therefore retried after a concurrent change or an
+/// election.
 fn change_membership(
     to: &ClientArgs,
     change: impl Fn(&mut BTreeSet<u64>, &mut BTreeSet<u64>),
@@ -275,7 +278,7 @@ fn change_membership(
     let deadline = Instant::now() + Duration::from_millis(to.timeout);
     loop {
         let is_late = Instant::now() >= deadline;
-        let Leader { mut client, status } = leader(to)?;
+        let Leader { mut client, status } = connect_to_leader(to)?;
         let (mut voters, mut learners) = (status.voters.clone(), status.learners.clone());
         change(&mut voters, &mut learners);
         let has_members = voters == status.voters && learners == status.learners;

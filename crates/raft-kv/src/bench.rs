@@ -194,7 +194,8 @@ impl<'a> LoadGenerator<'a> {
             Reply::Effect(Effect::Done) | Reply::Value(_) => {
                 self.latencies.push(client.sent_at.elapsed());
             }
-            // Backpressure: the retry counts towards the latency of the first attempt.
+            // The server is applying backpressure, so retry. Keep the first attempt's send time, so
+            // that the latency includes the retry.
             Reply::Busy(why) if why.starts_with("writes arrive faster") => {
                 let sent_at = client.sent_at;
                 self.send_request(number)?;

@@ -53,7 +53,7 @@ pub(crate) fn run(args: &ClientsArgs) -> Result<()> {
     thread::scope(|threads| {
         for mut client in clients {
             threads.spawn(move || {
-                (0..args.count.unwrap_or(u64::MAX)).for_each(|step| client.step(step));
+                (0..args.count.unwrap_or(u64::MAX)).for_each(|step| client.run_operation(step));
             });
         }
     });
@@ -70,11 +70,11 @@ struct HistoryClient<'a> {
 }
 
 impl HistoryClient<'_> {
-    fn step(&mut self, step: u64) {
+    fn run_operation(&mut self, step: u64) {
         let new = format!("{}{}.{step}", self.args.prefix, self.number);
         let key = self.random_below(self.args.keys);
         let answer = match (self.random_below(8), self.read.take()) {
-            (0, Some((key, old))) => self.swap(key, &old, &new),
+            (0, Some((key, old))) => self.compare_and_set(key, &old, &new),
             (0..=3, _) => self.write(key, &new),
             (kind, _) => self.read(key, kind),
         };
@@ -89,7 +89,7 @@ impl HistoryClient<'_> {
         completion_event(&self.client.write(Operation::Put { key, value }))
     }
 
-    fn swap(&mut self, key: u64, old: &str, new: &str) -> String {
+    fn compare_and_set(&mut self, key: u64, old: &str, new: &str) -> String {
         print_event(format_args!(
             "{} :invoke cas {key} {old} {new}",
             self.number
@@ -103,7 +103,7 @@ impl HistoryClient<'_> {
 
     fn read(&mut self, key: u64, kind: u64) -> String {
         print_event(format_args!("{} :invoke read {key}", self.number));
-        // Both are linearizable as long as the servers' clocks do not drift.
+        // Lease reads are also linearizable, as long as the servers' clocks do not drift.
         let consistency = self.args.read.unwrap_or(match kind {
             4 | 5 => ReadConsistency::Lease,
             _ => ReadConsistency::Linearizable,

@@ -54,9 +54,9 @@ pub(crate) struct DemoArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Cut {
-    /// By network namespaces if permitted, otherwise as `switch`.
+    /// Use network namespaces if permitted, and otherwise `switch`.
     Auto,
-    /// By network namespaces: needs root and iproute2.
+    /// Use network namespaces; needs root and iproute2.
     Namespaces,
     /// The server itself drops messages to and from its peers.
     Switch,
@@ -112,7 +112,7 @@ impl Demo {
         for id in 1..=self.first {
             self.servers.start(id, self.first)?;
         }
-        self.wait_for_statuses("a leader", |all| leader(all).is_some())?;
+        self.wait_for_statuses("a leader", |all| current_leader(all).is_some())?;
         let load = Load::start(&self.client_args(), self.stale)?;
         self.run_load(&load)?;
         self.kill_and_corrupt(&load)?;
@@ -128,8 +128,8 @@ impl Demo {
         let victim = self.leader()?;
         self.servers.kill(victim)?;
         self.log_event(&format!("server {victim}, the leader, was killed"));
-        let term = self.wait_for_statuses("another leader", |all| leader(all).is_some())?;
-        let next = leader(&term).map_or(0, |status| status.node);
+        let term = self.wait_for_statuses("another leader", |all| current_leader(all).is_some())?;
+        let next = current_leader(&term).map_or(0, |status| status.node);
         self.log_event(&format!("server {next} leads"));
         self.run_load(load)?;
         let entry = self.servers.corrupt_log(victim)?;
@@ -156,13 +156,13 @@ impl Demo {
     /// Partitions the leader from the others, then heals the partition.
     fn partition_leader(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
-        self.put("first")?;
+        self.write_probe("first")?;
         self.set_partitioned(victim, true)?;
         self.log_event(&format!("server {victim}, the leader, was cut off"));
         self.wait_for_statuses("another leader", |all| {
-            leader(all).is_some_and(|status| status.node != victim)
+            current_leader(all).is_some_and(|status| status.node != victim)
         })?;
-        self.put("second")?;
+        self.write_probe("second")?;
         let stale = self.read_probe(victim, "stale")?;
         let current = self.read_probe(victim, "linearizable")?;
         ensure!(
@@ -178,7 +178,7 @@ impl Demo {
         self.set_partitioned(victim, false)?;
         self.log_event(&format!("server {victim} is back"));
         self.wait_for_statuses("the server to catch up", |all| {
-            let Some(leader) = leader(all) else {
+            let Some(leader) = current_leader(all) else {
                 return false;
             };
             let found = all.iter().find(|status| status.node == victim);
@@ -189,7 +189,7 @@ impl Demo {
         self.run_load(load)
     }
 
-    /// A server joins; the leader leaves.
+    /// Adds a new server, then removes the leader.
     fn change_members(&mut self, load: &Load) -> Result<()> {
         let new = self.first + 1;
         self.servers.start(new, self.first)?;
@@ -205,7 +205,7 @@ impl Demo {
         self.members.remove(&old);
         self.servers.kill(old)?;
         self.log_event(&format!("server {old}, the leader, was removed"));
-        self.wait_for_statuses("another leader", |all| leader(all).is_some())?;
+        self.wait_for_statuses("another leader", |all| current_leader(all).is_some())?;
         self.run_load(load)
     }
 
@@ -304,7 +304,7 @@ impl Demo {
             let mut client = self.client_of(id, Duration::from_millis(200))?;
             all.extend(client.status().ok());
         }
-        self.screen.show(&all);
+        self.screen.show_statuses(&all);
         Ok(all)
     }
 
@@ -340,13 +340,13 @@ impl Demo {
     }
 
     fn leader(&mut self) -> Result<u64> {
-        let all = self.wait_for_statuses("a leader", |all| leader(all).is_some())?;
-        leader(&all)
+        let all = self.wait_for_statuses("a leader", |all| current_leader(all).is_some())?;
+        current_leader(&all)
             .map(|status| status.node)
             .context("the cluster has no leader")
     }
 
-    fn put(&self, value: &str) -> Result<()> {
+    fn write_probe(&self, value: &str) -> Result<()> {
         let mut client = self.client_args().client()?;
         client.write(Operation::Put {
             key: b"probe",
@@ -381,8 +381,8 @@ impl Demo {
     }
 }
 
-/// The leader of the highest term, if there is one.
-fn leader(all: &[Status]) -> Option<&Status> {
+/// Returns the leader of the highest term, if that term has one.
+fn current_leader(all: &[Status]) -> Option<&Status> {
     let latest = all.iter().max_by_key(|status| status.term)?;
     let leads = |status: &&Status| status.role == "leader" && status.term == latest.term;
     all.iter().find(leads)

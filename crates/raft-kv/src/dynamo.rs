@@ -77,10 +77,12 @@ pub(crate) fn run(args: &DynamoArgs) -> Result<()> {
         ]);
     }
     println!("{table}");
-    example.map_or(Ok(()), |(seed, history)| explain(seed, &history, args))
+    example.map_or(Ok(()), |(seed, history)| {
+        explain_violation(seed, &history, args)
+    })
 }
 
-fn explain(seed: u64, history: &RegisterHistory, args: &DynamoArgs) -> Result<()> {
+fn explain_violation(seed: u64, history: &RegisterHistory, args: &DynamoArgs) -> Result<()> {
     let outcome = check(&REGISTER, history, Budget::default());
     if let Some(path) = &args.timeline {
         let written = std::fs::write(path, timeline(history, &outcome));
@@ -159,7 +161,8 @@ struct ClientRequest {
     input: RegisterInput<u64>,
     /// The newest version among the replies.
     latest: Version,
-    /// Whether the request is in its store phase, not its query phase. `done` counts the replies.
+    /// Whether the request is in its store phase, as opposed to its query phase. `done` counts the
+    /// replies.
     is_store: bool,
     done: usize,
     is_open: bool,
@@ -181,7 +184,7 @@ struct Store {
     others: Availability,
 }
 
-/// The result of a run.
+/// The result of one simulation run.
 struct Run {
     history: RegisterHistory,
     cut_off: Availability,

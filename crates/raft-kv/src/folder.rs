@@ -1,4 +1,4 @@
-//! A server's data directory.
+//! Opens and inspects a server's data directory.
 
 use std::path::Path;
 

@@ -126,7 +126,7 @@ struct ClientArgs {
         value_delimiter = ',',
         required = true,
         value_name = "HOST:PORT,...",
-        value_parser = address
+        value_parser = parse_list_address
     )]
     addresses: Vec<String>,
     /// Refuse to connect to a cluster with another name.
@@ -139,8 +139,9 @@ struct ClientArgs {
     tls: TlsArgs,
 }
 
-/// Validates one address of a list. It is empty after a trailing comma.
-fn address(given: &str) -> Result<String, String> {
+/// Validates one address of a comma-separated list. Accepts the empty string, which a trailing
+/// comma produces.
+fn parse_list_address(given: &str) -> Result<String, String> {
     let given = given.trim();
     if given.is_empty() {
         return Ok(String::new());
@@ -212,7 +213,7 @@ struct ServerArgs {
     /// The address to bind, if it differs from this server's entry in --peers.
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
-    /// The cluster's name; servers of another are refused.
+    /// The cluster's name; servers that belong to another cluster are refused.
     #[arg(long, default_value = "raft-kv")]
     cluster: String,
     /// Join an existing cluster: wait until `admin add` has added this server.

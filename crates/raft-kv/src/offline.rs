@@ -60,7 +60,7 @@ pub(crate) struct RecoverArgs {
     /// The data directory to create for the new cluster's first server.
     #[arg(long, value_name = "FOLDER")]
     data: PathBuf,
-    /// That server's ID; by default the old one.
+    /// The ID of the new cluster's first server; by default, the old server's ID.
     #[arg(long)]
     id: Option<u64>,
     /// The new cluster's name; by default the old one.

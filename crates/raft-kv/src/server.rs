@@ -20,7 +20,9 @@ impl Server {
     /// If the directory or a port cannot be used. The error is [`Misplaced`] if they belong to
     /// another cluster.
     pub fn start(settings: Settings) -> Result<Self> {
-        server::Server::start(settings).map(Self).map_err(unwrap)
+        server::Server::start(settings)
+            .map(Self)
+            .map_err(into_anyhow)
     }
 
     /// Serves until the disk fails.
@@ -29,12 +31,12 @@ impl Server {
     ///
     /// The failure, or [`Misplaced`].
     pub fn run(self) -> Result<()> {
-        self.0.run().map_err(unwrap)
+        self.0.run().map_err(into_anyhow)
     }
 }
 
 /// Converts a server error to `anyhow`. Unwraps `Misplaced`, so that callers can downcast to it.
-fn unwrap(error: Error) -> anyhow::Error {
+fn into_anyhow(error: Error) -> anyhow::Error {
     match error {
         Error::Misplaced(misplaced) => misplaced.into(),
         error => error.into(),

@@ -1,4 +1,4 @@
-//! Servers as processes, and the commands that talk to them.
+//! Integration tests that run servers as processes, and use the commands that talk to them.
 
 mod commands;
 mod compatibility;

@@ -86,7 +86,7 @@ fn clients_print_well_formed_history() {
     assert!(values.len() > 9, "{printed}");
 }
 
-/// A server that cannot reach a majority answers only clients that accept old values.
+/// A server that cannot reach a majority serves only stale reads.
 #[test]
 fn clients_honour_read_consistency() {
     let mut cluster = Cluster::new();
@@ -112,7 +112,7 @@ fn clients_honour_read_consistency() {
     assert_eq!(reads("stale"), ["0 :ok nil"]);
 }
 
-/// A command that changed nothing must not appear to have made the change.
+/// An admin command that changes nothing must not report that it made the change.
 #[test]
 fn admin_reports_invalid_and_redundant_changes() {
     let mut cluster = Cluster::new();
@@ -194,7 +194,7 @@ fn invalid_arguments_create_no_data_directory() {
     assert!(!directory.path().join("data").exists());
 }
 
-/// Both the client and the server's log say that the protocols differ.
+/// Both the reply to the client and the server's log must report the protocol mismatch.
 #[test]
 fn redis_and_http_clients_get_protocol_error() {
     let mut cluster = Cluster::new();

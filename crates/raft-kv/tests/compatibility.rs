@@ -1,4 +1,4 @@
-//! Data directories written by earlier releases.
+//! Tests that data directories written by earlier releases can still be used.
 
 use std::fs;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::{Cluster, put_operation};
 
 /// Three data directories from commit df08319, which had neither directory nor cluster IDs.
 #[test]
-fn df08319_data_directories_open_and_gain_ids() {
+fn data_directories_from_df08319_open_and_are_assigned_ids() {
     require!(program "tar");
     require!(program "xz");
     let mut cluster = Cluster::new();

@@ -71,7 +71,8 @@ fn clone_is_refused_while_original_runs() {
     let directory = tempfile::tempdir().unwrap();
     let (mut cluster, [leader, copied, other]) = cluster_with_backup(directory.path());
     let address = free_addresses(1).remove(0);
-    // Also tries a copy of the running server, which has its latest incarnation.
+    // Besides the backup, also try a copy of the running server's directory, which has its latest
+    // incarnation.
     let running = tempfile::tempdir().unwrap();
     copy(&cluster.data(copied), running.path());
     for clone in [directory.path(), running.path()] {
@@ -91,7 +92,8 @@ fn clone_is_refused_while_original_runs() {
         assert_ne!(status.leader, Some(copied));
         let original = &cluster.addresses[&copied];
         cluster.wait_for_message(9, &format!("at {original}: this one is a copy"));
-        // The quorum must include the original, not the clone.
+        // Kill the third server, so that a quorum needs the copied server. The original must take
+        // part, not the clone.
         cluster.kill(other);
         cluster
             .client()
@@ -119,7 +121,7 @@ fn server_restored_from_backup_catches_up() {
     cluster.client().write(put_operation("b", b"2")).unwrap();
     assert_eq!(read_key(&cluster, "a").unwrap(), b"3");
     cluster.spawn(other, &[]);
-    // A further restart does not make it stale again.
+    // The server must not be treated as a stale copy again after another restart.
     cluster.kill(copied);
     cluster.spawn(copied, &[]);
     settle(&cluster);
@@ -129,7 +131,8 @@ fn server_restored_from_backup_catches_up() {
     );
 }
 
-/// Of the two servers that have a write, one is down and the other is restored from a backup.
+/// A write is stored on two servers. One of them goes down, and the other is restored from a backup
+/// that predates the write.
 #[test]
 fn stale_backup_cannot_outvote_acknowledged_write() {
     let directory = tempfile::tempdir().unwrap();

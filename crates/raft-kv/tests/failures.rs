@@ -1,4 +1,4 @@
-//! Servers that are killed, damaged, replaced, and started wrongly.
+//! Tests servers that are killed, corrupted, replaced or started with a wrong configuration.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -128,7 +128,7 @@ fn corrupt_log_is_repaired_from_peers() {
             .write(put_operation(&format!("k{count}"), b"value"))
             .unwrap();
     }
-    // Corrupts the leader, which is the hardest case.
+    // Corrupt the leader's log, which is the hardest case.
     let victim = cluster.leader();
     cluster.kill(victim);
     let entry = flip_a_bit(&cluster.data(victim)).unwrap();

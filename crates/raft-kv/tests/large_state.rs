@@ -1,4 +1,4 @@
-//! A state that is too large for a snapshot in the log.
+//! Tests with a state that is too large to be stored as a snapshot in the log.
 
 use std::fs;
 use std::io::Write;
@@ -48,7 +48,7 @@ impl Cluster {
     fn spawn_with_interval(&mut self, id: u64, ids: &[u64], snapshot_mib: &str) {
         let mut command = self.command_among(id, &self.peers(ids.iter().copied()));
         command.args(["--snapshot-mib", snapshot_mib]);
-        // The servers share one disk, on which syncs can take longer than the default.
+        // The servers share one disk, so a sync can take longer than the default election timeout.
         command.args(["--election-timeout", "1000"]);
         self.run(id, command);
     }
@@ -133,7 +133,8 @@ fn join_with_kill(cluster: &mut Cluster, megabytes: usize) {
             address: address.clone(),
         })
         .unwrap();
-    // An accepted change is lost if the leader changes first.
+    // Repeat the request until it takes effect, because an accepted change is lost if the leader
+    // changes before it commits.
     while admin.status().unwrap().learners.is_empty() {
         admin
             .admin(&Request::Members {
@@ -170,7 +171,8 @@ fn join_under_writes(megabytes: usize, snapshot_mib: &str) {
             scope.spawn(move || {
                 for step in (1..).take_while(|_| is_done.get().is_none()) {
                     write_and_read(history, process, 2 * step + process, &mut clients);
-                    // Limits the write rate, which must be below the transfer rate.
+                    // Limit the write rate. It must stay below the rate at which the state is
+                    // transferred to the new server.
                     thread::sleep(Duration::from_millis(10));
                 }
             });
@@ -182,7 +184,8 @@ fn join_under_writes(megabytes: usize, snapshot_mib: &str) {
         joined.unwrap();
     });
     eprintln!("joined after {:?}", started.elapsed());
-    // Without server 1, every quorum includes the new server.
+    // Wait until the membership change is complete, then kill server 1, so that every quorum must
+    // include the new server.
     cluster.wait(|| {
         [2, 3].iter().all(|id| {
             cluster.status(*id).is_some_and(|status| {
@@ -209,7 +212,7 @@ fn join_under_writes(megabytes: usize, snapshot_mib: &str) {
 }
 
 #[test]
-fn server_joins_under_writes_despite_kill() {
+fn new_server_joins_during_writes_even_if_killed_midway() {
     join_under_writes(4, "1");
 }
 
@@ -225,7 +228,7 @@ fn corrupt_snapshot_files_are_replaced_or_reported() {
     cluster.spawn_with_interval(1, &[1], "1");
     cluster.fill(&[1], 2);
     let corrupt = |cluster: &Cluster, id| {
-        // The server may remove an unused file meanwhile.
+        // Skip files that cannot be opened: the server may remove an unused file at any time.
         let open = |path| fs::File::options().write(true).open(path).ok();
         for mut file in cluster.snapshot_files(id).filter_map(open) {
             file.write_all(b"corrupt").unwrap();

@@ -70,7 +70,7 @@ fn write_to_a_full_disk() {
     let bytes = others.metadata().unwrap().len();
     others.set_len(bytes - (8 << 20)).unwrap();
     let address = [cluster.addresses[&1].clone()];
-    // The server checks the free space only periodically.
+    // Retry until a write is refused, because the server checks the free space only periodically.
     let why = cluster.wait_for_value("a refusal", |_| {
         let mut hasty = Client::new("", &address, Duration::from_millis(500));
         hasty.write(put_operation("a", b"2")).err()
@@ -86,7 +86,7 @@ fn write_to_a_full_disk() {
 }
 
 #[test]
-fn deleting_frees_a_full_disk() {
+fn deleting_keys_frees_space_on_full_disk() {
     namespaces::run("-m", SMALL_DISK, delete_on_a_full_disk);
 }
 
@@ -147,7 +147,7 @@ fn delete_on_a_full_disk() {
 }
 
 #[test]
-fn full_leader_hands_over_to_a_voter() {
+fn leader_with_full_disk_transfers_leadership_to_voter() {
     namespaces::run("-m", "true", fill_the_leaders_disk);
 }
 

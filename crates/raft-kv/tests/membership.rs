@@ -1,4 +1,5 @@
-//! Membership: servers with another cluster's data, with a lost log, or that were removed.
+//! Tests membership with servers that have another cluster's data, have lost their log, or were
+//! removed.
 
 use std::fs;
 
@@ -29,7 +30,8 @@ fn single_node_cluster_does_not_merge_with_another() {
     for id in [1, 2] {
         cluster.wait_for_message(id, "server 3 belongs to a cluster without server");
     }
-    // All three addresses lead to one cluster, which has every acknowledged write.
+    // Whichever address a client uses, it must reach the same cluster, which has every acknowledged
+    // write.
     cluster.client().write(put_operation("x", b"1")).unwrap();
     for key in ["paid", "x"] {
         assert!(
@@ -38,7 +40,7 @@ fn single_node_cluster_does_not_merge_with_another() {
         );
     }
     assert_eq!(cluster.leader(), 3);
-    // Servers 1 and 2 can still join that cluster.
+    // Servers 1 and 2 can still be added to server 3's cluster.
     for id in ["1", "2"] {
         let address = cluster.addresses[&id.parse().unwrap()].clone();
         cluster.cli_ok(&["admin", "add", id, &address]);
@@ -68,7 +70,7 @@ fn server_exits_if_majority_is_in_another_cluster() {
     let message = cluster.stderr_of(3);
     assert!(message.contains("belongs to another cluster"), "{message}");
     assert_eq!(read_key(&cluster, &[1, 2], "x").unwrap(), b"1");
-    // Started alone, server 3 still serves its data.
+    // When it is started on its own, server 3 still serves its data.
     cluster.spawn_among(3, [3]);
     assert_eq!(read_key(&cluster, &[3], "paid").unwrap(), b"yes");
 }
@@ -78,7 +80,7 @@ fn wiped_server_does_not_vote() {
     let mut cluster = Cluster::start();
     let mut client = cluster.client();
     client.write(put_operation("a", b"1")).unwrap();
-    // All three have applied the write and registered each other.
+    // Wait until all three servers have applied the write and registered each other.
     cluster.wait_for_value("the same everywhere", |cluster| {
         let all: Vec<_> = (1..=3).map_while(|id| cluster.status(id)).collect();
         let same = all.len() == 3 && all.iter().all(|one| one.applied == all[0].last);
@@ -94,7 +96,7 @@ fn wiped_server_does_not_vote() {
     cluster.wait_for_message(2, "server 3 has registered server 2 with a different");
     let standing = cluster.status(2).unwrap();
     assert_eq!((standing.role.as_str(), standing.last), ("waits", 0));
-    // Only server 1 has the second write, and no leader is elected without it.
+    // Only server 1 has the second write, so no leader can be elected until server 1 returns.
     cluster.spawn(1, &[]);
     assert_eq!(read_key(&cluster, &[1, 2, 3], "b").unwrap(), b"2");
     assert_eq!(cluster.status(2).unwrap().role, "waits");
@@ -106,7 +108,8 @@ fn wiped_server_does_not_vote() {
     assert_eq!(read_key(&cluster, &[2, 3], "b").unwrap(), b"2");
 }
 
-/// A server without a log may have lost it, even if the reachable peer has never seen it.
+/// A server without a log needs a majority to admit it. It may have lost its log, even if the one
+/// reachable peer has never seen it.
 #[test]
 fn empty_server_needs_admission_by_majority() {
     let mut cluster = Cluster::new();

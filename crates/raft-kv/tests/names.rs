@@ -32,12 +32,14 @@ fn write_with_unresolvable_peer() {
     for count in 0..20_u8 {
         client.write(put_operation("k", &[count])).unwrap();
     }
-    // A client that also lists the unresolvable third server must not wait for it either.
+    // A client whose server list includes the unresolvable third server must not wait for the DNS
+    // lookup either.
     cluster
         .client_of([3, 1, 2])
         .write(put_operation("k", b"v"))
         .unwrap();
-    // The writes completed before the DNS lookup timed out.
+    // No server has logged a DNS failure yet, which shows that the writes completed before the
+    // lookup timed out.
     for id in [1, 2] {
         let message = cluster.stderr_of(id);
         assert!(!message.contains("cannot resolve"), "{message}");
@@ -45,7 +47,7 @@ fn write_with_unresolvable_peer() {
 }
 
 #[test]
-fn every_address_of_a_name_is_tried() {
+fn all_addresses_of_a_host_name_are_tried() {
     require!(program "ip");
     namespaces::run("-mn", NETWORK, write_through_second_address);
 }

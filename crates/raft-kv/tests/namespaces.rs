@@ -1,4 +1,4 @@
-//! Runs the body of a test in Linux namespaces of its own.
+//! Runs the body of a test in its own Linux namespaces.
 
 use std::process::Command;
 use std::{env, thread};

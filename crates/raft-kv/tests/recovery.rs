@@ -1,4 +1,4 @@
-//! Recovery after the permanent loss of a majority.
+//! Tests recovery after the permanent loss of a majority of servers.
 
 use std::path::Path;
 use std::process::Command;
@@ -80,7 +80,7 @@ fn cluster_recovers_from_one_data_directory() {
         "{message}"
     );
 
-    // The new cluster starts, and a server of the old one returns with its old data.
+    // Start the new cluster. Later, a server of the old cluster returns with its old data.
     let mut command: Command = program(&["server", "--id", "3", "--peers", &cluster.peers([3])]);
     command.arg("--data").arg(&new);
     cluster.run(3, command);
@@ -94,7 +94,8 @@ fn cluster_recovers_from_one_data_directory() {
     }
     client.write(put_operation("k0", b"new")).unwrap();
     cluster.spawn(1, &[]);
-    // If the old server had not yet stored its cluster ID, it only sees that it is not a member.
+    // The old server must refuse to take part. If it had not stored its cluster ID yet, it only
+    // notices that it is not a member.
     cluster.wait_for_value("its refusal", |cluster| {
         let message = cluster.stderr_of(1);
         let refusals = ["belongs to another cluster", "was removed from the cluster"];

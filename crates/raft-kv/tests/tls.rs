@@ -13,7 +13,7 @@ use test_support::require;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Two servers, which need each other for every write.
+/// A cluster of two servers, so that every write needs both.
 struct Pair {
     directory: TempDir,
     addresses: [String; 2],
@@ -116,7 +116,7 @@ fn running_servers_use_renewed_files() {
     let (server, old) = certify("old");
     let pair = Pair::start(Some(&server));
     pair.put(Some(&old)).unwrap();
-    // This replaces the CA, and the servers' certificate and key.
+    // Certifying again replaces the CA, as well as the servers' certificate and key.
     let (_, new) = certify("new");
     pair.put(Some(&new)).unwrap();
     let refusal = pair.client_rejection_reason(Some(&old));

@@ -91,7 +91,7 @@ struct LoadClient {
 impl LoadClient {
     fn step(&mut self) {
         let key = format!("key-{}", self.random_below(KEYS));
-        let kind = self.choose();
+        let kind = self.random_operation();
         let invoked = self.now();
         let answer = self.request(&key, &kind);
         let returned = self.now();
@@ -100,7 +100,7 @@ impl LoadClient {
                 self.answered.fetch_add(1, Ordering::Relaxed);
                 Some(Response { output, returned })
             }
-            // A read that was not answered changed nothing.
+            // Leave a failed read out of the history, because it changed nothing.
             Err(_) if kind == OperationKind::Get => return,
             Err(_) => None,
         };
@@ -112,7 +112,7 @@ impl LoadClient {
         });
     }
 
-    fn choose(&mut self) -> OperationKind {
+    fn random_operation(&mut self) -> OperationKind {
         self.count += 1;
         let value = format!("{}.{}", self.process, self.count);
         match self.random_below(10) {

@@ -1,4 +1,4 @@
-//! Servers as processes, each in a network namespace of its own where that is allowed.
+//! Runs the servers as processes, each in its own network namespace if that is permitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -42,7 +42,7 @@ impl Processes {
             addresses.insert(id, address);
         }
         let credentials = tls
-            .then(|| certify(directory, addresses.values()))
+            .then(|| issue_certificate(directory, addresses.values()))
             .transpose()?;
         Ok(Self {
             directory: directory.to_path_buf(),
@@ -85,7 +85,7 @@ impl Processes {
         self.addresses[&id].clone()
     }
 
-    pub(crate) fn data(&self, id: u64) -> PathBuf {
+    pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
         self.directory.join(format!("server-{id}"))
     }
 
@@ -108,7 +108,7 @@ impl Processes {
         command.args(["--snapshot-mib", "1"]);
         command.args(["--id", &id.to_string(), "--cluster", &self.cluster]);
         command.args(["--peers", &peers.join(",")]);
-        command.arg("--data").arg(self.data(id));
+        command.arg("--data").arg(self.data_dir(id));
         command.args(self.tls_arguments());
         if id > first {
             command.arg("--join");
@@ -170,7 +170,7 @@ impl Processes {
 
     /// Flips a bit in a stopped server's log. Returns the index of the corrupted entry.
     pub(crate) fn corrupt_log(&self, id: u64) -> Result<u64> {
-        flip_a_bit(&self.data(id))
+        flip_a_bit(&self.data_dir(id))
     }
 
     /// The standard error of all servers.
@@ -184,7 +184,10 @@ impl Processes {
 }
 
 /// Issues one certificate that is valid for all the servers' hosts.
-fn certify<'a>(directory: &Path, addresses: impl Iterator<Item = &'a String>) -> Result<Papers> {
+fn issue_certificate<'a>(
+    directory: &Path,
+    addresses: impl Iterator<Item = &'a String>,
+) -> Result<Papers> {
     let hosts = addresses.filter_map(|address| address.rsplit_once(':'));
     let hosts: BTreeSet<_> = hosts.map(|(host, _)| host.to_owned()).collect();
     let authority = Authority::new(&directory.join("tls"))?;

@@ -12,7 +12,7 @@ use crate::admin;
 
 pub(crate) struct Screen {
     live: bool,
-    /// Lines of the table on the screen.
+    /// The number of lines that the status table currently takes on the screen.
     lines: u16,
     began: Instant,
 }
@@ -31,7 +31,7 @@ impl Screen {
         println!("{:6.2} s  {what}", self.began.elapsed().as_secs_f64());
     }
 
-    pub(crate) fn show(&mut self, all: &[Status]) {
+    pub(crate) fn show_statuses(&mut self, all: &[Status]) {
         if !self.live {
             return;
         }
