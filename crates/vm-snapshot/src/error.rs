@@ -1,4 +1,4 @@
-//! Errors, by operation.
+//! The error types, one for each kind of operation.
 
 use std::io;
 
@@ -102,7 +102,7 @@ pub enum ParentError {
     Missing {
         /// The parent's snapshot ID.
         id: SnapshotId,
-        /// The error of the search.
+        /// The error that occurred while looking for the parent.
         source: io::Error,
     },
     /// An ancestor was found, but cannot be opened.

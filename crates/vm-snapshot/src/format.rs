@@ -154,7 +154,7 @@ pub(crate) fn compute_snapshot_id(
     SnapshotId(hash.finish_128().to_le_bytes())
 }
 
-/// Returns `N` bytes at an offset that is known to be valid.
+/// Copies `N` bytes from offset `at`, which must be within bounds.
 fn array<const N: usize, const M: usize>(bytes: &[u8; M], at: usize) -> [u8; N] {
     std::array::from_fn(|index| bytes[at + index])
 }

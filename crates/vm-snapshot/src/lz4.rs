@@ -1,4 +1,4 @@
-//! Compressed runs.
+//! LZ4 compression for runs of pages.
 
 /// Returns the compressed block, if it is shorter than the original.
 pub(crate) fn compress(bytes: &[u8]) -> Option<Vec<u8>> {

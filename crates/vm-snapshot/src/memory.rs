@@ -21,7 +21,8 @@ pub const PARENTS_MAX: usize = 64;
 pub struct Memory<S> {
     /// The snapshot and its ancestors, newest first.
     snapshots: Vec<Snapshot<S>>,
-    /// The run that was read last: the index of its snapshot, its first page, and its bytes.
+    /// The most recently read run, as the index of its snapshot and its first page. `bytes` holds
+    /// its contents.
     held: Option<(usize, u64)>,
     bytes: Vec<u8>,
 }
@@ -29,10 +30,11 @@ pub struct Memory<S> {
 /// The location of a page.
 #[derive(Clone, Copy)]
 struct PageLocation {
-    /// Index of the snapshot with the page's run.
+    /// The index in `snapshots` of the snapshot that holds the page's run.
     level: usize,
     run: Run,
-    /// The first page after this one that may be stored in a different place.
+    /// The end of the range of pages that share this location. Pages from here on may be stored
+    /// elsewhere.
     end: u64,
 }
 
@@ -132,7 +134,7 @@ impl<S: ReadAt> Memory<S> {
             load(source, &run, &mut self.bytes)?;
             self.held = Some((level, run.first));
         }
-        // Both offsets are within one run of pages.
+        // The conversion cannot fail, because both page numbers are within one run.
         let skipped = usize::try_from(at - run.first).unwrap_or(usize::MAX) * PAGE;
         part.copy_from_slice(&self.bytes[skipped..][..part.len()]);
         Ok(())

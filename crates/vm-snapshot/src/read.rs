@@ -13,8 +13,8 @@ use crate::source::ReadAt;
 /// Memory limits for reading a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum size of the index in bytes, including those of all ancestors. It takes several times
-    /// as much memory.
+    /// Maximum size of the index in bytes, including the indexes of all ancestors. In memory, an
+    /// index takes several times this size.
     pub index: usize,
     /// Maximum size of a section in bytes.
     pub section: usize,
@@ -234,7 +234,7 @@ fn read_index(mut index: &[u8], trailer: Trailer, has_parent: bool) -> Result<In
         return Err(OpenError::Invalid("it has too many sections"));
     }
     for _ in 0..trailer.sections {
-        let stored = StoredSection::take(index, trailer.index)?;
+        let stored = StoredSection::decode(index, trailer.index)?;
         if !names.insert((stored.section.name.clone(), stored.section.instance)) {
             return Err(OpenError::Invalid("a section is there twice"));
         }
@@ -246,7 +246,7 @@ fn read_index(mut index: &[u8], trailer: Trailer, has_parent: bool) -> Result<In
     }
     let mut runs: Vec<Run> = Vec::with_capacity(index.len() / Run::ENTRY);
     while !index.is_empty() {
-        let run = Run::take(index, trailer.index)?;
+        let run = Run::decode(index, trailer.index)?;
         if runs.last().is_some_and(|last| last.end() > run.first) {
             return Err(OpenError::Invalid("runs are not in order"));
         }

@@ -1,4 +1,4 @@
-//! Runs of pages: the location of each page.
+//! Runs of pages, which record where each page's contents are stored.
 
 use std::ops::Range;
 
@@ -67,12 +67,12 @@ impl Run {
         self.first + self.count
     }
 
-    /// Returns the size of the run's pages in memory, or 0 if they are not stored in the file.
+    /// Returns the size of the run's pages in bytes, saturating at `usize::MAX`.
     pub(crate) fn bytes(&self) -> usize {
         usize::try_from(self.count).map_or(usize::MAX, |count| count.saturating_mul(PAGE))
     }
 
-    pub(crate) fn put(&self, index: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, index: &mut Vec<u8>) {
         let (kind, offset, length, checksum) = match self.pages {
             Pages::Zero => (ZERO, 0, 0, 0),
             Pages::Parent => (PARENT, 0, 0, 0),
@@ -92,7 +92,7 @@ impl Run {
     }
 
     /// Decodes a run from the front of `index`. Its data must be between the header and `end`.
-    pub(crate) fn take(index: &mut &[u8], end: u64) -> Result<Self, OpenError> {
+    pub(crate) fn decode(index: &mut &[u8], end: u64) -> Result<Self, OpenError> {
         const TRUNCATED: OpenError = OpenError::Invalid("a run's entry is truncated");
         let [first, count, offset, checksum] =
             take_array(index).ok_or(TRUNCATED)?.map(u64::from_le_bytes);

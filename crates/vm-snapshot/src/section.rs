@@ -37,8 +37,8 @@ impl Section {
         Self { instance, ..self }
     }
 
-    /// Sets the oldest version of a reader that supports the section: such readers may ignore what
-    /// they do not know.
+    /// Sets the oldest reader version that supports the section. Readers older than the section's
+    /// own version may ignore the parts that they do not know.
     #[must_use]
     pub fn readable_since(self, oldest_reader: u32) -> Self {
         Self {
@@ -74,7 +74,7 @@ pub(crate) const SECTIONS_MAX: usize = 1 << 16;
 const REQUIRED: u8 = 1;
 
 impl StoredSection {
-    pub(crate) fn put(&self, index: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, index: &mut Vec<u8>) {
         let section = &self.section;
         for value in [self.offset, self.length, self.checksum] {
             index.extend(value.to_le_bytes());
@@ -89,7 +89,7 @@ impl StoredSection {
     }
 
     /// Decodes a section from the front of `index`. Its data must be between the header and `end`.
-    pub(crate) fn take(index: &mut &[u8], end: u64) -> Result<Self, OpenError> {
+    pub(crate) fn decode(index: &mut &[u8], end: u64) -> Result<Self, OpenError> {
         const TRUNCATED: OpenError = OpenError::Invalid("a section's entry is truncated");
         let [offset, length, checksum] =
             take_array(index).ok_or(TRUNCATED)?.map(u64::from_le_bytes);

@@ -95,7 +95,7 @@ impl<W: Write> Writer<W> {
         configuration: [u8; 16],
         parent: Option<SnapshotId>,
     ) -> Result<Self, WriteError> {
-        Self::begin(out, configuration, parent, 0)
+        Self::with_features(out, configuration, parent, 0)
     }
 
     /// Like [`new`](Self::new), but compresses pages if that makes them shorter. They cannot be
@@ -110,10 +110,10 @@ impl<W: Write> Writer<W> {
         configuration: [u8; 16],
         parent: Option<SnapshotId>,
     ) -> Result<Self, WriteError> {
-        Self::begin(out, configuration, parent, crate::format::FEATURE_LZ4)
+        Self::with_features(out, configuration, parent, crate::format::FEATURE_LZ4)
     }
 
-    fn begin(
+    fn with_features(
         out: W,
         configuration: [u8; 16],
         parent: Option<SnapshotId>,
@@ -133,7 +133,7 @@ impl<W: Write> Writer<W> {
             sections: Vec::new(),
             runs: BTreeMap::new(),
         };
-        writer.put(&bytes)?;
+        writer.write_bytes(&bytes)?;
         Ok(writer)
     }
 
@@ -159,7 +159,7 @@ impl<W: Write> Writer<W> {
             return Err(WriteError::TooManySections);
         }
         let offset = self.at;
-        self.put(bytes)?;
+        self.write_bytes(bytes)?;
         self.sections.push(StoredSection {
             section,
             offset,
@@ -201,9 +201,10 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Like [`pages`](Self::pages), but zeros are written like other data: pages that are passed in
-    /// order are contiguous in the file, so that a single mapping is enough for all. Such a file
-    /// stays short if the output creates holes for zeros. Compressed pages cannot be mapped.
+    /// Like [`pages`](Self::pages), but writes zero pages like any other data. Pages that are
+    /// passed in order are then contiguous in the file, so a single mapping covers them all. Such a
+    /// file uses little disk space if the output turns zeros into holes. Compressed pages cannot be
+    /// mapped.
     ///
     /// # Errors
     ///
@@ -262,10 +263,10 @@ impl<W: Write> Writer<W> {
     pub fn finish(mut self) -> Result<(SnapshotId, W), WriteError> {
         let mut index = Vec::with_capacity(self.runs.len() * Run::ENTRY);
         for section in &self.sections {
-            section.put(&mut index);
+            section.encode(&mut index);
         }
         for run in self.runs.values() {
-            run.put(&mut index);
+            run.encode(&mut index);
         }
         let trailer = Trailer {
             index: self.at,
@@ -273,8 +274,8 @@ impl<W: Write> Writer<W> {
             sections: u32::try_from(self.sections.len()).map_err(io::Error::other)?,
         };
         let trailer = trailer.to_bytes(&self.header.to_bytes(), &index);
-        self.put(&index)?;
-        self.put(&trailer)?;
+        self.write_bytes(&index)?;
+        self.write_bytes(&trailer)?;
         self.out.flush()?;
         Ok((crate::format::stated_id(&trailer), self.out))
     }
@@ -306,7 +307,7 @@ impl<W: Write> Writer<W> {
             && let Some(block) = crate::lz4::compress(bytes)
         {
             let offset = self.at;
-            self.put(&block)?;
+            self.write_bytes(&block)?;
             return Ok(Pages::Lz4 {
                 offset,
                 length: u32::try_from(block.len()).map_err(io::Error::other)?,
@@ -314,14 +315,14 @@ impl<W: Write> Writer<W> {
             });
         }
         let padding = self.at.next_multiple_of(PAGE as u64) - self.at;
-        self.put(&ZEROS[..usize::try_from(padding).map_err(io::Error::other)?])?;
+        self.write_bytes(&ZEROS[..usize::try_from(padding).map_err(io::Error::other)?])?;
         let offset = self.at;
-        self.put(bytes)?;
+        self.write_bytes(bytes)?;
         let checksum = XxHash3_64::oneshot(bytes);
         Ok(Pages::Raw { offset, checksum })
     }
 
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.failed {
             return Err(io::Error::other("an earlier write failed"));
         }

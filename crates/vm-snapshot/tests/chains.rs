@@ -37,7 +37,8 @@ fn save(parent: Option<SnapshotId>, pages: &[(u64, [u8; PAGE])]) -> (SnapshotId,
     writer.finish().unwrap()
 }
 
-/// The writes in one step: pages, and their new numbers. Zero means a page of zeros.
+/// Generates a list of steps. Each step maps the pages that it writes to a number that determines
+/// their new contents; 0 means a page of zeros.
 fn steps() -> impl Strategy<Value = Vec<HashMap<u64, u64>>> {
     prop::collection::vec(prop::collection::hash_map(0..PAGES, 0_u64..50, 0..12), 1..8)
 }
@@ -71,7 +72,8 @@ proptest! {
                 memory.read(first, &mut read).unwrap();
                 prop_assert!(read == model[pages_to_bytes(first)..][..read.len()]);
             }
-            // Skipped pages are zero, and the others are complete.
+            // Reading only the ranges from `next_data` must reproduce the memory, so all skipped
+            // pages must be zero.
             let mut restored = vec![0; model.len()];
             let mut at = 0;
             while let Some(pages) = memory.next_data(at) {

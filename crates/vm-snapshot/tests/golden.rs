@@ -1,5 +1,5 @@
-//! Files written by the first release. **They must remain readable forever.** If one of these tests
-//! fails, correct the reader; never the files.
+//! Tests against files written by the first release. **These files must remain readable forever.**
+//! If one of these tests fails, fix the reader, and never change the files.
 //!
 //! A later version of the format gets its own files in addition.
 
@@ -34,7 +34,7 @@ fn write_golden_snapshots() -> (Vec<u8>, Vec<u8>) {
     (whole, writer.finish().unwrap().1)
 }
 
-/// This test may be changed together with the writer.
+/// Unlike the other tests here, this one may be updated when the writer changes.
 #[test]
 fn writer_output_matches_golden_files() {
     let (whole, child) = write_golden_snapshots();
@@ -64,7 +64,7 @@ fn incremental_snapshots_of_the_first_release_open() {
     assert_eq!(read_middle_pages(snapshot), expected.concat());
 }
 
-/// Three pages of 32; the others are zero.
+/// Returns the three middle pages of the snapshot's 32, and checks that all others are zero.
 fn read_middle_pages(snapshot: Snapshot<&[u8]>) -> Vec<u8> {
     let find = |_: SnapshotId| -> io::Result<&[u8]> { Ok(WHOLE) };
     let mut memory = Memory::open(snapshot, find).unwrap();

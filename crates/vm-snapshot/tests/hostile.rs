@@ -5,7 +5,8 @@ use vm_snapshot::{OpenError, Snapshot, seal};
 
 use crate::common::{contents, small_snapshot};
 
-/// Opens the small machine with `value` at `before_end` bytes before its end.
+/// Overwrites the small snapshot with `value` at `before_end` bytes before its end, fixes the
+/// checksums, and returns the error from opening it.
 fn open_forged_snapshot(before_end: usize, value: &[u8]) -> OpenError {
     let mut file = small_snapshot();
     let at = file.len() - before_end;
@@ -58,7 +59,8 @@ proptest! {
             file[at] = value;
         }
         seal(&mut file);
-        // Runs without stored bytes may be long.
+        // Skip files with long runs. A run without stored bytes can be valid at any length, and
+        // reading it would take too much memory.
         if let Ok(snapshot) = Snapshot::open(&file[..]) && snapshot.runs().iter().all(|run| run.count < 99) {
             let _ = contents(&file);
         }

@@ -1,4 +1,4 @@
-//! Sections: which readers accept them.
+//! Tests reading sections, and which readers accept them.
 
 use vm_snapshot::{Limits, OpenError, ReadError, RefusedSection, Section, Snapshot, Writer};
 

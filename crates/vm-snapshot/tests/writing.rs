@@ -1,4 +1,4 @@
-//! The writer's checks, and the layout of its files.
+//! Tests the writer's validation, and the layout of the files that it writes.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -48,7 +48,7 @@ fn page_runs_are_split_at_2_mib() {
     assert_eq!(memory.next_data(0), Some(7..519));
     assert_eq!(memory.next_data(600), Some(600..1031));
     assert_eq!(memory.next_data(1032), None);
-    // Across all three runs, starting in the middle of one.
+    // Read across all three runs, starting in the middle of the first.
     let mut read = vec![0; 1024 * PAGE];
     memory.read(8, &mut read).unwrap();
     assert!(read.iter().all(|&byte| byte == 0x55));
@@ -86,7 +86,7 @@ fn writer_misuse_is_reported() {
     assert_eq!(ranges, [0..4, 4..6, 6..8]);
 }
 
-/// A disk that is full after a number of bytes, and has space again later.
+/// A disk that fills up after the given number of bytes, fails one write, and then has space again.
 struct Full(usize);
 
 impl Write for Full {

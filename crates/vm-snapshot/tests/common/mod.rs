@@ -1,4 +1,4 @@
-//! Machines for the tests.
+//! Helpers that build snapshots for the tests.
 
 use std::io;
 
@@ -16,12 +16,12 @@ pub(crate) fn page(number: u64) -> [u8; PAGE] {
     bytes
 }
 
-/// Size of some pages in bytes.
+/// Converts a number of pages to bytes.
 pub(crate) fn pages_to_bytes(pages: u64) -> usize {
     usize::try_from(pages).unwrap() * PAGE
 }
 
-/// A small machine: two sections, and four pages, one of them with data.
+/// Builds the snapshot of a small machine with two sections and four pages, one of which has data.
 pub(crate) fn small_snapshot() -> Vec<u8> {
     let mut writer = Writer::new(Vec::new(), CONFIGURATION, None).unwrap();
     let cpu = Section::new("cpu", 3).with_instance(1).readable_since(2);
