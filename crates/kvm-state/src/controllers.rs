@@ -87,7 +87,7 @@ pub fn lapic_to_kvm(lapic: &LapicState, now: u64) -> Result<LapicRegisters, Fore
         page[CURRENT_COUNT] = u32::try_from(count).unwrap_or(u32::MAX);
         page[INITIAL_COUNT] = timer.initial_count;
     }
-    // An expired count stays 0, or KVM would fire the timer again.
+    // Leave the current count of an expired timer at 0. Otherwise KVM would fire the timer again.
     Ok(LapicRegisters {
         page,
         tsc_deadline: timer.tsc_deadline,
@@ -115,7 +115,7 @@ pub fn lapic_from_kvm(kvm: &LapicRegisters, around: &LapicSurroundings) -> Lapic
         esr_pending: 0,
         icr: u64::from(page[ICR + 1]) << 32 | u64::from(page[ICR]),
         lvt: std::array::from_fn(|index| page[LVT + index]),
-        timer: timer(kvm, around.now),
+        timer: timer_from_kvm(kvm, around.now),
         now: around.now,
         tsc_offset: around.tsc_offset,
         lint: [around.intr, false],
@@ -127,7 +127,7 @@ pub fn lapic_from_kvm(kvm: &LapicRegisters, around: &LapicSurroundings) -> Lapic
     }
 }
 
-fn timer(kvm: &LapicRegisters, now: u64) -> TimerState {
+fn timer_from_kvm(kvm: &LapicRegisters, now: u64) -> TimerState {
     let (initial_count, divide) = (kvm.page[INITIAL_COUNT], kvm.page[DIVIDE]);
     // KVM does not report whether an expired timer's interrupt was delivered. Fire it again: a
     // duplicate does less harm than a lost interrupt.

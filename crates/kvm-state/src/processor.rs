@@ -55,8 +55,8 @@ pub const MSRS: [u32; 38] = [
     0x26e,
     0x26f,
 ];
-/// The number of MSRs that are copied from `State::msrs`. The one remaining element there is the
-/// TSC offset.
+/// The number of MSRs that are copied from `State::msrs`. That array has one more element, the TSC
+/// offset.
 const IN_STATE: usize = 10;
 const MTRR_DEFAULT: usize = IN_STATE;
 const MTRRS: usize = MTRR_DEFAULT + 1;
@@ -132,7 +132,7 @@ pub fn to_kvm(saved: &SavedCpu, tsc: u64) -> Result<VcpuState, Foreign> {
         },
         msrs,
         tsc: tsc.wrapping_add(state[Msr::TscOffset]),
-        events: events(saved),
+        events: events_to_kvm(saved),
         halted: state.halted,
     })
 }
@@ -296,7 +296,7 @@ pub fn system(state: &State) -> kvm_sregs {
     }
 }
 
-fn events(saved: &SavedCpu) -> kvm_vcpu_events {
+fn events_to_kvm(saved: &SavedCpu) -> kvm_vcpu_events {
     let mut events = kvm_vcpu_events {
         flags: KVM_VCPUEVENT_VALID_SHADOW | KVM_VCPUEVENT_VALID_NMI_PENDING,
         ..kvm_vcpu_events::default()

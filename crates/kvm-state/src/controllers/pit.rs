@@ -6,9 +6,9 @@ use pc_devices::{I8254, I8254State};
 
 use crate::Foreign;
 
-/// Converts the PIT to KVM's format. A one-shot resumes with its remaining count, and a period
-/// restarts. An expired one-shot fires again: KVM starts every count that it loads, and omitting
-/// the channel would lose its mode.
+/// Converts the PIT to KVM's format. A one-shot count resumes with its remaining value, and a
+/// periodic count restarts its period. An expired one-shot fires again, because KVM starts every
+/// count that it loads, and omitting the channel would lose its mode.
 ///
 /// # Errors
 ///
@@ -90,7 +90,7 @@ pub fn pit_from_kvm(kvm: &kvm_pit_state2, clock: i64, now: u64) -> I8254State {
     at_present.advance(now);
     let mut state = at_present.state();
     for (index, channel) in (0..).zip(&kvm.channels) {
-        state.channels[usize::from(index)] = from_kvm(index, channel, clock);
+        state.channels[usize::from(index)] = channel_from_kvm(index, channel, clock);
     }
     state.port_61 = if state.channels[2].gate { GATE_2 } else { 0 };
     if kvm.flags & KVM_PIT_FLAGS_SPEAKER_DATA_ON != 0 {
@@ -99,8 +99,9 @@ pub fn pit_from_kvm(kvm: &kvm_pit_state2, clock: i64, now: u64) -> I8254State {
     state
 }
 
-/// Replays the guest's programming of a channel, then advances by the time since the load.
-fn from_kvm(index: u8, kvm: &kvm_pit_channel_state, clock: i64) -> ChannelState {
+/// Converts a channel from KVM's format. Replays the guest's programming on a new PIT, then
+/// advances it by the time since the count was loaded.
+fn channel_from_kvm(index: u8, kvm: &kvm_pit_channel_state, clock: i64) -> ChannelState {
     let mut timer = I8254::new();
     if index == 2 {
         timer.write(0x61, &[kvm.gate & 1]);

@@ -59,7 +59,7 @@ fn lapic_round_trips() {
 
 #[test]
 fn lapic_timer_keeps_remaining_count() {
-    // 1,000 counts of 8 ns each, of which 250 have passed.
+    // The timer starts at 1,000 counts of 8 ns each. After 2,000 ns, 250 counts have passed.
     let mut lapic = lapic(0xec, 1_000);
     lapic.advance(THEN + 2_000);
     let state = lapic.state();
@@ -121,7 +121,7 @@ fn ioapic_round_trips() {
     for (pin, entry) in [(2, 0x30), (11, 0x8031), (10, 0x1_8032)] {
         set(0x10 + 2 * pin, entry);
     }
-    // IRQ 0, 10 and 11.
+    // Raise IRQ 0, which is wired to pin 2, and IRQs 10 and 11.
     for pin in [2, 10, 11] {
         ioapic.set_line(pin, true);
     }
@@ -197,7 +197,7 @@ fn periodic_pit_phase_follows_load_time() {
 
 #[test]
 fn one_shot_pit_keeps_remaining_count() {
-    // 1,000 pulses of 88/105 us each, of which 105 have passed.
+    // Load a count of 1,000, and run for 88 us. That is 105 pulses of 88/105 us each.
     let timer = pit(&[(0x43, 0x30), (0x40, 0xe8), (0x40, 3)], 88_000);
     let kvm = pit_to_kvm(&timer.state()).unwrap();
     // The first pulse loads the count.
