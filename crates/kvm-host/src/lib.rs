@@ -21,9 +21,9 @@ pub use memory::{MemorySlots, Ram};
 pub use nic::E1000Function;
 pub use pci::{Doorbell, PciDevice, PciHostBridge};
 pub use slot::PciSlot;
-pub use vcpu_threads::VcpuThreads;
+pub use vcpu_threads::{VcpuHooks, VcpuThreads};
 #[cfg(feature = "virtio")]
-pub use virtio::VirtioFunction;
+pub use virtio::{VirtioFunction, VirtioMmioDevice};
 
 /// Why a VM cannot be built, or cannot continue.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -46,6 +46,12 @@ pub enum Error {
     /// The ACPI tables give this PCI device number no interrupt line.
     #[error("PCI slot {0} has no interrupt line: use slot 3, or one from 5 to 31")]
     Slot(u8),
+    /// The I/O APIC has no pin with this number.
+    #[error("the I/O APIC has no pin {0}: use one below 24")]
+    Pin(u8),
+    /// [`VcpuHooks::before_run`] has failed with this message.
+    #[error("cannot prepare a vCPU thread: {0}")]
+    Hook(String),
 }
 
 fn kvm_error_for_step<E: Into<kvm_ioctls::Error>>(step: &'static str) -> impl Fn(E) -> Error {

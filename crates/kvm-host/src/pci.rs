@@ -70,6 +70,9 @@ struct Plugged {
     device: Arc<dyn PciDevice>,
     /// The BARs that decode accesses.
     bars: [Option<Bar>; 6],
+    /// A write to configuration space that the bus has routed here. The writing thread takes it
+    /// before it unlocks the bus.
+    routed_write: Option<(u16, Vec<u8>)>,
 }
 
 impl PciHostBridge {
@@ -104,6 +107,7 @@ impl PciHostBridge {
             vm: Arc::clone(&self.vm),
             device,
             bars: [None; 6],
+            routed_write: None,
         };
         let bus = &mut lock(&self.state).1;
         bus.insert(bdf, Slot::Device(Box::new(plugged)))?;
@@ -144,6 +148,29 @@ impl PciHostBridge {
                     .then(|| (Arc::clone(&plugged.device), index, offset))
             })
         })
+    }
+
+    /// Writes a port of the configuration mechanism. A function may wait for its device, so it
+    /// receives the write without the lock, which the accesses to all other functions need.
+    fn write_mechanism(&self, port: u16, data: &[u8]) {
+        let mut state = lock(&self.state);
+        let (mechanism, bus) = &mut *state;
+        mechanism.write(bus, port, data);
+        let is_routed = |slot: &Slot| matches!(slot, Slot::Device(to) if to.routed_write.is_some());
+        let Some((bdf, _)) = bus.iter().find(|(_, slot)| is_routed(slot)) else {
+            return;
+        };
+        if let Some(Slot::Device(plugged)) = bus.function_mut(bdf)
+            && let Some((offset, data)) = plugged.routed_write.take()
+        {
+            let device = Arc::clone(&plugged.device);
+            drop(state);
+            device.write_config(offset, &data);
+            state = lock(&self.state);
+        }
+        if let Some(Slot::Device(plugged)) = state.1.function_mut(bdf) {
+            plugged.update_bars();
+        }
     }
 
     fn read(&self, is_io: bool, address: u64, data: &mut [u8]) {
@@ -212,10 +239,7 @@ impl Function for Slot {
     fn write_config(&mut self, offset: u16, data: &[u8]) {
         match self {
             Self::Bridge(space) => space.write(offset, data),
-            Self::Device(plugged) => {
-                plugged.device.write_config(offset, data);
-                plugged.update_bars();
-            }
+            Self::Device(plugged) => plugged.routed_write = Some((offset, data.to_vec())),
         }
     }
 }
@@ -235,8 +259,7 @@ impl DevicePio for PciHostBridge {
         if PCI_PORTS.contains(&port) {
             return self.write(true, port.into(), data);
         }
-        let (mechanism, bus) = &mut *lock(&self.state);
-        mechanism.write(bus, port, data);
+        self.write_mechanism(port, data);
     }
 }
 

@@ -1,8 +1,8 @@
 //! Sets up and runs one vCPU.
 
 use kvm_bindings::{
-    CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, KVM_MAX_CPUID_ENTRIES, KVMIO, kvm_cpuid_entry2,
-    kvm_dtable, kvm_interrupt, kvm_regs, kvm_run, kvm_segment, kvm_sregs,
+    CpuId, KVM_CPUID_FLAG_SIGNIFCANT_INDEX, KVM_MAX_CPUID_ENTRIES, KVMIO, Msrs, kvm_cpuid_entry2,
+    kvm_dtable, kvm_interrupt, kvm_msr_entry, kvm_regs, kvm_run, kvm_segment, kvm_sregs,
 };
 use kvm_ioctls::{Cap, Kvm, VcpuExit, VcpuFd, VmFd};
 use pc_platform::start::{DescriptorTable, Segment, StartState};
@@ -14,8 +14,15 @@ const ECX_TSC_DEADLINE: u32 = 1 << 24;
 const ECX_HYPERVISOR: u32 = 1 << 31;
 const EDX_HTT: u32 = 1 << 28;
 
-/// Creates `count` vCPUs with the host's features, after the irqchip. The first gets the state
-/// `start`; the guest starts the others.
+// Intel SDM volume 4, table 2-2, and volume 3, "IA32_MTRR_DEF_TYPE MSR".
+const IA32_MISC_ENABLE: u32 = 0x1a0;
+const FAST_STRINGS: u64 = 1 << 0;
+const IA32_MTRR_DEF_TYPE: u32 = 0x2ff;
+const MTRRS_ENABLED: u64 = 1 << 11;
+const WRITE_BACK: u64 = 6;
+
+/// Creates `count` vCPUs with the host's features and the [boot MSRs](set_boot_msrs), after the
+/// irqchip. The first gets the state `start`; the guest starts the others.
 ///
 /// # Errors
 ///
@@ -45,12 +52,49 @@ pub fn create_all(
         let vcpu = vcpu.map_err(kvm_error_for_step("create that many vCPUs"))?;
         vcpu.set_cpuid2(&with_topology(&cpuid, id, count))
             .map_err(kvm_error_for_step("set CPUID"))?;
+        set_boot_msrs(&vcpu).map_err(kvm_error_for_step("set the boot MSRs"))?;
         if id == 0 {
             set_start_state(&vcpu, start).map_err(kvm_error_for_step("set registers"))?;
         }
         Ok(vcpu)
     };
     (0..count).map(create).collect()
+}
+
+/// Sets the MSRs that firmware would set before it starts a kernel. Fast string operations are
+/// enabled, and the default memory type is write-back. With the reset values, Linux avoids
+/// `rep movsb`, and may disable its page attribute table.
+///
+/// # Errors
+///
+/// If KVM rejects an MSR.
+pub fn set_boot_msrs(vcpu: &VcpuFd) -> Result<(), kvm_ioctls::Error> {
+    let rejected = kvm_ioctls::Error::new(libc::EINVAL);
+    let entries = [IA32_MISC_ENABLE, IA32_MTRR_DEF_TYPE].map(|index| kvm_msr_entry {
+        index,
+        ..kvm_msr_entry::default()
+    });
+    let mut msrs = Msrs::from_entries(&entries).map_err(|_| rejected)?;
+    // The other bits of `IA32_MISC_ENABLE` describe the processor, and must stay.
+    let read = vcpu.get_msrs(&mut msrs)?;
+    msrs.as_mut_slice()[0].data |= FAST_STRINGS;
+    msrs.as_mut_slice()[1].data = MTRRS_ENABLED | WRITE_BACK;
+    let is_complete = read == entries.len() && vcpu.set_msrs(&msrs)? == entries.len();
+    is_complete.then_some(()).ok_or(rejected)
+}
+
+/// Tells the guest that the vCPU was paused, so that its watchdog does not report the pause as a
+/// soft lockup. Call this before the vCPU resumes, also after a restore. It does nothing if the
+/// guest has not enabled kvmclock, or if KVM lacks `KVM_KVMCLOCK_CTRL`.
+///
+/// # Errors
+///
+/// If the ioctl fails for another reason.
+pub fn announce_pause(vcpu: &VcpuFd) -> Result<(), kvm_ioctls::Error> {
+    match vcpu.kvmclock_ctrl() {
+        Err(error) if matches!(error.errno(), libc::EINVAL | libc::ENOTTY) => Ok(()),
+        result => result,
+    }
 }
 
 /// Loads the registers with which a kernel or firmware starts.

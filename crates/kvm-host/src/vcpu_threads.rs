@@ -1,6 +1,7 @@
 //! A thread for each vCPU, which handles its exits on a `vm-device` bus.
 
 use std::ffi::{c_int, c_void};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -16,6 +17,46 @@ use crate::{Error, SplitIrqchip, kvm_error_for_step, vcpu};
 /// The interval between repeated kicks. A thread that is about to enter `KVM_RUN` misses a signal.
 const KICK_INTERVAL: Duration = Duration::from_millis(1);
 
+/// A VMM's own code on the vCPU threads. `index` is the vCPU's position in the list that was passed
+/// to [`VcpuThreads::start_with_hooks`].
+pub trait VcpuHooks: Send + Sync {
+    /// Runs on each new thread before its first `KVM_RUN`, for example to install a seccomp filter
+    /// or to set the thread's affinity. Resuming creates new threads.
+    ///
+    /// # Errors
+    ///
+    /// An error ends the thread with [`Error::Hook`] before the guest has run on it.
+    fn before_run(&self, _index: usize, _vcpu: &mut VcpuFd) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Handles an exit other than port I/O, MMIO, an end of interrupt or a signal. The vCPU then
+    /// continues.
+    ///
+    /// # Errors
+    ///
+    /// An error ends the thread. The default returns [`Error::unhandled`] for every exit.
+    fn handle_exit(&self, _index: usize, exit: VcpuExit<'_>) -> Result<(), Error> {
+        Err(Error::unhandled(&exit))
+    }
+}
+
+struct NoHooks;
+
+impl VcpuHooks for NoHooks {}
+
+impl Error {
+    /// Returns the error for an exit that nothing handles: [`Shutdown`](Self::Shutdown) if the
+    /// guest has ended the vCPU, and otherwise [`Exit`](Self::Exit).
+    #[must_use]
+    pub fn unhandled(exit: &VcpuExit<'_>) -> Self {
+        match exit {
+            VcpuExit::Shutdown | VcpuExit::SystemEvent(..) => Self::Shutdown,
+            other => Self::Exit(format!("{other:?}")),
+        }
+    }
+}
+
 /// Running vCPUs. Dropping this stops them.
 #[derive(Debug)]
 pub struct VcpuThreads {
@@ -26,7 +67,8 @@ pub struct VcpuThreads {
 
 impl VcpuThreads {
     /// Starts or resumes the vCPUs. Addresses without a device read as ones, and ignore writes.
-    /// Installs a handler for `SIGRTMIN`.
+    /// Installs a handler for `SIGRTMIN`, and [tells the guest](vcpu::announce_pause) that it was
+    /// paused.
     ///
     /// # Errors
     ///
@@ -36,6 +78,20 @@ impl VcpuThreads {
         bus: &Arc<IoManager>,
         irqchip: &SplitIrqchip,
     ) -> Result<Self, Error> {
+        Self::start_with_hooks(vcpus, bus, irqchip, &(Arc::new(NoHooks) as _))
+    }
+
+    /// Like [`start`](Self::start), and calls `hooks` on each thread.
+    ///
+    /// # Errors
+    ///
+    /// As `start`.
+    pub fn start_with_hooks(
+        vcpus: Vec<VcpuFd>,
+        bus: &Arc<IoManager>,
+        irqchip: &SplitIrqchip,
+        hooks: &Arc<dyn VcpuHooks>,
+    ) -> Result<Self, Error> {
         register_signal_handler(SIGRTMIN(), ignore)
             .map_err(kvm_error_for_step("install the kick signal"))?;
         let mut running = Self {
@@ -44,11 +100,14 @@ impl VcpuThreads {
             irqchip: irqchip.clone(),
         };
         for (index, mut vcpu) in vcpus.into_iter().enumerate() {
-            let (bus, irqchip) = (Arc::clone(bus), irqchip.clone());
+            vcpu::announce_pause(&vcpu).map_err(kvm_error_for_step("announce a pause"))?;
+            let (bus, irqchip, hooks) = (Arc::clone(bus), irqchip.clone(), Arc::clone(hooks));
             let is_stopping = Arc::clone(&running.is_stopping);
             let thread = thread::Builder::new()
                 .name(format!("vcpu {index}"))
-                .spawn(move || run(&mut vcpu, &bus, &irqchip, &is_stopping).map(|()| vcpu));
+                .spawn(move || {
+                    run(index, &mut vcpu, &bus, &irqchip, &*hooks, &is_stopping).map(|()| vcpu)
+                });
             running
                 .threads
                 .push(thread.map_err(kvm_error_for_step("start a vCPU thread"))?);
@@ -99,14 +158,18 @@ impl Drop for VcpuThreads {
 }
 
 fn run(
+    index: usize,
     vcpu: &mut VcpuFd,
     bus: &IoManager,
     irqchip: &SplitIrqchip,
+    hooks: &dyn VcpuHooks,
     is_stopping: &AtomicBool,
 ) -> Result<(), Error> {
     // Unblock the kick signal. A VMM that uses a signalfd blocks signals, and this thread inherits
     // its mask.
     unblock_signal(SIGRTMIN()).expect("it is a signal");
+    let prepared = hooks.before_run(index, vcpu);
+    prepared.map_err(|error| Error::Hook(error.to_string()))?;
     loop {
         // When stopping, enter `KVM_RUN` once more with `immediate_exit`. That completes the
         // instruction of a pending I/O exit without running the guest any further.
@@ -143,8 +206,7 @@ fn run(
             }
             VcpuExit::IoapicEoi(vector) => irqchip.end_of_interrupt(vector),
             VcpuExit::Intr => {}
-            VcpuExit::Shutdown | VcpuExit::SystemEvent(..) => return Err(Error::Shutdown),
-            other => return Err(Error::Exit(format!("{other:?}"))),
+            other => hooks.handle_exit(index, other)?,
         }
     }
 }

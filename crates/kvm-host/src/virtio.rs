@@ -1,224 +1,300 @@
-//! A virtio device as a PCI function: kicks arrive by ioeventfd, and MSI-X interrupts leave by
-//! irqfd.
+//! Virtio devices whose host I/O delays no register access.
+//!
+//! One lock protects a device's registers, and it is never held while the device works. A thread
+//! borrows the device and one queue at a time from under that lock. Meanwhile a [`Proxy`] answers
+//! for the device, and defers what the driver asks of it.
 
-use std::fmt;
-use std::sync::{Arc, Mutex};
+mod memory;
+mod mmio;
+mod pci;
+mod proxy;
+mod ring;
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::task::{Wake, Waker};
 use std::time::{Duration, Instant};
 
-use pci_config::{Bar, Bdf, ConfigSpace, InterruptPin};
-use virtio_pci::VirtioPci;
-use virtio_pci::virtqueue::{ActiveConfig, ConfigError, GuestRing, Serve, VirtioDevice};
+use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues};
+use virtio_pci::virtqueue::transport::Transport;
+use virtio_pci::virtqueue::{ActiveConfig, ConfigError, Pending, Serve};
+use vm_memory::GuestMemory;
 use vmm_sys_util::eventfd::EventFd;
-use vtd::DmaMemory;
 
-use crate::slot::{PciSlot, nanoseconds_since};
-use crate::{Doorbell, Error, PciDevice, Ram, SplitIrqchip, lock};
+use crate::slot::nanoseconds_since;
+use crate::{Error, kvm_error_for_step, lock};
+use memory::PinningMemory;
+pub use mmio::VirtioMmioDevice;
+pub use pci::VirtioFunction;
+use proxy::{Proxy, Wait};
+use ring::{Backlog, OrderedRing};
 
-/// The maximum number of passes over the queues per poll. A request on one queue can give the
-/// device work for another. A device may also want a queue that has no buffers, so the passes are
-/// bounded.
-const PASSES_MAX: usize = 3;
+type MakeRing<M> = Box<dyn Fn(&ActiveConfig) -> Result<OrderedRing<M>, ConfigError> + Send>;
+type HostTransport<M> = Transport<OrderedRing<M>, MakeRing<M>>;
 
-/// The guest may remap a ring at any time, so each access to it is translated.
-type Ring = GuestRing<Arc<DmaMemory<Ram>>>;
-type MakeRing = Box<dyn Fn(&ActiveConfig) -> Result<Ring, ConfigError> + Send>;
+/// A transport with its connection to the interrupt controller.
+trait Registers {
+    /// The memory that the device addresses.
+    type Memory: GuestMemory;
 
-/// The virtio device `D` with its backend `B`, behind the IOMMU.
-///
-/// vCPUs only access registers. An I/O thread calls [`poll`](Self::poll), which does all DMA.
-pub struct VirtioFunction<D, B> {
-    state: Mutex<State<D, B>>,
-    slot: PciSlot,
-    dma: Arc<DmaMemory<Ram>>,
-    /// One for each queue; all signal the slot's eventfd.
-    doorbells: Vec<Doorbell>,
+    fn transport(&mut self) -> &mut HostTransport<Self::Memory>;
+
+    fn allows_dma(&self) -> bool;
+
+    fn deliver_interrupts(&mut self);
+}
+
+/// The device `D` and its backend `B` behind the registers `T`.
+struct Hosted<T: Registers, D, B> {
+    state: Mutex<State<T, D, B>>,
+    /// Notified when the device is put back.
+    returned: Condvar,
+    memory: Arc<T::Memory>,
+    event: Arc<PollEvent>,
     start: Instant,
 }
 
-struct State<D, B> {
-    config: ConfigSpace,
-    transport: VirtioPci<Ring, MakeRing>,
-    device: WithBackend<D, B>,
+struct State<T, D, B> {
+    registers: T,
+    proxy: Proxy<D, B>,
+    /// The number of threads that wait for `returned`, which otherwise needs no system call.
+    waiters: usize,
 }
 
-/// Passes the backend to writes of the device's configuration.
-struct WithBackend<D, B>(D, B);
+type Locked<'h, T, D, B> = MutexGuard<'h, State<T, D, B>>;
 
-impl<D: Serve<B>, B> VirtioFunction<D, B> {
-    /// Creates function 0 of device number `slot`, for [`PciHostBridge::insert`].
-    ///
-    /// [`PciHostBridge::insert`]: crate::PciHostBridge::insert
-    ///
-    /// # Errors
-    ///
-    /// If the slot has no interrupt line, or an eventfd cannot be created.
-    pub fn new(irqchip: &SplitIrqchip, slot: u8, device: D, backend: B) -> Result<Self, Error> {
-        let slot = PciSlot::new(irqchip, slot)?;
-        let dma = Arc::new(slot.dma_memory());
-        let rings = Arc::clone(&dma);
-        let make_ring: MakeRing = Box::new(move |queue| Ok(GuestRing::new(queue, rings.clone())));
-        let identity = device.identity();
-        let (transport, mut config) = VirtioPci::with_rings(identity, true, make_ring);
-        config.set_interrupt_pin(InterruptPin::A);
-        let doorbells = (0..identity.queues)
-            .map(|queue| slot.doorbell(0, transport.notify_offset(queue)))
-            .collect::<Result<_, _>>()?;
-        let state = Mutex::new(State {
-            config,
-            // Without ACCESS_PLATFORM, the driver would bypass the IOMMU.
-            transport: transport.translated(),
-            device: WithBackend(device, backend),
-        });
+/// The eventfd on which the I/O thread waits.
+struct PollEvent(EventFd);
+
+impl Wake for PollEvent {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        // This fails only if the count is at its maximum, and so already signalled.
+        let _ = self.0.write(1);
+    }
+}
+
+impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
+    fn new(
+        (mut device, backend): (D, B),
+        memory: T::Memory,
+        eventfd: &EventFd,
+        make_registers: impl FnOnce(MakeRing<T::Memory>) -> T,
+    ) -> Result<Self, Error>
+    where
+        T::Memory: Send + Sync + 'static,
+    {
+        let eventfd = eventfd.try_clone();
+        let event = Arc::new(PollEvent(
+            eventfd.map_err(kvm_error_for_step("duplicate an eventfd"))?,
+        ));
+        device.set_waker(Waker::from(Arc::clone(&event)));
+        let (memory, backlog) = (Arc::new(memory), Backlog::default());
+        let proxy = Proxy::new(device, backend, backlog.clone());
+        let rings = Arc::clone(&memory);
+        let registers = make_registers(Box::new(move |config| {
+            Ok(OrderedRing::new(config, rings.clone(), backlog.clone()))
+        }));
+        let state = State {
+            registers,
+            proxy,
+            waiters: 0,
+        };
         Ok(Self {
-            state,
-            slot,
-            dma,
-            doorbells,
+            state: Mutex::new(state),
+            returned: Condvar::new(),
+            memory,
+            event,
             start: Instant::now(),
         })
     }
 
-    /// An eventfd that becomes readable when [`poll`](Self::poll) should be called. Polling clears
-    /// it.
-    pub fn eventfd(&self) -> &EventFd {
-        self.slot.eventfd()
+    fn poll(&self) -> Option<Duration> {
+        // Clear the event first, so that a later signal causes another poll. This fails only if it
+        // was not signalled.
+        let _ = self.event.0.read();
+        let mut locked = lock(&self.state);
+        let state = &mut *locked;
+        // This starts a queue that the driver has enabled while its reset was pending.
+        state.registers.transport().poll_resets(&state.proxy);
+        let allows_dma = state.registers.allows_dma();
+        // Putting the device back also wakes a vCPU that waits for a reset.
+        let mut borrowed = self.borrow(locked);
+        if !allows_dma {
+            return None;
+        }
+        // An ioeventfd does not tell which queue was kicked.
+        let now = nanoseconds_since(self.start);
+        if serve_queues(&mut borrowed, u64::MAX, now) == Pending::More {
+            self.event.wake_by_ref();
+        }
+        let device = &mut borrowed.parts_mut().0;
+        let (has_changed, deadline) = (device.take_configuration_change(), device.next_deadline());
+        // The driver must read the new configuration after the interrupt, and not the copy.
+        drop(borrowed);
+        if has_changed {
+            self.access(|registers, _| registers.transport().configuration_changed());
+        }
+        let now = nanoseconds_since(self.start);
+        Some(Duration::from_nanos(deadline?.saturating_sub(now)))
     }
 
-    /// Serves the queues, and interrupts the guest. Also call this after an event of the backend,
-    /// and when the returned timeout expires.
-    pub fn poll(&self) -> Option<Duration> {
-        self.slot.clear_wake();
-        self.access(|state| {
-            if !state.config.is_bus_master() {
-                return None;
-            }
-            // Hold a DMA access guard, because a device may keep slices of guest memory during a
-            // request, for example for `preadv`.
-            let _access = self.dma.begin_access();
-            let (transport, WithBackend(device, backend)) =
-                (&mut state.transport, &mut state.device);
-            let now = nanoseconds_since(self.start);
-            let (mut due, mut has_progressed) = (u64::MAX, false);
-            for pass in 0..PASSES_MAX {
-                for index in (0..device.identity().queues).filter(|index| due >> index & 1 != 0) {
-                    if let Some(queue) = transport.queue(index) {
-                        let before = queue.counters().chains;
-                        let served = device.serve(index, queue, &*self.dma, backend, now);
-                        has_progressed |= queue.counters().chains != before;
-                        transport.after(index, served.ok());
-                    }
-                }
-                // Also track which queues the device wants. Discarding input pops no chain, but is
-                // progress if the device moves on to another queue.
-                let wanted = device.wants(backend);
-                has_progressed |= pass > 0 && wanted != due;
-                due = wanted;
-            }
-            // Schedule another poll if work remains, because the driver does not kick again for
-            // requests that are already in the ring.
-            if due != 0 && has_progressed {
-                self.slot.wake();
-            }
-            if device.take_configuration_change() {
-                transport.configuration_changed();
-            }
-            let deadline = device.next_deadline()?;
-            Some(Duration::from_nanos(deadline.saturating_sub(now)))
-        })
-    }
-
-    /// Calls `work` with the locked device and backend. If that gives the device work, call
-    /// [`poll`](Self::poll) afterwards.
-    pub fn with<T>(&self, work: impl FnOnce(&mut D, &mut B) -> T) -> T {
-        let WithBackend(device, backend) = &mut lock(&self.state).device;
+    fn with<U>(&self, work: impl FnOnce(&mut D, &mut B) -> U) -> U {
+        let mut borrowed = self.borrow(lock(&self.state));
+        let (device, backend) = borrowed.parts_mut();
         work(device, backend)
     }
 
     /// Runs a register access and then updates the interrupts, since any access can raise, unmask
     /// or acknowledge one.
-    fn access<T>(&self, work: impl FnOnce(&mut State<D, B>) -> T) -> T {
+    fn access<U>(&self, work: impl FnOnce(&mut T, &mut Proxy<D, B>) -> U) -> U {
         let state = &mut *lock(&self.state);
-        let result = work(state);
-        let State {
-            config, transport, ..
-        } = state;
-        let level = transport.interrupt(config, &mut |message| self.slot.send_msi(message));
-        config.set_interrupt_status(level);
-        self.slot.set_intx(config.intx());
+        let result = work(&mut state.registers, &mut state.proxy);
+        state.registers.deliver_interrupts();
         result
     }
 
     /// Runs a register write and then wakes the I/O thread. Any write can be a kick, enable bus
     /// mastering, or start a device that has pending input.
-    fn write(&self, work: impl FnOnce(&mut State<D, B>)) {
-        self.access(|state| {
-            work(state);
-            state.transport.take_kicked();
-        });
-        self.slot.wake();
+    fn write<U>(&self, work: impl Fn(&mut T, &mut Proxy<D, B>) -> U) -> U {
+        let mut locked = lock(&self.state);
+        let (result, wait) = loop {
+            let state = &mut *locked;
+            let result = work(&mut state.registers, &mut state.proxy);
+            state.registers.transport().take_kicked();
+            state.registers.deliver_interrupts();
+            match state.proxy.take_wait() {
+                Some(Wait::Repeat) => locked = self.wait(locked, |state| state.proxy.is_idle()),
+                wait => break (result, wait),
+            }
+        };
+        if let Some(Wait::Configure(offset, data)) = wait {
+            let mut borrowed = self.borrow(locked);
+            let (device, backend) = borrowed.parts_mut();
+            device.configure(offset, &data, backend);
+        } else if locked.proxy.is_idle() && locked.proxy.has_deferred() {
+            // No other thread has the device, so this one passes the reset on.
+            drop(self.borrow(locked));
+        } else {
+            drop(locked);
+        }
+        self.event.wake_by_ref();
+        result
+    }
+
+    /// Waits without the lock until `is_done`, which is checked whenever the device is put back.
+    fn wait<'h>(
+        &self,
+        mut state: Locked<'h, T, D, B>,
+        is_done: impl Fn(&mut State<T, D, B>) -> bool,
+    ) -> Locked<'h, T, D, B> {
+        state.waiters += 1;
+        let waited = self.returned.wait_while(state, |state| !is_done(state));
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        state.waiters -= 1;
+        state
+    }
+
+    /// Waits for the device, takes it, and brings it up to date.
+    fn borrow(&self, state: Locked<'_, T, D, B>) -> Borrowed<'_, T, D, B> {
+        let mut state = self.wait(state, |state| state.proxy.is_idle());
+        let parts = state.proxy.take_device();
+        let has_deferred = state.proxy.has_deferred();
+        drop(state);
+        let mut borrowed = Borrowed {
+            hosted: self,
+            parts,
+        };
+        if has_deferred {
+            drop(borrowed.apply_deferred());
+        }
+        borrowed
     }
 }
 
-impl<D: Serve<B> + Send, B: Send> PciDevice for VirtioFunction<D, B> {
-    fn bdf(&self) -> Bdf {
-        self.slot.bdf()
+/// The device and its backend while one thread uses them. Dropping this puts them back.
+struct Borrowed<'h, T: Registers, D: Serve<B>, B> {
+    hosted: &'h Hosted<T, D, B>,
+    /// This is `None` only while it is being dropped.
+    parts: Option<Box<(D, B)>>,
+}
+
+impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
+    fn parts(&self) -> &(D, B) {
+        self.parts.as_ref().expect("the device is borrowed")
     }
 
-    fn read_config(&self, offset: u16, data: &mut [u8]) {
-        self.access(|state| {
-            (state.transport).read_window(offset, &mut state.config, &mut state.device);
-            state.config.read(offset, data);
-        });
+    fn parts_mut(&mut self) -> &mut (D, B) {
+        self.parts.as_mut().expect("the device is borrowed")
     }
 
-    fn write_config(&self, offset: u16, data: &[u8]) {
-        self.write(|state| {
-            state.config.write(offset, data);
-            (state.transport).write_window(offset, &state.config, &mut state.device);
-        });
-    }
-
-    fn bar(&self, index: usize) -> Option<Bar> {
-        lock(&self.state).config.bar(index)
-    }
-
-    fn read_bar(&self, _: usize, offset: u64, data: &mut [u8]) {
-        self.access(|state| state.transport.read(offset, data, &mut state.device));
-    }
-
-    fn write_bar(&self, _: usize, offset: u64, data: &[u8]) {
-        self.write(|state| state.transport.write(offset, data, &mut state.device));
-    }
-
-    fn doorbells(&self) -> &[Doorbell] {
-        &self.doorbells
+    /// Passes the deferred operations to the device. Returns the lock, with none left.
+    fn apply_deferred(&mut self) -> Locked<'h, T, D, B> {
+        let hosted = self.hosted;
+        let mut state = lock(&hosted.state);
+        while state.proxy.has_deferred() {
+            let operations = state.proxy.take_deferred();
+            drop(state);
+            let (device, backend) = self.parts_mut();
+            for operation in operations {
+                operation.apply(device, backend);
+            }
+            state = lock(&hosted.state);
+            state.proxy.copy_from(device);
+        }
+        state
     }
 }
 
-impl<D: Serve<B>, B> VirtioDevice for WithBackend<D, B> {
-    fn offered(&self) -> u64 {
-        self.0.offered()
+impl<T: Registers, D: Serve<B>, B> Queues for Borrowed<'_, T, D, B> {
+    fn count(&self) -> u16 {
+        self.parts().0.identity().queues
     }
 
-    fn negotiate(&mut self, features: u64) -> bool {
-        self.0.negotiate(features)
+    fn wants(&self) -> u64 {
+        let (device, backend) = self.parts();
+        device.wants(backend)
     }
 
-    fn read_config(&self, offset: u64, data: &mut [u8]) {
-        self.0.read_config(offset, data);
+    fn next_deadline(&self) -> Option<u64> {
+        self.parts().0.next_deadline()
     }
 
-    fn write_config(&mut self, offset: u64, data: &[u8]) {
-        self.0.configure(offset, data, &mut self.1);
-    }
-
-    fn reset(&mut self) {
-        self.0.reset();
+    fn serve(&mut self, index: u16, now: u64) -> bool {
+        let hosted = self.hosted;
+        let mut state = self.apply_deferred();
+        let registers = &mut state.registers;
+        let allows_dma = registers.allows_dma();
+        let queue = allows_dma.then(|| registers.transport().take_queue(index));
+        drop(state);
+        let Some(mut queue) = queue.flatten() else {
+            return false;
+        };
+        let (device, backend) = self.parts_mut();
+        let memory = PinningMemory(&*hosted.memory);
+        let (served, has_progressed) = observe(&mut queue, |queue| {
+            device.serve(index, queue, &memory, backend, now)
+        });
+        hosted.access(|registers, proxy| {
+            // A request may have changed the configuration.
+            if has_progressed {
+                proxy.copy_from(device);
+            }
+            let transport = registers.transport();
+            transport.return_queue(index, queue, served.ok());
+        });
+        has_progressed
     }
 }
 
-impl<D, B> fmt::Debug for VirtioFunction<D, B> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("VirtioFunction").field(&self.slot).finish()
+impl<T: Registers, D: Serve<B>, B> Drop for Borrowed<'_, T, D, B> {
+    fn drop(&mut self) {
+        let mut state = self.apply_deferred();
+        state.proxy.put_device(self.parts.take());
+        if state.waiters > 0 {
+            self.hosted.returned.notify_all();
+        }
     }
 }

@@ -1,5 +1,8 @@
 //! Tests interrupt routes and doorbells on KVM.
 
+mod host_io;
+mod vcpus;
+
 use std::sync::{Arc, Mutex};
 
 use apic::{IoApic, IoApicVersion};
@@ -227,16 +230,28 @@ const QUEUE_SIZE: u16 = 64;
 
 /// Initializes the device as a driver does (virtio 1.3, 4.1.4.3), and returns the queues.
 fn start_driver(function: &impl PciDevice, queues: u64) -> Vec<ActiveConfig> {
-    let accepted = features::VERSION_1 | features::ACCESS_PLATFORM;
+    start_driver_with(function, queues, 0, 1 << 16)
+}
+
+/// Also accepts the `optional` features, and puts the rings at multiples of `base`.
+fn start_driver_with(
+    function: &impl PciDevice,
+    queues: u64,
+    optional: u64,
+    base: u64,
+) -> Vec<ActiveConfig> {
+    let accepted = features::VERSION_1 | features::ACCESS_PLATFORM | optional;
     let set = |offset, value: u64, length| {
         function.write_bar(0, offset, &value.to_le_bytes()[..length]);
     };
     function.write_config(4, &[6]); // Memory and bus mastering.
-    set(0x08, 1, 4);
-    set(0x0c, accepted >> 32, 4);
+    for half in 0..2 {
+        set(0x08, half, 4);
+        set(0x0c, accepted >> (32 * half), 4);
+    }
     set(0x14, 0xb, 1);
     let enable = |queue| {
-        let config = testing::config(accepted, QUEUE_SIZE, (queue + 1) << 16);
+        let config = testing::config(accepted, QUEUE_SIZE, (queue + 1) * base);
         set(0x16, queue, 2);
         set(0x18, QUEUE_SIZE.into(), 2);
         set(0x20, config.config().descriptors, 8);
