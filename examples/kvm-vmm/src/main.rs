@@ -1,13 +1,15 @@
-//! A VMM on KVM with a thread for each vCPU and one for I/O. An e1000 and a virtio disk are behind
-//! an IOMMU, which also remaps their interrupts.
+//! A VMM on KVM with a thread for each vCPU and for each device. An e1000 and a virtio disk are
+//! behind an IOMMU, which also remaps their interrupts.
 //!
 //! This file builds the VM, and pauses and resumes it.
 #![forbid(unsafe_code)]
 
 mod dirty_log;
+mod disk;
 mod io_thread;
 mod legacy;
 mod reflector;
+mod slow_flush;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -21,22 +23,19 @@ use e1000::{Compat, E1000, E1000Config};
 use guest_boot::kernel::{ElfEntry, Guest, KernelImage, Loader, ram_ranges};
 use guest_boot::layout::{IOAPIC, IOAPIC_ID};
 use guest_boot::{AcpiTables, PciRoot, StartState};
-use kvm_host::{
-    E1000Function, MemorySlots, PciHostBridge, Ram, SplitIrqchip, VcpuThreads, VirtioFunction, vcpu,
-};
+use kvm_host::{E1000Function, MemorySlots, PciHostBridge, Ram, SplitIrqchip, VcpuThreads, vcpu};
 use kvm_ioctls::{Kvm, VcpuFd, VmFd};
 use soft_kvm as _; // Emulates /dev/kvm on hosts without it.
-use virtio_blk::{BlkConfig, VirtioBlk};
 use vm_device::bus::{MmioAddress, MmioRange};
 use vm_device::device_manager::{IoManager, MmioManager};
 use vtd::dmar::Dmar;
 use vtd::{Capabilities, SourceId, Unit};
 
+use crate::disk::{Disk, Transport};
 use crate::io_thread::IoThread;
 use crate::legacy::LegacyDevices;
 use crate::reflector::Reflector;
-
-type Disk = VirtioFunction<VirtioBlk, DiskImage>;
+use crate::slow_flush::{FlushGate, GatedImage};
 
 /// A panic becomes a triple fault, which ends the VMM. There is no keyboard controller.
 const KERNEL_OPTIONS: &str = "console=ttyS0 quiet panic=-1 reboot=t intel_iommu=on iommu.strict=1 \
@@ -46,7 +45,6 @@ const IOAPIC_SOURCE: SourceId = SourceId::new(0xff, 0, 0);
 /// Three unused pages, which KVM needs on Intel processors.
 const TSS: usize = 0xfeff_d000;
 const NIC_SLOT: u8 = 3;
-const DISK_SLOT: u8 = 5;
 const MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 
 /// Boot Linux on KVM, and run it until it powers off.
@@ -59,6 +57,9 @@ struct Args {
     initrd: PathBuf,
     /// The image of /dev/vda, which the guest may write.
     disk: PathBuf,
+    /// How the guest reaches the disk.
+    #[arg(long, value_enum, default_value_t = Transport::Pci)]
+    disk_transport: Transport,
     /// Further options for the kernel's command line.
     #[arg(long, value_name = "OPTIONS", default_value = "")]
     append: String,
@@ -72,6 +73,10 @@ struct Args {
     /// Copy memory as a live migration does, and compare the copy, so many times.
     #[arg(long, value_name = "ROUNDS", default_value_t = 0)]
     check_dirty_log: u32,
+    /// Hold so many flushes of the disk for 3 s each, and then until the guest uses the network.
+    #[arg(long, value_name = "ROUNDS", default_value_t = 0)]
+    #[arg(conflicts_with = "check_dirty_log")]
+    check_slow_flush: u32,
     /// Fail after this many seconds.
     #[arg(long, value_name = "SECONDS")]
     timeout: Option<u32>,
@@ -84,14 +89,16 @@ struct Vm {
     bus: Arc<IoManager>,
     legacy: Arc<LegacyDevices>,
     nic: Arc<E1000Function>,
-    disk: Arc<Disk>,
+    disk: Disk,
+    flushes: Arc<FlushGate>,
     deadline: Option<Instant>,
 }
 
 /// The threads of a VM that is not paused.
 struct Running {
     vcpus: VcpuThreads,
-    io: IoThread,
+    nic: IoThread<Reflector>,
+    disk: IoThread<()>,
 }
 
 /// What the threads of a paused VM hand back.
@@ -123,10 +130,11 @@ fn run(args: &Args) -> Result<()> {
     if args.check_dirty_log > 0 {
         vm.legacy.type_line("checked")?;
     }
+    running = slow_flush::check(&vm, running, args.check_slow_flush)?;
     vm.run_until(running, || vm.legacy.is_powered_off())?
         .pause()?;
     vm.disk
-        .with(|_, image| image.flush())
+        .with(|_, image| image.image.flush())
         .context("cannot flush the disk image")?;
     let counters = vm.irqchip.iommu().with_unit(|unit, _| unit.counters());
     eprintln!(
@@ -155,14 +163,19 @@ impl Vm {
             compat: Compat::Qemu,
         });
         let nic = Arc::new(E1000Function::new(&irqchip, NIC_SLOT, adapter)?);
-        let image = DiskImage::open(&args.disk, Access::Write)?;
-        let device = VirtioBlk::new(BlkConfig::new(image.sectors()));
-        let disk = Arc::new(Disk::new(&irqchip, DISK_SLOT, device, image)?);
         let pci = Arc::new(PciHostBridge::new(vm.clone()));
         pci.insert(nic.clone())?;
-        pci.insert(disk.clone())?;
 
         let mut bus = IoManager::new();
+        let flushes = Arc::new(FlushGate::new(args.check_slow_flush == 0));
+        let image = GatedImage {
+            image: DiskImage::open(&args.disk, Access::Write)?,
+            gate: flushes.clone(),
+        };
+        let disk = match args.disk_transport {
+            Transport::Pci => Disk::on_pci(image, &irqchip, &pci)?,
+            Transport::Mmio => Disk::on_mmio(image, &irqchip, vm, &ram, &mut bus)?,
+        };
         let page = |address| MmioRange::new(MmioAddress(address), 0x1000);
         bus.register_mmio(page(IOAPIC)?, Arc::new(irqchip.clone()))?;
         bus.register_mmio(page(IOMMU)?, Arc::new(irqchip.iommu().clone()))?;
@@ -180,32 +193,40 @@ impl Vm {
             legacy,
             nic,
             disk,
+            flushes,
             deadline,
         })
     }
 
     fn resume(&self, (vcpus, network): Paused) -> Result<Running> {
-        let io = IoThread::start(self.nic.clone(), self.disk.clone(), network)?;
+        let (adapter, device) = (self.nic.clone(), self.disk.clone());
+        let nic = IoThread::start("nic", self.nic.eventfd(), network, move |network| {
+            Ok(adapter.poll(network).timeout)
+        })?;
+        let disk = IoThread::start("disk", self.disk.eventfd(), (), move |()| device.poll())?;
         let vcpus = VcpuThreads::start(vcpus, &self.bus, &self.irqchip)?;
-        Ok(Running { vcpus, io })
+        Ok(Running { vcpus, nic, disk })
     }
 
     /// Fails if the guest or a thread ends first.
     fn run_until(&self, running: Running, is_done: impl Fn() -> bool) -> Result<Running> {
         loop {
-            let has_ended =
-                running.vcpus.has_ended() || running.io.has_ended() || self.legacy.is_powered_off();
+            let has_ended = running.has_ended() || self.legacy.is_powered_off();
             self.legacy.check()?;
             if is_done() {
                 return Ok(running);
+            }
+            let is_late = self
+                .deadline
+                .is_some_and(|deadline| Instant::now() >= deadline);
+            if has_ended || is_late {
+                // A thread that waits for a flush could not be stopped.
+                self.flushes.open();
             }
             if has_ended {
                 running.pause()?;
                 anyhow::bail!("the guest powered off too early: see its output");
             }
-            let is_late = self
-                .deadline
-                .is_some_and(|deadline| Instant::now() >= deadline);
             ensure!(!is_late, "the guest timed out: raise --timeout");
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -213,17 +234,27 @@ impl Vm {
 }
 
 impl Running {
-    /// Afterwards nothing writes guest memory.
+    fn has_ended(&self) -> bool {
+        self.vcpus.has_ended() || self.nic.has_ended() || self.disk.has_ended()
+    }
+
+    /// Afterwards nothing writes guest memory. The vCPUs stop first, because one may be waiting
+    /// for the disk's thread.
     fn pause(self) -> Result<Paused> {
-        Ok((self.vcpus.stop()?, self.io.stop()?))
+        let vcpus = self.vcpus.stop()?;
+        self.disk.stop()?;
+        Ok((vcpus, self.nic.stop()?))
     }
 }
 
-/// The guest finds its vCPUs, the PCI bus and the IOMMU in the ACPI tables.
+/// The guest finds its vCPUs, the PCI bus, the IOMMU and an MMIO disk in the ACPI tables.
 fn load_linux(args: &Args, ram: &Ram, iommu: &Capabilities) -> Result<StartState> {
     let dmar = Dmar::single_unit(iommu, IOMMU, IOAPIC_ID, IOAPIC_SOURCE);
     let dmar = dmar.table(AcpiTables::OEM, AcpiTables::OEM_TABLE, 1);
-    let acpi = AcpiTables::new(args.cpus).with_pci(PciRoot::Shown);
+    let mut acpi = AcpiTables::new(args.cpus).with_pci(PciRoot::Shown);
+    if args.disk_transport == Transport::Mmio {
+        acpi = acpi.with_table(disk::mmio_table());
+    }
     let initrd = std::fs::read(&args.initrd).context("cannot read the initramfs")?;
     let guest = Guest {
         kernel: &KernelImage::read(&args.kernel)?,

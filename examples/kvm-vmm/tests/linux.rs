@@ -10,39 +10,67 @@ use test_support::require;
 const VMM: &str = env!("CARGO_BIN_EXE_kvm-vmm");
 const MIB: usize = 1 << 20;
 
-#[test]
-fn data_and_dirty_logs_are_intact_under_load() {
-    require!(program "apt-get");
+/// Boots with the disk on `transport`, and runs `script`. Returns the output and the disk's data.
+fn boot(transport: &str, script: &str, check: &str) -> (String, Vec<u8>) {
     let files = debian::obtain(Flavour::Full, Some(Net::E1000)).unwrap();
     let busybox = fs::read(&files.busybox).unwrap();
     // `stty` drains the console.
     let script = format!(
-        "sh -c {}; stty cs8; poweroff -f",
-        quoted(include_str!("load.sh"))
+        "transport=virtio-{transport} sh -c {}; stty cs8; poweroff -f",
+        quoted(script)
     );
+    let modules = ["e1000", &format!("virtio_{transport}"), "virtio_blk"];
     let initramfs = RamDisk::new(&busybox, Addressing::Manual)
-        .with_network(
-            &files
-                .modules(&["e1000", "virtio_pci", "virtio_blk"])
-                .unwrap(),
-        )
+        .with_network(&files.modules(&modules).unwrap())
         .with_commands(Some(&script))
         .build()
         .unwrap();
     let directory = tempfile::tempdir().unwrap();
     let [initrd, disk] = ["initrd", "disk"].map(|name| directory.path().join(name));
     fs::write(&initrd, initramfs).unwrap();
-    let data: Vec<u8> = (0_u32..).flat_map(u32::to_le_bytes).take(2 * MIB).collect();
-    fs::write(&disk, &data).unwrap();
+    fs::write(&disk, initial_data()).unwrap();
 
     let paths = [&files.kernel, &initrd, &disk].map(|path| path.to_str().unwrap());
-    let options = ["--check-dirty-log=20", "--timeout=900"];
+    let options = [check, "--disk-transport", transport, "--timeout=900"];
     let (code, printed) = run(VMM, &[&paths[..], &options].concat());
     println!("{printed}");
     assert_eq!(code, Some(0));
-    assert_eq!(printed.matches("the copy is equal").count(), 20);
     assert!(printed.contains("data intact") && printed.contains(" 0 faults"));
-    assert!(fs::read(disk).unwrap() == data[..MIB].repeat(2));
+    (printed, fs::read(disk).unwrap())
+}
+
+fn initial_data() -> Vec<u8> {
+    (0_u32..).flat_map(u32::to_le_bytes).take(2 * MIB).collect()
+}
+
+fn check_load(transport: &str, rounds: usize) {
+    let check = format!("--check-dirty-log={rounds}");
+    let (printed, data) = boot(transport, include_str!("load.sh"), &check);
+    assert_eq!(printed.matches("the copy is equal").count(), rounds);
+    assert!(data == initial_data()[..MIB].repeat(2));
+}
+
+#[test]
+fn data_and_dirty_logs_are_intact_under_load() {
+    require!(program "apt-get");
+    check_load("pci", 20);
+}
+
+#[test]
+fn data_and_dirty_logs_are_intact_over_virtio_mmio() {
+    require!(program "apt-get");
+    check_load("mmio", 3);
+}
+
+/// The VMM ends a flush only after the guest's probe, so a vCPU or a device that waits for the
+/// flush keeps the guest from finishing.
+#[test]
+#[ignore = "long test"]
+fn long_slow_flush_stops_no_vcpu_and_no_other_device() {
+    require!(program "apt-get");
+    let script = format!("rounds=10\n{}", include_str!("slow_flush.sh"));
+    let (printed, _) = boot("pci", &script, "--check-slow-flush=10");
+    assert_eq!(printed.matches("the guest ran during flush").count(), 10);
 }
 
 #[test]

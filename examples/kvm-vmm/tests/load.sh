@@ -1,13 +1,18 @@
 #!/bin/sh
 # Runs in the guest. Sends the first MiB of the disk through the network and writes it to the
 # second, while the interrupts move between the vCPUs, until the VMM types a line.
+# $transport is the driver of the disk's transport.
 set -eu
 ip address add 10.0.0.1/24 dev eth0
 until grep -q up /sys/class/net/eth0/operstate; do sleep 0.1; done
 grep -x DMA /sys/class/net/eth0/device/iommu_group/type
-grep -x DMA /sys/block/vda/device/../iommu_group/type
 nic=$(awk '/IR-IO-APIC.*eth0/ { print $1 + 0 }' /proc/interrupts)
-grep 'IR-PCI-MSI.*virtio0-req' /proc/interrupts
+driver=/sys/bus/virtio/drivers/virtio_blk
+readlink /sys/block/vda/device/../driver | grep "/${transport:?}$"
+if [ "$transport" = virtio-pci ]; then
+  grep -x DMA /sys/block/vda/device/../iommu_group/type
+  grep 'IR-PCI-MSI.*virtio0-req' /proc/interrupts
+fi
 
 read_disk() { dd if=/dev/vda bs=16k skip="$1" count=64 iflag=direct status=none; }
 expected=$(read_disk 0 | md5sum)
@@ -34,4 +39,9 @@ echo 0 > /sys/devices/system/cpu/cpu1/online
 [ "$(read_disk 64 | md5sum)" = "$expected" ]
 echo 1 > /sys/devices/system/cpu/cpu1/online
 awk '/eth0|virtio0-req/ { print; if (!$2 || !$3) exit 1 }' /proc/interrupts
+
+# Binding the driver again resets the device, and sets its queue up anew.
+echo virtio0 > $driver/unbind
+echo virtio0 > $driver/bind
+[ "$(read_disk 64 | md5sum)" = "$expected" ]
 echo "data intact after $round transfers"
