@@ -21,7 +21,9 @@ use std::fmt;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvm_host::vcpu::{inject_extint, set_start_state, with_topology};
+use kvm_host::vcpu::{
+    announce_pause, inject_extint, set_boot_msrs, set_start_state, with_topology,
+};
 use kvm_ioctls::{Kvm, VcpuFd, VmFd};
 use pc_board::{Board, Chipset};
 use x86_dbt::InterruptSource;
@@ -60,6 +62,8 @@ pub struct KvmEngine {
     /// Whether KVM may have a PIC interrupt queued. See
     /// [`may_have_queued_extint`](Self::may_have_queued_extint).
     is_extint_queued: bool,
+    /// When the only vCPU last ran.
+    last_run: Option<Instant>,
     /// The vCPU executed HLT and waits for the user-space irqchip.
     halted: bool,
     /// Present if the VM supports snapshots.
@@ -137,6 +141,7 @@ impl KvmEngine {
         let cpuid = model::supported_cpuid(&kvm, chipset, controllers)?;
         vcpu.set_cpuid2(&cpuid)
             .map_err(kvm_error_for_step("set CPUID"))?;
+        set_boot_msrs(&vcpu).map_err(kvm_error_for_step("set the boot MSRs"))?;
         set_start_state(&vcpu, start).map_err(kvm_error_for_step("set registers"))?;
         Ok(Self {
             others: None,
@@ -146,6 +151,7 @@ impl KvmEngine {
             started: (0, Instant::now()),
             irqchip,
             is_extint_queued: false,
+            last_run: None,
             halted: false,
             portable: None,
             clusters: None,
@@ -210,6 +216,7 @@ impl KvmEngine {
             let vcpu = engine.vm.create_vcpu(number.into());
             let vcpu = vcpu.map_err(kvm_error_for_step("create a vCPU"))?;
             set_cpuid(&vcpu, number)?;
+            set_boot_msrs(&vcpu).map_err(kvm_error_for_step("set the boot MSRs"))?;
             others.push(vcpu);
         }
         engine.others = Some(VcpuThreads::start(others)?);
@@ -244,9 +251,11 @@ impl KvmEngine {
             self.others = Some(others);
             return stop;
         }
+        announce_if_paused(&self.vcpu, self.last_run)?;
         // Kick the vCPU periodically to service timers and input.
         let _ticker = Ticker::start(TICK).map_err(EngineError::Signal)?;
         loop {
+            self.last_run = Some(Instant::now());
             board.skip_idle_to(self.now());
             if let Some(outcome) = board.outcome() {
                 return Ok(Stop::Outcome(outcome));
@@ -374,6 +383,15 @@ fn current_guest_ns((ns, at): (u64, Instant)) -> u64 {
 
 fn saturating_nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// Tells the guest if its vCPU has not run for a second, or not in this process. Announcing the gap
+/// between any two runs would hide real lockups.
+fn announce_if_paused(vcpu: &VcpuFd, last_run: Option<Instant>) -> Result<(), EngineError> {
+    if last_run.is_none_or(|at| at.elapsed() >= Duration::from_secs(1)) {
+        announce_pause(vcpu).map_err(kvm_error_for_step("announce a pause"))?;
+    }
+    Ok(())
 }
 
 const TICK: Duration = Duration::from_millis(4);

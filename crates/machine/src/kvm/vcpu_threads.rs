@@ -3,6 +3,7 @@
 //!
 //! No vCPU is in guest mode between runs.
 
+use std::cell::Cell;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -15,7 +16,7 @@ use pc_board::Board;
 use vmm_sys_util::signal::{Killable, SIGRTMIN};
 
 use super::ticker::{SignalTarget, install_kick_handler};
-use super::{KvmEngine, TICK, current_guest_ns, kvm_error_for_step};
+use super::{KvmEngine, TICK, announce_if_paused, current_guest_ns, kvm_error_for_step};
 use crate::stop::{EngineError, Stop};
 use x86_dbt::{Mmio, PortIo};
 
@@ -146,6 +147,7 @@ impl VcpuThreads {
                 barrier: Arc::clone(&barrier),
                 requests: requests.clone(),
                 responses,
+                last_run: Cell::new(None),
             };
             (response, channel)
         };
@@ -278,12 +280,20 @@ struct VcpuChannel {
     barrier: Arc<PauseBarrier>,
     requests: Sender<(usize, ExitRequest)>,
     responses: Receiver<Vec<u8>>,
+    /// When the vCPU last left the guest.
+    last_run: Cell<Option<Instant>>,
 }
 
 impl VcpuChannel {
     fn run_vcpu(&self, vcpu: &mut VcpuFd) {
         while self.inject(vcpu) && self.barrier.try_enter_guest(self.outlives_run) {
+            if let Err(error) = announce_if_paused(vcpu, self.last_run.get()) {
+                self.barrier.leave_guest();
+                self.request_vm_stop(Err(error));
+                return;
+            }
             let exit = run(vcpu);
+            self.last_run.set(Some(Instant::now()));
             self.barrier.leave_guest();
             let is_handled = match exit {
                 Ok((VcpuExit::IoIn(port, data), size)) => {
