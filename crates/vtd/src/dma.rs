@@ -276,26 +276,23 @@ impl<M: GuestMemory> GuestMemory for DmaMemory<M> {
     ) -> GuestMemoryResult<impl GuestMemorySliceIterator<'a, BS<'a, Self::Bitmap>>> {
         // Register the access before the TLB lookup. A concurrent invalidation then either waits
         // for the access, or has already flushed the entry.
-        let in_flight = &self.requester.in_flight;
-        let ticket = in_flight.begin(thread_slot(), base.0, length as u64, access.has_write());
+        let (in_flight, kind) = (&self.requester.in_flight, access_kind(access));
+        let ticket = in_flight.begin(thread_slot(), base.0, length as u64, kind.writes());
         let guard = AccessGuard { dma: self, ticket };
-        let kind = access_kind(access);
         let (address, bytes) = match self.requester.tlb.lookup(base.0, kind) {
             Some((address, contiguous)) if length as u64 <= contiguous => (address, length),
             _ => self.first_extent(IovaRange { base, length }, kind, true)?,
         };
+        let memory = self.memory();
         // Translate later extents again on demand, to avoid allocating a list of them.
         let next_extent = move |left: usize| {
             let base = GuestAddress(base.0 + (length - left) as u64);
             let (address, bytes) =
                 self.first_extent(IovaRange { base, length: left }, kind, false)?;
-            self.memory()
-                .get_slices(GuestAddress(address), bytes, access)
+            memory.get_slices(GuestAddress(address), bytes, access)
         };
         Ok(Slices {
-            extent: self
-                .memory()
-                .get_slices(GuestAddress(address), bytes, access)?,
+            extent: memory.get_slices(GuestAddress(address), bytes, access)?,
             next_extent,
             left: length,
             _guard: guard,

@@ -93,6 +93,8 @@ pub(crate) struct Requesters {
     /// Whether a `SharedUnit` owns this unit. New and cloned units have the flag clear, which lets
     /// `SharedUnit` detect that its unit was replaced.
     pub(crate) is_shared: bool,
+    /// Whether any requester may be draining. This keeps register accesses cheap.
+    is_draining: bool,
     /// Whether pins must be compared with the tables.
     has_suspects: bool,
     /// What the last register write has left of `COMPARISON_STEPS_MAX`.
@@ -142,7 +144,15 @@ impl Requesters {
     }
 
     /// Invalidates the addresses `range` in `scope`, and starts to drain the accesses to them.
+    #[inline]
     pub(crate) fn invalidate(&mut self, scope: Scope, range: &Range<u64>) {
+        // A unit that is not shared has no requesters.
+        if !self.attached.is_empty() {
+            self.invalidate_attached(scope, range);
+        }
+    }
+
+    fn invalidate_attached(&mut self, scope: Scope, range: &Range<u64>) {
         for attached in self.attached.values_mut() {
             let Some(range) = attached.footprint.invalidate(scope, range) else {
                 continue;
@@ -151,7 +161,7 @@ impl Requesters {
             requester.tlb.invalidate(&range);
             requester.in_flight.await_range(&range);
             self.has_suspects |= requester.pins().suspect(&range);
-            attached.is_draining = true;
+            (attached.is_draining, self.is_draining) = (true, true);
         }
     }
 
@@ -163,17 +173,21 @@ impl Requesters {
         }
     }
 
+    #[inline]
     pub(crate) fn renew_comparison_budget(&mut self) {
         self.comparison_steps = COMPARISON_STEPS_MAX;
     }
 
     /// Returns whether every access that may use an invalidated translation has ended.
+    #[inline]
     pub(crate) fn poll_drained(&mut self) -> bool {
-        let mut is_drained = true;
-        for attached in self.attached.values_mut() {
-            is_drained &= attached.poll_drained();
+        if self.is_draining {
+            self.is_draining = !self
+                .attached
+                .values_mut()
+                .all(AttachedRequester::poll_drained);
         }
-        is_drained
+        !self.is_draining
     }
 }
 
