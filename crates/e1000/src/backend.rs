@@ -136,6 +136,7 @@ impl E1000 {
             backend.pop();
             received += 1;
         }
+        self.has_rx_backlog = rx_blocked || received == RX_BUDGET;
         // Receiving may have freed space in a blocked backend without causing an event, so ask to
         // be polled again.
         let has_work = received == RX_BUDGET || tx_blocked && received > 0;

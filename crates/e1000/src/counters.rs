@@ -35,7 +35,8 @@ pub struct E1000Counters {
 /// Number of guest errors, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GuestErrors {
-    /// Number of times that a head pointer was outside its ring.
+    /// Number of times that a head pointer was outside its ring, or that the driver overran or
+    /// changed the transmit ring while descriptors were waiting.
     pub bad_rings: u64,
     /// Failed DMA accesses to descriptors or buffers.
     pub faults: u64,

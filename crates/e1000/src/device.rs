@@ -80,6 +80,8 @@ pub struct E1000 {
     pub(crate) blocked: Option<BlockedPacket>,
     /// Whether the transmit ring needs processing: TDT was written, or the backend was busy.
     pub(crate) kicked: bool,
+    /// Whether the last poll left frames in the backend. The backend is not saved, nor is this.
+    pub(crate) has_rx_backlog: bool,
     cable: bool,
     io_address: u32,
     pub(crate) now: u64,
@@ -118,6 +120,7 @@ impl E1000 {
             loopback_queue: VecDeque::new(),
             blocked: None,
             kicked: false,
+            has_rx_backlog: false,
             cable: true,
             io_address: 0,
             now: 0,
@@ -155,6 +158,7 @@ impl E1000 {
         self.loopback_queue.clear();
         self.blocked = None;
         self.kicked = false;
+        self.has_rx_backlog = false;
         self.update_link_status();
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct Delay {
     pub(crate) absolute: u32,
 }
 
-/// Selects the receive or the transmit delay timers.
+/// Selects the ring and the delay timers for receiving or for transmitting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
     Receive,

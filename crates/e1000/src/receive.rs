@@ -166,6 +166,9 @@ impl E1000 {
         }
         let (offset, is_intact) = (progress.offset, progress.is_intact);
         self.set_register(RDH, ring.head);
+        if first == ring.tail {
+            self.set_ring_full(Direction::Receive, false);
+        }
         // Only with `Compat::Qemu` can a frame use the entire ring or start outside it. QEMU
         // reports an overrun in that case, and drivers with a one-descriptor ring rely on this.
         let has_wrapped = ring.head == first || first >= ring.size;
@@ -340,9 +343,24 @@ impl E1000 {
         sizes[(control >> RCTL_BSIZE_SHIFT & 0b11) as usize]
     }
 
+    /// Counts the descriptors that a write of `tail` to RDT adds while a frame waits for a poll.
+    /// QEMU would have used the first of them at once, so its head would have moved on.
+    #[inline]
+    pub(crate) fn count_rx_descriptors(&mut self, tail: u32) {
+        let was_full = self.is_ring_full(Direction::Receive);
+        if (self.has_rx_backlog || was_full) && self.is_qemu() && tail != self.register(RDT) {
+            let ring = self.rx_ring();
+            let is_full = ring.owned_after(was_full, tail) == Some(ring.size);
+            self.set_ring_full(Direction::Receive, is_full && self.is_receiver_enabled());
+        }
+    }
+
     fn free_descriptors(&self, ring: &Ring) -> usize {
         if self.is_qemu() {
-            return ring.available_in_qemu() as usize;
+            return match ring.available_in_qemu() {
+                0 if self.is_ring_full(Direction::Receive) => ring.size as usize,
+                available => available as usize,
+            };
         }
         // If the tail is outside the ring, the head can never reach it. Report no free descriptors,
         // so that unread frames are not overwritten.

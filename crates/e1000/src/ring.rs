@@ -2,7 +2,12 @@
 
 use crate::descriptor::DESCRIPTOR_LENGTH;
 use crate::device::E1000;
+use crate::interrupts::Direction;
 use crate::registers::*;
+
+/// The register slot that tells which rings the adapter owns completely, although their head equals
+/// their tail. The saved state has no field for this, and the mask of IMS is stored elsewhere.
+const FULL_RINGS_SLOT: u32 = IMS;
 
 /// A copy of a ring's registers. The guest may have set the indices beyond `size`.
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +47,20 @@ impl Ring {
         }
     }
 
+    /// Returns the number of descriptors that the adapter owns once the tail has advanced to
+    /// `tail`. Unlike [`available`](Self::available), this reaches or exceeds `size` if the tail
+    /// catches up with the head. `is_full` tells whether it had done so before.
+    #[inline]
+    pub(crate) fn owned_after(&self, is_full: bool, tail: u32) -> Option<u32> {
+        let added = Self {
+            head: self.tail,
+            tail,
+            ..*self
+        };
+        let owned = if is_full { self.size } else { self.available() };
+        (self.head.max(self.tail).max(tail) < self.size).then(|| owned + added.available())
+    }
+
     /// Returns the address of the descriptor at the head, and advances the head.
     #[inline]
     pub(crate) fn pop(&mut self) -> u64 {
@@ -56,6 +75,21 @@ impl Ring {
 }
 
 impl E1000 {
+    /// Returns whether a burst has filled a ring before the adapter could process any of it. QEMU
+    /// works during each register write, so its drivers need not leave a descriptor free.
+    #[inline]
+    pub(crate) fn is_ring_full(&self, direction: Direction) -> bool {
+        self.register(FULL_RINGS_SLOT) & 1 << direction as u32 != 0
+    }
+
+    pub(crate) fn set_ring_full(&mut self, direction: Direction, is_full: bool) {
+        let others = self.register(FULL_RINGS_SLOT) & !(1 << direction as u32);
+        self.set_register(
+            FULL_RINGS_SLOT,
+            others | u32::from(is_full) << direction as u32,
+        );
+    }
+
     #[inline]
     pub(crate) fn rx_ring(&self) -> Ring {
         self.ring([RDBAL, RDBAH, RDLEN, RDH, RDT])

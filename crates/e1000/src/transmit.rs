@@ -95,6 +95,64 @@ impl E1000 {
         }
     }
 
+    /// Counts the descriptors that a write of `tail` to TDT adds to those that wait for a poll.
+    #[inline]
+    pub(crate) fn count_tx_descriptors(&mut self, tail: u32) {
+        let was_full = self.is_ring_full(Direction::Transmit);
+        if !self.kicked && !was_full {
+            return;
+        }
+        let ring = self.tx_ring();
+        let is_enabled = self.register(TCTL) & TCTL_EN != 0;
+        match ring.owned_after(was_full, tail) {
+            _ if tail == ring.tail => {}
+            Some(owned) if is_enabled && owned >= ring.size => self.fill_tx_ring(tail, owned),
+            _ if was_full => self.set_ring_full(Direction::Transmit, false),
+            _ => {}
+        }
+    }
+
+    /// Handles a tail that has reached or passed the head, with `owned` descriptors waiting.
+    #[cold]
+    fn fill_tx_ring(&mut self, tail: u32, owned: u32) {
+        let has_passed = tail != self.register(TDH);
+        if has_passed || !self.is_qemu() {
+            log::debug!("TDT has overrun TDH, with {owned} descriptors waiting");
+            self.errors.bad_rings += 1;
+        }
+        if !self.is_qemu() {
+            return;
+        }
+        self.set_ring_full(Direction::Transmit, true);
+        if has_passed {
+            // The driver has overwritten the oldest descriptors, so the rest begin at the tail.
+            self.set_register(TDH, tail);
+            self.blocked = None;
+            self.transmitter.clear_packet();
+        }
+    }
+
+    /// Forgets the waiting descriptors before the driver changes TDH or moves the ring. QEMU would
+    /// have finished with them, and does not look at the new ring before the next kick. A pass
+    /// that a busy backend has interrupted continues on the new ring.
+    pub(crate) fn abandon_tx_descriptors(&mut self, is_changed: bool) {
+        let was_full = self.is_ring_full(Direction::Transmit);
+        let is_waiting_for_poll = is_changed && self.blocked.is_none();
+        if !self.is_qemu() || !is_waiting_for_poll && !was_full {
+            return;
+        }
+        self.set_ring_full(Direction::Transmit, false);
+        let was_kicked = std::mem::take(&mut self.kicked) && self.register(TCTL) & TCTL_EN != 0;
+        if was_kicked {
+            self.interrupts.raise(ICR_TXQE);
+        }
+        if was_full || was_kicked && self.tx_ring().available() > 0 {
+            log::debug!("the transmit ring was changed while descriptors were waiting");
+            self.errors.bad_rings += 1;
+        }
+        self.cancel_blocked_packet();
+    }
+
     /// Discards the gathered data of a blocked packet, after the driver has rewritten TDH.
     pub(crate) fn cancel_blocked_packet(&mut self) {
         if self.blocked.take().is_some() {
@@ -113,6 +171,11 @@ impl E1000 {
         } else {
             ring.available()
         };
+        let is_full = count == 0 && self.is_ring_full(Direction::Transmit);
+        if is_full {
+            count = ring.size;
+            self.set_ring_full(Direction::Transmit, false);
+        }
         if count == 0 && ring.head != ring.tail && ring.size != 0 {
             log::debug!("TDH is outside of the ring: {ring:?}");
             self.errors.bad_rings += 1;
@@ -124,6 +187,7 @@ impl E1000 {
         for done in 0..count {
             if self.process_descriptor(&dma, ring.pop(), send).is_err() {
                 self.blocked.get_or_insert_default().descriptors_left = count - done;
+                self.set_ring_full(Direction::Transmit, is_full && done == 0);
                 return Err(Busy);
             }
             self.blocked = None;

@@ -1,6 +1,7 @@
 //! Builds all integration tests as one binary, so that shared code is compiled only once.
 
 mod backend;
+mod bursts;
 mod common;
 mod compat;
 mod descriptor;

@@ -1,9 +1,10 @@
 //! Tests of driver behaviour that violates the manual but works under QEMU. `qemu_oracle` confirms
 //! the expected values.
 
-use crate::common::{EOP, Machine, RING_SIZE, RS, frame, legacy};
+use crate::common::{EOP, Machine, RING_SIZE, RS, TX_RING, frame, legacy};
 use e1000::descriptor::{STATUS_DD, STATUS_EOP};
 use e1000::registers::*;
+use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, E1000, RxOutcome};
 
 /// Checks that `driver` succeeds with `Compat::Qemu` and fails with `Compat::Datasheet`.
@@ -93,8 +94,10 @@ fn tail_may_be_written_with_a_short_store() {
     for width in [1, 2] {
         assert_requires_qemu_compat(|machine| {
             let buffer = machine.write_buffer(&frame(64));
-            machine.submit(&[legacy(buffer, 64, EOP)]);
-            machine.set(TDT, 0);
+            let written = machine
+                .memory
+                .write_obj(legacy(buffer, 64, EOP), GuestAddress(TX_RING));
+            written.unwrap();
             machine.nic.write(TDT.into(), &[1, 0][..width]);
             machine.process();
             machine.sent == [frame(64)]

@@ -169,15 +169,44 @@ impl E1000 {
                 let left = self.register(WUS) & !value;
                 self.set_register(WUS, left);
             }
-            _ => self.store(register, value),
-        }
-        match register {
             // DMA is deferred to the next poll, so that a register write never re-enters the
             // device.
-            TDT | TCTL => self.kick(),
-            TDH => self.cancel_blocked_packet(),
+            TCTL => {
+                self.store(TCTL, value);
+                self.kick();
+            }
+            TDT => {
+                let tail = value & self.writable(TDT);
+                self.count_tx_descriptors(tail);
+                self.set_register(TDT, tail);
+                self.kick();
+            }
+            RDT => {
+                let tail = value & self.writable(RDT);
+                self.count_rx_descriptors(tail);
+                self.set_register(RDT, tail);
+            }
+            TDH | TDLEN | TDBAL | TDBAH | RDH | RDLEN => self.write_ring(register, value),
+            _ => self.store(register, value),
+        }
+    }
+
+    /// Writes a register that invalidates the count of a ring's descriptors.
+    fn write_ring(&mut self, register: u32, value: u32) {
+        let is_changed = (self.register(register) ^ value) & self.writable(register) != 0;
+        match register {
+            TDH => {
+                self.abandon_tx_descriptors(is_changed);
+                self.cancel_blocked_packet();
+            }
+            RDH | RDLEN => {
+                self.set_ring_full(Direction::Receive, false);
+                self.has_rx_backlog = false;
+            }
+            _ if is_changed => self.abandon_tx_descriptors(true),
             _ => {}
         }
+        self.store(register, value);
     }
 
     pub(super) fn writable(&self, register: u32) -> u32 {
