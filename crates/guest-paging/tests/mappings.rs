@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use guest_paging::x86::{
     Access, AccessKind, Context, PageSize, Pdptes, Privilege, Processor, Registers, Vendor,
-    mappings, probe,
+    distinct_mappings, mappings, probe,
 };
 use guest_paging::{Exchange, Gpa, Gva, PinnedMemory, TableMemory, Unbacked};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -121,6 +121,54 @@ fn mapping_list_matches_per_page_walks() {
         listed.collect::<Vec<_>>(),
         expected_from_walks.collect::<Vec<_>>()
     );
+}
+
+/// Each entry of the three upper tables points to the next table, which maps 2^36 pages.
+#[test]
+fn aliased_tables_are_listed_once_for_each_set_of_permissions() {
+    let aliases = (0x1000..0x4000)
+        .step_by(8)
+        .map(|at| (at, (at & !0xfff) + 0x1007));
+    let others = [(0x1ff8, 0x2005), (0x4000, 0x8007), (0x4008, 0x9007)];
+    let memory = memory(&aliases.chain(others).collect::<Vec<_>>());
+    let memory = CountingMemory(PinnedMemory::new(&memory).unwrap(), Cell::default());
+    let context = Context::new(&PROCESSOR, &LONG);
+    let list = |range| {
+        let pages = distinct_mappings(&memory, &context, range).take(10);
+        pages.map(|page| page.gva.0).collect::<Vec<_>>()
+    };
+    let read_only = 0xffff_ff80_0000_0000;
+    assert_eq!(
+        list(0..=u64::MAX),
+        [0, 0x1000, read_only, read_only + 0x1000]
+    );
+    assert!(memory.1.get() < 7 * 512 * 5, "{} loads", memory.1.get());
+    // The first use of the page table lacks the frame 0x8000, so the second is listed too.
+    assert_eq!(list(0x1000..=1 << 40), [0x1000, 0x20_0000, 0x20_1000]);
+}
+
+#[test]
+fn aliased_tables_are_skipped_with_32_bit_addresses() {
+    let legacy = Registers {
+        cr4: 0,
+        efer: 0,
+        ..LONG
+    };
+    let pae = Registers {
+        efer: 0,
+        pdptes: Pdptes::Latched([0x1001; 4]),
+        ..LONG
+    };
+    let memory = memory(&[(0x1000, 0x2007), (0x1008, 0x2007), (0x2000, 0x8007)]);
+    let memory = PinnedMemory::new(&memory).unwrap();
+    for (registers, all) in [(legacy, 2), (pae, 8)] {
+        let context = Context::new(&PROCESSOR, &registers);
+        assert_eq!(mappings(&memory, &context, 0..=u64::MAX).count(), all);
+        assert_eq!(
+            distinct_mappings(&memory, &context, 0..=u64::MAX).count(),
+            1
+        );
+    }
 }
 
 /// QEMU 7.2's TCG sets bit 5 in the PDPTEs that it uses.

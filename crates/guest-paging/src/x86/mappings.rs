@@ -1,5 +1,6 @@
 //! Enumerates the mapped pages of an address space.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use super::{Access, AccessKind, Context, PageSize, PagingMode, Privilege, Translation};
@@ -17,6 +18,9 @@ pub struct Mapping {
 
 /// Lists the mapped pages that overlap `range` in ascending order, without writing to memory.
 /// Unmapped ranges are skipped with one walk per missing table or page.
+///
+/// A table that several entries point to is listed for each of them, so four tables can yield 2^36
+/// pages. Use [`distinct_mappings`] for the whole address space of an unknown guest.
 ///
 /// Protection keys are ignored. A table that is not backed by memory is treated as empty.
 ///
@@ -71,6 +75,55 @@ pub fn mappings<M: TableMemory>(
     context: &Context,
     range: RangeInclusive<u64>,
 ) -> impl Iterator<Item = Mapping> {
+    list(memory, context, range, |_, _| None)
+}
+
+/// Like [`mappings`], but skips aliased tables, so the work is proportional to the number of tables.
+///
+/// A table is listed only at its lowest address, unless it is also used at another level or
+/// inherits other permissions. Every combination of frame, size and permissions that `mappings`
+/// yields therefore still appears.
+pub fn distinct_mappings<M: TableMemory>(
+    memory: M,
+    context: &Context,
+    range: RangeInclusive<u64>,
+) -> impl Iterator<Item = Mapping> {
+    const WRITABLE_AND_USER: u64 = 0b110;
+    const EXECUTE_DISABLE: u64 = 1 << 63;
+    let (mode, first) = (context.mode(), *range.start());
+    let root_level = match mode {
+        PagingMode::Off | PagingMode::Legacy => 2,
+        PagingMode::Pae => 3,
+        PagingMode::FourLevel => 4,
+        PagingMode::FiveLevel => 5,
+    };
+    let mut listed_at = BTreeMap::new();
+    list(memory, context, range, move |at, path| {
+        let mut denied = 0;
+        for reference in path.0.iter().rev().flatten() {
+            if reference.level < root_level {
+                let bits = level_shift(mode, reference.level + 1);
+                let start = at >> bits << bits;
+                let table = (reference.at.0 >> 12, reference.level, denied);
+                // A table that begins before the range is incomplete, and hides no later alias.
+                if start >= first && *listed_at.entry(table).or_insert(start) != start {
+                    return Some(bits);
+                }
+            }
+            denied |= !reference.entry & WRITABLE_AND_USER | reference.entry & EXECUTE_DISABLE;
+        }
+        None
+    })
+}
+
+/// Lists the mappings in `range`. Given an address and its walk, `skip` may return the base-2
+/// logarithm of the size of an aligned range around it that must be left out.
+fn list<M: TableMemory>(
+    memory: M,
+    context: &Context,
+    range: RangeInclusive<u64>,
+    mut skip: impl FnMut(u64, &Path) -> Option<u8>,
+) -> impl Iterator<Item = Mapping> {
     let mut context = context.clone();
     context.set_key_rights(0, 0);
     context.accept_accessed_pdptes();
@@ -83,7 +136,9 @@ pub fn mappings<M: TableMemory>(
     std::iter::from_fn(move || {
         while let Some(at) = next.filter(|&at| at <= last) {
             let at = canonical(&context, at);
-            let (found, bits) = lookup(&memory, &context, at);
+            let mut path = Path::default();
+            let found = lookup(&memory, &context, at, &mut path);
+            let (found, bits) = skip(at, &path).map_or(found, |bits| (None, bits));
             let start = at >> bits << bits;
             next = start.checked_add(1 << bits);
             if let Some(mapping) = found.filter(|_| at <= last) {
@@ -96,10 +151,14 @@ pub fn mappings<M: TableMemory>(
 
 /// Looks up the mapping at `at`. Also returns the base-2 logarithm of the size of the page or
 /// unmapped range.
-fn lookup<M: TableMemory>(memory: &M, context: &Context, at: u64) -> (Option<Mapping>, u8) {
+fn lookup<M: TableMemory>(
+    memory: &M,
+    context: &Context,
+    at: u64,
+    path: &mut Path,
+) -> (Option<Mapping>, u8) {
     let read = Access::new(AccessKind::Read, Privilege::Supervisor).with_ac(true);
-    let mut lowest = LastLevel(None);
-    match probe(memory, context, Gva(at), read, &mut lowest) {
+    match probe(memory, context, Gva(at), read, path) {
         Ok(mut translation) => {
             let offset_mask = translation.size.offset_mask();
             translation.gpa = Gpa(translation.gpa.0 & !offset_mask);
@@ -107,15 +166,21 @@ fn lookup<M: TableMemory>(memory: &M, context: &Context, at: u64) -> (Option<Map
             let mapping = Mapping { gva, translation };
             (Some(mapping), translation.size as u8)
         }
-        Err(WalkError::Table { level, .. }) => (None, level_shift(context, level)),
+        Err(WalkError::Table { level, .. }) => (None, level_shift(context.mode(), level)),
         // If the walk loaded no entry, it faulted on a latched PDPTE, which is level 3.
-        Err(_) => (None, level_shift(context, lowest.0.unwrap_or(3))),
+        Err(_) => {
+            let lowest = path.0.iter().flatten().next();
+            (
+                None,
+                level_shift(context.mode(), lowest.map_or(3, |entry| entry.level)),
+            )
+        }
     }
 }
 
 /// Returns the base-2 logarithm of the number of bytes covered by one entry at `level`.
-fn level_shift(context: &Context, level: u8) -> u8 {
-    match context.mode() {
+fn level_shift(mode: PagingMode, level: u8) -> u8 {
+    match mode {
         PagingMode::Legacy if level > 1 => PageSize::Size4M as u8,
         _ => 12 + 9 * (level - 1),
     }
@@ -136,11 +201,12 @@ fn canonical(context: &Context, at: u64) -> u64 {
     }
 }
 
-/// An observer that records the level of the last entry that a walk reads.
-struct LastLevel(Option<u8>);
+/// An observer that records the entries that a walk reads, from level 1 up.
+#[derive(Default)]
+struct Path([Option<Reference>; 5]);
 
-impl Observer for LastLevel {
+impl Observer for Path {
     fn reference(&mut self, reference: Reference) {
-        self.0 = Some(reference.level);
+        self.0[usize::from(reference.level) - 1] = Some(reference);
     }
 }

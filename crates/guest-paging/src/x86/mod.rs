@@ -18,7 +18,7 @@ pub use access::{Access, AccessKind, Privilege};
 pub(crate) use context::EntryFormat;
 pub use context::{Context, PagingMode, Pdptes, Processor, Registers, Vendor};
 pub use fault::{ErrorCode, PageFault};
-pub use mappings::{Mapping, mappings};
+pub use mappings::{Mapping, distinct_mappings, mappings};
 pub use translate::translate;
 pub use translation::{Attributes, PageSize, Translation};
 
