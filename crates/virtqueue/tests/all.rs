@@ -11,6 +11,7 @@ mod hostile;
 mod hotplug;
 mod iommu;
 mod layout;
+mod loom;
 mod lost_wakeups;
 mod no_allocation;
 mod requests;

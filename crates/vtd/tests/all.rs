@@ -7,6 +7,7 @@ mod dma;
 mod events;
 mod interrupts;
 mod legacy;
+mod loom;
 mod qemu_oracle;
 mod registers;
 mod requests;
