@@ -5,7 +5,9 @@ mod compat;
 mod composed;
 mod direct;
 mod el2;
+#[cfg(target_arch = "x86_64")]
 mod kvm;
+#[cfg(target_arch = "x86_64")]
 mod kvm_faults;
 mod mappings;
 mod merged;
@@ -25,6 +27,7 @@ mod vtd;
 mod walk;
 
 mod support {
+    #[cfg(target_arch = "x86_64")]
     pub(crate) mod guest;
     pub(crate) mod shadowed;
     pub(crate) mod tables;

@@ -78,7 +78,7 @@ pub fn mappings<M: TableMemory>(
     list(memory, context, range, |_, _| None)
 }
 
-/// Like [`mappings`], but skips aliased tables, so the work is proportional to the number of tables.
+/// Like [`mappings`], but skips aliased tables, so the number of tables bounds the work.
 ///
 /// A table is listed only at its lowest address, unless it is also used at another level or
 /// inherits other permissions. Every combination of frame, size and permissions that `mappings`
