@@ -3,21 +3,22 @@
 
 shards=(slow seeds libraries nested toolchains tools dpdk pyspark selftests threads kafka parquet
   s3 ballista semver benches iommu peer_benches features alone platforms msrv outside publish
-  packages libafl)
+  packages libafl loom sanitizers aarch64)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
 tool_tests='test(/^qemu::tools::/)'
 dpdk_tests='test(/^dpdk::/)'
 pyspark_tests='test(/^pyspark::/)'
+loom_tests='test(/^loom::/)'
 
 run_long_tests() { nextest --run-ignored only -E "$long_tests and ($1)"; }
 
 step_slow() {
   step_peers
   install_programs make runsc
-  SOFTMETAL_CHECK_DATA_FLOW=1 \
-    run_long_tests "not ($toolchain_tests or $tool_tests or $dpdk_tests or $pyspark_tests)"
+  local others="$toolchain_tests or $tool_tests or $dpdk_tests or $pyspark_tests or $loom_tests"
+  SOFTMETAL_CHECK_DATA_FLOW=1 run_long_tests "not ($others)"
 }
 
 step_seeds() {
@@ -87,6 +88,63 @@ step_threads() {
   update_package_lists
   install_programs gcc make qemu-system-x86_64:qemu-system-x86
   .ci/threads
+}
+
+step_loom() { cargo test -p virtqueue -p vtd --test all -- --include-ignored loom::; }
+
+# Runs the device cores' tests for the target $1, with small searches. The other arguments are for
+# cargo. loom's tests are left out, because they use only one thread, and switch its stack.
+test_device_cores() {
+  env -u SOFTMETAL_TEST_SIZE CARGO_INCREMENTAL=0 cargo test --locked --target "$@" --tests \
+    --no-fail-fast -p guest-paging -p e1000 -p virtqueue -p vtd -- --skip loom::
+}
+
+# Naming the target keeps the sanitizer $1 out of build scripts and macros.
+test_with_sanitizer() {
+  RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$1 \
+    CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/sanitizers \
+    test_device_cores x86_64-unknown-linux-gnu "${@:2}"
+}
+
+# Prints the directory of the standard library's source, which it installs if necessary.
+install_rust_source() {
+  local version prefix library=lib/rustlib/src/rust/library
+  version=$(rustc -V | cut -d ' ' -f 2)
+  prefix=$(rustc --print sysroot)
+  if [ ! -d "$prefix/$library" ] && command -v micromamba > /dev/null; then
+    prefix=$tools/rust-src-$version
+    [ -d "$prefix" ] || micromamba create --yes --quiet --no-deps --prefix "$prefix" \
+      --channel conda-forge "rust-src=$version" >&2
+  elif [ ! -d "$prefix/$library" ]; then
+    rustup component add rust-src >&2
+  fi
+  [ -d "$prefix/$library" ] || fail "rust-src $version is missing: install it with rustup"
+  echo "$prefix/$library"
+}
+
+step_sanitizers() {
+  local source
+  install_programs llvm-symbolizer:llvm
+  source=$(install_rust_source)
+  # The standard library must be instrumented too. Otherwise the thread sanitizer does not see a
+  # contended mutex being locked, and reports everything that the mutex protects. The variable is
+  # cargo's only way to use a source outside the toolchain.
+  __CARGO_TESTS_ONLY_SRC_ROOT=$source test_with_sanitizer thread -Zbuild-std
+  test_with_sanitizer address
+}
+
+# This finds assumptions about page sizes, types and instructions. It finds no weak memory
+# orderings, because QEMU keeps the stronger order of an x86 host.
+step_aarch64() {
+  local target=aarch64-unknown-linux-gnu rustc
+  install_programs aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu qemu-aarch64:qemu-user
+  [ -e /usr/aarch64-linux-gnu/lib/libc.so ] || install_packages libc6-dev-arm64-cross
+  rustc=$(cd .ci && python3 -Bc "from platforms import CROSS_VERSION, install_rustc
+print(install_rustc(CROSS_VERSION, '$target'))" | tail -n 1)
+  RUSTC=$rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/platforms \
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
+    CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
+    test_device_cores $target
 }
 
 step_kafka() {

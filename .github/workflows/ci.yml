@@ -51,6 +51,8 @@ jobs:
           - platforms msrv
           - outside
           - packages libafl
+          - loom sanitizers
+          - aarch64
     steps:
       - uses: actions/checkout@v4
         with:
