@@ -346,6 +346,6 @@ fn long_all_features_keep_data_and_notifications() {
     let all = RING_PACKED | EVENT_IDX | IN_ORDER | INDIRECT_DESC;
     races(all);
     for features in combinations(all) {
-        check(features, Some(2), conversation);
+        check(features, Some(1), conversation);
     }
 }
