@@ -202,7 +202,7 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
         serialize_i16(i16) I16 zigzag;
         serialize_i32(i32) I32 zigzag;
         serialize_i64(i64) I64 zigzag;
-        serialize_bytes(&[u8]) Bytes slice;
+        serialize_bytes(&[u8]) Bytes length_prefixed;
     }
 
     fixed_width! {

@@ -70,7 +70,7 @@ impl Command {
         extends
     }
 
-    pub(crate) fn to_syscall(&self) -> Call {
+    pub(crate) fn to_syscall(self) -> Call {
         let Some((file, offset, protection)) = self.from else {
             return (libc::SYS_munmap, [self.at, self.length, 0, 0, 0, 0], 0);
         };

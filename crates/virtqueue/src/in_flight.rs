@@ -147,7 +147,8 @@ impl InFlight {
 
     /// Undoes the pop of `chain`, which must be the most recent one.
     pub(crate) fn put_back<R: Ring>(&mut self, queue: &mut DeviceQueue<R>, chain: OwnedChain) {
-        let OwnedChain { record, .. } = chain;
+        let record = chain.record;
+        drop(chain);
         let head = self.records[record].head.take();
         queue.put_back(head.expect("the chain is in flight"));
         self.order.pop_back();

@@ -363,7 +363,7 @@ impl<M: RequestMemory> Drop for Request<M> {
         let (id, writable) = (chain.id(), chain.writable_bytes());
         match self.written {
             Some(written) if u64::from(written) <= writable => {
-                state.completed.push((chain, written))
+                state.completed.push((chain, written));
             }
             written => {
                 match written {

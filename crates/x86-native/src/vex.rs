@@ -158,7 +158,7 @@ impl Plan {
                     };
                 }
                 OpKind::Register => {
-                    plan.assign_host_register(op, instruction.op_register(op), writes(op))
+                    plan.assign_host_register(op, instruction.op_register(op), writes(op));
                 }
                 _ => {}
             }

@@ -301,6 +301,10 @@ impl<D: VirtioFunction> HostSide for VirtioSlot<D> {
 
 impl<D: VirtioFunction> Saved for VirtioSlot<D> {
     fn save(&mut self) -> Result<Section, StateError> {
+        self.transport
+            .registers
+            .transport_mut()
+            .poll_resets(&self.device);
         let state = SavedParts {
             registers: self.transport.registers.state().map_err(StateError::busy)?,
             device: self.device.save()?,
