@@ -271,6 +271,12 @@ impl<F> Backend<F> {
         Reply::VringBase { ring, base }.encode(Code::VringBase)
     }
 
+    /// Returns the position of a ring that is not running.
+    #[cfg(all(feature = "linux", target_os = "linux"))]
+    pub(crate) fn base(&self, ring: usize) -> u32 {
+        self.vrings.get(ring).map_or(0, |vring| vring.base)
+    }
+
     /// Returns the settings of a running ring.
     ///
     /// # Errors

@@ -15,7 +15,7 @@ use virtio_net::{Cable, NetFeatures, VirtioNet};
 const FRAMES: usize = 1500;
 /// The number of frames that are under way at a time.
 const WINDOW: usize = 24;
-/// The EtherType for local experiments, which tells our frames from testpmd's own.
+/// The Ethernet type for local experiments, which tells our frames from testpmd's own.
 const ETHER_TYPE: [u8; 2] = [0x88, 0xb5];
 
 /// Sends a new frame for each one that returns, so delivery depends on the transmit queue.

@@ -234,6 +234,33 @@ fn stop_is_answered_after_the_request_in_flight_has_been_published() {
     });
     assert_eq!(front_end.stop(0), 1);
     assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 3);
+    assert_eq!(front_end.stop(0), 1, "a second stop has the same answer");
+}
+
+#[test]
+fn stop_lets_the_caller_complete_requests_from_its_own_events() {
+    let ((requests, popped), (stops, stopping)) = (mpsc::channel(), mpsc::channel());
+    let (completions, mut disk) = UnixStream::pair().unwrap();
+    let mut front_end = FrontEnd::connect(VERSION_1, move |socket| {
+        let device = |memory: &_| AsyncServer::new(Forwarder { requests, stops }, memory);
+        let mut served = Served::with_memory(socket, device, ());
+        completions.set_nonblocking(true).unwrap();
+        while served.poll(&[completions.as_fd()]).unwrap() {
+            if rustix::io::read(&completions, &mut [0]) == Ok(1) {
+                popped.recv().unwrap().complete(3);
+            }
+        }
+    });
+    let mut ring = front_end.start(0);
+    ring.send(&[], &[segment(0x8000, 4)]);
+    let disk = thread::spawn(move || {
+        stopping.recv().unwrap();
+        std::io::Write::write_all(&mut disk, &[1]).unwrap();
+        disk
+    });
+    assert_eq!(front_end.stop(0), 1);
+    assert_eq!(ring.receive(), 3);
+    drop((front_end, disk.join()));
 }
 
 #[test]

@@ -42,8 +42,18 @@ pub struct Served<V, B> {
     passed: Notifications,
     /// The device's waker, which is created by the first poll.
     waker: Option<Arc<EventFdWaker>>,
+    /// A request whose reply waits for the device. No further message is read until then.
+    waiting: Option<Waiting>,
     /// The origin of the device's time.
     start: Instant,
+}
+
+#[derive(Debug)]
+enum Waiting {
+    /// This ring is being stopped.
+    Stop(usize),
+    /// The device is being reset. This is the reply, if the front end expects one.
+    Reset(Option<Vec<u8>>),
 }
 
 /// Counters of the notifications.
@@ -83,6 +93,7 @@ impl<V: Serve<B>, B> Served<V, B> {
             rings: (0..queues).map(|_| Ring::default()).collect(),
             passed: Notifications::default(),
             waker: None,
+            waiting: None,
             start: Instant::now(),
         }
     }
@@ -97,21 +108,25 @@ impl<V: Serve<B>, B> Served<V, B> {
     ///
     /// # Errors
     ///
-    /// If the front end made an error.
+    /// If the front end or the driver made an error.
     pub fn run(&mut self) -> Result<()> {
         while self.poll(&[])? {}
         Ok(())
     }
 
-    /// Serves the device's pending work or, if there is none, waits for an event and handles it. The
-    /// call also returns when one of `sources` is readable, such as a TAP device whose frames the
-    /// caller adds to [`behind`](Self::behind). Returns `false` once the front end has disconnected.
+    /// Serves the device's pending work or, if there is none, waits for an event and handles it.
+    /// Returns `false` once the front end has disconnected.
+    ///
+    /// The call also returns when one of `sources` is readable, such as a TAP device or an
+    /// `io_uring`. That includes the time in which a stop or a reset waits for the device.
     ///
     /// # Errors
     ///
-    /// If the front end made an error.
+    /// If the front end or the driver made an error.
     pub fn poll(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
         let waker = self.waker()?;
+        // This session holds one reference to the waker, and this call another.
+        self.reply_when_done(Arc::strong_count(&waker) > 2 || !sources.is_empty())?;
         let timeout = match self.serve()? {
             true => Some(Duration::ZERO),
             false => (self.device.next_deadline())
@@ -124,7 +139,12 @@ impl<V: Serve<B>, B> Served<V, B> {
             .filter_map(|(index, ring)| Some((index, ring.running.as_ref()?)))
             .map(|(index, ring)| (index, PollFd::new(&ring.kick, PollFlags::IN)))
             .unzip();
-        fds.push(PollFd::new(&self.socket, PollFlags::IN));
+        // Without flags, `poll` still reports a disconnection.
+        let messages = match self.waiting {
+            Some(_) => PollFlags::empty(),
+            None => PollFlags::IN,
+        };
+        fds.push(PollFd::new(&self.socket, messages));
         fds.push(PollFd::new(&*waker, PollFlags::IN));
         fds.extend(sources.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
@@ -136,6 +156,9 @@ impl<V: Serve<B>, B> Served<V, B> {
         }
         for (index, _) in indices.into_iter().zip(ready).filter(|(_, ready)| *ready) {
             self.take_kick(index)?;
+        }
+        if has_message && self.waiting.is_some() {
+            return Ok(false);
         }
         if has_message {
             // The message may stop a ring that has just been kicked.
@@ -157,15 +180,26 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(Arc::clone(self.waker.insert(waker)))
     }
 
-    /// Waits until the device wakes the transport. Returns `false` at once if it never will,
-    /// because it has not kept its waker.
-    fn wait_for_device(&self) -> Result<bool> {
-        // This session holds one reference, and the running `poll` another.
-        let Some(waker) = (self.waker.as_ref()).filter(|waker| Arc::strong_count(waker) > 2) else {
-            return Ok(false);
+    /// Sends the reply that waits for the device, if the device is done. `can_wait` tells whether
+    /// any event could make it return further chains.
+    fn reply_when_done(&mut self, can_wait: bool) -> Result<()> {
+        let reply = match &mut self.waiting {
+            Some(Waiting::Stop(ring)) => {
+                let ring = *ring;
+                if !self.drain(ring)? && can_wait {
+                    return Ok(());
+                }
+                let stopped = self.take_ring(ring)?.map(|(base, _)| base);
+                let base = stopped.unwrap_or_else(|| self.session.base(ring));
+                Some(self.session.stopped(ring, base))
+            }
+            Some(Waiting::Reset(reply)) if self.device.resetting_queues() == 0 || !can_wait => {
+                reply.take()
+            }
+            _ => return Ok(()),
         };
-        waker.wait()?;
-        Ok(true)
+        self.waiting = None;
+        reply.map_or(Ok(()), |reply| self.socket.send(&reply, &[]))
     }
 
     fn now(&self) -> u64 {
@@ -199,22 +233,27 @@ impl<V: Serve<B>, B> Served<V, B> {
         queues.error.map_or(Ok(is_busy), Err)
     }
 
-    /// Stops a ring once the device has returned its chains. Returns its position and its eventfd.
-    fn stop(&mut self, ring: usize) -> Result<Option<(u32, OwnedFd)>> {
-        let Some(Running { mut queue, kick }) = self.rings[ring].running.take() else {
-            return Ok(None);
+    /// Asks the device for the chains of a ring, and returns whether it has returned them all.
+    fn drain(&mut self, ring: usize) -> Result<bool> {
+        let Some(Running { queue, .. }) = &mut self.rings[ring].running else {
+            return Ok(true);
         };
         let index = u16::try_from(ring).expect("a device has at most 256 rings");
-        loop {
-            let memory = self.memory.memory();
-            let notify = (self.device).drain(index, &mut queue, &*memory, &mut self.behind)?;
-            if notify.is_due() {
-                self.rings[ring].interrupt(&mut self.passed)?;
-            }
-            if queue.outstanding() == 0 || !self.wait_for_device()? {
-                return Ok(Some((base(&queue.state()?), kick)));
-            }
+        let memory = self.memory.memory();
+        let notify = (self.device).drain(index, queue, &*memory, &mut self.behind)?;
+        let is_drained = queue.outstanding() == 0;
+        if notify.is_due() {
+            self.rings[ring].interrupt(&mut self.passed)?;
         }
+        Ok(is_drained)
+    }
+
+    /// Ends a drained ring. Returns its position and its eventfd if it was running.
+    fn take_ring(&mut self, ring: usize) -> Result<Option<(u32, OwnedFd)>> {
+        let Some(Running { queue, kick }) = self.rings[ring].running.take() else {
+            return Ok(None);
+        };
+        Ok(Some((base(&queue.state()?), kick)))
     }
 
     fn handle(&mut self, mut message: Message) -> Result<()> {
@@ -227,10 +266,14 @@ impl<V: Serve<B>, B> Served<V, B> {
         let Outcome { effect, answer } =
             self.session
                 .handle(received.request, received.needs_reply, received.descriptors)?;
-        let stopped = self.apply(effect)?;
-        if let Some(mut answer) = stopped.or_else(|| answer.message(true)) {
-            offer(header.code, &mut answer);
-            self.socket.send(&answer, &[])?;
+        self.apply(effect)?;
+        match (&mut self.waiting, answer.message(true)) {
+            (Some(Waiting::Reset(reply)), answer) => *reply = answer,
+            (None, Some(mut answer)) => {
+                offer(header.code, &mut answer);
+                self.socket.send(&answer, &[])?;
+            }
+            _ => {}
         }
         Ok(())
     }
@@ -253,19 +296,16 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(())
     }
 
-    /// Handles a request, and sends the reply if there is one.
-    fn apply(&mut self, effect: Effect<OwnedFd>) -> Result<Option<Vec<u8>>> {
+    /// Carries out the effect of a request, or begins to if that must wait for the device.
+    fn apply(&mut self, effect: Effect<OwnedFd>) -> Result<()> {
         match effect {
             Effect::None | Effect::Error { .. } => {}
-            Effect::Map(regions) => self.remap(map(regions)?)?,
+            Effect::Map(regions) => self.remap(&map(regions)?)?,
             Effect::Start { ring, setup, kick } => {
                 let kick = kick.ok_or(ConnectionError::NoKick { ring })?;
                 self.start(ring, &setup, kick)?;
             }
-            Effect::Stop { ring } => {
-                let base = self.stop(ring)?.map_or(0, |(base, _)| base);
-                return Ok(Some(self.session.stopped(ring, base)));
-            }
+            Effect::Stop { ring } => self.waiting = Some(Waiting::Stop(ring)),
             Effect::Call { ring, call } => self.rings[ring].set_call(call, &mut self.passed)?,
             Effect::Enable { ring, .. } => self.rings[ring].is_kicked = true,
             Effect::Reset => {
@@ -274,10 +314,10 @@ impl<V: Serve<B>, B> Served<V, B> {
                 for ring in &mut self.rings {
                     ring.reset();
                 }
-                while self.device.resetting_queues() != 0 && self.wait_for_device()? {}
+                self.waiting = Some(Waiting::Reset(None));
             }
         }
-        Ok(None)
+        Ok(())
     }
 
     /// Starts a ring, which may already contain requests.
@@ -298,21 +338,24 @@ impl<V: Serve<B>, B> Served<V, B> {
 
     /// Moves the running rings to a new memory map. Chains may stay in flight, unless the ring's
     /// guest-physical addresses have changed too.
-    fn remap(&mut self, memory: Arc<Memory>) -> Result<()> {
+    fn remap(&mut self, memory: &Arc<Memory>) -> Result<()> {
         let current = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
-        current.replace(Memory::clone(&memory));
+        current.replace(Memory::clone(memory));
         for ring in 0..self.rings.len() {
             let Some(Running { queue, .. }) = &mut self.rings[ring].running else {
                 continue;
             };
             let setup = self.session.ring(ring)?;
             if queue_state(&setup).config == *queue.config().config() {
-                let moved = HostRing::new(queue.config(), Arc::clone(&memory));
+                let moved = HostRing::new(queue.config(), Arc::clone(memory));
                 queue.set_ring(moved.map_err(|source| ConnectionError::Ring {
                     ring,
                     source: source.into(),
                 })?);
-            } else if let Some((base, kick)) = self.stop(ring)? {
+                continue;
+            }
+            self.drain(ring)?;
+            if let Some((base, kick)) = self.take_ring(ring)? {
                 self.start(ring, &RingSetup { base, ..setup }, kick)?;
             }
         }

@@ -5,8 +5,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::task::Wake;
 
-use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
-use rustix::io::{read, retry_on_intr, write};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::io::{read, write};
 
 /// An eventfd that is readable from a wake-up until it is cleared.
 #[derive(Debug)]
@@ -23,12 +23,6 @@ impl EventFdWaker {
     pub(super) fn clear(&self) {
         // This fails only if the eventfd is already clear.
         let _ = read(&self.0, &mut [0; 8]);
-    }
-
-    pub(super) fn wait(&self) -> io::Result<()> {
-        retry_on_intr(|| poll(&mut [PollFd::new(&self.0, PollFlags::IN)], None))?;
-        self.clear();
-        Ok(())
     }
 }
 
