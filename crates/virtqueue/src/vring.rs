@@ -280,6 +280,11 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn set_kick(&self, file: Option<File>) {
+        // The framework waits for a new eventfd only if it finds the ring not ready. It then makes
+        // the ring ready again, before it handles another message.
+        if file.is_some() {
+            self.0.settings.set_queue_ready(false);
+        }
         self.0.settings.set_kick(file);
     }
 

@@ -183,9 +183,9 @@ fn write_flags_in_packed_tables_are_ignored_on_request() {
         let features = RING_PACKED | INDIRECT_DESC;
         let (_, mut queue) = testing::driver_and_device(&memory, features, 8, 0x1000);
         let table = [descriptor(0x8000, 12, WRITE), descriptor(0x9000, 60, 0)];
-        testing::write_descriptors(&memory, 0x4000, &table);
+        write_descriptors(&memory, 0x4000, &table);
         let head = [descriptor(0x4000, 32, INDIRECT | AVAILABLE)];
-        testing::write_descriptors(&memory, 0x1000, &head);
+        write_descriptors(&memory, 0x1000, &head);
         if is_requested {
             queue.treat_tables_as_readable();
         }

@@ -84,6 +84,7 @@ struct Session {
     _daemon: VhostUserDaemon<Arc<Mutex<Backend>>>,
     vring: Vring<DirtyLog>,
     stops: Receiver<()>,
+    events: Receiver<Vring<DirtyLog>>,
     file: File,
     memory: Arc<GuestMemoryMmap>,
     driver: DriverQueue<HostRing<Arc<GuestMemoryMmap>>>,
@@ -93,7 +94,13 @@ struct Session {
 
 impl Session {
     fn start(features: u64) -> Self {
-        let ((vrings, started), (stop_sender, stops)) = (mpsc::channel(), mpsc::channel());
+        let mut session = Self::connect(features);
+        session.set_up(features);
+        session
+    }
+
+    fn connect(features: u64) -> Self {
+        let ((vrings, events), (stop_sender, stops)) = (mpsc::channel(), mpsc::channel());
         let backend = Arc::new(Mutex::new(Backend {
             vrings,
             stops: stop_sender,
@@ -122,26 +129,29 @@ impl Session {
             Some(FileOffset::new(file.try_clone().unwrap(), 0)),
         );
         let memory = Arc::new(GuestMemoryMmap::from_ranges_with_files([range]).unwrap());
-        let mut session = Self {
+        Self {
             front_end,
             _daemon: daemon,
             vring: Vring::new(empty, 8).unwrap(),
             stops,
+            events,
             file,
             driver: new_driver(&memory, features, 0x1000),
             memory,
             call: EventFd::new(EFD_NONBLOCK).unwrap(),
             error: EventFd::new(EFD_NONBLOCK).unwrap(),
-        };
-        session.set_regions(1);
-        session.start_ring(if features & RING_PACKED == 0 {
+        }
+    }
+
+    fn set_up(&mut self, features: u64) {
+        self.set_regions(1);
+        self.start_ring(if features & RING_PACKED == 0 {
             0
         } else {
             0x8000
         });
-        session.vring = started.recv().unwrap();
-        session.vring.set_features(features);
-        session
+        self.vring = self.events.recv().unwrap();
+        self.vring.set_features(features);
     }
 
     /// Returns when the daemon has handled all earlier messages.
@@ -379,6 +389,31 @@ fn log_continues_after_a_new_memory_table_during_migration() {
     assert!(dirty.contains(&1) && dirty.contains(&8), "{dirty:?}");
     session.request(0x1_9000).complete(4);
     assert_eq!(take_dirty_pages(), [1, 0x19]);
+}
+
+#[test]
+fn log_that_arrives_before_the_memory_table_is_used() {
+    let mut session = Session::connect(0);
+    let take_dirty_pages = session.start_log();
+    session.set_up(0);
+    session.request(0x8000).complete(4);
+    assert_eq!(take_dirty_pages().len(), 16);
+    session.request(0x9000).complete(4);
+    assert_eq!(take_dirty_pages(), [1, 9]);
+}
+
+#[test]
+fn running_ring_takes_a_new_kick_eventfd() {
+    let mut session = Session::start(0);
+    let request = session.request(0x8000);
+    let kick = EventFd::new(0).unwrap();
+    session.front_end.set_vring_kick(0, &kick).unwrap();
+    // The framework handles a ring once whenever it starts to wait for its kicks.
+    session.events.recv().unwrap();
+    kick.write(1).unwrap();
+    session.events.recv().unwrap();
+    request.complete(1);
+    assert_eq!(session.used_lengths(), [1]);
 }
 
 #[test]

@@ -6,13 +6,23 @@
 use std::cell::RefCell;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use vhost_user_backend::bitmap::{
     AtomicBitmapMmap, BitmapMmapRegion, BitmapReplace, MemRegionBitmap, MmapLogReg,
 };
 use vm_memory::bitmap::{Bitmap, NewBitmap, RefSlice, WithBitmapSlice};
-use vm_memory::{GuestMemoryRegion, GuestRegionMmap};
+use vm_memory::{
+    GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemoryMmap, GuestMemoryRegion,
+    GuestRegionMmap,
+};
+
+use super::Memory;
+
+/// The address of the only region until the front end sends its memory. The framework passes a log
+/// on only to existing regions, so one that arrives before the first memory table would be lost.
+const PLACEHOLDER: GuestAddress = GuestAddress(0xffff_ffff_ffff_0000);
+const PLACEHOLDER_BYTES: u16 = 4096;
 
 thread_local! {
     /// The log of the connection whose messages this thread handles. The framework has one such
@@ -25,6 +35,9 @@ thread_local! {
 pub trait VringBitmap: NewBitmap + Send + Sync + 'static {
     /// Connects the bitmap of `region` to the front end's log, if there is one.
     fn connect(region: &GuestRegionMmap<Self>);
+
+    /// Whether the bitmap can log.
+    const CAN_LOG: bool;
 }
 
 /// The bitmap of a backend that supports live migration. Use it in place of the framework's
@@ -37,53 +50,65 @@ struct Region {
     /// Whether there is a log. Until then, a write takes no lock.
     has_log: AtomicBool,
     bitmap: BitmapMmapRegion,
-    /// The log, until the region's guest address is known and `bitmap` can be connected to it.
-    unconnected: RwLock<Option<Arc<MmapLogReg>>>,
-    /// Whether the region was written while it was unconnected.
-    has_missed_writes: AtomicBool,
+    /// The log, until the region's guest address is known and `bitmap` can be connected to it. The
+    /// whole region then becomes dirty, which also covers writes while it was not in any map.
+    unconnected: Mutex<Option<Arc<MmapLogReg>>>,
 }
 
 /// One region's part of the front end's log. Only the framework uses this type.
 #[derive(Debug)]
-pub struct RegionLog(AtomicBitmapMmap);
+pub struct RegionLog(Option<AtomicBitmapMmap>);
+
+/// Adds the placeholder to memory that has no region.
+pub(super) fn add_placeholder<B: VringBitmap>(memory: &Memory<B>) {
+    if B::CAN_LOG
+        && memory.memory().num_regions() == 0
+        && let Ok(map) = GuestMemoryMmap::from_ranges(&[(PLACEHOLDER, PLACEHOLDER_BYTES.into())])
+    {
+        replace(memory, map);
+    }
+}
+
+/// Removes the placeholder, which remains if the front end adds regions one by one. This must run
+/// on the thread that handles messages, because the framework updates the map without its lock.
+pub(super) fn remove_placeholder<B: VringBitmap>(memory: &Memory<B>) {
+    let removed = (memory.memory()).remove_region(PLACEHOLDER, PLACEHOLDER_BYTES.into());
+    if let Ok((map, _)) = removed {
+        replace(memory, map);
+    }
+}
+
+fn replace<B: VringBitmap>(memory: &Memory<B>, map: GuestMemoryMmap<B>) {
+    let current = memory.lock().unwrap_or_else(PoisonError::into_inner);
+    current.replace(map);
+}
 
 impl VringBitmap for () {
+    const CAN_LOG: bool = false;
+
     fn connect(_: &GuestRegionMmap) {}
 }
 
 impl VringBitmap for DirtyLog {
+    const CAN_LOG: bool = true;
+
     fn connect(region: &GuestRegionMmap<Self>) {
         let this = &(**region).bitmap().0;
-        let unconnected = this.unconnected.write();
+        let unconnected = this.unconnected.lock();
         let mut unconnected = unconnected.unwrap_or_else(PoisonError::into_inner);
         // A front end enlarges the log before it adds memory. A log that does not cover the region
         // is therefore left over from a migration that has ended.
         if let Some(Ok(bitmap)) = (unconnected.take()).map(|log| AtomicBitmapMmap::new(region, log))
         {
             this.bitmap.replace(bitmap);
-            this.mark_missed_writes();
-        }
-    }
-}
-
-impl Region {
-    fn mark_missed_writes(&self) {
-        if self.has_missed_writes.swap(false, Ordering::Relaxed) {
-            self.bitmap.mark_dirty(0, usize::MAX);
+            this.bitmap.mark_dirty(0, usize::MAX);
         }
     }
 }
 
 impl Bitmap for DirtyLog {
     fn mark_dirty(&self, offset: usize, length: usize) {
-        if !self.0.has_log.load(Ordering::Acquire) {
-            return;
-        }
-        let unconnected = self.0.unconnected.read();
-        let unconnected = unconnected.unwrap_or_else(PoisonError::into_inner);
-        if unconnected.is_some() {
-            self.0.has_missed_writes.store(true, Ordering::Relaxed);
-        } else {
+        if self.0.has_log.load(Ordering::Acquire) {
             // The front end must see the data if it sees the bit, which is set with `Relaxed`.
             fence(Ordering::Release);
             self.0.bitmap.mark_dirty(offset, length);
@@ -91,7 +116,7 @@ impl Bitmap for DirtyLog {
     }
 
     fn dirty_at(&self, offset: usize) -> bool {
-        self.0.has_missed_writes.load(Ordering::Relaxed) || self.0.bitmap.dirty_at(offset)
+        self.0.bitmap.dirty_at(offset)
     }
 
     fn slice_at(&self, offset: usize) -> RefSlice<'_, Self> {
@@ -108,7 +133,7 @@ impl NewBitmap for DirtyLog {
         let log = CONNECTION_LOG.with_borrow(Clone::clone);
         Self(Arc::new(Region {
             has_log: AtomicBool::new(log.is_some()),
-            unconnected: RwLock::new(log),
+            unconnected: Mutex::new(log),
             ..Region::default()
         }))
     }
@@ -118,18 +143,24 @@ impl BitmapReplace for DirtyLog {
     type InnerBitmap = RegionLog;
 
     fn replace(&self, RegionLog(bitmap): RegionLog) {
-        let unconnected = self.0.unconnected.write();
+        let Some(bitmap) = bitmap else {
+            return;
+        };
+        let unconnected = self.0.unconnected.lock();
         let mut unconnected = unconnected.unwrap_or_else(PoisonError::into_inner);
-        *unconnected = None;
         self.0.bitmap.replace(bitmap);
-        self.0.mark_missed_writes();
         self.0.has_log.store(true, Ordering::Release);
+        if unconnected.take().is_some() {
+            self.0.bitmap.mark_dirty(0, usize::MAX);
+        }
     }
 }
 
 impl MemRegionBitmap for RegionLog {
     fn new<R: GuestMemoryRegion>(region: &R, log: Arc<MmapLogReg>) -> io::Result<Self> {
-        let bitmap = AtomicBitmapMmap::new(region, Arc::clone(&log))?;
+        let is_real = region.start_addr() != PLACEHOLDER;
+        let bitmap = is_real.then(|| AtomicBitmapMmap::new(region, Arc::clone(&log)));
+        let bitmap = bitmap.transpose()?;
         CONNECTION_LOG.set(Some(log));
         Ok(Self(bitmap))
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemoryMmap};
 
+use super::dirty_log::{add_placeholder, remove_placeholder};
 use super::{Memory, VringBitmap, VringError};
 use crate::request_memory::mark_dirty;
 use crate::ring::Area;
@@ -41,6 +42,7 @@ pub(super) struct LifeCycle<B: VringBitmap> {
 
 impl<B: VringBitmap> LifeCycle<B> {
     pub(super) fn new(memory: Memory<B>, requests: RequestQueue<Memory<B>>, size: u16) -> Self {
+        add_placeholder(&memory);
         let config = Config {
             layout: Layout::Split,
             size,
@@ -84,6 +86,7 @@ impl<B: VringBitmap> LifeCycle<B> {
     pub(super) fn set_addresses(&mut self, addresses: [u64; 3]) {
         self.configure(|config| [config.descriptors, config.driver, config.device] = addresses);
         self.has_addresses = true;
+        remove_placeholder(&self.memory);
     }
 
     pub(super) fn set_base(&mut self, base: u16) {
@@ -223,7 +226,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         if self.error.is_some() {
             return;
         }
-        log::error!("a vring is stopped until the device is reset: {error:?}");
+        log::error!("a vring is stopped until the front end restarts it: {error:?}");
         self.error = Some(error);
         if let Some(Err(error)) = self.error_eventfd.as_ref().map(signal) {
             log::error!("cannot report the error to the front end: {error}");
