@@ -70,7 +70,9 @@ fn measure(command: &mut Command, socket: &Path, kind: u32, depth: u64) -> f64 {
     run(100);
     let before = cpu_nanoseconds(daemon.0.id());
     run(batches);
-    (cpu_nanoseconds(daemon.0.id()) - before) / (batches * depth) as f64
+    let time = cpu_nanoseconds(daemon.0.id()) - before;
+    front_end.connection = None;
+    time / (batches * depth) as f64
 }
 
 /// Returns the time for which a process's threads have run, including the workers of `io_uring`.

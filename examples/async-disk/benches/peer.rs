@@ -87,7 +87,7 @@ impl Disk {
         };
         let (file, list) = (Fd(self.image.as_raw_fd()), buffers.iovecs.as_ptr().cast());
         let count = buffers.iovecs.len().try_into().unwrap();
-        let is_read = kind == VIRTIO_BLK_T_IN.into();
+        let is_read = kind == u64::from(VIRTIO_BLK_T_IN);
         let operation = match is_read {
             true => opcode::Readv::new(file, list, count)
                 .offset(sector * 512)

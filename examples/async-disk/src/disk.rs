@@ -28,7 +28,7 @@ pub(crate) struct Disk {
     image: File,
     sectors: u64,
     /// Each operation's request, which keeps its buffers mapped, and its length in bytes.
-    in_flight: Slab<(Request, u64)>,
+    pub(crate) in_flight: Slab<(Request, u64)>,
     /// Delays that the operations take in turn, so that they complete out of order.
     delays: Vec<Timespec>,
 }
@@ -64,7 +64,7 @@ impl Disk {
         let (operation, length) = match self.prepare(&mut request) {
             Ok(prepared) => prepared,
             Err(error) => {
-                complete(request, Err(error));
+                complete(request, &Err(error));
                 return Ok(());
             }
         };
@@ -77,7 +77,7 @@ impl Disk {
             unsafe { self.uring.submission().push_multiple(&[delay, operation]) }
         } else {
             // SAFETY: The request owns the buffers and their list. It stays in `in_flight` until
-            // the operation completes, for which `drop` also waits.
+            // the operation completes.
             unsafe { self.uring.submission().push(&operation) }
         };
         pushed.map_err(io::Error::other)
@@ -100,7 +100,7 @@ impl Disk {
                 Ok(_) => Err(io::ErrorKind::UnexpectedEof.into()),
                 Err(_) => Err(io::Error::from_raw_os_error(-done.result())),
             };
-            complete(request, result);
+            complete(request, &result);
         }
         Ok(())
     }
@@ -157,8 +157,8 @@ impl Disk {
 }
 
 /// Writes the status, which is the last writable byte, and returns the request to the driver.
-fn complete(request: Request, result: io::Result<()>) {
-    let status = match &result {
+fn complete(request: Request, result: &io::Result<()>) {
+    let status = match result {
         Ok(()) => VIRTIO_BLK_S_OK,
         Err(error) if error.kind() == io::ErrorKind::Unsupported => VIRTIO_BLK_S_UNSUPP,
         Err(error) => {
@@ -166,22 +166,8 @@ fn complete(request: Request, result: io::Result<()>) {
             VIRTIO_BLK_S_IOERR
         }
     };
-    let writable = request.writable_bytes();
-    let stored = request.write(
-        request.memory(),
-        writable.saturating_sub(1),
-        &status.to_le_bytes()[..1],
-    );
-    let written = if result.is_ok() && stored.is_ok() {
-        writable
-    } else {
-        0
-    };
+    let (writable, status) = (request.writable_bytes(), [status.to_le_bytes()[0]]);
+    let stored = request.write(request.memory(), writable.saturating_sub(1), &status);
+    let written = writable * u64::from(result.is_ok() && stored.is_ok());
     request.complete(written.try_into().unwrap_or(0));
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        while !self.in_flight.is_empty() && self.submit_and_complete(1).is_ok() {}
-    }
 }

@@ -2,21 +2,17 @@
 
 mod disk;
 
-use std::fs::File;
-use std::io;
-use std::os::fd::AsRawFd;
-use std::path::PathBuf;
+use std::os::{fd::AsRawFd, unix::fs::FileTypeExt};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::{fs::File, io, mem::ManuallyDrop, path::PathBuf, time::Duration};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
 use vhost::vhost_user::{VhostUserProtocolFeatures, VhostUserVirtioFeatures};
 use vhost_user_backend::{VhostUserBackendMut, VhostUserDaemon};
 use virtqueue::features::{EVENT_IDX, IN_ORDER, INDIRECT_DESC, RING_PACKED, VERSION_1};
 use virtqueue::vring::{DirtyLog, Memory, Vring};
 use vmm_sys_util::epoll::EventSet;
-use vmm_sys_util::event::{self, EventConsumer, EventFlag, EventNotifier};
 
 use disk::Disk;
 
@@ -37,17 +33,29 @@ struct Options {
 
 fn main() -> Result<()> {
     env_log::init();
-    let options = Options::parse();
+    let options = cli_output::arguments::<Options>();
     let image = File::options().read(true).write(true).open(&options.image);
     let image = image.with_context(|| format!("cannot open {}", options.image.display()))?;
     let disk = Disk::new(image, Duration::from_millis(options.max_delay.into()))?;
-    let uring = disk.uring.as_raw_fd();
-    let memory = Memory::new(Default::default());
-    let daemon = VhostUserDaemon::new("disk".into(), Arc::new(Mutex::new(disk)), memory);
-    let mut daemon = daemon.map_err(|error| anyhow!("{error}"))?;
+    let (uring, disk) = (disk.uring.as_raw_fd(), Arc::new(Mutex::new(disk)));
+    let (socket, name) = (&options.socket, options.socket.display());
+    // The framework deletes any file at this path.
+    let is_free = (socket.metadata().ok()).is_none_or(|old| old.file_type().is_socket());
+    ensure!(
+        is_free,
+        "{name} exists and is not a socket: choose another path"
+    );
+    let daemon = VhostUserDaemon::new("disk".into(), disk.clone(), Memory::new(Default::default()));
+    // The worker thread is never ended, because `io_uring` would fail the operations it submitted.
+    let mut daemon = ManuallyDrop::new(daemon.map_err(|error| anyhow!("{error}"))?);
     daemon.get_epoll_handlers()[0].register_listener(uring, EventSet::IN, COMPLETION_EVENT)?;
-    let served = daemon.serve(&options.socket);
-    served.map_err(|error| anyhow!("{}: {error}", options.socket.display()))
+    let served = daemon.serve(socket);
+    // Keeping the lock prevents new requests, so another daemon can continue at the used index.
+    let mut disk = ManuallyDrop::new(disk.lock().map_err(|error| anyhow!("{error}"))?);
+    while !disk.in_flight.is_empty() {
+        disk.submit_and_complete(1)?;
+    }
+    served.map_err(|error| anyhow!("{name}: {error}"))
 }
 
 // Pausing, rebooting, hot-plugging and migrating need no code here: `Vring` follows them.
@@ -86,10 +94,6 @@ impl VhostUserBackendMut for Disk {
 
     fn update_memory(&mut self, _: Memory<DirtyLog>) -> io::Result<()> {
         Ok(())
-    }
-
-    fn exit_event(&self, _: usize) -> Option<(EventConsumer, EventNotifier)> {
-        event::new_event_consumer_and_notifier(EventFlag::NONBLOCK).ok()
     }
 
     fn handle_event(

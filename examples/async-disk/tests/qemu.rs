@@ -1,6 +1,7 @@
 //! Debian's Linux under QEMU verifies the disk while the VM is paused, rebooted, given more memory
 //! and migrated, in an order that depends on a seed.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ enum Event {
 #[derive(Default)]
 struct Progress {
     /// The last round that each worker has finished. Its writes have been acknowledged.
-    rounds: [u64; WORKERS as usize],
+    rounds: BTreeMap<u64, u64>,
     /// The number of reports of a start, by all workers.
     starts: u64,
     /// The number of reports that a worker uses hot-plugged memory.
@@ -54,7 +55,7 @@ impl Progress {
             return eprintln!("guest: {line}");
         };
         let (last, round) = (
-            &mut self.rounds[worker.parse::<usize>().unwrap()],
+            self.rounds.entry(worker.parse().unwrap()).or_default(),
             round.parse().unwrap(),
         );
         assert!(round >= *last, "the disk has lost round {last}: {line}");
@@ -70,13 +71,8 @@ impl Progress {
         while self.starts < boots * WORKERS || vm.settings.dimms > 0 && self.moves < WORKERS {
             self.take(&vm.line());
         }
-        let targets = self.rounds.map(|round| round + 2);
-        while self
-            .rounds
-            .iter()
-            .zip(&targets)
-            .any(|(round, target)| round < target)
-        {
+        let before = self.rounds.clone();
+        while (0..WORKERS).any(|worker| self.rounds[&worker] < before[&worker] + 2) {
             self.take(&vm.line());
         }
     }
@@ -180,7 +176,7 @@ fn run(mut settings: Settings, seed: u64) {
     for extent in extents {
         let index = usize::try_from(extent).unwrap();
         let round = pattern::round_of(extent, &words[index * WORDS..][..WORDS]);
-        let acknowledged = progress.rounds[usize::try_from(extent / EXTENTS).unwrap()];
+        let acknowledged = progress.rounds[&(extent / EXTENTS)];
         assert!(
             round >= Some(acknowledged),
             "extent {extent} has round {round:?}, not {acknowledged}"

@@ -65,3 +65,30 @@ fn missing_image_is_named() {
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("cannot open no-such-image"));
 }
+
+#[test]
+fn requests_in_flight_succeed_after_a_disconnection() {
+    let directory = tempfile::tempdir().unwrap();
+    let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
+    fs::write(&image, [1; 4096]).unwrap();
+    let mut command = Command::new(DISK);
+    let mut daemon = start_listener(
+        command.args([&socket, &image]).arg("--max-delay=200"),
+        &socket,
+    );
+    let mut front_end = FrontEnd::connect(&socket);
+    // The last request fails at once, which shows that the daemon has started the others.
+    front_end.send(&[(READ, 0, 4096), (WRITE, 0, 4096), (GET_ID, 0, 20)]);
+    front_end.wait(1);
+    front_end.connection = None;
+    assert!(daemon.0.wait().unwrap().success());
+    assert_eq!(front_end.wait(2), [OK; 2]);
+}
+
+#[test]
+fn file_at_the_socket_path_is_kept() {
+    let image = tempfile::NamedTempFile::new().unwrap();
+    let output = Command::new(DISK).args([image.path(); 2]).output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    assert!(image.path().is_file());
+}

@@ -33,8 +33,7 @@ fn boot(transport: &str, script: &str, check: &str) -> (String, Vec<u8>) {
     let paths = [&files.kernel, &initrd, &disk].map(|path| path.to_str().unwrap());
     let options = [check, "--disk-transport", transport, "--timeout=900"];
     let (code, printed) = run(VMM, &[&paths[..], &options].concat());
-    println!("{printed}");
-    assert_eq!(code, Some(0));
+    assert_eq!(code, Some(0), "{printed}");
     assert!(printed.contains("data intact") && printed.contains(" 0 faults"));
     (printed, fs::read(disk).unwrap())
 }

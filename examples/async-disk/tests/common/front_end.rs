@@ -22,7 +22,7 @@ pub(crate) const DATA: u64 = 0x4_0000;
 const FLUSH_FEATURE: u64 = 1 << 9;
 
 pub(crate) struct FrontEnd {
-    _connection: Frontend,
+    pub(crate) connection: Option<Frontend>,
     pub(crate) memory: Arc<GuestMemoryMmap>,
     queue: DriverQueue<HostRing<Arc<GuestMemoryMmap>>>,
     kick: EventFd,
@@ -73,7 +73,7 @@ impl FrontEnd {
         connection.set_vring_kick(0, &kick).unwrap();
         connection.set_vring_enable(0, true).unwrap();
         Self {
-            _connection: connection,
+            connection: Some(connection),
             memory,
             queue,
             kick,
@@ -83,6 +83,11 @@ impl FrontEnd {
 
     /// Sends requests of a type, a sector and a length with one kick, and returns their statuses.
     pub(crate) fn run(&mut self, requests: &[(u32, u64, u32)]) -> Vec<u8> {
+        self.send(requests);
+        self.wait(requests.len())
+    }
+
+    pub(crate) fn send(&mut self, requests: &[(u32, u64, u32)]) {
         for (slot, &(kind, sector, length)) in (0..).zip(requests) {
             let (header, status) = (
                 segment(HEADERS + 16 * slot, 16),
@@ -103,14 +108,18 @@ impl FrontEnd {
         if self.queue.publish().unwrap().is_due() {
             self.kick.write(1).unwrap();
         }
-        for _ in requests {
+    }
+
+    /// Waits for `count` requests, and returns the statuses of as many slots.
+    pub(crate) fn wait(&mut self, count: usize) -> Vec<u8> {
+        for _ in 0..count {
             while self.queue.take_used().unwrap().is_none() {
                 if self.queue.enable_interrupts().unwrap() == Pending::None {
                     self.call.read().unwrap();
                 }
             }
         }
-        let mut statuses = vec![0; requests.len()];
+        let mut statuses = vec![0; count];
         self.memory
             .read_slice(&mut statuses, GuestAddress(STATUSES))
             .unwrap();
