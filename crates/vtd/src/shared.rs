@@ -105,7 +105,8 @@ impl<M: GuestMemory> SharedUnit<M> {
     /// next access on, and writes that are in flight mark the new dirty bitmaps when they end.
     ///
     /// Slices may outlive an access, so a `DmaMemory` keeps each map that it has used until it is
-    /// dropped. To free unplugged memory, replace the `DmaMemory` with a new one.
+    /// dropped. To free unplugged memory, replace the `DmaMemory` with a new one; a queue takes it
+    /// with `set_ring`. The `DmaMemory` of an `AsyncServer` keeps only the map that it began with.
     pub fn set_memory(&self, memory: M) {
         let inner = &mut *self.lock();
         inner.memory = memory;

@@ -237,6 +237,20 @@ fn completion_marks_the_resolved_pages_in_the_current_memory() {
 }
 
 #[test]
+fn finished_request_keeps_no_replaced_memory() {
+    use vtd::vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
+
+    let vm = Vm::new();
+    let replaced = vm.hotplug();
+    vm.dma.pin().read_obj::<u8>(At(0)).unwrap();
+    vm.hotplug();
+    let length = replaced.iter().next().unwrap().len();
+    let (rest, region) = replaced.remove_region(At(0), length).unwrap();
+    drop((replaced, rest));
+    assert_eq!(Arc::strong_count(&region), 1);
+}
+
+#[test]
 fn running_queue_uses_an_indirect_table_in_hotplugged_memory() {
     const PLUGGED: u64 = 8 << 20;
     const FLAG_WRITE: u64 = 2 << 32;

@@ -37,8 +37,8 @@ impl<M: GuestMemory + Clone> RequestMemory for DmaMemory<M> {
     type Pinned = Box<PinnedDma<M>>;
 
     fn pin(&self) -> Self::Pinned {
-        // The clone would otherwise lock the unit to fetch a new map, for every request.
-        self.memory();
+        // The view fetches a newer map itself. `self` lives as long as the device, and would keep
+        // every map that it fetched, including unplugged memory.
         let dma = self.clone();
         let index = dma.requester.pins().add();
         Box::new(PinnedDma { dma, index })
