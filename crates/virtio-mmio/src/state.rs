@@ -71,9 +71,6 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioMmio<R, F> {
             return Err(InvalidState::Running(index));
         }
         self.transport.restore(saved)?;
-        for index in 0..self.transport.identity().queues {
-            self.transport.kick(index);
-        }
         self.interrupt_status = state.interrupt_status;
         self.has_new_event = true;
         Ok(())

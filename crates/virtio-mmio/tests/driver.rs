@@ -262,6 +262,12 @@ impl Machine {
         }
     }
 
+    pub(crate) fn drain(&mut self, index: u16) {
+        let mut queue = self.transport().take_queue(index).unwrap();
+        let drained = (self.server).drain(index, &mut queue, &*self.memory, &mut ());
+        self.transport().return_queue(index, queue, drained.ok());
+    }
+
     /// Sends a request, and returns it if it has reached the device.
     pub(crate) fn submit(
         &mut self,

@@ -258,3 +258,22 @@ fn queue_enabled_during_its_reset_starts_afterwards() {
         machine.assert_round_trip(1, &mut driver);
     }
 }
+
+#[test]
+fn failed_queue_is_saved_as_disabled_and_the_other_is_restored_as_kicked() {
+    for machine in &mut Machine::both(true) {
+        let [mut driver, _] = machine.start(RESETTABLE);
+        drop(machine.submit(0, &mut driver));
+        assert_eq!(machine.unsaved_queue(), Some(0));
+        machine.drain(0);
+        let saved = machine.transport().state().unwrap();
+        assert_ne!(saved.status & 0x40, 0, "the device needs a reset");
+        assert_eq!(
+            (saved.queues[0].is_enabled, saved.queues[0].running),
+            (false, None)
+        );
+        machine.transport().restore(&saved).unwrap();
+        assert_eq!(machine.transport().state().unwrap(), saved);
+        assert_eq!(machine.transport().take_kicked(), 0b10);
+    }
+}

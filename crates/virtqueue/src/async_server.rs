@@ -137,6 +137,7 @@ impl<D: ServeAsync<M>, M: RequestMemory> Serve for AsyncServer<D, M> {
         let Some(requests) = self.queues.get(usize::from(index)) else {
             return Ok(Notify::Idle);
         };
+        requests.attach(queue);
         requests.batch(|| {
             // `publish` reports a driver's error, after it has returned the completed requests.
             if requests.fill(queue) == Ok(true) {
@@ -164,10 +165,20 @@ impl<D: ServeAsync<M>, M: RequestMemory> Serve for AsyncServer<D, M> {
         let Some(requests) = self.queues.get(usize::from(index)) else {
             return Ok(Notify::Idle);
         };
+        requests.attach(queue);
         requests.stop();
         self.device.stop_queue(index);
+        // If the device holds nothing now, `publish` finds all that it has completed.
+        let is_idle = requests.in_flight() == 0;
         requests.put_back_available(queue);
-        requests.publish(queue)
+        match requests.publish(queue) {
+            // The driver learns of the failure later, so that the transport keeps waiting.
+            Err(_) if !is_idle => Ok(Notify::Idle),
+            published => {
+                queue.is_abandoned |= is_idle && queue.error().is_some() && queue.outstanding() > 0;
+                published
+            }
+        }
     }
 
     fn set_waker(&mut self, waker: Waker) {

@@ -1,6 +1,7 @@
 //! The device side of a queue, for both layouts.
 
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::chain::{Chain, ChainError};
 use crate::config::{ActiveConfig, Layout};
@@ -54,6 +55,10 @@ pub struct DeviceQueue<R> {
     broken: Option<QueueError>,
     /// Whether chains were waiting when kicks were last enabled.
     pub(crate) has_pending: bool,
+    /// Whether the queue has failed, and its device will never return the outstanding chains.
+    pub(crate) is_abandoned: bool,
+    /// Tells this queue from one that replaces it.
+    pub(crate) serial: u64,
 }
 
 #[derive(Debug)]
@@ -186,6 +191,7 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// `ring` must have been created from the same `config`.
     pub fn new(config: &ActiveConfig, ring: R) -> Self {
+        static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
         let side = match config.config().layout {
             Layout::Split => DeviceSide::Split(SplitDevice::new(config, ring)),
             Layout::Packed => DeviceSide::Packed(PackedDevice::new(config, ring)),
@@ -195,6 +201,8 @@ impl<R: Ring> DeviceQueue<R> {
             side,
             broken: None,
             has_pending: false,
+            is_abandoned: false,
+            serial: NEXT_SERIAL.fetch_add(1, Ordering::Relaxed),
         }
     }
 
@@ -427,10 +435,12 @@ impl<R: Ring> DeviceQueue<R> {
     }
 
     /// Returns the number of chains (split queue) or descriptors (packed queue) that have been
-    /// popped but not yet returned to the driver. This includes unflushed completions.
+    /// popped but not yet returned to the driver. This includes unflushed completions. It
+    /// becomes 0 when an [`AsyncServer`](crate::AsyncServer) has drained a failed queue.
     #[must_use]
     pub fn outstanding(&self) -> u16 {
         match &self.side {
+            _ if self.is_abandoned => 0,
             DeviceSide::Split(side) => side.outstanding(),
             DeviceSide::Packed(side) => side.outstanding(),
         }

@@ -31,6 +31,8 @@ struct Shared<M> {
 
 struct State {
     chains: InFlight,
+    /// The serial number of the queue to which `chains` belong.
+    queue_serial: Option<u64>,
     /// Chains that the device has not popped yet, oldest first. They are the ring's newest chains.
     available: VecDeque<OwnedChain>,
     /// Chains that the device has completed, with their used lengths.
@@ -55,8 +57,9 @@ struct State {
 /// dereferences to [`Chain`].
 ///
 /// A request can be sent to another thread, or be kept with an `io_uring` operation. Its memory
-/// stays mapped when the memory map changes, and an IOMMU does not confirm the invalidation of its
-/// buffers. The transport does not confirm a stop or a reset until the request has been returned.
+/// stays mapped when the memory map changes, and an IOMMU does not confirm the invalidation of
+/// the ranges that it has accessed or mapped. The transport does not confirm a stop or a reset
+/// until the request has been returned.
 ///
 /// Return each request with [`complete`](Self::complete), even if it failed. Dropping a request
 /// that is not [cancelled](Self::is_cancelled) stops the queue with an error, because the driver
@@ -128,6 +131,7 @@ impl<M> RequestQueue<M> {
     pub(crate) fn new(memory: M, waker: Waker) -> Self {
         let state = Mutex::new(State {
             chains: InFlight::new(),
+            queue_serial: None,
             available: VecDeque::new(),
             completed: Vec::new(),
             held: 0,
@@ -144,6 +148,14 @@ impl<M> RequestQueue<M> {
 
     pub(crate) fn set_waker(&self, waker: Waker) {
         self.lock().waker = waker;
+    }
+
+    /// Cancels the requests of an earlier queue, if the transport has replaced it with `queue`.
+    pub(crate) fn attach<R>(&self, queue: &DeviceQueue<R>) {
+        let earlier = self.lock().queue_serial.replace(queue.serial);
+        if earlier != Some(queue.serial) {
+            self.reset();
+        }
     }
 
     /// Makes the chains in the ring available to the device, and enables kicks. Returns whether the

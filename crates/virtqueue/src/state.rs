@@ -68,7 +68,7 @@ impl<R: Ring> DeviceQueue<R> {
     ///
     /// Fails while chains are in flight or not flushed.
     pub fn state(&self) -> Result<QueueState, Undrained> {
-        let count = self.outstanding();
+        let count = self.outstanding().max(self.is_abandoned.into());
         if count > 0 {
             return Err(Undrained { count });
         }

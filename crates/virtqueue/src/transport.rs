@@ -60,6 +60,8 @@ pub struct Transport<R, F> {
     /// Notifications that were not delivered yet. The configuration's bit follows the queues'.
     due: u64,
     kicked: u64,
+    /// The queues that count as kicked because they were restored. This is not saved.
+    restored: u64,
 }
 
 /// The driver's settings for a queue.
@@ -127,6 +129,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             has_read_change: false,
             due: 0,
             kicked: 0,
+            restored: 0,
         }
     }
 

@@ -238,6 +238,35 @@ fn reset_lasts_until_cancelled_requests_are_returned() {
 }
 
 #[test]
+fn failed_queue_is_drained_when_the_device_holds_no_request() {
+    let mut setup = Setup::new(0);
+    let (dropped, slow) = (setup.request(), setup.request());
+    drop(dropped);
+    setup.drain();
+    assert_eq!(setup.queue.outstanding(), 2);
+    slow.complete(1);
+    setup.drain();
+    assert_eq!(setup.driver.take_used().unwrap().unwrap().written, 1);
+    assert_eq!(setup.queue.outstanding(), 0);
+    assert!(setup.queue.state().is_err() && setup.serve().is_err());
+}
+
+#[test]
+fn restoring_over_a_running_queue_cancels_its_requests() {
+    let mut setup = Setup::new(0);
+    let (saved, request) = (setup.queue.state().unwrap(), setup.request());
+    let memory = setup.memory.memory().into_inner();
+    setup.queue = saved
+        .restore(|config| HostRing::new(config, memory))
+        .unwrap();
+    request.complete(1);
+    let _ = setup.serve().unwrap();
+    setup.pop().unwrap().complete(2);
+    let _ = setup.serve().unwrap();
+    assert_eq!(setup.driver.take_used().unwrap().unwrap().written, 2);
+}
+
+#[test]
 fn dropping_the_server_cancels_its_requests() {
     let request = Setup::new(0).request();
     assert!(request.is_cancelled());

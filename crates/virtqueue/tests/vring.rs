@@ -418,18 +418,20 @@ fn running_ring_takes_a_new_kick_eventfd() {
 
 #[test]
 fn errors_are_signalled_and_end_with_a_restart() {
-    let mut session = Session::start(0);
-    drop(session.request(0x8000));
-    assert!(matches!(session.vring.error(), Some(VringError::Queue(_))));
-    assert_eq!(session.error.read().unwrap(), 1);
-    // The base is past a chain that the driver has not got back.
-    let base = session.stop_ring();
-    session.start_ring(base);
-    assert!(session.vring.pop().is_none());
-    assert!(matches!(session.vring.error(), Some(VringError::Start(_))));
-    assert_eq!(session.error.read().unwrap(), 1);
-    session.stop_ring();
-    session.start_ring(0);
-    session.vring.pop().unwrap().complete(1);
-    assert_eq!(session.used_lengths(), [1]);
+    for (features, start) in [(0, 0), (RING_PACKED, 0x8000)] {
+        let mut session = Session::start(features);
+        drop(session.request(0x8000));
+        assert!(matches!(session.vring.error(), Some(VringError::Queue(_))));
+        assert_eq!(session.error.read().unwrap(), 1);
+        // The base is past a chain that the driver has not got back.
+        let base = session.stop_ring();
+        session.start_ring(base);
+        assert!(session.vring.pop().is_none());
+        assert!(matches!(session.vring.error(), Some(VringError::Start(_))));
+        assert_eq!(session.error.read().unwrap(), 1);
+        session.stop_ring();
+        session.start_ring(start);
+        session.vring.pop().unwrap().complete(1);
+        assert_eq!(session.used_lengths(), [1]);
+    }
 }

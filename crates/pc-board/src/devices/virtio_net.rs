@@ -241,8 +241,7 @@ impl VirtioPci {
     pub(super) fn restore_pairs(&mut self, saved: SavedVirtioPairs) -> Result<(), StateError> {
         let restored = self.net.restore_pairs(saved.net);
         restored.map_err(StateError::invalid)?;
-        let restored = self.transport.registers.restore(&saved.registers);
-        restored.map_err(StateError::invalid)
+        self.transport.restore(&saved.registers)
     }
 }
 

@@ -315,7 +315,6 @@ impl<D: VirtioFunction> Saved for VirtioSlot<D> {
     fn restore(&mut self, saved: &Section) -> Result<(), StateError> {
         let state: SavedParts = saved.get(1)?;
         self.device.restore(&state.device)?;
-        let restored = self.transport.registers.restore(&state.registers);
-        restored.map_err(StateError::invalid)
+        self.transport.restore(&state.registers)
     }
 }

@@ -50,12 +50,18 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
 
     /// Returns a bitmask of the queues that were kicked.
     pub fn kicked(&self) -> u64 {
-        self.kicked
+        self.kicked | self.restored
     }
 
     /// Returns a bitmask of the queues that were kicked, and clears it.
     pub fn take_kicked(&mut self) -> u64 {
-        std::mem::take(&mut self.kicked)
+        std::mem::take(&mut self.kicked) | std::mem::take(&mut self.restored)
+    }
+
+    /// Drops the kicks that [`restore`](Self::restore) has added. A VMM without ioeventfds may call
+    /// this, so that a restored VM continues exactly as the original would have.
+    pub fn clear_restored_kicks(&mut self) {
+        self.restored = 0;
     }
 
     /// Returns a running queue, to pass it to the device. Then call [`after`](Self::after).
@@ -69,6 +75,10 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// still receives the chains that were completed before the failure, with their interrupt.
     pub fn after(&mut self, index: u16, served: Option<Notify>) {
         let mut is_due = served.is_some_and(Notify::is_due);
+        let is_abandoned = self
+            .running
+            .get(index)
+            .is_some_and(|queue| queue.is_abandoned);
         if let Some(queue) = self.running.running(index.into()) {
             let reported = &mut self.queues[usize::from(index)].interrupts;
             if served.is_none() {
@@ -83,7 +93,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         if is_due {
             self.due |= self.bit(index);
         }
-        if served.is_none() {
+        if served.is_none() || is_abandoned {
             self.fail();
         }
     }

@@ -87,6 +87,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         self.resetting |= bit;
         self.due &= !bit;
         self.kicked &= !bit;
+        self.restored &= !bit;
     }
 
     fn restore_defaults(&mut self, index: u16) {

@@ -86,7 +86,13 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// [`poll_resets`](Self::poll_resets).
     pub fn state(&self) -> Result<TransportState, Unsaved> {
         let save = |(index, queue): (u16, &Queue)| {
+            // The positions of such a queue are meaningless, so it is saved as disabled.
+            let is_abandoned = self
+                .running
+                .get(index)
+                .is_some_and(|queue| queue.is_abandoned);
             let running = match (self.resetting >> index & 1, self.taken >> index & 1) {
+                (0, 0) if is_abandoned => Ok(None),
                 (0, 0) => self.running.get(index).map(DeviceQueue::state).transpose(),
                 (0, _) => Err(Undrained { count: 1 }),
                 _ => Err(Undrained {
@@ -95,7 +101,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             };
             Ok(SavedQueue {
                 settings: queue.settings,
-                is_enabled: queue.is_enabled,
+                is_enabled: queue.is_enabled && !is_abandoned,
                 running: running.map_err(|source| Unsaved {
                     queue: index,
                     source,
@@ -118,7 +124,9 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         })
     }
 
-    /// Replaces the current state with a saved one. The device must be restored separately.
+    /// Replaces the current state with a saved one. The device must be restored separately, and
+    /// must have returned its requests. Every running queue then counts as kicked, because a
+    /// snapshot does not include the VMM's eventfds.
     ///
     /// # Errors
     ///
@@ -140,15 +148,16 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         {
             return Err(InvalidState::QueueReset);
         }
-        let mut running = QueueSet::new(self.identity.queues);
+        let (mut running, mut kicked) = (QueueSet::new(self.identity.queues), 0);
         for (queue, saved) in (0..).zip(&state.queues) {
             if let Some(saved) = &saved.running {
                 let restored = saved.restore(&self.make_ring);
                 let restored = restored.map_err(|source| InvalidState::Queue { queue, source })?;
                 running.resume(queue, restored);
+                kicked |= 1 << queue;
             }
         }
-        self.running = running;
+        (self.running, self.restored) = (running, kicked);
         for (queue, saved) in self.queues.iter_mut().zip(&state.queues) {
             *queue = Queue {
                 settings: saved.settings,

@@ -18,6 +18,9 @@ use crate::{
     Ring, RingFeatures, Segment,
 };
 
+/// The first slot of a packed ring, with a wrap counter of 1.
+const PACKED_START: u16 = 0x8000;
+
 type Map<B> = Arc<GuestMemoryMmap<B>>;
 
 /// The front end's settings and the running queue, which holds the only copy of the position.
@@ -30,6 +33,8 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     has_addresses: bool,
     /// The position of the next chain while the queue is not running.
     base: u16,
+    /// The base and the used position of a packed ring that has stopped with lost chains.
+    lost_chains: Option<(u16, u16)>,
     pub(super) is_ready: bool,
     pub(super) is_enabled: bool,
     running: Option<DeviceQueue<HostRing<Map<B>>>>,
@@ -62,6 +67,7 @@ impl<B: VringBitmap> LifeCycle<B> {
             config,
             has_addresses: false,
             base: 0,
+            lost_chains: None,
             is_ready: false,
             is_enabled: false,
             running: None,
@@ -148,6 +154,10 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.publish();
         if let Some(queue) = &mut self.running {
             self.requests.put_back_available(queue);
+            let state = queue.state_with_chains_in_flight();
+            // A driver that resets the device starts at the first slot, and must not be refused.
+            let is_lost = queue.outstanding() > 0 && state.next_avail != PACKED_START;
+            self.lost_chains = is_lost.then_some((state.next_avail, state.next_used));
         }
         let base = self.next_avail();
         self.set_base(base);
@@ -163,12 +173,14 @@ impl<B: VringBitmap> LifeCycle<B> {
     fn start(&self) -> Result<DeviceQueue<HostRing<Map<B>>>, RestoreError> {
         let config = self.config.activate()?;
         let ring = self.ring(&config)?;
-        // A packed ring has no index in memory against which the base could be checked.
+        // A packed ring has no index in memory, so only this daemon's own losses are known.
         let next_used = match self.config.layout {
             Layout::Split => ring
                 .load_u16(Area::Device, USED_IDX, Ordering::Acquire)
                 .ok(),
-            Layout::Packed => None,
+            Layout::Packed => (self.lost_chains)
+                .filter(|&(base, _)| base == self.base)
+                .map(|(_, used)| used),
         };
         let state = QueueState {
             config: self.config,

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use pci_config::{ConfigSpace, PhysicalFunction};
 use virtio_pci::virtqueue::{ActiveConfig, DeviceQueue, Notify, QueueError};
-use virtio_pci::{Identity, MakeRing, VirtioPci};
+use virtio_pci::{Identity, MakeRing, VirtioPci, VirtioPciState};
 
 use crate::board::{BusMemory, BusRing, RingMemory};
+use crate::section::StateError;
 
 /// The virtio PCI transport over a board's memory. [`VirtioSlot`](super::VirtioSlot) drives it for
 /// most devices. A device with its own timing or with SR-IOV drives it directly.
@@ -60,6 +61,17 @@ impl VirtioTransport {
     #[must_use]
     pub fn memory(&self) -> &Arc<BusMemory> {
         &self.memory
+    }
+
+    /// Restores the registers and the queues. The board saves every kick, so none is added.
+    ///
+    /// # Errors
+    ///
+    /// If the state is invalid.
+    pub fn restore(&mut self, state: &VirtioPciState) -> Result<(), StateError> {
+        self.registers.restore(state).map_err(StateError::invalid)?;
+        self.registers.transport_mut().clear_restored_kicks();
+        Ok(())
     }
 
     /// Calls `device` for each enabled queue in the bitmask `asked`, and records the interrupts
