@@ -389,7 +389,10 @@ fn revoke_during_writes(tries: u64) {
         let mut seen = 0;
         for round in 1..=tries {
             late += u64::from(vm.load(page(round) + 0xff8) != 0);
-            vm.store(PAGE_TABLE + 8, page(round) | RW);
+            // Only an address dependency orders the device's write after its walk, which the thread
+            // sanitizer cannot see. It does see the lock that the walk takes.
+            let remap = || vm.store(PAGE_TABLE + 8, page(round) | RW);
+            vm.iommu.with_unit(|_, _| remap());
             vm.invalidate(format::invalidate_pages(DOMAIN, Iova(0x1000), 0));
             while !vm.is_complete() {
                 thread::yield_now();
