@@ -80,8 +80,8 @@
 //! A device borrows its backend, such as the disk of `virtio-blk`, for each call. The backend adds
 //! snapshot support through [`Backend`].
 //!
-//! The board serves a device on the vCPU's thread, so that runs repeat. A device whose host I/O must
-//! not stop the guest implements `ServeAsync` instead. Wrap it with
+//! The board serves a device on the vCPU's thread, so that runs repeat. A device whose host I/O
+//! must not stop the guest implements `ServeAsync` instead. Wrap it with
 //! `AsyncServer::new(device, &*socket.memory(&ram))`, and give it a
 //! [poll interval](Backed::with_poll_interval). Such a device cannot be saved or recorded.
 

@@ -26,8 +26,8 @@ pub struct IoVec {
 /// only after the I/O has finished, or a live migration could copy a page before it is written. The
 /// list must be cleared before the chain is completed, and before the final pass of a migration.
 ///
-/// If the memory is behind an IOMMU, invalidations must wait for the I/O to finish. `kvm-host` and a
-/// request's memory ensure that. With a plain `DmaMemory` of the `vtd` crate, call `begin_access`
+/// If the memory is behind an IOMMU, invalidations must wait for the I/O to finish. `kvm-host` and
+/// a request's memory ensure that. With a plain `DmaMemory` of the `vtd` crate, call `begin_access`
 /// before `map` and hold the guard until after `clear`, which delays all of the device's unmaps.
 /// [`ChainReader::write_to`](crate::ChainReader::write_to) and
 /// [`ChainWriter::read_from`](crate::ChainWriter::read_from) need no guard.

@@ -114,7 +114,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         }
     }
 
-    /// Starts the queue if necessary, and makes its chains available. Returns whether there are any.
+    /// Starts the queue if necessary, and makes its chains available. Returns whether any are.
     pub(super) fn fill(&mut self) -> bool {
         if !(self.is_ready && self.is_enabled && self.has_addresses) || self.error.is_some() {
             return false;

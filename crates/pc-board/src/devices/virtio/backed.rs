@@ -76,7 +76,7 @@ impl<V, B> Backed<V, B> {
     }
 
     /// Makes the board check for the device's work at this interval of board time. The board has no
-    /// thread that could be woken, so an `AsyncServer` needs this to have its completions published.
+    /// thread that could be woken, so an `AsyncServer` needs this to publish its completions.
     #[must_use]
     pub fn with_poll_interval(mut self, nanoseconds: u64) -> Self {
         self.poll_interval_ns = Some(nanoseconds.max(1));
