@@ -230,7 +230,7 @@ impl<R: Ring> DeviceQueue<R> {
         }
     }
 
-    /// Makes all buffers in the indirect tables of a packed queue readable, whatever their flags.
+    /// Ignores `WRITE` in the indirect tables of a packed queue, so their buffers are readable.
     /// Call this before serving a queue that the device only reads, such as a transmit queue,
     /// because DPDK's driver leaves `WRITE` set in those tables. The setting is not saved.
     pub fn treat_tables_as_readable(&mut self) {

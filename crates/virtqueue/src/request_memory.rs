@@ -23,7 +23,7 @@ pub trait RequestMemory {
     /// Returns a view of the current memory map.
     fn pin(&self) -> Self::Pinned;
 
-    /// Marks as dirty whatever the request may have written through `pinned`, and drops the view.
+    /// Marks the pages that the request may have written as dirty, and drops the view `pinned`.
     /// `writable` lists the request's device-writable buffers.
     fn release(&self, pinned: Self::Pinned, writable: &[Segment]);
 }

@@ -43,7 +43,7 @@ pub trait VirtioDevice {
     }
 
     /// Forgets every chain of queue `index`, which the driver has reset (virtio 1.3, 2.6.1). A
-    /// device that holds no chain between calls has nothing to do.
+    /// device that holds no chain between calls can keep the empty default.
     fn reset_queue(&mut self, _index: u16) {}
 
     /// Returns a bitmask of the queues whose requests from before a reset may still access guest
