@@ -11,7 +11,7 @@ use std::process::Command;
 
 use cpu_time::thread_time;
 use unicorn_engine::{Arch, HookType, Prot, RegisterX86, TlbType, Unicorn};
-use x86_dbt::emulator::{Emulator, GuestView, MemoryAccess, Mode, Protection, Register};
+use x86_dbt::emulator::{Emulator, MemoryAccess, MemoryEvent, Mode, Protection, Register};
 
 const FUNCTIONS: [&str; 3] = ["CRC-32", "scanner", "quicksort"];
 const PAGE: u64 = 4096;
@@ -73,18 +73,18 @@ fn ours<'a>(code: &[u8], case: Case, trace: &'a Trace) -> Call<'a> {
     emulator.write(CODE, code).expect("code");
     emulator.set_register(Register::Rsp, STACK_END);
     if case == Case::BlockHook {
-        emulator.on_block(.., |_, block| trace.add(block.address, block.size as u64));
+        emulator.add_block_hook(.., |_, block| trace.add(block.address, block.size as u64));
     }
     if case == Case::MemoryHook {
-        let hook = |_: GuestView<'_>, access: MemoryAccess<'_>| {
+        let hook = |_: &mut Emulator<'_>, access: MemoryAccess<'_>| {
             trace.access(
                 access.address,
                 access.bytes.len(),
                 access.value().expect("an integer"),
             );
         };
-        emulator.on_read(.., hook);
-        emulator.on_write(.., hook);
+        emulator.add_memory_hook(MemoryEvent::AfterRead, .., hook);
+        emulator.add_memory_hook(MemoryEvent::AfterWrite, .., hook);
     }
     let start = (case == Case::RestoreAndRun).then(|| emulator.snapshot());
     Box::new(move |function, input| {

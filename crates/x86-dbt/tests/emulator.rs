@@ -10,6 +10,7 @@ mod memory;
 mod random;
 
 use iced_x86::code_asm::{CodeAssembler, IcedError};
+use x86_dbt::emulator::MemoryEvent::{AfterRead, AfterWrite};
 use x86_dbt::emulator::{AccessKind, Emulator, Exit, Mode, Protection, Register};
 
 const CODE: u64 = 0x1_0000;

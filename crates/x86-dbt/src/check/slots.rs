@@ -193,7 +193,7 @@ static HEADER: [u8; size_of::<Header>() / 8] = {
     permit!(READ; ring_selectors[4], missed_address, xmm_live, x87_live, ymm_live, code_base);
     permit!(READ; tsc_end, tsc_rate, tsc_aux, segments[6 * size_of::<SegmentCache>() / 8]);
     permit!(CALL; interpret, load_xmm, load_x87, load_ymm, tlb_miss_handlers[16], stack_pins[4]);
-    permit!(CALL; block_hook);
+    permit!(CALL; hook_entries[3]);
     permit!(JUMP; exit);
     // `temporary` holds the target of an indirect call while the return address is pushed. The
     // data-flow analysis tracks its value.

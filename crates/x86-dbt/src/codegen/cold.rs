@@ -224,8 +224,8 @@ impl Lowering<'_> {
             .back_edge
             .as_ref()
             .is_none_or(|back_edge| back_edge.flags == flags);
-        // A block hook reads the flags from the header, so a hooked unit cannot keep them lazy.
-        (fits && self.registers != Registers::X87 && !self.guest.is_hooked).then_some(flags)
+        // A hook reads the flags from the header, so a hooked unit cannot keep them lazy.
+        (fits && self.registers != Registers::X87 && self.guest.hooks.is_empty()).then_some(flags)
     }
 
     /// Emits a jump to the next loop iteration that keeps the flags lazy. The loop exits instead if

@@ -169,8 +169,10 @@ impl Lowering<'_> {
     /// Returns whether the flags before instruction `op` are overwritten before any code can read
     /// them.
     fn are_flags_dead(&self, op: usize) -> bool {
-        for (i, class) in self.guest.translated().iter().zip(&self.classes).skip(op) {
+        let instructions = self.guest.translated().iter().zip(&self.classes);
+        for (op, (i, class)) in instructions.enumerate().skip(op) {
             match class {
+                _ if self.guest.hooks.has_instruction(op) => return false,
                 Class::Nop | Class::Lea => continue,
                 Class::Passthrough(passthrough) if passthrough.span == 0 => {}
                 // Any instruction that can fault or exit makes the flags visible.
@@ -190,6 +192,7 @@ impl Lowering<'_> {
         let i = &self.guest.instructions[op];
         is_zeroing(i)
             || is_recomputable(i)
+                && !self.guest.hooks.has_instruction(op + 1)
                 && (!needs_header(i) || self.are_flags_live_at_clobber(op + 1))
                 && !self.are_flags_live_out(op + 1)
     }

@@ -5,6 +5,7 @@ use iced_x86::Instruction;
 use x86_native::NativeOp;
 
 use super::forms::is_remapped;
+use super::hooks::CodeHooks;
 use super::register_swap::RegisterSwaps;
 
 /// The guest instructions of one block.
@@ -21,8 +22,7 @@ pub(crate) struct GuestCode<'a> {
     pub(crate) details: Vec<InstructionDetail<'a>>,
     /// Whether execution may continue after the last instruction.
     pub(crate) falls_through: bool,
-    /// The block hook is called before each execution.
-    pub(crate) is_hooked: bool,
+    pub(crate) hooks: CodeHooks,
     /// Set if coverage mode is enabled only so that hooks see each block once. The edge counters
     /// are then unused and need no updates.
     pub(crate) omits_edge_counter: bool,

@@ -5,9 +5,8 @@ use core::mem::offset_of;
 use super::PerOp;
 use super::classify::Class;
 use super::cluster::{ClusterPolicy, clusters};
-use super::emit::{S0, S1};
 use super::flags::Flags;
-use super::guest_code::InstructionDetail;
+use super::guest_code::GuestCode;
 use super::lower::Lowering;
 use super::site::Site;
 use crate::memory::layout::Header;
@@ -18,19 +17,6 @@ impl Lowering<'_> {
         self.store_x87_pointers(self.x87);
         self.call_interpreter(op);
         self.flags = Flags::ENTRY;
-    }
-
-    /// Emits the call to the block hook, if there is one. It must be at the top of the unit, where
-    /// the flags and the x87 pointers are in the header. Hooked units have no swapped registers and
-    /// are never relocated.
-    pub(super) fn call_block_hook(&mut self) {
-        if self.guest.is_hooked {
-            self.code.mov_imm(S0, self.guest.rip);
-            self.code.mov_imm(S1, self.guest.bytes.len() as u64);
-            self.code.store_site(Site::block_hook(self.unit));
-            self.code.call_frame(offset_of!(Header, block_hook));
-            self.load_registers();
-        }
     }
 
     pub(super) fn call_interpreter(&mut self, op: usize) {
@@ -51,16 +37,17 @@ impl Lowering<'_> {
 
 /// Returns, for each instruction, the exclusive end index of an interpreter call that starts there.
 /// A call covers one instruction or a whole cluster.
-pub(super) fn interpreter_call_ends(
-    interpreted: &[bool],
-    details: &[InstructionDetail],
-) -> PerOp<u8> {
+pub(super) fn interpreter_call_ends(interpreted: &[bool], guest: &GuestCode<'_>) -> PerOp<u8> {
     let after = |op: usize| u8::try_from(op + 1).expect("a block is short");
     let mut ends: PerOp<_> = (0..interpreted.len()).map(after).collect();
     let mut first = 0;
-    // An interpreter call ends at a guest jump.
-    for part in details.split_inclusive(|detail| detail.is_followed_jump) {
-        let end = first + part.len();
+    // An interpreter call ends at a guest jump, and before a hook.
+    let is_boundary = |&end: &usize| {
+        end == interpreted.len()
+            || guest.details[end - 1].is_followed_jump
+            || guest.hooks.has_instruction(end)
+    };
+    for end in (1..=interpreted.len()).filter(is_boundary) {
         for cluster in clusters(&interpreted[first..end], CLUSTERS) {
             ends[first + cluster.start] = after(first + cluster.end - 1);
         }

@@ -132,11 +132,12 @@ impl<'a> Lowering<'a> {
             }
         }
         let interpreted = classes.iter().map(is_interpreted).collect::<PerOp<_>>();
-        let ends = interpreter_call_ends(&interpreted, &guest.details);
+        let ends = interpreter_call_ends(&interpreted, guest);
         let mut factory = InstructionInfoFactory::new();
         // A failed shared check continues in another unit, which coverage would count as a second
-        // block.
-        let shares = if policy.is_unshared || mode.is_16_or_32_bit() || policy.counts_edges {
+        // block, and which would repeat the instruction's hooks.
+        let is_observed = policy.counts_edges || !guest.hooks.is_empty();
+        let shares = if policy.is_unshared || mode.is_16_or_32_bit() || is_observed {
             SharedChecks::default()
         } else {
             SharedChecks::of(
@@ -219,11 +220,14 @@ impl<'a> Lowering<'a> {
     fn lower(&mut self) {
         self.mark(None);
         self.check_budget();
-        self.load_registers();
-        self.swap_registers();
-        self.top = self.code.position();
-        self.count_edge();
-        self.call_block_hook();
+        if self.guest.hooks.is_empty() {
+            self.load_registers();
+            self.swap_registers();
+            self.top = self.code.position();
+            self.count_edge();
+        } else {
+            self.hooked_top();
+        }
         self.body();
         self.out_of_line();
         // Emit a loop's body a second time, entered with lazy flags, so that the back edge need not
@@ -265,7 +269,7 @@ impl<'a> Lowering<'a> {
 
     /// Counts the coverage edge from the previous block to this block, as the interpreter does.
     /// Clobbers S0 and the host's flags, which are not in use yet.
-    fn count_edge(&mut self) {
+    pub(super) fn count_edge(&mut self) {
         if self.counts_edges && !self.guest.omits_edge_counter {
             let id = coverage_id(self.guest.linear);
             self.code.load(S0, offset_of!(Header, edge));
@@ -285,6 +289,7 @@ impl<'a> Lowering<'a> {
                 self.mark(None);
                 return self.exit(op, i.ip());
             }
+            self.call_instruction_hook(op);
             self.instruction(op, i, self.classes[op]);
             op = usize::from(self.ends[op]);
         }

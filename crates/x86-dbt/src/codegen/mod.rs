@@ -18,6 +18,7 @@ pub(crate) mod entry_check;
 mod flags;
 mod forms;
 pub(crate) mod guest_code;
+pub(crate) mod hooks;
 pub(crate) mod inline_call;
 mod interpret;
 mod lazy_flags;

@@ -1,6 +1,7 @@
 //! Identifies a call from translated code to the interpreter by a single number, which is embedded
 //! in the code.
 
+use super::hooks::HookPoint;
 use super::unit::UnitId;
 
 /// Packs the unit ID, the range of instructions to interpret, and whether the first is
@@ -12,7 +13,7 @@ impl Site {
     /// The number of units that can be encoded.
     pub(crate) const UNITS_MAX: usize = 1 << (32 - UNIT);
 
-    /// Creates the site for instructions `first..end` of `unit`. A block has fewer than 64
+    /// Creates the site for instructions `first..end` of `unit`. A block has at most 48
     /// instructions.
     pub(crate) fn new(unit: UnitId, first: usize, end: usize, untranslated: bool) -> Self {
         debug_assert!(first < end && end < 1 << OP_BITS && (unit.0 as usize) < Self::UNITS_MAX);
@@ -20,14 +21,14 @@ impl Site {
         Self(unit.0 << UNIT | u32::from(untranslated) << UNTRANSLATED | numbers)
     }
 
-    /// Creates the site for the block hook call at the top of `unit`. Its instruction range is
-    /// empty.
-    pub(super) fn block_hook(unit: UnitId) -> Self {
-        Self(unit.0 << UNIT)
+    /// Creates the site for a hook before instruction `op`. In place of the end it has a number
+    /// that no block reaches.
+    pub(super) fn hook(unit: UnitId, point: HookPoint, op: usize) -> Self {
+        Self::new(unit, op, OP_MASK - point as usize, false)
     }
 
-    pub(crate) fn is_block_hook(self) -> bool {
-        self.end() == 0
+    pub(crate) fn hook_point(self) -> Option<HookPoint> {
+        HookPoint::ALL.get(OP_MASK - self.end()).copied()
     }
 
     /// This site with its unit ID replaced by `unit`.

@@ -42,7 +42,7 @@ fn lower(bytes: &[u8]) -> LoweredBlock {
         bytes,
         details: details.collect(),
         omits_edge_counter: false,
-        is_hooked: false,
+        hooks: super::hooks::CodeHooks::default(),
         falls_through: false,
     };
     let mode = Mode::new(Bank::User, false, CodeModel::Long);

@@ -1,6 +1,9 @@
 //! Errors of the emulator's methods.
 
-use super::Exit;
+use std::io;
+
+use super::{Exit, MemoryFault};
+use crate::cpu::exception::Vector;
 
 /// An error from the emulator: a request was rejected, or a called function did not return. A
 /// rejected request changes nothing.
@@ -8,8 +11,8 @@ use super::Exit;
 #[non_exhaustive]
 pub enum Error {
     /// The host could not allocate a resource.
-    #[error("the host refused memory for the emulator: {0}; try a lower memory limit")]
-    Host(#[source] std::io::Error),
+    #[error("the host refused to create the emulator: {0}; {advice}", advice = advice(.0))]
+    Host(#[source] io::Error),
     /// The memory limit is not supported.
     #[error("invalid memory limit {0:#x}; use a multiple of 4 KiB, up to 512 GiB")]
     InvalidLimit(u64),
@@ -45,13 +48,11 @@ pub enum Error {
     /// There is not enough mapped memory below this stack pointer to set up a call.
     #[error("no stack is mapped below {0:#x}; call `map_stack`, or set RSP")]
     NoStack(u64),
-    /// This address or argument does not fit in 32 bits.
-    #[error("{0:#x} does not fit in 32-bit mode; pass a 64-bit argument as two, low half first")]
+    /// This address or argument does not fit in the guest's registers.
+    #[error("{0:#x} does not fit in a register; pass a wider argument as two, low half first")]
     TooWide(u64),
-    /// The snapshot cannot be restored.
-    #[error(
-        "the snapshot is another emulator's, or an older one was restored since; take a new one"
-    )]
+    /// The snapshot belongs to another emulator.
+    #[error("the snapshot is another emulator's; restore it there")]
     InvalidSnapshot,
     /// The run ended before the [called](super::Emulator::call) function returned.
     #[error("the function did not return: {exit}, with RIP at {rip:#x}")]
@@ -61,4 +62,27 @@ pub enum Error {
         /// The address of the next instruction.
         rip: u64,
     },
+    /// The range contains this address, which is MMIO and has no contents.
+    #[error("{0:#x} is mapped as MMIO; access your device directly")]
+    Mmio(u64),
+    /// The host memory at this address is null, or is not aligned to 16 bytes.
+    #[error("the host memory at {0:#x} is null or unaligned; align it to 16 bytes")]
+    UnalignedHostMemory(usize),
+    /// The user modes have no system state of their own.
+    #[error("the guest has no access to ring 0; use `Mode::Kernel32` or `Mode::Kernel64`")]
+    UserMode,
+    /// The processor would raise this exception for the request.
+    #[error("the processor refuses this with {0:?}; check the value and the guest's tables")]
+    Exception(Vector),
+    /// The processor cannot access a table or a stack that the request needs.
+    #[error("the processor failed at a {0}; map it with that permission")]
+    Fault(MemoryFault),
+}
+
+fn advice(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EMFILE | libc::ENFILE) => "close files, or raise the limit with `ulimit -n`",
+        Some(libc::EPERM | libc::EACCES) => "allow this process to map executable memory",
+        _ => "try a lower memory limit",
+    }
 }

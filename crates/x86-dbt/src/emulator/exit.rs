@@ -2,8 +2,7 @@
 
 use std::fmt;
 
-pub use guest_paging::x86::AccessKind;
-
+use super::{MemoryFault, SystemCall};
 use crate::cpu::exception::Vector;
 
 /// Why a run ended. The next run continues at RIP.
@@ -14,7 +13,7 @@ pub enum Exit {
     /// The function that was set up by [`prepare_call`](super::Emulator::prepare_call) has
     /// returned.
     Returned,
-    /// RIP is the address given to [`run_until`](super::Emulator::run_until).
+    /// The guest is at the address given to [`run_until`](super::Emulator::run_until).
     Reached,
     /// The run has executed as many instructions as it was allowed.
     InstructionLimit,
@@ -25,52 +24,21 @@ pub enum Exit {
     /// The guest made a system call, and no system call hook is registered. RIP points to the next
     /// instruction.
     SystemCall(SystemCall),
-    /// The instruction at RIP raised an exception. RIP points to the instruction even for INT3.
-    /// Only a single-step trap leaves RIP at the next instruction.
+    /// The instruction at RIP raised an exception that no hook resolved. RIP points to the
+    /// instruction even for INT3. Only the trap of a single step or a data breakpoint leaves RIP at
+    /// the next instruction. [`last_exception`](super::Guest::last_exception) has the details.
     ///
     /// Privileged instructions and non-canonical addresses raise [`Vector::GeneralProtection`]. A
     /// non-canonical stack access raises [`Vector::StackFault`].
     Exception(Vector),
-}
-
-/// An access to memory that is unmapped, or whose protection forbids it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub struct MemoryFault {
-    /// The first address that cannot be accessed.
-    pub address: u64,
-    /// The kind of access. A read-modify-write instruction faults as a write.
-    pub kind: AccessKind,
-    /// Whether the page is mapped. If it is, the access violated the page's protection.
-    pub is_mapped: bool,
-}
-
-/// The instruction that made a system call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum SystemCall {
-    /// SYSCALL. In 64-bit code it has copied RIP to RCX and RFLAGS to R11.
-    Syscall,
-    /// SYSENTER, which is only available in 32-bit mode.
-    Sysenter,
-    /// INT with this vector.
-    Interrupt(u8),
-}
-
-impl fmt::Display for MemoryFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let access = match self.kind {
-            AccessKind::Read => "read of",
-            AccessKind::Write => "write to",
-            AccessKind::Fetch => "execution of",
-        };
-        let page = if self.is_mapped {
-            "protected"
-        } else {
-            "unmapped"
-        };
-        write!(f, "{access} {page} memory at {:#x}", self.address)
-    }
+    /// The guest executed HLT in ring 0. RIP points to the next instruction.
+    Halted,
+    /// The run took longer than its [timeout](super::Emulator::set_timeout).
+    Timeout,
+    /// Another thread has used the [kicker](super::Guest::kicker).
+    Kicked,
+    /// Nothing ran, because 64 runs are already waiting for their hooks.
+    NestingLimit,
 }
 
 impl fmt::Display for Exit {
@@ -83,6 +51,10 @@ impl fmt::Display for Exit {
             Self::MemoryFault(fault) => fault.fmt(f),
             Self::SystemCall(call) => write!(f, "system call without a hook ({call:?})"),
             Self::Exception(vector) => write!(f, "exception {vector:?}"),
+            Self::Halted => f.write_str("the guest halted"),
+            Self::Timeout => f.write_str("the timeout expired"),
+            Self::Kicked => f.write_str("another thread stopped the run"),
+            Self::NestingLimit => f.write_str("hooks have nested too many runs"),
         }
     }
 }

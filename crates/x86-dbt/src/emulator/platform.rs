@@ -1,24 +1,24 @@
-//! The platform of the user-mode emulator, which only provides a clock.
+//! The platform of the emulator, which only provides a clock.
 
 use pc_platform::{Clock, InterruptSource, Mmio, PortIo, SteadyTsc};
 
 /// A platform without devices, whose time-stamp counter counts instructions.
 #[derive(Default)]
-pub(super) struct UserPlatform {
+pub(super) struct EmptyPlatform {
     ticks: u64,
 }
 
-impl PortIo for UserPlatform {
+impl PortIo for EmptyPlatform {
     fn port_read(&mut self, _: u16, _: &mut [u8]) {}
     fn port_write(&mut self, _: u16, _: &[u8]) {}
 }
 
-impl Mmio for UserPlatform {
+impl Mmio for EmptyPlatform {
     fn mmio_read(&mut self, _: u64, _: &mut [u8]) {}
     fn mmio_write(&mut self, _: u64, _: &[u8]) {}
 }
 
-impl InterruptSource for UserPlatform {
+impl InterruptSource for EmptyPlatform {
     fn interrupt_pending(&mut self) -> bool {
         false
     }
@@ -28,7 +28,7 @@ impl InterruptSource for UserPlatform {
     }
 }
 
-impl Clock for UserPlatform {
+impl Clock for EmptyPlatform {
     fn set_retired(&mut self, ticks: u64) {
         self.ticks = ticks;
     }

@@ -2,11 +2,11 @@
 
 use x86_native::FxState;
 
-use super::user_mode::set_base;
-use super::{Guest, GuestView};
+use super::cpu_handle::Access;
+use super::mode::set_base;
+use super::{Guest, Mode};
 use crate::cpu::segment::{FS, GS};
-use crate::exec::hooks::RegisterLocation;
-use crate::flags::{AC, DF, ID, NT, STATUS, TF};
+use crate::flags::{AC, DEFINED, DF, FIXED, ID, NT, STATUS, TF};
 
 /// An integer register. In 32-bit mode, `Rax` is EAX and so on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -30,77 +30,88 @@ pub enum Register {
     R14,
     R15,
     Rip,
-    /// The flags register. A write changes only the flags that POPF can change in user mode.
+    /// The flags register. In the user modes, a write changes only the flags that POPF can change.
     Rflags,
-    /// The FS base, which 64-bit Linux and 32-bit Windows use for thread-local storage. The
-    /// selector is 0x6b.
+    /// The FS base, which 64-bit Linux and 32-bit Windows use for thread-local storage. In the
+    /// user modes, the selector is 0x6b.
     FsBase,
-    /// The GS base, which 32-bit Linux and 64-bit Windows use for thread-local storage. The
-    /// selector is 0x63.
+    /// The GS base, which 32-bit Linux and 64-bit Windows use for thread-local storage. In the
+    /// user modes, the selector is 0x63.
     GsBase,
-}
-
-impl GuestView<'_> {
-    /// Returns the value of a register.
-    #[inline]
-    #[must_use]
-    pub fn register(&self, register: Register) -> u64 {
-        if self.registers == RegisterLocation::Frame {
-            let (flags, fs_base, gs_base) = self.cpu.system_in_frame();
-            return match register {
-                Register::Rip => self.cpu.unit_start().1,
-                Register::Rflags => flags,
-                Register::FsBase => fs_base,
-                Register::GsBase => gs_base,
-                general => self.cpu.register_in_frame(general as usize),
-            };
-        }
-        match register {
-            Register::Rip => self.cpu.rip,
-            Register::Rflags => self.cpu.flags,
-            Register::FsBase => self.cpu.system.seg[usize::from(FS)].base,
-            Register::GsBase => self.cpu.system.seg[usize::from(GS)].base,
-            general => self.cpu.regs[general as usize],
-        }
-    }
-
-    /// Returns the x87, MMX, SSE and AVX registers.
-    #[must_use]
-    pub fn fpu(&self) -> &FxState {
-        &self.cpu.fx
-    }
-
-    /// Returns the number of completed instructions, like [`Guest::instructions`].
-    #[must_use]
-    pub fn instructions(&self) -> u64 {
-        match self.registers {
-            RegisterLocation::Cpu => self.cpu.retired(),
-            RegisterLocation::Frame => self.cpu.unit_start().0 - self.cpu.run.partial_reps,
-        }
-    }
 }
 
 impl Guest {
     /// Returns the value of a register.
+    #[inline]
     #[must_use]
     pub fn register(&self, register: Register) -> u64 {
-        self.view().register(register)
+        let cpu = &*self.cpu;
+        if self.cpu.is_in_frame() {
+            return match register {
+                Register::Rip => cpu.position_in_frame().1,
+                Register::Rflags => cpu.flags_in_frame(),
+                Register::FsBase => cpu.tlb.frame.shared_header().fs_base,
+                Register::GsBase => cpu.tlb.frame.shared_header().gs_base,
+                general => cpu.register_in_frame(general as usize),
+            };
+        }
+        match register {
+            Register::Rip => cpu.rip,
+            Register::Rflags => cpu.flags,
+            Register::FsBase => cpu.system.seg[usize::from(FS)].base,
+            Register::GsBase => cpu.system.seg[usize::from(GS)].base,
+            general => cpu.regs[general as usize],
+        }
     }
 
-    /// Sets a register. In 32-bit mode, `value` is truncated to 32 bits.
+    /// Sets a register. Unless the guest started or now runs in 64-bit mode, `value` is truncated
+    /// to 32 bits.
+    ///
+    /// Setting RIP between runs starts the instruction afresh, so its hooks are called again.
+    #[inline]
     pub fn set_register(&mut self, register: Register, value: u64) {
-        const USER_FLAGS: u64 = STATUS | TF | DF | NT | AC | ID;
-        let (cpu, value) = (&mut *self.cpu, value & self.mode.mask());
+        let value = match self.mode {
+            Mode::Bits64 | Mode::Kernel64 => value,
+            _ => value & self.cpu.derived.ip_mask,
+        };
         match register {
-            Register::Rip => cpu.rip = value & cpu.derived.ip_mask,
-            Register::Rflags => {
-                cpu.flags = cpu.flags & !USER_FLAGS | value & USER_FLAGS;
-                cpu.access_changed();
+            Register::Rip => {
+                self.cpu.rip = value & self.cpu.derived.ip_mask;
+                self.restart_instruction();
             }
-            Register::FsBase => set_base(cpu, FS, value),
-            Register::GsBase => set_base(cpu, GS, value),
-            general => cpu.regs[general as usize] = value,
+            Register::Rflags => self.set_flags(value),
+            Register::FsBase => set_base(&mut self.cpu, FS, value),
+            Register::GsBase => set_base(&mut self.cpu, GS, value),
+            general if self.cpu.is_in_frame() => {
+                self.cpu.access = Access::ChangedInFrame;
+                (self.cpu.untracked_mut()).set_register_in_frame(general as usize, value);
+            }
+            general => self.cpu.regs[general as usize] = value,
         }
+    }
+
+    fn set_flags(&mut self, value: u64) {
+        const USER_FLAGS: u64 = STATUS | TF | DF | NT | AC | ID;
+        let cpu = &mut *self.cpu;
+        if self.mode.is_user() {
+            cpu.flags = cpu.flags & !USER_FLAGS | value & USER_FLAGS;
+            cpu.access_changed();
+        } else {
+            cpu.flags = value & DEFINED | FIXED;
+            cpu.mode_changed();
+        }
+    }
+
+    /// Forgets which hooks were called for the instruction at RIP and for its block.
+    pub(super) fn restart_instruction(&mut self) {
+        self.progress.called = None;
+        self.cpu.set_remaining_in_block(None);
+    }
+
+    /// Records a transfer of control, which counts even if it leads to the same address.
+    pub(super) fn record_jump(&mut self) {
+        self.restart_instruction();
+        self.cpu.origin.has_jumped = true;
     }
 
     /// Returns the x87, MMX, SSE and AVX registers.
@@ -118,6 +129,9 @@ impl Guest {
     /// Returns the number of completed instructions. Restoring a snapshot also restores this count.
     #[must_use]
     pub fn instructions(&self) -> u64 {
-        self.cpu.retired()
+        match self.cpu.is_in_frame() {
+            true => self.cpu.position_in_frame().0 - self.cpu.run.partial_reps,
+            false => self.cpu.retired(),
+        }
     }
 }

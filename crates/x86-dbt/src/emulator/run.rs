@@ -1,261 +1,229 @@
-//! The emulator's main loop, which runs the `Cpu` and calls the hooks.
-//!
-//! Hooks that may change the guest are called after `Cpu::resume` returns. Block and memory hooks
-//! are called from inside it, which is several times faster.
+//! The emulator's main loop, which resumes the `Cpu` until the run has a reason to end.
+
+use std::any::Any;
+use std::mem;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use smallvec::SmallVec;
 
 use super::call::PendingCall;
-use super::platform::UserPlatform;
-use super::{Action, Emulator, Exit, Guest, HookId, MemoryFault, Register, SystemCall};
-use crate::exec::Cpu;
-use crate::exec::events::{EVENT_SHADOW, EVENT_SHADOW_DEBUG, EVENT_TRAP};
+use super::dispatch::{CalledHooks, DeferredChanges};
+use super::timeout::Deadline;
+use super::traps::RecentFaults;
+use super::{CaughtException, Emulator, Exit};
+use crate::cpu::NEXT_RIP_REGISTER;
 use crate::exec::exit::ExitReason;
-use crate::exec::stop_reason::StopReason;
+use crate::exec::hooks::{ExitDetail, HookKind};
+
+/// The number of runs that can be in progress. It keeps a recursive guest from overflowing the
+/// host's stack.
+const DEPTH_MAX: u32 = 64;
 
 /// State that carries over from one run to the next. Snapshots include it.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
-    pub(super) call: Option<PendingCall>,
-    /// The instruction count, RIP and hook ID of the latest address hook call. When an instruction
-    /// resumes after a stop, a fault or a partial REP, only hooks with a higher ID are called.
-    pub(super) last_hook_call: Option<((u64, u64), HookId)>,
+    /// The unfinished calls, outermost first.
+    pub(super) calls: SmallVec<[PendingCall; 1]>,
+    /// Set while the instruction at RIP waits to be resumed: after a stop, a fault or a part of its
+    /// iterations. Completing the instruction or setting RIP clears it.
+    pub(super) called: Option<CalledHooks>,
+    pub(super) exception: Option<CaughtException>,
+}
+
+/// The state of the innermost run.
+#[derive(Default)]
+pub(super) struct Run {
+    /// The tick count from which the run's own instructions are counted.
+    pub(super) start: u64,
+    /// The number of jumps and faults that count toward the limit.
+    pub(super) extra_steps: u64,
+    pub(super) deadline: Option<Deadline>,
+    /// A hook has returned `Action::Stop`.
+    pub(super) is_stopped: bool,
+    /// The hooks to skip, while the `Cpu` executes only the instruction that they were called for.
+    pub(super) called: CalledHooks,
+    /// A hook has made the `Cpu` exit, and has recorded how the guest resumes.
+    pub(super) has_exited_at_hook: bool,
+    pub(super) deferred: DeferredChanges,
+    /// The panic of a hook that translated code has called.
+    pub(super) panic: Option<Box<dyn Any + Send>>,
+}
+
+impl Run {
+    #[inline(always)]
+    pub(super) fn has_timed_out(&self) -> bool {
+        self.deadline.as_ref().is_some_and(Deadline::has_passed)
+    }
 }
 
 impl Emulator<'_> {
     /// Runs at most `limit` instructions, starting at RIP. Pass 1 to single-step.
     ///
-    /// To guarantee that every run ends, three other things count as an instruction: every 4,096
-    /// iterations of a REP instruction, each change of RIP by an address hook, and each hooked
-    /// fault after an instruction's first 64.
+    /// To guarantee that every run ends, three other things count as an instruction: each
+    /// interruption of a REP instruction, which happens at least every 4,096 iterations; each
+    /// instruction that a hook abandons by changing RIP; and each hooked fault or exception after
+    /// the first 64 in a row. Runs that hooks start have their own limits.
     ///
     /// Results and hook calls do not depend on how execution is divided into runs.
     pub fn run(&mut self, limit: u64) -> Exit {
         self.run_to(None, limit)
     }
 
-    /// Like [`run`](Self::run), but stops when RIP reaches `address`, before calling that address's
-    /// hooks. The address need not be mapped. If RIP is already there, nothing runs.
+    /// Like [`run`](Self::run), but stops when the guest reaches the linear `address`, before
+    /// calling that address's hooks. The address need not be mapped. If the guest is already there,
+    /// nothing runs.
     pub fn run_until(&mut self, address: u64, limit: u64) -> Exit {
         self.run_to(Some(address), limit)
     }
 
     fn run_to(&mut self, until: Option<u64>, limit: u64) -> Exit {
-        if let Some(previous) = std::mem::replace(&mut self.until, until) {
-            self.release_breakpoint(previous);
+        self.guest.cpu.mark_changed();
+        let handle = &self.guest.cpu;
+        let (pointer, origin, depth) = (handle.pointer(), handle.origin, handle.depth);
+        if depth == DEPTH_MAX {
+            return Exit::NestingLimit;
+        }
+        self.set_end_breakpoint(depth as usize, until);
+        let cpu = &mut self.guest.cpu;
+        // A hook inside an instruction may have started this run.
+        let instruction = (depth > 0).then(|| mem::take(&mut cpu.instruction));
+        let next_rip = cpu.regs[usize::from(NEXT_RIP_REGISTER)];
+        let run = Run {
+            start: cpu.ticks,
+            deadline: Deadline::of_run(self.timeout, self.run.deadline),
+            ..Run::default()
+        };
+        let outer = mem::replace(&mut self.run, run);
+        cpu.depth = depth + 1;
+
+        let exit = catch_unwind(AssertUnwindSafe(|| self.run_loop(until, limit)));
+
+        let cpu = &mut self.guest.cpu;
+        cpu.check_identity(pointer);
+        (self.run, cpu.origin, cpu.depth) = (outer, origin, depth);
+        if let Some(instruction) = instruction {
+            cpu.instruction = instruction;
+            cpu.regs[usize::from(NEXT_RIP_REGISTER)] = next_rip;
+            cpu.observers.hooks.exit_detail = None;
+            cpu.observers.hooks.has_fetch_failed = false;
+        }
+        let exit = exit.unwrap_or_else(|panic| resume_unwind(panic));
+        self.guest.record_exit_from_call(exit);
+        exit
+    }
+
+    /// Moves the breakpoint of the runs at this `depth` to `until`.
+    fn set_end_breakpoint(&mut self, depth: usize, until: Option<u64>) {
+        if self.ends.len() == depth {
+            self.ends.push(None);
+        }
+        let previous = mem::replace(&mut self.ends[depth], until);
+        if previous == until {
+            return;
+        }
+        if let Some(address) = previous
+            && !self.ends.contains(&previous)
+            && !self.return_addresses.contains(&address)
+        {
+            let cpu = &mut self.guest.cpu;
+            cpu.debug_mut().remove_breakpoint(address);
+            // Drop the block that the breakpoint has cut short, so that block sizes do not depend
+            // on earlier runs.
+            let before = address.wrapping_sub(1);
+            cpu.drop_blocks_in(before..=before);
         }
         if let Some(address) = until {
             self.guest.cpu.debug_mut().add_breakpoint(address);
         }
-        self.install_hooks();
-        let exit = self.run_loop(limit);
-        let rsp = self.register(Register::Rsp);
-        if let Some(call) = &mut self.guest.progress.call {
-            call.exit_rsp = rsp;
-        }
-        exit
     }
 
-    fn run_loop(&mut self, limit: u64) -> Exit {
-        let mut deadline = self.guest.cpu.ticks.saturating_add(limit);
+    fn run_loop(&mut self, until: Option<u64>, limit: u64) -> Exit {
         let mut faults = RecentFaults::default();
-        let mut has_stopped = false;
         loop {
             if self.guest.complete_call() {
                 return Exit::Returned;
             }
-            let (rip, ticks) = (self.guest.cpu.rip, self.guest.cpu.ticks);
-            if self.until == Some(rip) {
+            if until == Some(self.guest.cpu.code_address()) {
                 return Exit::Reached;
             }
-            if ticks >= deadline && !has_stopped {
+            let budget = limit.saturating_sub(self.own_ticks() + self.run.extra_steps);
+            if budget == 0 {
                 return Exit::InstructionLimit;
             }
-            let (stops, has_jumped) = self.call_address_hooks();
-            if stops {
-                return Exit::Stopped;
+            if self.run.has_timed_out() {
+                return Exit::Timeout;
             }
-            if has_jumped {
-                deadline -= 1;
-                continue;
-            }
-            let is_retry = has_stopped;
-            let event = self.run_cpu(if is_retry { 1 } else { deadline - ticks });
-            has_stopped |= self.guest.cpu.observers.hooks.has_stopped;
-            let exit = match event {
-                Some(Exit::MemoryFault(_)) if self.guest.has_returned() => None,
-                Some(Exit::MemoryFault(fault)) if faults.is_new(&self.guest.cpu, fault) => {
-                    let cost = u64::from(faults.count > FAULTS_PER_INSTRUCTION_MAX);
-                    deadline = deadline.saturating_sub(cost);
-                    let rip = self.guest.cpu.rip;
-                    let exit = self.call_fault_hooks(fault);
-                    // Retry the instruction to see whether the fault recurs, even if a memory hook
-                    // asked to stop. Otherwise every later run would repeat the hooked access and
-                    // stop again.
-                    if exit.is_none() && !is_retry && !self.guest.is_fault_resolved(rip, fault) {
-                        continue;
-                    }
-                    exit
-                }
-                Some(Exit::SystemCall(call)) => self.call_system_call_hooks(call),
-                exit => exit,
-            };
-            if let Some(exit) = exit.or_else(|| has_stopped.then_some(Exit::Stopped)) {
+            let slice = self.run.deadline.as_mut().map(Deadline::next_slice);
+            let reason = self.run_cpu(slice.map_or(budget, |slice| slice.min(budget)));
+            let exit = self.handle_exit(reason, &mut faults);
+            if let Some(exit) = exit.or_else(|| self.run.is_stopped.then_some(Exit::Stopped)) {
                 return exit;
             }
         }
     }
 
-    /// Runs the `Cpu` for at most `budget` instructions. Returns the fault, exception or system
-    /// call that stopped it, if any.
-    fn run_cpu(&mut self, budget: u64) -> Option<Exit> {
-        let guest = &mut self.guest;
+    /// Returns the ticks of this run, without those of nested runs.
+    pub(super) fn own_ticks(&self) -> u64 {
+        self.guest.cpu.ticks.wrapping_sub(self.run.start)
+    }
+
+    /// Runs the `Cpu` for at most `budget` instructions, and records how the guest resumes.
+    fn run_cpu(&mut self, budget: u64) -> ExitReason {
+        self.update_coverage();
+        let (start, cpu) = (self.own_ticks(), &mut *self.guest.cpu);
         // Otherwise the vCPU would deliver an already reported exception instead of stopping again.
-        guest.cpu.observers.stops.clear_reported();
-        let reason = self.hooks.observe(&mut guest.cpu, |cpu| {
-            let exit = cpu.resume(&mut UserPlatform::default(), budget);
-            // Debug events are reported first. The remaining exits can be discarded, because there
-            // are no devices.
-            cpu.pending_exits().for_each(drop);
-            match exit {
-                ExitReason::Debug(reason) => Some(reason),
-                _ => None,
-            }
+        cpu.observers.stops.clear_reported();
+        let hooks = &mut cpu.observers.hooks;
+        (hooks.exit_detail, hooks.has_fetch_failed, hooks.is_exiting) = (None, false, false);
+        let called = (self.guest.progress.called.take()).filter(|_| hooks.has_code_hooks());
+        (self.run.called, self.run.has_exited_at_hook) = (called.unwrap_or_default(), false);
+
+        let reason = self.resume_cpu(if called.is_some() { 1 } else { budget });
+
+        // Debug events come first, and make the other exits obsolete.
+        self.guest.cpu.pending_exits().for_each(drop);
+        if self.guest.cpu.observers.hooks.is_exiting {
+            self.apply_deferred_changes();
+        }
+        if self.guest.cpu.observers.hooks.exit_detail == Some(ExitDetail::Unfinished) {
+            self.record_unfinished();
+        } else if self.own_ticks() == start && !self.run.has_exited_at_hook {
+            self.guest.progress.called = called;
+        }
+        reason
+    }
+
+    /// Records that the instruction at RIP has had its hooks, but has not completed.
+    pub(super) fn record_unfinished(&mut self) {
+        self.guest.progress.called = Some(CalledHooks {
+            address: self.hooks.newest,
+            instruction: match self.guest.cpu.observers.hooks.has_fetch_failed {
+                true => self.run.called.instruction,
+                false => self.hooks.newest,
+            },
         });
-        match reason? {
-            StopReason::Exception {
-                address: Some(_), ..
-            } => {
-                let (address, kind) = guest.cpu.observers.hooks.fault?;
-                let is_mapped = guest.space().translate(address).is_some();
-                Some(Exit::MemoryFault(MemoryFault {
-                    address,
-                    kind,
-                    is_mapped,
-                }))
-            }
-            StopReason::Exception { vector, .. } => {
-                guest.cpu.events &= !EVENT_TRAP;
-                Some(Exit::Exception(vector))
-            }
-            StopReason::SystemCall { vector } => {
-                Some(Exit::SystemCall(self.retire_system_call(vector)))
-            }
-            _ => None,
-        }
     }
 
-    /// Completes the system call at RIP, as if a kernel had returned from it.
-    fn retire_system_call(&mut self, vector: Option<u8>) -> SystemCall {
-        /// The last byte of SYSENTER, 0F 34.
-        const SYSENTER: [u8; 1] = [0x34];
-        let cpu = &mut self.guest.cpu;
-        cpu.rip = cpu.instruction.next_rip;
-        cpu.ticks += 1;
-        cpu.events &= !(EVENT_SHADOW | EVENT_SHADOW_DEBUG);
-        if let Some(vector) = vector {
-            return SystemCall::Interrupt(vector);
+    fn apply_deferred_changes(&mut self) {
+        let (changes, cpu) = (mem::take(&mut self.run.deferred), &mut *self.guest.cpu);
+        if let Some(target) = changes.jump {
+            target.restore(cpu);
         }
-        if cpu.derived.code_bits == 64 {
-            cpu.regs[Register::Rcx as usize] = cpu.rip;
-            cpu.regs[Register::R11 as usize] = cpu.flags;
-            return SystemCall::Syscall;
-        }
-        let (last, mut opcode) = (cpu.rip.wrapping_sub(1) & cpu.derived.ip_mask, [0]);
-        match self.read(last, &mut opcode) {
-            Ok(()) if opcode == SYSENTER => SystemCall::Sysenter,
-            _ => SystemCall::Syscall,
-        }
+        let rest = cpu.remaining_in_block();
+        cpu.ticks += changes.ticks;
+        cpu.run.partial_reps += changes.partial_reps;
+        cpu.set_remaining_in_block(rest);
     }
 
-    /// Calls the hooks for the current RIP. Returns whether a hook asked to stop, and whether a
-    /// hook redirected execution.
-    fn call_address_hooks(&mut self) -> (bool, bool) {
-        let guest = &mut self.guest;
-        let rip = guest.cpu.rip;
-        let now = (guest.cpu.retired(), rip);
-        let mut stops = false;
-        for hook in self.hooks.addresses.get_mut(&rip).into_iter().flatten() {
-            if matches!(guest.progress.last_hook_call,
-                Some((at, last)) if at == now && hook.id.0 <= last.0)
-            {
-                continue;
-            }
-            guest.progress.last_hook_call = Some((now, hook.id));
-            stops |= (hook.function)(guest) == Action::Stop;
-            // `return_to_caller` clears `last_hook_call`, so it counts as a jump even if RIP stays
-            // the same.
-            if guest.cpu.rip != rip || guest.progress.last_hook_call.is_none() {
-                guest.progress.last_hook_call = None;
-                return (stops, true);
-            }
+    /// Block hooks rely on coverage mode, which ends blocks at each branch and reports each entry
+    /// once. A change discards all code, so it waits until the guest runs.
+    fn update_coverage(&mut self) {
+        let cpu = &mut *self.guest.cpu;
+        let is_on = self.has_coverage || cpu.observers.hooks.has(HookKind::Block);
+        cpu.profile_mut().set_coverage(is_on);
+        if is_on && cpu.translator.omits_edge_counters == self.has_coverage {
+            cpu.translator.omits_edge_counters = !self.has_coverage;
+            cpu.flush_code();
         }
-        (stops, false)
-    }
-
-    fn call_system_call_hooks(&mut self, call: SystemCall) -> Option<Exit> {
-        let mut exit = self
-            .hooks
-            .system_calls
-            .is_empty()
-            .then_some(Exit::SystemCall(call));
-        for hook in &mut self.hooks.system_calls {
-            if (hook.function)(&mut self.guest, call) == Action::Stop {
-                exit = Some(Exit::Stopped);
-            }
-        }
-        exit
-    }
-
-    fn call_fault_hooks(&mut self, fault: MemoryFault) -> Option<Exit> {
-        let mut exit = self
-            .hooks
-            .faults
-            .is_empty()
-            .then_some(Exit::MemoryFault(fault));
-        let rip = self.guest.cpu.rip;
-        for hook in &mut self.hooks.faults {
-            if (hook.function)(&mut self.guest, fault) == Action::Stop {
-                exit = Some(Exit::Stopped);
-            }
-            if self.guest.is_fault_resolved(rip, fault) {
-                break;
-            }
-        }
-        exit
-    }
-}
-
-impl Guest {
-    /// Returns whether a hook has resolved `fault`, either by moving RIP away from `rip` or by
-    /// making the page accessible.
-    fn is_fault_resolved(&self, rip: u64, fault: MemoryFault) -> bool {
-        let page = self.space().translate(fault.address);
-        self.cpu.rip != rip || page.is_some_and(|(_, page)| page.permits(fault.kind))
-    }
-}
-
-/// An upper bound on the number of pages that one instruction, or one batch of REP iterations, can
-/// access.
-const FAULTS_PER_INSTRUCTION_MAX: u32 = 64;
-
-/// The faults since the last completed instruction.
-#[derive(Default)]
-struct RecentFaults {
-    ticks: u64,
-    count: u32,
-    latest: Option<(u64, MemoryFault)>,
-}
-
-impl RecentFaults {
-    /// Records a fault. Returns `false` if it repeats the previous fault, which means that the
-    /// hooks did not resolve it.
-    fn is_new(&mut self, cpu: &Cpu, fault: MemoryFault) -> bool {
-        if self.ticks != cpu.ticks {
-            *self = Self {
-                ticks: cpu.ticks,
-                ..Self::default()
-            };
-        }
-        self.count = self.count.saturating_add(1);
-        self.latest.replace((cpu.rip, fault)) != self.latest
     }
 }

@@ -3,104 +3,113 @@
 use std::fmt;
 use std::rc::Rc;
 
-use x86_native::FxState;
-
+use super::memory_history::{MemoryHistory, Version, restore_page};
+use super::processor::Processor;
 use super::run::Progress;
-use super::{Emulator, Error};
-use crate::cpu::segment::Segment;
-use crate::cpu::state::Registers;
+use super::{Emulator, Error, Guest};
 use crate::memory::address_space::AddressSpace;
-use crate::memory::ram::Ram;
-use crate::memory::undo::Checkpoint;
+use crate::memory::pages::PAGE;
 
-/// A saved state of a [`Guest`](super::Guest), which can be passed to [`Emulator::restore`].
+/// A saved state of a [`Guest`], which can be passed to [`Emulator::restore`].
 ///
-/// Until it is dropped, a snapshot holds a copy of each page that has been written since it was
-/// taken.
+/// Snapshots hold copies of only those pages that the guest has changed, and share them.
 pub struct Snapshot {
-    identity: Rc<()>,
-    ram: Ram,
-    checkpoint: Checkpoint,
+    history: Rc<MemoryHistory>,
+    memory: Version,
+    /// The address and the contents of each mapping of host memory.
+    host_memory: Vec<(u64, Vec<u8>)>,
     space: Rc<AddressSpace>,
     progress: Progress,
-    // The remaining fields hold only the CPU state that ring 3 can change. `Cpu::restore` is not
-    // used because it would also replace the TLB, which stays valid unless the mappings have
-    // changed.
-    registers: Registers,
-    segments: [Segment; 6],
-    fx: FxState,
-    events: u32,
-    ticks: u64,
-    partial_reps: u64,
-    remaining_in_block: Option<usize>,
+    processor: Processor,
 }
 
 impl Emulator<'_> {
     /// Saves the registers, the mappings and the memory, but not the hooks. Pages are copied when
-    /// they are first written.
+    /// they are first written. [Host memory](Guest::map_host_memory) is copied at once.
     #[must_use]
     pub fn snapshot(&mut self) -> Snapshot {
-        let (guest, cpu) = (&self.guest, &self.guest.cpu);
+        let guest = &mut self.guest;
+        let history = guest.history.upgrade();
+        let history = history.unwrap_or_else(|| Rc::new(MemoryHistory::new(&guest.cpu.ram)));
+        guest.history = Rc::downgrade(&history);
+        let memory = history.save();
+        // A hook's instruction may still write, before the next run would protect the pages.
+        guest.cpu.apply_pending_invalidations();
         Snapshot {
-            identity: Rc::clone(&guest.identity),
-            ram: cpu.ram.clone(),
-            checkpoint: cpu.ram.checkpoint(),
-            space: Rc::clone(&cpu.observers.hooks.space),
-            progress: guest.progress,
-            registers: cpu.registers(),
-            segments: cpu.system.seg,
-            fx: cpu.fx.clone(),
-            events: cpu.events,
-            ticks: cpu.ticks,
-            partial_reps: cpu.run.partial_reps,
-            remaining_in_block: cpu.remaining_in_block(),
+            history,
+            memory,
+            host_memory: guest.copy_host_memory(),
+            space: Rc::clone(&guest.cpu.observers.hooks.space),
+            progress: guest.progress.clone(),
+            processor: Processor::save(&guest.cpu),
         }
     }
 
-    /// Restores a snapshot, and invalidates all snapshots that were taken after it. A snapshot can
-    /// be restored any number of times. Only written pages are copied, and unchanged code keeps its
-    /// translations.
+    /// Restores a snapshot. Snapshots can be restored in any order, and any number of times. Only
+    /// pages that differ are copied, and unchanged code keeps its translations.
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidSnapshot`] if the snapshot was invalidated or belongs to a different
-    /// emulator.
+    /// [`Error::InvalidSnapshot`] if the snapshot belongs to a different emulator.
     pub fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
         let guest = &mut self.guest;
-        if !Rc::ptr_eq(&guest.identity, &snapshot.identity) {
+        if guest.history.as_ptr() != Rc::as_ptr(&snapshot.history) {
             return Err(Error::InvalidSnapshot);
         }
-        let cpu = &mut guest.cpu;
-        cpu.ram
-            .restore(snapshot.checkpoint)
-            .ok_or(Error::InvalidSnapshot)?;
-        if !Rc::ptr_eq(&cpu.observers.hooks.space, &snapshot.space) {
-            cpu.observers.hooks.space = Rc::clone(&snapshot.space);
-            cpu.tlb.flush();
-        }
-        guest.progress = snapshot.progress;
-        cpu.system.seg = snapshot.segments;
-        cpu.set_registers(&snapshot.registers);
-        cpu.fx.clone_from(&snapshot.fx);
-        cpu.events = snapshot.events;
-        (cpu.ticks, cpu.run.partial_reps) = (snapshot.ticks, snapshot.partial_reps);
-        cpu.exclude_partial_reps_from_tsc();
+        snapshot.history.restore(&mut guest.cpu, &snapshot.memory);
+        guest.restore_mappings(&snapshot.space);
+        guest.restore_host_memory(&snapshot.host_memory);
+        guest.progress.clone_from(&snapshot.progress);
+        // Within a hook, only a snapshot of that same moment lets the instruction go on.
+        guest.cpu.origin.has_jumped |= snapshot.processor.ticks != guest.cpu.origin.ticks;
+        let cpu = &mut *guest.cpu;
+        snapshot.processor.restore(cpu);
+        cpu.apply_pending_invalidations();
         cpu.clear_previous_block();
-        cpu.set_remaining_in_block(snapshot.remaining_in_block);
+        // The page tables may have been restored too.
+        if cpu.translates_addresses() {
+            cpu.flush_hooked_translations();
+        }
         Ok(())
     }
 }
 
-impl Drop for Snapshot {
-    fn drop(&mut self) {
-        self.ram.remove_checkpoint(self.checkpoint);
+impl Guest {
+    fn copy_host_memory(&self) -> Vec<(u64, Vec<u8>)> {
+        let copies = self.space().host_extents().map(|(first, extent)| {
+            let bytes = self.read_vec(first * PAGE, extent.pages * PAGE);
+            (first * PAGE, bytes.expect("the extent is mapped"))
+        });
+        copies.collect()
+    }
+
+    fn restore_host_memory(&mut self, copies: &[(u64, Vec<u8>)]) {
+        for (start, bytes) in copies {
+            for (number, page) in (0..).zip(bytes.chunks(PAGE as usize)) {
+                let gpa = self.locate(start + number * PAGE);
+                restore_page(&mut self.cpu, gpa, page);
+            }
+        }
+    }
+
+    fn restore_mappings(&mut self, space: &Rc<AddressSpace>) {
+        let old = std::mem::replace(&mut self.cpu.observers.hooks.space, Rc::clone(space));
+        if Rc::ptr_eq(&old, space) {
+            return;
+        }
+        for (first, extent) in old.host_extents() {
+            if space.extent(first) != Some((first, extent)) {
+                self.release(extent);
+            }
+        }
+        self.cpu.tlb.flush();
     }
 }
 
 impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Snapshot")
-            .field("registers", &self.registers)
+            .field("registers", &self.processor.registers)
             .finish_non_exhaustive()
     }
 }

@@ -9,6 +9,7 @@ mod lazy_decode;
 mod lookup;
 mod lookup_cache;
 mod native_pages;
+mod observed;
 mod ops;
 mod predecode;
 mod relocate;
@@ -20,9 +21,11 @@ mod trim;
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{Hash, Hasher};
+use std::ops::Range;
 use std::rc::Rc;
 
 use super::op::Op;
+use crate::codegen::hooks::CodeHooks;
 use crate::codegen::translation_key::CachedTemplate;
 use crate::codegen::unit::{Mode, UnitId, VARIANT_COUNT};
 use crate::cpu::segment::CS;
@@ -58,6 +61,8 @@ pub(crate) struct Block {
     /// The next page, if the block crosses a page boundary. Such a block has only one instruction.
     second_page: Option<Rc<MappedPage>>,
     valid: Cell<bool>,
+    /// The hooks that the block calls. A change of hooks drops the affected blocks.
+    pub(crate) hooks: Cell<CodeHooks>,
     /// Number of times that the block was looked up for execution.
     execution_count: Cell<u32>,
     /// Value of `execution_count` at the latest [`BlockCache::evict_cold`].
@@ -182,6 +187,7 @@ impl Block {
             ops,
             second_page,
             valid: Cell::new(true),
+            hooks: Cell::default(),
             execution_count: Cell::new(0),
             count_at_last_sweep: Cell::new(0),
             trapping: Cell::new(0),
@@ -266,6 +272,12 @@ impl Block {
 
     pub(crate) fn len(&self) -> usize {
         self.ops.bytes.len()
+    }
+
+    /// Returns the size in bytes of one or more instructions that are adjacent in memory.
+    pub(crate) fn size_of(&self, ops: Range<usize>) -> usize {
+        let (first, last) = (&self.ops[ops.start], &self.ops[ops.end - 1]);
+        usize::from(last.start.wrapping_sub(first.start)) + usize::from(last.len)
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -417,6 +429,10 @@ impl Block {
 
 impl Cpu {
     fn insert_block(&mut self, block: &Rc<Block>) {
+        // Only pages without hooks are loaded from the store.
+        if self.observers.hooks.has_code_hooks() && !block.is_loaded {
+            block.hooks.set(self.observers.hooks.of_block(block));
+        }
         if self.blocks.is_full() {
             self.flush_code();
             // The flush has also unregistered the new block's pages.

@@ -9,6 +9,8 @@ use rustc_hash::FxHashSet;
 
 use super::block::Block;
 use super::stops::{ExecutionPoint, NO_POINT};
+use crate::codegen::hooks::HookPoint;
+use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::views::Profiler;
 use crate::memory::frame::Frame;
@@ -26,8 +28,7 @@ pub(crate) struct Coverage {
     executed: FxHashSet<u64>,
     /// Start addresses of blocks that have run for the first time.
     new: Vec<u64>,
-    /// The point where execution stopped inside a block, and the number of instructions left in
-    /// that block.
+    /// The point where execution stopped inside a block, and the number of bytes left in that block.
     partial_block: (ExecutionPoint, usize),
 }
 
@@ -131,8 +132,7 @@ impl Cpu {
         self.observers.coverage.partial_block.0 == self.execution_point()
     }
 
-    /// Returns the number of instructions left in the current block, if that block has already been
-    /// counted.
+    /// Returns the number of bytes left in the current block, if it has already been counted.
     pub(crate) fn remaining_in_block(&self) -> Option<usize> {
         self.is_inside_block()
             .then_some(self.observers.coverage.partial_block.1)
@@ -143,21 +143,23 @@ impl Cpu {
             rest.map_or((NO_POINT, 0), |rest| (self.execution_point(), rest));
     }
 
-    /// Counts the edge into `block`, unless execution resumes inside a block that was already
-    /// counted. Returns how many instructions may run, which is 0 if a hook has stopped the run.
+    /// Calls the hooks for the address of `block`. Then counts the edge into it and calls its block
+    /// hooks, unless execution resumes inside a block that was already counted. Returns how many
+    /// instructions may run.
     #[inline(always)]
-    pub(crate) fn enter_block(&mut self, block: &Block) -> usize {
+    pub(crate) fn enter_block(&mut self, block: &Block, first: usize) -> Result<usize> {
+        self.call_code_hooks(HookPoint::Address, block, first, 0)?;
         if !self.observers.coverage.is_on {
-            return usize::MAX;
+            return Ok(usize::MAX);
         }
-        if self.is_inside_block() {
-            return self.observers.coverage.partial_block.1.min(block.ops.len());
+        // The code may have been rewritten, so that other instructions fill the remaining bytes.
+        let fitting = |rest| (1..=block.ops.len()).rfind(|&end| block.size_of(0..end) <= rest);
+        if let Some(max_ops) = self.remaining_in_block().and_then(fitting) {
+            return Ok(max_ops);
         }
         self.tlb.frame.count_edge(block.linear());
-        if self.observers.hooks.is_active() && self.report_block(block.ops.len(), block.len()) {
-            return 0;
-        }
-        block.ops.len()
+        self.call_code_hooks(HookPoint::Block, block, 0, block.ops.len())?;
+        Ok(block.ops.len())
     }
 
     /// Records that the interpreter left `block` after `done` of the `max_ops` instructions that it
@@ -174,8 +176,10 @@ impl Cpu {
         let next = done - usize::from(done > 0 && self.is_repeating());
         let is_next =
             |op| self.rip == block.rip().wrapping_add(block.start(op)) & self.derived.ip_mask;
+        // A hook may have enabled coverage while the block ran.
+        let max_ops = max_ops.min(block.ops.len());
         if next < max_ops && is_next(next) {
-            self.observers.coverage.partial_block = (self.execution_point(), max_ops - next);
+            self.set_remaining_in_block(Some(block.size_of(next..max_ops)));
         }
     }
 }

@@ -1,339 +1,251 @@
-//! Support for emulating user code without an operating system. Provides the code's address space,
-//! and hooks that observe its blocks and memory accesses.
+//! The processor's side of the emulator: it knows what is hooked, and reports those events.
 //!
-//! Callbacks only receive `&Cpu`, so they cannot invalidate checks that translated code has already
-//! made. Memory hooks work like watchpoints: the TLB tag for a hooked kind of access is left
-//! invalid, which forces the slow path.
+//! A hook may do anything to the `Cpu`, and even run it. The results that the interpreter or
+//! translated code hold are stale after such a hook. The handler therefore ends
+//! `Cpu::resume` after each hook that has changed more than data, at the latest after the current
+//! instruction.
 
-use std::any::Any;
+mod access;
+mod code;
+pub(crate) mod event;
+mod walk;
+
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::ptr::NonNull;
 use std::rc::Rc;
 
-use guest_paging::x86::PageSize;
+use rustc_hash::FxHashMap;
 
-use super::walk::WalkedPage;
-use crate::cpu::exception::{Exception, Result, Vector};
+use crate::codegen::hooks::HookPoint;
+use crate::cpu::exception::{Result, UD};
 use crate::exec::Cpu;
 use crate::exec::events::EVENT_STOP;
 use crate::memory::address_space::{AddressSpace, Protection};
-use crate::memory::layout::Bank;
-use crate::memory::pages::{PAGE, PAGE_MASK};
-use crate::memory::ram::HostPage;
-use crate::memory::target::{Kind, Target};
+use crate::memory::range_map::RangeMap;
+use crate::memory::target::Kind;
+use access::HookedPage;
+use event::{Event, MemoryFault};
+pub(crate) use walk::SYSTEM_PAGE;
 
-/// The physical page that holds the descriptor tables. All implicit supervisor accesses are
-/// redirected to it, so the tables do not occupy any of the program's address space.
-pub(crate) const SYSTEM_PAGE: u64 = PAGE;
-/// Number of entries in the direct-mapped cache of hooked pages.
-const HOOKED_PAGE_SLOTS: usize = 256;
-
-/// Where a callback finds the guest's integer registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RegisterLocation {
-    Cpu,
-    /// The registers are in the `Frame`, because the callback was invoked from translated code.
-    /// Copying them to the `Cpu` would take longer than running a typical block.
-    Frame,
+pub(crate) enum HookKind {
+    Address,
+    Block,
+    Instruction,
+    BeforeRead,
+    AfterRead,
+    BeforeWrite,
+    AfterWrite,
+    Mmio,
+    Port,
+    Cpuid,
+    Rdtsc,
+    Fault,
+    SystemCall,
+    Exception,
+    Translation,
 }
 
-/// A callback that receives the address and size of a block before the block runs. It returns
-/// `true` to end the run.
-pub(crate) trait BlockFn: FnMut(&Cpu, RegisterLocation, u64, usize) -> bool {
-    /// Returns a thunk through which translated code calls this closure. The thunk's first argument
-    /// must point to the closure.
-    fn thunk(&self) -> BlockThunk;
+impl HookKind {
+    pub(crate) const COUNT: usize = Self::Translation as usize + 1;
 }
 
-pub(crate) type BlockCallback<'a> = dyn BlockFn + 'a;
-pub(crate) type BlockThunk = unsafe extern "sysv64" fn(*mut u8, *mut Cpu, u64, usize) -> bool;
-
-impl<F: FnMut(&Cpu, RegisterLocation, u64, usize) -> bool> BlockFn for F {
-    fn thunk(&self) -> BlockThunk {
-        block_thunk::<F>
-    }
-}
-
-/// Calls the block callback, which is inlined here to avoid dynamic dispatch. Catches panics, which
-/// must not unwind through translated code.
-///
-/// # Safety
-///
-/// `callback` must point to an `F`, and nothing else may use it or `cpu` during the call.
-unsafe extern "sysv64" fn block_thunk<F: BlockFn>(
-    callback: *mut u8,
-    cpu: *mut Cpu,
-    rip: u64,
-    size: usize,
-) -> bool {
-    // SAFETY: the caller guarantees that `callback` points to an `F` that is not borrowed.
-    let callback = unsafe { &mut *callback.cast::<F>() };
-    // SAFETY: the caller guarantees exclusive access to `cpu`.
-    let cpu = unsafe { &mut *cpu };
-    match catch_unwind(AssertUnwindSafe(|| {
-        callback(cpu, RegisterLocation::Frame, rip, size)
-    })) {
-        Ok(false) => false,
-        result => {
-            cpu.stop_for_callback(result.err());
-            true
+impl From<HookPoint> for HookKind {
+    #[inline]
+    fn from(point: HookPoint) -> Self {
+        match point {
+            HookPoint::Address => Self::Address,
+            HookPoint::Block => Self::Block,
+            HookPoint::Instruction => Self::Instruction,
         }
     }
 }
 
-/// A callback that receives the address and data of a memory access made by the instruction at RIP.
-/// It returns `true` to end the run.
-pub(crate) type AccessCallback<'a> = dyn FnMut(&Cpu, u64, &[u8]) -> bool + 'a;
-
-/// The hooks for one run. They may also be called for addresses outside their [`HookedRanges`].
-pub(crate) struct Callbacks<'a> {
-    pub(crate) block: &'a mut BlockCallback<'a>,
-    pub(crate) read: &'a mut AccessCallback<'a>,
-    pub(crate) write: &'a mut AccessCallback<'a>,
+/// How the processor goes on after the hooks of an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AfterHooks {
+    Continue,
+    /// Return from `resume` after the current instruction, or iteration of a REP instruction.
+    ExitAfterInstruction,
+    /// Return from `resume` without executing any more of the instruction.
+    Exit,
 }
 
-/// Linear addresses for which a callback must be called.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HookedRanges(pub(crate) Vec<RangeInclusive<u64>>);
-
-impl HookedRanges {
-    /// Returns whether any address from `first` to `last` is hooked.
-    #[inline]
-    pub(crate) fn overlap(&self, first: u64, last: u64) -> bool {
-        (self.0.iter()).any(|range| *range.start() <= last && first <= *range.end())
-    }
+pub(crate) trait HookHandler {
+    /// Calls the hooks of `kind` that cover any address from `first` to `last`.
+    fn handle(
+        &mut self,
+        cpu: &mut Cpu,
+        kind: HookKind,
+        first_and_last: (u64, u64),
+        event: &mut Event<'_>,
+    ) -> AfterHooks;
 }
 
-/// The TLB entry that a page would have without hooks.
-#[derive(Clone, Copy)]
-struct HookedPage {
-    linear: u64,
-    gpa: u64,
-    host: HostPage,
-    is_writable: bool,
-    /// See [`Cpu::tlb_generation`].
-    generation: u64,
+/// What the emulator must know about an exit, beyond its `ExitReason`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ExitDetail {
+    /// The #PF stands for this fault in the emulator's mappings.
+    Fault(MemoryFault),
+    /// The #PF stands for an access to this linear address, which a hook must translate.
+    Translation(u64, Kind),
+    /// The #DB comes from INT1.
+    Int1,
+    /// The system call is SYSENTER.
+    Sysenter,
+    /// The instruction at RIP has started, and must be executed again to complete.
+    Unfinished,
 }
 
 #[derive(Default)]
 pub(crate) struct Hooks {
-    /// Set only inside [`Cpu::with_callbacks`], which holds the exclusive borrow.
-    callbacks: Option<NonNull<Callbacks<'static>>>,
-    /// The mappings that replace the page tables while callbacks are installed. They are shared
-    /// copy-on-write with snapshots.
+    /// The `Cpu` belongs to an emulator.
+    is_active: bool,
+    /// The emulator stands in for the kernel: there are no page tables, and the GDT is hidden.
+    pub(crate) is_user_mode: bool,
+    /// Data accesses ignore the limits and types of their segments.
+    pub(crate) ignores_segment_limits: bool,
+    handler: Option<NonNull<dyn HookHandler>>,
+    /// The IDs of the hooks, by [`HookKind`]. Empty unless `is_active`.
+    ranges: Vec<RangeMap<u64>>,
+    /// Bitmap of the kinds that have hooks.
+    kinds: u16,
+    /// The emulator's mappings, which are shared copy-on-write with snapshots.
     pub(crate) space: Rc<AddressSpace>,
     /// The page frames that were ever writable in the TLB or written by the host. All other frames
     /// are zero, both in RAM and in every snapshot.
     pub(crate) used_frames: BTreeSet<u64>,
-    /// The address and kind of the most recent access that faulted in `space`.
-    pub(crate) fault: Option<(u64, Kind)>,
-    pub(crate) reads: HookedRanges,
-    pub(crate) writes: HookedRanges,
+    /// The answers of translation hooks, by linear page address.
+    pub(crate) translations: FxHashMap<u64, (u64, Protection)>,
+    pub(crate) exit_detail: Option<ExitDetail>,
+    /// The exception was raised before the instruction could be decoded.
+    pub(crate) has_fetch_failed: bool,
     /// The cache of hooked pages, allocated on first use.
     pages: Vec<Option<HookedPage>>,
     /// Number of accesses that missed the TLB because their page is hooked.
     pub(crate) accesses: u64,
-    /// A callback has ended the run.
-    pub(crate) has_stopped: bool,
-    /// The payload of a panic in a callback. The panic is rethrown after the run.
-    panic: Option<Box<dyn Any + Send>>,
+    /// A hook has ended `Cpu::resume`.
+    pub(crate) is_exiting: bool,
 }
 
 impl Hooks {
-    #[inline(always)]
-    pub(crate) fn is_active(&self) -> bool {
-        self.callbacks.is_some()
+    pub(crate) fn new(space: AddressSpace, is_user_mode: bool) -> Self {
+        Self {
+            is_active: true,
+            is_user_mode,
+            ranges: (0..HookKind::COUNT).map(|_| RangeMap::default()).collect(),
+            space: Rc::new(space),
+            ..Self::default()
+        }
     }
 
-    /// Returns whether accesses of the given `kind` to the page of `linear` must miss the TLB. A
-    /// read hook also affects writes, because read-modify-write instructions check only the write
-    /// tag.
+    #[inline(always)]
+    pub(crate) fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    #[inline(always)]
+    pub(crate) fn has(&self, kind: HookKind) -> bool {
+        self.kinds >> kind as u8 & 1 != 0
+    }
+
+    /// Returns whether a hook of `kind` covers any address from `first` to `last`.
     #[inline]
-    pub(crate) fn has_page(&self, linear: u64, kind: Kind) -> bool {
-        let (first, last) = (linear & PAGE_MASK, linear | !PAGE_MASK);
-        self.reads.overlap(first, last) || kind == Kind::Write && self.writes.overlap(first, last)
+    pub(crate) fn covers(&self, kind: HookKind, first: u64, last: u64) -> bool {
+        self.has(kind) && self.ranges[kind as usize].overlaps(first, last)
+    }
+
+    /// Replaces the receiver of events, and returns the previous one.
+    ///
+    /// # Safety
+    ///
+    /// Whenever the `Cpu` executes instructions, its handler must be valid and not borrowed.
+    pub(crate) unsafe fn replace_handler(
+        &mut self,
+        handler: Option<NonNull<dyn HookHandler>>,
+    ) -> Option<NonNull<dyn HookHandler>> {
+        std::mem::replace(&mut self.handler, handler)
     }
 }
 
 impl Cpu {
-    /// Calls `run` with `callbacks` installed.
-    pub(crate) fn with_callbacks<T>(
+    pub(crate) fn add_hooked_range(&mut self, kind: HookKind, range: RangeInclusive<u64>, id: u64) {
+        self.observers.hooks.ranges[kind as usize].insert(range.clone(), &id);
+        self.hooks_changed(kind, range);
+    }
+
+    pub(crate) fn remove_hooked_range(
         &mut self,
-        mut callbacks: Callbacks<'_>,
-        run: impl FnOnce(&mut Self) -> T,
-    ) -> T {
-        self.observers.hooks.callbacks = Some(NonNull::from(&mut callbacks).cast());
-        self.observers.hooks.has_stopped = false;
-        let result = catch_unwind(AssertUnwindSafe(|| run(self)));
-        self.observers.hooks.callbacks = None;
-        let result = self.observers.hooks.panic.take().map_or(result, Err);
-        result.unwrap_or_else(|panic| resume_unwind(panic))
+        kind: HookKind,
+        range: RangeInclusive<u64>,
+        id: u64,
+    ) {
+        self.observers.hooks.ranges[kind as usize].remove(range.clone(), &id);
+        self.hooks_changed(kind, range);
     }
 
-    /// Returns whether the callback has ended the run.
-    #[inline(always)]
-    fn invoke_callback(&mut self, call: impl FnOnce(&mut Callbacks<'_>, &Self) -> bool) -> bool {
-        let Some(mut callbacks) = self.observers.hooks.callbacks else {
-            return false;
-        };
-        // SAFETY: `with_callbacks` clears the pointer before the callbacks are dropped, even after
-        // a panic. A callback cannot reenter this function, because it only has `&Cpu`.
-        let stops = call(unsafe { callbacks.as_mut() }, self);
-        if stops {
-            self.stop_for_callback(None);
-        }
-        stops
-    }
-
-    #[cold]
-    fn stop_for_callback(&mut self, panic: Option<Box<dyn Any + Send>>) {
-        self.observers.hooks.has_stopped = true;
-        self.observers.hooks.panic = panic;
-        self.events |= EVENT_STOP;
-    }
-
-    /// Returns the block callback as a thunk and a data pointer for translated code. The pointer is
-    /// valid only during the current run.
-    #[inline]
-    pub(crate) fn block_thunk(&mut self) -> Option<(BlockThunk, *mut u8)> {
-        // SAFETY: as in `invoke_callback`.
-        let callback = &mut *unsafe { self.observers.hooks.callbacks?.as_mut() }.block;
-        Some((
-            BlockFn::thunk(&*callback),
-            std::ptr::from_mut(callback).cast(),
-        ))
-    }
-
-    /// Translates `linear` through the emulator's mappings instead of page tables.
-    #[cold]
-    pub(super) fn walk_address_space(
-        &mut self,
-        linear: u64,
-        kind: Kind,
-        bank: Bank,
-    ) -> Result<WalkedPage> {
+    /// Drops the blocks and TLB entries that depend on the hooks in `range`.
+    fn hooks_changed(&mut self, kind: HookKind, range: RangeInclusive<u64>) {
+        use HookKind::*;
         let hooks = &mut self.observers.hooks;
-        let page = match bank {
-            Bank::User => hooks.space.translate(linear),
-            _ => Some((SYSTEM_PAGE, Protection::READ)),
-        };
-        let Some((gpa, protection)) = page.filter(|(_, page)| page.permits(kind)) else {
-            hooks.fault = Some((linear, kind));
-            return Err(Exception::with_error_code(Vector::PageFault, 0));
-        };
-        let [reads, writes, fetches] =
-            [Kind::Read, Kind::Write, Kind::Fetch].map(|kind| protection.permits(kind));
-        if writes {
-            hooks.used_frames.insert(gpa / PAGE);
+        hooks.kinds &= !(1 << kind as u8);
+        hooks.kinds |= u16::from(!hooks.ranges[kind as usize].is_empty()) << kind as u8;
+        match kind {
+            // The block before a hooked address ends there.
+            Address => self.drop_blocks_in(range.start().saturating_sub(1)..=*range.end()),
+            Block | Instruction => self.drop_blocks_in(range),
+            BeforeRead | AfterRead | BeforeWrite | AfterWrite => self.flush_tlb_range(range),
+            Translation => self.flush_hooked_translations(),
+            Mmio | Port | Cpuid | Rdtsc | Fault | SystemCall | Exception => {}
         }
-        Ok(WalkedPage {
-            gpa,
-            size: PageSize::Size4K,
-            reads,
-            writes,
-            fetches,
-            is_global: false,
-        })
     }
 
-    /// Invokes the block hook for the block of `ops` instructions at RIP. Returns `true` if the run
-    /// must end before the block. The hook is skipped if translated code has just invoked it and it
-    /// requested a stop.
-    pub(crate) fn report_block(&mut self, ops: usize, size: usize) -> bool {
-        let stops = self.observers.hooks.has_stopped
-            || self.invoke_callback(|callbacks, cpu| {
-                (callbacks.block)(cpu, RegisterLocation::Cpu, cpu.rip, size)
-            });
-        if stops {
-            // The next run completes the block without reporting it again.
-            self.set_remaining_in_block(Some(ops));
-            self.defer_for_device();
-        }
-        stops
-    }
-
-    /// Returns a counter that changes whenever a TLB entry is invalidated or write-protected.
+    /// Calls the hooks of `kind` that cover any address from `first` to `last`. An error means that
+    /// the instruction must not continue; it is never delivered.
     #[inline(always)]
-    fn tlb_generation(&self) -> u64 {
-        self.tlb.epoch + self.tlb.write_protect_count
-    }
-
-    /// Caches the translation of a readable page that misses the TLB because it is hooked.
-    pub(super) fn cache_hooked_page(
+    pub(crate) fn call_hooks(
         &mut self,
-        linear: u64,
-        gpa: u64,
-        host: HostPage,
-        is_writable: bool,
-    ) {
-        let generation = self.tlb_generation();
-        let (linear, gpa) = (linear & PAGE_MASK, gpa & PAGE_MASK);
-        let pages = &mut self.observers.hooks.pages;
-        pages.resize(HOOKED_PAGE_SLOTS, None);
-        pages[(linear / PAGE) as usize % HOOKED_PAGE_SLOTS] = Some(HookedPage {
-            linear,
-            gpa,
-            host,
-            is_writable,
-            generation,
-        });
-    }
-
-    /// Looks up an access in the cache of hooked pages, and returns its host page and
-    /// guest-physical address. On a hit, the caller must report the access to the hooks.
-    #[inline(always)]
-    pub(super) fn hooked_page(
-        &self,
-        bank: Bank,
-        linear: u64,
-        len: usize,
-        kind: Kind,
-    ) -> Option<(HostPage, u64)> {
-        let pages = &self.observers.hooks.pages;
-        let page = pages
-            .get((linear / PAGE) as usize % HOOKED_PAGE_SLOTS)?
-            .as_ref()?;
-        let offset = linear ^ page.linear;
-        let hits = offset <= PAGE - len as u64
-            && page.generation == self.tlb_generation()
-            && bank == Bank::User
-            && (kind == Kind::Read || kind == Kind::Write && page.is_writable);
-        hits.then_some((page.host, page.gpa | offset))
-    }
-
-    /// Reports a completed slow-path access if it may have touched a hooked page.
-    #[inline(always)]
-    pub(super) fn report_slow_access(
-        &mut self,
-        targets: [Option<Target>; 2],
-        linear: u64,
-        kind: Kind,
-        bytes: &[u8],
-    ) {
+        kind: HookKind,
+        first_and_last: (u64, u64),
+        mut event: Event<'_>,
+    ) -> Result {
         let hooks = &self.observers.hooks;
-        if hooks.is_active()
-            && matches!(targets[0], Some(Target::Ram { gpa, .. }) if gpa & PAGE_MASK != SYSTEM_PAGE)
-            && (hooks.has_page(linear, kind) || targets[1].is_some())
-        {
-            self.report_access(linear, kind, bytes);
+        let Some(mut handler) = hooks.handler.filter(|_| hooks.has(kind)) else {
+            return Ok(());
+        };
+        // SAFETY: only instructions call this, so the contract of `replace_handler` applies.
+        match unsafe { handler.as_mut() }.handle(self, kind, first_and_last, &mut event) {
+            AfterHooks::Continue => Ok(()),
+            after => self.exit_for_hooks(after),
         }
     }
 
-    /// Reports a completed access to a hooked page.
-    #[inline(always)]
-    pub(super) fn report_access(&mut self, linear: u64, kind: Kind, bytes: &[u8]) {
-        self.observers.hooks.accesses += 1;
-        self.invoke_callback(|callbacks, cpu| match kind {
-            Kind::Write => (callbacks.write)(cpu, linear, bytes),
-            _ => (callbacks.read)(cpu, linear, bytes),
-        });
+    /// Runs `action` on behalf of the host, which may be inside a hook.
+    pub(crate) fn without_hooks<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
+        let handler = self.observers.hooks.handler.take();
+        let result = action(self);
+        self.observers.hooks.handler = handler;
+        result
     }
 
-    /// Adjusts the time-stamp counter to count retired instructions instead of ticks. The tick
-    /// count depends on where callbacks interrupt REP instructions.
-    pub(crate) fn exclude_partial_reps_from_tsc(&mut self) {
-        self.system.msr.tsc_offset = self.run.partial_reps.wrapping_neg();
+    #[cold]
+    pub(crate) fn exit_for_hooks(&mut self, after: AfterHooks) -> Result {
+        // A hook may have run the guest, and left the reasons for that run's exit.
+        self.reset_stop_state();
+        self.observers.stops.clear_reported();
+        self.observers.hooks.is_exiting = true;
+        self.events |= EVENT_STOP;
+        if after == AfterHooks::Exit {
+            self.defer_for_device();
+            return Err(UD);
+        }
+        Ok(())
+    }
+
+    /// Adjusts the time-stamp counter for an interrupted REP instruction. In an emulator it counts
+    /// retired instructions, because ticks depend on where hooks interrupt.
+    pub(crate) fn exclude_partial_rep_from_tsc(&mut self) {
+        self.system.msr.tsc_offset = self.system.msr.tsc_offset.wrapping_sub(1);
     }
 }

@@ -287,7 +287,7 @@ impl Cpu {
             value & EFER_SVME != 0 && self.svm.is_disabled()
         };
         if value & !self.valid_efer_bits() != 0
-            || toggles_lme && self.system.cr0 & CR0_PG != 0
+            || toggles_lme && (self.system.cr0 & CR0_PG != 0 || self.is_long_without_paging())
             || is_svme_invalid
         {
             return Err(GP0);

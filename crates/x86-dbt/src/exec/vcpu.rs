@@ -264,7 +264,10 @@ impl Cpu {
     /// Recomputes the segment bases and the set of segments that need no access checks.
     pub(crate) fn segments_changed(&mut self) {
         let long = self.derived.mode == Mode::Long64;
-        self.derived.unchecked_segments = 0;
+        self.derived.unchecked_segments = match self.observers.hooks.ignores_segment_limits {
+            true => u8::MAX,
+            false => 0,
+        };
         for (index, segment) in self.system.seg.iter().enumerate() {
             // In 64-bit mode only FS and GS have a base, and no segment has a limit.
             let based = !long || index >= 4;

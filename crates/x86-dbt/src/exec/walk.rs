@@ -106,7 +106,7 @@ impl Cpu {
         Context::new(&self.cpuid.processor(), &self.paging_registers())
     }
 
-    pub(super) fn paging_registers(&self) -> Registers {
+    pub(crate) fn paging_registers(&self) -> Registers {
         Registers {
             cr0: self.system.cr0,
             cr3: self.system.cr3,
@@ -152,7 +152,12 @@ impl Cpu {
     /// Reads the PDPTEs that `cr3` points to. Raises #GP(0) if a reserved bit is set. Intel SDM
     /// volume 3, 4.4.1.
     pub(crate) fn load_pdptes(&self, cr3: u64) -> Result<[u64; 4]> {
-        x86::load_pdptes(&self.ram, &self.cpuid.processor(), cr3).map_err(|_| GP0)
+        let processor = self.cpuid.processor();
+        let pdptes = match self.observers.hooks.is_active() {
+            true => x86::load_pdptes(&self.mapped_tables(), &processor, cr3),
+            false => x86::load_pdptes(&self.ram, &processor, cr3),
+        };
+        pdptes.map_err(|_| GP0)
     }
 
     /// Handles a soft TLB miss: uses a cached translation if it permits the access, and otherwise
@@ -171,7 +176,7 @@ impl Cpu {
         let translation = match cached {
             // Bypass the cache if there is an observer, which must see every fast-path miss.
             Some(cached) if cached.allows(kind) && !self.is_observed() => cached,
-            _ => self.walk(linear, kind, bank, cached)?,
+            _ => self.walk((linear, len), kind, bank, cached)?,
         };
         if self.is_apic_page(translation.gpa()) {
             return self.apic_target(linear, len, kind);
@@ -191,7 +196,7 @@ impl Cpu {
     /// Walks the page tables and caches the result, replacing `cached`.
     fn walk(
         &mut self,
-        linear: u64,
+        (linear, len): (u64, usize),
         kind: Kind,
         bank: Bank,
         cached: Option<Translation>,
@@ -204,7 +209,7 @@ impl Cpu {
         let found = if self.has_nested_paging() {
             self.walk_nested(linear, access, bank)?
         } else if self.observers.hooks.is_active() {
-            Ok(self.walk_address_space(linear, kind, bank)?)
+            Ok(self.walk_address_space((linear, len), kind, bank)?)
         } else {
             self.walk_single_stage(linear, access, bank)
         };
@@ -276,24 +281,20 @@ impl Cpu {
         access: Access,
         bank: Bank,
     ) -> core::result::Result<WalkedPage, WalkError<x86::PageFault, Unbacked>> {
+        self.walk_tables(&self.ram, linear, access, bank)
+    }
+
+    pub(super) fn walk_tables(
+        &self,
+        tables: &impl TableMemory<Error = Unbacked>,
+        linear: u64,
+        access: Access,
+        bank: Bank,
+    ) -> core::result::Result<WalkedPage, WalkError<x86::PageFault, Unbacked>> {
         // Probe first, so that a faulting walk sets no accessed bits. The manual leaves this
         // undefined, and we follow the 386 and KVM.
-        let found = x86::probe(
-            &self.ram,
-            &self.derived.paging,
-            Gva(linear),
-            access,
-            &mut (),
-        )
-        .and_then(|_| {
-            x86::walk(
-                &self.ram,
-                &self.derived.paging,
-                Gva(linear),
-                access,
-                &mut (),
-            )
-        })?;
+        let found = x86::probe(tables, &self.derived.paging, Gva(linear), access, &mut ())
+            .and_then(|_| x86::walk(tables, &self.derived.paging, Gva(linear), access, &mut ()))?;
         Ok(self.walked_page(&found, access, bank))
     }
 
@@ -346,7 +347,7 @@ impl Cpu {
         let is_read_only = self.ram.is_read_only(gpa);
         let host = self.ram.page(gpa).filter(|_| !(is_write && is_read_only));
         let Some(host) = host else {
-            if !traps_writes {
+            if !traps_writes && !self.observers.hooks.is_active() {
                 (self.devices).add(self.tlb.epoch, linear, kind, bank, gpa);
             }
             return Target::Mmio { gpa };
@@ -380,8 +381,8 @@ impl Cpu {
             fetch: translation.has(Translation::FETCH),
             global: translation.has(Translation::GLOBAL),
         };
-        if fill.read && bank == Bank::User && self.observers.hooks.has_page(linear, Kind::Write) {
-            self.cache_hooked_page(linear, gpa, host, fill.write);
+        if fill.read && self.observers.hooks.has_page(linear, Kind::Write) {
+            self.cache_hooked_page((bank, linear), gpa, host, fill.write);
             fill.read = !self.observers.hooks.has_page(linear, Kind::Read);
             fill.write = false;
         }

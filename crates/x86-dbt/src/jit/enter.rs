@@ -11,7 +11,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use x86_native::FxState;
 
-use super::hooks;
 use super::tlb_miss::{REUSES_ENTRY, WRITES};
 use super::vectors::load_ymm;
 use crate::exec::Cpu;
@@ -305,7 +304,6 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     // SAFETY: `cpu` was made from a live reference, which is not used again before `enter` has
     // returned.
     let cpu = unsafe { &mut *call.cpu };
-    let block_thunk = cpu.block_thunk();
     let regs = cpu.regs.as_mut_ptr();
     let fx = cpu.fx.as_mut_ptr();
     let header = cpu.tlb.frame.header();
@@ -317,7 +315,7 @@ pub(super) fn run(cpu: &mut Cpu, platform: &mut dyn Platform, code: JumpEntry) {
     header.load_xmm = load_xmm as *const () as usize;
     header.load_x87 = load_x87 as *const () as usize;
     header.load_ymm = load_ymm as *const () as usize;
-    hooks::install(header, block_thunk, call.cpu);
+    header.hook_cpu = call.cpu.cast();
     header.refill = refill_entry as *const () as usize;
     let header = cpu.tlb.frame.base().cast::<Header>();
     // SAFETY: `code` belongs to the arena's current generation. Flushed code is never resumed: a

@@ -20,8 +20,8 @@ impl Cpu {
         self.sync_system_from_frame();
         let budget = self.tlb.frame.kicker().remaining_budget();
         let site = Site(self.tlb.frame.header().site as u32);
-        if site.is_block_hook() {
-            return self.report_unit(site);
+        if let Some(point) = site.hook_point() {
+            return self.call_hooks_for_unit(point);
         }
         let (first, end) = (site.first(), site.end());
         let unit = &self.translator.units[site.unit().0 as usize];
@@ -64,10 +64,12 @@ impl Cpu {
             && self.tlb.write_protect_count == write_protect_count
             && self.translation_mode() == Some(mode)
             && self.run.deadline.saturating_sub(self.ticks) >= remaining - 1;
-        // Fast path for the user-mode emulator, whose deadline and system state cannot change.
+        // Fast path for an emulator's hooked accesses. Its deadline cannot change, and its system
+        // state only by a privileged instruction, which is untranslated or part of a cluster.
         if continues
             && self.observers.hooks.is_active()
             && !site.is_untranslated()
+            && (self.cpl == 3 || at == first)
             && self.translator.units[site.unit().0 as usize].is_current(site.unit())
         {
             self.translator.code.publish();

@@ -12,7 +12,7 @@
 
 #[expect(unsafe_code, reason = "enters translated code, which calls back")]
 mod enter;
-mod hooks;
+pub(crate) mod hooks;
 mod interpret;
 mod listing;
 mod preallocate;
@@ -53,7 +53,7 @@ impl Jit {
     /// Makes the vCPU load translations from `store` and add new translations to it. A stored
     /// translation is used immediately, regardless of the [threshold](Self::set_threshold).
     ///
-    /// The store is bypassed while coverage, code hooks or breakpoints are active, because they
+    /// The store is bypassed while coverage is on, and for pages with breakpoints, because these
     /// change the vCPU's blocks.
     pub fn set_store(&mut self, store: Option<TranslationStore>) {
         self.0.translator.store = store;
@@ -254,7 +254,7 @@ impl Cpu {
         for mode in [Some(kind.0), kind.0.other_ring()].into_iter().flatten() {
             self.tlb.frame.init_mode_caches(mode.index());
         }
-        let is_storable = second.is_none() && self.uses_store();
+        let is_storable = second.is_none() && self.uses_store(block.linear());
         let page = is_storable.then(|| self.ram.page(block.gpa())).flatten();
         self.translator.install_unit(block, kind, pages, page)
     }

@@ -1,5 +1,6 @@
 //! The run loop: chooses between translated code and the interpreter for each block.
 
+use super::hooks::hook_entries;
 use super::tlb_miss::{stack_pins, tlb_miss_handlers};
 use crate::cpu::cpuid::Cpuid;
 use crate::cpu::exception::Origin;
@@ -23,6 +24,7 @@ impl Cpu {
         let mut cpu = Self::interpreter(cpuid, ram)?;
         cpu.tlb.frame.header().tlb_miss_handlers = tlb_miss_handlers();
         cpu.tlb.frame.header().stack_pins = stack_pins();
+        cpu.tlb.frame.header().hook_entries = hook_entries();
         Ok(cpu)
     }
 
@@ -95,7 +97,7 @@ impl Cpu {
         if self.translator.is_on() && self.run_cached(p) {
             return;
         }
-        let block = match self.block(p) {
+        let block = match self.block(p).map_err(|fault| self.fetch_failed(fault)) {
             Ok(block) => block,
             Err(exception) => return self.raise(p, exception, Origin::Fault),
         };

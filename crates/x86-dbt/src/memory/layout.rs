@@ -233,12 +233,15 @@ pub(crate) struct Header {
     pub(crate) segments: [SegmentCache; 6],
     /// Nonzero if another thread has asked the run to end. See [`super::kick`].
     pub(crate) kicked: u64,
-    /// The trampoline that calls block hooks. It saves guest RAX to R12 in `hook_registers`.
-    pub(crate) block_hook: usize,
+    /// The trampolines for address, block and instruction hooks. They save guest RAX to R12 in
+    /// `hook_registers`.
+    pub(crate) hook_entries: [usize; 3],
     pub(crate) hook_registers: [u64; 13],
-    /// The block hook's thunk; the next field holds its first two arguments.
-    pub(crate) block_thunk: usize,
-    pub(crate) thunk_arguments: [*mut u8; 2],
+    /// For each trampoline, the function that it calls and that function's data.
+    pub(crate) hook_thunks: [[*const (); 2]; 3],
+    /// The arguments that all these functions get.
+    pub(crate) hook_cpu: *mut (),
+    pub(crate) hook_handler: *mut (),
     /// The miss count of each second-tier pin since the latest profiling sample.
     pub(crate) pin_misses: [u64; HOT_PINS],
 }

@@ -16,6 +16,7 @@ mod page_copy_pool;
 pub(crate) mod page_set;
 pub(crate) mod pages;
 pub(crate) mod ram;
+pub(crate) mod range_map;
 pub(crate) mod remote_code;
 mod run_tracker;
 mod table;

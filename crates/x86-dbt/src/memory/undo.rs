@@ -273,17 +273,21 @@ impl UndoLog {
         true
     }
 
-    /// Returns the pages that differ from the checkpoint.
-    pub(crate) fn changed_since(&self, checkpoint: Checkpoint) -> Option<Vec<u64>> {
+    /// Calls `visit` with the address and the old contents of each page that differs from the
+    /// checkpoint. Returns `None` if the checkpoint has been removed.
+    pub(crate) fn visit_changes(
+        &self,
+        checkpoint: Checkpoint,
+        mut visit: impl FnMut(u64, &[u8]),
+    ) -> Option<()> {
         let log = self.log();
-        let pages = log.oldest_since(log.position(checkpoint)?).into_iter();
-        let is_changed = |copied: &PageCopy| {
-            let page = self.regions.page(copied.gpa);
-            page.is_some_and(|page| !page.equals(log.copies.get(copied.copy)))
-        };
-        let mut changed: Vec<u64> = pages.filter(is_changed).map(|copied| copied.gpa).collect();
-        changed.sort_unstable();
-        Some(changed)
+        for PageCopy { gpa, copy } in log.oldest_since(log.position(checkpoint)?) {
+            let old = log.copies.get(copy);
+            if self.regions.page(gpa).is_some_and(|page| !page.equals(old)) {
+                visit(gpa, old);
+            }
+        }
+        Some(())
     }
 
     /// Returns the number of copies that a checkpoint holds.

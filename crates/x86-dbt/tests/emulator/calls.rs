@@ -128,7 +128,7 @@ fn system_calls_complete_before_they_are_reported() {
                 emulator.register(Register::Rcx) == next,
                 mode == Mode::Bits64
             );
-            emulator.on_system_call(move |guest, call| {
+            emulator.add_system_call_hook(move |guest, call, _| {
                 assert_eq!(call, expected);
                 guest.set_register(Register::Rax, 77);
             });
@@ -150,7 +150,7 @@ fn segment_bases_survive_a_reload_of_the_selector() {
         a.ret()
     });
     let mut emulator = emulator(Mode::Bits32, Some(0), &code);
-    emulator.on_read(..CODE, |_, access| -> () {
+    emulator.add_memory_hook(AfterRead, ..CODE, |_, access| -> () {
         panic!("the GDT is visible: {access:?}")
     });
     emulator.write(DATA + 4, &[1, 0, 0, 0, 20]).unwrap();

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use AccessKind::{Read, Write};
 use iced_x86::code_asm::*;
-use x86_dbt::emulator::{Action, GuestView, MemoryAccess};
+use x86_dbt::emulator::{Action, MemoryAccess};
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn block_hook_sees_each_block_with_its_registers() {
         let seen = RefCell::new(Vec::new());
         let mut emulator = emulator(Mode::Bits64, threshold, SUM_LOOP);
         assert_eq!(emulator.call(CODE, &[100], 999).unwrap(), 5050);
-        let hook = emulator.on_block(.., |guest, block| {
+        let hook = emulator.add_block_hook(.., |guest, block| {
             seen.borrow_mut().push((
                 block.address - CODE,
                 block.size,
@@ -37,14 +37,15 @@ fn block_hook_sees_each_block_with_its_registers() {
 fn hooks_keep_code_translated() {
     let blocks = Cell::new(0);
     let mut emulator = emulator(Mode::Bits64, Some(0), SUM_LOOP);
-    emulator.on_block(CODE + 2..CODE + 8, |_, _| blocks.set(blocks.get() + 1));
-    emulator.on_address(CODE + 8, |_| ());
-    emulator.on_write(.., |_, _| ());
+    emulator.add_block_hook(CODE + 2..CODE + 8, |_, _| blocks.set(blocks.get() + 1));
+    emulator.add_address_hook(CODE + 8, |_| ());
+    emulator.add_memory_hook(AfterWrite, .., |_, _| ());
     emulator.call(CODE, &[10_000], u64::MAX).unwrap();
+    // Only the final RET is interpreted, because its target has no code.
     let counters = emulator.jit_counters();
     assert_eq!(
         (blocks.get(), counters.units, counters.simulated),
-        (9_999, 2, 0)
+        (9_999, 3, 1)
     );
     assert!((1..5).contains(&counters.entries));
 }
@@ -77,7 +78,7 @@ fn memory_hooks_see_whole_operands_with_their_values() {
                 let mut emulator = emulator(Mode::Bits64, threshold, &code);
                 // Run once before adding hooks, so that the pages are already in the TLB.
                 emulator.call(CODE, &[DATA], 99).unwrap();
-                let hook = |_: GuestView<'_>, access: MemoryAccess<'_>| {
+                let hook = |_: &mut Emulator<'_>, access: MemoryAccess<'_>| {
                     seen.borrow_mut().push((
                         access.address - DATA,
                         access.kind,
@@ -86,8 +87,16 @@ fn memory_hooks_see_whole_operands_with_their_values() {
                 };
                 for kind in kinds {
                     match kind {
-                        Read => emulator.on_read(DATA + range.start..DATA + range.end, hook),
-                        _ => emulator.on_write(DATA + range.start..DATA + range.end, hook),
+                        Read => emulator.add_memory_hook(
+                            AfterRead,
+                            DATA + range.start..DATA + range.end,
+                            hook,
+                        ),
+                        _ => emulator.add_memory_hook(
+                            AfterWrite,
+                            DATA + range.start..DATA + range.end,
+                            hook,
+                        ),
                     };
                 }
                 let mut expected = expected.to_vec();
@@ -108,7 +117,7 @@ fn write_hook_stops_rep_after_current_iteration() {
     for start in [DATA, CODE + 0x100] {
         // rep stosb; ret
         let mut emulator = emulator(Mode::Bits64, Some(0), b"\xf3\xaa\xc3");
-        emulator.on_write(start + 9..=start + 9, |_, _| Action::Stop);
+        emulator.add_memory_hook(AfterWrite, start + 9..=start + 9, |_, _| Action::Stop);
         emulator.prepare_call(CODE, &[start, 0, 0, 100]).unwrap();
         assert_eq!(
             (emulator.run(99), emulator.register(Register::Rcx)),
@@ -125,11 +134,11 @@ fn write_hook_stops_rep_after_current_iteration() {
 fn address_hook_runs_once_for_resumed_instruction() {
     let calls = Cell::new(0);
     let mut emulator = emulator(Mode::Bits64, Some(0), b"\xf3\xaa\xc3");
-    emulator.on_address(CODE, |_| {
+    emulator.add_address_hook(CODE, |_| {
         calls.set(calls.get() + 1);
         Action::Stop
     });
-    emulator.on_memory_fault(|guest, fault| {
+    emulator.add_memory_fault_hook(|guest, fault| {
         guest.map(fault.address, 0x1000, Protection::WRITE).unwrap();
     });
     for round in 1..3 {
@@ -145,12 +154,13 @@ fn address_hook_runs_once_for_resumed_instruction() {
 #[test]
 fn hooks_that_make_no_progress_cannot_hang_a_run() {
     let mut emulator = emulator(Mode::Bits64, None, b"\x8b\x03"); // mov eax, [rbx]
-    emulator.on_memory_fault(|_, _| ());
+    emulator.add_memory_fault_hook(|_, _| ());
     assert_eq!(fault(emulator.run(u64::MAX)), (0, Read, false));
-    emulator.on_memory_fault(|guest, fault| guest.set_register(Register::Rbx, fault.address ^ 8));
+    emulator
+        .add_memory_fault_hook(|guest, fault| guest.set_register(Register::Rbx, fault.address ^ 8));
     assert_eq!(emulator.run(100), Exit::InstructionLimit);
-    emulator.on_address(CODE, |guest| guest.set_register(Register::Rip, 0));
-    emulator.on_address(0, |guest| guest.set_register(Register::Rip, CODE));
+    emulator.add_address_hook(CODE, |guest| guest.set_register(Register::Rip, 0));
+    emulator.add_address_hook(0, |guest| guest.set_register(Register::Rip, CODE));
     assert_eq!(emulator.run(100), Exit::InstructionLimit);
 }
 
@@ -158,7 +168,8 @@ fn hooks_that_make_no_progress_cannot_hang_a_run() {
 fn panic_of_a_hook_unwinds_through_translated_code() {
     let mut emulator = emulator(Mode::Bits64, Some(0), SUM_LOOP);
     let start = emulator.snapshot();
-    let hook = emulator.on_block(.., |guest, _| assert_ne!(guest.register(Register::Rdi), 50));
+    let hook =
+        emulator.add_block_hook(.., |guest, _| assert_ne!(guest.register(Register::Rdi), 50));
     assert!(catch_unwind(AssertUnwindSafe(|| emulator.call(CODE, &[100], 999))).is_err());
     emulator.remove_hook(hook);
     emulator.restore(&start).unwrap();
@@ -170,7 +181,7 @@ fn popf_reads_the_stack_once() {
     for (mode, threshold) in MODES.into_iter().zip(THRESHOLDS) {
         let reads = Cell::new(0);
         let mut emulator = emulator(mode, threshold, b"\x9c\x9d\xc3"); // pushf; popf; ret
-        emulator.on_read(.., |_, _| reads.set(reads.get() + 1));
+        emulator.add_memory_hook(AfterRead, .., |_, _| reads.set(reads.get() + 1));
         emulator.call(CODE, &[], 9).unwrap();
         assert_eq!(reads.get(), 2);
     }
@@ -199,7 +210,7 @@ fn random_numbers_are_unaffected_by_restores_and_hooks() {
                 assert_eq!(emulator.run(99), Exit::Returned);
                 results.push([Register::Rax, Register::Rdx].map(|name| emulator.register(name)));
                 emulator.restore(&start).unwrap();
-                emulator.on_write(.., |_, _| Action::Stop);
+                emulator.add_memory_hook(AfterWrite, .., |_, _| Action::Stop);
             }
         }
     }
@@ -211,11 +222,11 @@ fn random_numbers_are_unaffected_by_restores_and_hooks() {
 fn a_hook_added_at_a_stop_is_called_before_the_instruction() {
     let calls = Cell::new(0);
     let mut emulator = emulator(Mode::Bits32, None, b"\x40\xc3"); // inc eax; ret
-    emulator.on_address(CODE, |_| Action::Stop);
+    emulator.add_address_hook(CODE, |_| Action::Stop);
     emulator.prepare_call(CODE, &[]).unwrap();
     assert_eq!(emulator.run(10), Exit::Stopped);
     let stop = emulator.snapshot();
-    emulator.on_address(CODE, |_| calls.set(calls.get() + 1));
+    emulator.add_address_hook(CODE, |_| calls.set(calls.get() + 1));
     for runs in 1..3 {
         assert_eq!((emulator.run(10), calls.get()), (Exit::Returned, runs));
         emulator.restore(&stop).unwrap();
@@ -229,7 +240,7 @@ fn a_replaced_function_can_return_to_itself() {
         a.ret()
     });
     let mut emulator = emulator(Mode::Bits32, None, &code);
-    emulator.on_address(CODE + 5, |guest| {
+    emulator.add_address_hook(CODE + 5, |guest| {
         let calls = guest.register(Register::Rax) + 1;
         guest.return_to_caller(calls).unwrap();
     });
@@ -257,8 +268,8 @@ fn read_hook_stop_does_not_hide_fault() {
     for threshold in THRESHOLDS {
         let mut emulator = emulator(Mode::Bits64, threshold, b"\xa4"); // movsb
         emulator.set_register(Register::Rsi, DATA);
-        emulator.on_read(.., |_, _| Action::Stop);
-        emulator.on_memory_fault(|_, _| ());
+        emulator.add_memory_hook(AfterRead, .., |_, _| Action::Stop);
+        emulator.add_memory_fault_hook(|_, _| ());
         assert_eq!(fault(emulator.run(10)), (0, Write, false));
     }
 }

@@ -71,12 +71,12 @@ fn invalid_requests_change_nothing() {
 }
 
 #[test]
-fn foreign_and_invalidated_snapshots_are_refused() {
+fn foreign_snapshots_are_refused() {
     let [mut one, mut other] = MODES.map(|mode| emulator(mode, None, &[]));
     let (first, second, foreign) = (one.snapshot(), one.snapshot(), other.snapshot());
     assert!(matches!(one.restore(&foreign), Err(Error::InvalidSnapshot)));
     one.restore(&first).unwrap();
-    assert!(matches!(one.restore(&second), Err(Error::InvalidSnapshot)));
+    one.restore(&second).unwrap();
 }
 
 /// Applies random operations to the emulator and to a model. Each mapped page holds either zeros or
@@ -146,7 +146,6 @@ fn mappings_and_snapshots_match_a_model() {
                     } else {
                         emulator.restore(&snapshots[index].0).unwrap();
                         model = snapshots[index].1;
-                        snapshots.truncate(index + 1);
                     }
                 }
                 6 | 7 => {

@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 
 use iced_x86::code_asm::*;
 use seeded_rng::splitmix64;
-use x86_dbt::emulator::{Action, GuestView, MemoryAccess};
+use x86_dbt::emulator::{Action, MemoryAccess};
 
 use super::*;
 
@@ -62,7 +62,7 @@ fn program(mode: Mode, mut seed: u64) -> Vec<u8> {
     })
 }
 
-fn registers(guest: GuestView<'_>) -> String {
+fn registers(guest: &Emulator<'_>) -> String {
     let values = [Register::Rax, Register::Rip, Register::Rflags].map(|r| guest.register(r));
     format!(
         "{values:x?} {} {:x} {:x}",
@@ -96,7 +96,7 @@ fn trace(
             Action::Continue
         }
     };
-    let access = |guest: GuestView<'_>, access: MemoryAccess<'_>| {
+    let access = |guest: &mut Emulator<'_>, access: MemoryAccess<'_>| {
         log(format!(
             "{access:x?} {:x} {}",
             guest.register(Register::Rip),
@@ -104,21 +104,21 @@ fn trace(
         ))
     };
     let mut emulator = emulator(mode, threshold, code);
-    emulator.on_system_call(|guest, _| log(registers(guest.view())));
+    emulator.add_system_call_hook(|guest, _, _| log(registers(guest)));
     if hooks & 1 != 0 {
-        emulator.on_block(.., |guest, block| {
+        emulator.add_block_hook(.., |guest, block| {
             log(format!("{block:x?} {}", registers(guest)))
         });
     }
     if hooks & 2 != 0 {
-        emulator.on_read(DATA + 0x1000.., access);
+        emulator.add_memory_hook(AfterRead, DATA + 0x1000.., access);
     }
     if hooks & 4 != 0 {
-        emulator.on_write(.., access);
+        emulator.add_memory_hook(AfterWrite, .., access);
     }
     if hooks & 8 != 0 {
         for address in (CODE..).step_by(7).take(20) {
-            emulator.on_address(address, |guest| log(registers(guest.view())));
+            emulator.add_address_hook(address, |guest| log(registers(guest)));
         }
     }
     emulator.prepare_call(CODE, &[]).unwrap();
@@ -137,7 +137,7 @@ fn trace(
     }
     log(format!(
         "{} {:x?}",
-        registers(emulator.view()),
+        registers(&emulator),
         emulator.read_vec(DATA + 0xfd0, 128)
     ));
     events.take()

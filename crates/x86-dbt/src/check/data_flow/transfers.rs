@@ -16,7 +16,8 @@ use crate::memory::layout::Header;
 
 const EXIT: usize = offset_of!(Header, exit);
 const INTERPRET: usize = offset_of!(Header, interpret);
-const BLOCK_HOOK: usize = offset_of!(Header, block_hook);
+const FIRST_HOOK: usize = offset_of!(Header, hook_entries);
+const LAST_HOOK: usize = FIRST_HOOK + 2 * size_of::<usize>();
 const LOAD_XMM: usize = offset_of!(Header, load_xmm);
 const LOAD_YMM: usize = offset_of!(Header, load_ymm);
 const LOAD_X87: usize = offset_of!(Header, load_x87);
@@ -85,7 +86,7 @@ impl Path<'_> {
             LOAD_XMM => self.state.vectors |= XMM,
             LOAD_YMM => self.state.vectors |= XMM | YMM,
             LOAD_X87 => self.state.vectors |= XMM | X87,
-            BLOCK_HOOK => self.clobber_all(),
+            FIRST_HOOK..=LAST_HOOK => self.clobber_all(),
             // The interpreter only returns here if no translation was removed, so shared checks
             // stay valid.
             INTERPRET => {

@@ -6,6 +6,7 @@ use x86_native::NativeUnit;
 use crate::arena::Parts;
 use crate::codegen::entry_check::with_entry_check;
 use crate::codegen::guest_code::{GuestCode, InstructionDetail};
+use crate::codegen::hooks::{CodeHooks, HookPoint};
 use crate::codegen::lower::{Lowering, Policy};
 use crate::codegen::lowered::UncheckedUnit;
 use crate::codegen::pin::HotPins;
@@ -237,6 +238,13 @@ impl Generator {
         };
         let natives: Vec<_> = decode(admitted).into_iter().map(prepare).collect();
         let mut instructions = decode(bytes);
+        let mut hooks = CodeHooks::default();
+        let later = (1..instructions.len()).map(|op| (HookPoint::Instruction, op));
+        for (point, op) in later.chain(HookPoint::ALL.map(|point| (point, 0))) {
+            if self.is_hooked && self.rng.below(2) == 0 {
+                hooks.insert(point, op);
+            }
+        }
         let details = instructions
             .iter()
             .enumerate()
@@ -259,14 +267,14 @@ impl Generator {
             linear: rip,
             rip,
             details: details.collect(),
-            swaps: match mode.is_16_or_32_bit() {
+            swaps: match mode.is_16_or_32_bit() || self.is_hooked {
                 true => RegisterSwaps::default(),
                 false => RegisterSwaps::apply(&mut instructions),
             },
             instructions,
             bytes,
             falls_through: false,
-            is_hooked: self.is_hooked,
+            hooks,
             omits_edge_counter: false,
         };
         let policy = Policy {

@@ -12,7 +12,36 @@ use crate::platform::Platform;
 const MMIO_MAX: usize = 8;
 
 impl Cpu {
+    /// Reads an instruction's operand.
     pub(crate) fn read_targets(
+        &mut self,
+        p: &mut dyn Platform,
+        targets: [Option<Target>; 2],
+        linear: u64,
+        bytes: &mut [u8],
+    ) -> Result {
+        match self.observers.hooks.is_active() {
+            true => self.read_hooked(linear, bytes),
+            false => self.read_unhooked(p, targets, linear, bytes),
+        }
+    }
+
+    /// Writes an instruction's operand. Only a hook can make this fail.
+    pub(super) fn write_targets(
+        &mut self,
+        p: &mut dyn Platform,
+        targets: [Option<Target>; 2],
+        linear: u64,
+        bytes: &[u8],
+    ) -> Result {
+        if self.observers.hooks.is_active() {
+            return self.write_hooked(linear, bytes);
+        }
+        self.write_unhooked(p, targets, linear, bytes);
+        Ok(())
+    }
+
+    pub(super) fn read_unhooked(
         &mut self,
         p: &mut dyn Platform,
         targets: [Option<Target>; 2],
@@ -34,11 +63,10 @@ impl Cpu {
                 None => {}
             }
         }
-        self.report_slow_access(targets, linear, Kind::Read, bytes);
         Ok(())
     }
 
-    pub(crate) fn write_targets(
+    pub(super) fn write_unhooked(
         &mut self,
         p: &mut dyn Platform,
         targets: [Option<Target>; 2],
@@ -63,7 +91,6 @@ impl Cpu {
                 None => {}
             }
         }
-        self.report_slow_access(targets, linear, Kind::Write, bytes);
     }
 
     pub(super) fn mmio_read(&mut self, p: &mut dyn Platform, gpa: u64, bytes: &mut [u8]) -> Result {

@@ -1,12 +1,12 @@
 //! The per-vCPU cache of decoded blocks.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::BitOr;
 use std::rc::Rc;
 
-use rustc_hash::{FxHashMap, FxHashSet};
+use rustc_hash::FxHashMap;
 
 use super::external_writes::{CodeCopy, Epoch};
 use super::lookup_cache::LookupCache;
@@ -91,6 +91,9 @@ pub(crate) struct BlockCache {
     pub(super) blocks: HashMap<u64, Rc<Block>, BuildPageHasher>,
     /// The mapped pages that contain blocks, keyed by [`Key::of_page`].
     pub(super) mapped: FxHashMap<Key, MappedPageEntry>,
+    /// The linear and physical addresses of the pages in `mapped`. The index is built when it is
+    /// needed, and discarded when pages are removed.
+    pub(super) by_linear: Option<BTreeSet<(u64, u64)>>,
     /// The relocatable pages in `mapped`, keyed by physical address.
     pub(super) movable: FxHashMap<u64, Vec<Rc<MappedPage>>>,
     /// The number of pages ever inserted into `mapped`.
@@ -125,6 +128,7 @@ impl BlockCache {
             blocks: HashMap::default(),
             mapped: FxHashMap::default(),
             movable: FxHashMap::default(),
+            by_linear: None,
             next_page_id: 0,
             latest: HashMap::default(),
             pages: FxHashMap::default(),
@@ -190,6 +194,9 @@ impl BlockCache {
             page: Rc::clone(page),
         };
         self.mapped.insert(page.key(0), cached);
+        if let Some(pages) = &mut self.by_linear {
+            pages.insert((page.linear(), page.gpa()));
+        }
     }
 
     /// Returns whether there is no room for another block.
@@ -282,23 +289,18 @@ impl BlockCache {
         removed
     }
 
-    /// Returns the physical addresses of the instructions at the linear addresses in `sorted`.
-    pub(super) fn physical_addresses(&self, sorted: &[u64]) -> Vec<u64> {
-        let mut addresses = Vec::new();
-        // Filter by page first, which excludes most blocks cheaply.
-        let pages: FxHashSet<u64> = sorted.iter().map(|address| address / PAGE).collect();
-        let has_any = |key: &Key| pages.contains(&(key.linear / PAGE));
-        let blocks = self.blocks.values().map(|block| (block.page.key(0), block));
-        for (page, block) in blocks.filter(|(page, _)| has_any(page)) {
-            for (offset, len) in block.ranges() {
-                let (gpa, linear) = (page.gpa + offset, page.linear + offset);
-                let start = sorted.partition_point(|&address| address < linear);
-                let near = sorted[start..].iter().map(|address| address - linear);
-                let inside = near.take_while(|&from| from < len);
-                addresses.extend(inside.map(|from| gpa + from));
-            }
-        }
-        addresses
+    /// Returns the linear and physical address of each page with code that starts at a linear
+    /// address from `first` to `last`.
+    pub(super) fn code_pages_in(&mut self, first: u64, last: u64) -> Vec<(u64, u64)> {
+        let all = || {
+            self.mapped
+                .keys()
+                .map(|key| (key.linear, key.gpa))
+                .collect()
+        };
+        let pages = self.by_linear.get_or_insert_with(all);
+        let inside = pages.range((first, 0)..=(last, u64::MAX)).copied();
+        Vec::from_iter(inside.filter(|(_, gpa)| self.pages.contains_key(&(gpa / PAGE))))
     }
 
     /// Returns whether it is time for [`evict_cold`](Self::evict_cold).
@@ -338,6 +340,7 @@ impl BlockCache {
 
     /// Releases pages that no block uses.
     fn evict_pages(&mut self) {
+        self.by_linear = None;
         self.mapped.retain(|_, MappedPageEntry { page, .. }| {
             // `mapped` holds one reference, and `movable` another for a relocatable page.
             let cache_references = 1 + usize::from(page.is_movable());
@@ -357,6 +360,7 @@ impl BlockCache {
         }
         self.blocks.clear();
         self.mapped.clear();
+        self.by_linear = None;
         self.movable.clear();
         self.latest.clear();
         self.pages.clear();

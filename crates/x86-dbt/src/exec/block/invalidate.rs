@@ -1,4 +1,4 @@
-//! Invalidates decoded code when any vCPU overwrites it or a breakpoint is added.
+//! Invalidates decoded code when any vCPU overwrites it.
 
 use std::sync::atomic::{Ordering, fence};
 
@@ -48,22 +48,10 @@ impl Cpu {
         }
     }
 
-    /// Drops the blocks that contain these linear addresses, so that they are decoded again with
-    /// the current breakpoints.
-    pub(crate) fn split_blocks_at(&mut self, mut linear: Vec<u64>) {
-        linear.sort_unstable();
-        if linear.is_empty() {
-            return;
-        }
-        for gpa in self.blocks.physical_addresses(&linear) {
-            self.drop_code(gpa, 1);
-        }
-    }
-
     /// Applies the code invalidations that other vCPUs have queued since this vCPU last ran. Call
     /// this before running guest code.
     #[inline]
-    fn apply_pending_invalidations(&mut self) {
+    pub(crate) fn apply_pending_invalidations(&mut self) {
         if let Some(invalidations) = self.blocks.holder.take_invalidations() {
             self.apply_invalidations(&invalidations);
         }

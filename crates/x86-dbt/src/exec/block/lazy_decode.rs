@@ -21,13 +21,7 @@ impl Cpu {
             && self
                 .translator
                 .has_threshold_at_least(2 * FULL_DECODE_THRESHOLD)
-            && !self.are_blocks_observed()
-    }
-
-    /// Returns whether coverage or breakpoints depend on block boundaries.
-    pub(crate) fn are_blocks_observed(&self) -> bool {
-        let coverage = &self.observers.coverage;
-        coverage.is_on || coverage.records_new_code || self.observers.stops.has_breakpoints()
+            && !self.are_all_blocks_observed()
     }
 
     /// Replaces a lazily decoded block with the complete one, once it has run often enough.
@@ -41,7 +35,7 @@ impl Cpu {
         // Try only once, even if the block turns out to be complete.
         block.is_short.set(false);
         let (key, start) = (block.key(), usize::from(block.offset));
-        let page = (self.ram.page(key.gpa)).filter(|_| !self.are_blocks_observed())?;
+        let page = (self.ram.page(key.gpa)).filter(|_| !self.are_all_blocks_observed())?;
         let mut bytes = [0; OPS_MAX * INSTRUCTION_MAX];
         let length = bytes.len().min(PAGE as usize - start);
         let bytes = &mut bytes[..length];
@@ -56,6 +50,7 @@ impl Cpu {
             Some(&mut self.native),
             &mut ops,
         );
+        self.truncate_at_observed_address(key.linear, &mut ops);
         let decoded_ops: Option<Rc<[_]>> =
             (ops.len() > block.ops.len()).then(|| ops.drain(..).collect());
         ops.clear();

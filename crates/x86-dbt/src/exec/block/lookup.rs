@@ -104,11 +104,8 @@ impl Cpu {
     /// Creates the block at `key` by copying a block with the same physical address but a different
     /// linear address.
     pub(super) fn clone_aliased_block(&mut self, key: Key) -> Option<Rc<Block>> {
-        // Breakpoints and coverage depend on the linear address.
-        if !key.can_move()
-            || self.observers.stops.has_breakpoints()
-            || self.observers.coverage.is_on
-        {
+        // Breakpoints, hooks and coverage depend on the linear address.
+        if !key.can_move() || self.are_addresses_observed() || self.observers.coverage.is_on {
             return None;
         }
         let cached = self.blocks.latest.get(&key.gpa)?;
@@ -186,9 +183,7 @@ impl Cpu {
         let mut bytes = [0; OPS_MAX * INSTRUCTION_MAX];
         let decoded = self.decode(p, key, &mut bytes, &mut ops);
         let decoded_ops = decoded.map(|found| {
-            self.observers
-                .stops
-                .truncate_at_breakpoint(key.linear, &mut ops);
+            self.truncate_at_observed_address(key.linear, &mut ops);
             (found, ops.drain(..).collect())
         });
         ops.clear();

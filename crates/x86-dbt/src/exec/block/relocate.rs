@@ -20,7 +20,11 @@ impl Cpu {
     /// image must no longer be in use at its old address.
     pub(super) fn find_by_relocation(&mut self, key: Key) -> Option<Rc<Block>> {
         let page = key.of_page();
-        if !key.can_move() || self.blocks.mapped.contains_key(&page) || self.are_blocks_observed() {
+        if !key.can_move()
+            || self.blocks.mapped.contains_key(&page)
+            || self.are_all_blocks_observed()
+            || self.are_addresses_observed()
+        {
             return None;
         }
         let cached = self.blocks.movable.get(&page.gpa)?.clone();
@@ -61,6 +65,7 @@ impl Cpu {
         for page in &pages {
             mapped.remove(&page.key(0));
         }
+        self.blocks.by_linear = None;
         // Relocate the units first: they find their jump cache entries by the old addresses.
         let mut modes = 0;
         for page in &pages {

@@ -9,16 +9,18 @@ use crate::exec::Cpu;
 use crate::store::record::Query;
 
 impl Cpu {
-    pub(crate) fn uses_store(&self) -> bool {
+    /// Returns whether the code at `linear` is loaded from the store and added to it.
+    pub(crate) fn uses_store(&self, linear: u64) -> bool {
         self.translator.store.is_some()
             && !self.translator.counts_edges
-            && !self.are_blocks_observed()
+            && !self.translator.has_unaligned_pages
+            && !self.is_page_observed(linear)
     }
 
     /// Loads the block at `key` from the store. Its host code is kept in `Translator::loaded` until
     /// it is installed.
     pub(super) fn load_block(&mut self, key: Key) -> Option<Rc<Block>> {
-        if !self.uses_store() {
+        if !self.uses_store(key.linear) {
             return None;
         }
         let (mode, rip) = (self.translation_mode()?, key.rip());

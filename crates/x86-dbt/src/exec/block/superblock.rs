@@ -145,7 +145,7 @@ impl Cpu {
         runs: u32,
     ) -> Option<Rc<Block>> {
         let is_eligible = block.is_valid() && block.second_page.is_none() && !block.is_superblock();
-        if self.derived.code_bits != 64 || !is_eligible || self.are_blocks_observed() {
+        if self.derived.code_bits != 64 || !is_eligible || self.is_block_observed(block) {
             return None;
         }
         let (mut superblock, mut last) = (
@@ -189,6 +189,6 @@ impl Cpu {
         let next = self
             .blocks
             .find(block.page.key((target & !PAGE_MASK) as u16))?;
-        next.second_page.is_none().then(|| Rc::clone(next))
+        (next.second_page.is_none() && !self.is_block_observed(next)).then(|| Rc::clone(next))
     }
 }

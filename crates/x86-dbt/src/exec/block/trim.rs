@@ -12,7 +12,11 @@ impl Cpu {
     pub(crate) fn trim_unreached(&mut self, block: &Rc<Block>) -> Option<Rc<Block>> {
         let end = usize::from(block.reached.get());
         let was_taken = end > 0 && block.taken_branches.get() >> (end - 1) & 1 != 0;
-        if !was_taken || !block.is_valid() || block.is_superblock() || self.are_blocks_observed() {
+        if !was_taken
+            || !block.is_valid()
+            || block.is_superblock()
+            || self.are_all_blocks_observed()
+        {
             return None;
         }
         self.truncate_block(block, end)

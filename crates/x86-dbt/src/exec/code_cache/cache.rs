@@ -16,7 +16,6 @@ use crate::codegen::translation_key::CachedTemplate;
 use crate::codegen::treatment::Treatment;
 use crate::codegen::unit::{Mode, UnitId};
 use crate::exec::block::Block;
-use crate::exec::hooks::HookedRanges;
 use crate::memory::frame::Frame;
 use crate::memory::layout::UnitPages;
 use crate::memory::ram::Ram;
@@ -37,9 +36,9 @@ pub(crate) struct Translator {
     pub(crate) has_pause_checks: bool,
     /// Whether translated code counts coverage edges.
     pub(crate) counts_edges: bool,
-    /// Translations that start in these address ranges call the block hook. Requires
-    /// `counts_edges`.
-    pub(crate) hooked_blocks: HookedRanges,
+    /// Some pages are only aligned to 16 bytes on the host. Translated code tests the host address,
+    /// so it cannot check an operand that needs more.
+    pub(crate) has_unaligned_pages: bool,
     /// Whether to omit the edge counters, because `counts_edges` is set only to enable block hooks.
     pub(crate) omits_edge_counters: bool,
     /// Whether other vCPUs run in parallel with this vCPU.
@@ -90,7 +89,7 @@ impl Translator {
             has_pause_checks: false,
             counts_edges: false,
             omits_edge_counters: false,
-            hooked_blocks: HookedRanges::default(),
+            has_unaligned_pages: false,
             is_parallel: ram.is_parallel(),
             has_vex: false,
             store: None,

@@ -7,6 +7,7 @@ use crate::cpu::Mode as Operating;
 use crate::cpu::control::{CR4_FSGSBASE, CR4_TSD, EFER_SCE};
 use crate::cpu::segment::{CS, DS, ES, FS, GS, PRESENT, SS, Segment};
 use crate::exec::Cpu;
+use crate::exec::hooks::HookKind;
 use crate::exec::svm::codes;
 use crate::flags::{AC, FIXED, STATUS};
 use crate::memory::layout::{Bank, Header, SAME_RING};
@@ -52,7 +53,11 @@ impl Cpu {
             cached.selector = u64::from(segment.selector) << 32;
             if is_16_or_32_bit {
                 cached.base = segment.base;
-                (cached.read_end, cached.write_end) = accessible_limits(*segment, is_protected);
+                (cached.read_end, cached.write_end) =
+                    match self.observers.hooks.ignores_segment_limits {
+                        true => (1 << 32, 1 << 32),
+                        false => accessible_limits(*segment, is_protected),
+                    };
             }
         }
         header.code_base = self.derived.base[usize::from(CS)] << 32;
@@ -189,6 +194,7 @@ impl Cpu {
     fn sync_header_tsc(&mut self, end: u64) {
         let is_allowed = (self.cpl == 0 || self.system.cr4 & CR4_TSD == 0)
             && !self.is_clock_intercepted()
+            && !self.observers.hooks.has(HookKind::Rdtsc)
             && !self.observers.counting.stops_at_clock;
         // A rate of 0 makes translated RDTSC call the interpreter.
         let clock = self

@@ -117,7 +117,7 @@ impl Cpu {
             return false;
         };
         let group = self.translator.hot_units.record(block, mode);
-        let Some(group) = group.filter(|_| !self.are_blocks_observed()) else {
+        let Some(group) = group.filter(|_| !self.is_block_observed(block)) else {
             return false;
         };
         let block = match self.extend_to_trace(block) {

@@ -43,9 +43,10 @@ impl Translator {
     /// taken.
     pub(crate) fn guest_code<'a>(&self, block: &'a Block, mode: Mode, taken: u64) -> GuestCode<'a> {
         let mut instructions = decode(block, mode);
+        let hooks = block.hooks.get();
         // Code with swapped registers can exit in the middle of a unit, which would count a
         // spurious coverage edge.
-        let swaps = match mode.is_16_or_32_bit() || self.counts_edges {
+        let swaps = match mode.is_16_or_32_bit() || self.counts_edges || !hooks.is_empty() {
             true => RegisterSwaps::default(),
             false => RegisterSwaps::apply(&mut instructions),
         };
@@ -63,7 +64,9 @@ impl Translator {
             is_exchange: i.mnemonic() == Mnemonic::Pause && op.r0 != 0,
             native: op.native.as_deref(),
             x87_opcode: op.immediate as u16,
-            is_trapping: block.is_trapping(at),
+            is_trapping: block.is_trapping(at)
+                || self.has_unaligned_pages
+                    && op.native.as_ref().is_some_and(|it| it.alignment > 16),
             is_taken: taken >> at & 1 != 0,
         });
         GuestCode {
@@ -72,7 +75,7 @@ impl Translator {
             details: details.collect(),
             falls_through: instructions.last().is_some_and(falls_through),
             omits_edge_counter: self.omits_edge_counters,
-            is_hooked: self.hooked_blocks.overlap(block.linear(), block.linear()),
+            hooks,
             instructions,
             swaps,
             bytes: block.bytes(),

@@ -12,6 +12,7 @@ use crate::cpu::segment::{
 };
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
+use crate::exec::hooks::ExitDetail;
 use crate::exec::op::Op;
 use crate::exec::svm::{EXIT, codes};
 use crate::flags::{self, IF, NT, OF, RF, TF, VM};
@@ -141,7 +142,7 @@ impl Cpu {
     }
 
     /// Delivers `event` and sets RIP to its handler.
-    fn deliver(&mut self, p: &mut dyn Platform, event: Event) -> Result {
+    pub(crate) fn deliver(&mut self, p: &mut dyn Platform, event: Event) -> Result {
         let stack = self.regs[4];
         let delivered = self.with_rollback(|cpu| match cpu.derived.mode {
             Mode::Real => cpu.deliver_real(p, event),
@@ -474,7 +475,8 @@ pub(crate) fn int1(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     cpu.intercept(codes::ICEBP)?;
     cpu.intercept(codes::EXCEPTION + Vector::Debug as u32)?;
     if cpu.observers.hooks.is_active() {
-        // The user-mode emulator has no IDT, so report the exception instead.
+        // An emulator reports every exception instead of delivering it.
+        cpu.observers.hooks.exit_detail = Some(ExitDetail::Int1);
         cpu.report_trap(Vector::Debug)?;
     }
     cpu.events &= !EVENT_TRAP;

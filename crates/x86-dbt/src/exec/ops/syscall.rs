@@ -8,6 +8,7 @@ use crate::cpu::exception::{GP0, Result, UD};
 use crate::cpu::segment::{BIG, CODE, CS, GRANULAR, LONG, SS, Segment};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
+use crate::exec::hooks::ExitDetail;
 use crate::exec::op::Op;
 use crate::flags::{self, IF, RF, TF, VM};
 use crate::platform::Platform;
@@ -151,6 +152,11 @@ pub(crate) fn sysret<T: Width>(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> R
 }
 
 pub(crate) fn sysenter(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {
+    // An emulator handles the call itself, so the kernel's mode and MSRs do not matter.
+    if cpu.observers.hooks.is_active() && cpu.derived.code_bits == 32 {
+        cpu.observers.hooks.exit_detail = Some(ExitDetail::Sysenter);
+        cpu.report_system_call(None)?;
+    }
     // AMD does not support SYSENTER in long mode.
     if cpu.is_long() && cpu.cpuid.vendor() == Vendor::Amd {
         return Err(UD);

@@ -17,6 +17,8 @@ use crate::cpu::segment::{CS, FS, GS, LONG};
 use crate::cpu::{Mode, TableRegister};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_HALT, EVENT_POLL};
+use crate::exec::hooks::HookKind;
+use crate::exec::hooks::event::{CpuidQuery, Event, TscRead};
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
 use crate::platform::Platform;
@@ -137,7 +139,7 @@ impl Cpu {
             | CR0_CD
             | CR0_PG;
         if value >> 32 != 0
-            || value & CR0_PG != 0 && value & CR0_PE == 0
+            || (value & CR0_PG != 0 || self.is_long_without_paging()) && value & CR0_PE == 0
             || value & (CR0_NW | CR0_CD) == CR0_NW
         {
             return Err(GP0);
@@ -147,7 +149,7 @@ impl Cpu {
         let paging_off = value & CR0_PG == 0 && self.system.cr0 & CR0_PG != 0;
         let mut efer = self.system.efer;
         // Enabling paging with EFER.LME set activates long mode.
-        if paging_on && efer & EFER_LME != 0 {
+        if paging_on && efer & EFER_LME != 0 && !self.is_long_without_paging() {
             if self.system.cr4 & CR4_PAE == 0 || self.system.seg[usize::from(CS)].has(LONG) {
                 return Err(GP0);
             }
@@ -613,17 +615,23 @@ pub(crate) fn rdtsc(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
 }
 
 impl Cpu {
-    /// Reads the time-stamp counter into EDX:EAX. `code` is the intercept code of the calling
-    /// instruction.
+    /// Reads the time-stamp counter for RDTSC or RDTSCP, whose intercept code is `code`.
     fn read_clock(&mut self, p: &mut dyn Platform, code: u32) -> Result {
         if self.system.cr4 & CR4_TSD != 0 && self.cpl > 0 {
             return Err(GP0);
         }
         self.intercept(code)?;
         self.report_clock_read();
-        let tsc = self.tsc(p);
-        self.set_reg(0, tsc as u32);
-        self.set_reg(2, (tsc >> 32) as u32);
+        let mut tsc = TscRead {
+            value: self.tsc(p),
+            aux: (code == codes::RDTSCP).then_some(self.system.msr.tsc_aux as u32),
+        };
+        self.call_hooks(HookKind::Rdtsc, (0, 0), Event::Rdtsc(&mut tsc))?;
+        self.set_reg(0, tsc.value as u32);
+        self.set_reg(2, (tsc.value >> 32) as u32);
+        if let Some(aux) = tsc.aux {
+            self.set_reg(1, aux);
+        }
         Ok(())
     }
 }
@@ -634,9 +642,7 @@ pub(crate) fn rdtscp(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
         return Err(UD);
     }
     cpu.require_vmx(codes::RDTSCP)?;
-    cpu.read_clock(p, codes::RDTSCP)?;
-    cpu.set_reg(1, cpu.system.msr.tsc_aux as u32);
-    Ok(())
+    cpu.read_clock(p, codes::RDTSCP)
 }
 
 /// RDPMC. There are no performance counters, so this raises #GP unless it is intercepted.
@@ -669,7 +675,13 @@ pub(crate) fn cpuid(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {
     {
         leaf[3] &= !EDX_SYSCALL;
     }
-    for (register, value) in [0, 3, 1, 2].into_iter().zip(leaf) {
+    let mut query = CpuidQuery {
+        leaf: number,
+        subleaf: cpu.reg(1),
+        result: leaf,
+    };
+    cpu.call_hooks(HookKind::Cpuid, (0, 0), Event::Cpuid(&mut query))?;
+    for (register, value) in [0, 3, 1, 2].into_iter().zip(query.result) {
         cpu.set_reg(register, value);
     }
     Ok(())

@@ -1,13 +1,14 @@
 //! The set of breakpoint addresses. The run loop queries it for each block, so a small Bloom-style
 //! filter answers most queries.
 
-use rustc_hash::FxHashSet;
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 const WORDS: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct BreakpointSet {
-    all: FxHashSet<u64>,
+    all: BTreeSet<u64>,
     /// A hashed bitmap of the breakpoint addresses; it may give false positives.
     filter: [u64; WORDS],
 }
@@ -21,7 +22,7 @@ impl Default for BreakpointSet {
 impl BreakpointSet {
     pub(super) fn new(addresses: &[u64]) -> Self {
         let mut new = Self {
-            all: FxHashSet::default(),
+            all: BTreeSet::default(),
             filter: [0; WORDS],
         };
         for &address in addresses {
@@ -52,6 +53,10 @@ impl BreakpointSet {
     #[inline(always)]
     pub(super) fn is_empty(&self) -> bool {
         self.all.is_empty()
+    }
+
+    pub(super) fn has_any(&self, addresses: RangeInclusive<u64>) -> bool {
+        self.all.range(addresses).next().is_some()
     }
 
     /// Returns the addresses that `before` does not contain.

@@ -23,7 +23,7 @@ use crate::memory::layout::Bank;
 use crate::platform::SteadyTsc;
 
 /// The system registers. After changing any of them, recompute the [derived](Derived) state.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct SystemRegisters {
     pub(crate) seg: [Segment; 6],
     pub(crate) ldtr: Segment,

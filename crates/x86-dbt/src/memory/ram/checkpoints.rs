@@ -61,7 +61,19 @@ impl Ram {
     /// must contain.
     #[must_use]
     pub fn changed_since(&self, checkpoint: Checkpoint) -> Option<Vec<u64>> {
-        self.undo.changed_since(checkpoint)
+        let mut changed = Vec::new();
+        self.visit_changes(checkpoint, |gpa, _| changed.push(gpa))?;
+        changed.sort_unstable();
+        Some(changed)
+    }
+
+    /// See [`UndoLog::visit_changes`].
+    pub(crate) fn visit_changes(
+        &self,
+        checkpoint: Checkpoint,
+        visit: impl FnMut(u64, &[u8]),
+    ) -> Option<()> {
+        self.undo.visit_changes(checkpoint, visit)
     }
 
     /// Returns the number of 4 KiB page copies that a checkpoint holds, or `None` if it has been

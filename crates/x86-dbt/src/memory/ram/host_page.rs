@@ -5,11 +5,25 @@ use std::arch::asm;
 use crate::alu::Width;
 use crate::memory::pages::PAGE;
 
-/// A host page that backs a guest page. Only [`Ram`](super::Ram) creates values of this type.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// A host page that backs a guest page. It belongs to a [`Ram`](super::Ram), or to the user of an
+/// emulator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HostPage(pub(super) *mut u8);
 
 impl HostPage {
+    /// # Safety
+    ///
+    /// `address` must be aligned to 16 bytes. The page, and each [later](Self::after) one that is
+    /// used, must be valid and not behind a Rust reference whenever it is accessed.
+    pub(crate) unsafe fn new(address: *mut u8) -> Self {
+        Self(address)
+    }
+
+    /// Returns the page that lies `pages` pages further in the same mapping.
+    pub(in crate::memory) fn after(self, pages: u64) -> Self {
+        Self(self.at(pages * PAGE))
+    }
+
     /// Returns the page's host virtual address.
     pub(crate) fn address(self) -> u64 {
         self.0.addr() as u64
@@ -119,6 +133,7 @@ impl HostPage {
 
     /// Copies `bytes.len()` bytes at `offset` out of the page. A read of 2, 4 or 8 bytes uses a
     /// single load.
+    #[inline(always)]
     pub(crate) fn read(self, offset: u64, bytes: &mut [u8]) {
         assert!(offset + bytes.len() as u64 <= PAGE);
         match bytes.len() {
@@ -139,6 +154,7 @@ impl HostPage {
     ///
     /// A write of 1, 2, 4 or 8 bytes uses a single store. `memcpy` may store some bytes twice,
     /// which could undo a concurrent write by another process that shares the memory.
+    #[inline(always)]
     pub(crate) fn write(self, offset: u64, bytes: &[u8]) {
         assert!(offset + bytes.len() as u64 <= PAGE);
         match *bytes {

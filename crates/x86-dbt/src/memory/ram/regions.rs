@@ -1,6 +1,8 @@
 //! The regions of guest memory, and their host addresses.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use vm_memory::bitmap::Bitmap;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
@@ -11,12 +13,18 @@ use crate::memory::pages::PAGE;
 /// Minimum region size for huge pages. Small VMs are often too short-lived to benefit.
 const HUGE_PAGE_MIN_REGION: u64 = 64 << 20;
 
+/// The guest-physical address of frame 0 of [`Regions::host_pages`].
+const HOST_PAGES: u64 = 1 << 43;
+
 /// The host addresses of guest memory.
 #[derive(Clone)]
 pub(crate) struct Regions {
     pinned: Arc<[PinnedRegion]>,
     /// Keeps alive the mappings that `pinned` points into.
     memory: Arc<Mutex<dyn Memory + Send>>,
+    /// The addresses of the pages that an emulator's user has supplied, by frame number. They lie
+    /// outside the regions, so checkpoints do not cover them.
+    host_pages: Arc<Mutex<BTreeMap<u64, usize>>>,
 }
 
 /// Type-erased guest memory.
@@ -102,6 +110,7 @@ impl Regions {
         Ok(Self {
             pinned: regions.into(),
             memory: Arc::new(Mutex::new(memory)),
+            host_pages: Arc::default(),
         })
     }
 
@@ -154,10 +163,38 @@ impl Regions {
     #[inline]
     pub(crate) fn page(&self, gpa: u64) -> Option<HostPage> {
         let page = gpa & !(PAGE - 1);
-        let region = self.region(page)?;
+        let Some(region) = self.region(page) else {
+            return self.host_page(page.checked_sub(HOST_PAGES)? / PAGE);
+        };
         Some(HostPage(
             region.host.wrapping_add((page - region.gpa) as usize),
         ))
+    }
+
+    /// Makes `host` accessible as `frame`, and returns its guest-physical address.
+    pub(crate) fn add_host_page(&self, frame: u64, host: HostPage) -> u64 {
+        self.host_pages().insert(frame, host.0.expose_provenance());
+        HOST_PAGES + frame * PAGE
+    }
+
+    /// Forgets the host pages in `frames`, and returns their guest-physical addresses.
+    pub(crate) fn remove_host_pages(&self, frames: Range<u64>) -> Vec<u64> {
+        let (mut pages, mut removed) = (self.host_pages(), Vec::new());
+        while let Some((&frame, _)) = pages.range(frames.clone()).next() {
+            pages.remove(&frame);
+            removed.push(HOST_PAGES + frame * PAGE);
+        }
+        removed
+    }
+
+    #[cold]
+    fn host_page(&self, frame: u64) -> Option<HostPage> {
+        let address = *self.host_pages().get(&frame)?;
+        Some(HostPage(std::ptr::with_exposed_provenance_mut(address)))
+    }
+
+    fn host_pages(&self) -> MutexGuard<'_, BTreeMap<u64, usize>> {
+        (self.host_pages.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 }
 

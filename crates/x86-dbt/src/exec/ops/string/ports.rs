@@ -138,7 +138,7 @@ impl StringInstruction for Outs {
         cpu.check_port(p, port, T::BYTES)?;
         cpu.intercept_port(PortAccess::write(port, T::BYTES).into_string_io(), op)?;
         let value: T = cpu.read(p, op.segment, cpu.address_register(SI, op))?;
-        cpu.port_out(p, port, value);
+        cpu.port_out(p, port, value)?;
         cpu.advance::<T>(SI, op, 1);
         Ok(true)
     }

@@ -1,0 +1,128 @@
+//! The registered hooks, by kind and address.
+
+use std::cell::Cell;
+use std::cmp::Ordering;
+use std::ops::{Bound, RangeBounds, RangeInclusive};
+use std::rc::Rc;
+use std::sync::atomic::{self, AtomicU64};
+
+use rustc_hash::FxHashMap;
+
+use super::{Action, Emulator, HookId};
+use crate::exec::hooks::HookKind;
+use crate::exec::hooks::event::Event;
+use crate::jit::hooks::Thunk;
+use crate::memory::range_map::RangeMap;
+
+/// Any kind of hook. It works for every lifetime of the emulator, which keeps `Emulator` covariant.
+pub(super) trait HookFn: Fn(&mut Emulator<'_>, &mut Event<'_>) -> Action {}
+
+impl<F: Fn(&mut Emulator<'_>, &mut Event<'_>) -> Action> HookFn for F {}
+
+pub(super) struct Hook<'h> {
+    pub(super) id: u64,
+    kind: HookKind,
+    /// `None` for an empty range.
+    range: Option<RangeInclusive<u64>>,
+    /// Set for the sake of an event whose hooks are being called.
+    pub(super) is_removed: Cell<bool>,
+    /// Calls `function`, whose address is its data, from translated code.
+    pub(super) thunk: Option<Thunk>,
+    pub(super) function: Box<dyn HookFn + 'h>,
+}
+
+impl PartialEq for Hook<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.id == other.id
+    }
+}
+
+impl Eq for Hook<'_> {}
+
+impl PartialOrd for Hook<'_> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Hook<'_> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.id.cmp(&other.id)
+    }
+}
+
+#[derive(Default)]
+pub(super) struct HookTable<'h> {
+    pub(super) by_kind: [RangeMap<Rc<Hook<'h>>>; HookKind::COUNT],
+    by_id: FxHashMap<u64, Rc<Hook<'h>>>,
+    /// The ID of the hook that was added last, or 0.
+    pub(super) newest: u64,
+}
+
+impl<'h> Emulator<'h> {
+    pub(super) fn add_hook(
+        &mut self,
+        kind: HookKind,
+        range: &impl RangeBounds<u64>,
+        function: impl HookFn + 'h,
+    ) -> HookId {
+        self.insert_hook(kind, inclusive(range), None, Box::new(function))
+    }
+
+    pub(super) fn insert_hook(
+        &mut self,
+        kind: HookKind,
+        range: Option<RangeInclusive<u64>>,
+        thunk: Option<Thunk>,
+        function: Box<dyn HookFn + 'h>,
+    ) -> HookId {
+        // IDs increase monotonically and are unique within the process, so an ID from one emulator
+        // cannot remove another emulator's hook.
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        let id = NEXT.fetch_add(1, atomic::Ordering::Relaxed);
+        let hook = Rc::new(Hook {
+            id,
+            kind,
+            range: range.clone(),
+            is_removed: Cell::new(false),
+            thunk,
+            function,
+        });
+        if let Some(range) = range {
+            self.hooks.by_kind[kind as usize].insert(range.clone(), &hook);
+            self.guest.cpu.add_hooked_range(kind, range, id);
+        }
+        self.hooks.by_id.insert(id, hook);
+        self.hooks.newest = id;
+        HookId(id)
+    }
+
+    /// Removes a hook, which is then not called again, even for the current event. Returns whether
+    /// it existed. A hook may remove itself.
+    pub fn remove_hook(&mut self, id: HookId) -> bool {
+        let Some(hook) = self.hooks.by_id.remove(&id.0) else {
+            return false;
+        };
+        hook.is_removed.set(true);
+        if let Some(range) = hook.range.clone() {
+            self.hooks.by_kind[hook.kind as usize].remove(range.clone(), &hook);
+            self.guest.cpu.remove_hooked_range(hook.kind, range, id.0);
+        }
+        true
+    }
+}
+
+/// Converts `range` to an inclusive range. Returns `None` if it is empty.
+pub(super) fn inclusive(range: &impl RangeBounds<u64>) -> Option<RangeInclusive<u64>> {
+    let first = match range.start_bound() {
+        Bound::Included(&first) => first,
+        Bound::Excluded(before) => before.checked_add(1)?,
+        Bound::Unbounded => 0,
+    };
+    let last = match range.end_bound() {
+        Bound::Included(&last) => last,
+        Bound::Excluded(end) => end.checked_sub(1)?,
+        Bound::Unbounded => u64::MAX,
+    };
+    (first <= last).then_some(first..=last)
+}

@@ -1,0 +1,235 @@
+//! Memory and device accesses in an emulator.
+//!
+//! Memory hooks work like watchpoints: the TLB tag for a hooked kind of access is left invalid,
+//! which forces the slow path. A hook may change the mappings, so no host address is kept across
+//! one.
+
+use std::ops::{Range, RangeInclusive};
+
+use super::event::{DeviceAccess, Event, MemoryAccess};
+use super::{ExitDetail, HookKind, Hooks};
+use crate::cpu::exception::Result;
+use crate::exec::Cpu;
+use crate::memory::layout::Bank;
+use crate::memory::pages::{PAGE, PAGE_MASK};
+use crate::memory::ram::HostPage;
+use crate::memory::target::{Kind, Target};
+
+/// Number of entries in the direct-mapped cache of hooked pages.
+const HOOKED_PAGE_SLOTS: usize = 256;
+/// Number of pages above which flushing the whole TLB is cheaper than flushing each page.
+const FLUSH_ALL_ABOVE: u64 = 32;
+
+/// The TLB entry that a page would have without hooks.
+#[derive(Clone, Copy)]
+pub(super) struct HookedPage {
+    linear: u64,
+    gpa: u64,
+    host: HostPage,
+    bank: Bank,
+    is_writable: bool,
+    /// See [`Cpu::tlb_generation`].
+    generation: u64,
+}
+
+impl Hooks {
+    /// Returns whether accesses of the given `kind` to the page of `linear` must miss the TLB. A
+    /// read hook also affects writes, because read-modify-write instructions check only the write
+    /// tag.
+    #[inline]
+    pub(crate) fn has_page(&self, linear: u64, kind: Kind) -> bool {
+        use HookKind::{AfterRead, AfterWrite, BeforeRead, BeforeWrite};
+        let covers = |kind| self.covers(kind, linear & PAGE_MASK, linear | !PAGE_MASK);
+        covers(BeforeRead)
+            || covers(AfterRead)
+            || kind == Kind::Write && (covers(BeforeWrite) || covers(AfterWrite))
+    }
+
+    /// Adds the data of a failed store to its fault.
+    #[cold]
+    pub(crate) fn record_fault_value(&mut self, bytes: &[u8]) {
+        if let Some(ExitDetail::Fault(fault)) = &mut self.exit_detail {
+            fault.value = (bytes.len() <= 8).then(|| to_integer(bytes));
+        }
+    }
+}
+
+impl Cpu {
+    pub(crate) fn flush_tlb_range(&mut self, linear: RangeInclusive<u64>) {
+        let (first, last) = (linear.start() / PAGE, linear.end() / PAGE);
+        // With paging, other address spaces have entries for these addresses too.
+        if last - first >= FLUSH_ALL_ABOVE || self.translates_addresses() {
+            self.tlb.flush();
+        } else {
+            (first..=last).for_each(|page| self.tlb.flush_page(page * PAGE));
+        }
+    }
+
+    /// Returns a counter that changes whenever a TLB entry is invalidated or write-protected.
+    #[inline(always)]
+    fn tlb_generation(&self) -> u64 {
+        self.tlb.epoch + self.tlb.write_protect_count
+    }
+
+    /// Caches the translation of a readable page that misses the TLB because it is hooked.
+    pub(crate) fn cache_hooked_page(
+        &mut self,
+        (bank, linear): (Bank, u64),
+        gpa: u64,
+        host: HostPage,
+        is_writable: bool,
+    ) {
+        let generation = self.tlb_generation();
+        let (linear, gpa) = (linear & PAGE_MASK, gpa & PAGE_MASK);
+        let pages = &mut self.observers.hooks.pages;
+        pages.resize(HOOKED_PAGE_SLOTS, None);
+        pages[(linear / PAGE) as usize % HOOKED_PAGE_SLOTS] = Some(HookedPage {
+            linear,
+            gpa,
+            host,
+            bank,
+            is_writable,
+            generation,
+        });
+    }
+
+    /// Looks up an access in the cache of hooked pages, and returns its host page and
+    /// guest-physical address. On a hit, the caller must report the access to the hooks.
+    #[inline(always)]
+    pub(crate) fn hooked_page(
+        &self,
+        bank: Bank,
+        linear: u64,
+        len: usize,
+        kind: Kind,
+    ) -> Option<(HostPage, u64)> {
+        let pages = &self.observers.hooks.pages;
+        let page = pages
+            .get((linear / PAGE) as usize % HOOKED_PAGE_SLOTS)?
+            .as_ref()?;
+        let offset = linear ^ page.linear;
+        let hits = offset <= PAGE - len as u64
+            && page.generation == self.tlb_generation()
+            && bank == page.bank
+            && (kind == Kind::Read || kind == Kind::Write && page.is_writable);
+        hits.then_some((page.host, page.gpa | offset))
+    }
+
+    /// Reads an operand that has passed its checks, and calls its hooks.
+    #[inline(always)]
+    pub(crate) fn read_hooked(&mut self, linear: u64, bytes: &mut [u8]) -> Result {
+        bytes.fill(0);
+        self.report_access(HookKind::BeforeRead, Kind::Read, linear, bytes)?;
+        match self.hooked_page(self.derived.bank, linear, bytes.len(), Kind::Read) {
+            Some((host, _)) => {
+                self.observers.hooks.accesses += 1;
+                host.read(linear % PAGE, bytes);
+            }
+            None => self.read_parts(linear, bytes)?,
+        }
+        self.report_access(HookKind::AfterRead, Kind::Read, linear, bytes)
+    }
+
+    /// Writes an operand that has passed its checks, and calls its hooks.
+    #[inline(always)]
+    pub(crate) fn write_hooked(&mut self, linear: u64, bytes: &[u8]) -> Result {
+        self.report_access(HookKind::BeforeWrite, Kind::Write, linear, bytes)?;
+        match self.hooked_page(self.derived.bank, linear, bytes.len(), Kind::Write) {
+            Some((host, _)) => {
+                self.observers.hooks.accesses += 1;
+                host.write(linear % PAGE, bytes);
+            }
+            None => self.write_parts(linear, bytes)?,
+        }
+        self.report_access(HookKind::AfterWrite, Kind::Write, linear, bytes)
+    }
+
+    #[inline(always)]
+    fn report_access(&mut self, hook: HookKind, kind: Kind, address: u64, bytes: &[u8]) -> Result {
+        if !self.observers.hooks.has(hook) {
+            return Ok(());
+        }
+        let last = address.saturating_add(bytes.len() as u64 - 1);
+        let access = MemoryAccess {
+            address,
+            kind,
+            bytes,
+        };
+        self.call_hooks(hook, (address, last), Event::Access(access))
+    }
+
+    #[inline(never)]
+    fn read_parts(&mut self, linear: u64, bytes: &mut [u8]) -> Result {
+        for (at, part) in self.parts(linear, bytes.len()) {
+            match self.target(at, bytes.len(), Kind::Read, self.data_bank())? {
+                Target::Ram { host, .. } => host.read(at % PAGE, &mut bytes[part]),
+                Target::Mmio { .. } => self.access_mmio(at, Kind::Read, &mut bytes[part])?,
+            }
+        }
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn write_parts(&mut self, linear: u64, bytes: &[u8]) -> Result {
+        // A hook may have protected the second page, and a fault must leave no partial write.
+        if let Some((second, _)) = self.parts(linear, bytes.len()).nth(1) {
+            self.target(second, bytes.len(), Kind::Write, self.data_bank())?;
+        }
+        for (at, part) in self.parts(linear, bytes.len()) {
+            let part = &bytes[part];
+            match self.target(at, bytes.len(), Kind::Write, self.data_bank())? {
+                Target::Ram { host, gpa } => {
+                    host.write(at % PAGE, part);
+                    self.code_written(gpa, part.len() as u64);
+                }
+                Target::Mmio { .. } => self.access_mmio(at, Kind::Write, &mut part.to_vec())?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Splits an operand at a page boundary. Yields each part's linear address and byte offsets.
+    fn parts(&self, linear: u64, len: usize) -> impl Iterator<Item = (u64, Range<usize>)> + use<> {
+        let split = len.min((PAGE - linear % PAGE) as usize);
+        let parts = [(linear, 0..split), (self.next_page(linear), split..len)];
+        parts.into_iter().filter(|(_, part)| !part.is_empty())
+    }
+
+    fn access_mmio(&mut self, linear: u64, kind: Kind, bytes: &mut [u8]) -> Result {
+        let start = self.walk_first_stage(linear, kind, self.data_bank())?.gpa;
+        self.observers.hooks.accesses += 1;
+        for (offset, chunk) in (0..).step_by(8).zip(bytes.chunks_mut(8)) {
+            self.access_device(HookKind::Mmio, start + offset, kind, chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the hooks for `address` read or write up to 8 bytes.
+    pub(crate) fn access_device(
+        &mut self,
+        hook: HookKind,
+        address: u64,
+        kind: Kind,
+        bytes: &mut [u8],
+    ) -> Result {
+        if kind == Kind::Read {
+            bytes.fill(0xff);
+        }
+        let (size, value) = (bytes.len(), to_integer(bytes));
+        let mut access = DeviceAccess {
+            address,
+            kind,
+            size,
+            value,
+        };
+        let last = address + (size as u64 - 1);
+        self.call_hooks(hook, (address, last), Event::Device(&mut access))?;
+        bytes.copy_from_slice(&access.value.to_le_bytes()[..size]);
+        Ok(())
+    }
+}
+
+/// Decodes up to 8 bytes in little-endian order.
+fn to_integer(bytes: &[u8]) -> u64 {
+    (bytes.iter().rev()).fold(0, |value, &byte| value << 8 | u64::from(byte))
+}
