@@ -1,0 +1,92 @@
+//! Reports memory faults as Unicorn does, and acts on the hooks' answers.
+
+use iced_x86::{Decoder, DecoderOptions, InstructionInfoFactory, OpAccess};
+use x86_dbt::State;
+use x86_dbt::emulator::{AccessKind, MemoryFault, PAGE_SIZE, Protection};
+
+use super::{Active, permission};
+use crate::status::{Result, Status, require};
+
+/// A protection fault that a hook accepted without changing the protection. Unicorn then performs
+/// a read or fetch, and discards a write. The page is unprotected for one instruction.
+pub(super) struct Waiver {
+    page: u64,
+    protection: Protection,
+    /// The contents of the page before a write.
+    contents: Option<Vec<u8>>,
+}
+
+impl Active<'_, '_> {
+    pub(super) fn handle_fault(
+        &mut self,
+        mut fault: MemoryFault,
+        waivers: &mut Vec<Waiver>,
+    ) -> Result {
+        let (rip, needed) = (self.rip(), fault.kind);
+        // Unicorn reports the read of a read-modify-write instruction first.
+        let is_readable = self
+            .region(fault.address)
+            .is_some_and(|it| it.1.protection.contains(Protection::READ));
+        if needed == AccessKind::Write && !is_readable && self.is_read_modify_write() {
+            fault.kind = AccessKind::Read;
+        }
+        let error = Status::of_access(fault.kind, fault.is_mapped);
+        require(self.on_fault(fault), error)?;
+        let (_, region) = self.region(fault.address).ok_or(Status::Map)?;
+        if !fault.is_mapped || self.rip() != rip {
+            return Ok(());
+        }
+        require(
+            region.device.is_none() || needed != AccessKind::Fetch,
+            error,
+        )?;
+        if region.protection.contains(permission(needed)) {
+            return Ok(());
+        }
+        let page = fault.address & !(PAGE_SIZE - 1);
+        let contents =
+            (needed == AccessKind::Write).then(|| self.emulator.read_vec(page, PAGE_SIZE));
+        let contents = contents.transpose().or(Err(error))?;
+        let earlier = waivers.iter().rfind(|it| it.page == page);
+        let protection = earlier.map_or(region.protection, |it| it.protection) | permission(needed);
+        waivers.push(Waiver {
+            page,
+            protection,
+            contents,
+        });
+        Ok(self.emulator.protect(page, PAGE_SIZE, protection)?)
+    }
+
+    fn is_read_modify_write(&self) -> bool {
+        let code = self.emulator.state().segments[State::CS];
+        let start = code.base.wrapping_add(self.rip());
+        let byte = |offset| {
+            let (linear, mut byte) = (start.wrapping_add(offset), [0]);
+            let address = self
+                .emulator
+                .physical_address(linear, AccessKind::Fetch)
+                .ok()?;
+            self.emulator
+                .read(address, &mut byte)
+                .ok()
+                .map(|()| byte[0])
+        };
+        let bytes: Vec<u8> = (0..15).map_while(byte).collect();
+        // The descriptor's bits L and D.
+        let bits = [16, 64, 32, 32][usize::from(code.attributes >> 13 & 3)];
+        let instruction = Decoder::new(bits, &bytes, DecoderOptions::AMD).decode();
+        let mut factory = InstructionInfoFactory::new();
+        let mut accesses = factory.info(&instruction).used_memory().iter();
+        accesses.any(|it| matches!(it.access(), OpAccess::ReadWrite | OpAccess::ReadCondWrite))
+    }
+
+    pub(super) fn end_waivers(&mut self, waivers: &mut Vec<Waiver>) -> Result {
+        for Waiver { page, contents, .. } in waivers.drain(..) {
+            if let Some((_, region)) = self.region(page) {
+                self.emulator.protect(page, PAGE_SIZE, region.protection)?;
+                self.emulator.write(page, &contents.unwrap_or_default())?;
+            }
+        }
+        Ok(())
+    }
+}

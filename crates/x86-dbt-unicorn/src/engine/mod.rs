@@ -1,0 +1,252 @@
+//! An emulator, with the state that Unicorn's interface adds to it.
+
+mod events;
+mod faults;
+mod hooks;
+mod memory;
+mod regions;
+mod registers;
+mod run;
+mod settings;
+mod snapshots;
+
+use std::cell::{Cell, RefCell};
+use std::ffi::c_void;
+use std::fmt;
+use std::ptr::NonNull;
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use x86_dbt::Kicker;
+use x86_dbt::emulator::{Action, Emulator, Mode, Register};
+use x86_dbt::jit::TranslationStore;
+
+use crate::registers::Width;
+use crate::status::{Result, Status, require};
+pub(crate) use hooks::Hook;
+pub(crate) use memory::{Backing, permission};
+pub(crate) use regions::Device;
+pub use regions::{MmioRead, MmioWrite};
+pub(crate) use snapshots::release_snapshot;
+
+/// The last argument of each callback.
+pub(crate) type UserData = *mut c_void;
+
+/// The variable that names a directory for stored translations.
+const STORE_VARIABLE: &str = "X86_DBT_STORE";
+
+// The bits of `Engine::requests`.
+/// Ends the innermost run.
+const STOP: u8 = 1;
+/// Starts the current instruction again, with its hooks.
+const RESTART: u8 = 2;
+/// Fails the run, because an interrupt has no hook.
+const UNHANDLED: u8 = 4;
+
+/// One emulated processor with its memory and hooks: `uc_engine` in C.
+///
+/// Callbacks call the engine again, so all its state is in cells, and no `RefCell` is borrowed
+/// during a callback. Other threads use only `requests` and `kicker`.
+pub struct Engine {
+    /// The emulator, unless a function is using it. Between runs, this is the pointer that owns
+    /// it. During a callback, it is the reference that the hook was given.
+    emulator: Cell<Option<NonNull<Emulator<'static>>>>,
+    requests: AtomicU8,
+    kicker: Kicker,
+    detour: Cell<Option<Detour>>,
+    /// The number of functions that are in progress.
+    calls: Cell<u32>,
+    /// The number of runs that are in progress.
+    runs: Cell<u32>,
+    has_panicked: Cell<bool>,
+    hooks: RefCell<hooks::Table>,
+    pub(crate) regions: RefCell<regions::Regions>,
+    snapshots: RefCell<snapshots::Snapshots>,
+    pub(crate) settings: settings::Settings,
+    pub(crate) width: Width,
+    pub(crate) last_error: Cell<Status>,
+    pub(crate) has_timed_out: Cell<bool>,
+}
+
+/// A change of RIP by the current callback.
+#[derive(Clone, Copy)]
+struct Detour {
+    /// RIP before the change.
+    from: u64,
+    /// Whether the callback wrote RIP. Otherwise a nested run changed it.
+    is_jump: bool,
+}
+
+/// Exclusive access to an engine's emulator, for one function or hook.
+pub(crate) struct Active<'a, 'h> {
+    /// Only the emulator's hooks keep this reference, and they are dropped before the engine.
+    pub(crate) engine: &'static Engine,
+    pub(crate) emulator: &'a mut Emulator<'h>,
+}
+
+impl Engine {
+    pub(crate) fn open(width: Width) -> Result<*mut Self> {
+        let mut emulator = Box::new(Emulator::new(match width {
+            Width::Bits16 => Mode::Real,
+            Width::Bits32 => Mode::Kernel32,
+            Width::Bits64 => Mode::Kernel64,
+        })?);
+        // Unicorn checks neither limits nor types, and its users' descriptors depend on that.
+        emulator.set_segment_checks(false);
+        emulator.set_store(open_store()?);
+        let pointer = Box::into_raw(Box::new(Self {
+            emulator: Cell::new(None),
+            requests: AtomicU8::new(0),
+            kicker: emulator.kicker(),
+            detour: Cell::new(None),
+            calls: Cell::new(0),
+            runs: Cell::new(0),
+            has_panicked: Cell::new(false),
+            hooks: RefCell::default(),
+            regions: RefCell::default(),
+            snapshots: RefCell::default(),
+            settings: settings::Settings::default(),
+            width,
+            last_error: Cell::default(),
+            has_timed_out: Cell::new(false),
+        }));
+        // SAFETY: the engine was just allocated, and lives until `close`.
+        let engine = unsafe { &*pointer };
+        engine.with(&mut emulator).listen();
+        engine.emulator.set(Some(Box::leak(emulator).into()));
+        Ok(pointer)
+    }
+
+    /// # Safety
+    ///
+    /// `pointer` is null or from [`open`](Self::open), and is not used after a success.
+    pub(crate) unsafe fn close(pointer: *mut Self) -> Result {
+        // SAFETY: by the contract.
+        let engine = unsafe { pointer.as_ref() }.ok_or(Status::Handle)?;
+        // After a panic, the count is never zero again, so a damaged emulator is not dropped.
+        require(engine.calls.get() == 0, Status::Handle)?;
+        let emulator = engine.emulator.take().ok_or(Status::Handle)?;
+        // SAFETY: no function is in progress, so this is the box that `open` leaked.
+        drop(unsafe { Box::from_raw(emulator.as_ptr()) });
+        // SAFETY: `open` made this box, and the hooks that refer to it are gone.
+        drop(unsafe { Box::from_raw(pointer) });
+        Ok(())
+    }
+
+    /// Calls `function` with the emulator. If it panics, the engine refuses all later calls.
+    #[inline]
+    pub(crate) fn enter(
+        &'static self,
+        function: impl FnOnce(&mut Active<'_, '_>) -> Result,
+    ) -> Result {
+        struct Poison(&'static Engine);
+        impl Drop for Poison {
+            fn drop(&mut self) {
+                self.0.has_panicked.set(true);
+                self.0.stop();
+            }
+        }
+
+        require(!self.has_panicked.get(), Status::Handle)?;
+        let mut emulator = self.emulator.take().ok_or(Status::Handle)?;
+        self.calls.set(self.calls.get() + 1);
+        let poison = Poison(self);
+        // SAFETY: the cell holds a pointer only while nothing else uses the emulator.
+        let result = function(&mut self.with(unsafe { emulator.as_mut() }));
+        std::mem::forget(poison);
+        self.calls.set(self.calls.get() - 1);
+        self.emulator.set(Some(emulator));
+        result.inspect_err(|&error| self.last_error.set(error))
+    }
+
+    /// Ends the innermost run. Any thread or signal handler may call this.
+    pub(crate) fn stop(&self) {
+        self.request(STOP);
+        self.kicker.kick();
+    }
+
+    #[inline]
+    fn with<'a, 'h>(&'static self, emulator: &'a mut Emulator<'h>) -> Active<'a, 'h> {
+        Active {
+            engine: self,
+            emulator,
+        }
+    }
+
+    fn request(&self, request: u8) {
+        self.requests.fetch_or(request, Ordering::SeqCst);
+    }
+
+    /// Returns what a hook must tell the emulator.
+    #[inline]
+    fn action(&self) -> Action {
+        match self.requests.load(Ordering::Relaxed) {
+            0 => Action::Continue,
+            _ => Action::Stop,
+        }
+    }
+}
+
+impl Active<'_, '_> {
+    /// Lets the C code in `callback` use the engine.
+    #[inline]
+    fn lend<T>(&mut self, callback: impl FnOnce(&Engine) -> T) -> T {
+        // The cast restores the hooks' lifetime, which the emulator hides from them.
+        let emulator = NonNull::from(&mut *self.emulator).cast();
+        self.engine.emulator.set(Some(emulator));
+        let result = callback(self.engine);
+        self.engine.emulator.set(None);
+        result
+    }
+
+    /// Calls the C code of a hook.
+    #[inline]
+    fn call<T>(&mut self, callback: impl FnOnce(&Engine) -> T) -> T {
+        let result = self.lend(callback);
+        self.end_detour();
+        result
+    }
+
+    /// Returns to the hooked instruction after a nested run. The result says whether the callback
+    /// jumped to that instruction instead.
+    #[inline]
+    fn end_detour(&mut self) -> bool {
+        #[cold]
+        fn end(engine: &Engine, emulator: &mut Emulator<'_>) -> bool {
+            engine.detour.take().is_some_and(|detour| {
+                if !detour.is_jump {
+                    emulator.set_register(Register::Rip, detour.from);
+                }
+                detour.is_jump && detour.from == emulator.register(Register::Rip)
+            })
+        }
+        self.engine.detour.get().is_some() && end(self.engine, self.emulator)
+    }
+
+    fn rip(&self) -> u64 {
+        self.emulator.register(Register::Rip)
+    }
+
+    fn set_rip(&mut self, rip: u64) {
+        self.emulator.set_register(Register::Rip, rip);
+    }
+}
+
+fn open_store() -> Result<Option<TranslationStore>> {
+    let Some(directory) = std::env::var_os(STORE_VARIABLE).filter(|it| !it.is_empty()) else {
+        return Ok(None);
+    };
+    TranslationStore::open(&directory)
+        .map(Some)
+        .map_err(|error| {
+            eprintln!("x86-dbt: cannot use {directory:?}: {error}; correct {STORE_VARIABLE}");
+            Status::Resource
+        })
+}
+
+impl fmt::Debug for Engine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Engine")
+            .field("width", &self.width)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,81 @@
+//! The regions as the caller mapped them. Unlike the emulator's, they are never merged.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::rc::Rc;
+
+use x86_dbt::emulator::Protection;
+
+use super::{Engine, UserData};
+
+/// Answers a read of a device. It gets the offset and the size.
+pub type MmioRead = extern "C" fn(&Engine, u64, u32, UserData) -> u64;
+/// Performs a write to a device. It gets the offset, the size and the value.
+pub type MmioWrite = extern "C" fn(&Engine, u64, u32, u64, UserData);
+
+#[derive(Clone, Copy)]
+pub(crate) struct Device {
+    pub(crate) read: Option<(MmioRead, UserData)>,
+    pub(crate) write: Option<(MmioWrite, UserData)>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Region {
+    pub(crate) last: u64,
+    pub(crate) protection: Protection,
+    pub(super) device: Option<Device>,
+}
+
+/// Regions by their first address. Clones share them until one changes.
+#[derive(Clone, Default)]
+pub(crate) struct Regions(Rc<BTreeMap<u64, Region>>);
+
+impl Regions {
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (&u64, &Region)> {
+        self.0.iter()
+    }
+
+    /// Returns the region that contains `address`, with its first address.
+    pub(super) fn find(&self, address: u64) -> Option<(u64, Region)> {
+        let (&first, &region) = self.0.range(..=address).next_back()?;
+        (address <= region.last).then_some((first, region))
+    }
+
+    /// Returns the `size` bytes at `address` as a range, if there are any and all are mapped.
+    pub(super) fn mapped(&self, address: u64, size: u64) -> Option<RangeInclusive<u64>> {
+        let last = address.checked_add(size.checked_sub(1)?)?;
+        let mut covered = self.find(address)?.1.last;
+        while covered < last {
+            covered = self.0.get(&(covered + 1))?.last;
+        }
+        Some(address..=last)
+    }
+
+    pub(super) fn insert(&mut self, first: u64, region: Region) {
+        Rc::make_mut(&mut self.0).insert(first, region);
+    }
+
+    pub(super) fn protect(&mut self, range: RangeInclusive<u64>, protection: Protection) {
+        for (_, region) in self.split_around(&range).range_mut(range) {
+            region.protection = protection;
+        }
+    }
+
+    pub(super) fn remove(&mut self, range: &RangeInclusive<u64>) {
+        let regions = self.split_around(range);
+        while let Some((&first, _)) = regions.range(range.clone()).next() {
+            regions.remove(&first);
+        }
+    }
+
+    fn split_around(&mut self, range: &RangeInclusive<u64>) -> &mut BTreeMap<u64, Region> {
+        for address in [*range.start(), range.end().wrapping_add(1)] {
+            if let Some((first, region)) = self.find(address).filter(|it| it.0 != address) {
+                let last = address - 1;
+                self.insert(first, Region { last, ..region });
+                self.insert(address, region);
+            }
+        }
+        Rc::make_mut(&mut self.0)
+    }
+}

@@ -1,0 +1,136 @@
+//! Runs the guest, and turns its exits into hook calls and error codes.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use x86_dbt::emulator::Exit;
+use x86_dbt::{State, Vector};
+
+use super::faults::Waiver;
+use super::{Active, Detour, RESTART, STOP, UNHANDLED};
+use crate::registers::Width;
+use crate::status::{Result, Status, require};
+
+const NESTING_MAX: u32 = 64;
+
+/// The state of one `uc_emu_start`.
+struct Run {
+    until: Option<u64>,
+    deadline: Option<Instant>,
+    /// The number of instructions that may still run.
+    remaining: u64,
+    waivers: Vec<Waiver>,
+}
+
+impl Active<'_, '_> {
+    /// A `timeout_us` or `count` of 0 is no limit.
+    pub(crate) fn start(&mut self, begin: u64, until: u64, timeout_us: u64, count: u64) -> Result {
+        let engine = self.engine;
+        let depth = engine.runs.get();
+        require(depth < NESTING_MAX, Status::Resource)?;
+        let timeout = (timeout_us != 0).then(|| Duration::from_micros(timeout_us));
+        let mut run = Run {
+            until: (!engine.settings.uses_exits()).then_some(until),
+            deadline: timeout.and_then(|it| Instant::now().checked_add(it)),
+            remaining: if count == 0 { u64::MAX } else { count },
+            waivers: Vec::new(),
+        };
+        engine
+            .settings
+            .timeout_ns
+            .set(timeout_us.saturating_mul(1000));
+        engine.has_timed_out.set(false);
+
+        let earlier_run = engine.detour.take().filter(|it| !it.is_jump);
+        let from = earlier_run.map_or_else(|| self.rip(), |it| it.from);
+        let outer_requests = engine.requests.swap(0, Ordering::SeqCst);
+        self.set_rip(match engine.width {
+            Width::Bits16 => {
+                begin.wrapping_sub(self.emulator.state().segments[State::CS].base) & 0xffff
+            }
+            _ => begin,
+        });
+        engine.runs.set(depth + 1);
+        let result = self.run(&mut run);
+        engine.runs.set(depth);
+        engine.requests.store(outer_requests, Ordering::SeqCst);
+        engine.detour.set(Some(Detour {
+            from,
+            is_jump: false,
+        }));
+        if engine.has_panicked.get() {
+            engine.stop();
+            return Err(Status::Resource);
+        }
+        result.and(self.end_waivers(&mut run.waivers))
+    }
+
+    fn run(&mut self, run: &mut Run) -> Result {
+        while run.remaining != 0 {
+            match self.resume(run) {
+                Exit::Reached | Exit::Halted => break,
+                Exit::InstructionLimit if run.waivers.is_empty() => break,
+                Exit::InstructionLimit => self.end_waivers(&mut run.waivers)?,
+                Exit::Timeout => {
+                    self.engine.has_timed_out.set(true);
+                    break;
+                }
+                // A kick may be left from an earlier run, so only the requests decide.
+                Exit::Stopped | Exit::Kicked => {}
+                Exit::MemoryFault(fault) => self.handle_fault(fault, &mut run.waivers)?,
+                Exit::Exception(vector) => self.handle_exception(vector, run)?,
+                _ => return Err(Status::Resource),
+            }
+            let requests = self.engine.requests.swap(0, Ordering::SeqCst);
+            require(requests & UNHANDLED == 0, Status::Exception)?;
+            if requests & STOP != 0 {
+                break;
+            }
+            if requests & RESTART != 0 {
+                self.set_rip(self.rip());
+                run.remaining = run.remaining.saturating_sub(1);
+            }
+        }
+        Ok(())
+    }
+
+    fn resume(&mut self, run: &mut Run) -> Exit {
+        let timeout = run
+            .deadline
+            .map(|it| it.saturating_duration_since(Instant::now()));
+        if timeout == Some(Duration::ZERO) {
+            return Exit::Timeout;
+        }
+        self.emulator.set_timeout(timeout);
+        let limit = if run.waivers.is_empty() {
+            run.remaining
+        } else {
+            1
+        };
+        let before = self.emulator.instructions();
+        let exit = match run.until {
+            Some(until) => self.emulator.run_until(until, limit),
+            None => self.emulator.run(limit),
+        };
+        // A hook that restores a snapshot sets the count back.
+        let executed = self.emulator.instructions().saturating_sub(before);
+        run.remaining = run.remaining.saturating_sub(executed);
+        exit
+    }
+
+    fn handle_exception(&mut self, vector: Vector, run: &mut Run) -> Result {
+        self.end_waivers(&mut run.waivers)?;
+        let exception = self.emulator.last_exception().ok_or(Status::Exception)?;
+        self.set_rip(exception.return_address);
+        // Unicorn counts the instructions that start. This also ends a fault that recurs.
+        run.remaining = run
+            .remaining
+            .saturating_sub((!exception.is_single_step).into());
+        match vector {
+            Vector::InvalidOpcode => {
+                require(self.on_invalid_instruction(), Status::InvalidInstruction)
+            }
+            _ => require(self.on_interrupt(vector as u8), Status::Exception),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Saves and restores contexts, with or without memory.
+//!
+//! A context holds only the number of its memory snapshot, which stays in the engine. It may be
+//! freed on any thread, and after its engine, so it releases the snapshot through a channel.
+
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Mutex, PoisonError};
+
+use x86_dbt::emulator::Snapshot;
+
+use super::Active;
+use super::regions::Regions;
+use crate::context::{Context, Saved};
+use crate::registers::RegisterFile;
+use crate::status::{Result, Status, require};
+
+// The bits of `uc_context_content`.
+const REGISTERS: u32 = 1;
+const MEMORY: u32 = 2;
+
+/// For the address of each context that owns a snapshot: its number and its engine's channel.
+static OWNERS: Mutex<BTreeMap<usize, (u64, Sender<u64>)>> = Mutex::new(BTreeMap::new());
+
+pub(super) struct Snapshots {
+    content: u32,
+    by_number: HashMap<u64, (Snapshot, Regions)>,
+    released: (Sender<u64>, Receiver<u64>),
+}
+
+impl Default for Snapshots {
+    fn default() -> Self {
+        Self {
+            content: REGISTERS,
+            by_number: HashMap::new(),
+            released: channel(),
+        }
+    }
+}
+
+impl Snapshots {
+    fn drop_released(&mut self) {
+        for number in self.released.1.try_iter() {
+            self.by_number.remove(&number);
+        }
+    }
+}
+
+/// Releases the snapshot that the context at `address` owns, if any.
+pub(crate) fn release_snapshot(address: usize) {
+    let mut owners = OWNERS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some((number, engine)) = owners.remove(&address) {
+        // A closed engine has dropped its snapshots already.
+        _ = engine.send(number);
+    }
+}
+
+impl Active<'_, '_> {
+    pub(crate) fn set_context_content(&mut self, content: u32) -> Result {
+        require(content & !(REGISTERS | MEMORY) == 0, Status::Argument)?;
+        self.engine.snapshots.borrow_mut().content = content;
+        Ok(())
+    }
+
+    pub(crate) fn registers(&self) -> Saved {
+        Saved::new(self.emulator, self.engine.width)
+    }
+
+    /// Returns the new contents for the context at `address`.
+    pub(crate) fn save(&mut self, address: usize) -> Context {
+        let mut snapshots = self.engine.snapshots.borrow_mut();
+        if snapshots.content & MEMORY == 0 {
+            return self.registers().encode(0);
+        }
+        release_snapshot(address);
+        snapshots.drop_released();
+        // The number is random, so that a context from another engine or process is refused.
+        let number = RandomState::new().hash_one(std::process::id()) | 1;
+        let regions = self.engine.regions.borrow().clone();
+        snapshots
+            .by_number
+            .insert(number, (self.emulator.snapshot(), regions));
+        let mut owners = OWNERS.lock().unwrap_or_else(PoisonError::into_inner);
+        owners.insert(address, (number, snapshots.released.0.clone()));
+        self.registers().encode(number)
+    }
+
+    pub(crate) fn restore(&mut self, context: &Context) -> Result {
+        let mut snapshots = self.engine.snapshots.borrow_mut();
+        let mut registers = Saved::decode(context)?;
+        require(registers.width() == self.width(), Status::Argument)?;
+        if snapshots.content & REGISTERS == 0 {
+            registers = self.registers();
+        }
+        if snapshots.content & MEMORY != 0 {
+            snapshots.drop_released();
+            let (snapshot, regions) = snapshots
+                .by_number
+                .get(&context.snapshot())
+                .ok_or(Status::Argument)?;
+            self.emulator.restore(snapshot)?;
+            self.engine.regions.replace(regions.clone());
+        }
+        if snapshots.content & REGISTERS != 0 {
+            self.engine.detour.set(None);
+        }
+        registers.restore(self.emulator)
+    }
+}

@@ -1,0 +1,75 @@
+//! The x87, MMX, SSE and AVX registers.
+
+use x86_dbt::native::FxState;
+use zerocopy::IntoBytes;
+
+use super::numbers::Fpu;
+use super::{get, put, require_zeros};
+use crate::status::{Result, Status, require};
+
+const TAG_EMPTY: u64 = 3;
+
+pub(super) fn read(fpu: &FxState, register: Fpu, bytes: &mut [u8]) {
+    match register {
+        Fpu::Physical(index) => read(fpu, on_stack(fpu, index), bytes),
+        Fpu::Stack(index) => bytes.copy_from_slice(&fpu.st(index.into())),
+        Fpu::Mmx(index) => put(bytes, fpu.mm(index.into())),
+        Fpu::Vector(index) => bytes.copy_from_slice(&lanes(fpu, index).as_bytes()[..bytes.len()]),
+        Fpu::Control => put(bytes, fpu.fcw()),
+        Fpu::Status => put(bytes, fpu.fsw()),
+        Fpu::Tags => put(bytes, fpu.ftw()),
+        Fpu::Mxcsr => put(bytes, fpu.mxcsr()),
+        Fpu::InstructionPointer => put(bytes, fpu.fip()),
+        Fpu::DataPointer => put(bytes, fpu.fdp()),
+        Fpu::Opcode => put(bytes, fpu.fop()),
+    }
+}
+
+pub(super) fn write(fpu: &mut FxState, register: Fpu, bytes: &[u8]) -> Result {
+    match register {
+        Fpu::Physical(index) => write(fpu, on_stack(fpu, index), bytes)?,
+        Fpu::Stack(index) => {
+            // Unicorn ignores tags, so its users expect a written register to be usable. Writing
+            // back all saved registers must not fill the stack, though.
+            if fpu.st(index.into()) != bytes {
+                fpu.set_st(index.into(), bytes.try_into().or(Err(Status::Argument))?);
+                if bytes != [0; 10] {
+                    fpu.set_ftw_abridged(fpu.ftw_abridged() | 1 << ((fpu.top() + index) % 8));
+                }
+            }
+        }
+        Fpu::Mmx(index) if fpu.mm(index.into()) == get(bytes) => {}
+        Fpu::Mmx(index) => fpu.set_mm(index.into(), get(bytes)),
+        Fpu::Vector(index) => {
+            let mut lanes = lanes(fpu, index);
+            lanes.as_mut_bytes()[..bytes.len()].copy_from_slice(bytes);
+            require_zeros(lanes[2..].as_bytes())?;
+            fpu.set_xmm(index.into(), lanes[0]);
+            fpu.set_ymm_upper(index.into(), lanes[1]);
+        }
+        Fpu::Control => fpu.set_fcw(get(bytes) as u16),
+        Fpu::Status => {
+            // The physical registers keep their values when TOP changes.
+            fpu.set_top(bytes[1] >> 3 & 7);
+            fpu.set_fsw(get(bytes) as u16);
+        }
+        Fpu::Tags => {
+            let valid = (0..8).filter(|index| get(bytes) >> (2 * index) & 3 != TAG_EMPTY);
+            fpu.set_ftw_abridged(valid.map(|index| 1 << index).sum());
+        }
+        Fpu::Mxcsr => require(fpu.set_mxcsr(get(bytes) as u32), Status::Argument)?,
+        Fpu::InstructionPointer => fpu.set_pointers(fpu.fop(), get(bytes), fpu.fdp()),
+        Fpu::DataPointer => fpu.set_pointers(fpu.fop(), fpu.fip(), get(bytes)),
+        Fpu::Opcode => fpu.set_pointers(get(bytes) as u16, fpu.fip(), fpu.fdp()),
+    }
+    Ok(())
+}
+
+fn on_stack(fpu: &FxState, physical: u8) -> Fpu {
+    Fpu::Stack(physical.wrapping_sub(fpu.top()) % 8)
+}
+
+/// Returns a YMM register, zero-extended to the size of a ZMM register.
+fn lanes(fpu: &FxState, index: u8) -> [u128; 4] {
+    [fpu.xmm(index.into()), fpu.ymm_upper(index.into()), 0, 0]
+}

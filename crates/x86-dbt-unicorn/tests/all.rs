@@ -1,0 +1,1 @@
+//! Builds all integration tests as one binary.

@@ -1,0 +1,72 @@
+#!/usr/bin/env bash
+# usage: compare.sh PREFIX [c] [python] [qiling] [speakeasy]
+# Runs programs on Unicorn and on the library in PREFIX, and requires the same output.
+# `.ci/run long unicorn` installs what they need.
+# shellcheck disable=SC2317 # The comparisons are called by name.
+set -euo pipefail
+ours=$(realpath "$1/lib")
+shift
+cd "$(dirname "$0")"
+theirs=$(python3 -c 'import unicorn; print(unicorn.__path__[0])')/lib
+work=$(mktemp -d)
+trap 'rm -r "$work"' EXIT
+export PYTHONDONTWRITEBYTECODE=1 PKG_CONFIG_PATH=$ours/pkgconfig
+
+with() { LIBUNICORN_PATH=$1 LD_LIBRARY_PATH=$1 "${@:2}"; }
+
+compare() {
+  with "$theirs" "$@" > "$work/unicorn.txt"
+  with "$ours" "$@" > "$work/ours.txt"
+  diff -u "$work/unicorn.txt" "$work/ours.txt"
+  echo "$(wc -l < "$work/ours.txt") equal lines: ${*##*/}"
+}
+
+compare_c() {
+  pkg-config --cflags --libs unicorn | xargs cc -Wall -Werror -o "$work/shared" linked.c
+  pkg-config --static --cflags --libs unicorn | xargs cc -static -o "$work/static" linked.c
+  compare "$work/shared"
+  "$work/static" | diff -u "$work/unicorn.txt" -
+  diff -u <(exports "$theirs") <(exports "$ours")
+}
+
+# The functions of Unicorn's header that the library in $1 defines.
+exports() {
+  nm -D --defined-only --format=just-symbols "$1/libunicorn.so.2" |
+    grep -Fxf <(grep -oP '\buc_\w+(?=\()' "$theirs/../include/unicorn/unicorn.h")
+}
+
+compare_python() {
+  # The README's example also proves that the package loads our library.
+  awk '/^```/ { is_python = /python/; next } is_python' ../../README.md | with "$ours" python3
+  compare python3 interface.py
+  compare python3 processes.py
+}
+
+compare_qiling() {
+  local bits linking program
+  for bits in 32 64; do
+    for linking in static pie; do
+      program=$work/linux-$bits-$linking
+      cc -O2 -m$bits -$linking -o "$program" linux.c -lm
+      compare python3 run_qiling.py "$program"
+      "$program" | diff -u - "$work/ours.txt"
+    done
+  done
+  # The first run fills the store, and the second loads from it.
+  for _ in 1 2; do
+    X86_DBT_STORE=$work/store compare python3 run_qiling.py "$program"
+  done
+  find "$work/store" -type f -size +0 | grep -q .
+}
+
+compare_speakeasy() {
+  local target
+  for target in i686 x86_64; do
+    $target-w64-mingw32-gcc -O2 -nostdlib -o "$work/$target.exe" windows.c -lkernel32 -luser32
+    compare python3 run_speakeasy.py "$work/$target.exe"
+    grep -q '1229 primes' "$work/ours.txt"
+  done
+}
+
+[ $# -gt 0 ] || set -- c python qiling speakeasy
+for part; do "compare_$part"; done
