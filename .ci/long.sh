@@ -3,7 +3,7 @@
 
 shards=(slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads kafka
   parquet s3 ballista semver benches iommu peer_benches features alone platforms msrv outside
-  publish packages libafl loom sanitizers aarch64 tpch)
+  publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -85,6 +85,17 @@ step_flink() {
   install_programs javac:default-jdk-headless
   install_python_packages apache-flink-libraries==2.3.0
   PATH=$python_environment/bin:$PATH run_long_tests "$flink_tests"
+}
+
+step_unicorn() {
+  local prefix=${CARGO_TARGET_DIR:-target}/unicorn
+  install_programs gcc pkg-config:pkgconf i686-w64-mingw32-gcc:gcc-mingw-w64-i686-win32 \
+    x86_64-w64-mingw32-gcc:gcc-mingw-w64-x86-64-win32
+  [ -e /usr/include/asm ] || install_packages gcc-multilib
+  install_python_packages qiling==1.4.6 speakeasy-emulator==2.0.0b9 unicorn==2.1.4
+  local PATH=$python_environment/bin:$PATH
+  PROFILE=dev crates/x86-dbt-unicorn/install.sh "$prefix"
+  crates/x86-dbt-unicorn/tests/peers/compare.sh "$prefix"
 }
 
 step_selftests() {
@@ -302,6 +313,14 @@ step_fuzz() {
   install_programs c++:g++
   install_cargo_tool cargo-fuzz
   fuzz/campaign.py --core 5 --other 5
+}
+
+# The processor's targets under the address sanitizer, a minute each.
+step_fuzz_sanitized() {
+  install_programs c++:g++ llvm-symbolizer:llvm
+  install_cargo_tool cargo-fuzz
+  fuzz/campaign.py --sanitizer address --feature x86-dbt --core 60 \
+    emulator interpreter native_unit svm vmx
 }
 
 # The tests of each core crate catch 90 % of a sample of mutants.

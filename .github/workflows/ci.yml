@@ -44,6 +44,8 @@ jobs:
           - threads
           - kafka parquet
           - tpch
+          - unicorn
+          - fuzz_sanitized
           - s3
           - ballista
           - semver publish
