@@ -99,7 +99,7 @@ fn vcpu(program: Program) -> Cpu {
         memory.write_obj(word, GuestAddress(at)).unwrap();
     }
     let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
-    let mut cpu = Cpu::new(cpuid, Ram::new(memory).unwrap()).unwrap();
+    let mut cpu = Cpu::new(cpuid, Ram::new(memory).unwrap().with_reported_writes()).unwrap();
     let mut state = cpu.state();
     (state.cr0, state.cr3, state.cr4, state.efer) = (0x8001_0033, 0x1000, 0x620, 0xd00);
     state.segments = [Segment::flat(0x10, 0xc000); 6];

@@ -83,7 +83,7 @@ impl Ours {
         }
         let written = memory.write_slice(&program(), GuestAddress(CODE));
         written.expect("it is in memory");
-        let ram = Ram::new(memory).expect("RAM");
+        let ram = Ram::new(memory).expect("RAM").with_reported_writes();
         let mut cpu =
             Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram).expect("a processor");
         let mut state = cpu.state();

@@ -139,7 +139,9 @@ fn ours(image: &[u8], number: u64, turns: u64) -> (u64, f64) {
     let cpuid = cpuid
         .with_x86_64_v3()
         .unwrap_or_else(|lacks| panic!("{lacks}"));
-    let ram = Ram::new(memory.clone()).expect("RAM of whole pages");
+    let ram = Ram::new(memory.clone())
+        .expect("RAM of whole pages")
+        .with_reported_writes();
     let mut cpu = Cpu::new(cpuid, ram).expect("executable memory");
     let mut state = cpu.state();
     (state.cr0, state.cr3, state.cr4) = (0x8000_0033, word(image, TABLES), 0x620);

@@ -107,7 +107,9 @@ impl Image {
         memory
             .write_slice(&image, GuestAddress(BASE))
             .expect("inside RAM");
-        let ram = Ram::new(memory.clone()).expect("RAM of whole pages");
+        let ram = Ram::new(memory.clone())
+            .expect("RAM of whole pages")
+            .with_reported_writes();
         let cpuid = Cpuid::new(Vendor::Amd, Features::DEFAULT, 1_000_000_000);
         let mut cpu = Cpu::new(cpuid, ram).expect("executable memory");
         if !translate {

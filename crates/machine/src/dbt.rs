@@ -156,7 +156,9 @@ impl DbtEngine {
         model: CpuModel,
     ) -> Result<Self, EngineError> {
         assert!(count > 0, "a machine has a processor");
-        let pinned = x86_dbt::Ram::new(ram.clone()).map_err(EngineError::Ram)?;
+        let pinned = x86_dbt::Ram::new(ram.clone())
+            .map_err(EngineError::Ram)?
+            .with_reported_writes();
         let vendor = match model {
             CpuModel::Default | CpuModel::Max | CpuModel::MaxXapic => Vendor::Amd,
             CpuModel::MaxIntel => Vendor::Intel,

@@ -16,12 +16,16 @@ pub fn warm_up(heap: usize) {
     let memory = HeapReservation::reserve(heap);
     let warm = move || {
         memory.prefault();
-        let no_operation = Decoder::new(64, &[0x90], DecoderOptions::NONE).decode();
-        // Encoding an instruction builds the encoder's tables.
-        let _ = Encoder::new(64).encode(&no_operation, 0);
+        build_tables();
     };
     // If no thread can be created, everything is initialised on demand.
     let _ = thread::Builder::new().name("warm up".into()).spawn(warm);
+}
+
+/// Builds the tables that the decoder and the encoder otherwise build on first use.
+pub(crate) fn build_tables() {
+    let no_operation = Decoder::new(64, &[0x90], DecoderOptions::NONE).decode();
+    let _ = Encoder::new(64).encode(&no_operation, 0);
 }
 
 /// Grows this thread's heap, using huge pages, so that it can hold the decoded code of a guest

@@ -20,6 +20,7 @@ mod coverage;
 mod deferred_io;
 mod delivery_traps;
 mod emulator;
+mod fork;
 mod hot_code;
 mod hypervisor;
 mod indirect_targets;

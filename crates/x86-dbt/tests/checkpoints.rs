@@ -185,7 +185,7 @@ fn unused_page_copies_are_freed() {
 fn rollback_marks_pages_dirty() {
     let guest = Guest::long_mode(|a| a.hlt().unwrap());
     let (_, memory) = guest.tracked();
-    let ram = Ram::new(memory.clone()).unwrap();
+    let ram = Ram::new(memory.clone()).unwrap().with_reported_writes();
     let cpu = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram).unwrap();
     let checkpoint = cpu.ram().checkpoint();
     cpu.ram().before_write(0x5000, 1);

@@ -15,7 +15,9 @@ fn function(n: u8) -> [u8; 5] {
 }
 
 fn enable_external_writes(guest: &mut Guest, after: Option<u32>) {
-    let ram = Ram::new(guest.memory.clone()).unwrap();
+    let ram = Ram::new(guest.memory.clone())
+        .unwrap()
+        .with_reported_writes();
     guest.cpu.set_ram(ram.with_outside_writes());
     guest.cpu.jit_mut().set_threshold(after);
 }
@@ -287,4 +289,28 @@ fn translator_uses_the_decoded_bytes() {
     }
     let translation = guest.cpu.jit().translation_at(FUNCTION).unwrap();
     assert_eq!(translation.guest[0].bytes, function(1)[..4]);
+}
+
+#[test]
+fn plain_ram_runs_the_code_that_was_loaded_between_runs() {
+    // More than four pages are compared on demand, and fewer at the start of a run.
+    for (threshold, pages) in [(None, 1), (Some(0), 1), (None, 6), (Some(0), 6)] {
+        let sectors = || (0..pages).map(|page| 0x2000 + page * 0x1000);
+        let mut guest = Guest::real_mode(|a| {
+            a.xor(ax, ax).unwrap();
+            sectors().for_each(|sector: u64| a.call(sector).unwrap());
+            a.int(0x13).unwrap();
+        });
+        guest.cpu.set_ram(Ram::new(guest.memory.clone()).unwrap());
+        guest.cpu.jit_mut().set_threshold(threshold);
+        guest.cpu.debug_mut().catch_system_calls(true);
+        let start = guest.cpu.registers();
+        for value in [1, 1, 1, 2, 3, 3, 1] {
+            // add al, value; ret
+            sectors().for_each(|sector| guest.load(sector, &[0x04, value, 0xc3]));
+            guest.cpu.set_registers(&start);
+            guest.run();
+            assert_eq!(guest.gpr(0), pages * u64::from(value));
+        }
+    }
 }

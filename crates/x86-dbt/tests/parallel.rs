@@ -73,7 +73,10 @@ fn stagger(a: &mut CodeAssembler, number: u8) {
 /// start of each round. Returns the memory, and the EAX value of each body in each round.
 fn run_concurrently(engine: Engine, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Vec<Vec<u32>>) {
     let memory = Guest::long_mode(|a| a.hlt().unwrap()).memory;
-    let ram = Ram::new(memory.clone()).unwrap().in_parallel();
+    let ram = Ram::new(memory.clone())
+        .unwrap()
+        .with_reported_writes()
+        .in_parallel();
     let parties = i32::try_from(bodies.len()).unwrap();
     let mut processors = Vec::new();
     for (number, body) in (0u8..).zip(bodies) {

@@ -15,7 +15,9 @@ const DIRTY: u64 = 1 << 6;
 fn guest(code: impl FnOnce(&mut CodeAssembler), walks_ahead: bool) -> Guest {
     let mut guest = Guest::long_mode(code);
     if walks_ahead {
-        let ram = Ram::new(guest.memory.clone()).unwrap();
+        let ram = Ram::new(guest.memory.clone())
+            .unwrap()
+            .with_reported_writes();
         guest.cpu.set_ram(ram.with_outside_writes());
     }
     map(&guest, ROOTS[0], 0x5000);

@@ -36,13 +36,13 @@ impl Machine {
         for (at, code) in [(CODE, first), (SECOND_VCPU_CODE, second)] {
             memory.write_slice(code, GuestAddress(at)).unwrap();
         }
-        let ram = Ram::new(memory.clone()).unwrap();
+        let ram = Ram::new(memory.clone()).unwrap().with_reported_writes();
         let cpus = (0..2u8).map(|id| {
             let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0).with_processors(2);
             let ram = if shared {
                 ram.clone()
             } else {
-                Ram::new(memory.clone()).unwrap()
+                Ram::new(memory.clone()).unwrap().with_reported_writes()
             };
             let mut cpu = Cpu::new(cpuid.with_apic_id(id), ram).unwrap();
             cpu.jit_mut().set_threshold(after);

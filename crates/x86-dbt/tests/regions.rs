@@ -44,7 +44,10 @@ fn translations_survive_region_hotplug() {
     let more = alone.insert_region(region(HOTPLUG_ADDRESS, 5)).unwrap();
     let other = alone.insert_region(region(HOTPLUG_ADDRESS, 7)).unwrap();
     for (round, (memory, read)) in (2..).zip([(more, 5), (other, 7), (alone, 0xffff_ffff)]) {
-        let ram = Ram::new(memory).unwrap().replacing(guest.cpu.ram());
+        let ram = Ram::new(memory)
+            .unwrap()
+            .with_reported_writes()
+            .replacing(guest.cpu.ram());
         guest.cpu.set_ram(ram);
         guest.run_for(3 * ROUNDS);
         assert_eq!((guest.gpr(0), guest.gpr(3)), (read, round * ROUNDS));
@@ -62,7 +65,7 @@ fn replaced_region_invalidates_code() {
             GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 2 << 20)]).unwrap();
         let code = assembled(32, CODE, reader(2));
         memory.write_slice(&code, GuestAddress(CODE)).unwrap();
-        let mut ram = Ram::new(memory).unwrap();
+        let mut ram = Ram::new(memory).unwrap().with_reported_writes();
         if replaces {
             ram = ram.replacing(guest.cpu.ram());
         }
@@ -91,7 +94,9 @@ fn the_first_write_to_each_huge_page_is_reported() {
         .memory
         .insert_region(region(HOTPLUG_ADDRESS, 5))
         .unwrap();
-    guest.cpu.set_ram(Ram::new(memory).unwrap());
+    guest
+        .cpu
+        .set_ram(Ram::new(memory).unwrap().with_reported_writes());
     let (sender, reported) = std::sync::mpsc::channel();
     (guest.cpu)
         .mmu_mut()
@@ -122,7 +127,9 @@ fn writes_to_read_only_memory_go_to_devices() {
     });
     guest.load(ROM, &3_u32.to_le_bytes());
     guest.cpu.jit_mut().set_threshold(Some(1));
-    let ram = Ram::new(guest.memory.clone()).unwrap();
+    let ram = Ram::new(guest.memory.clone())
+        .unwrap()
+        .with_reported_writes();
     guest
         .cpu
         .set_ram(ram.with_read_only(once(ROM..ROM + 0x1000)));
@@ -148,7 +155,9 @@ fn page_tables_in_read_only_memory_are_not_marked() {
     });
     let entries = |guest: &Guest| [0, 1, 2].map(|n| guest.read_u64(TABLES + n * 0x1000));
     let before = entries(&guest);
-    let ram = Ram::new(guest.memory.clone()).unwrap();
+    let ram = Ram::new(guest.memory.clone())
+        .unwrap()
+        .with_reported_writes();
     guest
         .cpu
         .set_ram(ram.with_read_only(once(TABLES..TABLES + 0x3000)));

@@ -1,20 +1,31 @@
 //! Executable memory: one memfd mapped twice, once writable and once executable, never both at the
 //! same address.
 
+mod copy_on_write;
 mod mapping;
 
+use std::ops::Range;
 use std::{io, ptr};
 
+use copy_on_write::Ownership;
 pub use mapping::{Mapping, memfd};
+
+/// Maps new memory at a range of the writable and the executable mapping.
+type Mapper = fn(&Mapping, &Mapping, Range<usize>) -> io::Result<()>;
 
 /// A bump allocator of executable bytes with a fixed budget.
 ///
 /// The executable mapping has an inaccessible page on either side. When the budget is used up, the
 /// owner calls [`Arena::flush`]; handles from before the flush are rejected afterwards.
+///
+/// After `fork`, both processes keep the code, and neither sees the other's changes. A change then
+/// panics if the host has no memory for a copy of the code around it.
 #[derive(Debug)]
 pub struct Arena {
     writable: Mapping,
     executable: Mapping,
+    map: Mapper,
+    owned: Ownership,
     used: usize,
     /// Size of the rarely executed code at the end, in bytes.
     cold: usize,
@@ -45,11 +56,7 @@ pub struct Parts {
 impl Arena {
     /// Maps `budget` bytes, rounded up to whole pages.
     pub fn new(budget: usize) -> io::Result<Self> {
-        Self::with_mapper(budget, |writable, executable| {
-            let memory = memfd(writable.len)?;
-            writable.map(&memory, libc::PROT_READ | libc::PROT_WRITE)?;
-            executable.map(&memory, libc::PROT_READ | libc::PROT_EXEC)
-        })
+        Self::with_mapper(budget, Mapping::map_code)
     }
 
     /// Like [`new`](Self::new), but uses anonymous memory instead of a memfd, because `perf` reads
@@ -59,17 +66,17 @@ impl Arena {
         Self::with_mapper(budget, Mapping::map_anonymous_code)
     }
 
-    fn with_mapper(
-        budget: usize,
-        map: fn(&Mapping, &Mapping) -> io::Result<()>,
-    ) -> io::Result<Self> {
+    fn with_mapper(budget: usize, map: Mapper) -> io::Result<Self> {
         let len = budget.next_multiple_of(PAGE);
         assert!(u32::try_from(len).is_ok(), "a handle's offset has 32 bits");
         let (writable, executable) = (Mapping::reserve(len)?, Mapping::reserve(len)?);
-        map(&writable, &executable)?;
+        let owned = Ownership::whole()?;
+        map(&writable, &executable, 0..len)?;
         Ok(Self {
             writable,
             executable,
+            map,
+            owned,
             used: 0,
             cold: 0,
             huge: [0; 2],
@@ -120,6 +127,12 @@ impl Arena {
     }
 
     fn write(&mut self, offset: usize, code: &[u8]) {
+        assert!(offset + code.len() <= self.writable.len);
+        self.unshare(offset..offset + code.len());
+        self.write_unshared(offset, code);
+    }
+
+    fn write_unshared(&mut self, offset: usize, code: &[u8]) {
         assert!(offset + code.len() <= self.writable.len);
         let at = self.writable.inner().wrapping_add(offset);
         // SAFETY: `offset + code.len()` is within the writable mapping (asserted), which `&mut
@@ -189,6 +202,7 @@ impl Arena {
         assert!(
             end <= self.used || at >= self.writable.len - self.cold && end <= self.writable.len
         );
+        self.unshare(at..end);
         let word = self.writable.inner().wrapping_add(at).cast::<u64>();
         // SAFETY: the eight bytes are within the writable mapping (asserted), which `&mut self`
         // owns alone.

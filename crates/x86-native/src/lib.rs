@@ -21,6 +21,8 @@ mod call;
 mod check;
 mod describe;
 pub mod flags;
+#[expect(unsafe_code, reason = "registers fork handlers")]
+pub mod fork;
 mod fx_image;
 mod fx_state;
 mod host;

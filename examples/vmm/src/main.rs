@@ -128,7 +128,7 @@ fn load_linux(args: &Args, ram: &GuestMemoryMmap, acpi: &[u8]) -> Result<StartSt
 /// Creates the vCPU in the state that Linux's 64-bit boot protocol requires.
 fn create_vcpu(ram: GuestMemoryMmap, entry: &StartState) -> Result<Cpu> {
     let cpuid = Cpuid::new(Vendor::Amd, Features::DEFAULT, TSC_HZ);
-    let mut vcpu = Cpu::new(cpuid, Ram::new(ram)?)?;
+    let mut vcpu = Cpu::new(cpuid, Ram::new(ram)?.with_reported_writes())?;
     let [code, data] = [entry.cs, entry.data].map(|segment| Segment {
         selector: segment.selector,
         attributes: segment.access,

@@ -132,6 +132,7 @@ impl Slots {
         let mut ram = ram
             .map_err(|_| libc::EINVAL)?
             .with_read_only(read_only.map(Slot::range).chain(protected))
+            .with_reported_writes()
             .with_outside_writes();
         if self.is_shared {
             ram = ram.in_parallel();

@@ -27,7 +27,7 @@ pub(crate) fn machine(assemble: impl FnOnce(&mut CodeAssembler)) -> Cpu {
             entry(tables + table * 4096 + page * 8, table * DATA + page * 4096);
         }
     }
-    let ram = Ram::new(memory).unwrap();
+    let ram = Ram::new(memory).unwrap().with_reported_writes();
     let mut cpu = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram).unwrap();
     let mut state = cpu.state();
     (state.cr0, state.cr3, state.cr4, state.efer) = (0x8001_0033, 0x1000, 0x620, 0xd00);

@@ -19,6 +19,7 @@ use crate::cpu::segment::{SS, Segment};
 use crate::cpu::state::Registers;
 use crate::exec::Cpu;
 use crate::flags;
+use crate::memory::frame::Frame;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::Ram;
 use crate::platform::Platform;
@@ -107,9 +108,12 @@ impl InstructionUnit {
     pub fn new() -> io::Result<Self> {
         let ranges = [(GuestAddress(0), PAGE as usize)];
         let memory = GuestMemoryMmap::<()>::from_ranges(&ranges).map_err(io::Error::other)?;
-        let ram = Ram::new(memory).map_err(io::Error::other)?;
+        let ram = Ram::new(memory)
+            .map_err(io::Error::other)?
+            .with_reported_writes();
         // The supported instructions behave alike on Intel and AMD.
-        let mut cpu = Cpu::interpreter(Cpuid::new(Vendor::Amd, Features::ALL, 0), ram)?;
+        let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
+        let mut cpu = Cpu::interpreter(cpuid, ram, Frame::private()?)?;
         cpu.run.linear = Some(LinearAccess::default());
         Ok(Self {
             cpu,

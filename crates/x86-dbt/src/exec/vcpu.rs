@@ -24,6 +24,7 @@ use crate::exec::views::{Mmu, Profiler, Vmm};
 use crate::exec::vmx::Vmx;
 use crate::flags;
 use crate::memory::device_pages::DevicePages;
+use crate::memory::frame::Frame;
 use crate::memory::kick::Kicker;
 use crate::memory::layout::Bank;
 use crate::memory::ram::Ram;
@@ -179,8 +180,8 @@ impl Mmu {
 impl Cpu {
     /// Creates a vCPU in its reset state. Does not install the callbacks that translated code
     /// needs.
-    pub(crate) fn interpreter(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
-        let tlb = Tlb::new()?;
+    pub(crate) fn interpreter(cpuid: Cpuid, ram: Ram, frame: Frame) -> std::io::Result<Self> {
+        let tlb = Tlb::new(frame);
         let mut cpu = Self {
             regs: [0; 32],
             rip: 0xfff0,
@@ -372,6 +373,9 @@ impl Cpu {
             self.translator.is_parallel = ram.is_parallel();
             self.flush_code();
             self.blocks = BlockCache::new(ram.holder(self.tlb.frame.kicker()));
+        } else if ram.is_code_compared() != self.ram.is_code_compared() {
+            // Blocks have copies of their code only while it is compared.
+            self.flush_code();
         }
         self.ram = ram;
         self.observers.first_writes = None;

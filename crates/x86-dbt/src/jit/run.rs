@@ -7,6 +7,7 @@ use crate::cpu::exception::Origin;
 use crate::exec::Cpu;
 use crate::exec::events::EVENT_POLL;
 use crate::exec::exit::ExitReason;
+use crate::memory::frame::Frame;
 use crate::memory::ram::Ram;
 use crate::platform::Platform;
 
@@ -21,7 +22,17 @@ impl Cpu {
     ///
     /// If 64 vCPUs already use this RAM.
     pub fn new(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
-        let mut cpu = Self::interpreter(cpuid, ram)?;
+        Self::with_frame(cpuid, ram, Frame::new()?)
+    }
+
+    /// Creates a vCPU that holds no descriptor and is cheaper to fork. Its soft TLB holds only one
+    /// address space at a time.
+    pub(crate) fn with_private_frame(cpuid: Cpuid, ram: Ram) -> std::io::Result<Self> {
+        Self::with_frame(cpuid, ram, Frame::private()?)
+    }
+
+    fn with_frame(cpuid: Cpuid, ram: Ram, frame: Frame) -> std::io::Result<Self> {
+        let mut cpu = Self::interpreter(cpuid, ram, frame)?;
         cpu.tlb.frame.header().tlb_miss_handlers = tlb_miss_handlers();
         cpu.tlb.frame.header().stack_pins = stack_pins();
         cpu.tlb.frame.header().hook_entries = hook_entries();

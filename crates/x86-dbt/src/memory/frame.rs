@@ -6,9 +6,9 @@
 //! views.
 
 mod pins;
+mod shared;
 
 use std::io;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use super::entry_point::EntryPoint;
@@ -19,7 +19,8 @@ use super::layout::{
     RETURN_CACHES, ReturnCache, SIGNAL_STACK, TLB, TLB_PAGE, WAYS, call_cache,
 };
 use super::pages::PAGE;
-use crate::arena::{HUGE_PAGE, Mapping, memfd};
+use crate::arena::{HUGE_PAGE, Mapping};
+use shared::SharedMemory;
 
 /// Number of insertions into a pair of jump caches after which they and the TLB get huge pages.
 /// Short-lived guests would not recoup the cost.
@@ -28,7 +29,8 @@ const HUGE_PAGE_THRESHOLD: u16 = 512;
 const JUMPS_IN_PAGE: usize = PAGE as usize / size_of::<Jump>();
 
 pub(crate) struct Frame {
-    memory: OwnedFd,
+    /// `None` for a [private](Self::private) frame.
+    memory: Option<SharedMemory>,
     views: Vec<Arc<Mapping>>,
     view: usize,
     kicker: Kicker,
@@ -54,8 +56,21 @@ impl Frame {
     ///
     /// If the host cannot allocate the memory.
     pub(crate) fn new() -> io::Result<Self> {
-        let memory = memfd(BYTES)?;
-        let first = Arc::new(map_view(&memory)?);
+        shared::handle_forks()?;
+        let (memory, first) = SharedMemory::new()?;
+        Ok(Self::with_view(Some(memory), first))
+    }
+
+    /// Creates a frame that cannot get a second view. It needs no descriptor, and the kernel copies
+    /// it on demand after a fork.
+    pub(crate) fn private() -> io::Result<Self> {
+        shared::handle_forks()?;
+        let view = Mapping::reserve(BYTES)?;
+        view.allocate(0, BYTES)?;
+        Ok(Self::with_view(None, Arc::new(view)))
+    }
+
+    fn with_view(memory: Option<SharedMemory>, first: Arc<Mapping>) -> Self {
         let mut frame = Self {
             memory,
             kicker: Kicker::new(Arc::clone(&first)),
@@ -68,7 +83,7 @@ impl Frame {
             has_huge_pages: false,
         };
         frame.select_view(0);
-        Ok(frame)
+        frame
     }
 
     /// Initializes the mode's caches. Call before any code of `mode` is translated.
@@ -89,7 +104,8 @@ impl Frame {
     ///
     /// If the host cannot allocate the memory.
     pub(crate) fn add_view(&mut self) -> io::Result<()> {
-        self.views.push(Arc::new(map_view(&self.memory)?));
+        let memory = self.memory.as_ref().ok_or(io::ErrorKind::Unsupported)?;
+        self.views.push(memory.add_view()?);
         self.select_view(self.views.len() - 1);
         if self.has_huge_pages {
             // Touch the memory first, so that the host has existing pages to collapse into a huge
@@ -305,14 +321,6 @@ impl Frame {
             }
         }
     }
-}
-
-/// Maps another view of the frame, with private TLB entries.
-fn map_view(memory: &OwnedFd) -> io::Result<Mapping> {
-    let view = Mapping::reserve(BYTES)?;
-    view.map(memory, libc::PROT_READ | libc::PROT_WRITE)?;
-    view.allocate(TLB_PAGE, HUGE_PAGE)?;
-    Ok(view)
 }
 
 /// Returns whether the page of a jump cache that contains `slot` holds an entry.

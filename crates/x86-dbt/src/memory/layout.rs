@@ -52,6 +52,9 @@ pub(crate) const EDGES: usize = 1 << 16;
 /// Offset of the first edge counter from RSP.
 pub(crate) const EDGE_COUNTS: usize = RETURN_CACHES + MODE_COUNT * RETURN_CACHE_BYTES;
 
+/// The end of the state that all views share, apart from the jump caches, as an offset from RSP.
+pub(crate) const STATE_END: usize = EDGE_COUNTS + EDGES;
+
 /// Space for signal handlers, which may need an AVX-512 frame and more.
 pub(crate) const SIGNAL_STACK: usize = 256 << 10;
 
@@ -108,7 +111,7 @@ pub(crate) const JUMP_CACHE_BYTES: usize = JUMP_CACHE_ENTRIES * size_of::<Jump>(
 
 /// Size of one mapping of the frame in bytes.
 pub(crate) const BYTES: usize = SIGNAL_STACK + JUMP_CACHES + JUMP_CACHE_COUNT * JUMP_CACHE_BYTES;
-const _: () = assert!(EDGE_COUNTS + EDGES <= PINS);
+const _: () = assert!(STATE_END <= PINS);
 
 /// Offset of the last slot in a jump cache.
 pub(crate) const LAST_JUMP: i32 = 0xf_fff0;

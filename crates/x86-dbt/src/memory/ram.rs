@@ -54,6 +54,8 @@ pub struct Ram {
     read_only: Arc<[Range<u64>]>,
     /// The RAM may be written externally, without notifying the vCPUs.
     has_external_writers: bool,
+    /// Decoded code is compared with memory in each run.
+    pub(crate) is_compared_each_run: bool,
     is_parallel: bool,
     /// Serializes locked instructions whose operand is on two pages.
     split_lock: Arc<Mutex<()>>,
@@ -65,6 +67,9 @@ impl Ram {
     ///
     /// Pages that the guest writes are marked in the memory's dirty bitmap, if it has one, at the
     /// latest when [`Cpu::resume`](crate::Cpu::resume) returns.
+    ///
+    /// You may write code through a clone of `memory` between runs. A vCPU compares its decoded code
+    /// with memory in each run, unless you [report your writes](Self::with_reported_writes).
     ///
     /// # Errors
     ///
@@ -83,6 +88,7 @@ impl Ram {
             tracked: has_bitmap.then_some(0..u64::MAX).into_iter().collect(),
             read_only: Arc::default(),
             has_external_writers: false,
+            is_compared_each_run: true,
             is_parallel: false,
             split_lock: Arc::default(),
         })
@@ -108,14 +114,26 @@ impl Ram {
         self
     }
 
-    /// Declares that the memory may be written without notifying the vCPUs, for example by a VMM's
-    /// devices.
+    /// Turns off the comparison of decoded code with memory in each run, which makes short runs and
+    /// interrupts cheaper.
+    ///
+    /// Every write to a page that may have held code must then be made by
+    /// [`Cpu::write_linear`](crate::Cpu::write_linear), or be reported through
+    /// [`Mmio::take_written`](crate::Mmio::take_written) or
+    /// [`Cpu::memory_written`](crate::Cpu::memory_written). Together with
+    /// [`with_outside_writes`](Self::with_outside_writes), a call of
+    /// [`revalidate_code`](crate::mmu::Mmu::revalidate_code) is enough.
+    #[must_use]
+    pub fn with_reported_writes(mut self) -> Self {
+        self.is_compared_each_run = false;
+        self
+    }
+
+    /// Declares that the memory may be written during a run without notifying the vCPUs, for
+    /// example by a VMM's devices.
     ///
     /// Decoded code is then compared with memory before it next runs after an interrupt, CPUID, a
-    /// page walk for its page, or [`revalidate_code`](crate::mmu::Mmu::revalidate_code). Without
-    /// this setting, every write to a page that may have held code must be reported through
-    /// [`Mmio::take_written`](crate::Mmio::take_written) or
-    /// [`Cpu::memory_written`](crate::Cpu::memory_written).
+    /// page walk for its page, or [`revalidate_code`](crate::mmu::Mmu::revalidate_code).
     ///
     /// This setting also lets vCPUs walk page tables speculatively, since external writes make runs
     /// nondeterministic anyway.
@@ -248,6 +266,12 @@ impl Ram {
     #[inline]
     pub(crate) fn has_external_writers(&self) -> bool {
         self.has_external_writers
+    }
+
+    /// Returns whether vCPUs keep a copy of their decoded code, to compare it with memory.
+    #[inline]
+    pub(crate) fn is_code_compared(&self) -> bool {
+        self.has_external_writers || self.is_compared_each_run
     }
 
     /// Returns the total size of all regions.

@@ -159,7 +159,11 @@ mod tests {
     fn processor(memory: &GuestMemoryMmap<()>, code: &[u8]) -> Cpu {
         memory.write_slice(code, GuestAddress(CODE)).unwrap();
         let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
-        let mut cpu = Cpu::new(cpuid, Ram::new(memory.clone()).unwrap()).unwrap();
+        let mut cpu = Cpu::new(
+            cpuid,
+            Ram::new(memory.clone()).unwrap().with_reported_writes(),
+        )
+        .unwrap();
         let mut state = cpu.state();
         state.segments = [Segment::real(0); 6];
         state.registers.rip = CODE;

@@ -12,7 +12,6 @@ mod asid_context;
 mod roll_back;
 pub(crate) mod saved;
 
-use std::io;
 use std::ops::AddAssign;
 
 use rustc_hash::FxHashSet;
@@ -89,9 +88,8 @@ impl AddAssign for TlbCounters {
 }
 
 impl Tlb {
-    pub(crate) fn new() -> io::Result<Self> {
-        let mut frame = Frame::new()?;
-        Ok(Self {
+    pub(crate) fn new(mut frame: Frame) -> Self {
+        Self {
             translations: Translations::default(),
             table: Table::new(&mut frame),
             frame,
@@ -102,7 +100,7 @@ impl Tlb {
             write_protect_count: 0,
             fetch_pages: FetchPages::default(),
             stats: TlbCounters::default(),
-        })
+        }
     }
 
     #[inline(always)]

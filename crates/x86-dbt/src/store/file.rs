@@ -10,9 +10,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use twox_hash::XxHash3_64;
+use x86_native::fork::ForkEpoch;
 
 /// The file size at which no more records are added.
 pub(super) const BYTES_MAX: u64 = 512 << 20;
@@ -102,13 +103,33 @@ impl Drop for Index {
 struct Writer {
     /// The file, opened with `O_APPEND`.
     log: File,
+    opened: ForkEpoch,
     bytes: Vec<u8>,
     /// The key and the length of each record in `bytes`.
     records: Vec<(u64, u16)>,
 }
 
+impl Writer {
+    fn new(log: File) -> io::Result<Self> {
+        Ok(Self {
+            log,
+            opened: ForkEpoch::now()?,
+            bytes: Vec::new(),
+            records: Vec::new(),
+        })
+    }
+
+    /// Returns a writer for a child process, which needs a file offset of its own to locate its
+    /// records. The parent writes the buffered ones.
+    fn reopen(&self) -> io::Result<Self> {
+        let path = format!("/proc/self/fd/{}", self.log.as_raw_fd());
+        Self::new(File::options().append(true).open(path)?)
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct StoreFile {
+    opened: ForkEpoch,
     file: File,
     index: Index,
     fingerprint: u64,
@@ -134,16 +155,12 @@ impl StoreFile {
             let message = "the file of stored translations is damaged: remove it";
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
-        let (bytes, records) = Default::default();
         Ok(Self {
             index: Index::map(&file)?,
             file,
             fingerprint,
-            writer: Mutex::new(log.map(|log| Writer {
-                log,
-                bytes,
-                records,
-            })),
+            opened: ForkEpoch::now()?,
+            writer: Mutex::new(log.map(Writer::new).transpose()?),
         })
     }
 
@@ -179,7 +196,9 @@ impl StoreFile {
     /// Adds a record under `key`. `encode` must append the record's payload to the given buffer. A
     /// record that is too long is dropped.
     pub(crate) fn add(&self, key: u64, encode: impl FnOnce(&mut Vec<u8>)) {
-        let mut guard = self.writer();
+        let Some(mut guard) = self.writer() else {
+            return;
+        };
         let Some(Writer { bytes, records, .. }) = &mut *guard else {
             return;
         };
@@ -197,7 +216,9 @@ impl StoreFile {
     }
 
     pub(super) fn flush(&self) {
-        let mut guard = self.writer();
+        let Some(mut guard) = self.writer() else {
+            return;
+        };
         if let Some(writer) = guard.as_mut().filter(|writer| !writer.bytes.is_empty())
             && let Err(error) = self.append(writer)
         {
@@ -206,12 +227,18 @@ impl StoreFile {
         }
     }
 
-    fn writer(&self) -> MutexGuard<'_, Option<Writer>> {
-        // Ignore poisoning. At worst, inconsistent buffers produce records that fail their
-        // checksums.
-        self.writer
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn writer(&self) -> Option<MutexGuard<'_, Option<Writer>>> {
+        if !self.opened.is_inherited() {
+            // Ignore poisoning. At worst, inconsistent buffers produce records that fail their
+            // checksums.
+            return Some(self.writer.lock().unwrap_or_else(PoisonError::into_inner));
+        }
+        // A thread that held the lock at the fork never releases it in the child.
+        let mut guard = self.writer.try_lock().ok()?;
+        if let Some(inherited) = guard.take_if(|writer| writer.opened.is_inherited()) {
+            *guard = inherited.reopen().ok();
+        }
+        Some(guard)
     }
 
     fn append(&self, writer: &mut Writer) -> io::Result<()> {

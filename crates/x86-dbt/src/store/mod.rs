@@ -24,7 +24,8 @@ use file::StoreFile;
 /// code.
 ///
 /// Once it is open, a store uses only its file descriptors. It calls `pread64`, and a writable
-/// store also calls `write`, `lseek` and `pwrite64`. I/O errors only cause cache misses.
+/// store also calls `write`, `lseek` and `pwrite64`. I/O errors only cause cache misses. After
+/// `fork`, the child reopens a writable store through `/proc`, and only reads if that fails.
 ///
 /// ```
 /// use x86_dbt::jit::TranslationStore;

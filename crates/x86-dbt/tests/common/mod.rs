@@ -101,7 +101,7 @@ pub(crate) struct Guest {
 impl Guest {
     pub(crate) fn new(features: Features) -> Self {
         let memory = GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 2 << 20)]).unwrap();
-        let ram = Ram::new(memory.clone()).unwrap();
+        let ram = Ram::new(memory.clone()).unwrap().with_reported_writes();
         let cpu = Cpu::new(Cpuid::new(Vendor::Amd, features, 1_000_000_000), ram).unwrap();
         Self {
             cpu,
@@ -120,7 +120,9 @@ impl Guest {
 
     /// Moves the guest's state to a new vCPU with the given CPUID.
     pub(crate) fn with_cpuid(mut self, cpuid: Cpuid) -> Self {
-        let ram = Ram::new(self.memory.clone()).unwrap();
+        let ram = Ram::new(self.memory.clone())
+            .unwrap()
+            .with_reported_writes();
         let mut cpu = Cpu::new(cpuid, ram).unwrap();
         cpu.set_state(&self.cpu.state());
         self.cpu = cpu;
@@ -135,7 +137,7 @@ impl Guest {
         let start = GuestAddress(0);
         self.memory.read_slice(&mut bytes, start).unwrap();
         memory.write_slice(&bytes, start).unwrap();
-        let ram = Ram::new(memory.clone()).unwrap();
+        let ram = Ram::new(memory.clone()).unwrap().with_reported_writes();
         let mut cpu = Cpu::new(Cpuid::new(Vendor::Amd, Features::ALL, 1_000_000_000), ram).unwrap();
         cpu.set_state(&self.cpu.state());
         dirty_pages(&memory);

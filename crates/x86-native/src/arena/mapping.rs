@@ -1,6 +1,7 @@
 //! Address ranges with guard pages, and memory that can be mapped at several of them.
 
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::ptr;
 
@@ -52,28 +53,54 @@ impl Mapping {
 
     /// Maps all of `memory` to the range. It may also be mapped elsewhere.
     pub fn map(&self, memory: &OwnedFd, protection: libc::c_int) -> io::Result<()> {
-        let flags = libc::MAP_SHARED | libc::MAP_FIXED;
-        let fd = memory.as_raw_fd();
-        // SAFETY: MAP_FIXED replaces only pages inside the range that `reserve` obtained for this
-        // value.
-        check_mmap_result(unsafe {
-            libc::mmap(self.inner().cast(), self.len, protection, flags, fd, 0)
-        })
+        self.map_part(0..self.len, memory, 0, protection)
     }
 
-    /// Maps new shared memory for writing here, and for execution in `executable`.
-    pub(super) fn map_anonymous_code(&self, executable: &Self) -> io::Result<()> {
-        assert_eq!(self.len, executable.len);
-        let (from, to) = (self.inner().cast(), executable.inner().cast());
+    /// Maps the bytes of `memory` from `offset` on to `part`, which must be whole pages of the
+    /// range.
+    pub fn map_part(
+        &self,
+        part: Range<usize>,
+        memory: &OwnedFd,
+        offset: usize,
+        protection: libc::c_int,
+    ) -> io::Result<()> {
+        let flags = libc::MAP_SHARED | libc::MAP_FIXED;
+        let (at, fd) = (self.start_of(&part), memory.as_raw_fd());
+        let offset = libc::off_t::try_from(offset).map_err(io::Error::other)?;
+        // SAFETY: MAP_FIXED replaces only pages inside the range that `reserve` obtained for this
+        // value.
+        check_mmap_result(unsafe { libc::mmap(at, part.len(), protection, flags, fd, offset) })
+    }
+
+    fn start_of(&self, part: &Range<usize>) -> *mut libc::c_void {
+        assert!(part.start <= part.end && part.end <= self.len);
+        self.inner().wrapping_add(part.start).cast()
+    }
+
+    /// Maps a new memfd at `part`, for writing here, and for execution in `executable`.
+    pub(super) fn map_code(&self, executable: &Self, part: Range<usize>) -> io::Result<()> {
+        let memory = memfd(part.len())?;
+        self.map_part(part.clone(), &memory, 0, libc::PROT_READ | libc::PROT_WRITE)?;
+        executable.map_part(part, &memory, 0, libc::PROT_READ | libc::PROT_EXEC)
+    }
+
+    /// Like `map_code`, with anonymous memory.
+    pub(super) fn map_anonymous_code(
+        &self,
+        executable: &Self,
+        part: Range<usize>,
+    ) -> io::Result<()> {
+        let (from, to, len) = (self.start_of(&part), executable.start_of(&part), part.len());
         let flags = libc::MAP_SHARED | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE;
         let protection = libc::PROT_READ | libc::PROT_WRITE;
         // SAFETY: MAP_FIXED replaces only the range that `reserve` obtained for this value.
-        check_mmap_result(unsafe { libc::mmap(from, self.len, protection, flags, -1, 0) })?;
+        check_mmap_result(unsafe { libc::mmap(from, len, protection, flags, -1, 0) })?;
         let flags = libc::MREMAP_MAYMOVE | libc::MREMAP_FIXED;
         // SAFETY: an old size of 0 duplicates the mapping, into the other reserved range.
-        check_mmap_result(unsafe { libc::mremap(from, 0, self.len, flags, to) })?;
+        check_mmap_result(unsafe { libc::mremap(from, 0, len, flags, to) })?;
         // SAFETY: that range holds no Rust values.
-        match unsafe { libc::mprotect(to, self.len, libc::PROT_READ | libc::PROT_EXEC) } {
+        match unsafe { libc::mprotect(to, len, libc::PROT_READ | libc::PROT_EXEC) } {
             0 => Ok(()),
             _ => Err(io::Error::last_os_error()),
         }

@@ -139,7 +139,7 @@ pub(crate) fn load(code: &[u8], width: Width, argument: u64) -> Result<Cpu> {
     memory.write_obj(0xf4_u8, GuestAddress(END))?;
     let mut cpu = Cpu::new(
         Cpuid::new(Vendor::Amd, Features::ALL, 0),
-        Ram::new(memory.clone())?,
+        Ram::new(memory.clone())?.with_reported_writes(),
     )?;
     let mut state = cpu.state();
     enter(&mut state, width, &memory)?;

@@ -140,9 +140,13 @@ impl Model {
 impl Vcpu {
     pub(crate) fn new(model: Model, memory: GuestMemoryMmap) -> Self {
         keep_heap();
-        let ram = Ram::new(memory.clone()).expect("whole pages");
+        let ram = Ram::new(memory.clone())
+            .expect("whole pages")
+            .with_reported_writes();
         let second = Cpu::new(model.cpuid(), ram).expect("executable memory");
-        let ram = Ram::new(memory.clone()).expect("whole pages");
+        let ram = Ram::new(memory.clone())
+            .expect("whole pages")
+            .with_reported_writes();
         let mut cpu = Cpu::new(model.cpuid(), ram).expect("executable memory");
         match model {
             Model::SvmTwoDimensional => cpu.nested_mut().measure_walks(NestedWalks::TwoDimensional),
@@ -178,7 +182,9 @@ impl Vcpu {
             .write_slice(&start.memory.0, GuestAddress(0))
             .expect("inside RAM");
         // A new `Ram` empties the code caches, so that a failure needs no earlier input.
-        let mut ram = Ram::new(memory.clone()).expect("whole pages");
+        let mut ram = Ram::new(memory.clone())
+            .expect("whole pages")
+            .with_reported_writes();
         let has = |writer| start.rewrites.iter().any(|it| it.writer == writer);
         if has(Writer::UnreportedDma) {
             ram = ram.with_outside_writes();

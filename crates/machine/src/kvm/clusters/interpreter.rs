@@ -54,7 +54,9 @@ pub(super) struct ExitState<'a> {
 impl Clusters {
     pub(super) fn new(ram: &Ram, policy: ClusterPolicy) -> Result<Self, EngineError> {
         let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, TSC_HZ);
-        let pinned = x86_dbt::Ram::new(ram.clone()).map_err(EngineError::Ram)?;
+        let pinned = x86_dbt::Ram::new(ram.clone())
+            .map_err(EngineError::Ram)?
+            .with_reported_writes();
         let mut cpu = Cpu::new(cpuid, pinned).map_err(EngineError::Stubs)?;
         cpu.jit_mut().set_threshold(None);
         // Leave exception delivery to the KVM vCPU.

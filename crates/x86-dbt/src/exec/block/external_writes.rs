@@ -74,12 +74,13 @@ impl CodeCopy {
         self.is_inconsistent |= !is_equal;
     }
 
-    /// Returns the offset and length of the smallest range that covers all changed bytes.
-    fn difference(&self, host: HostPage) -> Option<(u64, u64)> {
+    /// Returns the offset and length of each run of changed bytes. The code between two changed
+    /// variables stays valid.
+    fn differences(&self, host: HostPage) -> Vec<(u64, u64)> {
         if self.is_inconsistent {
-            return Some((0, PAGE));
+            return vec![(0, PAGE)];
         }
-        let mut changed = None;
+        let mut changed = Vec::new();
         for (offset, copy) in offsets(self.lines).zip(&self.bytes) {
             let line = read(host, offset);
             // An inlined, branch-free comparison of the line.
@@ -87,8 +88,10 @@ impl CodeCopy {
                 continue;
             }
             for at in (0..LINE_BYTES).filter(|&at| line[at as usize] != copy[at as usize]) {
-                let first = changed.map_or(offset + at, |(first, _)| first);
-                changed = Some((first, offset + at + 1 - first));
+                match changed.last_mut() {
+                    Some((start, len)) if *start + *len == offset + at => *len += 1,
+                    _ => changed.push((offset + at, 1)),
+                }
             }
         }
         changed
@@ -141,15 +144,11 @@ impl Mmu {
     /// memory](crate::Ram::with_outside_writes). Call this before a run if a device may have
     /// written to memory since the previous run.
     pub fn revalidate_code(&mut self) {
-        if !self.0.ram.has_external_writers() {
+        if !self.0.ram.is_code_compared() {
             return;
         }
-        self.0.blocks.outside_write_events += 1;
-        let epoch = self.0.blocks.epoch;
-        match epoch.all() {
-            Some(pages) => pages.iter().for_each(|&gpa| self.0.revalidate_page(gpa)),
-            None => self.0.start_epoch(),
-        }
+        self.0.blocks.outside_write_events += u64::from(self.0.ram.has_external_writers());
+        self.0.revalidate_pages();
     }
 
     /// Compares each page of code with [externally written memory](crate::Ram::with_outside_writes)
@@ -170,9 +169,27 @@ impl Mmu {
 }
 
 impl Cpu {
+    /// Compares decoded code with memory in each run from now on, as with a plain `Ram::new`.
+    pub(crate) fn detect_outside_writes(&mut self) {
+        if !self.ram.is_code_compared() {
+            // The existing blocks have no copies.
+            self.flush_code();
+        }
+        self.ram.is_compared_each_run = true;
+    }
+
+    /// Makes sure that each page is compared with its copy before its code runs again.
+    pub(super) fn revalidate_pages(&mut self) {
+        let epoch = self.blocks.epoch;
+        match epoch.all() {
+            Some(pages) => pages.iter().for_each(|&gpa| self.revalidate_page(gpa)),
+            None => self.start_epoch(),
+        }
+    }
+
     /// Copies the code of a new block, if it may change without notification.
     pub(super) fn copy_code(&mut self, block: &Block) {
-        if !self.ram.has_external_writers() {
+        if !self.ram.is_code_compared() {
             return;
         }
         let mut rest = block.bytes();
@@ -200,7 +217,7 @@ impl Cpu {
     /// the block was stale and has been dropped.
     #[inline]
     pub(super) fn drop_if_stale(&mut self, block: &Block) -> bool {
-        if !self.ram.has_external_writers() || !block.is_valid() {
+        if !self.ram.is_code_compared() || !block.is_valid() {
             return false;
         }
         let epoch = Some(self.blocks.epoch.number);
@@ -215,7 +232,7 @@ impl Cpu {
     /// Refreshes the copy of decoded code after a reported write of `len` bytes at `gpa`, all on
     /// one page.
     pub(super) fn refresh_copy(&mut self, gpa: u64, len: u64) {
-        if self.ram.has_external_writers()
+        if self.ram.is_code_compared()
             && let Some(page_entry) = self.blocks.pages.get_mut(&(gpa / PAGE))
             && let Some(host) = self.ram.page(gpa)
         {
@@ -227,7 +244,7 @@ impl Cpu {
     /// each page walk that resolves to a code page.
     #[inline]
     pub(crate) fn compare_code(&mut self, gpa: u64) {
-        if self.ram.has_external_writers() {
+        if self.ram.is_code_compared() {
             self.revalidate_page(gpa & PAGE_MASK);
         }
     }
@@ -238,8 +255,10 @@ impl Cpu {
             return;
         };
         self.blocks.epoch.add(gpa);
-        let host = self.ram.page(gpa);
-        if let Some((start, len)) = host.and_then(|host| page_entry.copy.difference(host)) {
+        let Some(host) = self.ram.page(gpa) else {
+            return;
+        };
+        for (start, len) in page_entry.copy.differences(host) {
             self.drop_code(gpa + start, len);
         }
     }
@@ -256,7 +275,7 @@ impl Cpu {
 
     /// Revalidates code for a serializing instruction, and ends the current block.
     pub(crate) fn refetch_code(&mut self) {
-        if self.ram.has_external_writers() {
+        if self.ram.is_code_compared() {
             self.mmu_mut().revalidate_code();
             self.tlb.epoch += 1;
             self.events |= EVENT_BREAK;

@@ -63,6 +63,9 @@ impl Cpu {
         self.assert_can_shadow(&self.ram);
         self.blocks.holder.begin_run();
         self.apply_pending_invalidations();
+        if self.ram.is_compared_each_run {
+            self.revalidate_pages();
+        }
     }
 
     /// Publishes this vCPU's code modifications to the vCPUs that run in parallel. Call this after

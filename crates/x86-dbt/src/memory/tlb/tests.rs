@@ -29,7 +29,7 @@ fn readable(tlb: &Tlb, linear: u64) -> bool {
 
 #[test]
 fn aliasing_pages_coexist() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     let (a, b) = (0x1000, 0x1000 + 4096 * SETS as u64);
     tlb.fill(Bank::Supervisor, fill(a, false), HostPage::NONE);
     tlb.fill(Bank::Supervisor, fill(b, false), HostPage::NONE);
@@ -40,7 +40,7 @@ fn aliasing_pages_coexist() {
 
 #[test]
 fn non_global_flush_keeps_global_entries() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     tlb.fill(Bank::Supervisor, fill(0x1000, true), HostPage::NONE);
     tlb.fill(Bank::Supervisor, fill(0x2000, false), HostPage::NONE);
     tlb.flush_non_global();
@@ -51,7 +51,7 @@ fn non_global_flush_keeps_global_entries() {
 
 #[test]
 fn watched_page_is_evicted_from_all_address_spaces() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     for (previous, next) in [(0, 1), (1, 2), (2, 1)] {
         tlb.fill(Bank::User, fill(0x1000, false), HostPage::NONE);
         tlb.switch_pcid(previous, next, true);
@@ -67,7 +67,7 @@ fn watched_page_is_evicted_from_all_address_spaces() {
 
 #[test]
 fn repeated_invalidation_uses_bounded_memory() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     for _ in 0..10 * ENTRIES {
         tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
         tlb.flush_page(0x1000);
@@ -77,7 +77,7 @@ fn repeated_invalidation_uses_bounded_memory() {
 
 #[test]
 fn write_protection_removes_only_write_tag() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     tlb.fill(Bank::Supervisor, fill(0x1000, false), HostPage::NONE);
     tlb.protect(0x5123);
     assert!(readable(&tlb, 0x1000));
@@ -135,7 +135,7 @@ proptest! {
     /// been invalidated since it was inserted.
     #[test]
     fn invalidated_entries_never_hit(steps in vec(step(), 1..80)) {
-        let mut tlb = Tlb::new().unwrap();
+        let mut tlb = Tlb::new(Frame::new().unwrap());
         let mut valid: Vec<(u16, Fill)> = Vec::new();
         let mut current = 0;
         let (mut asid, mut context) = (0, context());
@@ -229,7 +229,7 @@ proptest! {
 
 #[test]
 fn alternating_address_spaces_stay_cached() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     let turn = |from: u16| (from, (from + 1) % 6);
     let mut refills = 0;
     for round in 0..10 {
@@ -246,7 +246,7 @@ fn alternating_address_spaces_stay_cached() {
 
 #[test]
 fn revisited_pcid_reuses_flushed_table() {
-    let mut tlb = Tlb::new().unwrap();
+    let mut tlb = Tlb::new(Frame::new().unwrap());
     tlb.switch_pcid(1, 2, true);
     tlb.flush_pcid(1);
     tlb.switch_pcid(2, 3, true);
