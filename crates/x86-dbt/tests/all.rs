@@ -58,5 +58,6 @@ mod translator;
 mod undefined_flags;
 mod user_code;
 mod vectors;
+mod vendors;
 mod vmx;
 mod xsave;

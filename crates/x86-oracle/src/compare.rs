@@ -9,16 +9,15 @@
 
 use std::fmt::Write;
 
-use iced_x86::{
-    Decoder, DecoderOptions, Formatter, Instruction, IntelFormatter, Mnemonic, OpKind, RflagsBits,
-};
+use iced_x86::{Decoder, Formatter, Instruction, IntelFormatter, Mnemonic, OpKind, RflagsBits};
 
 use crate::case::{DATA, Event, FLAGS, Mode, Outcome, PAGE, STACK, State};
+use crate::host::decoder_options;
 
 /// Decodes the instruction of a case.
 pub fn decode(state: &State) -> Instruction {
     let bytes = &state.code[..state.len];
-    Decoder::with_ip(state.mode.bitness(), bytes, state.rip, DecoderOptions::NONE).decode()
+    Decoder::with_ip(state.mode.bitness(), bytes, state.rip, decoder_options()).decode()
 }
 
 /// Describes the defined differences between the host's outcome and the tested one; empty if they

@@ -1,9 +1,10 @@
 //! Random encodings of a form.
 
-use iced_x86::{ConstantOffsets, Decoder, DecoderOptions, Instruction, Mnemonic};
+use iced_x86::{ConstantOffsets, Decoder, Instruction, Mnemonic};
 
 use crate::case::Mode;
 use crate::forms::{Form, Template};
+use crate::host::decoder_options;
 use crate::rng::Rng;
 
 /// The bytes of an instruction, together with the result of decoding them.
@@ -16,7 +17,7 @@ pub(crate) struct Encoded {
 impl Encoded {
     /// Updates `instruction` by decoding `bytes` again. Call this after changing `bytes`.
     pub(crate) fn decode_again(&mut self, mode: Mode, rip: u64) {
-        let mut decoder = Decoder::with_ip(mode.bitness(), &self.bytes, rip, DecoderOptions::NONE);
+        let mut decoder = Decoder::with_ip(mode.bitness(), &self.bytes, rip, decoder_options());
         self.instruction = decoder.decode();
     }
 }
@@ -78,11 +79,11 @@ pub(crate) fn encode(
     bytes.truncate(15);
     let mut padded = [0; 16];
     padded[..bytes.len()].copy_from_slice(&bytes);
-    let mut decoder = Decoder::with_ip(form.mode.bitness(), &bytes, rip, DecoderOptions::NONE);
+    let mut decoder = Decoder::with_ip(form.mode.bitness(), &bytes, rip, decoder_options());
     let instruction = decoder.decode();
     let accepted = !instruction.is_invalid()
         && Form::from_instruction(form.mode, &instruction) == form
-        && is_comparable(form.mode, &instruction, &bytes);
+        && !calls_kernel(&instruction);
     accepted.then(|| Encoded {
         bytes: padded,
         instruction,
@@ -112,32 +113,8 @@ fn vary_rex(bytes: &mut Vec<u8>, prefix_len: usize, template: &Template, rng: &m
     }
 }
 
-/// Returns whether the outcome can be compared: not if the meaning differs between vendors, if the
-/// instruction calls the kernel, or if the result is undefined.
-fn is_comparable(mode: Mode, instruction: &Instruction, bytes: &[u8]) -> bool {
-    let operand_size_prefix = legacy_prefixes(bytes).any(|byte| byte == 0x66);
-    let near_branch = instruction.is_jcc_short_or_near()
-        || instruction.is_jmp_short_or_near()
-        || instruction.is_call_near()
-        || instruction.is_jmp_near_indirect()
-        || instruction.is_call_near_indirect()
-        || instruction.is_loop()
-        || instruction.is_loopcc()
-        || instruction.is_jcx_short()
-        || instruction.mnemonic() == Mnemonic::Ret;
-    // A near branch with an operand-size prefix in 64-bit code: Intel ignores the prefix, AMD does
-    // not.
-    if mode == Mode::Long && near_branch && operand_size_prefix {
-        return false;
-    }
-    // On AMD, a repeat prefix changes the condition of LOOPE and LOOPNE.
-    if instruction.is_loopcc() && legacy_prefixes(bytes).any(|byte| matches!(byte, 0xf2 | 0xf3)) {
-        return false;
-    }
-    match instruction.mnemonic() {
-        Mnemonic::Int => instruction.immediate8() != 0x80,
-        _ => true,
-    }
+fn calls_kernel(instruction: &Instruction) -> bool {
+    instruction.mnemonic() == Mnemonic::Int && instruction.immediate8() == 0x80
 }
 
 fn legacy_prefixes(bytes: &[u8]) -> impl Iterator<Item = u8> {

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use iced_x86::{
-    Code, CpuidFeature, Decoder, DecoderOptions, EncodingKind, Instruction, Mnemonic,
-    OpCodeTableKind, OpKind,
+    Code, CpuidFeature, Decoder, EncodingKind, Instruction, Mnemonic, OpCodeTableKind, OpKind,
 };
 
 use crate::case::Mode;
+use crate::host::decoder_options;
 
 /// A form: an instruction with one operand size and kind, in one mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -100,7 +100,7 @@ impl Form {
 fn decode(mode: Mode, bytes: &[u8]) -> Instruction {
     let mut buffer = [0; 20];
     buffer[..bytes.len()].copy_from_slice(bytes);
-    Decoder::with_ip(mode.bitness(), &buffer, 0, DecoderOptions::NONE).decode()
+    Decoder::with_ip(mode.bitness(), &buffer, 0, decoder_options()).decode()
 }
 
 fn templates(mode: Mode) -> impl Iterator<Item = Template> {
@@ -185,14 +185,6 @@ pub fn reason_left_out(code: Code) -> Option<&'static str> {
         M::Bswap if op_code.operand_size() == 16 => return Some("the result is undefined"),
         M::Clui | M::Stui => return Some("AMD runs RDPKRU or WRPKRU, and PKRU is the harness's"),
         _ => {}
-    }
-    if matches!(
-        code,
-        Code::Reservednop_rm16_r16_0F0D
-            | Code::Reservednop_rm32_r32_0F0D
-            | Code::Reservednop_rm64_r64_0F0D
-    ) {
-        return Some("AMD raises #UD where Intel does nothing");
     }
     // Keep hint instructions, which execute even on processors without their feature. Use only the
     // first opcode byte, because some opcodes include their ModRM byte.

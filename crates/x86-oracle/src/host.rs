@@ -49,6 +49,15 @@ pub fn is_the_one_followed() -> bool {
     *IS_FOLLOWED
 }
 
+/// Returns the options with which `iced-x86` decodes as the host's processor does.
+pub(crate) fn decoder_options() -> u32 {
+    // Only AMD's designs have SSE4a.
+    match is_x86_feature_detected!("sse4a") {
+        true => iced_x86::DecoderOptions::AMD,
+        false => iced_x86::DecoderOptions::NONE,
+    }
+}
+
 fn is_recent_amd() -> bool {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let value = |name: &str| {

@@ -134,7 +134,7 @@ const STATUS_FLAGS: u32 = RflagsBits::OF
 pub(super) fn classify(i: &Instruction, detail: &InstructionDetail<'_>, mode: Mode) -> Class {
     use Mnemonic as M;
     match i.encoding() {
-        EncodingKind::Legacy if !has_invalid_target(i, mode) => {}
+        EncodingKind::Legacy if !has_invalid_target(i, mode) && !truncates_rip(i, mode) => {}
         EncodingKind::VEX => return vex_class(i, detail.native, mode),
         _ => return Class::Interpret,
     }
@@ -488,6 +488,12 @@ fn has_invalid_target(i: &Instruction, mode: Mode) -> bool {
         OpKind::NearBranch16 | OpKind::NearBranch32 => i.near_branch_target() > mode.last_ip(),
         _ => false,
     }
+}
+
+/// Returns whether `i` is one of AMD's 16-bit jumps in 64-bit code. Its target does not move with
+/// relocated code.
+fn truncates_rip(i: &Instruction, mode: Mode) -> bool {
+    !mode.is_16_or_32_bit() && (i.op0_kind() == OpKind::NearBranch16 || i.code() == Code::Jmp_rm16)
 }
 
 pub(super) fn is_near(i: &Instruction) -> bool {

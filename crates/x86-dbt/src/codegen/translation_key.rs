@@ -11,6 +11,8 @@ pub(crate) struct TranslationKey {
     pub(crate) policy: Policy,
     /// The vCPU decodes VEX-encoded instructions.
     pub(crate) has_vex: bool,
+    /// The vCPU decodes branches as AMD does.
+    pub(crate) is_amd: bool,
 }
 
 impl TranslationKey {
@@ -21,6 +23,7 @@ impl TranslationKey {
         let Self {
             mode,
             has_vex,
+            is_amd,
             policy:
                 Policy {
                     has_pause_checks,
@@ -32,6 +35,7 @@ impl TranslationKey {
         } = self;
         let flags = [
             has_vex,
+            is_amd,
             has_pause_checks,
             counts_edges,
             is_parallel,

@@ -28,6 +28,7 @@ use super::op::Op;
 use crate::codegen::hooks::CodeHooks;
 use crate::codegen::translation_key::CachedTemplate;
 use crate::codegen::unit::{Mode, UnitId, VARIANT_COUNT};
+use crate::cpu::cpuid::Vendor;
 use crate::cpu::segment::CS;
 use crate::exec::Cpu;
 use crate::exec::events::EVENT_STOP;
@@ -165,12 +166,17 @@ impl Key {
 impl Block {
     /// Creates a block from `ops`, which must have been decoded from the start of `bytes`.
     fn new(
+        vendor: Vendor,
         (page, offset): (Rc<MappedPage>, u16),
         ops: Rc<[Op]>,
         bytes: &[u8],
         second_page: Option<Rc<MappedPage>>,
     ) -> Self {
-        Self::with_ops((page, offset), Ops::new(ops, bytes, offset), second_page)
+        Self::with_ops(
+            (page, offset),
+            Ops::new(ops, bytes, offset, vendor),
+            second_page,
+        )
     }
 
     fn with_ops(
@@ -232,7 +238,13 @@ impl Block {
             reached: self.reached.clone(),
             is_call_target: self.is_call_target.clone(),
             is_moved: self.is_moved,
-            ..Self::new((Rc::clone(&self.page), self.offset), ops, bytes, None)
+            ..Self::new(
+                self.ops.vendor,
+                (Rc::clone(&self.page), self.offset),
+                ops,
+                bytes,
+                None,
+            )
         }
     }
 

@@ -47,6 +47,7 @@ macro_rules! read_either {
 mod families;
 mod operands;
 mod table;
+mod vendor;
 
 use std::rc::Rc;
 
@@ -59,9 +60,11 @@ use super::block::INSTRUCTION_MAX;
 use super::op::{Handler, Op, falls_through};
 use super::ops::operand::R0;
 use super::ops::{data, interrupt, simd, vector};
+use crate::cpu::cpuid::Vendor;
 
 use operands::{number, operands};
 use table::integer;
+pub(crate) use vendor::decoder;
 
 /// Decodes `bytes`, located at `linear`, until `ops` has `max_ops` entries or an instruction cannot
 /// fall through. Returns `false` if the bytes ran out first. Without `native`, x87 and vector
@@ -69,12 +72,12 @@ use table::integer;
 pub(crate) fn block(
     bytes: &[u8],
     linear: u64,
-    code_bits: u8,
+    (code_bits, vendor): (u8, Vendor),
     (max_ops, ends_at_branches): (usize, bool),
     mut native: Option<&mut NativeUnit>,
     ops: &mut Vec<Op>,
 ) -> bool {
-    let mut decoder = Decoder::with_ip(u32::from(code_bits), bytes, linear, DecoderOptions::NONE);
+    let mut decoder = decoder(bytes, linear, code_bits.into(), vendor);
     let mut instruction = Instruction::default();
     while ops.len() < max_ops && decoder.can_decode() {
         let start = decoder.position();
@@ -83,7 +86,12 @@ pub(crate) fn block(
             return false;
         }
         let encoding = &bytes[start..decoder.position()];
-        let mut op = lower(&instruction, encoding, code_bits, native.as_deref_mut());
+        let mut op = lower(
+            &instruction,
+            encoding,
+            (code_bits, vendor),
+            native.as_deref_mut(),
+        );
         op.start = start as u16;
         ops.push(op);
         let is_branch = instruction.flow_control() != FlowControl::Next;
@@ -102,7 +110,7 @@ pub(crate) fn undefined() -> Op {
 pub(super) fn lower(
     i: &Instruction,
     bytes: &[u8],
-    code_bits: u8,
+    (code_bits, vendor): (u8, Vendor),
     native: Option<&mut NativeUnit>,
 ) -> Op {
     let mut op = operands(i, code_bits);
@@ -112,6 +120,11 @@ pub(super) fn lower(
     }
     if i.code() == Code::Pause && is_extended_pause(bytes) {
         return exchange_with_r8(op, bytes);
+    }
+    if vendor == Vendor::Amd
+        && let Some(handler) = vendor::amd_handler(i, bytes, &op)
+    {
+        return Op { handler, ..op };
     }
     op.handler = integer(i, &mut op)
         .or_else(|| is_hint(bytes).then_some(data::nop as Handler))

@@ -8,9 +8,23 @@ use guest_paging::x86::{self, Access, AccessKind, Context, Privilege, Registers}
 
 use crate::cpu::control::{CR4_PKE, CR4_PKS};
 use crate::exec::Cpu;
+use crate::exec::block::INSTRUCTION_MAX;
+use crate::exec::decode::decoder;
 use crate::memory::pages::{PAGE, split_by_page};
 
 impl Cpu {
+    /// Returns the length of the instruction at CS:RIP with its prefixes, or `None` if it is invalid
+    /// or cannot be read. Add it to RIP to skip a
+    /// [caught system call](crate::debug::Debugger::catch_system_calls) that the host has served.
+    #[must_use]
+    pub fn instruction_length(&self) -> Option<u64> {
+        let mut code = [0; INSTRUCTION_MAX];
+        let length = self.read_linear(self.code_address(), &mut code);
+        let (bits, vendor) = (self.derived.code_bits.into(), self.cpuid.vendor());
+        let instruction = decoder(&code[..length], self.rip, bits, vendor).decode();
+        (!instruction.is_invalid()).then_some(instruction.len() as u64)
+    }
+
     /// Reads guest memory at the linear `address`, using the current page tables and ignoring
     /// access permissions. Does not set accessed bits or read from devices.
     ///

@@ -4,7 +4,7 @@ mod scope;
 
 use std::{fmt, io};
 
-use iced_x86::{Decoder, DecoderError, DecoderOptions, Instruction};
+use iced_x86::{DecoderError, Instruction};
 use vm_memory::{GuestAddress, GuestMemoryMmap};
 
 use self::scope::RequiredState;
@@ -112,7 +112,7 @@ impl InstructionUnit {
             .map_err(io::Error::other)?
             .with_reported_writes();
         // The supported instructions behave alike on Intel and AMD.
-        let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
+        let cpuid = Cpuid::new(host_vendor(), Features::ALL, 0);
         let mut cpu = Cpu::interpreter(cpuid, ram, Frame::private()?)?;
         cpu.run.linear = Some(LinearAccess::default());
         Ok(Self {
@@ -214,8 +214,8 @@ impl InstructionUnit {
             return Ok(slot);
         }
         let bytes = &bytes[..bytes.len().min(INSTRUCTION_MAX)];
-        let bits = u32::from(code_bits);
-        let mut decoder = Decoder::with_ip(bits, bytes, rip, DecoderOptions::NONE);
+        let vendor = cpu.cpuid.vendor();
+        let mut decoder = decode::decoder(bytes, rip, code_bits.into(), vendor);
         let mut instruction = Instruction::default();
         decoder.decode_out(&mut instruction);
         if decoder.last_error() == DecoderError::NoMoreBytes {
@@ -225,7 +225,12 @@ impl InstructionUnit {
         if decode::is_too_long(&instruction, encoding, code_bits) {
             return Err(Incomplete::Raises(GP0));
         }
-        let op = decode::lower(&instruction, encoding, code_bits, Some(&mut cpu.native));
+        let op = decode::lower(
+            &instruction,
+            encoding,
+            (code_bits, vendor),
+            Some(&mut cpu.native),
+        );
         let mut copy = [0; INSTRUCTION_MAX];
         copy[..encoding.len()].copy_from_slice(encoding);
         self.cached[slot] = Some(CachedInstruction {
@@ -290,5 +295,14 @@ impl fmt::Debug for InstructionUnit {
         f.debug_struct("InstructionUnit")
             .field("cpu", &self.cpu)
             .finish_non_exhaustive()
+    }
+}
+
+/// Returns the host's vendor, because the guest's other instructions run on the host's processor.
+fn host_vendor() -> Vendor {
+    // Only AMD's designs have SSE4a.
+    match is_x86_feature_detected!("sse4a") {
+        true => Vendor::Amd,
+        false => Vendor::Intel,
     }
 }

@@ -9,7 +9,7 @@ use x86_native::{FxState, NativeUnit};
 
 use crate::cpu::Mode;
 use crate::cpu::control::{CR0_AM, CR0_PE, CR4_SMAP, EFER_LMA};
-use crate::cpu::cpuid::Cpuid;
+use crate::cpu::cpuid::{Cpuid, Vendor};
 use crate::cpu::segment::{BIG, CS, LONG, PRESENT, SS};
 use crate::exec::block::BlockCache;
 use crate::exec::code_cache::Translator;
@@ -218,6 +218,7 @@ impl Cpu {
         };
 
         cpu.regs[2] = u64::from(cpu.cpuid.signature());
+        cpu.translator.is_amd = cpu.cpuid.vendor() == Vendor::Amd;
         if cpu.cpuid.has_v3() {
             cpu.native.offer_vex();
             cpu.translator.has_vex = true;

@@ -2,7 +2,7 @@
 //! with the page tables, descriptor tables and IDT that [`State`] assumes. Exceptions are delivered
 //! to handlers in ring 0.
 
-use iced_x86::{Decoder, DecoderOptions, FlowControl, Mnemonic};
+use iced_x86::{FlowControl, Mnemonic};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Ram, Segment, TableRegister, Vendor};
 
@@ -259,9 +259,7 @@ impl Translator {
 
 impl Subject for Translator {
     fn step(&mut self, state: &State) -> Option<Outcome> {
-        let bits = state.mode.bitness();
-        let mut decoder = Decoder::new(bits, state.bytes(), DecoderOptions::NONE);
-        let instruction = decoder.decode();
+        let instruction = x86_oracle::compare::decode(state);
         // Skip POPF. It may set TF, which would cause a trap after the extra jump.
         let traps = matches!(
             instruction.mnemonic(),

@@ -41,7 +41,7 @@ impl Cpu {
         let bytes = &mut bytes[..length];
         page.read(start as u64, bytes);
         let mut ops = std::mem::take(&mut self.blocks.scratch);
-        let (bits, limits) = (key.code_bits, (OPS_MAX, false));
+        let (bits, limits) = ((key.code_bits, self.cpuid.vendor()), (OPS_MAX, false));
         decode::block(
             bytes,
             key.linear,

@@ -200,7 +200,13 @@ impl Cpu {
             let (gpa, linear) = (gpa & PAGE_MASK, next);
             page(Key { gpa, linear, ..key }).0
         });
-        let block = Rc::new(Block::new(position, ops, &bytes, second_page));
+        let block = Rc::new(Block::new(
+            self.cpuid.vendor(),
+            position,
+            ops,
+            &bytes,
+            second_page,
+        ));
         block.valid.set(cacheable);
         block.is_short.set(is_extensible && self.decodes_lazily());
         self.stats.blocks_decoded += 1;
@@ -229,7 +235,7 @@ impl Cpu {
         let mut len = all.min(TYPICAL_BLOCK_BYTES);
         let (linear, bits, limits) = (
             key.linear,
-            key.code_bits,
+            (key.code_bits, self.cpuid.vendor()),
             (
                 max_ops,
                 self.observers.coverage.is_on || self.decodes_lazily(),

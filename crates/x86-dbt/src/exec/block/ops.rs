@@ -8,6 +8,7 @@ use std::rc::Rc;
 use x86_native::NativeUnit;
 
 use super::OPS_MAX;
+use crate::cpu::cpuid::Vendor;
 use crate::exec::decode;
 use crate::exec::op::Op;
 use crate::store::record::{CodeRanges, Source, parts};
@@ -23,13 +24,15 @@ pub(crate) struct Ops {
     pub(super) ranges: CodeRanges,
     /// Bitmap of the instructions whose successor in the block is not adjacent in memory.
     pub(super) followed_jumps: u64,
+    /// The vendor whose rules decode `bytes`.
+    pub(crate) vendor: Vendor,
     len: u8,
 }
 
 impl Ops {
     /// Wraps `ops`, which must have been decoded from the start of `bytes`. `offset` is the page
     /// offset of the first instruction.
-    pub(super) fn new(ops: Rc<[Op]>, bytes: &[u8], offset: u16) -> Self {
+    pub(super) fn new(ops: Rc<[Op]>, bytes: &[u8], offset: u16, vendor: Vendor) -> Self {
         let (mut ranges, mut followed_jumps, mut length, mut count) =
             (CodeRanges::new(), 0_u64, 0, 0);
         for part in ops.chunk_by(|op, next| next.start == op.start.wrapping_add(op.len.into())) {
@@ -47,6 +50,7 @@ impl Ops {
             bytes: bytes[..length].into(),
             ranges,
             followed_jumps,
+            vendor,
         }
     }
 
@@ -55,6 +59,7 @@ impl Ops {
     pub(super) fn stored(
         source: &Source<'_>,
         (linear, bits): (u64, u8),
+        vendor: Vendor,
         native: &mut NativeUnit,
     ) -> Option<Self> {
         let (count, followed_jumps) = (usize::from(source.instructions), source.followed_jumps);
@@ -67,6 +72,7 @@ impl Ops {
             bytes: source.bytes.into(),
             ranges: source.ranges.clone(),
             followed_jumps,
+            vendor,
             len: source.instructions,
         })?;
         if source.has_native_ops || bits != 64 {
@@ -102,7 +108,14 @@ impl Ops {
         let mut ops = Vec::with_capacity(self.len());
         for (offset, bytes) in parts(&self.ranges, &self.bytes) {
             let (first, limits) = (ops.len(), (self.len(), false));
-            decode::block(bytes, linear, bits, limits, native.as_deref_mut(), &mut ops);
+            decode::block(
+                bytes,
+                linear,
+                (bits, self.vendor),
+                limits,
+                native.as_deref_mut(),
+                &mut ops,
+            );
             for op in &mut ops[first..] {
                 op.start = op.start.wrapping_add(offset.wrapping_sub(self.ranges[0].0));
             }

@@ -173,7 +173,7 @@ impl Cpu {
         let bytes = &page[(key.gpa % PAGE) as usize..];
         let bytes = &bytes[..bytes.len().min(OPS_MAX * INSTRUCTION_MAX)];
         let mut ops = std::mem::take(&mut self.blocks.scratch);
-        let (bits, limits) = (key.code_bits, (OPS_MAX, false));
+        let (bits, limits) = ((key.code_bits, self.cpuid.vendor()), (OPS_MAX, false));
         decode::block(
             bytes,
             key.linear,
@@ -190,6 +190,7 @@ impl Cpu {
             return None;
         }
         let block = Rc::new(Block::new(
+            self.cpuid.vendor(),
             self.blocks.page_and_offset(key),
             decoded_ops,
             bytes,

@@ -35,7 +35,12 @@ impl Cpu {
         let file = translator.store.as_ref()?.file();
         let (ops, generated) = file.find(query.key(), &mut translator.record, |record| {
             let (source, generated) = query.decode(record).filter(|it| it.0.is_on(query.page))?;
-            let ops = Ops::stored(&source, (key.linear, key.code_bits), &mut self.native)?;
+            let ops = Ops::stored(
+                &source,
+                (key.linear, key.code_bits),
+                self.cpuid.vendor(),
+                &mut self.native,
+            )?;
             Some((ops, generated))
         })?;
         let block = Rc::new(Block {

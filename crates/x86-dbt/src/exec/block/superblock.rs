@@ -8,11 +8,12 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::rc::Rc;
 
-use iced_x86::{Decoder, DecoderOptions, Instruction, OpKind};
+use iced_x86::{Instruction, OpKind};
 
 use super::{Block, OPS_MAX};
 use crate::codegen::unit::Mode;
 use crate::exec::Cpu;
+use crate::exec::decode::decoder;
 use crate::exec::op::Op;
 use crate::memory::pages::{PAGE, PAGE_MASK};
 
@@ -54,7 +55,7 @@ impl Block {
     /// Decodes instruction `op` again with `iced-x86`. The block must contain 64-bit code.
     pub(super) fn decode(&self, op: usize) -> Instruction {
         let (bytes, rip) = (&self.bytes()[self.bytes_before(op)..], self.address(op));
-        Decoder::with_ip(64, bytes, rip, DecoderOptions::NONE).decode()
+        decoder(bytes, rip, 64, self.ops.vendor).decode()
     }
 
     fn address(&self, op: usize) -> u64 {

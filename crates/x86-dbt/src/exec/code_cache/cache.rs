@@ -45,6 +45,8 @@ pub(crate) struct Translator {
     pub(crate) is_parallel: bool,
     /// The vCPU decodes VEX-encoded instructions.
     pub(crate) has_vex: bool,
+    /// The vCPU decodes branches as AMD does.
+    pub(crate) is_amd: bool,
     pub(crate) store: Option<TranslationStore>,
     /// Reusable buffer for reading records from the translation store.
     pub(crate) record: Vec<u8>,
@@ -92,6 +94,7 @@ impl Translator {
             has_unaligned_pages: false,
             is_parallel: ram.is_parallel(),
             has_vex: false,
+            is_amd: false,
             store: None,
             record: Vec::new(),
             loaded: None,

@@ -1,6 +1,6 @@
 //! Turns a block into the input of code generation.
 
-use iced_x86::{Decoder, DecoderOptions, Instruction, Mnemonic};
+use iced_x86::{Instruction, Mnemonic};
 
 use super::Translator;
 use crate::codegen::guest_code::{GuestCode, InstructionDetail};
@@ -9,6 +9,7 @@ use crate::codegen::unit::Mode;
 use crate::cpu::control::{CR0_EM, CR0_TS, CR4_OSFXSR};
 use crate::exec::Cpu;
 use crate::exec::block::Block;
+use crate::exec::decode::decoder;
 use crate::exec::op::falls_through;
 use crate::memory::layout::Bank;
 
@@ -88,7 +89,7 @@ fn decode(block: &Block, mode: Mode) -> Vec<Instruction> {
     let (mut instructions, mut at) = (Vec::with_capacity(block.ops.len()), 0);
     for part in block.parts() {
         let rip = block.rip().wrapping_add(block.start(part.start));
-        let mut decoder = Decoder::with_ip(mode.bits(), &bytes[at..], rip, DecoderOptions::NONE);
+        let mut decoder = decoder(&bytes[at..], rip, mode.bits(), block.ops.vendor);
         instructions.extend(part.map(|_| decoder.decode()));
         at += decoder.position();
     }

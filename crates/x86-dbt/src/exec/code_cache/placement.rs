@@ -34,6 +34,7 @@ impl Translator {
             mode,
             policy: self.policy(is_unshared),
             has_vex: self.has_vex,
+            is_amd: self.is_amd,
         }
     }
 

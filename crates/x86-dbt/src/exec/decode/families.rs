@@ -223,9 +223,9 @@ pub(super) fn is_far(code: Code) -> bool {
 
 pub(super) fn far_indirect<const CALL: bool>(code: Code) -> Handler {
     match code {
-        Code::Jmp_m1616 | Code::Call_m1616 => far::far_indirect::<u16, CALL>,
-        Code::Jmp_m1632 | Code::Call_m1632 => far::far_indirect::<u32, CALL>,
-        _ => far::far_indirect::<u64, CALL>,
+        Code::Jmp_m1616 | Code::Call_m1616 => far::far_indirect::<u16, u16, CALL>,
+        Code::Jmp_m1632 | Code::Call_m1632 => far::far_indirect::<u32, u32, CALL>,
+        _ => far::far_indirect::<u64, u64, CALL>,
     }
 }
 

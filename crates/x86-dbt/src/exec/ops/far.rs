@@ -4,7 +4,6 @@
 use super::selector::{is_null, null_stack, rpl, selector_error_code};
 use super::task::SwitchCause;
 use crate::alu::Width;
-use crate::cpu::cpuid::Vendor;
 use crate::cpu::exception::{GP0, Result, SS0, gp, np, ss, ts};
 use crate::cpu::segment::{
     BIG, CALL_GATE16, CALL_GATE32, CS, Descriptor, LONG, SS, Segment, TASK_GATE, TSS16_AVAILABLE,
@@ -538,16 +537,12 @@ pub(crate) fn far_direct<T: Width, const CALL: bool>(
     cpu.with_rollback(|cpu| cpu.far_transfer(p, selector, offset, T::BYTES as Size, CALL))
 }
 
-/// JMP and CALL m16:16, m16:32 and m16:64.
-pub(crate) fn far_indirect<T: Width, const CALL: bool>(
+/// JMP and CALL m16:16, m16:32 and m16:64. The offset is a `T`, and CALL pushes two `Word`s.
+pub(crate) fn far_indirect<T: Width, Word: Width, const CALL: bool>(
     cpu: &mut Cpu,
     p: &mut dyn Platform,
     op: &Op,
 ) -> Result {
-    if T::BYTES == 8 && cpu.cpuid.vendor() == Vendor::Amd {
-        // AMD ignores REX.W here (APM volume 3, CALL and JMP).
-        return far_indirect::<u32, CALL>(cpu, p, op);
-    }
     let at = cpu.offset(op);
     let offset: T = cpu.read(p, op.segment, at)?;
     let selector: u16 = cpu.read(
@@ -555,7 +550,9 @@ pub(crate) fn far_indirect<T: Width, const CALL: bool>(
         op.segment,
         at.wrapping_add(T::BYTES as u64) & op.address_mask(),
     )?;
-    cpu.with_rollback(|cpu| cpu.far_transfer(p, selector, offset.to_u64(), T::BYTES as Size, CALL))
+    cpu.with_rollback(|cpu| {
+        cpu.far_transfer(p, selector, offset.to_u64(), Word::BYTES as Size, CALL)
+    })
 }
 
 pub(crate) fn retf<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {

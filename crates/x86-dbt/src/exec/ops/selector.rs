@@ -3,7 +3,6 @@
 use super::operand::Source;
 use crate::alu::Width;
 use crate::cpu::Mode;
-use crate::cpu::cpuid::Vendor;
 use crate::cpu::exception::{Exception, GP0, Result, gp, np, ss};
 use crate::cpu::segment::{ACCESSED, CS, DS, Descriptor, ES, FS, GS, PRESENT, SS, Segment};
 use crate::exec::Cpu;
@@ -207,10 +206,6 @@ pub(crate) fn store_segment(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Res
 
 /// LES, LDS, LSS, LFS, LGS; the segment register is `op.r2`.
 pub(crate) fn load_far_pointer<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
-    if T::BYTES == 8 && cpu.cpuid.vendor() == Vendor::Amd {
-        // AMD ignores REX.W here (APM volume 3, LSS).
-        return load_far_pointer::<u32>(cpu, p, op);
-    }
     let offset = cpu.offset(op);
     let value: T = cpu.read(p, op.segment, offset)?;
     let selector: u16 = cpu.read(
