@@ -3,6 +3,7 @@
 mod adaptation;
 mod address_spaces;
 mod aliased_code;
+mod beside_code;
 mod boot;
 mod branches;
 mod checkpoints;

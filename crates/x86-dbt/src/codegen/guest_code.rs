@@ -23,6 +23,8 @@ pub(crate) struct GuestCode<'a> {
     /// Whether execution may continue after the last instruction.
     pub(crate) falls_through: bool,
     pub(crate) hooks: CodeHooks,
+    /// Stores get no pins, so that they can use write windows.
+    pub(crate) stores_beside_code: bool,
     /// Set if coverage mode is enabled only so that hooks see each block once. The edge counters
     /// are then unused and need no updates.
     pub(crate) omits_edge_counter: bool,

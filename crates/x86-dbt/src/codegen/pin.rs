@@ -111,6 +111,9 @@ impl Lowering<'_> {
     /// TLB. Each bank has separate pins for reads and writes, so a hit also proves that the access
     /// is permitted.
     pub(super) fn pin(&mut self, access: Access) -> Option<usize> {
+        if access.write && self.guest.stores_beside_code {
+            return None;
+        }
         let on_user_stack = access.base == Register::RSP && self.mode.bank() == Bank::User as u8;
         let slot = if let Some(pin) = self.per_cpu_pin().or_else(|| self.hot_pin()) {
             pin

@@ -35,6 +35,7 @@ fn lower(bytes: &[u8]) -> LoweredBlock {
         is_taken: true,
     });
     let guest = GuestCode {
+        stores_beside_code: false,
         linear: START,
         rip: START,
         instructions: instructions.clone(),

@@ -2,6 +2,7 @@
 //! its page, and is dropped when its bytes change.
 
 mod cache;
+mod data_gaps;
 mod external_writes;
 mod image;
 mod invalidate;
@@ -474,6 +475,7 @@ impl Cpu {
                 self.translator.detach(&mut self.tlb.frame, unit);
             }
         }
+        self.tlb.close_windows();
         self.copy_code(block);
         self.stop_if_sync_needed();
     }

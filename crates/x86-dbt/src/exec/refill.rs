@@ -11,7 +11,8 @@ use crate::memory::translations::Translation;
 #[repr(u64)]
 pub(crate) enum RefillResult {
     Failed = 0,
-    /// The translation is now in the first way of its TLB set, where translated code looks for it.
+    /// The translation is now in the first way of its TLB set, where translated code looks for it,
+    /// or in a write window.
     Filled = 1,
     /// The translation was stored in
     /// [`Header::one_shot_entry`](crate::memory::layout::Header::one_shot_entry) and is valid for
@@ -53,8 +54,8 @@ impl Cpu {
         };
         let gpa = cached.gpa();
         // Dirty logging and checkpoints must see the first write, so the interpreter executes it.
-        if kind == Kind::Write && (self.ram.is_tracked(gpa) || self.ram.needs_checkpoint_copy(gpa))
-        {
+        let is_unlogged = self.ram.is_tracked(gpa) && self.written.last() != Some(&gpa);
+        if kind == Kind::Write && (is_unlogged || self.ram.needs_checkpoint_copy(gpa)) {
             return RefillResult::Failed;
         }
         if self.observers.hooks.has_page(linear, kind) {
@@ -67,7 +68,8 @@ impl Cpu {
             };
         }
         self.fill(linear, kind, bank, cached);
-        match is_present(self) {
+        let fits_window = kind == Kind::Write && !reuses_entry;
+        match is_present(self) || fits_window && self.open_window(linear, gpa) {
             true => RefillResult::Filled,
             false => RefillResult::Failed,
         }

@@ -138,7 +138,9 @@ impl Cpu {
     /// Returns the number of MMIO accesses, code page writes and hooked accesses so far. All need
     /// the interpreter.
     fn trapped_accesses(&self) -> u64 {
-        self.stats.mmio + self.stats.traced_writes + self.observers.hooks.accesses
+        self.stats.mmio
+            + (self.stats.traced_writes - self.blocks.writes_beside_code)
+            + self.observers.hooks.accesses
     }
 
     /// Interprets instruction `at` of `block`, at RIP, and records whether it traps.
@@ -155,6 +157,7 @@ impl Cpu {
         let next = self.rip.wrapping_add(u64::from(op.len)) & self.derived.ip_mask;
         let code_base = self.derived.base[usize::from(CS)];
         let traps = self.trapped_accesses();
+        let beside_code = self.blocks.writes_beside_code;
         self.translator.stats.simulated += 1;
         self.begin_instruction(next);
         let faulted = match (op.handler)(self, p, op) {
@@ -174,6 +177,10 @@ impl Cpu {
         if !site.is_untranslated() && (trapped || block.is_trapping(at)) {
             self.translator
                 .adapt_to_traps(&mut self.tlb.frame, site.unit(), at, trapped);
+        }
+        if self.blocks.writes_beside_code != beside_code && !site.is_untranslated() {
+            self.translator
+                .adapt_to_store_beside_code(&mut self.tlb.frame, site.unit());
         }
         let (has_no_events, is_diverted) = match self.events {
             0 => (true, false),

@@ -6,7 +6,7 @@ use core::mem::offset_of;
 
 use crate::memory::layout::{
     Entry, Header, LAST_SET, LAST_SUBPAGE, SECOND_WAY, STACK_PINS, SUBPAGES, SUBPAGES_PER_BANK,
-    StackPin, SubpageEntry, table,
+    StackPin, SubpageEntry, WINDOWS, WINDOWS_PER_BANK, WriteWindow, table,
 };
 
 const READ: usize = offset_of!(Entry, read);
@@ -53,8 +53,16 @@ const fn subpage(tag: usize) -> usize {
     SUBPAGES + bank * SUBPAGES_PER_BANK * size_of::<SubpageEntry>() + (tag - table(bank))
 }
 
-/// Handles a miss in the first way of the TLB by trying the second way, then a [`SubpageEntry`],
-/// and then a refill.
+/// Returns the offset of a bank's first [`WriteWindow`] from its TLB entries, which contain the
+/// frame offset `tag`.
+const fn first_window(tag: usize) -> isize {
+    let bank = (tag - table(0)) / (table(1) - table(0));
+    let windows = WINDOWS + bank * WINDOWS_PER_BANK * size_of::<WriteWindow>();
+    windows.cast_signed() - table(bank).cast_signed()
+}
+
+/// Handles a miss in the first way of the TLB by trying the [`WriteWindow`]s, the second way, a
+/// [`SubpageEntry`], and then a refill.
 ///
 /// On entry and on return, S0 and S1 have the same meaning as after
 /// [`look_up_page`](crate::codegen::lower::Lowering::look_up_page). If the interpreter is needed,
@@ -62,14 +70,34 @@ const fn subpage(tag: usize) -> usize {
 #[unsafe(naked)]
 unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
     naked_asm!(
-        // POP to memory computes its address after incrementing RSP.
-        "pop qword ptr [rsp + {miss_return_address}]",
         // If the tag matched, the access crosses the page boundary: let the caller's check fail
         // again.
+        "22:",
         "cmp r14, 4095",
-        "jbe 3f",
-        // Undo the XOR to recover the address, then probe the second way.
-        "xor r14, [rsp + r15 + {tag}]",
+        "jbe 23f",
+        // Undo the XOR to recover the address. The return address adds 8 to all frame offsets.
+        "xor r14, [rsp + r15 + {tag} + 8]",
+        ".if {uses_windows}",
+        "mov r15, {first_window}",
+        "7:",
+        "sub r14, [rsp + r15 + {window_start} + 8]",
+        "cmp r14, [rsp + r15 + {window_length} + 8]",
+        "jae 8f",
+        "sub r14, [rsp + r15 + {window_length} + 8]",
+        "add r14, 4096",
+        "ret",
+        "8:",
+        "add r14, [rsp + r15 + {window_start} + 8]",
+        "cmp qword ptr [rsp + r15 + {window_length} + 8], 0",
+        "lea r15, [r15 + {window_bytes}]",
+        "jne 7b",
+        "mov r15, r14",
+        "shr r15, 7",
+        "and r15d, {last}",
+        ".endif",
+        // POP to memory computes its address after incrementing RSP.
+        "pop qword ptr [rsp + {miss_return_address}]",
+        // Probe the second way.
         "mov [rsp + {address}], r14",
         "add r15, {way}",
         "xor r14, [rsp + r15 + {tag}]",
@@ -109,8 +137,14 @@ unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
         "shr r15, 7",
         "and r15d, {last}",
         "xor r14, [rsp + r15 + {tag}]",
+        // The tag matches now, or else the newest window does.
+        ".if {uses_windows}",
+        "push qword ptr [rsp + {miss_return_address}]",
+        "jmp 22b",
+        ".endif",
         "3:",
         "push qword ptr [rsp + {miss_return_address}]",
+        "23:",
         "ret",
         "4:",
         "mov r14, -1",
@@ -123,6 +157,11 @@ unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
         address = const offset_of!(Header, missed_address),
         promote_after = const offset_of!(Header, promote_after),
         refill = const offset_of!(Header, refill),
+        uses_windows = const (ACCESS == WRITES) as u8,
+        first_window = const first_window(TAG),
+        window_start = const TAG - WRITE + offset_of!(WriteWindow, start),
+        window_length = const TAG - WRITE + offset_of!(WriteWindow, length),
+        window_bytes = const size_of::<WriteWindow>(),
         way = const SECOND_WAY,
         last = const LAST_SET,
         tag = const TAG,
@@ -188,5 +227,5 @@ const fn stack_pin(bank: usize) -> isize {
     STACK_PINS as isize + (bank * size_of::<StackPin>() + 8).cast_signed()
 }
 
-/// `pin_stack` recognizes subpage and one-shot entries by offsets that lie outside the TLB bank.
+/// `pin_stack` recognizes windows, subpage and one-shot entries by offsets outside the TLB bank.
 const _: () = assert!(SUBPAGES - table(1) > SECOND_WAY + LAST_SET as usize);

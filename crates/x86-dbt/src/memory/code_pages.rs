@@ -220,6 +220,15 @@ impl CodeHolder {
         self.pages.is_code_page(gpa)
     }
 
+    /// Returns whether no other holder has code from the page of `gpa`, or can get any during this
+    /// vCPU's run.
+    pub(crate) fn is_only_holder(&self, gpa: u64) -> bool {
+        self.parallel.is_none() && {
+            let shared = self.pages.shared();
+            shared.holders(gpa) | shared.remote == self.own_bit()
+        }
+    }
+
     /// Records that this vCPU has decoded code from page number `page`.
     pub(crate) fn add_code_page(&self, page: u64) {
         let mut guard = self.pages.shared();

@@ -7,6 +7,7 @@
 
 mod pins;
 mod shared;
+mod windows;
 
 use std::io;
 use std::sync::Arc;
@@ -47,6 +48,7 @@ pub(crate) struct Frame {
     insert_counts: [Option<u16>; JUMP_CACHE_COUNT / 2],
     /// Whether the TLB entries are backed by huge pages.
     has_huge_pages: bool,
+    has_windows: bool,
 }
 
 impl Frame {
@@ -81,6 +83,7 @@ impl Frame {
             populated_pages: [Default::default(); JUMP_CACHE_COUNT],
             insert_counts: [Some(0); JUMP_CACHE_COUNT / 2],
             has_huge_pages: false,
+            has_windows: false,
         };
         frame.select_view(0);
         frame
@@ -121,7 +124,8 @@ impl Frame {
         self.view = view;
         self.base = self.views[view].inner().wrapping_add(SIGNAL_STACK);
         self.header().base = self.base;
-        // All views share the stack pins, so the pins must be invalidated on each switch.
+        // All views share the stack pins and the write windows, so each switch invalidates them.
+        self.close_windows();
         self.unpin_stacks(|_| true);
     }
 

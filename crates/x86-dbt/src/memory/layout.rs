@@ -6,7 +6,7 @@
 //! guest value. A signal handler can therefore always use the space below the header as its stack.
 //!
 //! ```text
-//! guard | signal stack | header | fetch pages | return caches | edges | pins
+//! guard | signal stack | header | fetch pages | return caches | edges | windows | pins
 //!                      ^ RSP                  | TLB entries | subpages | jump caches | guard
 //! ```
 
@@ -52,8 +52,12 @@ pub(crate) const EDGES: usize = 1 << 16;
 /// Offset of the first edge counter from RSP.
 pub(crate) const EDGE_COUNTS: usize = RETURN_CACHES + MODE_COUNT * RETURN_CACHE_BYTES;
 
+/// Offset of the [`WindowTable`] from RSP.
+pub(crate) const WINDOWS: usize = EDGE_COUNTS + EDGES;
+pub(crate) const WINDOWS_PER_BANK: usize = 16;
+
 /// The end of the state that all views share, apart from the jump caches, as an offset from RSP.
-pub(crate) const STATE_END: usize = EDGE_COUNTS + EDGES;
+pub(crate) const STATE_END: usize = WINDOWS + size_of::<WindowTable>();
 
 /// Space for signal handlers, which may need an AVX-512 frame and more.
 pub(crate) const SIGNAL_STACK: usize = 256 << 10;
@@ -402,6 +406,29 @@ pub(crate) struct SubpageTable {
     /// Bitmap of the entries that may be in use.
     pub(crate) used: [u64; 4],
 }
+
+/// A range of writable data on a page with code.
+///
+/// Translated code uses it as the [`Entry`] of an unaligned page that ends where the range ends. Its
+/// check against crossing a page thus keeps an access of any size out of the code that follows.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct WriteWindow {
+    /// Linear address of the first byte.
+    pub(crate) start: u64,
+    /// Linear address of the unaligned page; `host` is its host address.
+    pub(crate) tag: u64,
+    pub(crate) host: u64,
+    pub(crate) length: u64,
+}
+
+const _: () = assert!(
+    core::mem::offset_of!(WriteWindow, tag) == core::mem::offset_of!(Entry, write)
+        && core::mem::offset_of!(WriteWindow, host) == core::mem::offset_of!(Entry, host)
+);
+
+/// The write windows of each bank, newest first. A length of 0 ends a list.
+pub(crate) type WindowTable = [[WriteWindow; WINDOWS_PER_BANK]; 4];
 
 /// Identifies a page with translated code. The ID is the index of the page's presence byte in the
 /// frame.

@@ -410,6 +410,12 @@ impl Tlb {
         }
     }
 
+    /// Removes the permission to write to the data on pages with code.
+    #[inline]
+    pub(crate) fn close_windows(&mut self) {
+        self.write_protect_count += u64::from(self.frame.close_windows());
+    }
+
     /// Removes the write permission from every entry.
     pub(crate) fn protect_all(&mut self) {
         self.write_protect_count += 1;

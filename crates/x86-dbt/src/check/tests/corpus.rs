@@ -264,6 +264,7 @@ impl Generator {
                 is_taken: self.rng.below(2) == 0,
             });
         let guest = GuestCode {
+            stores_beside_code: false,
             linear: rip,
             rip,
             details: details.collect(),

@@ -44,7 +44,7 @@ pub(super) struct MappedPageEntry {
 #[derive(Default)]
 pub(super) struct PageBlocks {
     /// Each block with its [`lines`] mask, so that a write need not dereference unaffected blocks.
-    blocks: Vec<(Rc<Block>, u64)>,
+    pub(super) blocks: Vec<(Rc<Block>, u64)>,
     /// Bitmap of the 64-byte lines that hold or held decoded code. It makes writes to other lines
     /// cheap, which matters because a booting kernel patches 100,000 sites next to code that has
     /// run.
@@ -112,6 +112,10 @@ pub(crate) struct BlockCache {
     pub(super) predecode_copies: FxHashMap<u64, Rc<[u8]>>,
     pub(super) epoch: Epoch,
     pub(super) outside_write_events: u64,
+    /// Number of slow writes that a [window](super::data_gaps) could have permitted.
+    pub(crate) writes_beside_code: u64,
+    /// The physical address of the latest write that dropped a block.
+    pub(super) overwritten: u64,
     /// The rest of the block in which the latest run ended.
     pub(super) rest: Option<BlockRemainder>,
     /// Blocks added since [`evict_cold`](Self::evict_cold).
@@ -138,6 +142,8 @@ impl BlockCache {
             predecode_copies: FxHashMap::default(),
             epoch: Epoch::default(),
             outside_write_events: 0,
+            writes_beside_code: 0,
+            overwritten: 0,
             rest: None,
             added_since_sweep: 0,
             sweeps: 0,

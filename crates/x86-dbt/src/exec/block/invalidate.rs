@@ -28,7 +28,13 @@ impl Cpu {
             if self.blocks.has_code(at) {
                 self.stats.traced_writes += 1;
                 self.blocks.holder.notify_written(at, part);
+                let before = self.stats.blocks_invalidated;
                 self.drop_code(at, part);
+                if self.stats.blocks_invalidated != before {
+                    self.blocks.overwritten = at;
+                } else if self.permits_windows(at) {
+                    self.blocks.writes_beside_code += 1;
+                }
             }
         }
         self.stop_if_sync_needed();
@@ -43,6 +49,8 @@ impl Cpu {
             self.translator.detach(&mut self.tlb.frame, unit);
         }
         if !removed.is_empty() {
+            // The gaps have grown, and a page without code can get a write tag again.
+            self.tlb.close_windows();
             // The running block may be among the dropped ones.
             self.events |= EVENT_BREAK;
         }
@@ -62,6 +70,7 @@ impl Cpu {
         // Another vCPU may have been created since shadow paging was enabled.
         self.assert_can_shadow(&self.ram);
         self.blocks.holder.begin_run();
+        self.tlb.close_windows();
         self.apply_pending_invalidations();
         if self.ram.is_compared_each_run {
             self.revalidate_pages();

@@ -38,6 +38,14 @@ impl Cpu {
         let page = (self.ram.page(key.gpa)).filter(|_| !self.are_all_blocks_observed())?;
         let mut bytes = [0; OPS_MAX * INSTRUCTION_MAX];
         let length = bytes.len().min(PAGE as usize - start);
+        // A variable after a branch would drop the longer block at each write.
+        let before_variable = self.blocks.overwritten.wrapping_sub(key.gpa) as usize;
+        let is_after_block = (block.len()..length).contains(&before_variable);
+        let length = if is_after_block {
+            before_variable
+        } else {
+            length
+        };
         let bytes = &mut bytes[..length];
         page.read(start as u64, bytes);
         let mut ops = std::mem::take(&mut self.blocks.scratch);

@@ -41,6 +41,7 @@ impl Native {
     /// Call this after [`enter`](Self::enter) and before reading the pages, and apply the
     /// [changes](Self::take_changes) before user code runs.
     pub fn watch_code_pages(&mut self, pages: &[u64]) {
+        self.0.tlb.close_windows();
         for gpa in pages.iter().map(|gpa| gpa & PAGE_MASK) {
             let page = gpa / PAGE;
             if self.0.blocks.watched.pages.insert(page) && !self.0.blocks.pages.contains_key(&page)

@@ -131,6 +131,9 @@ impl<'a> SuperblockBuilder<'a> {
         let superblock = self.first.with_end(self.ops.into(), &self.bytes);
         superblock.taken_branches.set(self.taken_branches);
         superblock.trapping.set(self.trapping);
+        if self.first.stores_beside_code() {
+            superblock.mark_stores_beside_code();
+        }
         Some(superblock)
     }
 }

@@ -181,6 +181,19 @@ impl Translator {
         self.detach(frame, unit);
     }
 
+    /// Records that `unit` needed the interpreter to write to data on a page with code. If that
+    /// happens often, its block is retranslated so that it can use write windows.
+    pub(crate) fn adapt_to_store_beside_code(&mut self, frame: &mut Frame, unit: UnitId) {
+        let entry = self.units.get_mut(unit.0 as usize);
+        if let Some(entry) = entry.filter(|entry| entry.has_write_pins && entry.is_current(unit)) {
+            entry.stores_beside_code += 1;
+            if entry.stores_beside_code == TRAP_STREAK_THRESHOLD {
+                entry.block.mark_stores_beside_code();
+                self.detach(frame, unit);
+            }
+        }
+    }
+
     /// Drops all translations.
     pub(crate) fn reset(&mut self, frame: &mut Frame) {
         for unit in std::mem::take(&mut self.units) {

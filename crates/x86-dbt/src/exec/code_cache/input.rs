@@ -73,6 +73,7 @@ impl Translator {
         GuestCode {
             linear: block.linear(),
             rip: block.rip(),
+            stores_beside_code: block.stores_beside_code(),
             details: details.collect(),
             falls_through: instructions.last().is_some_and(falls_through),
             omits_edge_counter: self.omits_edge_counters,

@@ -231,6 +231,8 @@ impl Translator {
             is_recent: true,
             wrong_targets: 0,
             trap_streaks: Vec::new(),
+            has_write_pins: !block.stores_beside_code(),
+            stores_beside_code: 0,
             is_relocatable: instance.is_relocatable,
             #[cfg(debug_assertions)]
             origin: Origin {

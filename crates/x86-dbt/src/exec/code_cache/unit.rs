@@ -30,6 +30,10 @@ pub(crate) struct Unit {
     /// The number of consecutive traps of each instruction. For an instruction that is already
     /// marked as trapping, this counts consecutive executions without a trap instead.
     pub(crate) trap_streaks: Vec<u8>,
+    /// Whether stores may use pins, which cannot hold a write window.
+    pub(crate) has_write_pins: bool,
+    /// Number of interpreted stores to data on a page with code.
+    pub(crate) stores_beside_code: u8,
     /// Whether the host code can be patched when its block moves to another linear address.
     pub(crate) is_relocatable: bool,
     #[cfg(debug_assertions)]

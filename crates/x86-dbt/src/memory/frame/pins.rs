@@ -92,8 +92,9 @@ impl Frame {
         }
     }
 
-    /// Invalidates the subpage entry for `page` in every bank.
+    /// Invalidates the subpage entry for `page` in every bank, and all write windows.
     pub(crate) fn invalidate_subpage(&mut self, page: u64) {
+        self.close_windows();
         for bank in &mut self.subpages().banks {
             bank[subpage_slot(page)].unwatched_lines = 0;
         }
@@ -156,8 +157,9 @@ impl Frame {
         subpages.used[bank] |= 1 << slot;
     }
 
-    /// Revokes translated code's access to all partly watched pages.
+    /// Revokes translated code's access to all partly watched pages and write windows.
     pub(crate) fn flush_subpages(&mut self) {
+        self.close_windows();
         let subpages = self.subpages();
         for (bank, used) in subpages.banks.iter_mut().zip(&mut subpages.used) {
             while *used != 0 {
