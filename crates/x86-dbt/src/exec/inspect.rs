@@ -13,8 +13,8 @@ use crate::exec::decode::decoder;
 use crate::memory::pages::{PAGE, split_by_page};
 
 impl Cpu {
-    /// Returns the length of the instruction at CS:RIP with its prefixes, or `None` if it is invalid
-    /// or cannot be read. Add it to RIP to skip a
+    /// Returns the length of the instruction at CS:RIP with its prefixes, or `None` if it is
+    /// invalid or cannot be read. Add it to RIP to skip a
     /// [caught system call](crate::debug::Debugger::catch_system_calls) that the host has served.
     #[must_use]
     pub fn instruction_length(&self) -> Option<u64> {

@@ -409,8 +409,8 @@ pub(crate) struct SubpageTable {
 
 /// A range of writable data on a page with code.
 ///
-/// Translated code uses it as the [`Entry`] of an unaligned page that ends where the range ends. Its
-/// check against crossing a page thus keeps an access of any size out of the code that follows.
+/// Translated code uses it as the [`Entry`] of an unaligned page that ends where the range ends.
+/// Its check against crossing a page thus keeps an access of any size out of the code that follows.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(crate) struct WriteWindow {

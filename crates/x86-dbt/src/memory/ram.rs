@@ -68,8 +68,8 @@ impl Ram {
     /// Pages that the guest writes are marked in the memory's dirty bitmap, if it has one, at the
     /// latest when [`Cpu::resume`](crate::Cpu::resume) returns.
     ///
-    /// You may write code through a clone of `memory` between runs. A vCPU compares its decoded code
-    /// with memory in each run, unless you [report your writes](Self::with_reported_writes).
+    /// You may write code through a clone of `memory` between runs. Each run compares the decoded
+    /// code with memory, unless you [report your writes](Self::with_reported_writes).
     ///
     /// # Errors
     ///

@@ -8,8 +8,8 @@ use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;
 
 impl Frame {
-    /// Lets translated code read and write the bytes at `offsets` of the linear `page`. Replaces the
-    /// bank's oldest window.
+    /// Lets translated code read and write the bytes at `offsets` of the linear `page`. Replaces
+    /// the bank's oldest window.
     pub(crate) fn open_window(
         &mut self,
         bank: Bank,
