@@ -1,7 +1,10 @@
 //! Tests stores to the data on a page with code.
 
+use std::cell::Cell;
+
 use iced_x86::code_asm::*;
 use x86_dbt::debug::{StopReason, WatchKind, WatchedAddress, Watchpoint};
+use x86_dbt::emulator::{Emulator, MemoryEvent, Mode, Protection};
 use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Isolated, Vendor};
 
 use crate::common::{CODE, Guest, assembled, dirty_pages};
@@ -156,4 +159,22 @@ fn another_processor_sees_the_store_to_its_code() {
         assert_eq!(other.resume(&mut Isolated, 10), ExitReason::Halt);
         assert_eq!(other.registers().gpr[0], round * 1000);
     }
+}
+
+#[test]
+fn a_memory_hook_sees_each_store() {
+    let stores = Cell::new(0);
+    let mut emulator = Emulator::new(Mode::Bits64).unwrap();
+    emulator.map(CODE, 0x1000, Protection::all()).unwrap();
+    // again: mov [rsi], edi; dec edi; jnz again; ret
+    emulator
+        .write(CODE, b"\x89\x3e\xff\xcf\x75\xfa\xc3")
+        .unwrap();
+    emulator.map_stack(1 << 16).unwrap();
+    emulator.call(CODE, &[500, START], 10_000).unwrap();
+    emulator.add_memory_hook(MemoryEvent::AfterWrite, START..=START, |_, _| {
+        stores.set(stores.get() + 1)
+    });
+    emulator.call(CODE, &[500, START], 10_000).unwrap();
+    assert_eq!(stores.get(), 500);
 }

@@ -2,7 +2,9 @@
 
 #![expect(unsafe_code, reason = "`fork` has no safe interface")]
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 
 use iced_x86::code_asm::*;
 use x86_dbt::emulator::{Emulator, Mode, Protection};
@@ -99,6 +101,29 @@ fn threads_and_their_children_run_at_once() {
         scope.spawn(work);
         work();
     });
+}
+
+#[test]
+fn a_hook_of_translated_code_forks() {
+    let (mut emulator, forked) = (emulator(), Rc::new(Cell::new(None)));
+    let (calls, child) = (Cell::new(0), Rc::clone(&forked));
+    emulator.add_address_hook(CODE, move |_| {
+        if calls.replace(calls.get() + 1) == 40 {
+            child.set(Some(fork()));
+        }
+    });
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        check(&mut emulator, &[0]);
+        check(
+            &mut emulator,
+            &[1 + u64::from(forked.get() == Some(0)), 1, 2],
+        );
+    }));
+    match forked.get().unwrap() {
+        0 => exit(result.is_ok()),
+        child => join(child),
+    }
+    result.unwrap();
 }
 
 /// A port that forks at its 100th read. It then reads as 1 in the parent, and as 2 in the child.

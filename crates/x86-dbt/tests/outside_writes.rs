@@ -3,6 +3,7 @@
 
 use crate::common::{CODE, Guest, assembled};
 use iced_x86::code_asm::*;
+use x86_dbt::emulator::{Emulator, Mode, Protection};
 use x86_dbt::{ExitReason, Ram, Segment, TableRegister};
 
 /// Address of the function `add rbx, n; ret`.
@@ -311,6 +312,28 @@ fn plain_ram_runs_the_code_that_was_loaded_between_runs() {
             guest.cpu.set_registers(&start);
             guest.run();
             assert_eq!(guest.gpr(0), pages * u64::from(value));
+        }
+    }
+}
+
+#[test]
+#[expect(unsafe_code, reason = "maps the host's memory")]
+fn an_emulator_runs_the_current_code_in_host_memory() {
+    for is_executable in [true, false] {
+        let page = vec![std::cell::Cell::new(0_u128); 256];
+        let mut emulator = Emulator::new(Mode::Bits64).unwrap();
+        let (memory, mut protection) = (page.as_ptr().cast_mut().cast(), Protection::READ);
+        protection.set(Protection::EXECUTE, is_executable);
+        // SAFETY: the 4,096 bytes are cells, and outlive the emulator.
+        unsafe { emulator.map_host_memory(0x1000, 0x1000, protection, memory) }.unwrap();
+        if !is_executable {
+            emulator.protect(0x1000, 0x1000, Protection::all()).unwrap();
+        }
+        emulator.map_stack(1 << 16).unwrap();
+        for value in (0..120_u64).map(|call| call / 40) {
+            // mov eax, value; ret
+            page[0].set((0xc3 << 40 | value << 8 | 0xb8).into());
+            assert_eq!(emulator.call(0x1000, &[], 10).unwrap(), value);
         }
     }
 }

@@ -49,11 +49,21 @@ impl Guest {
         // SAFETY: the alignment was checked, and pages are only accessed while they are mapped.
         let host = unsafe { HostPage::new(memory) };
         self.map_memory(address, size, protection, Some(host))?;
+        self.detect_host_writes(protection);
         if !memory.addr().is_multiple_of(32) && !self.cpu.translator.has_unaligned_pages {
             self.cpu.translator.has_unaligned_pages = true;
             self.cpu.flush_code();
         }
         Ok(())
+    }
+
+    /// Starts to compare code with memory, if pages with `protection` may hold code that the host
+    /// changes directly.
+    fn detect_host_writes(&mut self, protection: Protection) {
+        if protection.contains(Protection::EXECUTE) && self.space().host_extents().next().is_some()
+        {
+            self.cpu.detect_outside_writes();
+        }
     }
 
     fn map_memory(
@@ -121,6 +131,7 @@ impl Guest {
             return Err(Error::Unmapped(page * PAGE));
         }
         self.space_mut().protect(pages, protection);
+        self.detect_host_writes(protection);
         self.cpu.flush_tlb_range(address..=address + (size - 1));
         Ok(())
     }

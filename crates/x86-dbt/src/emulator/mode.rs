@@ -111,7 +111,8 @@ pub(super) fn new_cpu(mode: Mode, size: u64) -> io::Result<Cpu> {
     ram.regions().avoid_huge_pages();
     let baseline = || Cpuid::new(Vendor::Amd, Features::ALL, 0);
     let cpuid = baseline().with_x86_64_v3().unwrap_or_else(|_| baseline());
-    let mut cpu = Cpu::new(cpuid.with_rdrand(RandomSource::Seeded(0)), ram)?;
+    let cpuid = cpuid.with_rdrand(RandomSource::Seeded(0));
+    let mut cpu = Cpu::with_private_frame(cpuid, ram.with_reported_writes())?;
 
     let frames = RAM_START / PAGE..(RAM_START + size) / PAGE;
     let space = AddressSpace::new(frames, mode.allocation_end() / PAGE);
