@@ -173,7 +173,7 @@ fn a_memory_hook_sees_each_store() {
     emulator.map_stack(1 << 16).unwrap();
     emulator.call(CODE, &[500, START], 10_000).unwrap();
     emulator.add_memory_hook(MemoryEvent::AfterWrite, START..=START, |_, _| {
-        stores.set(stores.get() + 1)
+        stores.set(stores.get() + 1);
     });
     emulator.call(CODE, &[500, START], 10_000).unwrap();
     assert_eq!(stores.get(), 500);
