@@ -1,6 +1,7 @@
-//! Tests of `Emulator`, which runs user-mode functions.
+//! Tests of `Emulator`.
 
 mod calls;
+mod context;
 #[path = "../examples/fuzz_function/elf.rs"]
 mod elf;
 #[path = "../examples/fuzz_function/fuzzer.rs"]
@@ -8,6 +9,7 @@ mod fuzzer;
 mod hooks;
 mod memory;
 mod random;
+mod system;
 
 use iced_x86::code_asm::{CodeAssembler, IcedError};
 use x86_dbt::emulator::MemoryEvent::{AfterRead, AfterWrite};

@@ -121,6 +121,9 @@ fn trace(
             emulator.add_address_hook(address, |guest| log(registers(guest)));
         }
     }
+    if hooks & 16 != 0 {
+        emulator.add_instruction_hook(.., |guest, at| log(format!("{at:x?} {}", registers(guest))));
+    }
     emulator.prepare_call(CODE, &[]).unwrap();
     loop {
         if random().is_some_and(|value| value % 4 == 0) {
@@ -145,7 +148,7 @@ fn trace(
 
 #[test]
 fn hooks_do_not_depend_on_translation_limits_stops_or_snapshots() {
-    for seed in 0..test_support::sized(16, 96) {
+    for seed in 0..test_support::sized(32, 96) {
         for mode in MODES {
             let code = program(mode, seed);
             let expected = trace(mode, &code, seed, None, None);
