@@ -91,7 +91,9 @@ step_unicorn() {
   local prefix=${CARGO_TARGET_DIR:-target}/unicorn
   install_programs gcc pkg-config:pkgconf i686-w64-mingw32-gcc:gcc-mingw-w64-i686-win32 \
     x86_64-w64-mingw32-gcc:gcc-mingw-w64-x86-64-win32
-  [ -e /usr/include/asm ] || install_packages gcc-multilib
+  # The package gcc-multilib would remove the cross compiler of the shard `aarch64`.
+  cc -m32 -print-libgcc-file-name | grep -q /32/ ||
+    install_packages "gcc-$(gcc -dumpversion)-multilib"
   install_python_packages qiling==1.4.6 speakeasy-emulator==2.0.0b9 unicorn==2.1.4
   local PATH=$python_environment/bin:$PATH
   PROFILE=dev crates/x86-dbt-unicorn/install.sh "$prefix"

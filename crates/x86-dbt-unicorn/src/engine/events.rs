@@ -47,7 +47,7 @@ impl Active<'_, '_> {
             SystemCall::Sysenter => Event::Sysenter,
             _ => Event::Syscall,
         };
-        // Unicorn shows RIP at the instruction, and adds its size to whatever the hooks leave.
+        // Unicorn shows RIP at the instruction, and adds its size afterwards, even after a jump.
         self.set_rip(self.rip().wrapping_sub(instruction.size as u64));
         for hook in self.engine.hooks(event, Some(instruction.address)) {
             // SAFETY: this is a hook for SYSCALL or SYSENTER.

@@ -58,7 +58,7 @@ pub unsafe extern "C" fn uc_mem_map_ptr(
     })
 }
 
-/// Maps a device. An access without a callback is a protection fault.
+/// Maps a device. It is readable or writable if it has that callback.
 #[unsafe(no_mangle)]
 pub extern "C" fn uc_mmio_map(
     uc: Handle,

@@ -71,3 +71,17 @@ fn allocate<T>(items: Vec<T>) -> Result<*mut T> {
     }
     Ok(memory)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registers::Width;
+
+    #[test]
+    fn a_panic_becomes_an_error_and_disables_the_engine() {
+        // SAFETY: the engine is never closed.
+        let uc = unsafe { Engine::open(Width::Bits64).unwrap().as_ref() };
+        assert_eq!(enter(uc, |_| panic!("a bug")), Status::Resource);
+        assert_eq!(enter(uc, |_| Ok(())), Status::Handle);
+    }
+}

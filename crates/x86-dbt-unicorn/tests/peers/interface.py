@@ -41,6 +41,12 @@ def call_function(uc: Uc) -> None:
     uc.emu_start(FUNCTION, FUNCTION + 3)
 
 
+def call_and_restore(uc: Uc) -> None:
+    context = uc.context_save()
+    call_function(uc)
+    uc.context_restore(context)
+
+
 def hook(kind: int, action: Action = nothing, first: int = 1, last: int = 0, of: int = 0) -> Action:
     def callback(uc: Uc, *arguments: int) -> object:
         print(f"  hook {kind} at {uc.reg_read(x.UC_X86_REG_EIP):x}:", *map(hex, arguments[:-1]))
@@ -79,6 +85,16 @@ def code_hooks() -> None:
     run("skip", "", trace, hook(u.UC_HOOK_CODE, jump(CODE + 4), *second))
     run("jump to itself", "", hook(u.UC_HOOK_CODE, jump(CODE)), count=3)
     run("nested run", "", trace, hook(u.UC_HOOK_CODE, call_function, *second))
+    run("preserved context", "", hook(u.UC_HOOK_CODE, call_and_restore, *second))
+    run("preserved context", "cd80", hook(u.UC_HOOK_INTR, call_and_restore))
+    inner_stop = hook(u.UC_HOOK_CODE, stop, FUNCTION, FUNCTION)
+    run("nested stop", "", hook(u.UC_HOOK_CODE, call_and_restore, *second), inner_stop)
+    run("nested stop", "cd80", hook(u.UC_HOOK_INTR, call_and_restore), inner_stop)
+    run("block hook stops", "eb00", hook(u.UC_HOOK_BLOCK, stop, *second), trace)
+    run("block hook jumps", "eb00", hook(u.UC_HOOK_BLOCK, jump(CODE + 4), *second), trace)
+    set_carry = hook(u.UC_HOOK_CODE, lambda uc: uc.reg_write(x.UC_X86_REG_EFLAGS, 3), *second)
+    run("changed flags", "b128 11c0 e2fc", set_carry)
+    run("count with interrupts", "cd80 cc 0f05", hook(u.UC_HOOK_INTR), count=4)
     run("exits", "", lambda uc: uc.ctl_exits_enabled(True), lambda uc: uc.ctl_set_exits([CODE + 2]))
 
 

@@ -1,0 +1,102 @@
+//! What callbacks see, and what they can change.
+
+use std::cell::{Cell, RefCell};
+
+use x86_dbt_unicorn::*;
+
+use crate::common::*;
+
+const HOOK_INSTRUCTION: u32 = 2;
+const HOOK_FAULTS: u32 = 0x3f0;
+const HOOK_ACCESSES: u32 = 0xc00;
+
+#[test]
+fn a_code_hook_changes_translated_code_until_it_removes_itself() {
+    let uc = Uc::new(b"\xb1\xc8\x01\xd8\xe2\xfc"); // mov cl, 200; again: add eax, ebx; loop again
+    let handle = Cell::new(0);
+    let hook = |address, size| {
+        assert_eq!((uc.get(RIP), size), (address, 2));
+        uc.set(RBX, uc.get(RBX) + u64::from(address == CODE + 2));
+        if uc.get(RBX) == 100 {
+            ok(uc_hook_del(uc.handle(), handle.get()));
+        }
+    };
+    handle.set(uc.hook_code(HOOK_CODE, 0, &hook));
+    ok(uc.run());
+    assert_eq!(uc.get(RAX), 5050 + 100 * 100);
+}
+
+#[test]
+fn writing_rip_jumps_even_to_the_same_instruction() {
+    let (uc, trace) = (Uc::new(INCREMENTS), RefCell::new(Vec::new()));
+    let hook = |address, _| {
+        trace.borrow_mut().push(address - CODE);
+        if trace.borrow().len() < 3 {
+            uc.set(RIP, CODE + 4);
+        }
+    };
+    uc.hook_code(HOOK_CODE, 0, &hook);
+    ok(uc.run());
+    assert_eq!((trace.take(), uc.get(RAX)), (vec![0, 4, 4], 1));
+}
+
+#[test]
+fn hooks_replace_syscall_cpuid_and_rdtsc() {
+    for (code, number) in [
+        (&b"\x0f\x05"[..], 699),
+        (b"\x0f\xa2", 113),
+        (b"\x0f\x31", 608),
+        (b"\x0f\x01\xf9", 609),
+    ] {
+        let uc = Uc::new(code);
+        let hook = || {
+            uc.set(RAX, uc.get(RIP));
+            true
+        };
+        uc.hook_instruction(HOOK_INSTRUCTION, number, &hook);
+        ok(uc.run());
+        assert_eq!(uc.get(RAX), CODE, "{code:x?}");
+    }
+}
+
+#[test]
+fn a_wide_store_is_reported_in_parts_after_its_fault() {
+    let uc = Uc::new(b"\x0f\x11\x03"); // movups [rbx], xmm0
+    let events = RefCell::new(Vec::new());
+    let hook = |kind, address, size, value| {
+        events
+            .borrow_mut()
+            .push((kind, address - UNMAPPED, size, value));
+        uc_mem_map(uc.handle(), UNMAPPED, 0x1000, 3) == Status::Ok
+    };
+    uc.hook_memory(HOOK_FAULTS | HOOK_ACCESSES, 0, &hook);
+    uc.set(RBX, UNMAPPED);
+    ok(uc.set_wide(YMM0, &[5, 6, 7, 8]));
+    ok(uc.run());
+    assert_eq!(events.take(), [(20, 0, 8, 0), (17, 0, 8, 5), (17, 8, 8, 6)]);
+}
+
+#[test]
+fn an_accepted_protection_fault_applies_to_one_instruction() {
+    let uc = Uc::new(b"\x89\x1b\x8b\x03\xff\xe3"); // mov [rbx], ebx; mov eax, [rbx]; jmp rbx
+    uc.write(DATA, b"\x90\xf4"); // nop; hlt
+    ok(uc_mem_protect(uc.handle(), DATA, 0x1000, 0));
+    let kinds = RefCell::new(Vec::new());
+    let hook = |kind, _, _, _| {
+        kinds.borrow_mut().push(kind);
+        true
+    };
+    let handle = uc.hook_memory(HOOK_FAULTS, 0, &hook);
+    assert_eq!(uc.run(), Status::Map);
+    uc.set(RBX, DATA);
+    ok(uc.run());
+    assert_eq!(
+        (kinds.take(), uc.get(RAX)),
+        (vec![20, 22, 23, 24, 24], 0xf490)
+    );
+    ok(uc_hook_del(uc.handle(), handle));
+    assert_eq!(
+        uc_emu_start(uc.handle(), DATA, 0, 0, 0),
+        Status::FetchProtected
+    );
+}
