@@ -113,6 +113,8 @@ TABLES = {
     "vtd": Table("vtd", 4, "ns", ["vm-memory"]),
     "microbenchmarks": Table("microbenchmarks", 10, "ns", ["QEMU TCG"], ["host"]),
     "functions": Table("functions", 12, "µs", ["Unicorn"]),
+    "unicorn": Table("unicorn", 5, "ns", ["Unicorn"]),
+    "qiling": Table("qiling", 2, "s", ["Unicorn"]),
     "raft-log": Table("raft-log", 5, "ns", ["raft-rs"], ours="raft-log"),
     "raft-node": Table("raft-node", 2, "µs", ["openraft", "openraft-pipelined"], ours="raft-node"),
     "csv": Table("csv", 3, "s", ["polars", "duckdb"], ours="rdd"),

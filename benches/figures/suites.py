@@ -108,6 +108,14 @@ def bench_suite(feature: str, name: str, arguments: str, parse: Parser) -> Suite
     return Suite([f"{bench} --no-run"], f"{bench} -- {arguments}", parse)
 
 
+def unicorn_suite(name: str) -> Suite:
+    return Suite(
+        [f"crates/x86-dbt-unicorn/install.sh {WORK}/unicorn"],
+        f"{PYTHON} -B benches/peers/unicorn_library/run.py {WORK}/unicorn {name}",
+        columns("(.+): ours #, Unicorn #", "ours", "Unicorn"),
+    )
+
+
 WORK = "target/figures"
 PYTHON = shlex.quote(sys.executable)
 # The wheels of Spark and Flink contain their jars, and Spark's the Scala compiler.
@@ -138,6 +146,8 @@ SUITES = {
     "functions": peer_suite(
         "functions_vs_unicorn", columns(r"(\w+ \S+) # # \S+$", "ours", "Unicorn")
     ),
+    "unicorn": unicorn_suite("loops"),
+    "qiling": unicorn_suite("qiling"),
     "raft-log": peer_suite("raft_in_memory", parse_raft_log),
     "raft-node": Suite(
         [f"cargo build {RAFT_DURABLE}"],
