@@ -42,7 +42,7 @@ Description: Unicorn's interface for x86, on x86-dbt
 Version: 2.1.4
 Cflags: $cflags
 Libs: -L"\${libdir}" -lunicorn
-Libs.private: -Wl,--gc-sections -lpthread -lm -ldl
+Libs.private: -lpthread -lm -ldl
 EOF
 
 printf 'for Python: export LIBUNICORN_PATH=%q\n' "$prefix/lib"

@@ -14,10 +14,10 @@ static const struct {
     const char *name;
     uint64_t iterations, variable, first_hooked, last_hooked;
 } CASES[] = {
-    {"no hook", 10000000, DATA},
+    {"no hook", 40000000, DATA},
     {"instruction hook", 5000000, DATA, 1, 0},
     {"address hook", 10000000, DATA, CODE + 3, CODE + 3},
-    {"store beside code", 10000000, BESIDE_CODE},
+    {"store beside code", 40000000, BESIDE_CODE},
     {"self-modifying code", 50000, CODE + 6},
 };
 
@@ -40,6 +40,8 @@ int main(int argc, char **argv) {
     uc_hook hook;
     uint64_t calls = 0, rax;
     assert(!uc_open(UC_ARCH_X86, UC_MODE_64, &uc));
+    // This is Unicorn's fastest setting. With its default, each store takes a slow path.
+    assert(!uc_ctl_tlb_mode(uc, UC_TLB_VIRTUAL));
     assert(!uc_mem_map(uc, CODE, 0x2000, UC_PROT_ALL));
     assert(!uc_mem_write(uc, CODE, code, sizeof code));
     assert(!uc_reg_write(uc, UC_X86_REG_RDI, &CASES[i].iterations));

@@ -100,3 +100,14 @@ fn an_accepted_protection_fault_applies_to_one_instruction() {
         Status::FetchProtected
     );
 }
+
+#[test]
+fn a_store_succeeds_after_its_hook_has_unprotected_the_page() {
+    let uc = Uc::new(b"\x89\x1b"); // mov [rbx], ebx
+    ok(uc_mem_protect(uc.handle(), DATA, 0x1000, 1));
+    let hook = |_, address, _, _| uc_mem_protect(uc.handle(), address, 0x1000, 3) == Status::Ok;
+    uc.hook_memory(HOOK_FAULTS, 0, &hook);
+    uc.set(RBX, DATA);
+    ok(uc.run());
+    assert_eq!(uc.read(DATA), DATA);
+}

@@ -38,6 +38,15 @@ fn count_and_timeout_end_a_loop() {
 }
 
 #[test]
+fn a_single_step_reports_an_unmapped_target() {
+    let uc = Uc::new(b"\xff\xe3"); // jmp rbx
+    uc.set(RBX, UNMAPPED);
+    let step = |until| uc_emu_start(uc.handle(), CODE, until, 0, 1);
+    assert_eq!(step(0), Status::FetchUnmapped);
+    ok(step(UNMAPPED));
+}
+
+#[test]
 fn exits_replace_the_end_address() {
     let (uc, exits) = (Uc::new(INCREMENTS), [CODE + 4, CODE + 4, UNMAPPED]);
     let (use_exits, set_exits) = (4, 6);

@@ -2,11 +2,11 @@
 
 use x86_dbt::emulator::Register::{Rax, Rbx, Rcx, Rdx};
 use x86_dbt::emulator::{
-    AccessKind, Action, CpuidQuery, DeviceAccess, Instruction, MemoryFault, PAGE_SIZE, Protection,
-    SystemCall, TscRead,
+    AccessKind, Action, CpuidQuery, DeviceAccess, Instruction, PAGE_SIZE, Protection, SystemCall,
+    TscRead,
 };
 
-use super::hooks::{Event, access_type, fault_type};
+use super::hooks::{Event, access_type};
 use super::{Active, Engine, UNHANDLED, UserData};
 
 // Results that are `bool` in C are bytes here, because callers also pass `void` functions.
@@ -81,17 +81,14 @@ impl Active<'_, '_> {
             })
     }
 
-    /// Returns whether a hook handled the fault.
-    pub(super) fn on_fault(&mut self, fault: MemoryFault) -> bool {
-        let code = fault_type(fault.kind, fault.is_mapped);
-        let (size, value) = (fault.size.clamp(1, 8) as u32, fault.value.unwrap_or(0));
-        self.engine
-            .hooks(Event::Fault(code), Some(fault.address))
-            .any(|hook| {
-                // SAFETY: this is a fault hook.
-                let function: FaultCallback = unsafe { hook.function() };
-                self.call(|uc| function(uc, code, fault.address, size, value, hook.data)) != 0
-            })
+    /// Returns whether a hook handled the fault. `code` is its `uc_mem_type`.
+    pub(super) fn on_fault(&mut self, code: u32, address: u64, size: u32, value: u64) -> bool {
+        let mut hooks = self.engine.hooks(Event::Fault(code), Some(address));
+        hooks.any(|hook| {
+            // SAFETY: this is a fault hook.
+            let function: FaultCallback = unsafe { hook.function() };
+            self.call(|uc| function(uc, code, address, size, value, hook.data)) != 0
+        })
     }
 
     fn on_cpuid(&mut self, query: &mut CpuidQuery) -> Action {

@@ -4,6 +4,7 @@ use iced_x86::{Decoder, DecoderOptions, InstructionInfoFactory, OpAccess};
 use x86_dbt::State;
 use x86_dbt::emulator::{AccessKind, MemoryFault, PAGE_SIZE, Protection};
 
+use super::hooks::fault_type;
 use super::{Active, permission};
 use crate::status::{Result, Status, require};
 
@@ -31,7 +32,9 @@ impl Active<'_, '_> {
             fault.kind = AccessKind::Read;
         }
         let error = Status::of_access(fault.kind, fault.is_mapped);
-        require(self.on_fault(fault), error)?;
+        let code = fault_type(fault.kind, fault.is_mapped);
+        let (size, value) = (fault.size.min(8) as u32, fault.value.unwrap_or(0));
+        require(self.on_fault(code, fault.address, size, value), error)?;
         let (_, region) = self.region(fault.address).ok_or(Status::Map)?;
         if !fault.is_mapped || self.rip() != rip {
             return Ok(());
@@ -57,9 +60,37 @@ impl Active<'_, '_> {
         Ok(self.emulator.protect(page, PAGE_SIZE, protection)?)
     }
 
-    fn is_read_modify_write(&self) -> bool {
+    /// Unicorn fetches an instruction before it checks the count. So a single step to a bad address
+    /// reports the fault at once, unless the run would end there anyway.
+    pub(super) fn check_next_fetch(&mut self, until: Option<u64>) -> Result {
+        let (linear, kind) = (self.next_instruction().0, AccessKind::Fetch);
+        if until == Some(linear) || self.engine.settings.is_exit(linear) {
+            return Ok(());
+        }
+        let Some(address) = self.translate(linear, kind) else {
+            return Ok(());
+        };
+        let is_mapped = match self.region(address) {
+            Some((_, region)) if region.protection.contains(Protection::EXECUTE) => return Ok(()),
+            region => region.is_some(),
+        };
+        let is_handled = self.on_fault(fault_type(kind, is_mapped), address, 1, 0);
+        require(is_handled, Status::of_access(kind, is_mapped))?;
+        require(self.region(address).is_some(), Status::Map)
+    }
+
+    /// Returns the linear address of the instruction at RIP, and its mode in bits.
+    fn next_instruction(&self) -> (u64, u32) {
         let code = self.emulator.state().segments[State::CS];
-        let start = code.base.wrapping_add(self.rip());
+        // The descriptor's bits L and D.
+        match [16, 64, 32, 32][usize::from(code.attributes >> 13 & 3)] {
+            64 => (self.rip(), 64),
+            bits => (code.base.wrapping_add(self.rip()) & 0xffff_ffff, bits),
+        }
+    }
+
+    fn is_read_modify_write(&self) -> bool {
+        let (start, bits) = self.next_instruction();
         let byte = |offset| {
             let (linear, mut byte) = (start.wrapping_add(offset), [0]);
             let address = self
@@ -72,8 +103,6 @@ impl Active<'_, '_> {
                 .map(|()| byte[0])
         };
         let bytes: Vec<u8> = (0..15).map_while(byte).collect();
-        // The descriptor's bits L and D.
-        let bits = [16, 64, 32, 32][usize::from(code.attributes >> 13 & 3)];
         let instruction = Decoder::new(bits, &bytes, DecoderOptions::AMD).decode();
         let mut factory = InstructionInfoFactory::new();
         let mut accesses = factory.info(&instruction).used_memory().iter();

@@ -85,7 +85,7 @@ pub(crate) struct Active<'a, 'h> {
 
 impl Engine {
     pub(crate) fn open(width: Width) -> Result<*mut Self> {
-        let mut emulator = Box::new(Emulator::new(match width {
+        let mut emulator = Box::new(new_emulator(match width {
             Width::Bits16 => Mode::Real,
             Width::Bits32 => Mode::Kernel32,
             Width::Bits64 => Mode::Kernel64,
@@ -229,6 +229,14 @@ impl Active<'_, '_> {
     fn set_rip(&mut self, rip: u64) {
         self.emulator.set_register(Register::Rip, rip);
     }
+}
+
+/// An emulator reserves address space for its memory limit. Valgrind and `ulimit -v`, which fuzzers
+/// set, allow less than the default.
+fn new_emulator(mode: Mode) -> Result<Emulator<'static>> {
+    let mut limits = (26..=36).rev().map(|exponent| 1 << exponent);
+    let emulator = limits.find_map(|limit| Emulator::with_memory_limit(mode, limit).ok());
+    emulator.ok_or(Status::NoMemory)
 }
 
 fn open_store() -> Result<Option<TranslationStore>> {

@@ -69,7 +69,9 @@ impl Active<'_, '_> {
         while run.remaining != 0 {
             match self.resume(run) {
                 Exit::Reached | Exit::Halted => break,
-                Exit::InstructionLimit if run.waivers.is_empty() => break,
+                Exit::InstructionLimit if run.waivers.is_empty() => {
+                    return self.check_next_fetch(run.until);
+                }
                 Exit::InstructionLimit => self.end_waivers(&mut run.waivers)?,
                 Exit::Timeout => {
                     self.engine.has_timed_out.set(true);

@@ -45,6 +45,11 @@ impl Settings {
         self.exits.borrow().is_some()
     }
 
+    pub(super) fn is_exit(&self, address: u64) -> bool {
+        let exits = self.exits.borrow();
+        exits.as_ref().is_some_and(|it| it.contains_key(&address))
+    }
+
     pub(super) fn has_virtual_tlb(&self) -> bool {
         self.translation_hook.get().is_some()
     }

@@ -25,7 +25,8 @@ compare_c() {
   pkg-config --cflags --libs unicorn | xargs cc -Wall -Werror -o "$work/shared" linked.c
   pkg-config --static --cflags --libs unicorn | xargs cc -static -o "$work/static" linked.c
   compare "$work/shared"
-  "$work/static" | diff -u "$work/unicorn.txt" -
+  # Fuzzers limit the address space.
+  (ulimit -v $((4 << 20)) && "$work/static") | diff -u "$work/unicorn.txt" -
   diff -u <(exports "$theirs") <(exports "$ours")
 }
 

@@ -144,10 +144,9 @@ def memory_hooks() -> None:
     for address in READ_ONLY, NO_ACCESS, UNMAPPED:
         for code in LOAD, STORE, JUMP, "f30f1103":  # movss [rbx], xmm0
             run(f"fault {code} {address:x}", code, hook(faults), rbx=address)
+        run(f"step to {address:x}", JUMP, hook(faults), rbx=address, count=1)
         for code in LOAD, STORE:
             run(f"accepted fault {code} {address:x}", code, hook(faults, accept), rbx=address)
-    unprotect = hook(faults, lambda uc: uc.mem_protect(NO_ACCESS, 0x1000) or True)
-    run("unprotected on demand", LOAD, unprotect, rbx=NO_ACCESS)
     for address in UNMAPPED, DEVICE:
         run(f"TLB {address:x}", LOAD, redirect, rbx=address)
 
