@@ -26,6 +26,7 @@ WITHOUT_EDGE_RULE = {
     "test-support",
     "unikernel",
     "workspace-hack",
+    "x86-dbt-unicorn",
 }
 # These files and tests need features that the shards `kafka`, `parquet` and `s3` enable.
 TESTED_BY_SHARDS = {

@@ -1,4 +1,4 @@
-"""Runs the same programs on x86-dbt-unicorn and on Unicorn in turns, and prints median CPU times."""
+"""Runs programs on x86-dbt-unicorn and on Unicorn in turns, and prints median CPU times."""
 
 import argparse
 import os

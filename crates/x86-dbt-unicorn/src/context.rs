@@ -5,7 +5,7 @@ use x86_dbt::native::FxState;
 use x86_dbt::{Msr, State};
 use zerocopy::IntoBytes;
 
-use crate::registers::{RegisterFile, Width};
+use crate::registers::{RegisterFile, StackWrites, Width};
 use crate::status::{Result, Status, require};
 
 /// Identifies the layout of [`Saved::fields`].
@@ -35,6 +35,7 @@ pub(crate) struct Saved {
     /// Its image of the FPU is only current in [`fields`](Self::fields).
     state: State,
     fpu: FxState,
+    stack_writes: StackWrites,
 }
 
 impl Saved {
@@ -43,6 +44,7 @@ impl Saved {
             width,
             state: guest.state(),
             fpu: guest.fpu().clone(),
+            stack_writes: StackWrites::default(),
         }
     }
 
@@ -73,6 +75,7 @@ impl Saved {
             // SAFETY: `State` consists of integers and a `bool`, and its fields are all public.
             state: unsafe { std::mem::zeroed() },
             fpu: FxState::default(),
+            stack_writes: StackWrites::default(),
         };
         let mut offset = 0;
         saved.fields(|field| {
@@ -176,8 +179,11 @@ impl RegisterFile for Saved {
         &self.fpu
     }
 
-    fn fpu_mut(&mut self) -> &mut FxState {
-        &mut self.fpu
+    fn change_fpu(
+        &mut self,
+        change: impl FnOnce(&mut FxState, &mut StackWrites) -> Result,
+    ) -> Result {
+        change(&mut self.fpu, &mut self.stack_writes)
     }
 
     fn state(&self) -> State {

@@ -59,9 +59,9 @@ macro_rules! hook {
                 hook($($argument),*)
             }
             let (call, data) = (call::<F> as *mut c_void, ptr::from_ref(hook).cast_mut().cast());
-            let number = MaybeUninit::new(instruction);
+            let (uc, number) = (self.handle(), MaybeUninit::new(instruction));
             // SAFETY: each test chooses the method for its hook type, and keeps the closure.
-            output(|out| unsafe { uc_hook_add(self.handle(), out, types, call, data, 1, 0, number) })
+            output(|out| unsafe { uc_hook_add(uc, out, types, call, data, 1, 0, number) })
         }
     };
 }

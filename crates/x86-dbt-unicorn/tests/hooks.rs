@@ -111,3 +111,22 @@ fn a_store_succeeds_after_its_hook_has_unprotected_the_page() {
     ok(uc.run());
     assert_eq!(uc.read(DATA), DATA);
 }
+
+#[test]
+fn each_protected_access_is_reported() {
+    // inc byte [rbx]; mov edi, ebx; mov cl, 2; rep stosb
+    let uc = Uc::new(b"\xfe\x03\x89\xdf\xb1\x02\xf3\xaa");
+    ok(uc_mem_protect(uc.handle(), DATA, 0x1000, 0));
+    let events = RefCell::new(Vec::new());
+    let hook = |kind, address, _, _| {
+        events.borrow_mut().push((kind, address - DATA));
+        true
+    };
+    let (protected_reads, protected_writes) = (1 << 7, 1 << 8);
+    uc.set(RBX, DATA);
+    uc.hook_memory(protected_reads, 0, &hook);
+    assert_eq!((uc.run(), events.take().len()), (Status::WriteProtected, 1));
+    uc.hook_memory(protected_writes, 0, &hook);
+    ok(uc.run());
+    assert_eq!(events.take(), [(23, 0), (22, 0), (22, 0), (22, 1)]);
+}

@@ -19,11 +19,18 @@ fn partial_writes_keep_the_other_bytes() {
 }
 
 #[test]
-fn a_written_x87_register_is_usable() {
-    let (uc, st0) = (Uc::new(b"\xd9\xfa"), 114); // fsqrt
-    ok(uc.set_wide(st0, &[1 << 63, 0x4001]));
-    ok(uc.run());
-    assert_eq!(uc.get_wide(st0), [1 << 63, 0x4000]);
+fn written_x87_registers_are_operands_unless_all_are_restored() {
+    let (uc, st0) = (Uc::new(b"\xde\xc1\xd9\xe8\xde\xc1"), 114); // faddp; fld1; faddp
+    for _ in 0..2 {
+        ok(uc.set_wide(st0, &[1 << 63, 0x3fff]));
+        ok(uc.set_wide(st0 + 1, &[0, 0]));
+        ok(uc.run());
+        assert_eq!(uc.get_wide(st0), [1 << 63, 0x4000]);
+        // Qiling restores only the significands.
+        for register in st0..st0 + 8 {
+            ok(uc.set_wide(register, &[uc.get_wide::<2>(register)[0], 0]));
+        }
+    }
 }
 
 #[test]

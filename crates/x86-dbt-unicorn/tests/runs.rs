@@ -108,3 +108,20 @@ fn another_thread_stops_only_the_current_run() {
     ok(uc.run());
     assert_eq!(uc.get(RAX), 7);
 }
+
+#[test]
+fn only_another_thread_stops_the_outer_run_too() {
+    for (is_other_thread, increments) in [(false, 1), (true, 0)] {
+        let uc = Uc::new(b"\xcc\xff\xc0"); // int3; inc eax
+        uc.write(DATA, b"\xcd\x80\xeb\xfe"); // int 0x80; jmp $
+        let stop = || uc_emu_stop(uc.handle());
+        let hook = |vector| match vector {
+            3 => ok(uc_emu_start(uc.handle(), DATA, 0, 0, 0)),
+            _ if is_other_thread => ok(thread::scope(|it| it.spawn(stop).join().unwrap())),
+            _ => ok(stop()),
+        };
+        uc.hook_interrupt(HOOK_INTERRUPT, 0, &hook);
+        ok(uc.run());
+        assert_eq!(uc.get(RAX), increments);
+    }
+}

@@ -2,7 +2,9 @@
 
 use iced_x86::{Decoder, DecoderOptions, InstructionInfoFactory, OpAccess};
 use x86_dbt::State;
-use x86_dbt::emulator::{AccessKind, MemoryFault, PAGE_SIZE, Protection};
+use x86_dbt::emulator::{
+    AccessKind, Action, HookId, MemoryEvent, MemoryFault, PAGE_SIZE, Protection,
+};
 
 use super::hooks::fault_type;
 use super::{Active, permission};
@@ -12,9 +14,11 @@ use crate::status::{Result, Status, require};
 /// a read or fetch, and discards a write. The page is unprotected for one instruction.
 pub(super) struct Waiver {
     page: u64,
-    protection: Protection,
+    kind: AccessKind,
     /// The contents of the page before a write.
-    contents: Option<Vec<u8>>,
+    contents: Vec<u8>,
+    /// Interrupts a REP instruction, so that its next iteration faults again.
+    hook: Option<HookId>,
 }
 
 impl Active<'_, '_> {
@@ -23,12 +27,17 @@ impl Active<'_, '_> {
         mut fault: MemoryFault,
         waivers: &mut Vec<Waiver>,
     ) -> Result {
-        let (rip, needed) = (self.rip(), fault.kind);
+        let (rip, page) = (self.rip(), fault.address & !(PAGE_SIZE - 1));
+        let earlier = waivers.iter().filter(|it| it.page == page);
+        let waived: Protection = earlier.map(|it| permission(it.kind)).collect();
+        let allowed = self
+            .region(page)
+            .map_or(waived, |it| it.1.protection | waived);
         // Unicorn reports the read of a read-modify-write instruction first.
-        let is_readable = self
-            .region(fault.address)
-            .is_some_and(|it| it.1.protection.contains(Protection::READ));
-        if needed == AccessKind::Write && !is_readable && self.is_read_modify_write() {
+        if fault.kind == AccessKind::Write
+            && !allowed.contains(Protection::READ)
+            && self.is_read_modify_write()
+        {
             fault.kind = AccessKind::Read;
         }
         let error = Status::of_access(fault.kind, fault.is_mapped);
@@ -39,24 +48,29 @@ impl Active<'_, '_> {
         if !fault.is_mapped || self.rip() != rip {
             return Ok(());
         }
-        require(
-            region.device.is_none() || needed != AccessKind::Fetch,
-            error,
-        )?;
-        if region.protection.contains(permission(needed)) {
+        let kind = fault.kind;
+        require(region.device.is_none() || kind != AccessKind::Fetch, error)?;
+        if region.protection.contains(permission(kind)) {
             return Ok(());
         }
-        let page = fault.address & !(PAGE_SIZE - 1);
-        let contents =
-            (needed == AccessKind::Write).then(|| self.emulator.read_vec(page, PAGE_SIZE));
-        let contents = contents.transpose().or(Err(error))?;
-        let earlier = waivers.iter().rfind(|it| it.page == page);
-        let protection = earlier.map_or(region.protection, |it| it.protection) | permission(needed);
+        let (event, contents) = match kind {
+            AccessKind::Write => (
+                MemoryEvent::AfterWrite,
+                self.emulator.read_vec(page, PAGE_SIZE).or(Err(error))?,
+            ),
+            _ => (MemoryEvent::AfterRead, Vec::new()),
+        };
+        let hook = (kind != AccessKind::Fetch).then(|| {
+            self.emulator
+                .add_memory_hook(event, page..=page | (PAGE_SIZE - 1), |_, _| Action::Stop)
+        });
         waivers.push(Waiver {
             page,
-            protection,
+            kind,
             contents,
+            hook,
         });
+        let protection = region.protection | waived | permission(kind);
         Ok(self.emulator.protect(page, PAGE_SIZE, protection)?)
     }
 
@@ -80,7 +94,7 @@ impl Active<'_, '_> {
     }
 
     /// Returns the linear address of the instruction at RIP, and its mode in bits.
-    fn next_instruction(&self) -> (u64, u32) {
+    pub(super) fn next_instruction(&self) -> (u64, u32) {
         let code = self.emulator.state().segments[State::CS];
         // The descriptor's bits L and D.
         match [16, 64, 32, 32][usize::from(code.attributes >> 13 & 3)] {
@@ -110,10 +124,19 @@ impl Active<'_, '_> {
     }
 
     pub(super) fn end_waivers(&mut self, waivers: &mut Vec<Waiver>) -> Result {
-        for Waiver { page, contents, .. } in waivers.drain(..) {
+        for Waiver {
+            page,
+            contents,
+            hook,
+            ..
+        } in waivers.drain(..)
+        {
+            if let Some(id) = hook {
+                self.emulator.remove_hook(id);
+            }
             if let Some((_, region)) = self.region(page) {
                 self.emulator.protect(page, PAGE_SIZE, region.protection)?;
-                self.emulator.write(page, &contents.unwrap_or_default())?;
+                self.emulator.write(page, &contents)?;
             }
         }
         Ok(())

@@ -8,19 +8,19 @@ mod regions;
 mod registers;
 mod run;
 mod settings;
+mod setup;
 mod snapshots;
 
 use std::cell::{Cell, RefCell};
 use std::ffi::c_void;
 use std::fmt;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
 use x86_dbt::Kicker;
-use x86_dbt::emulator::{Action, Emulator, Mode, Register};
-use x86_dbt::jit::TranslationStore;
+use x86_dbt::emulator::{Action, Emulator, Register};
 
-use crate::registers::Width;
+use crate::registers::{StackWrites, Width};
 use crate::status::{Result, Status, require};
 pub(crate) use hooks::Hook;
 pub(crate) use memory::{Backing, permission};
@@ -31,9 +31,6 @@ pub(crate) use snapshots::release_snapshot;
 /// The last argument of each callback.
 pub(crate) type UserData = *mut c_void;
 
-/// The variable that names a directory for stored translations.
-const STORE_VARIABLE: &str = "X86_DBT_STORE";
-
 // The bits of `Engine::requests`.
 /// Ends the innermost run.
 const STOP: u8 = 1;
@@ -41,16 +38,20 @@ const STOP: u8 = 1;
 const RESTART: u8 = 2;
 /// Fails the run, because an interrupt has no hook.
 const UNHANDLED: u8 = 4;
+/// Ends all runs.
+const STOP_ALL: u8 = 8;
 
 /// One emulated processor with its memory and hooks: `uc_engine` in C.
 ///
 /// Callbacks call the engine again, so all its state is in cells, and no `RefCell` is borrowed
-/// during a callback. Other threads use only `requests` and `kicker`.
+/// during a callback. Other threads use only `requests`, `thread` and `kicker`.
 pub struct Engine {
     /// The emulator, unless a function is using it. Between runs, this is the pointer that owns
     /// it. During a callback, it is the reference that the hook was given.
     emulator: Cell<Option<NonNull<Emulator<'static>>>>,
     requests: AtomicU8,
+    /// The thread of the latest run.
+    thread: AtomicUsize,
     kicker: Kicker,
     detour: Cell<Option<Detour>>,
     /// The number of functions that are in progress.
@@ -58,6 +59,8 @@ pub struct Engine {
     /// The number of runs that are in progress.
     runs: Cell<u32>,
     has_panicked: Cell<bool>,
+    /// The instruction count, and the writes to the x87 stack at that count.
+    stack_writes: Cell<(u64, StackWrites)>,
     hooks: RefCell<hooks::Table>,
     pub(crate) regions: RefCell<regions::Regions>,
     snapshots: RefCell<snapshots::Snapshots>,
@@ -85,22 +88,17 @@ pub(crate) struct Active<'a, 'h> {
 
 impl Engine {
     pub(crate) fn open(width: Width) -> Result<*mut Self> {
-        let mut emulator = Box::new(new_emulator(match width {
-            Width::Bits16 => Mode::Real,
-            Width::Bits32 => Mode::Kernel32,
-            Width::Bits64 => Mode::Kernel64,
-        })?);
-        // Unicorn checks neither limits nor types, and its users' descriptors depend on that.
-        emulator.set_segment_checks(false);
-        emulator.set_store(open_store()?);
+        let mut emulator = Box::new(setup::new_emulator(width)?);
         let pointer = Box::into_raw(Box::new(Self {
             emulator: Cell::new(None),
             requests: AtomicU8::new(0),
+            thread: AtomicUsize::new(0),
             kicker: emulator.kicker(),
             detour: Cell::new(None),
             calls: Cell::new(0),
             runs: Cell::new(0),
             has_panicked: Cell::new(false),
+            stack_writes: Cell::default(),
             hooks: RefCell::default(),
             regions: RefCell::default(),
             snapshots: RefCell::default(),
@@ -142,7 +140,7 @@ impl Engine {
         impl Drop for Poison {
             fn drop(&mut self) {
                 self.0.has_panicked.set(true);
-                self.0.stop();
+                self.0.request(STOP_ALL);
             }
         }
 
@@ -158,9 +156,11 @@ impl Engine {
         result.inspect_err(|&error| self.last_error.set(error))
     }
 
-    /// Ends the innermost run. Any thread or signal handler may call this.
+    /// Any thread or signal handler may call this. Another thread cannot know whether a run is
+    /// nested, so it ends them all.
     pub(crate) fn stop(&self) {
-        self.request(STOP);
+        let is_own = self.thread.load(Ordering::SeqCst) == current_thread();
+        self.request(if is_own { STOP } else { STOP_ALL });
         self.kicker.kick();
     }
 
@@ -231,24 +231,10 @@ impl Active<'_, '_> {
     }
 }
 
-/// An emulator reserves address space for its memory limit. Valgrind and `ulimit -v`, which fuzzers
-/// set, allow less than the default.
-fn new_emulator(mode: Mode) -> Result<Emulator<'static>> {
-    let mut limits = (26..=36).rev().map(|exponent| 1 << exponent);
-    let emulator = limits.find_map(|limit| Emulator::with_memory_limit(mode, limit).ok());
-    emulator.ok_or(Status::NoMemory)
-}
-
-fn open_store() -> Result<Option<TranslationStore>> {
-    let Some(directory) = std::env::var_os(STORE_VARIABLE).filter(|it| !it.is_empty()) else {
-        return Ok(None);
-    };
-    TranslationStore::open(&directory)
-        .map(Some)
-        .map_err(|error| {
-            eprintln!("x86-dbt: cannot use {directory:?}: {error}; correct {STORE_VARIABLE}");
-            Status::Resource
-        })
+/// Unlike `thread::current`, this is safe in a signal handler.
+fn current_thread() -> usize {
+    // SAFETY: the function has no preconditions.
+    unsafe { libc::pthread_self() as usize }
 }
 
 impl fmt::Debug for Engine {

@@ -5,7 +5,7 @@ use x86_dbt::emulator::{Register, SegmentRegister};
 use x86_dbt::native::FxState;
 
 use super::{Active, Detour};
-use crate::registers::{RegisterFile, Width};
+use crate::registers::{RegisterFile, StackWrites, Width};
 use crate::status::{Result, Status};
 
 impl RegisterFile for Active<'_, '_> {
@@ -35,8 +35,19 @@ impl RegisterFile for Active<'_, '_> {
         self.emulator.fpu()
     }
 
-    fn fpu_mut(&mut self) -> &mut FxState {
-        self.emulator.fpu_mut()
+    fn change_fpu(
+        &mut self,
+        change: impl FnOnce(&mut FxState, &mut StackWrites) -> Result,
+    ) -> Result {
+        let (now, (then, writes)) = (self.emulator.instructions(), self.engine.stack_writes.get());
+        let mut writes = if now == then {
+            writes
+        } else {
+            StackWrites::default()
+        };
+        change(self.emulator.fpu_mut(), &mut writes)?;
+        self.engine.stack_writes.set((now, writes));
+        Ok(())
     }
 
     fn state(&self) -> State {

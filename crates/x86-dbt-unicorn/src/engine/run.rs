@@ -3,11 +3,11 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use x86_dbt::Vector;
 use x86_dbt::emulator::Exit;
-use x86_dbt::{State, Vector};
 
 use super::faults::Waiver;
-use super::{Active, Detour, RESTART, STOP, UNHANDLED};
+use super::{Active, Detour, RESTART, STOP, STOP_ALL, UNHANDLED, current_thread};
 use crate::registers::Width;
 use crate::status::{Result, Status, require};
 
@@ -43,47 +43,52 @@ impl Active<'_, '_> {
 
         let earlier_run = engine.detour.take().filter(|it| !it.is_jump);
         let from = earlier_run.map_or_else(|| self.rip(), |it| it.from);
-        let outer_requests = engine.requests.swap(0, Ordering::SeqCst);
-        self.set_rip(match engine.width {
-            Width::Bits16 => {
-                begin.wrapping_sub(self.emulator.state().segments[State::CS].base) & 0xffff
-            }
-            _ => begin,
-        });
+        engine.thread.store(current_thread(), Ordering::SeqCst);
+        let inherited = if depth == 0 { 0 } else { STOP_ALL };
+        let outer_requests = engine.requests.fetch_and(inherited, Ordering::SeqCst);
+        self.set_rip(self.offset_of_start(begin));
         engine.runs.set(depth + 1);
         let result = self.run(&mut run);
         engine.runs.set(depth);
-        engine.requests.store(outer_requests, Ordering::SeqCst);
+        engine.requests.fetch_and(STOP_ALL, Ordering::SeqCst);
+        engine.request(outer_requests);
         engine.detour.set(Some(Detour {
             from,
             is_jump: false,
         }));
-        if engine.has_panicked.get() {
-            engine.stop();
-            return Err(Status::Resource);
+        require(!engine.has_panicked.get(), Status::Resource)?;
+        self.end_waivers(&mut run.waivers)?;
+        result
+    }
+
+    /// Only a 16-bit engine starts at a linear address.
+    fn offset_of_start(&self, begin: u64) -> u64 {
+        if self.engine.width != Width::Bits16 {
+            return begin;
         }
-        result.and(self.end_waivers(&mut run.waivers))
+        let (linear, bits) = self.next_instruction();
+        begin.wrapping_sub(linear.wrapping_sub(self.rip())) & u64::MAX >> (64 - bits)
     }
 
     fn run(&mut self, run: &mut Run) -> Result {
-        while run.remaining != 0 {
+        while run.remaining != 0 && self.engine.requests.load(Ordering::SeqCst) & STOP_ALL == 0 {
             match self.resume(run) {
                 Exit::Reached | Exit::Halted => break,
                 Exit::InstructionLimit if run.waivers.is_empty() => {
                     return self.check_next_fetch(run.until);
                 }
-                Exit::InstructionLimit => self.end_waivers(&mut run.waivers)?,
+                Exit::InstructionLimit | Exit::Stopped => self.end_waivers(&mut run.waivers)?,
                 Exit::Timeout => {
                     self.engine.has_timed_out.set(true);
                     break;
                 }
                 // A kick may be left from an earlier run, so only the requests decide.
-                Exit::Stopped | Exit::Kicked => {}
+                Exit::Kicked => {}
                 Exit::MemoryFault(fault) => self.handle_fault(fault, &mut run.waivers)?,
                 Exit::Exception(vector) => self.handle_exception(vector, run)?,
                 _ => return Err(Status::Resource),
             }
-            let requests = self.engine.requests.swap(0, Ordering::SeqCst);
+            let requests = self.engine.requests.fetch_and(STOP_ALL, Ordering::SeqCst);
             require(requests & UNHANDLED == 0, Status::Exception)?;
             if requests & STOP != 0 {
                 break;

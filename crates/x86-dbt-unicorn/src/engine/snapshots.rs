@@ -104,6 +104,7 @@ impl Active<'_, '_> {
         }
         if snapshots.content & REGISTERS != 0 {
             self.engine.detour.set(None);
+            self.engine.stack_writes.take();
         }
         registers.restore(self.emulator)
     }

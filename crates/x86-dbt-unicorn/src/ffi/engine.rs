@@ -68,7 +68,7 @@ pub extern "C" fn uc_emu_start(
     enter(uc, |it| it.start(begin, until, timeout_us, count))
 }
 
-/// Ends the innermost run, if there is one. Any thread may call this.
+/// Ends the innermost run, if there is one. A call from another thread ends all runs.
 #[unsafe(no_mangle)]
 pub extern "C" fn uc_emu_stop(uc: Handle) -> Status {
     guard(|| uc.map(Engine::stop).ok_or(Status::Handle))

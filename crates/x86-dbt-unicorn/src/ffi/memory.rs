@@ -128,8 +128,8 @@ pub unsafe extern "C" fn uc_mem_read(
     bytes: *mut u8,
     size: usize,
 ) -> Status {
-    // SAFETY: the caller's buffer has `size` bytes.
     enter(uc, |it| {
+        // SAFETY: the caller's buffer has `size` bytes.
         it.read(address, unsafe { array(bytes, size)?.as_mut() })
     })
 }
@@ -142,8 +142,8 @@ pub unsafe extern "C" fn uc_mem_write(
     bytes: *const u8,
     size: usize,
 ) -> Status {
-    // SAFETY: the caller's buffer has `size` bytes.
     enter(uc, |it| {
+        // SAFETY: the caller's buffer has `size` bytes.
         it.write(address, unsafe { array(bytes, size)?.as_ref() })
     })
 }

@@ -4,7 +4,7 @@ use x86_dbt::native::FxState;
 use zerocopy::IntoBytes;
 
 use super::numbers::Fpu;
-use super::{get, put, require_zeros};
+use super::{StackWrites, get, put, require_zeros};
 use crate::status::{Result, Status, require};
 
 const TAG_EMPTY: u64 = 3;
@@ -25,18 +25,16 @@ pub(super) fn read(fpu: &FxState, register: Fpu, bytes: &mut [u8]) {
     }
 }
 
-pub(super) fn write(fpu: &mut FxState, register: Fpu, bytes: &[u8]) -> Result {
+pub(super) fn write(
+    fpu: &mut FxState,
+    writes: &mut StackWrites,
+    register: Fpu,
+    bytes: &[u8],
+) -> Result {
     match register {
-        Fpu::Physical(index) => write(fpu, on_stack(fpu, index), bytes)?,
+        Fpu::Physical(index) => write(fpu, writes, on_stack(fpu, index), bytes)?,
         Fpu::Stack(index) => {
-            // Unicorn ignores tags, so its users expect a written register to be usable. Writing
-            // back all saved registers must not fill the stack, though.
-            if fpu.st(index.into()) != bytes {
-                fpu.set_st(index.into(), bytes.try_into().or(Err(Status::Argument))?);
-                if bytes != [0; 10] {
-                    fpu.set_ftw_abridged(fpu.ftw_abridged() | 1 << ((fpu.top() + index) % 8));
-                }
-            }
+            writes.set_register(fpu, index, bytes.try_into().or(Err(Status::Argument))?);
         }
         Fpu::Mmx(index) if fpu.mm(index.into()) == get(bytes) => {}
         Fpu::Mmx(index) => fpu.set_mm(index.into(), get(bytes)),
@@ -55,7 +53,7 @@ pub(super) fn write(fpu: &mut FxState, register: Fpu, bytes: &[u8]) -> Result {
         }
         Fpu::Tags => {
             let valid = (0..8).filter(|index| get(bytes) >> (2 * index) & 3 != TAG_EMPTY);
-            fpu.set_ftw_abridged(valid.map(|index| 1 << index).sum());
+            writes.set_tags(fpu, valid.map(|index| 1 << index).sum());
         }
         Fpu::Mxcsr => require(fpu.set_mxcsr(get(bytes) as u32), Status::Argument)?,
         Fpu::InstructionPointer => fpu.set_pointers(fpu.fop(), get(bytes), fpu.fdp()),

@@ -3,6 +3,7 @@
 mod fpu;
 mod numbers;
 mod system;
+mod tags;
 
 use std::sync::Once;
 
@@ -12,6 +13,7 @@ use x86_dbt::native::FxState;
 
 use crate::status::{Result, Status, require};
 pub(crate) use numbers::{Location, Width, locate};
+pub(crate) use tags::StackWrites;
 
 /// The registers of an engine or of a context.
 pub(crate) trait RegisterFile {
@@ -19,7 +21,10 @@ pub(crate) trait RegisterFile {
     fn integer(&self, register: Register) -> u64;
     fn set_integer(&mut self, register: Register, value: u64);
     fn fpu(&self) -> &FxState;
-    fn fpu_mut(&mut self) -> &mut FxState;
+    fn change_fpu(
+        &mut self,
+        change: impl FnOnce(&mut FxState, &mut StackWrites) -> Result,
+    ) -> Result;
     fn state(&self) -> State;
     fn set_state(&mut self, state: &State) -> Result;
     fn msr(&mut self, index: u32) -> Result<u64>;
@@ -35,7 +40,7 @@ pub(crate) fn read(file: &mut impl RegisterFile, location: Location, bytes: &mut
         Location::Integer(register) => put(bytes, file.integer(register)),
         Location::HighByte(register) => put(bytes, file.integer(register) >> 8),
         Location::Selector(register) => {
-            put(bytes, file.state().segments[register as usize].selector)
+            put(bytes, file.state().segments[register as usize].selector);
         }
         Location::System(register) => system::read(&file.state(), register, bytes),
         Location::Fpu(register) => fpu::read(file.fpu(), register, bytes),
@@ -67,7 +72,9 @@ pub(crate) fn write(file: &mut impl RegisterFile, location: Location, bytes: &[u
             system::write(&mut state, register, bytes);
             file.set_state(&state)?;
         }
-        Location::Fpu(register) => fpu::write(file.fpu_mut(), register, bytes)?,
+        Location::Fpu(register) => {
+            file.change_fpu(|fpu, writes| fpu::write(fpu, writes, register, bytes))?;
+        }
         Location::Msr => file.set_msr(get(&bytes[..4]) as u32, get(&bytes[8..]))?,
         Location::Zero => require_zeros(bytes)?,
         Location::Undefined => warn_undefined(),
@@ -83,6 +90,8 @@ fn set_selector(file: &mut impl RegisterFile, register: SegmentRegister, selecto
         || matches!(register, SegmentRegister::Fs | SegmentRegister::Gs);
     if state.cr0 & CR0_PE == 0 {
         segment.base = u64::from(selector) << 4;
+    } else if has_base && selector == 0 && file.width() == Width::Bits64 {
+        segment.base = 0;
     } else if has_base && (selector, segment.selector) != (0, 0) {
         // The initial selectors are 0, and writing them back must keep the segments usable.
         return file.load_segment(register, selector);

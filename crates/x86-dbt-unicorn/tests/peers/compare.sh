@@ -57,6 +57,8 @@ compare_qiling() {
   for _ in 1 2; do
     X86_DBT_STORE=$work/store compare python3 run_qiling.py "$program"
   done
+  # A limit on the size of files makes the store read-only, also for root.
+  (ulimit -f $((1 << 20)) && X86_DBT_STORE=$work/store compare python3 run_qiling.py "$program")
   find "$work/store" -type f -size +0 | grep -q .
 }
 

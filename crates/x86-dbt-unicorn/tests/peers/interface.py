@@ -12,6 +12,7 @@ CODE, DATA, READ_ONLY, NO_ACCESS, UNMAPPED, DEVICE = range(0x1000, 0x7000, 0x100
 FUNCTION = CODE + 0x800
 INC = "ffc0"  # inc eax
 LOAD, STORE, MODIFY, JUMP = "8b03", "c60385", "fe03", "ffe3"  # All use the address in RBX.
+REP_STORE = "89df b103 f3aa"  # mov edi, ebx; mov cl, 3; rep stosb
 
 
 def attempt(function: Callable, *arguments: object) -> object:
@@ -104,6 +105,7 @@ def instruction_hooks() -> None:
         run(f"interrupt hook {name}", "cd80", hook(u.UC_HOOK_INTR, action))
     for code in "0f05", "cd80", "cc", "f7f1", "0f0b", "ec":
         run(f"no hook for {code}", code)
+    run("CR0", "0f20c0")
     run("int3", "cc", hook(u.UC_HOOK_INTR))
     run("interrupt elsewhere", "cd80", hook(u.UC_HOOK_INTR, nothing, 5, 5))
     run("syscall elsewhere", "0f05", hook(u.UC_HOOK_INSN, nothing, 5, 5, x.UC_X86_INS_SYSCALL))
@@ -145,7 +147,7 @@ def memory_hooks() -> None:
         for code in LOAD, STORE, JUMP, "f30f1103":  # movss [rbx], xmm0
             run(f"fault {code} {address:x}", code, hook(faults), rbx=address)
         run(f"step to {address:x}", JUMP, hook(faults), rbx=address, count=1)
-        for code in LOAD, STORE:
+        for code in LOAD, STORE, REP_STORE:
             run(f"accepted fault {code} {address:x}", code, hook(faults, accept), rbx=address)
     for address in UNMAPPED, DEVICE:
         run(f"TLB {address:x}", LOAD, redirect, rbx=address)
@@ -161,7 +163,7 @@ def registers() -> None:
     names += "IP EIP RIP CS DS ES SS CR2 DR0 DR1 DR2 DR3 FIP FDP".split()
     values: dict[str, object] = {name: random.getrandbits(256) for name in names}
     values |= {f"FP{it}": (random.getrandbits(64), 0x4000 + it) for it in range(8)}
-    values |= {"FPSW": 0x1800, "EFLAGS": 0x8D7, "FS_BASE": 1 << 40, "GS_BASE": 1 << 41}
+    values |= {"FPSW": 0x1800, "EFLAGS": 0x8D7, "FS_BASE": 1 << 40, "GS_BASE": 1 << 41, "FS": 0}
     values |= {"GDTR": (0, 1 << 33, 0x7F, 0), "IDTR": (0, 8, 9, 0), "TR": (8, 5, 0x67, 0x8B00)}
     numbers = {name: getattr(x, f"UC_X86_REG_{name}") for name in values}
     uc = Uc(u.UC_ARCH_X86, u.UC_MODE_64)
