@@ -17,11 +17,12 @@ FUZZ = Path(__file__).resolve().parent
 CORE = re.compile(
     r"(e1000|vtd|virtqueue|raft(?!_node)|rdd|snapshot|kvm_requests).*|direct_paging|nested_walk"
     r"|page_walk|paging_tlb|shadow|two_stages|interpreter|native_unit|self_modifying|svm|vmx"
+    r"|emulator"
 )
 ROW = "{:22} {:>11} {:>12} {:>8} {:>7}  {}"
 
 
-def build(targets: list[str]) -> Path:
+def build(targets: list[str], sanitizer: str, feature: str) -> Path:
     """Builds the targets, or all if there are none. Returns the directory of the programs."""
     directory = Path(os.environ.get("CARGO_TARGET_DIR", FUZZ.parent / "target")).resolve()
     host = subprocess.check_output(["rustc", "--print=host-tuple"], text=True).strip()
@@ -31,8 +32,11 @@ def build(targets: list[str]) -> Path:
         "RUSTFLAGS": "-Cdebuginfo=0",
         **os.environ,
     }
+    if sanitizer != "none":
+        environment["RUSTC_BOOTSTRAP"] = "1"
     # The targets generate valid input themselves, so tracing comparisons would only cost time.
-    command = ["cargo", "fuzz", "build", "--sanitizer=none", "--no-trace-compares"]
+    command = ["cargo", "fuzz", "build", f"--sanitizer={sanitizer}", "--no-trace-compares"]
+    command += ["--no-default-features", f"--features={feature}"]
     command += ["--codegen-units=64", f"--target={host}", f"--target-dir={directory}"]
     for selection in [[target] for target in targets] or [[]]:
         if subprocess.call(command + selection, cwd=FUZZ.parent, env=environment):
@@ -78,13 +82,17 @@ def main() -> None:
     for kind, default in ("core", 600), ("other", 120):
         text = f"time for each {kind} target; default: {default}"
         parser.add_argument(f"--{kind}", type=int, default=default, metavar="SECONDS", help=text)
+    parser.add_argument("--sanitizer", choices=["none", "address"], default="none")
+    parser.add_argument("--feature", default="full", help="a core crate that has all the TARGETs")
     options = parser.parse_args()
     known = sorted(path.stem for path in FUZZ.glob("fuzz_targets/*.rs"))
     if unknown := set(options.targets) - set(known):
         parser.error(f"there is no target {min(unknown)}; choose from {', '.join(known)}")
     if min(options.core, options.other) < 1:
         parser.error("each time must be at least 1 second")
-    programs = build(options.targets)
+    if options.feature != "full" and not options.targets:
+        parser.error("--feature builds only some targets; name them")
+    programs = build(options.targets, options.sanitizer, options.feature)
     print(ROW.format("target", "executions", "CPU seconds", "per sec", "edges", "result"))
     passed = [
         run(programs / target, options.core if CORE.fullmatch(target) else options.other)

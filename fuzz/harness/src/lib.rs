@@ -95,6 +95,8 @@ mod vtd_restore;
 pub use self::{vtd::vtd, vtd_restore::vtd_restore};
 
 #[cfg(feature = "x86-dbt")]
+mod emulator;
+#[cfg(feature = "x86-dbt")]
 mod interpreter;
 #[cfg(feature = "x86-dbt")]
 mod native_unit;
@@ -103,7 +105,9 @@ mod svm;
 #[cfg(feature = "x86-dbt")]
 mod vmx;
 #[cfg(feature = "x86-dbt")]
-pub use self::{interpreter::interpreter, native_unit::native_unit, svm::svm, vmx::vmx};
+pub use self::{
+    emulator::emulator, interpreter::interpreter, native_unit::native_unit, svm::svm, vmx::vmx,
+};
 
 #[cfg(feature = "full")]
 mod ac97;

@@ -3,7 +3,7 @@
 mod devices;
 pub(crate) mod guest;
 pub(crate) mod hypervisor;
-mod program;
+pub(crate) mod program;
 pub(crate) mod rewrite;
 pub(crate) mod vcpu;
 

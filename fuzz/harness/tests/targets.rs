@@ -60,6 +60,7 @@ targets! {
     disk_image: 256,
     e1000: 256,
     e1000_restore: 256,
+    emulator: 96,
     histories: 96,
     interpreter: 160,
     kernel_loader: 512,

@@ -60,16 +60,16 @@ const MSRS: [u64; 14] = [
     0xc001_0114,
 ];
 
-pub(super) struct Program {
+pub(crate) struct Program {
     bits: u32,
     origin: u64,
-    pub(super) bytes: Vec<u8>,
+    pub(crate) bytes: Vec<u8>,
     /// The address of each instruction or fixed sequence.
-    pub(super) starts: Vec<u64>,
+    pub(crate) starts: Vec<u64>,
 }
 
 impl Program {
-    pub(super) fn new(u: &mut Unstructured<'_>, bits: u32, origin: u64) -> Result<Self> {
+    pub(crate) fn new(u: &mut Unstructured<'_>, bits: u32, origin: u64) -> Result<Self> {
         let mut program = Self {
             bits,
             origin,
@@ -211,7 +211,7 @@ impl Program {
 }
 
 /// An address of data, an address near a page boundary, a small number or any number.
-pub(super) fn operand(u: &mut Unstructured<'_>) -> Result<u64> {
+pub(crate) fn operand(u: &mut Unstructured<'_>) -> Result<u64> {
     Ok(match u.arbitrary::<u8>()? {
         line @ 0..160 => 0x4c00 + 16 * u64::from(line),
         page @ 160..200 => (u64::from(page - 159) << 12) - u.int_in_range(0..=15)?,
