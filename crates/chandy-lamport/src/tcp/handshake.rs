@@ -73,7 +73,7 @@ pub(super) fn connect(
     let mut handshake = Handshake {
         config,
         inventory,
-        incarnation: RandomState::new().hash_one(config.index),
+        incarnation: RandomState::new().hash_one((config.index, std::process::id())),
         unidentified: VecDeque::new(),
         inputs: BTreeMap::new(),
         outputs: BTreeMap::new(),

@@ -168,7 +168,8 @@ impl Task<'_> {
         };
         // Two attempts of a task may read different input. Each writes under its own name, so that
         // an attempt that was given up cannot replace a file of the snapshot.
-        let (task, attempt) = (self.job.node(self.index).id, RandomState::new().hash_one(0));
+        let task = self.job.node(self.index).id;
+        let attempt = RandomState::new().hash_one(std::process::id());
         let name = File::state_name(task, id, number);
         let name = format!("{name}{ATTEMPT_LABEL}{attempt:016x}");
         storage.put_file(&name, &bytes)?;

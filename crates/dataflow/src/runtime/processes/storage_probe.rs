@@ -69,7 +69,7 @@ pub(super) fn check_as_follower(
 }
 
 fn write_probe(storage: &mut AnyStorage<'_>) -> Result<u64, String> {
-    let probe = RandomState::new().hash_one(0);
+    let probe = RandomState::new().hash_one(std::process::id());
     storage.put(&probe_name(probe), &[]).map(|()| probe)
 }
 
