@@ -252,3 +252,34 @@ fn a_child_may_rewrite_a_large_arena() {
     }));
     assert!(arena.bytes(0, BYTES) == code);
 }
+
+#[test]
+fn children_create_one_store_at_the_same_time() {
+    let directory = tempfile::tempdir().unwrap();
+    TranslationStore::open(directory.path().join("parent")).unwrap();
+    let open_all = || {
+        (0..50).for_each(|n| {
+            drop(TranslationStore::open(directory.path().join(n.to_string())).unwrap())
+        })
+    };
+    [(); 4].map(|()| spawn(open_all)).into_iter().for_each(join);
+}
+
+#[test]
+fn a_child_with_a_file_size_limit_runs_old_and_new_emulators() {
+    let inherited = emulator();
+    join(spawn(|| {
+        let limit = libc::rlimit {
+            rlim_cur: 0,
+            rlim_max: 0,
+        };
+        // SAFETY: the call only reads `limit`.
+        assert_eq!(
+            unsafe { libc::setrlimit(libc::RLIMIT_FSIZE, &raw const limit) },
+            0
+        );
+        for mut emulator in [inherited, emulator()] {
+            (0..99).for_each(|_| assert_eq!(emulator.call(CODE, &[1], 99).unwrap(), 202));
+        }
+    }));
+}

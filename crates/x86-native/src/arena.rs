@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::{io, ptr};
 
 use copy_on_write::Ownership;
-pub use mapping::{Mapping, memfd};
+pub use mapping::{Mapping, file_size_limit, memfd};
 
 /// Maps new memory at a range of the writable and the executable mapping.
 type Mapper = fn(&Mapping, &Mapping, Range<usize>) -> io::Result<()>;

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use durable_files::{Retention, evict};
 
 use super::file::{BYTES_MAX, StoreFile};
+use crate::arena::file_size_limit;
 
 const EXTENSION: &str = "dbtcode";
 
@@ -66,24 +67,14 @@ fn open_private(path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     Ok(file)
 }
 
-#[expect(unsafe_code, reason = "resource limits have no safe interface")]
-fn file_size_limit() -> u64 {
-    let mut limit = libc::rlimit {
-        rlim_cur: 0,
-        rlim_max: 0,
-    };
-    // SAFETY: the call only writes `limit`.
-    unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &raw mut limit) };
-    limit.rlim_cur
-}
-
 fn create(directory: &Path, fingerprint: u64) -> io::Result<()> {
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(directory)?;
     // If a crash leaves this temporary file behind, it is evicted like a file from another build.
-    let temporary = path_of(directory, RandomState::new().hash_one(()));
+    // Forked processes inherit the keys of `RandomState`.
+    let temporary = path_of(directory, RandomState::new().hash_one(std::process::id()));
     let path = path_of(directory, fingerprint);
     let created = open_private(&temporary, File::options().write(true).create_new(true))
         .and_then(|file| StoreFile::format(file, fingerprint))

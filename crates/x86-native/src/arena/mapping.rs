@@ -80,7 +80,12 @@ impl Mapping {
 
     /// Maps a new memfd at `part`, for writing here, and for execution in `executable`.
     pub(super) fn map_code(&self, executable: &Self, part: Range<usize>) -> io::Result<()> {
-        let memory = memfd(part.len())?;
+        let memory = match memfd(part.len()) {
+            Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+                return self.map_anonymous_code(executable, part);
+            }
+            memory => memory?,
+        };
         self.map_part(part.clone(), &memory, 0, libc::PROT_READ | libc::PROT_WRITE)?;
         executable.map_part(part, &memory, 0, libc::PROT_READ | libc::PROT_EXEC)
     }
@@ -143,6 +148,9 @@ fn check_mmap_result(mapped: *mut libc::c_void) -> io::Result<()> {
 
 /// Creates memory that can be mapped at several addresses.
 pub fn memfd(len: usize) -> io::Result<OwnedFd> {
+    if len as u64 > file_size_limit() {
+        return Err(io::Error::from_raw_os_error(libc::EFBIG));
+    }
     // MFD_EXEC is tried first, for hosts with vm.memfd_noexec; kernels before 6.3 do not support
     // it.
     let fd = memfd_create(libc::MFD_CLOEXEC | libc::MFD_EXEC)
@@ -153,6 +161,18 @@ pub fn memfd(len: usize) -> io::Result<OwnedFd> {
         return Err(io::Error::last_os_error());
     }
     Ok(fd)
+}
+
+/// Returns the size beyond which growing a file, even a memfd, kills the process with SIGXFSZ.
+#[must_use]
+pub fn file_size_limit() -> u64 {
+    let mut limit = libc::rlimit {
+        rlim_cur: libc::RLIM_INFINITY,
+        rlim_max: libc::RLIM_INFINITY,
+    };
+    // SAFETY: the call only writes `limit`.
+    unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &raw mut limit) };
+    limit.rlim_cur
 }
 
 fn memfd_create(flags: libc::c_uint) -> io::Result<OwnedFd> {
