@@ -9,6 +9,7 @@ mod fuzzer;
 mod hooks;
 mod memory;
 mod random;
+mod restart;
 mod system;
 
 use iced_x86::code_asm::{CodeAssembler, IcedError};

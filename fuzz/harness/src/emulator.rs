@@ -9,7 +9,7 @@ use std::rc::Rc;
 use arbitrary::{Result, Unstructured};
 use tempfile::TempDir;
 use x86_dbt::emulator::{
-    Action, Emulator, HookId, MemoryEvent, Mode, PAGE_SIZE, Protection, Register, Snapshot,
+    Action, Emulator, Error, HookId, MemoryEvent, Mode, PAGE_SIZE, Protection, Register, Snapshot,
 };
 use x86_dbt::jit::TranslationStore;
 use x86_dbt::{Registers, State};
@@ -261,7 +261,10 @@ impl Host {
                 self.is_calling.set(false);
             }
             7 => match self.snapshot.take() {
-                Some(snapshot) => emulator.restore(&snapshot).expect("its own snapshot"),
+                Some(snapshot) => assert!(matches!(
+                    emulator.restore(&snapshot),
+                    Ok(()) | Err(Error::PartialInstruction)
+                )),
                 None => _ = self.snapshot.replace(Some(emulator.snapshot())),
             },
             8 => {

@@ -82,10 +82,15 @@ impl Emulator<'_> {
         mut event: Event<'_>,
     ) -> bool {
         let called = self.guest.progress.called;
+        let devices = self.guest.progress.devices.clone();
         self.guest.cpu.access = Access::Unchanged;
         self.guest.cpu.mark_changed();
         self.dispatch(kind, range, &mut event);
-        self.end_event(called)
+        let has_jumped = self.end_event(called);
+        if !has_jumped {
+            self.guest.progress.devices = devices;
+        }
+        has_jumped
     }
 
     /// Ends an event that the running `Cpu` has reported, after its hooks changed the guest or
@@ -136,8 +141,11 @@ impl Emulator<'_> {
         let foreign_ticks = guest.cpu.ticks.wrapping_sub(origin.ticks);
         self.run.start = self.run.start.wrapping_add(foreign_ticks);
         guest.end_calls_of_hook(has_jumped);
-        if !has_jumped {
+        if has_jumped {
+            guest.cpu.instruction.devices.clear();
+        } else {
             guest.progress.called = called;
+            guest.progress.devices.clear();
             guest.cpu.set_remaining_in_block(origin.remaining_in_block);
         }
         has_jumped

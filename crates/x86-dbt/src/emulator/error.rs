@@ -77,6 +77,10 @@ pub enum Error {
     /// The processor cannot access a table or a stack that the request needs.
     #[error("the processor failed at a {0}; map it with that permission")]
     Fault(MemoryFault),
+    /// A hook took the snapshot after a write, or within a far transfer or a nested ENTER. That
+    /// instruction cannot be restarted, so only the same hook call can restore the snapshot.
+    #[error("the snapshot holds a partly executed instruction; stop the run, and take it then")]
+    PartialInstruction,
 }
 
 fn advice(error: &io::Error) -> &'static str {

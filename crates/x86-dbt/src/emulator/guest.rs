@@ -51,7 +51,8 @@ impl Guest {
     }
 
     /// Returns a handle with which another thread can end a run with
-    /// [`Exit::Kicked`](super::Exit::Kicked). A kick between runs ends the next one.
+    /// [`Exit::Kicked`](super::Exit::Kicked). A kick between runs ends the next one. A kick that
+    /// ends a hook's run also ends the runs that wait for that hook.
     #[must_use]
     pub fn kicker(&self) -> Kicker {
         self.cpu.kicker()

@@ -2,6 +2,10 @@
 
 use pc_platform::{Clock, InterruptSource, Mmio, PortIo, SteadyTsc};
 
+const IA32_APIC_BASE: u32 = 0x1b;
+/// The enabled local APIC of the bootstrap processor. An MMIO hook can implement its registers.
+const APIC_BASE_AT_RESET: u64 = 0xfee0_0900;
+
 /// A platform without devices, whose time-stamp counter counts instructions.
 #[derive(Default)]
 pub(super) struct EmptyPlatform {
@@ -25,6 +29,14 @@ impl InterruptSource for EmptyPlatform {
 
     fn acknowledge(&mut self) -> Option<u8> {
         None
+    }
+
+    fn msr_read(&mut self, index: u32) -> Option<u64> {
+        (index == IA32_APIC_BASE).then_some(APIC_BASE_AT_RESET)
+    }
+
+    fn msr_write(&mut self, index: u32, value: u64) -> bool {
+        (index, value) == (IA32_APIC_BASE, APIC_BASE_AT_RESET)
     }
 }
 

@@ -105,6 +105,7 @@ impl Guest {
     /// Forgets which hooks were called for the instruction at RIP and for its block.
     pub(super) fn restart_instruction(&mut self) {
         self.progress.called = None;
+        self.progress.devices.clear();
         self.cpu.set_remaining_in_block(None);
     }
 

@@ -13,7 +13,9 @@ use super::traps::RecentFaults;
 use super::{CaughtException, Emulator, Exit};
 use crate::cpu::NEXT_RIP_REGISTER;
 use crate::exec::exit::ExitReason;
+use crate::exec::hooks::device_log::DeviceAccesses;
 use crate::exec::hooks::{ExitDetail, HookKind};
+use crate::exec::vcpu::fields::InstructionState;
 
 /// The number of runs that can be in progress. It keeps a recursive guest from overflowing the
 /// host's stack.
@@ -27,6 +29,8 @@ pub(super) struct Progress {
     /// Set while the instruction at RIP waits to be resumed: after a stop, a fault or a part of its
     /// iterations. Completing the instruction or setting RIP clears it.
     pub(super) called: Option<CalledHooks>,
+    /// The device accesses that this instruction has already made.
+    pub(super) devices: DeviceAccesses,
     pub(super) exception: Option<CaughtException>,
 }
 
@@ -40,6 +44,8 @@ pub(super) struct Run {
     pub(super) deadline: Option<Deadline>,
     /// A hook has returned `Action::Stop`.
     pub(super) is_stopped: bool,
+    /// A nested run has been kicked.
+    is_kicked: bool,
     /// The hooks to skip, while the `Cpu` executes only the instruction that they were called for.
     pub(super) called: CalledHooks,
     /// A hook has made the `Cpu` exit, and has recorded how the guest resumes.
@@ -100,6 +106,7 @@ impl Emulator<'_> {
 
         let cpu = &mut self.guest.cpu;
         cpu.check_identity(pointer);
+        let was_kicked = self.run.is_kicked;
         (self.run, cpu.origin, cpu.depth) = (outer, origin, depth);
         if let Some(instruction) = instruction {
             cpu.instruction = instruction;
@@ -107,7 +114,13 @@ impl Emulator<'_> {
             cpu.observers.hooks.exit_detail = None;
             cpu.observers.hooks.has_fetch_failed = false;
         }
-        let exit = exit.unwrap_or_else(|panic| resume_unwind(panic));
+        let exit = exit.unwrap_or_else(|panic| {
+            if depth == 0 {
+                cpu.instruction = InstructionState::default();
+            }
+            resume_unwind(panic)
+        });
+        self.run.is_kicked |= was_kicked || exit == Exit::Kicked;
         self.guest.record_exit_from_call(exit);
         exit
     }
@@ -159,6 +172,9 @@ impl Emulator<'_> {
             if let Some(exit) = exit.or_else(|| self.run.is_stopped.then_some(Exit::Stopped)) {
                 return exit;
             }
+            if self.run.is_kicked {
+                return Exit::Kicked;
+            }
         }
     }
 
@@ -177,9 +193,18 @@ impl Emulator<'_> {
         (hooks.exit_detail, hooks.has_fetch_failed, hooks.is_exiting) = (None, false, false);
         let called = (self.guest.progress.called.take()).filter(|_| hooks.has_code_hooks());
         (self.run.called, self.run.has_exited_at_hook) = (called.unwrap_or_default(), false);
+        let replays = !self.guest.progress.devices.is_empty();
+        if replays {
+            cpu.instruction.devices.to_replay = mem::take(&mut self.guest.progress.devices);
+        }
+        let is_resuming = called.is_some() || replays;
 
-        let reason = self.resume_cpu(if called.is_some() { 1 } else { budget });
+        let reason = self.resume_cpu(if is_resuming { 1 } else { budget });
 
+        if !self.guest.cpu.instruction.devices.is_empty() {
+            let has_advanced = self.own_ticks() != start;
+            self.guest.progress.devices = self.guest.cpu.take_device_accesses(has_advanced);
+        }
         // Debug events come first, and make the other exits obsolete.
         self.guest.cpu.pending_exits().for_each(drop);
         if self.guest.cpu.observers.hooks.is_exiting {

@@ -21,6 +21,8 @@ pub struct Snapshot {
     space: Rc<AddressSpace>,
     progress: Progress,
     processor: Processor,
+    /// A hook has taken the snapshot in an instruction that cannot be restarted.
+    is_partly_done: bool,
 }
 
 impl Emulator<'_> {
@@ -42,6 +44,7 @@ impl Emulator<'_> {
             space: Rc::clone(&guest.cpu.observers.hooks.space),
             progress: guest.progress.clone(),
             processor: Processor::save(&guest.cpu),
+            is_partly_done: guest.cpu.instruction.is_partly_done,
         }
     }
 
@@ -50,18 +53,25 @@ impl Emulator<'_> {
     ///
     /// # Errors
     ///
-    /// [`Error::InvalidSnapshot`] if the snapshot belongs to a different emulator.
+    /// [`Error::InvalidSnapshot`] if the snapshot belongs to a different emulator, or
+    /// [`Error::PartialInstruction`].
     pub fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
         let guest = &mut self.guest;
         if guest.history.as_ptr() != Rc::as_ptr(&snapshot.history) {
             return Err(Error::InvalidSnapshot);
         }
+        guest.cpu.mark_changed();
+        // Within a hook, only a snapshot of that same moment lets the instruction go on.
+        let is_current = snapshot.processor.ticks == guest.cpu.origin.ticks
+            && snapshot.is_partly_done == guest.cpu.instruction.is_partly_done;
+        if snapshot.is_partly_done && !is_current {
+            return Err(Error::PartialInstruction);
+        }
+        guest.cpu.origin.has_jumped |= !is_current;
         snapshot.history.restore(&mut guest.cpu, &snapshot.memory);
         guest.restore_mappings(&snapshot.space);
         guest.restore_host_memory(&snapshot.host_memory);
         guest.progress.clone_from(&snapshot.progress);
-        // Within a hook, only a snapshot of that same moment lets the instruction go on.
-        guest.cpu.origin.has_jumped |= snapshot.processor.ticks != guest.cpu.origin.ticks;
         let cpu = &mut *guest.cpu;
         snapshot.processor.restore(cpu);
         cpu.apply_pending_invalidations();

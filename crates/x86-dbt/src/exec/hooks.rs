@@ -7,6 +7,7 @@
 
 mod access;
 mod code;
+pub(crate) mod device_log;
 pub(crate) mod event;
 mod walk;
 
@@ -219,6 +220,15 @@ impl Cpu {
             AfterHooks::Continue => Ok(()),
             after => self.exit_for_hooks(after),
         }
+    }
+
+    /// Runs the part of an instruction during which its inputs may already have changed.
+    #[inline(always)]
+    pub(crate) fn while_partly_done<T>(&mut self, part: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.instruction.is_partly_done, true);
+        let result = part(self);
+        self.instruction.is_partly_done = before;
+        result
     }
 
     /// Runs `action` on behalf of the host, which may be inside a hook.

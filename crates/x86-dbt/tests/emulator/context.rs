@@ -306,6 +306,16 @@ fn a_timeout_or_a_kick_ends_an_endless_run() {
 }
 
 #[test]
+fn a_kick_ends_the_runs_that_wait_for_a_hook() {
+    // nop; jmp $; jmp $
+    for mut emulator in both(b"\x90\xeb\xfe\xeb\xfe") {
+        emulator.add_address_hook(CODE, |it| assert!(it.call(CODE + 3, &[], 1 << 30).is_err()));
+        emulator.add_address_hook(CODE + 3, |it| it.kicker().kick());
+        assert_eq!(emulator.run(1 << 20), Exit::Kicked);
+    }
+}
+
+#[test]
 #[expect(deprecated, reason = "tests the released hooks")]
 fn released_hooks_borrow_mutably_from_a_shorter_lifetime() {
     // mov eax, [rdi]; mov [rdi], eax; syscall; ret

@@ -48,6 +48,7 @@ fn a_guest_goes_from_real_mode_to_long_mode_with_paging() {
         for _ in 0..2 {
             assert_eq!(emulator.run(99), Exit::Halted);
             assert_eq!(emulator.msr(0xc000_0080).unwrap(), 0x500);
+            assert_eq!(emulator.msr(0x1b).unwrap(), 0xfee0_0900);
             assert_eq!(
                 emulator
                     .physical_address(written.take(), AccessKind::Read)

@@ -141,7 +141,9 @@ impl Cpu {
             }
             None => self.write_parts(linear, bytes)?,
         }
-        self.report_access(HookKind::AfterWrite, Kind::Write, linear, bytes)
+        self.while_partly_done(|it| {
+            it.report_access(HookKind::AfterWrite, Kind::Write, linear, bytes)
+        })
     }
 
     #[inline(always)]
@@ -223,7 +225,12 @@ impl Cpu {
             value,
         };
         let last = address + (size as u64 - 1);
-        self.call_hooks(hook, (address, last), Event::Device(&mut access))?;
+        let request = (hook, access);
+        match self.instruction.devices.replay(request) {
+            Some(value) => access.value = value,
+            None => self.call_hooks(hook, (address, last), Event::Device(&mut access))?,
+        }
+        self.log_device_access(request, access.value);
         bytes.copy_from_slice(&access.value.to_le_bytes()[..size]);
         Ok(())
     }

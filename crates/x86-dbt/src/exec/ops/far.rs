@@ -40,7 +40,7 @@ impl Cpu {
             flags: self.flags,
             next_rip: self.instruction.next_rip,
         };
-        let result = transfer(self);
+        let result = self.while_partly_done(transfer);
         if result.is_err() && std::mem::take(&mut self.instruction.task_entered) {
             // The task switch has already committed, so raise the fault at the new task's first
             // instruction.

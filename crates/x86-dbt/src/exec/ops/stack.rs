@@ -72,11 +72,12 @@ pub(crate) fn pop_reg<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) ->
 pub(crate) fn pop_mem<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     let before = cpu.regs[usize::from(SP)];
     let value: T = cpu.pop(p)?;
-    let stored = cpu.write(p, op.segment, cpu.offset(op), value);
-    if stored.is_err() {
-        cpu.regs[usize::from(SP)] = before;
-    }
-    stored
+    let offset = cpu.offset(op);
+    // Faults and hooks see the old rSP.
+    let after = std::mem::replace(&mut cpu.regs[usize::from(SP)], before);
+    cpu.write(p, op.segment, offset, value)?;
+    cpu.regs[usize::from(SP)] = after;
+    Ok(())
 }
 
 /// PUSH of a segment register, zero-extended; `op.r0` is its number.
@@ -180,7 +181,8 @@ pub(crate) fn popf<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Res
 pub(crate) fn enter<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> Result {
     let (size, level) = (op.immediate & 0xffff, (op.immediate >> 16) & 31);
     let (old_sp, old_bp) = (cpu.regs[usize::from(SP)], cpu.regs[usize::from(BP)]);
-    let result = enter_frames::<T>(cpu, p, size, level);
+    cpu.push(p, T::from_u64(old_bp))?;
+    let result = cpu.while_partly_done(|cpu| enter_frames::<T>(cpu, p, size, level));
     if result.is_err() {
         cpu.regs[usize::from(SP)] = old_sp;
         cpu.regs[usize::from(BP)] = old_bp;
@@ -189,8 +191,6 @@ pub(crate) fn enter<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> R
 }
 
 fn enter_frames<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, size: u64, level: u64) -> Result {
-    let frame_pointer: T = cpu.reg(BP);
-    cpu.push(p, frame_pointer)?;
     let frame = cpu.regs[usize::from(SP)];
     let mut outer = cpu.regs[usize::from(BP)];
     // Copy the frame pointers of the enclosing procedures.

@@ -144,6 +144,8 @@ fn gather<T: Width, I: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &Op) -> R
                 Err(fault) => {
                     cpu.set_vector(op.r0, &gathered);
                     cpu.set_vector(op.r2, &mask);
+                    // The restart skips the elements that have been read.
+                    cpu.instruction.devices.clear();
                     return Err(fault);
                 }
             }

@@ -15,6 +15,7 @@ use crate::exec::coverage::Coverage;
 use crate::exec::exit::ExitReason;
 use crate::exec::first_writes::FirstWrites;
 use crate::exec::hooks::Hooks;
+use crate::exec::hooks::device_log::DeviceLog;
 use crate::exec::linear_access::LinearAccess;
 use crate::exec::msr::Msrs;
 use crate::exec::observe::PagingObservation;
@@ -113,6 +114,9 @@ pub(crate) struct InstructionState {
     /// Whether a single-step trap follows the current instruction.
     pub(crate) stepping: bool,
     pub(crate) io: Box<NativeIo>,
+    /// The instruction may have changed its own inputs, so a hook's snapshot could not restart it.
+    pub(crate) is_partly_done: bool,
+    pub(crate) devices: DeviceLog,
 }
 
 /// External observers, such as debuggers. They do not affect the guest.
