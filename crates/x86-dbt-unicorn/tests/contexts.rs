@@ -1,5 +1,7 @@
 //! Contexts as bytes, and with memory.
 
+use std::cell::Cell;
+
 use x86_dbt_unicorn::*;
 
 use crate::common::*;
@@ -70,4 +72,18 @@ fn memory_is_restored_in_any_order_until_its_context_is_freed() {
         ok(unsafe { uc_context_free(*context) });
         assert_eq!(restore(&uc, copy), Status::Argument);
     }
+}
+
+#[test]
+fn restoring_only_memory_does_not_repeat_a_hook() {
+    let (uc, context_mode, only_memory) = (Uc::new(INCREMENTS), 14, 2);
+    ok(uc.control(context_mode, [only_memory, 0]));
+    let (context, calls) = (save(&uc), Cell::new(0));
+    let hook = |_, _| {
+        calls.set(calls.get() + 1);
+        ok(restore(&uc, &context));
+    };
+    uc.hook_code(HOOK_CODE, 0, &hook);
+    ok(uc.run());
+    assert_eq!((calls.get(), uc.get(RAX)), (3, 3));
 }

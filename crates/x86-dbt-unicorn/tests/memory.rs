@@ -1,5 +1,6 @@
 //! Regions, devices, host memory and TLB hooks.
 
+use std::cell::Cell;
 use std::ffi::c_void;
 use std::mem::MaybeUninit;
 use std::ptr::null_mut;
@@ -91,7 +92,10 @@ fn tlb_hooks_translate_for_guest_and_host() {
     );
     // SAFETY: the size is that of the buffer.
     ok(unsafe { uc_vmem_write(uc.handle(), alias - 1, 2, [1, 41].as_ptr(), 2) });
+    let written = Cell::new(0);
+    let on_write = |_, address, _, _| written.replace(address) == 0;
+    uc.hook_memory(1 << 11, 0, &on_write);
     uc.set(RBX, alias);
     ok(uc.run());
-    assert_eq!(uc.read(DATA), 42);
+    assert_eq!((uc.read(DATA), written.get()), (42, DATA));
 }

@@ -27,6 +27,7 @@ pub(super) fn new_emulator(width: Width) -> Result<Emulator<'static>> {
     emulator.set_state(&state)?;
     // Unicorn checks neither limits nor types, and its users' descriptors depend on that.
     emulator.set_segment_checks(false);
+    emulator.set_physical_memory_hooks(true);
     emulator.set_store(open_store()?);
     Ok(emulator)
 }

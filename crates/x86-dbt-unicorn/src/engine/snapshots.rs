@@ -88,24 +88,25 @@ impl Active<'_, '_> {
 
     pub(crate) fn restore(&mut self, context: &Context) -> Result {
         let mut snapshots = self.engine.snapshots.borrow_mut();
-        let mut registers = Saved::decode(context)?;
+        let registers = Saved::decode(context)?;
         require(registers.width() == self.width(), Status::Argument)?;
-        if snapshots.content & REGISTERS == 0 {
-            registers = self.registers();
-        }
         if snapshots.content & MEMORY != 0 {
             snapshots.drop_released();
             let (snapshot, regions) = snapshots
                 .by_number
                 .get(&context.snapshot())
                 .ok_or(Status::Argument)?;
-            self.emulator.restore(snapshot)?;
+            match snapshots.content & REGISTERS {
+                0 => self.emulator.restore_memory(snapshot)?,
+                _ => self.emulator.restore(snapshot)?,
+            }
             self.engine.regions.replace(regions.clone());
         }
         if snapshots.content & REGISTERS != 0 {
             self.engine.detour.set(None);
             self.engine.stack_writes.take();
+            registers.restore(self.emulator)?;
         }
-        registers.restore(self.emulator)
+        Ok(())
     }
 }

@@ -143,6 +143,8 @@ def memory_hooks() -> None:
         run(f"device {code}", code, map_device, rbx=DEVICE + 8)
         lazy = hook(faults, lambda uc: uc.mem_map(UNMAPPED, 0x1000) or True)
         run(f"mapped on demand {code}", code, lazy, hook(u.UC_HOOK_CODE), rbx=UNMAPPED)
+    # mov esi, ebx; mov edi, UNMAPPED; movsd
+    run("device read before a fault", "89de bf00500000 a5", map_device, lazy, rbx=DEVICE)
     for address in READ_ONLY, NO_ACCESS, UNMAPPED:
         for code in LOAD, STORE, JUMP, "f30f1103":  # movss [rbx], xmm0
             run(f"fault {code} {address:x}", code, hook(faults), rbx=address)
@@ -150,7 +152,7 @@ def memory_hooks() -> None:
         for code in LOAD, STORE, REP_STORE:
             run(f"accepted fault {code} {address:x}", code, hook(faults, accept), rbx=address)
     for address in UNMAPPED, DEVICE:
-        run(f"TLB {address:x}", LOAD, redirect, rbx=address)
+        run(f"TLB {address:x}", LOAD, redirect, hook(accesses, nothing, DATA, DATA), rbx=address)
 
 
 def registers() -> None:

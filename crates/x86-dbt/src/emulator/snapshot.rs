@@ -57,9 +57,6 @@ impl Emulator<'_> {
     /// [`Error::PartialInstruction`].
     pub fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
         let guest = &mut self.guest;
-        if guest.history.as_ptr() != Rc::as_ptr(&snapshot.history) {
-            return Err(Error::InvalidSnapshot);
-        }
         guest.cpu.mark_changed();
         // Within a hook, only a snapshot of that same moment lets the instruction go on.
         let is_current = snapshot.processor.ticks == guest.cpu.origin.ticks
@@ -67,15 +64,30 @@ impl Emulator<'_> {
         if snapshot.is_partly_done && !is_current {
             return Err(Error::PartialInstruction);
         }
+        self.restore_memory(snapshot)?;
+        let guest = &mut self.guest;
+        guest.progress.clone_from(&snapshot.progress);
         guest.cpu.origin.has_jumped |= !is_current;
+        snapshot.processor.restore(&mut guest.cpu);
+        guest.cpu.clear_previous_block();
+        Ok(())
+    }
+
+    /// Restores only the mappings and the memory of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::InvalidSnapshot`] if the snapshot belongs to a different emulator.
+    pub fn restore_memory(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
+        let guest = &mut self.guest;
+        if guest.history.as_ptr() != Rc::as_ptr(&snapshot.history) {
+            return Err(Error::InvalidSnapshot);
+        }
         snapshot.history.restore(&mut guest.cpu, &snapshot.memory);
         guest.restore_mappings(&snapshot.space);
         guest.restore_host_memory(&snapshot.host_memory);
-        guest.progress.clone_from(&snapshot.progress);
         let cpu = &mut *guest.cpu;
-        snapshot.processor.restore(cpu);
         cpu.apply_pending_invalidations();
-        cpu.clear_previous_block();
         // The page tables may have been restored too.
         if cpu.translates_addresses() {
             cpu.flush_hooked_translations();

@@ -98,6 +98,13 @@ impl Guest {
         self.cpu.segments_changed();
     }
 
+    /// Sets whether the ranges and events of memory hooks have physical addresses, as in Unicorn.
+    /// By default they have linear ones. An operand counts as contiguous from its first byte.
+    pub fn set_physical_memory_hooks(&mut self, is_enabled: bool) {
+        self.cpu.observers.hooks.uses_physical_addresses = is_enabled;
+        self.flush_tlb();
+    }
+
     /// Reads a model-specific register, as RDMSR does.
     ///
     /// # Errors

@@ -107,6 +107,8 @@ pub(crate) struct Hooks {
     pub(crate) is_user_mode: bool,
     /// Data accesses ignore the limits and types of their segments.
     pub(crate) ignores_segment_limits: bool,
+    /// Memory hooks select and report physical addresses.
+    pub(crate) uses_physical_addresses: bool,
     handler: Option<NonNull<dyn HookHandler>>,
     /// The IDs of the hooks, by [`HookKind`]. Empty unless `is_active`.
     ranges: Vec<RangeMap<u64>>,

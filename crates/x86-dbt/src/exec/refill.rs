@@ -58,7 +58,7 @@ impl Cpu {
         if kind == Kind::Write && (is_unlogged || self.ram.needs_checkpoint_copy(gpa)) {
             return RefillResult::Failed;
         }
-        if self.observers.hooks.has_page(linear, kind) {
+        if self.is_hooked_page(linear, kind) {
             return RefillResult::Failed;
         }
         if self.traps_page(linear, gpa, kind) {

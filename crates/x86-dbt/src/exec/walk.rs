@@ -381,9 +381,9 @@ impl Cpu {
             fetch: translation.has(Translation::FETCH),
             global: translation.has(Translation::GLOBAL),
         };
-        if fill.read && self.observers.hooks.has_page(linear, Kind::Write) {
+        if fill.read && self.is_hooked_page(linear, Kind::Write) {
             self.cache_hooked_page((bank, linear), gpa, host, fill.write);
-            fill.read = !self.observers.hooks.has_page(linear, Kind::Read);
+            fill.read = !self.is_hooked_page(linear, Kind::Read);
             fill.write = false;
         }
         if fill.read || fill.write || fill.fetch {

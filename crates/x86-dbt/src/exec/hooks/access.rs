@@ -33,18 +33,6 @@ pub(super) struct HookedPage {
 }
 
 impl Hooks {
-    /// Returns whether accesses of the given `kind` to the page of `linear` must miss the TLB. A
-    /// read hook also affects writes, because read-modify-write instructions check only the write
-    /// tag.
-    #[inline]
-    pub(crate) fn has_page(&self, linear: u64, kind: Kind) -> bool {
-        use HookKind::{AfterRead, AfterWrite, BeforeRead, BeforeWrite};
-        let covers = |kind| self.covers(kind, linear & PAGE_MASK, linear | !PAGE_MASK);
-        covers(BeforeRead)
-            || covers(AfterRead)
-            || kind == Kind::Write && (covers(BeforeWrite) || covers(AfterWrite))
-    }
-
     /// Adds the data of a failed store to its fault.
     #[cold]
     pub(crate) fn record_fault_value(&mut self, bytes: &[u8]) {
@@ -55,6 +43,33 @@ impl Hooks {
 }
 
 impl Cpu {
+    /// Returns whether accesses of the given `kind` to the page of `linear` must miss the TLB. A
+    /// read hook also affects writes, because read-modify-write instructions check only the write
+    /// tag.
+    #[inline]
+    pub(crate) fn is_hooked_page(&self, linear: u64, kind: Kind) -> bool {
+        use HookKind::{AfterRead, AfterWrite, BeforeRead, BeforeWrite};
+        let hooks = &self.observers.hooks;
+        let covers = |hook| {
+            hooks.has(hook) && {
+                let address = self.address_for_hooks(linear);
+                hooks.covers(hook, address & PAGE_MASK, address | !PAGE_MASK)
+            }
+        };
+        covers(BeforeRead)
+            || covers(AfterRead)
+            || kind == Kind::Write && (covers(BeforeWrite) || covers(AfterWrite))
+    }
+
+    /// Returns the address by which memory hooks know the data at `linear`.
+    #[inline(always)]
+    fn address_for_hooks(&self, linear: u64) -> u64 {
+        match self.observers.hooks.uses_physical_addresses && self.translates_addresses() {
+            true => self.probe_first_stage(linear, Kind::Read).unwrap_or(linear),
+            false => linear,
+        }
+    }
+
     pub(crate) fn flush_tlb_range(&mut self, linear: RangeInclusive<u64>) {
         let (first, last) = (linear.start() / PAGE, linear.end() / PAGE);
         // With paging, other address spaces have entries for these addresses too.
@@ -151,6 +166,7 @@ impl Cpu {
         if !self.observers.hooks.has(hook) {
             return Ok(());
         }
+        let address = self.address_for_hooks(address);
         let last = address.saturating_add(bytes.len() as u64 - 1);
         let access = MemoryAccess {
             address,
