@@ -62,7 +62,8 @@ impl BlockingStore {
     }
 
     /// Like [`Self::new`], for a store in which [`Self::publish`] needs no copy.
-    pub fn new_multipart(store: Arc<impl ObjectStore + MultipartStore>) -> Self {
+    #[cfg(feature = "s3")]
+    fn new_multipart(store: Arc<impl ObjectStore + MultipartStore>) -> Self {
         Self {
             multipart: Some(store.clone()),
             ..Self::new(store)

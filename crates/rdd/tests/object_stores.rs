@@ -67,11 +67,6 @@ fn in_directory(directory: &tempfile::TempDir) -> Objects {
 #[test]
 fn stores_hold_committed_datasets() {
     check_store(&Objects::at("memory:///").unwrap());
-    let store = rdd::object_store::memory::InMemory::new();
-    check_store(&Objects::new_multipart(
-        std::sync::Arc::new(store),
-        "a".into(),
-    ));
     check_store(&in_directory(&tempfile::tempdir().unwrap()));
 }
 

@@ -7,7 +7,6 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
-use blocking_store::object_store::multipart::MultipartStore;
 use blocking_store::object_store::path::{Path, PathPart};
 use blocking_store::object_store::{Error, ObjectStore};
 use blocking_store::{BlockingStore, RuntimeHandle, is_denied, optional};
@@ -32,15 +31,6 @@ impl Objects {
     pub fn new(store: Arc<dyn ObjectStore>, prefix: Path) -> Self {
         Self {
             store: BlockingStore::new(store),
-            prefix,
-        }
-    }
-
-    /// Like [`Self::new`], but a save publishes its parts without copying them. The stores for S3,
-    /// Google Cloud and Azure have both traits.
-    pub fn new_multipart(store: Arc<impl ObjectStore + MultipartStore>, prefix: Path) -> Self {
-        Self {
-            store: BlockingStore::new_multipart(store),
             prefix,
         }
     }
