@@ -19,11 +19,10 @@ mod map_outputs;
 pub(crate) mod processes;
 #[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
 pub(crate) mod remote;
+mod spill_directory;
 #[cfg(feature = "threads")]
 pub(crate) mod threads;
 
-use std::io;
-use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -40,6 +39,7 @@ pub(crate) use active_job::{
 pub(crate) use map_outputs::{MapOutputTracker, combine_digests};
 #[cfg(feature = "processes")]
 pub use processes::{ProcessOptions, Processes, serve_if_worker};
+pub(crate) use spill_directory::SpillDirectory;
 
 /// Faults to inject, for examples and tests.
 #[derive(Clone, Copy, Debug, Default)]
@@ -124,14 +124,6 @@ impl Clock {
         let wait = deadline.saturating_sub(self.now());
         Duration::from_micros(wait.clamp(1_000, 1_000_000))
     }
-}
-
-/// Creates a temporary directory that only this user can enter, regardless of the umask.
-pub(crate) fn private_directory(parent: &Path) -> io::Result<tempfile::TempDir> {
-    let mut builder = tempfile::Builder::new();
-    #[cfg(unix)]
-    builder.permissions(std::os::unix::fs::PermissionsExt::from_mode(0o700));
-    builder.prefix("rdd-").tempdir_in(parent)
 }
 
 /// Simulates a straggler by sleeping until the work since `start` has taken `factor` times as long.

@@ -15,7 +15,7 @@ mod worker;
 use std::io;
 
 use crate::data::{RddId, ShuffleId};
-use crate::executor::{ExecutorStats, Faults, NotDeterministic, RunCounters, private_directory};
+use crate::executor::{ExecutorStats, Faults, NotDeterministic, RunCounters, SpillDirectory};
 use crate::plan::context::Runner;
 use crate::plan::job::{Job, JobError};
 use crate::scheduler::Limits;
@@ -82,7 +82,7 @@ impl Default for ProcessOptions {
 pub struct Processes {
     options: ProcessOptions,
     stats: ExecutorStats,
-    directory: tempfile::TempDir,
+    directory: SpillDirectory,
 }
 
 impl Processes {
@@ -95,7 +95,7 @@ impl Processes {
         Ok(Self {
             options,
             stats: ExecutorStats::default(),
-            directory: private_directory(&std::env::temp_dir())?,
+            directory: SpillDirectory::create(&std::env::temp_dir())?,
         })
     }
 

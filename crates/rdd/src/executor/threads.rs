@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use crate::data::{RddId, ShuffleId};
 use crate::executor::{
     ActiveJob, ExecutorStats, Faults, MapOutputTracker, NotDeterministic, RunCounters,
-    private_directory,
+    SpillDirectory,
 };
 use crate::plan::context::{Context, ContextId, Runner};
 use crate::plan::job::{Job, JobError};
@@ -97,7 +97,7 @@ pub struct Threads {
     has_injected_loss: AtomicBool,
     /// Set if jobs share workers.
     pool: Option<SharedPool>,
-    directory: tempfile::TempDir,
+    directory: SpillDirectory,
 }
 
 /// The blocks of a map task, by reduce partition.
@@ -136,7 +136,7 @@ impl Threads {
     pub fn new(options: ThreadOptions) -> io::Result<Self> {
         assert!(options.workers > 0, "at least one worker is required");
         let directory =
-            private_directory(&options.folder.clone().unwrap_or_else(std::env::temp_dir))?;
+            SpillDirectory::create(&options.folder.clone().unwrap_or_else(std::env::temp_dir))?;
         let store = BlockStore::new(directory.path(), options.memory_bytes);
         let last_worker = AtomicU64::new(u64::from(options.workers));
         Ok(Self {

@@ -8,9 +8,8 @@ use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 
 use super::wire::{self, FromWorker, Settings, TaskDescription, ToWorker};
 use super::{Processes, reports, worker};
-use crate::executor::{
-    ActiveJob, Clock, Command, MapOutputTracker, Task, executor_error, private_directory,
-};
+use crate::executor::spill_directory::private_directory;
+use crate::executor::{ActiveJob, Clock, Command, MapOutputTracker, Task, executor_error};
 use crate::plan::job::{Job, JobError};
 use crate::scheduler::{AttemptId, Event, Scheduler, WorkerId};
 use crate::storage::block::Block;
