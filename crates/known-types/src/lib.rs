@@ -2,6 +2,7 @@
 
 use std::any::{TypeId, type_name};
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, Utc};
 use serde::de::{DeserializeSeed, Visitor};
@@ -45,14 +46,21 @@ pub fn downcast<K: Known, T: ?Sized>(value: &T) -> Option<K> {
     is_same::<K, T>().then(|| unsafe { *std::ptr::from_ref(value).cast::<K>() })
 }
 
-/// Like [`downcast`], but also accepts a `&K`, as which collections serialize their elements.
+/// Like [`downcast`], but also accepts a `Box<K>` or an `Arc<K>`, which serialize as their content,
+/// and references to these three, as which collections serialize their elements.
 #[inline(always)]
 pub fn downcast_element<K: Known, T: ?Sized>(value: &T) -> Option<K> {
-    if typeid::of::<T>() != TypeId::of::<&K>() {
-        return downcast(value);
+    macro_rules! through {
+        ($($pointer:ty),*) => {$(
+            if typeid::of::<T>() == TypeId::of::<$pointer>() {
+                // SAFETY: `T` is this type. If it has a lifetime, that outlives `value`.
+                let known: &K = unsafe { &*std::ptr::from_ref(value).cast::<$pointer>() };
+                return Some(*known);
+            }
+        )*};
     }
-    // SAFETY: `T` is `&K` with some lifetime, which outlives the borrow of `value`.
-    Some(unsafe { **std::ptr::from_ref(value).cast::<&K>() })
+    through!(&K, Box<K>, &Box<K>, Arc<K>, &Arc<K>);
+    downcast(value)
 }
 
 /// If `V` is a visitor of `K`'s own crate and yields a `K`, returns the function that turns a `K`

@@ -16,7 +16,7 @@ pub(crate) mod lossless;
 pub(crate) mod output;
 pub(crate) mod run_file;
 pub(crate) mod size;
-mod skipped_fields;
+pub(crate) mod skipped_fields;
 #[cfg(any(feature = "threads", feature = "processes"))]
 pub(crate) mod store;
 pub(crate) mod task;

@@ -447,3 +447,70 @@ fn rows_reach_a_shuffle_once_with_or_without_a_cache() {
         assert_eq!(calls.value(), 2 * 36_000);
     }
 }
+
+#[test]
+fn escapes_of_spark_are_not_read_as_text() {
+    let (context, directory) = (Context::local(1).unwrap(), tempfile::tempdir().unwrap());
+    let options = ReadOptions::default().skip_bad_rows(&BadRows::new(&context));
+    let read = |name, rows, format: &CsvFormat| {
+        let path = directory.path().join(name);
+        std::fs::write(&path, format!("town,cents\n{rows}")).unwrap();
+        context
+            .read_csv_with::<Sale>(path, format, &options)
+            .unwrap()
+            .collect()
+    };
+    let part = "part-00000-0f8fad5b-d9cb-469f-a165-70867728950e-c000.csv";
+    let (plain, row) = (CsvFormat::default(), r#""a,\\b",1"#);
+    assert_fails(read(part, row, &plain), "line 2: this row seems");
+    assert_fails(read("a.csv", r#""a\"b",1"#, &plain), "CsvFormat::escape");
+    assert_eq!(read("a.csv", row, &plain), Ok(vec![sale(r"a,\\b", 1)]));
+    for (escape, town) in [(b'\\', r"a,\b"), (b'"', r"a,\\b")] {
+        assert_eq!(
+            read(part, row, &plain.clone().escape(escape)),
+            Ok(vec![sale(town, 1)])
+        );
+    }
+}
+
+#[test]
+fn header_of_an_appended_export_is_no_row() {
+    let export = "\u{feff}\"a\",b\r\nx,y\r\n";
+    assert_eq!(read(&[&export.repeat(9)]), Ok(vec![('x', 'y'); 9]));
+    assert_fails(
+        read::<(String, String)>(&["a,b\nx,y\n\u{feff}b,a\ny,x\n"]),
+        "line 3: a file with other columns",
+    );
+}
+
+#[test]
+fn integers_may_have_the_form_of_exact_floats() {
+    assert_eq!(
+        read(&["n\n1e+05\n-1.2e+07\n3.0\n"]),
+        Ok(vec![100_000, -12_000_000, 3])
+    );
+    for cell in ["1.23457E+15", "1.000", "1e-1", "e5", "1e19"] {
+        assert_fails(read::<i64>(&[&format!("n\n{cell}")]), "not a valid i64");
+    }
+}
+
+#[test]
+fn strings_under_flatten_keep_their_text() {
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(flatten)]
+        sale: Sale,
+        #[serde(flatten)]
+        rest: BTreeMap<String, Option<String>>,
+    }
+    for town in ["true", "1.10", "5", ""] {
+        let (sale, rest) = (
+            sale(town, 5),
+            [("a".into(), None), ("b".into(), Some("5".into()))].into(),
+        );
+        assert_eq!(
+            read(&[&format!("a,cents,town,b\n,5,{town},5")]),
+            Ok(vec![Outer { sale, rest }])
+        );
+    }
+}

@@ -2,10 +2,12 @@
 #![cfg(all(feature = "threads", feature = "parquet"))]
 
 mod conditions;
+mod dialects;
 mod integrity;
 mod peers;
 mod reading;
 mod saving;
+mod spellings;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -24,6 +26,13 @@ use rdd::{BadRows, Context, Data, ReadOptions};
 use serde::{Deserialize, Serialize};
 
 use crate::datasets::{Sale, assert_fails, numbered_files, sale};
+
+/// A row whose fields serde buffers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Flattened<T> {
+    #[serde(flatten)]
+    inner: T,
+}
 
 /// Returns a Parquet file with 100 rows in ten row groups. The integer columns are null in row 57.
 fn file(names: &[&str], compression: Compression) -> Vec<u8> {

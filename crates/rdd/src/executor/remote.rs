@@ -54,8 +54,13 @@ impl<B> TaskReport<B> {
                            the context of the dataset";
             return Err(TaskFailure::Permanent(message.to_owned()));
         }
-        // This only warns. A skipped field is often a cache, which the next process fills again.
-        Output::have_skipped_fields(&outputs);
+        // A skipped field only warns. It is often a cache, which the next process fills again.
+        if Output::have_skipped_fields(&outputs) {
+            outputs
+                .iter()
+                .try_for_each(Output::check_offsets)
+                .map_err(TaskError::encoding)?;
+        }
         let output = if let Some(shuffle) = job.shuffle(stage) {
             let (blocks, digest) = store(shuffle, &outputs)?;
             ReportedOutput::Shuffle(blocks, digest)

@@ -8,7 +8,7 @@ use serde::de::value::StrDeserializer;
 use serde::de::{self, Visitor};
 
 use crate::files::buffered;
-use crate::files::spelling::{is_decimal, keeps_digits, visit_text};
+use crate::files::spelling::{Digits, is_decimal, keeps_digits, visit_text};
 
 /// The error for a nested null, which no file format can distinguish from `None`.
 pub(crate) const NESTED_NULL_ERROR: &str =
@@ -64,6 +64,8 @@ impl serde::ser::Error for RowError {
 pub(crate) struct Cell<'a> {
     pub(crate) text: &'a str,
     pub(crate) is_null: bool,
+    /// Whether a type that does not say what it expects gets the text, and no inferred value.
+    pub(crate) is_text: bool,
 }
 
 impl<'a> Cell<'a> {
@@ -92,17 +94,23 @@ impl<'a> Cell<'a> {
         Ok(value)
     }
 
-    /// Parses a number that has surrounding spaces or a `.0` suffix. Pandas writes 5 as `5.0` in
-    /// columns that contain nulls.
+    /// Parses a number that has surrounding spaces, or an integer in the form of a float. Pandas
+    /// writes `5.0` in columns that contain nulls, and R writes `1e+05`. Excel's `1.23457E+15` is
+    /// refused, because it has lost digits.
     #[cold]
     fn parse_padded<N: FromStr>(self) -> Result<N, RowError> {
         let text = self.text.trim();
-        let text = text
-            .strip_suffix(".0")
-            .filter(|integer| !integer.contains('.'))
-            .unwrap_or(text);
-        text.parse()
-            .map_err(|_| self.invalid_value_error(std::any::type_name::<N>()))
+        // The point in `1.000` may separate thousands.
+        let is_float = (text.ends_with(".0") || text.contains('e')) && !text.contains('_');
+        let integer = || {
+            Digits::parse(text)
+                .filter(|_| is_float)?
+                .to_integer()?
+                .parse()
+                .ok()
+        };
+        let value = text.parse().ok().or_else(integer);
+        value.ok_or_else(|| self.invalid_value_error(std::any::type_name::<N>()))
     }
 
     #[cold]
@@ -140,7 +148,10 @@ impl<'de> Deserializer<'de> for Cell<'_> {
     /// Infers the type. Codes such as `007`, and integers beyond 64 bits, remain text.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, RowError> {
         let digits = self.text.strip_prefix('-').unwrap_or(self.text).as_bytes();
-        if self.is_null {
+        if self.is_text {
+            buffered::note_text::<V>(self.text);
+            return self.deserialize_str(visitor);
+        } else if self.is_null {
             return visitor.visit_unit();
         } else if std::any::type_name::<V::Value>().starts_with("rust_decimal::") {
             // A decimal would accept a float, and lose digits.
@@ -153,10 +164,11 @@ impl<'de> Deserializer<'de> for Cell<'_> {
             } else if let Ok(value) = self.text.parse() {
                 return visitor.visit_i64(value);
             } else if let (Ok(value), true) = (self.text.parse(), digits.contains(&b'.')) {
-                buffered::note::<V>(value, || keeps_digits(self.text, value));
+                buffered::note_float::<V>(value, || keeps_digits(self.text, value));
                 return visitor.visit_f64(self.in_range(value)?);
             }
         }
+        buffered::note_text::<V>(self.text);
         visitor.visit_str(self.text)
     }
 

@@ -20,6 +20,7 @@ use crate::storage::block::{
     Block, BlockError, check, codec_error, decode, digest, encode, encode_with_schema, has_schema,
 };
 use crate::storage::output::Output;
+use crate::storage::skipped_fields::check_offsets;
 use crate::storage::task::{TaskContext, TaskError};
 
 /// Storage for checkpoints. It must outlive the workers.
@@ -113,7 +114,9 @@ impl<T: Data> Rdd<T> {
             if let Some(marker) = &own_marker {
                 check_shared(&*into, marker)?;
             }
-            let bytes = encode_with_schema(&rdd.collect_partition(p, task)?)
+            let rows = rdd.collect_partition(p, task)?;
+            let bytes = check_offsets(&rows)
+                .and_then(|()| encode_with_schema(&rows))
                 .map_err(TaskError::encoding)?;
             let digest = digest(&bytes);
             // The name includes the digest, so a late attempt with different rows cannot overwrite

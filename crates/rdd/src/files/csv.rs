@@ -6,6 +6,7 @@ mod de;
 mod file;
 mod header;
 mod ser;
+mod spark;
 mod tokenizer;
 
 use std::io::{self, ErrorKind, Write};
@@ -28,6 +29,7 @@ use crate::files::save::write_error;
 use crate::plan::context::Context;
 use crate::plan::job::JobError;
 use crate::plan::rdd::Rdd;
+use crate::storage::skipped_fields::check_offsets;
 use crate::storage::task::Halt;
 
 /// A dialect of CSV. The default is RFC 4180 with a header.
@@ -250,9 +252,18 @@ fn read_split<T: Data>(
     let columns = Columns::resolve(split.file, &file.first_row, format, row_type)
         .map_err(|error| split.file.error(error))?;
     // The search for the header may have read rows.
-    buffered::take_notes();
+    buffered::clear_notes();
     let mut scratch = String::new();
+    let is_from_spark = format.escape.is_none() && spark::is_part_file(&split.file.path);
     file.for_each_record(&split.range, &mut |record| {
+        if record.bytes.starts_with("\u{feff}".as_bytes())
+            && format.header
+            && file.repeats_header(record)?
+        {
+            return Ok(());
+        } else if is_from_spark && spark::has_escaped_backslash(record) {
+            return Err(file.text.error_at(record.offset, &spark::ESCAPE_ERROR));
+        }
         let mut row = columns.deserialize(record, &mut scratch);
         buffered::verify(&mut row);
         match row {
@@ -260,6 +271,10 @@ fn read_split<T: Data>(
             // Spreadsheets write empty rows as `,,`. Skip such a row if the type does not accept
             // it.
             Err(_) if record.is_blank() => Ok(()),
+            // If such rows were skipped, the others would keep their doubled backslashes.
+            Err(_) if format.escape.is_none() && spark::has_escaped_quote(record) => {
+                Err(file.text.error_at(record.offset, &spark::ESCAPE_ERROR))
+            }
             Err(RowError::Value(message)) => {
                 rows.reject(&|| file.text.error_at(record.offset, &message))
             }
@@ -309,6 +324,7 @@ impl<T: Data> Rdd<T> {
             let invalid = |error| failed(invalid_data(error));
             let mut writer = RowWriter::new(&format, RowType::of::<T>());
             rows.for_each_batch(&mut |batch| {
+                check_offsets(&batch).map_err(failed)?;
                 batch
                     .iter()
                     .try_for_each(|row| writer.write(row, &rows.stored(row)))

@@ -9,6 +9,7 @@ pub(super) mod chunks;
 mod column;
 pub(super) mod constant;
 mod de;
+mod dialect;
 pub(super) mod field_path;
 mod filter;
 mod footer;

@@ -26,6 +26,7 @@ impl PartitionColumn {
         Cell {
             text: self.value.as_deref().unwrap_or(""),
             is_null: self.value.is_none(),
+            is_text: false,
         }
     }
 }

@@ -9,7 +9,10 @@ use std::borrow::Cow;
 use serde::de::{Error, Visitor};
 
 /// A `Decimal` holds every number of this many digits, and no more places after the point.
-const DECIMAL_DIGITS: usize = 28;
+pub(crate) const DECIMAL_DIGITS: usize = 28;
+pub(crate) const NANOSECOND_DIGITS: usize = 9;
+const DATE_LENGTH: usize = "2024-12-31".len();
+const MINUTES_END: usize = "2024-12-31 23:59".len();
 
 #[inline(always)]
 pub(crate) fn is_decimal<V>() -> bool {
@@ -22,21 +25,23 @@ pub(crate) fn visit_text<'de, V: Visitor<'de>, E: Error>(
     text: &str,
     visitor: V,
 ) -> Result<V::Value, E> {
-    if is_decimal::<V>()
-        && !is_short(text, DECIMAL_DIGITS)
-        && Digits::parse(text).is_some_and(|digits| digits.to_decimal().is_none())
-    {
-        return Err(decimal_error(text));
+    if is_decimal::<V>() && exceeds_decimal(text) {
+        return Err(E::custom(decimal_error(text)));
     }
     let name = type_name::<V>();
-    let (standard, example) = if !is_date::<V>() {
+    if !is_date_or_time::<V>() {
+        return visitor.visit_str(text);
+    } else if exceeds_nanoseconds(text) {
+        return Err(E::custom(nanosecond_error(text)));
+    }
+    let (standard, example) = if name.ends_with("::NaiveTimeVisitor") {
         return visitor.visit_str(text);
     } else if name.ends_with("::NaiveDateVisitor") {
-        (text.into(), "2024-12-31")
+        (without_midnight(text).into(), "2024-12-31")
     } else if name.ends_with("::NaiveDateTimeVisitor") {
-        (with_time_separator(text), "2024-12-31 23:59:59")
+        (standard_timestamp(text), "2024-12-31 23:59:59")
     } else {
-        (with_offset_minutes(text), "2024-12-31 23:59:59+01:00")
+        (standard_timestamp(text), "2024-12-31 23:59:59+01:00")
     };
     if has_short_year(text) {
         return Err(date_error(text, example));
@@ -46,19 +51,35 @@ pub(crate) fn visit_text<'de, V: Visitor<'de>, E: Error>(
         .map_err(|_: E| date_error(text, example))
 }
 
-/// Returns whether `V` parses a date, with or without a time.
 #[inline(always)]
-pub(crate) fn is_date<V>() -> bool {
+pub(crate) fn is_date_or_time<V>() -> bool {
     let name = type_name::<V>();
-    name.starts_with("chrono::")
-        && (name.ends_with("DateVisitor") || name.ends_with("DateTimeVisitor"))
+    name.starts_with("chrono::") && (name.ends_with("DateVisitor") || name.ends_with("TimeVisitor"))
+}
+
+/// Returns whether `text` is a number that a `Decimal` does not hold.
+#[inline]
+pub(crate) fn exceeds_decimal(text: &str) -> bool {
+    !is_short(text, DECIMAL_DIGITS)
+        && Digits::parse(text).is_some_and(|digits| digits.to_decimal().is_none())
+}
+
+/// `chrono` drops the digits of a second after the ninth.
+pub(crate) fn exceeds_nanoseconds(time: &str) -> bool {
+    time.split_once('.').is_some_and(|(_, fraction)| {
+        let digits = fraction.bytes().take_while(u8::is_ascii_digit);
+        digits.skip(NANOSECOND_DIGITS).any(|digit| digit != b'0')
+    })
 }
 
 #[cold]
-pub(crate) fn decimal_error<E: Error>(text: &str) -> E {
-    E::custom(format!(
-        "{text:.60} does not fit Decimal: use a type that holds it"
-    ))
+pub(crate) fn nanosecond_error(text: &str) -> String {
+    format!("{text:.60} is finer than a nanosecond: read it as a String")
+}
+
+#[cold]
+pub(crate) fn decimal_error(text: &str) -> String {
+    format!("{text:.60} does not fit Decimal: use a type that holds it")
 }
 
 #[cold]
@@ -78,21 +99,36 @@ pub(crate) fn has_short_year(text: &str) -> bool {
     )
 }
 
-fn with_time_separator(text: &str) -> Cow<'_, str> {
-    match text.as_bytes().get(10..12) {
-        Some([b' ', b'0'..=b'9']) if !text.contains('T') => {
-            [&text[..10], "T", &text[11..]].concat().into()
-        }
-        _ => text.into(),
-    }
+fn without_midnight(text: &str) -> &str {
+    let date = text.split_at_checked(DATE_LENGTH).filter(|(_, time)| {
+        time.strip_prefix([' ', 'T'])
+            .and_then(|time| time.strip_prefix("00:00"))
+            .is_some_and(|seconds| seconds.bytes().all(|byte| b":0.".contains(&byte)))
+    });
+    date.map_or(text, |(date, _)| date)
 }
 
-/// Completes an offset such as `+01`.
-pub(crate) fn with_offset_minutes(text: &str) -> Cow<'_, str> {
-    match text.as_bytes() {
-        [.., b'+' | b'-', _, _] => [text, ":00"].concat().into(),
-        _ => text.into(),
+/// Adds what SQL and ISO 8601 may omit: the time, its `T`, its seconds and the offset's minutes.
+pub(crate) fn standard_timestamp(text: &str) -> Cow<'_, str> {
+    if !text.contains(':') {
+        return [text, "T00:00:00"].concat().into();
     }
+    let mut standard = Cow::from(text);
+    let time = text.as_bytes().get(DATE_LENGTH..).unwrap_or_default();
+    if matches!(time, [b' ', b'0'..=b'9', ..]) && !text.contains('T') {
+        standard
+            .to_mut()
+            .replace_range(DATE_LENGTH..=DATE_LENGTH, "T");
+    }
+    if let [b' ' | b'T', _, _, b':', _, b'0'..=b'9', rest @ ..] = time
+        && matches!(rest.trim_ascii_start(), [] | [b'Z' | b'+' | b'-', ..])
+    {
+        standard.to_mut().insert_str(MINUTES_END, ":00");
+    }
+    if matches!(time, [.., b'+' | b'-', _, _]) {
+        standard.to_mut().push_str(":00");
+    }
+    standard
 }
 
 /// Returns whether `number` has no exponent and at most `length` characters.
@@ -107,6 +143,21 @@ pub(crate) fn keeps_digits(number: &str, value: f64) -> bool {
         || Digits::parse(number) == Digits::parse(zmij::Buffer::new().format(value))
 }
 
+/// Returns the sign of a number, all its digits, and the power of ten of the last digit.
+pub(crate) fn split_number(number: &str) -> Option<(&'static str, String, isize)> {
+    let sign = if number.starts_with('-') { "-" } else { "" };
+    let number = number.strip_prefix(['-', '+']).unwrap_or(number);
+    let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [whole, fraction].concat();
+    let exponent = exponent
+        .parse::<isize>()
+        .ok()?
+        .saturating_sub_unsigned(fraction.len());
+    let is_valid = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
+    is_valid.then_some((sign, digits, exponent))
+}
+
 /// The exact value of a number.
 #[derive(Default, PartialEq)]
 pub(crate) struct Digits {
@@ -118,20 +169,16 @@ pub(crate) struct Digits {
 
 impl Digits {
     pub(crate) fn parse(number: &str) -> Option<Self> {
-        let sign = if number.starts_with('-') { "-" } else { "" };
-        let number = number.trim_start_matches(['-', '+']).replace('_', "");
-        let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((&number, "0"));
-        let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-        let digits = [whole, fraction].concat();
+        let (sign, digits, exponent) = split_number(&number.replace('_', ""))?;
         let significant = digits.trim_matches('0').to_owned();
         if significant.is_empty() {
             return Some(Self::default());
         }
-        let shift = whole.len().cast_signed() - digits.trim_end_matches('0').len().cast_signed();
+        let zeros = digits.len() - digits.trim_end_matches('0').len();
         Some(Self {
             sign,
             significant,
-            exponent: shift.saturating_add(exponent.parse().ok()?),
+            exponent: exponent.saturating_add_unsigned(zeros),
         })
     }
 

@@ -206,8 +206,8 @@ impl<K: Key + Ord> Rdd<K> {
 }
 
 impl<K: Key + Ord, V: Data> Rdd<(K, V)> {
-    /// Like [`Rdd::sorted_by`], but sorts pairs by their key. The order of values with equal keys is
-    /// unspecified.
+    /// Like [`Rdd::sorted_by`], but sorts pairs by their key. The order of values with equal keys
+    /// is unspecified.
     ///
     /// # Errors
     ///

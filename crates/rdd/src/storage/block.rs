@@ -25,6 +25,7 @@ use twox_hash::XxHash3_64;
 pub(crate) use self::positional::{positional_encoder, take_positional};
 use crate::data::Data;
 use crate::storage::disk_block::ChunkedBlock;
+use crate::storage::skipped_fields::check_offsets;
 
 /// Values shared in memory, or their encoded form.
 #[derive(Clone)]
@@ -128,6 +129,12 @@ pub(crate) fn try_encode<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
         return Ok(with_header(bytes, MAGIC_POSITIONAL, values.len()));
     }
     encode_with_schema(values)
+}
+
+/// Like [`try_encode`], for values that the driver sends to its workers.
+pub(crate) fn encode_for_workers<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
+    check_offsets(values)?;
+    try_encode(values)
 }
 
 /// Encodes `values` together with their schema, so that a program whose type has changed can

@@ -174,7 +174,7 @@ impl<'de> Deserializer<'de> for &mut Tracer {
 
 /// Returns whether a visitor's type name looks like the output of `#[derive(Deserialize)]`. If the
 /// naming scheme changes, this returns `false`, which is safe.
-pub(super) fn is_derived(visitor: &str) -> bool {
+pub(crate) fn is_derived(visitor: &str) -> bool {
     visitor.contains("Deserialize")
         && visitor.contains(" for ")
         && visitor.contains("::deserialize::__Visitor")

@@ -1,5 +1,5 @@
 //! Finds values with fields that serde skips. Encoding would reset those fields, so such values
-//! stay in memory whatever the budget.
+//! stay in memory even beyond the budget.
 //!
 //! Serde does not reveal a skipped field, but the size of its struct does. Only `Deserialize` shows
 //! the types behind pointers and conversions, so the first value that contains each kind of struct
@@ -13,6 +13,7 @@ mod replay;
 mod variants;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::{Mutex, Once};
 
 use self::record::Recorder;
@@ -42,8 +43,7 @@ impl SkippedFields {
                 WARNING.call_once(|| {
                     eprintln!(
                         "rdd: warning: chrono serializes offsets in whole minutes, so rows with \
-                         other offsets stay in memory beyond the budget, and other processes get \
-                         another instant: convert them to UTC"
+                         other offsets stay in memory beyond the budget: convert them to UTC"
                     );
                 });
                 self.are_found = true;
@@ -51,6 +51,17 @@ impl SkippedFields {
         }
         self.are_found
     }
+}
+
+/// Fails if serializing one of `values` would move an instant.
+#[inline]
+pub(crate) fn check_offsets<T: Data>(values: &[T]) -> io::Result<()> {
+    // Only this feature provides the type to look for.
+    if cfg!(feature = "parquet") && values.iter().any(Recorder::finds_offset_seconds) {
+        let message = "chrono would round an offset to whole minutes: convert the time to UTC";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(())
 }
 
 fn warn(name: &'static str) {

@@ -250,7 +250,7 @@ impl TaskError {
     }
 }
 
-/// The message of an I/O error that is not retried, whatever its kind.
+/// The message of an I/O error that is not retried, regardless of its kind.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Permanent(pub(crate) String);

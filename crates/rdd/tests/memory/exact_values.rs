@@ -81,6 +81,7 @@ mod dates_and_decimals {
     use rust_decimal::Decimal;
 
     use super::*;
+    use crate::datasets::assert_fails;
     use crate::workers::{collect_case, processes, rerun_in_child_process};
 
     #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -112,6 +113,35 @@ mod dates_and_decimals {
     fn survive_spills_without_a_schema() {
         assert_unchanged(row);
         assert!(rdd::block::encode(&[row(7)]).starts_with(b"RDB1"));
+    }
+
+    #[test]
+    fn offsets_with_seconds_are_kept_or_refused() {
+        fn in_old_berlin(n: u32) -> Box<DateTime<FixedOffset>> {
+            Box::new(
+                row(n)
+                    .instant
+                    .with_timezone(&FixedOffset::east_opt(3_208).unwrap()),
+            )
+        }
+        if rerun_in_child_process().is_some() {
+            return;
+        }
+        let moved = collect_case(&processes(), 0, |context, _| {
+            context.parallelize([0], 1).map(in_old_berlin)
+        });
+        assert_fails(moved, "whole minutes");
+        assert_unchanged(in_old_berlin);
+        let rows = with_budget(1 << 30).parallelize([in_old_berlin(0)], 1);
+        let directory = tempfile::tempdir().unwrap();
+        assert_fails(
+            rows.save_as_csv(directory.path().join("a")),
+            "whole minutes",
+        );
+        assert_fails(
+            rows.save_as_json_lines(directory.path().join("b")),
+            "whole minutes",
+        );
     }
 
     #[test]

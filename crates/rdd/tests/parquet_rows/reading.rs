@@ -10,7 +10,7 @@ use rdd::{Context, Data};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 
-use super::{array, decimals, encode, parse, read_files};
+use super::{Flattened, array, decimals, encode, parse, read_files};
 use crate::datasets::{assert_fails, numbered_files};
 
 fn value<T: Data>(column: ArrayRef) -> Result<T, String> {
@@ -129,6 +129,7 @@ fn timestamps_of_mixed_units_are_equal_or_refused() {
         let conflict = "column at: it counts milliseconds here, but microseconds in";
         assert_eq!(read_files(&files), Ok(vec![Event { at }; 2]));
         assert_fails(read_files::<Event<i64>>(&files), conflict);
+        assert_fails(read_files::<Flattened<Event<i64>>>(&files), conflict);
         let files = columns.clone().map(|(name, column)| {
             encode([
                 ("day", array(Date32Array::from(vec![0]))),
@@ -234,11 +235,7 @@ struct Field<T> {
     x: T,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-struct Flattened<T> {
-    #[serde(flatten)]
-    inner: Field<T>,
-}
+type FlatField<T> = Flattened<Field<T>>;
 
 /// Reads a JSON value as the column `x` of JSON, of CSV and of a directory.
 fn from_text<T: Data>(json: &str) -> [Result<T, rdd::JobError>; 3] {
@@ -309,20 +306,20 @@ fn numbers_in_text_are_exact_or_refused() {
 
 #[test]
 fn flatten_changes_no_number() {
-    assert_text_refused::<Flattened<f32>>("1.0e300", "does not fit f32");
-    assert_text_refused::<Flattened<Decimal>>("1.123456789012345678", "would be rounded");
+    assert_text_refused::<FlatField<f32>>("1.0e300", "does not fit f32");
+    assert_text_refused::<FlatField<Decimal>>("1.123456789012345678", "would be rounded");
     for text in ["1.0e300", "1.123456789012345678"] {
-        for row in from_text::<Flattened<f64>>(text) {
+        for row in from_text::<FlatField<f64>>(text) {
             assert_eq!(row.unwrap().inner, Field { x: parse(text) });
         }
     }
     let files = [encode([("x", float(1e300))])];
     assert_fails(
-        read_files::<Flattened<f32>>(&files),
+        read_files::<FlatField<f32>>(&files),
         "1e300 does not fit f32",
     );
     assert_eq!(
-        read_files::<Flattened<f64>>(&files).unwrap()[1].inner,
+        read_files::<FlatField<f64>>(&files).unwrap()[1].inner,
         Field { x: 1e300 }
     );
 }
@@ -386,4 +383,16 @@ fn spill_keeps_the_seconds_of_an_offset() {
     for _ in 0..2 {
         assert_eq!(rows.collect().unwrap(), [(1, vec![time])]);
     }
+}
+
+#[test]
+fn nan_does_not_become_a_null_of_json() {
+    type Rest<T> = Flattened<BTreeMap<String, T>>;
+    assert_refused::<serde_json::Value>(float(f64::NAN), "JSON has no NaN");
+    let files = [encode([("x", float(f64::INFINITY))])];
+    assert_fails(
+        read_files::<Rest<serde_json::Value>>(&files),
+        "JSON has no inf",
+    );
+    assert!(read_files::<Rest<f64>>(&files).unwrap()[0].inner["x"].is_infinite());
 }

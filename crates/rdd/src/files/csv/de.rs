@@ -9,11 +9,15 @@ use serde::de::{DeserializeOwned, DeserializeSeed, Error, MapAccess, SeqAccess, 
 use super::CsvFormat;
 use super::header::header_error;
 use super::tokenizer::{Field, Quoting, Record, STRAY_QUOTE_ERROR};
+use crate::files::buffered;
 use crate::files::cell::{Cell, RowError};
 use crate::files::listing::InputFile;
 use crate::files::partition_columns::PartitionColumn;
 use crate::files::row_type::RowType;
 use crate::files::text_input::NOT_UTF8_ERROR;
+
+/// Bounds the search for text columns, whose time is quadratic.
+const RETRIED_COLUMNS_MAX: usize = 256;
 
 /// The mapping from one file's columns to the fields of the row type.
 pub(super) struct Columns<'a> {
@@ -32,6 +36,8 @@ struct Column {
     source: Source,
     /// Whether `""` is null too, because the field cannot hold empty text.
     rejects_empty: std::cell::Cell<bool>,
+    /// See [`Columns::retry_with_text`].
+    is_text: std::cell::Cell<bool>,
 }
 
 impl Column {
@@ -40,6 +46,7 @@ impl Column {
             name,
             source,
             rejects_empty: false.into(),
+            is_text: false.into(),
         }
     }
 }
@@ -121,29 +128,79 @@ impl<'a> Columns<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn deserialize<T: DeserializeOwned>(
         &self,
         record: &Record<'_>,
         scratch: &mut String,
     ) -> Result<T, RowError> {
-        let mut row = self.convert(record, scratch);
-        if row.is_err() {
-            self.retry_with_nulls(record, &mut || {
-                let retried = self.convert(record, scratch);
-                let is_ok = retried.is_ok();
-                if is_ok || row.is_err() {
-                    row = retried;
-                }
-                is_ok
-            });
+        self.convert(record, scratch)
+            .or_else(|error| self.retry(record, scratch, error))
+    }
+
+    /// Tries the other meanings of ambiguous cells.
+    #[cold]
+    #[inline(never)]
+    fn retry<T: DeserializeOwned>(
+        &self,
+        record: &Record<'_>,
+        scratch: &mut String,
+        error: RowError,
+    ) -> Result<T, RowError> {
+        let mut row = Err(error);
+        let mut convert = || {
+            buffered::clear_notes();
+            self.convert(record, scratch)
+        };
+        self.retry_with_nulls(record, &mut || {
+            row = convert();
+            row.is_ok()
+        });
+        if self.row_type == RowType::Map {
+            if row.is_err()
+                && !record.is_blank()
+                && self.retry_with_text(&mut || convert().map(drop))
+            {
+                row = convert();
+            }
+            // In a tagged enum, a column's type may differ in the next row.
+            for column in &self.columns {
+                column.rejects_empty.set(false);
+                column.is_text.set(false);
+            }
         }
         row
     }
 
+    /// A `String` under `flatten` refuses a cell such as `12` or `true`, whose type was inferred.
+    /// This marks columns as text until the row converts, and keeps only the marks that it needs.
+    fn retry_with_text(&self, convert: &mut dyn FnMut() -> Result<(), RowError>) -> bool {
+        let expects_text = |error: &RowError| {
+            let message = error.to_string();
+            message.ends_with("expected a string") || message.ends_with("expected a character")
+        };
+        if self.columns.len() > RETRIED_COLUMNS_MAX
+            || !convert().is_err_and(|error| expects_text(&error))
+        {
+            return false;
+        }
+        let flags = self.columns.iter().map(|column| &column.is_text);
+        let is_valid = flags.clone().any(|flag| {
+            flag.set(true);
+            convert()
+                .inspect_err(|error| flag.set(expects_text(error)))
+                .is_ok()
+        });
+        for flag in flags.filter(|flag| is_valid && flag.get()) {
+            flag.set(false);
+            flag.set(convert().is_err());
+        }
+        is_valid
+    }
+
     /// Some programs quote every cell, so `""` is null for a number or a date. Serde does not tell
     /// the type inside an `Option`, so this takes all such cells as null, and then tries each as
-    /// text. The last call of `convert` that succeeds has the right row.
+    /// text. The last call of `convert` has the right row.
     #[cold]
     fn retry_with_nulls(&self, record: &Record<'_>, convert: &mut dyn FnMut() -> bool) {
         let is_empty = |field: &Field| field.quoting != Quoting::None && field.start == field.end;
@@ -162,9 +219,8 @@ impl<'a> Columns<'a> {
             flag.set(false);
             flag.set(is_valid && !convert());
         }
-        // In a tagged enum, a column's type may differ in the next row.
-        if self.row_type == RowType::Map {
-            flags.iter().for_each(|flag| flag.set(false));
+        if is_valid {
+            convert();
         }
     }
 
@@ -266,7 +322,10 @@ impl<'de> MapAccess<'de> for Row<'_> {
             .split_off_first()
             .expect("serde reads a key before its value");
         let cell = match &column.source {
-            Source::Directory(column) => column.cell(),
+            Source::Directory(directory) => Cell {
+                is_text: column.is_text.get(),
+                ..directory.cell()
+            },
             Source::Field(index) => {
                 let field = &self.fields[*index];
                 let text = field.text(self.text, self.scratch);
@@ -280,7 +339,11 @@ impl<'de> MapAccess<'de> for Row<'_> {
                     }
                     null => field.quoting == Quoting::None && text == null,
                 };
-                Cell { text, is_null }
+                Cell {
+                    text,
+                    is_null,
+                    is_text: column.is_text.get(),
+                }
             }
         };
         seed.deserialize(cell)

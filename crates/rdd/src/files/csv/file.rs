@@ -54,6 +54,27 @@ impl<'a> CsvFile<'a> {
         !matches!(next, Ok(0))
     }
 
+    /// Returns whether a record that starts with a byte-order mark is the header of an appended
+    /// file. It fails if the record names columns, but not the same ones in the same order.
+    #[cold]
+    pub(super) fn repeats_header(&self, record: &Record<'_>) -> Result<bool, Halt> {
+        let mut line = &record.bytes['\u{feff}'.len_utf8()..];
+        let Ok(Some(row)) = header::first_row(&mut line, 0, self.tokenizer, true) else {
+            return Ok(false);
+        };
+        if row.cells != self.first_row
+            && row
+                .cells
+                .iter()
+                .take(2)
+                .all(|cell| self.first_row.contains(cell))
+        {
+            let message = "a file with other columns was appended here: read the files separately";
+            return Err(self.text.error_at(record.offset, &message));
+        }
+        Ok(row.cells == self.first_row)
+    }
+
     /// Checks that this file has the same header as the first file. This matters for row types that
     /// match columns by position.
     pub(super) fn check_column_order(

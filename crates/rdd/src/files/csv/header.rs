@@ -225,7 +225,7 @@ fn skip_preamble(text: &TextInput<'_>, format: &CsvFormat) -> io::Result<(u64, O
 }
 
 /// Returns the first row that is not blank.
-fn first_row(
+pub(super) fn first_row(
     input: &mut dyn Read,
     start: u64,
     tokenizer: Tokenizer,

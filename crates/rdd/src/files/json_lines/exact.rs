@@ -10,7 +10,7 @@ use serde::de::{DeserializeSeed, EnumAccess, Error, MapAccess, SeqAccess, Varian
 use super::integers::{AMBIGUOUS_ERROR, numbers};
 use crate::files::buffered;
 use crate::files::spelling::{
-    Digits, decimal_error, is_date, is_decimal, is_short, keeps_digits, visit_text,
+    Digits, decimal_error, is_date_or_time, is_decimal, is_short, keeps_digits, visit_text,
 };
 
 type Name = &'static str;
@@ -136,7 +136,7 @@ impl<'de, T: Visitor<'de>> Visitor<'de> for Exact<'_, '_, T> {
 
     #[inline]
     fn visit_f64<E: Error>(self, value: f64) -> Result<T::Value, E> {
-        buffered::note::<T>(value, || match self.1.spelling(value) {
+        buffered::note_float::<T>(value, || match self.1.spelling(value) {
             Spelling::Short => true,
             Spelling::Text(text) => keeps_digits(text, value),
             Spelling::Ambiguous => false,
@@ -146,7 +146,7 @@ impl<'de, T: Visitor<'de>> Visitor<'de> for Exact<'_, '_, T> {
             Some(Spelling::Text(text)) => {
                 match Digits::parse(text).and_then(|digits| digits.to_decimal()) {
                     Some(plain) => self.0.visit_str(&plain),
-                    None => Err(decimal_error(text)),
+                    None => Err(E::custom(decimal_error(text))),
                 }
             }
             Some(Spelling::Ambiguous) => Err(E::custom(AMBIGUOUS_ERROR)),
@@ -155,14 +155,16 @@ impl<'de, T: Visitor<'de>> Visitor<'de> for Exact<'_, '_, T> {
 
     #[inline]
     fn visit_str<E: Error>(self, text: &str) -> Result<T::Value, E> {
+        buffered::note_text::<T>(text);
         visit_text(text, self.0)
     }
 
     #[inline]
     fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<T::Value, E> {
-        if is_decimal::<T>() || is_date::<T>() {
+        if is_decimal::<T>() || is_date_or_time::<T>() {
             return self.visit_str(text);
         }
+        buffered::note_text::<T>(text);
         self.0.visit_borrowed_str(text)
     }
 }

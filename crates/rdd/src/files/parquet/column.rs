@@ -13,6 +13,7 @@ use arrow_buffer::{ArrowNativeType, NullBuffer, OffsetBuffer, ScalarBuffer};
 use arrow_schema::{DataType, Field};
 use parquet::schema::types::ColumnDescPtr;
 
+use super::dialect::FalseTimestamps;
 use super::format::TimeUnit;
 use super::kind::{Kind, Opaque};
 use super::scalar::{Result, Scalar, Zone, mismatch};
@@ -33,6 +34,9 @@ pub(crate) struct Column {
     /// Why the values have no meaning as integers.
     pub(super) unit_conflict: Option<Box<str>>,
     pub(super) opaque: Option<Opaque>,
+    pub(super) false_timestamps: Option<FalseTimestamps>,
+    /// Whether this is in a list or a map, so that its name is not in the row.
+    pub(super) is_element: bool,
     pub(super) directory: Option<PartitionColumn>,
     binding: OnceCell<Binding>,
     prefers_text: bool,
@@ -67,6 +71,8 @@ impl Column {
             recorded_unit: None,
             unit_conflict: None,
             opaque: None,
+            false_timestamps: None,
+            is_element: false,
             directory: None,
             binding: OnceCell::new(),
             prefers_text: false,
@@ -103,10 +109,17 @@ impl Column {
                 };
             }
         };
-        let children = children
-            .iter()
-            .map(|child| Self::of(child, leaves, recorded_units, opaque));
-        Self::new(field.name(), kind, children.collect())
+        let children = children.iter().map(|child| Self {
+            is_element: kind == Kind::List,
+            ..Self::of(child, leaves, recorded_units, opaque)
+        });
+        let mut column = Self::new(field.name(), kind, children.collect());
+        if kind == Kind::Map {
+            for member in &mut column.children[0].children {
+                member.is_element = true;
+            }
+        }
+        column
     }
 
     /// Returns the struct for whole rows. A stored column hides a directory of the same name.
@@ -201,6 +214,13 @@ impl Column {
 
     /// Returns a single value, or fails if it is null or nested.
     pub(super) fn scalar(&self, row: usize) -> Result<Scalar<'_>> {
+        let value = self.stored_scalar(row)?;
+        self.false_timestamps
+            .map_or(Ok(()), |timestamps| timestamps.check(value))?;
+        Ok(value)
+    }
+
+    pub(super) fn stored_scalar(&self, row: usize) -> Result<Scalar<'_>> {
         if self.is_null(row) {
             return Err(null_error());
         } else if let (Kind::Ambiguous, Some(conflict)) = (self.kind, &self.unit_conflict) {
@@ -234,10 +254,10 @@ impl Column {
 
     /// Like [`Self::scalar`], but returns a date, time or timestamp as the count of its unit.
     pub(super) fn number(&self, row: usize) -> Result<Scalar<'_>> {
-        let value = self.scalar(row)?;
+        let value = self.stored_scalar(row)?;
         match (self.kind, &self.unit_conflict) {
             (_, Some(conflict)) => Err(RowError::Schema(conflict.clone())),
-            (Kind::Date | Kind::Time(_) | Kind::Timestamp(..), _) => {
+            (Kind::Date | Kind::HybridDate | Kind::Time(_) | Kind::Timestamp(..), _) => {
                 Ok(Scalar::Integer(self.integers[row].into()))
             }
             (Kind::Int96, _) => {

@@ -156,7 +156,9 @@ impl<'a> Value<'a> {
         if let Some(opaque) = self.column.opaque {
             return Err(opaque.error());
         }
-        match self.scalar()?.to_text()? {
+        let text = self.scalar()?.to_text()?;
+        buffered::note_text::<V>(&text);
+        match text {
             Cow::Borrowed(text) => spelling::visit_text(text, visitor),
             Cow::Owned(text) => visitor.visit_string(text),
         }
@@ -175,15 +177,24 @@ impl<'a> Value<'a> {
             _ => match self.column.number(self.row)? {
                 Scalar::Boolean(value) => visitor.visit_bool(value),
                 value @ Scalar::Integer(_) => visitor.visit_i64(value.to_integer()?),
-                Scalar::Float32(value) => visitor.visit_f32(value),
+                Scalar::Float32(value) => {
+                    self.check_float::<V>(value.into())?;
+                    visitor.visit_f32(value)
+                }
                 Scalar::Float64(value) => {
-                    buffered::note::<V>(value, || true);
+                    self.check_float::<V>(value)?;
                     visitor.visit_f64(value)
                 }
                 Scalar::Bytes(bytes) => visitor.visit_bytes(bytes),
                 _ => self.visit_text(visitor),
             },
         }
+    }
+
+    fn check_float<V>(self, value: f64) -> Result<()> {
+        buffered::note_float::<V>(value, || true);
+        let key = (!self.column.is_element).then_some(&*self.column.name);
+        buffered::check_finite::<V, _>(value, key)
     }
 
     fn elements(self) -> Elements<'a> {

@@ -8,8 +8,9 @@ use serde::Deserializer;
 use serde::de::value::{Error, StrDeserializer};
 use serde::de::{DeserializeOwned, DeserializeSeed, Error as _, MapAccess, SeqAccess, Visitor};
 
+use crate::files::buffered::is_buffer;
 use crate::files::row_type::RowType;
-use crate::storage::lossless::dummy;
+use crate::storage::lossless::{dummy, is_derived};
 
 /// A member of a struct, list or map, in the path of a column.
 #[derive(Clone)]
@@ -18,6 +19,8 @@ pub(crate) struct Step {
     pub(super) position: usize,
     /// Whether this is the key or the value of a map.
     pub(super) is_in_map: bool,
+    /// Whether serde hides the fields from here on, so that any name may be an alias.
+    pub(super) is_unresolved: bool,
 }
 
 /// Replaces the names in the path of a column by identifiers of their fields, as far as it can.
@@ -48,6 +51,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        self.0[0].is_unresolved = is_buffer::<V>();
         Err(stop())
     }
 
@@ -86,6 +90,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        // A derived struct asks for a map only if it has `flatten`.
+        self.0[0].is_unresolved = is_derived(type_name::<V>());
         // The fields of a stored struct are read as values.
         let before = if self.0[0].is_in_map {
             self.0[0].position
@@ -186,6 +192,6 @@ impl<'de> MapAccess<'de> for Positional<'_> {
             return self.probe.next_value_seed(seed);
         }
         self.before -= 1;
-        dummy(seed)
+        dummy(seed).inspect_err(|_| self.probe.0[0].is_unresolved = true)
     }
 }

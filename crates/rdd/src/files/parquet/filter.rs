@@ -54,7 +54,7 @@ impl<'a> Filter<'a> {
             match &test.predicate {
                 Predicate::IsNull(expected) => Ok(Check::IsNull(index, *expected)),
                 Predicate::Compare(operator, constant) => {
-                    Comparison::new(column.kind, *operator, constant)
+                    Comparison::new(column, *operator, constant)
                         .map(|comparison| Check::Compare(index, comparison))
                         .map_err(|error| {
                             invalid_data(format!(
@@ -175,7 +175,8 @@ struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    fn new(kind: Kind, operator: Operator, constant: &'a Constant) -> Result<Self> {
+    fn new(column: &Column, operator: Operator, constant: &'a Constant) -> Result<Self> {
+        let kind = column.kind;
         let constant = match constant {
             Constant::Boolean(value) => Scalar::Boolean(*value),
             Constant::Integer(value) => Scalar::Integer(*value),
@@ -188,6 +189,9 @@ impl<'a> Comparison<'a> {
             Constant::Text(text) => Scalar::Text(text),
             Constant::Typed(typed) => typed.scalar()?,
         };
+        if let Some(timestamps) = column.false_timestamps {
+            timestamps.check(constant)?;
+        }
         // A constant of the wrong type must fail the action, and not make every row a bad one.
         let is_ordered = match kind.sample() {
             Some(sample) => sample.compare(constant)?.is_some(),
@@ -198,7 +202,12 @@ impl<'a> Comparison<'a> {
         };
         let is_signed = matches!(
             kind,
-            Kind::Signed | Kind::Decimal { .. } | Kind::Date | Kind::Time(_) | Kind::Timestamp(..)
+            Kind::Signed
+                | Kind::Decimal { .. }
+                | Kind::Date
+                | Kind::HybridDate
+                | Kind::Time(_)
+                | Kind::Timestamp(..)
         );
         let stored = (is_ordered && is_signed)
             .then(|| stored_range(kind, operator, constant))
@@ -253,7 +262,7 @@ impl<'a> Comparison<'a> {
             _ => {
                 return retain(rows, |row| {
                     match column
-                        .scalar(row)
+                        .stored_scalar(row)
                         .and_then(|value| value.compare(self.constant))
                     {
                         Ok(order) => self.operator.accepts(order),

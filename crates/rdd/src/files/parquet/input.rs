@@ -13,6 +13,7 @@ use parquet::schema::types::{ColumnDescPtr, SchemaDescPtr, SchemaDescriptor, Typ
 use super::batches::{Batches, RowGroup};
 use super::chunks::io_error;
 use super::column::Column;
+use super::dialect;
 use super::footer::read_footer;
 use super::kind::{Opaque, recorded_unit};
 use crate::files::listing::InputFile;
@@ -83,10 +84,13 @@ impl ParquetInput {
         }
         let opaque = Opaque::of_leaves(footer.schema());
         let mut leaves = footer.schema_descr().columns().iter().enumerate();
-        self.fields
+        let mut columns: Vec<_> = self
+            .fields
             .iter()
             .map(|field| Column::of(field, &mut leaves, &units, &opaque))
-            .collect()
+            .collect();
+        dialect::adapt(&mut columns, footer);
+        columns
     }
 
     /// Returns the number of rows in each row group.

@@ -4,6 +4,7 @@ use arrow_schema::DataType;
 use parquet::basic::{ConvertedType, LogicalType, Type as PhysicalType};
 use parquet::schema::types::{ColumnDescriptor, Type};
 
+use super::dialect::rebase;
 use super::format::TimeUnit;
 use super::scalar::{Scalar, Zone};
 use crate::files::cell::RowError;
@@ -52,6 +53,8 @@ pub(super) enum Kind {
         scale: u8,
     },
     Date,
+    /// A date that is Julian before 1582-10-15, as Spark 2 writes it.
+    HybridDate,
     Time(TimeUnit),
     Timestamp(TimeUnit, Zone),
     /// The timestamp of Impala, Hive and Spark.
@@ -107,7 +110,7 @@ impl Kind {
     /// Returns what a date, time or timestamp counts when it is read as an integer.
     pub(super) fn unit_name(self) -> Option<&'static str> {
         match self {
-            Self::Date => Some("days"),
+            Self::Date | Self::HybridDate => Some("days"),
             Self::Int96 => Some("microseconds"),
             Self::Time(unit) | Self::Timestamp(unit, _) => Some(match unit {
                 TimeUnit::Milliseconds => "milliseconds",
@@ -139,6 +142,7 @@ impl Kind {
             Self::Unsigned => Scalar::Integer(stored.cast_unsigned().into()),
             Self::Decimal { scale } => Scalar::Decimal(stored.into(), scale),
             Self::Date => Scalar::Date(stored),
+            Self::HybridDate => Scalar::Date(rebase(stored)),
             Self::Time(unit) => Scalar::Time(nanoseconds(unit)),
             Self::Timestamp(unit, zone) => Scalar::Timestamp(nanoseconds(unit), zone),
             _ => Scalar::Integer(stored.into()),

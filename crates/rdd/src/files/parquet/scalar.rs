@@ -14,7 +14,9 @@ use rust_decimal::Decimal;
 use uuid::Uuid;
 
 use crate::files::cell::RowError;
-use crate::files::spelling::{has_short_year, with_offset_minutes};
+use crate::files::spelling::{
+    exceeds_nanoseconds, has_short_year, split_number, standard_timestamp,
+};
 
 pub(super) type Result<T, E = RowError> = std::result::Result<T, E>;
 
@@ -201,6 +203,7 @@ impl<'a> Scalar<'a> {
     pub(super) fn to_time(self) -> Result<i128> {
         match self {
             Self::Time(nanoseconds) => Ok(nanoseconds),
+            Self::Text(text) if exceeds_nanoseconds(text) => Err(self.misfit("a time")),
             _ => Self::from_time(self.parse("a time")?)?.to_time(),
         }
     }
@@ -213,16 +216,18 @@ impl<'a> Scalar<'a> {
                 Ok(value)
             }
             Self::Date(days) if zone != Zone::Utc => Ok(i128::from(days) * DAY),
-            Self::Text(text) if has_short_year(text) => Err(self.misfit(target)),
+            Self::Text(text) if has_short_year(text) || exceeds_nanoseconds(text) => {
+                Err(self.misfit(target))
+            }
             Self::Text(text) => {
-                let parsed = if let Ok(instant) =
-                    with_offset_minutes(text).parse::<DateTime<FixedOffset>>()
-                {
+                let text = standard_timestamp(text);
+                let parsed = if let Ok(instant) = text.parse::<DateTime<FixedOffset>>() {
                     Self::from_date_time(instant.naive_utc(), Zone::Utc)?
-                } else if let Ok(local) = text.replacen(' ', "T", 1).parse() {
-                    Self::from_date_time(local, Zone::Local)?
                 } else {
-                    Self::from_date(self.parse(target)?)
+                    Self::from_date_time(
+                        text.parse().map_err(|_| self.misfit(target))?,
+                        Zone::Local,
+                    )?
                 };
                 parsed.to_timestamp(zone)
             }
@@ -419,22 +424,10 @@ fn whole_number(value: f64) -> Option<i128> {
 }
 
 fn parse_digits(text: &str) -> Option<(i256, u8)> {
-    let (number, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let unsigned = whole.strip_prefix(['+', '-']).unwrap_or(whole);
-    if !unsigned
-        .bytes()
-        .chain(fraction.bytes())
-        .all(|byte| byte.is_ascii_digit())
-    {
-        return None;
-    }
-    let digits = i256::from_string(&[whole, fraction].concat())?;
-    let scale = i32::try_from(fraction.len())
-        .ok()?
-        .checked_sub(exponent.parse().ok()?)?;
-    let places = scale.unsigned_abs().try_into().ok()?;
-    Some(if scale < 0 {
+    let (sign, digits, exponent) = split_number(text)?;
+    let digits = i256::from_string(&[sign, &digits].concat())?;
+    let places = exponent.unsigned_abs().try_into().ok()?;
+    Some(if exponent > 0 {
         (rescale((digits, 0), places)?, 0)
     } else {
         (digits, places)

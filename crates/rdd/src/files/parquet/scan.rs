@@ -168,7 +168,7 @@ impl Scan {
 fn read_leniently<T: Data>(root: &mut Column, row: usize) -> Result<T, RowError> {
     #[inline(never)]
     fn read<T: Data>(root: &Column, row: usize) -> Result<T, RowError> {
-        buffered::take_notes();
+        buffered::clear_notes();
         let mut result = read_row(root, row);
         buffered::verify(&mut result);
         result

@@ -18,6 +18,9 @@ use crate::files::listing::InputFile;
 const FILES_PER_ROUND: usize = 256;
 const ATTEMPTS: usize = 4;
 
+/// The units of columns, by their paths.
+type Units = BTreeMap<Vec<String>, String>;
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct DatasetSchema {
     /// The indices of the listed files whose directories may meet the condition.
@@ -28,6 +31,8 @@ pub(crate) struct DatasetSchema {
     names: BTreeSet<String>,
     /// For the path of each column that counts time, its units and the first file with each.
     units: BTreeMap<Vec<String>, BTreeMap<String, String>>,
+    /// Each set of columns that count time and whose fields are unknown, and its first file.
+    unresolved: BTreeMap<Units, String>,
     /// The errors of the files that this schema does not cover. They fail the reading task.
     unreadable: BTreeMap<OsString, String>,
 }
@@ -90,11 +95,14 @@ impl DatasetSchema {
         };
         let names = columns.iter().map(|column| column.name.clone());
         self.first_names.get_or_insert_with(|| names.collect());
+        self.unresolved
+            .entry(unresolved_units(&mut columns, identify))
+            .or_insert_with(|| file.path.display().to_string());
         for_each_unit(
             members(&mut columns, Kind::Struct),
             &[],
             identify,
-            &mut |key, unit, _| {
+            &mut |key, _, unit, _| {
                 let units = self.units.entry(key).or_default();
                 units
                     .entry(unit.to_owned())
@@ -114,15 +122,19 @@ impl DatasetSchema {
         }
         let input = ParquetInput::for_rows(file)?;
         let mut columns = input.columns();
+        let unresolved = unresolved_units(&mut columns, identify);
         for_each_unit(
             members(&mut columns, Kind::Struct),
             &[],
             identify,
-            &mut |key, own, leaf| {
+            &mut |key, _, own, leaf| {
                 // Two units in one file belong to two columns with similar names.
-                if let Some(units) = self.units.get(&key)
-                    && let Some((unit, other)) =
-                        units.iter().find(|(_, file)| Some(*file) != units.get(own))
+                let conflict = self
+                    .units
+                    .get(&key)
+                    .and_then(|units| units.iter().find(|(_, file)| Some(*file) != units.get(own)));
+                if let Some((unit, other)) =
+                    conflict.or_else(|| self.possible_alias(&key, &unresolved))
                 {
                     let advice = if leaf.kind == Kind::Signed {
                         leaf.kind = Kind::Ambiguous;
@@ -137,6 +149,35 @@ impl DatasetSchema {
         );
         Ok((input, columns))
     }
+
+    /// Returns the unit and the file of a column that may be an alias of `key`, but has another
+    /// unit. Two names can be aliases only if neither file has both.
+    fn possible_alias(&self, key: &[String], own: &Units) -> Option<(&String, &String)> {
+        let own_unit = own.get(key)?;
+        let mut others = self
+            .unresolved
+            .iter()
+            .filter(|(units, _)| !units.contains_key(key));
+        others.find_map(|(units, file)| {
+            let (_, unit) = units
+                .iter()
+                .find(|(key, unit)| *unit != own_unit && !own.contains_key(*key))?;
+            Some((unit, file))
+        })
+    }
+}
+
+fn unresolved_units(columns: &mut [Column], identify: Identify) -> Units {
+    let mut units = Units::new();
+    for_each_unit(
+        members(columns, Kind::Struct),
+        &[],
+        identify,
+        &mut |key, is_unresolved, unit, _| {
+            units.extend(is_unresolved.then(|| (key, unit.to_owned())));
+        },
+    );
+    units
 }
 
 fn read_columns(file: &InputFile) -> io::Result<Vec<Column>> {
@@ -156,20 +197,24 @@ fn read_columns(file: &InputFile) -> io::Result<Vec<Column>> {
     std::panic::catch_unwind(read).unwrap_or_else(|_| Err(invalid_data("the footer is damaged")))
 }
 
-/// Calls `f` with the key, the unit and the column of each leaf that counts time. Columns of
-/// different files have the same key if the same field reads them.
+/// Receives a leaf's key, whether its field is unknown, its unit and the leaf.
+type UnitSink<'a> = &'a mut dyn FnMut(Vec<String>, bool, &str, &mut Column);
+
+/// Calls `f` for each leaf that counts time. Columns of different files have the same key if the
+/// same field is known to read them.
 fn for_each_unit<'a>(
     columns: impl Iterator<Item = (Step, &'a mut Column)>,
     parent: &[Step],
     identify: Identify,
-    f: &mut dyn FnMut(Vec<String>, &str, &mut Column),
+    f: UnitSink<'_>,
 ) {
     for (step, column) in columns {
         let mut path = [parent, &[step]].concat();
         if let Some(unit) = column.kind.unit_name().or(column.recorded_unit) {
             identify(&mut path);
             let fold = |step: &Step| step.name.replace([' ', '_', '-'], "").to_lowercase();
-            f(path.iter().map(fold).collect(), unit, column);
+            let is_unresolved = path.iter().any(|step| step.is_unresolved);
+            f(path.iter().map(fold).collect(), is_unresolved, unit, column);
             continue;
         }
         let members = match column.kind {
@@ -195,6 +240,7 @@ fn members(columns: &mut [Column], parent: Kind) -> impl Iterator<Item = (Step, 
                     name,
                     position,
                     is_in_map: parent == Kind::Map,
+                    is_unresolved: false,
                 },
                 column,
             )

@@ -44,9 +44,20 @@ pub(super) struct Recorder {
     tokens: Option<Vec<Token>>,
     /// Whether a `DateTime` had an offset that its text would round.
     pub(super) has_offset_seconds: bool,
+    ignores_structs: bool,
 }
 
 impl Recorder {
+    #[inline]
+    pub(super) fn finds_offset_seconds(value: &impl Serialize) -> bool {
+        let mut recorder = Self {
+            ignores_structs: true,
+            ..Self::default()
+        };
+        let _ = recorder.visit(value);
+        recorder.has_offset_seconds
+    }
+
     #[inline]
     pub(super) fn record_if_new(&mut self, value: &impl Serialize) -> Option<Vec<Token>> {
         let known = self.structs.len();
@@ -84,12 +95,14 @@ impl Recorder {
         self
     }
 
+    #[inline]
     fn note_struct(&mut self) -> &mut Self {
         // If one name has two addresses, its type is only examined twice.
-        if !self
-            .structs
-            .iter()
-            .any(|name| std::ptr::eq(*name, self.current))
+        if !self.ignores_structs
+            && !self
+                .structs
+                .iter()
+                .any(|name| std::ptr::eq(*name, self.current))
         {
             self.structs.push(self.current);
         }
