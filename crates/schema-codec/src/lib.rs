@@ -30,4 +30,5 @@ pub use encoder::{Encoder, Run};
 pub use error::{FormatError, SchemaError};
 pub use graph::Schema;
 pub use message::MessageCodec;
+pub use positional::read::{TextTypes, take_positional_with};
 pub use row::{RowEncoder, take_positional, take_row};

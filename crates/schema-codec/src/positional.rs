@@ -1,6 +1,8 @@
 //! Writes postcard's encoding. Unlike postcard's serializer, this one sorts hash tables, refuses
 //! skipped fields, and reports which values reach a new part of their type.
 
+pub(crate) mod read;
+
 use alloc::vec::Vec;
 use core::fmt::Error as NeedsSchema;
 

@@ -12,7 +12,9 @@ use serde::de::DeserializeOwned;
 
 use crate::positional::{Branches, write};
 use crate::writer::length_prefixed;
-use crate::{FormatError, SchemaError, from_bytes, to_canonical_bytes};
+use crate::{
+    FormatError, SchemaError, TextTypes, from_bytes, take_positional_with, to_canonical_bytes,
+};
 
 /// Encodes values as rows, which can be moved, reordered and decoded one by one. A row must be
 /// decoded as the type that wrote it.
@@ -41,16 +43,16 @@ impl<T: Serialize + DeserializeOwned> RowEncoder<T> {
     /// Creates an encoder without allocating.
     #[must_use]
     pub fn new() -> Self {
-        Self::with_reader(|rest| take_positional(rest).ok())
+        Self::with_text_types::<()>()
     }
 
-    /// Creates an encoder for a program that has its own reader in place of [`take_positional`].
+    /// Creates an encoder for the values that [`take_positional_with`] reads with `X`.
     /// Use it only with [`Self::append_positional`].
     #[must_use]
-    pub fn with_reader(read_back: fn(&mut &[u8]) -> Option<T>) -> Self {
+    pub fn with_text_types<X: TextTypes>() -> Self {
         Self {
             branches: Branches::new(type_name::<T>()),
-            read_back,
+            read_back: |rest| take_positional_with::<T, X>(rest).ok(),
         }
     }
 
@@ -142,9 +144,7 @@ fn take_with_schema<T: Serialize + DeserializeOwned>(rest: &mut &[u8]) -> Result
 /// Bytes that are no such value; `rest` is then unchanged.
 #[inline]
 pub fn take_positional<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, FormatError> {
-    let (value, after) = postcard::take_from_bytes(rest).map_err(|_| FormatError::Form)?;
-    *rest = after;
-    Ok(value)
+    take_positional_with::<T, ()>(rest)
 }
 
 const POSITIONAL: u8 = 0;

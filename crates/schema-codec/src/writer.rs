@@ -21,11 +21,18 @@ pub(crate) fn exact_length(iterator: &impl Iterator) -> Option<usize> {
 }
 
 /// Appends a number as LEB128.
-#[inline]
+#[inline(always)]
 pub(crate) fn varint(out: &mut Vec<u8>, number: u64) {
     if number < 0x80 {
         out.push(number.to_le_bytes()[0]);
-    } else if number < 0x4000 {
+    } else {
+        multibyte_varint(out, number);
+    }
+}
+
+#[inline]
+fn multibyte_varint(out: &mut Vec<u8>, number: u64) {
+    if number < 0x4000 {
         let [low, high] = [number | 0x80, number >> 7].map(|bits| bits.to_le_bytes()[0]);
         out.extend_from_slice(&[low, high]);
     } else {

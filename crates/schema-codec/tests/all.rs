@@ -9,5 +9,6 @@ macro_rules! types {
 
 mod comparable;
 mod migration;
+mod positional;
 mod round_trips;
 mod type_pairs;
