@@ -25,7 +25,7 @@ use crate::files::file_system::{Location, invalid_data};
 use crate::files::listing::InputFile;
 use crate::files::row_type::RowType;
 use crate::files::rows::{FileSplit, ReadOptions, RowSink};
-use crate::files::save::write_error;
+use crate::files::save::{WRITE_BUFFER_BYTES, write_error};
 use crate::plan::context::Context;
 use crate::plan::job::JobError;
 use crate::plan::rdd::Rdd;
@@ -323,14 +323,14 @@ impl<T: Data> Rdd<T> {
         self.save_parts(&location, ".csv", move |rows, part, failed| {
             let invalid = |error| failed(invalid_data(error));
             let mut writer = RowWriter::new(&format, RowType::of::<T>());
-            rows.for_each_batch(&mut |batch| {
-                check_offsets(&batch).map_err(failed)?;
-                batch
-                    .iter()
-                    .try_for_each(|row| writer.write(row, &rows.stored(row)))
-                    .map_err(invalid)?;
-                part.write_all(&writer.output).map_err(failed)?;
-                writer.output.clear();
+            rows.for_each(|row| {
+                check_offsets(std::slice::from_ref(row)).map_err(failed)?;
+                writer.write(row, &rows.stored(row)).map_err(invalid)?;
+                // A write of this size bypasses the part's own buffer.
+                if writer.output.len() >= WRITE_BUFFER_BYTES {
+                    part.write_all(&writer.output).map_err(failed)?;
+                    writer.output.clear();
+                }
                 Ok(())
             })?;
             writer.finish().map_err(invalid)?;

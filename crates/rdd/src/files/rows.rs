@@ -15,8 +15,8 @@ use crate::files::partition_columns::stored_column_error;
 use crate::files::row_type::{field_type, is_number, names_match};
 use crate::plan::accumulator::Accumulator;
 use crate::plan::context::Context;
-use crate::plan::rdd::{ElementSink, Rdd};
-use crate::storage::batch::{BATCH_BYTES, Sink, batch_length};
+use crate::plan::rdd::Rdd;
+use crate::storage::batch::{BATCH_BYTES, Target, batch_length};
 use crate::storage::task::{Halt, TaskContext};
 
 /// The range of default split sizes.
@@ -107,9 +107,9 @@ impl BadRows {
 /// Receives the rows of one task.
 pub(crate) struct RowSink<'a, T> {
     task: &'a TaskContext<'a>,
-    sink: Sink<'a, T>,
-    /// If set, it receives the rows in place of `sink`.
-    element_sink: Option<ElementSink<'a, T>>,
+    target: Target<'a, T>,
+    /// The number of single rows that the task has not counted yet.
+    uncounted: usize,
     batch: Vec<T>,
     bytes: usize,
     /// The number of bad rows skipped, or `None` if bad rows are errors.
@@ -117,15 +117,11 @@ pub(crate) struct RowSink<'a, T> {
 }
 
 impl<'a, T> RowSink<'a, T> {
-    fn new(
-        task: &'a TaskContext<'a>,
-        sink: Sink<'a, T>,
-        element_sink: Option<ElementSink<'a, T>>,
-    ) -> Self {
+    fn new(task: &'a TaskContext<'a>, target: Target<'a, T>) -> Self {
         Self {
             task,
-            sink,
-            element_sink,
+            target,
+            uncounted: 0,
             batch: Vec::new(),
             bytes: 0,
             skipped: None,
@@ -137,9 +133,13 @@ impl<'a, T> RowSink<'a, T> {
     #[inline(always)]
     pub(crate) fn push(&mut self, row: T, bytes: usize) -> Result<(), Halt> {
         if const { needs_drop::<T>() }
-            && let Some(sink) = &mut self.element_sink
+            && let Target::Elements(sink) = &mut self.target
         {
-            self.task.count_records(1)?;
+            self.uncounted += 1;
+            if self.uncounted == batch_length::<T>() {
+                self.task
+                    .count_records(std::mem::take(&mut self.uncounted))?;
+            }
             return sink(row);
         }
         self.batch.push(row);
@@ -159,11 +159,12 @@ impl<'a, T> RowSink<'a, T> {
 
     fn flush(&mut self) -> Result<(), Halt> {
         self.bytes = 0;
+        self.task
+            .count_records(self.batch.len() + std::mem::take(&mut self.uncounted))?;
         if self.batch.is_empty() {
             return Ok(());
         }
-        self.task.count_records(self.batch.len())?;
-        (self.sink)(std::mem::take(&mut self.batch))
+        self.target.send(std::mem::take(&mut self.batch))
     }
 }
 
@@ -295,34 +296,31 @@ impl Context {
         let bad_rows = options.bad_rows.clone().filter(|_| skips);
         let bad_rows =
             bad_rows.map(|bad| (bad.counts, bad.datasets.fetch_add(1, Ordering::Relaxed)));
-        let compute = Arc::new(move |p, mut rows: RowSink<'_, T>| {
-            rows.skipped = bad_rows.as_ref().map(|_| 0);
-            let result = listing.split(p, partitions).try_for_each(|(file, range)| {
-                read(
-                    &FileSplit {
-                        listing: &listing,
-                        file,
-                        range,
-                    },
-                    &mut rows,
-                )
-            });
-            if let (Some((counts, dataset)), Some(skipped @ 1..)) = (&bad_rows, rows.skipped) {
-                counts.add([((*dataset, p), skipped)].into());
-            }
-            result?;
-            rows.flush()
-        });
-        let in_batches = compute.clone();
-        let mut rdd = self.rdd(operator, partitions, vec![], None, move |p, task, sink| {
-            in_batches(p, RowSink::new(task, sink, None))
-        });
-        if const { needs_drop::<T>() } {
-            rdd.compute_each = Some(Arc::new(move |p, task, sink| {
-                compute(p, RowSink::new(task, &mut |_| Ok(()), Some(sink)))
-            }));
-        }
-        rdd
+        self.unbatched_rdd(
+            operator,
+            partitions,
+            vec![],
+            None,
+            move |p, task, mut target| {
+                let mut rows = RowSink::new(task, target.reborrow());
+                rows.skipped = bad_rows.as_ref().map(|_| 0);
+                let result = listing.split(p, partitions).try_for_each(|(file, range)| {
+                    read(
+                        &FileSplit {
+                            listing: &listing,
+                            file,
+                            range,
+                        },
+                        &mut rows,
+                    )
+                });
+                if let (Some((counts, dataset)), Some(skipped @ 1..)) = (&bad_rows, rows.skipped) {
+                    counts.add([((*dataset, p), skipped)].into());
+                }
+                result?;
+                rows.flush()
+            },
+        )
     }
 
     /// Returns the number of partitions, and whether bad rows are skipped.

@@ -21,14 +21,14 @@ use crate::files::file_system::{AttemptFile, Location, Part, Save, with_sharing_
 use crate::files::row_type::RowType;
 use crate::plan::context::Context;
 use crate::plan::job::{Job, JobError};
-use crate::plan::rdd::Rdd;
+use crate::plan::rdd::{ComputeEachFn, Rdd};
 use crate::storage::batch::{CowSink, for_each_owned};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
 use crate::storage::output::Output;
 use crate::storage::task::{Halt, TaskContext, TaskError};
 
-const WRITE_BUFFER_BYTES: usize = 256 << 10;
+pub(crate) const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
 pub(crate) type PartWriter = BufWriter<Box<dyn AttemptFile>>;
 /// Converts a write error into a task error that names the part file.
@@ -53,19 +53,24 @@ impl<T: Data + Display> Rdd<T> {
 
 /// The rows that a format writes to one file.
 pub(crate) struct PartRows<'a, T> {
-    #[cfg_attr(
-        not(feature = "parquet"),
-        expect(dead_code, reason = "only Parquet buffers its rows")
-    )]
     pub(crate) task: &'a TaskContext<'a>,
     /// The columns that the file must omit, because its directory's name has their values.
     pub(crate) partition_columns: &'a [String],
     read: &'a dyn Fn(CowSink<'_, T>) -> Result<(), Halt>,
+    /// A faster way to the same rows, if they are the task's whole partition.
+    unbatched: Option<&'a ComputeEachFn<T>>,
 }
 
 impl<T: Data> PartRows<'_, T> {
     pub(crate) fn for_each_batch(&self, sink: CowSink<'_, T>) -> Result<(), Halt> {
         (self.read)(sink)
+    }
+
+    pub(crate) fn for_each(&self, mut f: impl FnMut(&T) -> Result<(), Halt>) -> Result<(), Halt> {
+        match self.unbatched {
+            Some(compute) => compute(self.task.partition(), self.task, &mut |row| f(&row)),
+            None => self.for_each_batch(&mut |batch| batch.iter().try_for_each(&mut f)),
+        }
     }
 
     /// Returns `row` without the partition columns.
@@ -79,13 +84,9 @@ impl<T: Data> PartRows<'_, T> {
         failed: PartError<'_>,
         write: impl Fn(&T, &mut PartWriter) -> io::Result<()>,
     ) -> Result<(), Halt> {
-        self.for_each_batch(&mut |batch| {
-            for value in batch.iter() {
-                write(value, part)
-                    .and_then(|()| part.write_all(b"\n"))
-                    .map_err(failed)?;
-            }
-            Ok(())
+        self.for_each(|row| {
+            write(row, part).map_err(failed)?;
+            Ok(part.write_all(b"\n").map_err(failed)?)
         })
     }
 }
@@ -124,6 +125,7 @@ impl<T: Data> Rdd<T> {
                 task,
                 partition_columns,
                 read,
+                unbatched: self.unbatched().filter(|_| columns.is_empty()),
             };
             committer.stage(directory, partition, &|part, failed| {
                 write(&rows, part, failed)

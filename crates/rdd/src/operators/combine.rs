@@ -14,7 +14,7 @@ use crate::storage::size::{deep_size, prefetch};
 use crate::storage::task::{Halt, TaskContext, TaskError};
 
 /// The approximate number of short string keys that fit the L2 cache.
-const KEYS_IN_L2_CACHE: usize = 6 << 10;
+pub(super) const KEYS_IN_L2_CACHE: usize = 6 << 10;
 
 /// Combines values by key.
 pub(crate) struct Combiner<'a, K, C> {

@@ -9,9 +9,7 @@ use std::mem::{needs_drop, take};
 
 use crate::data::{Data, Key, hash_to_bucket, key_hash};
 use crate::operators::join_table::{END_OF_CHAIN, JoinTable};
-use crate::storage::batch::{
-    BATCH_LENGTH, Batcher, CowBatch, CowSink, Sink, batch_length, for_each_owned,
-};
+use crate::storage::batch::{Batcher, CowBatch, CowSink, Target, batch_length, for_each_owned};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
 use crate::storage::output::Output;
@@ -53,7 +51,7 @@ pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
     unmatched: OuterSides,
     task: &TaskContext<'_>,
     row: &impl Fn(Option<V>, Option<W>) -> Option<U>,
-    sink: Sink<'_, (K, U)>,
+    mut target: Target<'_, (K, U)>,
 ) -> Result<(), Halt> {
     let join = GraceJoin {
         task,
@@ -100,11 +98,15 @@ pub(crate) fn hash_join<K: Key, V: Data, W: Data, U: Data>(
                             rows.push((key.clone(), row));
                         }
                     }
-                    if rows.is_empty() { Ok(()) } else { sink(rows) }
+                    if rows.is_empty() {
+                        Ok(())
+                    } else {
+                        target.send(rows)
+                    }
                 })
         });
     }
-    let mut out = Batcher::new(BATCH_LENGTH, sink);
+    let mut out = Batcher::to(target);
     let mut emit = |key, v, w| row(v, w).map_or(Ok(()), |row| out.push((key, row)));
     match splitter.map(Splitter::finish).transpose()? {
         Some(right) => join.join_buckets(join.split(left, 0)?, right, 0, &mut emit)?,

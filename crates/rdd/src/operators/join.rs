@@ -6,7 +6,7 @@ use crate::operators::hash_join::{OuterSides, hash_join};
 use crate::plan::lineage::Dependency;
 use crate::plan::partitioner::SharedPartitioner;
 use crate::plan::rdd::Rdd;
-use crate::storage::batch::Sink;
+use crate::storage::batch::Target;
 use crate::storage::task::{Halt, TaskContext};
 
 /// The result of `cogroup` for a key: its values on the left and on the right.
@@ -26,11 +26,11 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             "cogroup",
             other,
             &partitioner.into(),
-            |left, right, p, task, sink| {
+            |left, right, p, task, mut target| {
                 let mut groups = Combiner::new(task, 0, &merge_groups);
                 left.partition(p, task, &mut |batch| add_left(&mut groups, batch))?;
                 right.partition(p, task, &mut |batch| add_right(&mut groups, batch))?;
-                groups.flush(sink)
+                groups.flush(&mut |batch| target.send(batch))
             },
         )
     }
@@ -146,14 +146,14 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             operator,
             other,
             partitioner,
-            move |left, right, p, task, sink| {
+            move |left, right, p, task, target| {
                 hash_join(
                     &|sink| left.partition_cow(p, task, sink),
                     &|sink| right.partition_cow(p, task, sink),
                     unmatched,
                     task,
                     &row,
-                    sink,
+                    target,
                 )
             },
         )
@@ -166,7 +166,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         operator: &'static str,
         other: &Rdd<(K, W)>,
         partitioner: &SharedPartitioner<K>,
-        join: impl Fn(&Self, &Rdd<(K, W)>, usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt>
+        join: impl Fn(&Self, &Rdd<(K, W)>, usize, &TaskContext<'_>, Target<'_, T>) -> Result<(), Halt>
         + Send
         + Sync
         + 'static,
@@ -182,12 +182,12 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             Dependency::Narrow(left.lineage.clone()),
             Dependency::Narrow(right.lineage.clone()),
         ];
-        self.context.rdd(
+        self.context.unbatched_rdd(
             operator,
             left.num_partitions(),
             dependencies,
             Some(partitioner.id()),
-            move |p, task, sink| join(&left, &right, p, task, sink),
+            move |p, task, target| join(&left, &right, p, task, target),
         )
     }
 }

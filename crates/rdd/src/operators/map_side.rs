@@ -149,7 +149,11 @@ impl<'a, K: Key, C: Data> MapSideCombiner<'a, K, C> {
         match &mut self.table {
             Some(table) if self.records >= TRIAL_RECORDS => {
                 self.records += 1;
+                let keys = table.keys();
                 table.add(key, value, create, add)?;
+                if table.keys() == keys {
+                    return Ok(());
+                }
                 self.check_combine_ratio()
             }
             None if !self.heavy.contains_key(&key) => self.buckets.push(key, create(value)),

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use crate::data::{Data, Key};
-use crate::operators::combine::Combiner;
+use crate::operators::combine::{Combiner, KEYS_IN_L2_CACHE};
 use crate::operators::map_side::{MapSideCombiner, Pairs, pieces};
 use crate::operators::shuffle::PieceReader;
 use crate::plan::lineage::{Dependency, MapWork};
@@ -239,17 +239,29 @@ impl<T: Data> Rdd<T> {
             .rdd(operator, count, dependencies, id, move |p, task, sink| {
                 let reader = PieceReader::<(K, C)>::open(&shuffle, p, task)?;
                 let merge = &*merge;
-                let expected = reader.lengths(0).max().unwrap_or(0);
+                // Keys may repeat within a block, and a sparse table wastes the CPU cache. Growing
+                // costs little if many pieces reuse the table.
+                let longest = reader.lengths(0).max().unwrap_or(0);
+                let expected = longest.min(KEYS_IN_L2_CACHE).max(longest / pieces(count));
                 let mut combiner = Combiner::new(task, expected, merge);
+                let mut keys = longest;
                 // Each key occurs in exactly one piece, so the table can be flushed after every
                 // piece.
                 for piece in 0..pieces(count) {
-                    reader.read(piece, task, &mut |batch| {
-                        combiner.prefetch(&batch);
-                        for_each_owned(batch, |(key, state)| {
+                    // Batches only serve to prefetch the keys of a large table.
+                    if const { std::mem::needs_drop::<K>() } && keys <= KEYS_IN_L2_CACHE {
+                        reader.read_each(piece, task, &mut |(key, state)| {
                             combiner.add(key, state, &|c| c, &merge)
-                        })
-                    })?;
+                        })?;
+                    } else {
+                        reader.read(piece, task, &mut |batch| {
+                            combiner.prefetch(&batch);
+                            for_each_owned(batch, |(key, state)| {
+                                combiner.add(key, state, &|c| c, &merge)
+                            })
+                        })?;
+                    }
+                    keys = combiner.keys();
                     combiner.flush(&mut *sink)?;
                 }
                 Ok(())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::data::Data;
 use crate::plan::lineage::{Dependency, Shuffle};
 use crate::plan::rdd::Rdd;
-use crate::storage::batch::{CowSink, in_slices};
+use crate::storage::batch::{CowSink, ElementSink, Target, for_each_owned, in_slices};
 use crate::storage::block::BlockError;
 use crate::storage::block_reader::{OpenBlock, read_chunks};
 use crate::storage::block_writer::BlockWriter;
@@ -148,6 +148,29 @@ impl<'a, T: Data> PieceReader<'a, T> {
             .collect()
     }
 
+    /// Like [`Self::read`], but passes single elements, which must own heap data.
+    pub(crate) fn read_each(
+        &self,
+        piece: usize,
+        task: &TaskContext<'_>,
+        sink: ElementSink<'_, T>,
+    ) -> Result<(), Halt> {
+        if self
+            .blocks
+            .iter()
+            .any(|block| matches!(block, OpenBlock::Values(_)))
+        {
+            return self.read(piece, task, &mut |batch| for_each_owned(batch, &mut *sink));
+        }
+        for (map, block) in self.blocks.iter().enumerate() {
+            if let OpenBlock::Chunked(block) = block {
+                let damaged = self.shuffle.fetch_failure(map, self.reduce);
+                read_chunks(block, piece, task, &damaged, Target::Elements(&mut *sink))?;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn read(
         &self,
         piece: usize,
@@ -162,7 +185,7 @@ impl<'a, T: Data> PieceReader<'a, T> {
                         piece,
                         task,
                         &self.shuffle.fetch_failure(map, self.reduce),
-                        sink,
+                        Target::Batches(&mut |batch| sink(batch.into())),
                     )?;
                 }
                 OpenBlock::Values(pieces) => {

@@ -17,7 +17,7 @@ use crate::plan::partitioner::{
 };
 use crate::plan::rdd::Rdd;
 use crate::storage::abbreviation::Abbreviator;
-use crate::storage::batch::Sink;
+use crate::storage::batch::{Sink, Target};
 use crate::storage::output::Output;
 use crate::storage::task::TaskContext;
 
@@ -112,23 +112,25 @@ impl<T: Data> Rdd<T> {
         )?;
         let (count, id) = (shuffle.reduces(), partitioner(&ranges.partitioner));
         let dependencies = vec![Dependency::Wide(shuffle.clone())];
-        let compute = move |p, task: &TaskContext<'_>, sink: Sink<'_, T>| {
+        let compute = move |p, task: &TaskContext<'_>, mut target: Target<'_, T>| {
             let sort = |values: &mut [T]| sort_by_key(values, &key, order);
             let compare = |a: &T, b: &T| order.apply(key(a).cmp(&key(b)));
             let reader = PieceReader::<T>::open(&shuffle, p, task)?;
             for piece in 0..ranges.pieces {
                 if const { needs_drop::<T>() }
-                    && sort_encoded(&reader, piece, &key, order, task, sink)?
+                    && sort_encoded(&reader, piece, &key, order, task, target.reborrow())?
                 {
                     continue;
                 }
                 let mut sorter = Sorter::new(task, reader.length(piece), &sort);
                 reader.read(piece, task, &mut |batch| sorter.add(batch.into_owned()))?;
-                sorter.finish(&compare, sink)?;
+                sorter.finish(&compare, &mut |batch| target.send(batch))?;
             }
             Ok(())
         };
-        Ok(self.context.rdd(operator, count, dependencies, id, compute))
+        Ok(self
+            .context
+            .unbatched_rdd(operator, count, dependencies, id, compute))
     }
 
     /// Chooses balanced ranges, and returns them with their shuffle.

@@ -9,7 +9,7 @@ use crate::operators::shuffle::PieceReader;
 use crate::plan::partitioner::Order;
 use crate::plan::rdd::append;
 use crate::storage::abbreviation::Abbreviator;
-use crate::storage::batch::{BATCH_LENGTH, Batcher, Sink};
+use crate::storage::batch::{BATCH_LENGTH, Batcher, Sink, Target};
 use crate::storage::block::{BlockError, check, has_positional_encoding, take_positional};
 use crate::storage::run_file::{CompareFn, Runs};
 use crate::storage::size::{deep_size, prefetch, total_size};
@@ -82,7 +82,7 @@ pub(crate) fn sort_encoded<T: Data, K: Key + Ord>(
     key: impl Fn(&T) -> Cow<'_, K>,
     direction: Order,
     task: &TaskContext<'_>,
-    sink: Sink<'_, T>,
+    target: Target<'_, T>,
 ) -> Result<bool, Halt> {
     // Split the memory limit evenly between encoded chunks and decoded keys.
     let limit = task.spill_policy().0 / 2;
@@ -116,7 +116,7 @@ pub(crate) fn sort_encoded<T: Data, K: Key + Ord>(
     task.count_records(rows.len())?;
     let order = sorted_order::<K>(&keys, direction);
     drop(keys);
-    let (mut out, count) = (Batcher::new(BATCH_LENGTH, sink), rows.len() as u64);
+    let (mut out, count) = (Batcher::to(target), rows.len() as u64);
     for group in order.chunks(64) {
         // Touch a group of rows before decoding them, so that their cache misses overlap.
         let group = group.iter().map(|entry| rows[entry.1]);

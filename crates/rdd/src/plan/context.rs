@@ -13,7 +13,7 @@ use crate::plan::lineage::{Dependency, Lineage, MapWork, Shuffle};
 use crate::plan::partitioner::PartitionerId;
 use crate::plan::rdd::{ComputeFn, Rdd};
 use crate::plan::replay::ReplayLog;
-use crate::storage::batch::{CowSink, Sink, in_batches, in_slices};
+use crate::storage::batch::{CowSink, Sink, Target, in_batches, in_slices};
 use crate::storage::block::Block;
 use crate::storage::task::{Halt, TaskContext};
 
@@ -286,6 +286,35 @@ impl Context {
             move |p, task, sink| read.get()(p, task, &mut |batch| sink(batch.into_owned())),
         );
         rdd.compute_ref = Some(Arc::new(move |p, task, sink| shared.get()(p, task, sink)));
+        rdd
+    }
+
+    /// Like [`Self::rdd`], for an operator that can also pass its elements one by one.
+    pub(crate) fn unbatched_rdd<T: Data>(
+        &self,
+        operator: &'static str,
+        partitions: usize,
+        dependencies: Vec<Dependency>,
+        partitioner: Option<PartitionerId>,
+        compute: impl Fn(usize, &TaskContext<'_>, Target<'_, T>) -> Result<(), Halt>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Rdd<T> {
+        let compute = Arc::new(DeepDrop::new(compute));
+        let shared = compute.clone();
+        let mut rdd = self.rdd(
+            operator,
+            partitions,
+            dependencies,
+            partitioner,
+            move |p, task, sink| compute.get()(p, task, Target::Batches(sink)),
+        );
+        if const { std::mem::needs_drop::<T>() } {
+            rdd.compute_each = Some(Arc::new(move |p, task, sink| {
+                shared.get()(p, task, Target::Elements(sink))
+            }));
+        }
         rdd
     }
 

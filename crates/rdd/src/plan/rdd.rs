@@ -8,7 +8,7 @@ use crate::plan::context::Context;
 use crate::plan::lineage::{Dependency, Lineage};
 use crate::plan::partitioner::PartitionerId;
 use crate::plan::persisted_updates::record_updates;
-use crate::storage::batch::{CowSink, Reader, Sink};
+use crate::storage::batch::{CowSink, ElementSink, Reader, Sink};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
 use crate::storage::disk_block::ChunkedBlock;
@@ -49,7 +49,6 @@ pub(crate) type ComputeFn<T> =
     dyn Fn(usize, &TaskContext<'_>, Sink<'_, T>) -> Result<(), Halt> + Send + Sync;
 pub(crate) type ComputeRefFn<T> =
     dyn Fn(usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt> + Send + Sync;
-pub(crate) type ElementSink<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
 pub(crate) type ComputeEachFn<T> =
     dyn Fn(usize, &TaskContext<'_>, ElementSink<'_, T>) -> Result<(), Halt> + Send + Sync;
 type ReadPersistedFn<T> = fn(&Rdd<T>, usize, &TaskContext<'_>, CowSink<'_, T>) -> Result<(), Halt>;

@@ -15,6 +15,35 @@ pub(crate) type Reader<'a, T> = &'a mut dyn FnMut(&[T]) -> Result<(), Halt>;
 /// Receives stored batches by reference, and decoded ones by value.
 pub(crate) type CowSink<'a, T> = &'a mut dyn FnMut(CowBatch<'_, T>) -> Result<(), Halt>;
 
+/// Receives single elements.
+pub(crate) type ElementSink<'a, T> = &'a mut dyn FnMut(T) -> Result<(), Halt>;
+
+/// Where an operator that builds its elements one by one sends them.
+pub(crate) enum Target<'a, T> {
+    Batches(Sink<'a, T>),
+    /// Only for elements that own heap data. See `Rdd::unbatched`.
+    Elements(ElementSink<'a, T>),
+}
+
+impl<T> Target<'_, T> {
+    pub(crate) fn send(&mut self, batch: Vec<T>) -> Result<(), Halt> {
+        match self {
+            Self::Batches(sink) => sink(batch),
+            Self::Elements(sink) if const { needs_drop::<T>() } => {
+                batch.into_iter().try_for_each(sink)
+            }
+            Self::Elements(_) => unreachable!("elements without heap data are always batched"),
+        }
+    }
+
+    pub(crate) fn reborrow(&mut self) -> Target<'_, T> {
+        match self {
+            Self::Batches(sink) => Target::Batches(&mut **sink),
+            Self::Elements(sink) => Target::Elements(&mut **sink),
+        }
+    }
+}
+
 /// The number of elements in a batch from a source. It is large enough to amortize the call
 /// overhead, and small enough for the L1 cache.
 pub(crate) const BATCH_LENGTH: usize = 1024;
@@ -86,7 +115,7 @@ pub(crate) struct Batcher<'a, T> {
     batch: Vec<T>,
     capacity: usize,
     bytes: usize,
-    sink: Sink<'a, T>,
+    target: Target<'a, T>,
 }
 
 impl<'a, T: Data> Batcher<'a, T> {
@@ -94,22 +123,35 @@ impl<'a, T: Data> Batcher<'a, T> {
     pub(crate) fn new(capacity: usize, sink: Sink<'a, T>) -> Self {
         Self {
             capacity: capacity.min(batch_length::<T>()),
-            ..Self::large(sink)
+            ..Self::to(Target::Batches(sink))
+        }
+    }
+
+    /// Creates a batcher that collects nothing if `target` takes single elements.
+    pub(crate) fn to(target: Target<'a, T>) -> Self {
+        Self {
+            batch: Vec::new(),
+            capacity: batch_length::<T>(),
+            bytes: 0,
+            target,
         }
     }
 
     /// Creates a batcher with full-size batches, for a sink with a high per-batch cost.
     pub(crate) fn large(sink: Sink<'a, T>) -> Self {
         Self {
-            batch: Vec::new(),
             capacity: full_length::<T>(),
-            bytes: 0,
-            sink,
+            ..Self::to(Target::Batches(sink))
         }
     }
 
     #[inline(always)]
     pub(crate) fn push(&mut self, value: T) -> Result<(), Halt> {
+        if const { needs_drop::<T>() }
+            && let Target::Elements(sink) = &mut self.target
+        {
+            return sink(value);
+        }
         // A vector of zero-sized elements has unlimited capacity.
         let capacity = if size_of::<T>() == 0 {
             self.capacity
@@ -142,7 +184,7 @@ impl<'a, T: Data> Batcher<'a, T> {
         if self.batch.is_empty() {
             return Ok(());
         }
-        (self.sink)(std::mem::take(&mut self.batch))
+        self.target.send(std::mem::take(&mut self.batch))
     }
 }
 

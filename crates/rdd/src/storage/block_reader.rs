@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::data::Data;
-use crate::storage::batch::{CowSink, in_slices};
+use crate::storage::batch::{CowSink, Target, in_slices};
 use crate::storage::block::{Block, BlockError};
 use crate::storage::disk_block::{ChunkedBlock, decode_in_batches};
 use crate::storage::task::{Halt, TaskContext};
@@ -33,7 +33,13 @@ impl<T: Data> OpenBlock<T> {
         sink: CowSink<'_, T>,
     ) -> Result<(), Halt> {
         match self {
-            Self::Chunked(block) => read_chunks(block, 0, task, damaged, sink),
+            Self::Chunked(block) => read_chunks(
+                block,
+                0,
+                task,
+                damaged,
+                Target::Batches(&mut |batch| sink(batch.into())),
+            ),
             Self::Values(values) => in_slices(values, task, &mut |batch| sink(batch.into())),
         }
     }
@@ -44,12 +50,12 @@ pub(crate) fn read_chunks<T: Data>(
     piece: usize,
     task: &TaskContext<'_>,
     damaged: &dyn Fn(BlockError) -> Halt,
-    sink: CowSink<'_, T>,
+    mut target: Target<'_, T>,
 ) -> Result<(), Halt> {
     for chunk in block.chunks_of(piece) {
         task.count_records(chunk.count)?;
         let bytes = block.bytes(chunk).unwrap_or_default();
-        decode_in_batches(&bytes, damaged, &mut |batch| sink(batch.into()))?;
+        decode_in_batches(&bytes, damaged, target.reborrow())?;
     }
     Ok(())
 }

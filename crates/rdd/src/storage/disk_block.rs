@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::TempPath;
 
 use crate::data::Data;
-use crate::storage::batch::{BATCH_LENGTH, Batcher, Sink, prefix_length};
+use crate::storage::batch::{Batcher, Target, prefix_length};
 use crate::storage::block::{
     Block, BlockError, check, check_count, decode, has_positional_encoding, take_positional,
     try_encode,
@@ -60,15 +60,15 @@ pub(crate) fn encode_chunks<T: Data>(
 pub(crate) fn decode_in_batches<T: Data>(
     bytes: &[u8],
     damaged: &dyn Fn(BlockError) -> Halt,
-    sink: Sink<'_, T>,
+    mut target: Target<'_, T>,
 ) -> Result<(), Halt> {
     if const { !std::mem::needs_drop::<T>() } || !has_positional_encoding(bytes) {
-        return sink(decode(bytes).map_err(damaged)?);
+        return target.send(decode(bytes).map_err(damaged)?);
     }
     let (count, mut rest) = check(bytes).map_err(damaged)?;
     check_count(count, rest).map_err(damaged)?;
     let invalid = || damaged(BlockError::Payload { count });
-    let mut out = Batcher::new(BATCH_LENGTH, sink);
+    let mut out = Batcher::to(target);
     for _ in 0..count {
         out.push(take_positional(&mut rest).map_err(|_| invalid())?)?;
     }

@@ -53,7 +53,7 @@ impl Column {
 
 enum Source {
     Field(usize),
-    Directory(PartitionColumn),
+    Directory(Box<PartitionColumn>),
 }
 
 impl<'a> Columns<'a> {
@@ -100,7 +100,7 @@ impl<'a> Columns<'a> {
             .map(|(index, name)| Column::new(name, Source::Field(index)));
         let partitions = partitions
             .into_iter()
-            .map(|column| Column::new(column.name.clone(), Source::Directory(column)));
+            .map(|column| Column::new(column.name.clone(), Source::Directory(column.into())));
         let mut columns: Vec<_> = stored.chain(partitions).collect();
         columns.sort_by_key(|column| fields.iter().position(|field| *field == column.name));
         Ok(Self {

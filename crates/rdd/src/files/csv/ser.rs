@@ -202,10 +202,10 @@ impl<'a> RowWriter<'a> {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn write_text(&mut self, text: &str) -> Result {
         if self.format.escapes_formulas && is_formula(text) {
-            return self.write_quoted(&format!("'{text}"));
+            return self.write_formula(text);
         }
         let is_special = text.bytes().fold(false, |any, byte| {
             any | self.needs_quotes[usize::from(byte)]
@@ -218,6 +218,11 @@ impl<'a> RowWriter<'a> {
         }
         self.output.extend_from_slice(text.as_bytes());
         Ok(())
+    }
+
+    #[cold]
+    fn write_formula(&mut self, text: &str) -> Result {
+        self.write_quoted(&format!("'{text}"))
     }
 
     fn write_number(&mut self, text: &str) -> Result {

@@ -7,7 +7,7 @@
 use std::io::{self, Read};
 use std::ops::ControlFlow;
 
-use memchr::{memchr2, memrchr};
+use memchr::{memchr, memchr2, memrchr};
 
 use crate::files::text_input::READ_BUFFER_BYTES;
 
@@ -121,7 +121,17 @@ impl Tokenizer {
             }
             let lines = &buffer[..memrchr(b'\n', &buffer[..filled]).map_or(0, |end| end + 1)];
             let (text, mut start) = (str::from_utf8(lines), 0);
-            while let Some((length, has_stray_quote)) = self.record(&lines[start..], &mut fields) {
+            let is_plain = !self.skips_spaces
+                && self
+                    .quote
+                    .is_none_or(|quote| memchr(quote, lines).is_none());
+            let mut block = (0, self.separators(lines));
+            while let Some((length, has_stray_quote)) = if is_plain {
+                self.plain_record(lines, start, &mut block, &mut fields)
+                    .zip(Some(false))
+            } else {
+                self.record(&lines[start..], &mut fields)
+            } {
                 let bytes = &lines[start..start + length];
                 if has_stray_quote && bytes[..length - 1].contains(&b'\n') {
                     return Err(ScanError::Syntax(offset, STRAY_QUOTE_ERROR));
@@ -198,20 +208,40 @@ impl Tokenizer {
                 has_stray_quote |= !lines[field.end + 1..separator].trim_ascii().is_empty();
                 fields.push(field);
             } else {
-                let mut end = separator;
-                while is_last && end > start && lines[end - 1] == b'\r' {
-                    end -= 1;
-                }
-                fields.push(Field {
-                    start,
-                    end,
-                    quoting: Quoting::None,
-                });
+                fields.push(unquoted_field(lines, start, separator, is_last));
             }
             start = separator + 1;
             if is_last {
                 return Some((start, has_stray_quote));
             }
+        }
+    }
+
+    /// Like [`Self::record`], for the record at `offset` of text without quotes or skipped spaces.
+    /// `base` and `mask` carry over to the next record.
+    #[inline(always)]
+    fn plain_record(
+        self,
+        lines: &[u8],
+        offset: usize,
+        (base, mask): &mut (usize, u64),
+        fields: &mut Vec<Field>,
+    ) -> Option<usize> {
+        fields.clear();
+        let (record, mut start) = (&lines[offset..], 0);
+        loop {
+            while *mask == 0 {
+                *base += 64;
+                *mask = self.separators(lines.get(*base..)?);
+            }
+            let separator = *base + mask.trailing_zeros() as usize - offset;
+            *mask &= *mask - 1;
+            if record[separator] == b'\n' {
+                fields.push(unquoted_field(record, start, separator, true));
+                return Some(separator + 1);
+            }
+            fields.push(unquoted_field(record, start, separator, false));
+            start = separator + 1;
         }
     }
 
@@ -233,6 +263,18 @@ impl Tokenizer {
         flags.as_chunks().0.iter().rfold(0, |mask, word| {
             mask << 8 | u64::from_le_bytes(*word).wrapping_mul(0x0102_0408_1020_4080) >> 56
         })
+    }
+}
+
+#[inline(always)]
+fn unquoted_field(record: &[u8], start: usize, mut end: usize, is_last: bool) -> Field {
+    while is_last && end > start && record[end - 1] == b'\r' {
+        end -= 1;
+    }
+    Field {
+        start,
+        end,
+        quoting: Quoting::None,
     }
 }
 
