@@ -102,7 +102,10 @@ impl<T: Data> Rdd<T> {
             if self.context.replay_log().is_none() {
                 return Ok(None);
             }
-            let marker = format!("{name}/started-{:016x}", RandomState::new().hash_one(0));
+            let marker = format!(
+                "{name}/started-{:016x}",
+                RandomState::new().hash_one(std::process::id())
+            );
             let written = storage.write(&marker, &[]);
             written
                 .map(|()| Some(marker))

@@ -284,5 +284,6 @@ pub(crate) fn write_error(location: &Location, error: &dyn Display) -> JobError 
 }
 
 fn random_name() -> String {
-    format!("{:016x}", RandomState::new().hash_one(()))
+    // A forked process inherits the keys of `RandomState`.
+    format!("{:016x}", RandomState::new().hash_one(std::process::id()))
 }
