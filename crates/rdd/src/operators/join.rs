@@ -166,7 +166,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
         operator: &'static str,
         other: &Rdd<(K, W)>,
         partitioner: &SharedPartitioner<K>,
-        join: impl Fn(&Self, &Rdd<(K, W)>, usize, &TaskContext<'_>, Target<'_, T>) -> Result<(), Halt>
+        f: impl Fn(&Self, &Rdd<(K, W)>, usize, &TaskContext<'_>, Target<'_, T>) -> Result<(), Halt>
         + Send
         + Sync
         + 'static,
@@ -187,7 +187,7 @@ impl<K: Key, V: Data> Rdd<(K, V)> {
             left.num_partitions(),
             dependencies,
             Some(partitioner.id()),
-            move |p, task, target| join(&left, &right, p, task, target),
+            move |p, task, target| f(&left, &right, p, task, target),
         )
     }
 }
