@@ -1,5 +1,7 @@
 //! Calls guest functions using the System V ABI (AMD64 supplement, 3.2; i386 supplement, 2.2).
 
+use std::borrow::Cow;
+
 use super::Register::{R8, R9, Rax, Rcx, Rdi, Rdx, Rflags, Rip, Rsi, Rsp};
 use super::memory::parts;
 use super::processor::Processor;
@@ -110,9 +112,10 @@ impl Emulator<'_> {
         };
         let registers = abi.argument_registers();
         let on_stack = arguments.get(registers.len()..).unwrap_or_default();
-        let mut frame = Vec::with_capacity((on_stack.len() + 1) * word);
-        for value in [abi.return_address()].iter().chain(on_stack) {
-            frame.extend_from_slice(&value.to_le_bytes()[..word]);
+        let return_bytes = abi.return_address().to_le_bytes();
+        let mut frame = Cow::from(&return_bytes[..word]);
+        for value in on_stack {
+            frame.to_mut().extend(&value.to_le_bytes()[..word]);
         }
         let reserved = RED_ZONE + SHADOW_SPACE + (on_stack.len() * word) as u64;
         // The first argument on the stack is aligned to 16 bytes.
@@ -138,7 +141,9 @@ impl Emulator<'_> {
         }
         guest.set_register(Rsp, entry_rsp);
         guest.set_register(Rip, function);
-        guest.set_register(Rflags, guest.register(Rflags) & !DF);
+        if guest.register(Rflags) & DF != 0 {
+            guest.set_register(Rflags, guest.register(Rflags) & !DF);
+        }
         // Empty the x87 stack, as a real caller would by popping the result. Otherwise it would
         // overflow after eight calls.
         guest.cpu.fx.set_ftw_abridged(0);
@@ -146,7 +151,8 @@ impl Emulator<'_> {
         let code_base = guest.cpu.derived.base[usize::from(CS)];
         let return_address =
             code_base.wrapping_add(abi.return_address()) & guest.cpu.derived.linear_mask;
-        if self.return_addresses.insert(return_address) {
+        if !self.return_addresses.contains(&return_address) {
+            self.return_addresses.insert(return_address);
             guest.cpu.debug_mut().add_breakpoint(return_address);
         }
         if abandoned.is_some() {

@@ -15,7 +15,12 @@ use crate::exec::Cpu;
 use crate::exec::exit::ExitReason;
 use crate::exec::hooks::event::Event;
 use crate::exec::hooks::{AfterHooks, HookHandler, HookKind};
-use crate::jit::hooks::{Thunk, ThunkResult};
+use crate::jit::hooks::ThunkResult;
+
+/// A function that translated code calls for a [`HookPoint`]. It must not unwind. The emulator is a
+/// reference, so that the compiler can drop the checks after a hook that does not use it.
+pub(super) type Thunk =
+    unsafe extern "sysv64" fn(*const (), *mut Cpu, u64, usize, &mut Emulator<'_>) -> ThunkResult;
 
 impl<'h> Emulator<'h> {
     /// Adds a hook for the [`HookPoint`] with the number `POINT`.
@@ -25,7 +30,7 @@ impl<'h> Emulator<'h> {
         function: F,
     ) -> HookId {
         let (kind, thunk) = (HookPoint::ALL[POINT].into(), call_one::<POINT, F>);
-        self.insert_hook(kind, inclusive(range), Some(thunk), Box::new(function))
+        self.insert_hook(kind, inclusive(range), Some(thunk), Rc::new(function))
     }
 
     /// Calls `Cpu::resume` with the hooks connected.
@@ -59,18 +64,28 @@ impl<'h> Emulator<'h> {
         const CALL_ALL: [Thunk; 3] = [call_all::<0>, call_all::<1>, call_all::<2>];
         // Only `dispatch` skips hooks and watches the clock.
         let is_plain = self.run.called == CalledHooks::default() && self.run.deadline.is_none();
-        let thunks = &mut self.guest.cpu.tlb.frame.header().hook_thunks;
-        HookPoint::ALL.map(|point| {
-            let entry = &mut thunks[point as usize];
-            *entry = [CALL_ALL[point as usize] as *const (), ptr::null()];
-            let hooks = &self.hooks.by_kind[HookKind::from(point) as usize];
-            let hook = hooks.only().filter(|_| is_plain)?;
-            *entry = [
-                hook.thunk? as *const (),
-                ptr::from_ref(&*hook.function).cast(),
-            ];
-            Some(Rc::clone(hook))
-        })
+        let cpu = &mut *self.guest.cpu;
+        let thunks = &mut cpu.tlb.frame.header().hook_thunks;
+        let mut alive = [None, None, None];
+        for (number, point) in HookPoint::ALL.into_iter().enumerate() {
+            thunks[number] = [CALL_ALL[number] as *const (), ptr::null()];
+            if let Some(hook) = &self.hooks.only[HookKind::from(point) as usize]
+                && let Some(thunk) = hook.thunk.filter(|_| is_plain)
+            {
+                thunks[number] = [thunk as *const (), Rc::as_ptr(&hook.function).cast()];
+                alive[number] = Some(Rc::clone(hook));
+            }
+        }
+        alive
+    }
+
+    /// Decides how the running `Cpu` goes on after the hooks of an event.
+    #[inline(always)]
+    pub(super) fn finish_event(&mut self, kind: HookKind) -> AfterHooks {
+        match self.guest.cpu.access {
+            Access::Changed => self.exit_after_hooks(kind),
+            _ => AfterHooks::Continue,
+        }
     }
 
     /// Ends a call from translated code whose hooks have changed something.
@@ -104,9 +119,24 @@ impl HookHandler for Emulator<'_> {
         // handle gets another pointer before it is used.
         unsafe { self.guest.cpu.set_pointer(cpu.into(), Access::Unchanged) };
         self.dispatch(kind, range, event);
-        match self.guest.cpu.access {
-            Access::Changed => self.exit_after_hooks(kind),
-            _ => AfterHooks::Continue,
+        self.finish_event(kind)
+    }
+
+    fn handle_access(
+        &mut self,
+        cpu: &mut Cpu,
+        kind: HookKind,
+        address: u64,
+        bytes: &[u8],
+    ) -> AfterHooks {
+        // SAFETY: as in `handle`.
+        unsafe { self.guest.cpu.set_pointer(cpu.into(), Access::Unchanged) };
+        match &self.hooks.only[kind as usize] {
+            // Only `dispatch` watches the clock.
+            Some(hook) if hook.covers(address) && self.run.deadline.is_none() => {
+                Rc::clone(&hook.function).call_for_access(self, kind, address, bytes)
+            }
+            _ => self.dispatch_access(kind, address, bytes),
         }
     }
 }
@@ -122,7 +152,7 @@ unsafe extern "sysv64" fn call_one<const POINT: usize, F: HookFn>(
     cpu: *mut Cpu,
     address: u64,
     size: usize,
-    emulator: *mut (),
+    emulator: &mut Emulator<'_>,
 ) -> ThunkResult {
     // SAFETY: `install_thunks` pairs this function with its hook, and keeps that alive.
     let hook = unsafe { &*hook.cast::<F>() };
@@ -141,7 +171,7 @@ unsafe extern "sysv64" fn call_all<const POINT: usize>(
     cpu: *mut Cpu,
     address: u64,
     size: usize,
-    emulator: *mut (),
+    emulator: &mut Emulator<'_>,
 ) -> ThunkResult {
     let call = |emulator: &mut Emulator<'_>| {
         let mut event = Event::Code { address, size };
@@ -161,11 +191,9 @@ unsafe extern "sysv64" fn call_all<const POINT: usize>(
 unsafe fn call_from_frame(
     point: usize,
     cpu: *mut Cpu,
-    emulator: *mut (),
+    emulator: &mut Emulator<'_>,
     call: impl FnOnce(&mut Emulator<'_>) -> Action,
 ) -> ThunkResult {
-    // SAFETY: `resume_cpu` does not use the emulator while it waits.
-    let emulator = unsafe { &mut *emulator.cast::<Emulator<'_>>() };
     // SAFETY: the pointer is valid, and so not null.
     let cpu = unsafe { NonNull::new_unchecked(cpu) };
     // SAFETY: as in `HookHandler::handle`.

@@ -63,7 +63,11 @@ impl CpuHandle {
     /// used before the next call.
     #[inline(always)]
     pub(super) unsafe fn set_pointer(&mut self, cpu: NonNull<Cpu>, access: Access) {
-        (self.cpu, self.access) = (cpu, access);
+        self.cpu = cpu;
+        // Stores limit the speed of a hook's call, and this value rarely changes.
+        if self.access != access {
+            self.access = access;
+        }
     }
 
     /// Call this after a hook, which could have swapped the guest with that of another emulator.

@@ -57,6 +57,22 @@ impl Emulator<'_> {
         }
     }
 
+    #[inline(never)]
+    pub(super) fn dispatch_access(
+        &mut self,
+        kind: HookKind,
+        address: u64,
+        bytes: &[u8],
+    ) -> AfterHooks {
+        let last = address.saturating_add(bytes.len() as u64 - 1);
+        self.dispatch(
+            kind,
+            (address, last),
+            &mut Event::access(kind, address, bytes),
+        );
+        self.finish_event(kind)
+    }
+
     #[cold]
     pub(super) fn stop_after_hooks(&mut self) {
         self.run.is_stopped = true;

@@ -8,14 +8,31 @@ use std::sync::atomic::{self, AtomicU64};
 
 use rustc_hash::FxHashMap;
 
+use super::callbacks::Thunk;
 use super::{Action, Emulator, HookId};
-use crate::exec::hooks::HookKind;
 use crate::exec::hooks::event::Event;
-use crate::jit::hooks::Thunk;
+use crate::exec::hooks::{AfterHooks, HookKind};
 use crate::memory::range_map::RangeMap;
 
 /// Any kind of hook. It works for every lifetime of the emulator, which keeps `Emulator` covariant.
-pub(super) trait HookFn: Fn(&mut Emulator<'_>, &mut Event<'_>) -> Action {}
+pub(super) trait HookFn: Fn(&mut Emulator<'_>, &mut Event<'_>) -> Action {
+    /// Handles a memory access whose only hook this is. The hook is inlined here.
+    fn call_for_access(
+        self: Rc<Self>,
+        emulator: &mut Emulator<'_>,
+        kind: HookKind,
+        address: u64,
+        bytes: &[u8],
+    ) -> AfterHooks {
+        let cpu = emulator.guest.cpu.pointer();
+        let action = self(emulator, &mut Event::access(kind, address, bytes));
+        emulator.guest.cpu.check_identity(cpu);
+        if action == Action::Stop {
+            emulator.stop_after_hooks();
+        }
+        emulator.finish_event(kind)
+    }
+}
 
 impl<F: Fn(&mut Emulator<'_>, &mut Event<'_>) -> Action> HookFn for F {}
 
@@ -28,7 +45,14 @@ pub(super) struct Hook<'h> {
     pub(super) is_removed: Cell<bool>,
     /// Calls `function`, whose address is its data, from translated code.
     pub(super) thunk: Option<Thunk>,
-    pub(super) function: Box<dyn HookFn + 'h>,
+    pub(super) function: Rc<dyn HookFn + 'h>,
+}
+
+impl Hook<'_> {
+    #[inline(always)]
+    pub(super) fn covers(&self, address: u64) -> bool {
+        (self.range.as_ref()).is_some_and(|it| *it.start() <= address && address <= *it.end())
+    }
 }
 
 impl PartialEq for Hook<'_> {
@@ -54,9 +78,17 @@ impl Ord for Hook<'_> {
 #[derive(Default)]
 pub(super) struct HookTable<'h> {
     pub(super) by_kind: [RangeMap<Rc<Hook<'h>>>; HookKind::COUNT],
+    /// The hook of each kind that has exactly one.
+    pub(super) only: [Option<Rc<Hook<'h>>>; HookKind::COUNT],
     by_id: FxHashMap<u64, Rc<Hook<'h>>>,
     /// The ID of the hook that was added last, or 0.
     pub(super) newest: u64,
+}
+
+impl HookTable<'_> {
+    fn update_only(&mut self, kind: HookKind) {
+        self.only[kind as usize] = self.by_kind[kind as usize].only().cloned();
+    }
 }
 
 impl<'h> Emulator<'h> {
@@ -66,7 +98,7 @@ impl<'h> Emulator<'h> {
         range: &impl RangeBounds<u64>,
         function: impl HookFn + 'h,
     ) -> HookId {
-        self.insert_hook(kind, inclusive(range), None, Box::new(function))
+        self.insert_hook(kind, inclusive(range), None, Rc::new(function))
     }
 
     pub(super) fn insert_hook(
@@ -74,7 +106,7 @@ impl<'h> Emulator<'h> {
         kind: HookKind,
         range: Option<RangeInclusive<u64>>,
         thunk: Option<Thunk>,
-        function: Box<dyn HookFn + 'h>,
+        function: Rc<dyn HookFn + 'h>,
     ) -> HookId {
         // IDs increase monotonically and are unique within the process, so an ID from one emulator
         // cannot remove another emulator's hook.
@@ -90,6 +122,7 @@ impl<'h> Emulator<'h> {
         });
         if let Some(range) = range {
             self.hooks.by_kind[kind as usize].insert(range.clone(), &hook);
+            self.hooks.update_only(kind);
             self.guest.cpu.add_hooked_range(kind, range, id);
         }
         self.hooks.by_id.insert(id, hook);
@@ -106,6 +139,7 @@ impl<'h> Emulator<'h> {
         hook.is_removed.set(true);
         if let Some(range) = hook.range.clone() {
             self.hooks.by_kind[hook.kind as usize].remove(range.clone(), &hook);
+            self.hooks.update_only(hook.kind);
             self.guest.cpu.remove_hooked_range(hook.kind, range, id.0);
         }
         true

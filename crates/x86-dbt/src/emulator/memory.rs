@@ -211,10 +211,19 @@ impl Guest {
     ///
     /// As for [`read`](Self::read).
     pub fn write(&mut self, address: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.check_memory(address, bytes.len() as u64)?;
+        // Most writes are within a page of RAM, and need only one lookup.
+        let single = match self.space().page(address / PAGE) {
+            Some((Backing::Ram { frame }, _)) if bytes.len() as u64 <= PAGE - address % PAGE => {
+                Some(frame * PAGE + address % PAGE)
+            }
+            _ => self
+                .check_memory(address, bytes.len() as u64)
+                .map(|()| None)?,
+        };
         let invalidated = self.cpu.stats.blocks_invalidated;
         for (at, part) in parts(address, bytes.len()) {
-            let (gpa, cpu) = (self.locate(at), self.cpu.untracked_mut());
+            let gpa = single.unwrap_or_else(|| self.locate(at));
+            let cpu = self.cpu.untracked_mut();
             cpu.observers.hooks.used_frames.insert(gpa / PAGE);
             write_ram(cpu, gpa, &bytes[part]);
         }

@@ -34,6 +34,24 @@ pub(super) struct Progress {
     pub(super) exception: Option<CaughtException>,
 }
 
+impl Progress {
+    /// Like `clone_from`, but fast for the empty collections that fuzzers' snapshots have.
+    pub(super) fn restore(&mut self, saved: &Self) {
+        let Self {
+            calls,
+            called,
+            devices,
+            exception,
+        } = saved;
+        (self.called, self.exception) = (*called, *exception);
+        self.calls.clear();
+        self.devices.clear();
+        if !calls.is_empty() || !devices.is_empty() {
+            self.clone_from(saved);
+        }
+    }
+}
+
 /// The state of the innermost run.
 #[derive(Default)]
 pub(super) struct Run {

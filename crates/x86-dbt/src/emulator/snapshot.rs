@@ -66,7 +66,7 @@ impl Emulator<'_> {
         }
         self.restore_memory(snapshot)?;
         let guest = &mut self.guest;
-        guest.progress.clone_from(&snapshot.progress);
+        guest.progress.restore(&snapshot.progress);
         guest.cpu.origin.has_jumped |= !is_current;
         snapshot.processor.restore(&mut guest.cpu);
         guest.cpu.clear_previous_block();

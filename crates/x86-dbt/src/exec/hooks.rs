@@ -82,6 +82,15 @@ pub(crate) trait HookHandler {
         first_and_last: (u64, u64),
         event: &mut Event<'_>,
     ) -> AfterHooks;
+
+    /// Calls memory hooks. They are so frequent that their event is passed in registers.
+    fn handle_access(
+        &mut self,
+        cpu: &mut Cpu,
+        kind: HookKind,
+        address: u64,
+        bytes: &[u8],
+    ) -> AfterHooks;
 }
 
 /// What the emulator must know about an exit, beyond its `ExitReason`.
@@ -213,12 +222,23 @@ impl Cpu {
         first_and_last: (u64, u64),
         mut event: Event<'_>,
     ) -> Result {
+        self.call_handler(kind, |it, cpu| {
+            it.handle(cpu, kind, first_and_last, &mut event)
+        })
+    }
+
+    #[inline(always)]
+    fn call_handler(
+        &mut self,
+        kind: HookKind,
+        call: impl FnOnce(&mut dyn HookHandler, &mut Self) -> AfterHooks,
+    ) -> Result {
         let hooks = &self.observers.hooks;
         let Some(mut handler) = hooks.handler.filter(|_| hooks.has(kind)) else {
             return Ok(());
         };
         // SAFETY: only instructions call this, so the contract of `replace_handler` applies.
-        match unsafe { handler.as_mut() }.handle(self, kind, first_and_last, &mut event) {
+        match call(unsafe { handler.as_mut() }, self) {
             AfterHooks::Continue => Ok(()),
             after => self.exit_for_hooks(after),
         }

@@ -23,11 +23,6 @@ pub(crate) enum ThunkResult {
     Leave = 2,
 }
 
-/// A function that translated code calls with its data, the `Cpu`, the linear address and size of
-/// the hooked code, and [`Header::hook_handler`]. It must not unwind.
-pub(crate) type Thunk =
-    unsafe extern "sysv64" fn(*const (), *mut Cpu, u64, usize, *mut ()) -> ThunkResult;
-
 /// Returns the addresses for [`Header::hook_entries`].
 pub(super) fn hook_entries() -> [usize; 3] {
     [hook_entry::<0>, hook_entry::<1>, hook_entry::<2>].map(|entry| entry as *const () as usize)
@@ -35,6 +30,8 @@ pub(super) fn hook_entries() -> [usize; 3] {
 
 /// Calls the thunk for a [`HookPoint`]. S0 holds the linear address, S1 holds the size, and
 /// [`Header::site`] identifies the instruction.
+///
+/// The thunk gets its data, the `Cpu`, that address and size, and [`Header::hook_handler`].
 ///
 /// This tail-calls [`Header::interpret`] if vector registers must be saved first, so both routines
 /// have the same calling convention.

@@ -21,7 +21,7 @@ impl Cpu {
         bytes: &mut [u8],
     ) -> Result {
         match self.observers.hooks.is_active() {
-            true => self.read_hooked(linear, bytes),
+            true => self.read_hooked(linear, bytes, None),
             false => self.read_unhooked(p, targets, linear, bytes),
         }
     }
@@ -35,7 +35,7 @@ impl Cpu {
         bytes: &[u8],
     ) -> Result {
         if self.observers.hooks.is_active() {
-            return self.write_hooked(linear, bytes);
+            return self.write_hooked(linear, bytes, None);
         }
         self.write_unhooked(p, targets, linear, bytes);
         Ok(())

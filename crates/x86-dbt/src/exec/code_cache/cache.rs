@@ -146,6 +146,7 @@ impl Translator {
     ///
     /// After many consecutive traps, the block is retranslated to call the interpreter for this
     /// instruction. Many consecutive executions without a trap reverse that decision.
+    #[inline(always)]
     pub(crate) fn adapt_to_traps(
         &mut self,
         frame: &mut Frame,
@@ -157,17 +158,23 @@ impl Translator {
         let Some(entry) = self.units.get_mut(unit.0 as usize) else {
             return;
         };
-        entry.trap_streaks.resize(entry.block.ops.len(), 0);
         self.stats.simulated_trapped += u64::from(trapped);
-        let trapping = entry.block.is_trapping(op);
+        if trapped != entry.block.is_trapping(op) {
+            self.count_misprediction(frame, unit, op, !trapped);
+        } else if let Some(streak) = entry.trap_streaks.get_mut(op) {
+            *streak = 0;
+        }
+    }
+
+    /// Switches only after a streak of mispredictions, to avoid oscillating between translations.
+    #[cold]
+    fn count_misprediction(&mut self, frame: &mut Frame, unit: UnitId, op: usize, trapping: bool) {
+        let entry = &mut self.units[unit.0 as usize];
+        entry.trap_streaks.resize(entry.block.ops.len(), 0);
         let Some(trap_streaks) = entry.trap_streaks.get_mut(op) else {
             return;
         };
-        // Switch only after a streak of mispredictions, to avoid oscillating between translations.
-        *trap_streaks = match trapped != trapping {
-            true => *trap_streaks + 1,
-            false => 0,
-        };
+        *trap_streaks += 1;
         if *trap_streaks < TRAP_STREAK_THRESHOLD {
             return;
         }

@@ -6,7 +6,7 @@
 
 use std::ops::{Range, RangeInclusive};
 
-use super::event::{DeviceAccess, Event, MemoryAccess};
+use super::event::{DeviceAccess, Event};
 use super::{ExitDetail, HookKind, Hooks};
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
@@ -132,48 +132,65 @@ impl Cpu {
 
     /// Reads an operand that has passed its checks, and calls its hooks.
     #[inline(always)]
-    pub(crate) fn read_hooked(&mut self, linear: u64, bytes: &mut [u8]) -> Result {
+    pub(crate) fn read_hooked(
+        &mut self,
+        linear: u64,
+        bytes: &mut [u8],
+        cached: Option<HostPage>,
+    ) -> Result {
         bytes.fill(0);
-        self.report_access(HookKind::BeforeRead, Kind::Read, linear, bytes)?;
-        match self.hooked_page(self.derived.bank, linear, bytes.len(), Kind::Read) {
-            Some((host, _)) => {
+        match self.begin_access((HookKind::BeforeRead, Kind::Read), linear, bytes, cached)? {
+            Some(host) => {
                 self.observers.hooks.accesses += 1;
                 host.read(linear % PAGE, bytes);
             }
             None => self.read_parts(linear, bytes)?,
         }
-        self.report_access(HookKind::AfterRead, Kind::Read, linear, bytes)
+        self.report_access(HookKind::AfterRead, linear, bytes)
     }
 
     /// Writes an operand that has passed its checks, and calls its hooks.
     #[inline(always)]
-    pub(crate) fn write_hooked(&mut self, linear: u64, bytes: &[u8]) -> Result {
-        self.report_access(HookKind::BeforeWrite, Kind::Write, linear, bytes)?;
-        match self.hooked_page(self.derived.bank, linear, bytes.len(), Kind::Write) {
-            Some((host, _)) => {
+    pub(crate) fn write_hooked(
+        &mut self,
+        linear: u64,
+        bytes: &[u8],
+        cached: Option<HostPage>,
+    ) -> Result {
+        match self.begin_access((HookKind::BeforeWrite, Kind::Write), linear, bytes, cached)? {
+            Some(host) => {
                 self.observers.hooks.accesses += 1;
                 host.write(linear % PAGE, bytes);
             }
             None => self.write_parts(linear, bytes)?,
         }
-        self.while_partly_done(|it| {
-            it.report_access(HookKind::AfterWrite, Kind::Write, linear, bytes)
-        })
+        self.while_partly_done(|it| it.report_access(HookKind::AfterWrite, linear, bytes))
     }
 
     #[inline(always)]
-    fn report_access(&mut self, hook: HookKind, kind: Kind, address: u64, bytes: &[u8]) -> Result {
-        if !self.observers.hooks.has(hook) {
-            return Ok(());
+    fn report_access(&mut self, hook: HookKind, linear: u64, bytes: &[u8]) -> Result {
+        self.call_handler(hook, |handler, cpu| {
+            let address = cpu.address_for_hooks(linear);
+            handler.handle_access(cpu, hook, address, bytes)
+        })
+    }
+
+    /// Calls the hooks before an access. Returns its host page: `cached`, unless a hook has run.
+    #[inline(always)]
+    fn begin_access(
+        &mut self,
+        (hook, kind): (HookKind, Kind),
+        linear: u64,
+        bytes: &[u8],
+        cached: Option<HostPage>,
+    ) -> Result<Option<HostPage>> {
+        if cached.is_some() && !self.observers.hooks.has(hook) {
+            return Ok(cached);
         }
-        let address = self.address_for_hooks(address);
-        let last = address.saturating_add(bytes.len() as u64 - 1);
-        let access = MemoryAccess {
-            address,
-            kind,
-            bytes,
-        };
-        self.call_hooks(hook, (address, last), Event::Access(access))
+        self.report_access(hook, linear, bytes)?;
+        Ok(self
+            .hooked_page(self.derived.bank, linear, bytes.len(), kind)
+            .map(|(host, _)| host))
     }
 
     #[inline(never)]

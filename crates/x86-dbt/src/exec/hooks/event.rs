@@ -4,6 +4,7 @@ use std::fmt;
 
 use guest_paging::x86::AccessKind;
 
+use super::HookKind;
 use crate::cpu::exception::Vector;
 use crate::memory::address_space::Protection;
 
@@ -22,6 +23,22 @@ pub(crate) enum Event<'a> {
     SystemCall(SystemCall, Instruction),
     Exception(CaughtException),
     Translation(&'a mut PageTranslation),
+}
+
+impl<'a> Event<'a> {
+    /// Returns the event for a memory hook.
+    #[inline(always)]
+    pub(crate) fn access(hook: HookKind, address: u64, bytes: &'a [u8]) -> Self {
+        let kind = match hook {
+            HookKind::BeforeRead | HookKind::AfterRead => AccessKind::Read,
+            _ => AccessKind::Write,
+        };
+        Self::Access(MemoryAccess {
+            address,
+            kind,
+            bytes,
+        })
+    }
 }
 
 /// A sequence of instructions that runs from start to end unless an instruction faults.
