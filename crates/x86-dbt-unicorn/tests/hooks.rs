@@ -130,3 +130,30 @@ fn each_protected_access_is_reported() {
     ok(uc.run());
     assert_eq!(events.take(), [(23, 0), (22, 0), (22, 0), (22, 1)]);
 }
+
+#[test]
+fn a_guard_page_is_protected_again_by_its_access_hook() {
+    let uc = Uc::new(b"\x03\x03\x03\x03\x89\x03"); // twice add eax, [rbx]; mov [rbx], eax
+    let protect = |protection| uc_mem_protect(uc.handle(), DATA, 0x1000, protection) == Status::Ok;
+    let (on_fault, on_access) = (|_, _, _, _| protect(3), |_, _, _, _| protect(0));
+    uc.hook_memory(HOOK_FAULTS, 0, &on_fault);
+    uc.hook_memory(HOOK_ACCESSES, 0, &on_access);
+    uc.write(DATA, &[21]);
+    uc.set(RBX, DATA);
+    // The store can never complete, but the count ends the run.
+    ok(uc_emu_start(uc.handle(), CODE, 0, 0, 3));
+    assert_eq!((uc.get(RAX), uc.get(RIP)), (42, CODE + 4));
+}
+
+#[test]
+fn writing_the_same_rip_abandons_a_store() {
+    let uc = Uc::new(b"\x89\x1b"); // mov [rbx], ebx
+    let hook = |_, _, _, _| {
+        uc.set(RIP, CODE);
+        uc_emu_stop(uc.handle()) == Status::Ok
+    };
+    uc.hook_memory(HOOK_ACCESSES, 0, &hook);
+    uc.set(RBX, DATA);
+    ok(uc.run());
+    assert_eq!((uc.get(RIP), uc.read(DATA)), (CODE, 0));
+}

@@ -99,3 +99,26 @@ fn tlb_hooks_translate_for_guest_and_host() {
     ok(uc.run());
     assert_eq!((uc.read(DATA), written.get()), (42, DATA));
 }
+
+#[test]
+fn a_device_that_stops_the_run_leaves_its_instruction_undone() {
+    extern "C" fn read(uc: &Engine, _: u64, _: u32, _: *mut c_void) -> u64 {
+        // SAFETY: the engine is open during its callback.
+        ok(uc_emu_stop(unsafe { std::ptr::from_ref(uc).as_ref() }));
+        0xbad
+    }
+    let uc = Uc::new(LOAD_AND_INCREMENT);
+    let (handle, data) = (uc.handle(), null_mut());
+    ok(uc_mmio_map(
+        handle,
+        UNMAPPED,
+        0x1000,
+        Some(read),
+        data,
+        None,
+        data,
+    ));
+    uc.set(RBX, UNMAPPED);
+    ok(uc.run());
+    assert_eq!((uc.get(RIP), uc.get(RAX)), (CODE, 0));
+}

@@ -7,7 +7,7 @@ use x86_dbt::emulator::{
 };
 
 use super::hooks::{Event, access_type};
-use super::{Active, Engine, UNHANDLED, UserData};
+use super::{Active, Engine, STOP, UNHANDLED, UserData};
 
 // Results that are `bool` in C are bytes here, because callers also pass `void` functions.
 type PlainCallback = extern "C" fn(&Engine, UserData);
@@ -116,7 +116,7 @@ impl Active<'_, '_> {
         for hook in self.engine.hooks(event, Some(self.rip())) {
             // SAFETY: this is a hook for CPUID, RDTSC or RDTSCP.
             let function: DecidingCallback = unsafe { hook.function() };
-            is_replaced |= self.call(|uc| function(uc, hook.data)) != 0;
+            is_replaced |= self.call_in_instruction(|uc| function(uc, hook.data)) != 0;
         }
         is_replaced.then(|| [Rax, Rbx, Rcx, Rdx].map(|it| self.emulator.register(it) as u32))
     }
@@ -127,13 +127,16 @@ impl Active<'_, '_> {
             for hook in self.engine.hooks(Event::Out, None) {
                 // SAFETY: this is a hook for OUT.
                 let function: OutCallback = unsafe { hook.function() };
-                self.call(|uc| function(uc, port, size, access.value as u32, hook.data));
+                self.call_in_instruction(|uc| {
+                    function(uc, port, size, access.value as u32, hook.data)
+                });
             }
         } else {
             access.value = self.engine.hooks(Event::In, None).next().map_or(0, |hook| {
                 // SAFETY: this is a hook for IN.
                 let function: InCallback = unsafe { hook.function() };
-                self.call(|uc| function(uc, port, size, hook.data)).into()
+                self.call_in_instruction(|uc| function(uc, port, size, hook.data))
+                    .into()
             });
         }
         self.engine.action()
@@ -141,13 +144,17 @@ impl Active<'_, '_> {
 
     fn on_mmio(&mut self, access: &mut DeviceAccess) -> Action {
         let mut bytes = access.value.to_le_bytes();
+        let was_stopped = self.engine.is_requested(STOP);
         // These fail only if a callback unmaps the device between the parts of an access.
         _ = match access.kind {
             AccessKind::Write => self.write(access.address, &bytes[..access.size]),
             _ => self.read(access.address, &mut bytes[..access.size]),
         };
         access.value = u64::from_le_bytes(bytes);
-        self.end_detour();
+        // As in Unicorn, a callback that stops has failed. Python's do so after an exception.
+        if self.end_detour() || !was_stopped && self.engine.is_requested(STOP) {
+            self.emulator.jump(self.rip());
+        }
         self.engine.action()
     }
 

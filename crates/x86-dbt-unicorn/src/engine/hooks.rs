@@ -231,9 +231,9 @@ impl Active<'_, '_> {
                 for part in access.bytes.chunks(8) {
                     if range.contains(&address) {
                         let (size, value) = (part.len() as u32, get(part));
-                        engine
-                            .with(emulator)
-                            .call(|uc| function(uc, code, address, size, value, data));
+                        engine.with(emulator).call_in_instruction(|uc| {
+                            function(uc, code, address, size, value, data)
+                        });
                     }
                     address = address.wrapping_add(8);
                 }

@@ -176,6 +176,10 @@ impl Engine {
         self.requests.fetch_or(request, Ordering::SeqCst);
     }
 
+    fn is_requested(&self, request: u8) -> bool {
+        self.requests.load(Ordering::SeqCst) & request != 0
+    }
+
     /// Returns what a hook must tell the emulator.
     #[inline]
     fn action(&self) -> Action {
@@ -203,6 +207,16 @@ impl Active<'_, '_> {
     fn call<T>(&mut self, callback: impl FnOnce(&Engine) -> T) -> T {
         let result = self.lend(callback);
         self.end_detour();
+        result
+    }
+
+    /// Like `call`, for a hook inside an instruction, which any write to RIP abandons.
+    #[inline]
+    fn call_in_instruction<T>(&mut self, callback: impl FnOnce(&Engine) -> T) -> T {
+        let result = self.lend(callback);
+        if self.end_detour() {
+            self.emulator.jump(self.rip());
+        }
         result
     }
 

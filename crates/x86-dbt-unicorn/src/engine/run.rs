@@ -12,6 +12,8 @@ use crate::registers::Width;
 use crate::status::{Result, Status, require};
 
 const NESTING_MAX: u32 = 64;
+/// Further faults of one instruction count as instructions, so that a counted run always ends.
+const UNCOUNTED_FAULTS_MAX: u64 = 4096;
 
 /// The state of one `uc_emu_start`.
 struct Run {
@@ -19,6 +21,8 @@ struct Run {
     deadline: Option<Instant>,
     /// The number of instructions that may still run.
     remaining: u64,
+    /// The number of faults since the last completed instruction.
+    faults: u64,
     waivers: Vec<Waiver>,
 }
 
@@ -33,6 +37,7 @@ impl Active<'_, '_> {
             until: (!engine.settings.uses_exits()).then_some(until),
             deadline: timeout.and_then(|it| Instant::now().checked_add(it)),
             remaining: if count == 0 { u64::MAX } else { count },
+            faults: 0,
             waivers: Vec::new(),
         };
         engine
@@ -71,7 +76,7 @@ impl Active<'_, '_> {
     }
 
     fn run(&mut self, run: &mut Run) -> Result {
-        while run.remaining != 0 && self.engine.requests.load(Ordering::SeqCst) & STOP_ALL == 0 {
+        while run.remaining != 0 && !self.engine.is_requested(STOP_ALL) {
             match self.resume(run) {
                 Exit::Reached | Exit::Halted => break,
                 Exit::InstructionLimit if run.waivers.is_empty() => {
@@ -84,7 +89,12 @@ impl Active<'_, '_> {
                 }
                 // A kick may be left from an earlier run, so only the requests decide.
                 Exit::Kicked => {}
-                Exit::MemoryFault(fault) => self.handle_fault(fault, &mut run.waivers)?,
+                Exit::MemoryFault(fault) => {
+                    self.handle_fault(fault, &mut run.waivers)?;
+                    run.faults += 1;
+                    let is_counted = run.faults > UNCOUNTED_FAULTS_MAX;
+                    run.remaining = run.remaining.saturating_sub(is_counted.into());
+                }
                 Exit::Exception(vector) => self.handle_exception(vector, run)?,
                 _ => return Err(Status::Resource),
             }
@@ -122,6 +132,9 @@ impl Active<'_, '_> {
         // A hook that restores a snapshot sets the count back.
         let executed = self.emulator.instructions().saturating_sub(before);
         run.remaining = run.remaining.saturating_sub(executed);
+        if executed != 0 {
+            run.faults = 0;
+        }
         exit
     }
 

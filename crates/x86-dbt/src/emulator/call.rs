@@ -77,8 +77,8 @@ impl Emulator<'_> {
     /// are kept, in up to half of the stack. Otherwise the unfinished call is abandoned, and its
     /// stack space is reused unless you have changed RSP in the meantime.
     ///
-    /// The call is near, and has the size of the current code segment. Outside hooks, the user modes
-    /// first return to the code segment with which they started.
+    /// The call is near: `function` is an offset in the current code segment, and has its size.
+    /// Outside hooks, the user modes first return to the code segment with which they started.
     ///
     /// For a different ABI or for floating-point arguments, set the registers after calling this
     /// method. The function may use 32 bytes of shadow space above its arguments, as on 64-bit
@@ -175,8 +175,12 @@ impl Guest {
     ///
     /// # Errors
     ///
-    /// [`Error::OutOfMemory`].
+    /// [`Error::OutOfMemory`], or [`Error::StackSegment`].
     pub fn map_stack(&mut self, size: u64) -> Result<(), Error> {
+        let base = self.stack_address(0);
+        if base != 0 {
+            return Err(Error::StackSegment(base));
+        }
         let start = self.map_anywhere(size, Protection::READ | Protection::WRITE)?;
         self.set_register(Rsp, start + size.max(1).next_multiple_of(PAGE_SIZE));
         Ok(())

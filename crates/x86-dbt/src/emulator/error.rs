@@ -81,6 +81,9 @@ pub enum Error {
     /// instruction cannot be restarted, so only the same hook call can restore the snapshot.
     #[error("the snapshot holds a partly executed instruction; stop the run, and take it then")]
     PartialInstruction,
+    /// A stack cannot be placed anywhere, because SS has this base.
+    #[error("the stack segment starts at {0:#x}; map a stack inside it, and set RSP")]
+    StackSegment(u64),
 }
 
 fn advice(error: &io::Error) -> &'static str {

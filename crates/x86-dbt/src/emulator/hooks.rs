@@ -192,6 +192,7 @@ impl<'h> Emulator<'h> {
     ///
     /// The first hook that answers decides. Its answer may be cached until
     /// [`flush_tlb`](super::Guest::flush_tlb). The instruction is then repeated, as after a fault.
+    /// If no hook answers, the guest gets #PF, even without paging.
     pub fn add_translation_hook<A: Into<Action>>(
         &mut self,
         range: impl RangeBounds<u64>,

@@ -10,6 +10,7 @@ use crate::exec::vcpu::fields::SystemRegisters;
 pub(super) struct Processor {
     pub(super) registers: Registers,
     cpl: u8,
+    task_priority: u8,
     system: SystemRegisters,
     fx: FxState,
     events: u32,
@@ -23,6 +24,7 @@ impl Processor {
         Self {
             registers: cpu.registers(),
             cpl: cpu.cpl,
+            task_priority: cpu.observers.hooks.task_priority,
             system: cpu.system.clone(),
             fx: cpu.fx.clone(),
             events: cpu.events,
@@ -42,6 +44,7 @@ impl Processor {
         let paging = cpu.paging_registers();
         cpu.system.clone_from(&self.system);
         cpu.cpl = self.cpl;
+        cpu.observers.hooks.task_priority = self.task_priority;
         if cpu.paging_registers() != paging {
             cpu.paging_changed();
         }

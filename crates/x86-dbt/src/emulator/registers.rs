@@ -90,6 +90,13 @@ impl Guest {
         }
     }
 
+    /// Sets RIP. In a hook, this abandons the current instruction even if RIP keeps its value, so
+    /// that a device which is not ready can have the instruction repeated.
+    pub fn jump(&mut self, rip: u64) {
+        self.set_register(Register::Rip, rip);
+        self.record_jump();
+    }
+
     fn set_flags(&mut self, value: u64) {
         const USER_FLAGS: u64 = STATUS | TF | DF | NT | AC | ID;
         let cpu = &mut *self.cpu;

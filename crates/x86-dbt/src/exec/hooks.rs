@@ -118,6 +118,8 @@ pub(crate) struct Hooks {
     pub(crate) ignores_segment_limits: bool,
     /// Memory hooks select and report physical addresses.
     pub(crate) uses_physical_addresses: bool,
+    /// CR8, because an emulator has no APIC that could hold it.
+    pub(crate) task_priority: u8,
     handler: Option<NonNull<dyn HookHandler>>,
     /// The IDs of the hooks, by [`HookKind`]. Empty unless `is_active`.
     ranges: Vec<RangeMap<u64>>,

@@ -269,3 +269,29 @@ fn stored_translations_do_not_bypass_hooks() {
         assert_eq!(emulator.jit_counters().units > 0, is_translated);
     }
 }
+
+#[test]
+fn cr8_keeps_its_value_and_is_in_snapshots() {
+    // mov rax, cr8; mov cr8, rdi; ret
+    let mut emulator = emulator(
+        Mode::Kernel64,
+        Some(0),
+        b"\x44\x0f\x20\xc0\x44\x0f\x22\xc7\xc3",
+    );
+    assert_eq!(emulator.call(CODE, &[2], 9).unwrap(), 0);
+    let snapshot = emulator.snapshot();
+    for _ in 0..2 {
+        assert_eq!(emulator.call(CODE, &[5], 9).unwrap(), 2);
+        emulator.restore(&snapshot).unwrap();
+    }
+}
+
+#[test]
+fn a_stack_is_not_mapped_outside_its_segment() {
+    let mut emulator = Emulator::new(Mode::Real).unwrap();
+    emulator.load_segment(SegmentRegister::Ss, 0x2000).unwrap();
+    assert!(matches!(
+        emulator.map_stack(1),
+        Err(Error::StackSegment(0x2_0000))
+    ));
+}

@@ -196,12 +196,27 @@ impl Cpu {
     #[inline(never)]
     fn read_parts(&mut self, linear: u64, bytes: &mut [u8]) -> Result {
         for (at, part) in self.parts(linear, bytes.len()) {
-            match self.target(at, bytes.len(), Kind::Read, self.data_bank())? {
+            let target = self.target(at, bytes.len(), Kind::Read, self.data_bank());
+            match target.or_else(|fault| self.protected_target(at).ok_or(fault))? {
                 Target::Ram { host, .. } => host.read(at % PAGE, &mut bytes[part]),
                 Target::Mmio { .. } => self.access_mmio(at, Kind::Read, &mut bytes[part])?,
             }
         }
         Ok(())
+    }
+
+    /// Returns the RAM at `linear`, regardless of its mapping's protection. A read has passed that
+    /// check before its hook, which may protect a guard page again for the next access.
+    #[cold]
+    fn protected_target(&mut self, linear: u64) -> Option<Target> {
+        let address = self
+            .walk_first_stage(linear, Kind::Read, self.data_bank())
+            .ok()?
+            .gpa;
+        let (gpa, _) = self.look_up_mapping(address)?;
+        let host = self.ram.page(gpa)?;
+        self.observers.hooks.exit_detail = None;
+        Some(Target::Ram { host, gpa })
     }
 
     #[inline(never)]

@@ -94,6 +94,9 @@ impl Cpu {
         if let Some(guest) = guest.filter(|guest| guest.controls.masks_interrupts()) {
             return (guest.controls.virtual_interrupt & 15) as u8;
         }
+        if self.observers.hooks.is_active() {
+            return self.observers.hooks.task_priority;
+        }
         self.begin_device_access(p);
         p.task_priority()
     }
@@ -112,6 +115,7 @@ impl Cpu {
             return;
         }
         self.begin_device_access(p);
+        self.observers.hooks.task_priority = class;
         p.set_task_priority(class);
     }
 
