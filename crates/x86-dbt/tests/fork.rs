@@ -258,9 +258,9 @@ fn children_create_one_store_at_the_same_time() {
     let directory = tempfile::tempdir().unwrap();
     TranslationStore::open(directory.path().join("parent")).unwrap();
     let open_all = || {
-        (0..50).for_each(|n| {
-            drop(TranslationStore::open(directory.path().join(n.to_string())).unwrap())
-        })
+        for n in 0..50 {
+            TranslationStore::open(directory.path().join(n.to_string())).unwrap();
+        }
     };
     [(); 4].map(|()| spawn(open_all)).into_iter().for_each(join);
 }
@@ -274,10 +274,8 @@ fn a_child_with_a_file_size_limit_runs_old_and_new_emulators() {
             rlim_max: 0,
         };
         // SAFETY: the call only reads `limit`.
-        assert_eq!(
-            unsafe { libc::setrlimit(libc::RLIMIT_FSIZE, &raw const limit) },
-            0
-        );
+        let failed = unsafe { libc::setrlimit(libc::RLIMIT_FSIZE, &raw const limit) };
+        assert_eq!(failed, 0);
         for mut emulator in [inherited, emulator()] {
             (0..99).for_each(|_| assert_eq!(emulator.call(CODE, &[1], 99).unwrap(), 202));
         }

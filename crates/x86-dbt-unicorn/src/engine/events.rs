@@ -153,7 +153,7 @@ impl Active<'_, '_> {
         access.value = u64::from_le_bytes(bytes);
         // As in Unicorn, a callback that stops has failed. Python's do so after an exception.
         if self.end_detour() || !was_stopped && self.engine.is_requested(STOP) {
-            self.emulator.jump(self.rip());
+            self.restart_instruction();
         }
         self.engine.action()
     }

@@ -215,7 +215,7 @@ impl Active<'_, '_> {
     fn call_in_instruction<T>(&mut self, callback: impl FnOnce(&Engine) -> T) -> T {
         let result = self.lend(callback);
         if self.end_detour() {
-            self.emulator.jump(self.rip());
+            self.restart_instruction();
         }
         result
     }
@@ -234,6 +234,11 @@ impl Active<'_, '_> {
             })
         }
         self.engine.detour.get().is_some() && end(self.engine, self.emulator)
+    }
+
+    fn restart_instruction(&mut self) {
+        let rip = self.rip();
+        self.emulator.jump(rip);
     }
 
     fn rip(&self) -> u64 {

@@ -124,8 +124,8 @@ impl Guest {
     }
 
     /// Enters the guest's handler for `vector`, through its IDT or its real-mode vector table. The
-    /// handler returns to the current RIP. Neither the interrupt flag nor the gate's DPL is checked,
-    /// and no hook is called.
+    /// handler returns to the current RIP. Neither the interrupt flag nor the gate's DPL is
+    /// checked, and no hook is called.
     ///
     /// # Errors
     ///

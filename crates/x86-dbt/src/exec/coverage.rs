@@ -28,7 +28,7 @@ pub(crate) struct Coverage {
     executed: FxHashSet<u64>,
     /// Start addresses of blocks that have run for the first time.
     new: Vec<u64>,
-    /// The point where execution stopped inside a block, and the number of bytes left in that block.
+    /// The point where execution stopped inside a block, and the number of bytes left in it.
     partial_block: (ExecutionPoint, usize),
 }
 

@@ -181,7 +181,7 @@ fn a_rewritten_block_reports_all_that_runs() {
         let blocks = RefCell::new(Vec::new());
         let mut emulator = emulator(Mode::Bits32, threshold, code);
         emulator.add_block_hook(.., |_, it| {
-            blocks.borrow_mut().push((it.address - CODE, it.size))
+            blocks.borrow_mut().push((it.address - CODE, it.size));
         });
         assert_eq!(emulator.run_until(CODE + 15, 99), Exit::Reached);
         assert_eq!(blocks.take(), [(0, 12), (12, 3)]);
@@ -193,7 +193,7 @@ fn memory_hooks_change_what_is_read_and_where_it_is_written() {
     // add dword [rdi], 2; mov eax, [rdi + 4]; ret
     for mut emulator in both(b"\x83\x07\x02\x8b\x47\x04\xc3") {
         emulator.add_memory_hook(BeforeRead, DATA..=DATA, |it, _| {
-            it.write(DATA, &[40]).unwrap()
+            it.write(DATA, &[40]).unwrap();
         });
         emulator.add_memory_hook(BeforeWrite, DATA..=DATA, |it, access| {
             assert_eq!(
