@@ -111,7 +111,7 @@ def bench_suite(feature: str, name: str, arguments: str, parse: Parser) -> Suite
 def unicorn_suite(name: str) -> Suite:
     return Suite(
         [f"crates/x86-dbt-unicorn/install.sh {WORK}/unicorn"],
-        f"{PYTHON} -B benches/peers/unicorn_library/run.py {WORK}/unicorn {name}",
+        f"{PYTHON} -B benches/peers/unicorn_library/compare_libraries.py {WORK}/unicorn {name}",
         columns("(.+): ours #, Unicorn #", "ours", "Unicorn"),
     )
 
