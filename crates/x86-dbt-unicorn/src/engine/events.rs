@@ -128,7 +128,7 @@ impl Active<'_, '_> {
                 // SAFETY: this is a hook for OUT.
                 let function: OutCallback = unsafe { hook.function() };
                 self.call_in_instruction(|uc| {
-                    function(uc, port, size, access.value as u32, hook.data)
+                    function(uc, port, size, access.value as u32, hook.data);
                 });
             }
         } else {

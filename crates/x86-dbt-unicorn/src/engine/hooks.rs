@@ -232,7 +232,7 @@ impl Active<'_, '_> {
                     if range.contains(&address) {
                         let (size, value) = (part.len() as u32, get(part));
                         engine.with(emulator).call_in_instruction(|uc| {
-                            function(uc, code, address, size, value, data)
+                            function(uc, code, address, size, value, data);
                         });
                     }
                     address = address.wrapping_add(8);
