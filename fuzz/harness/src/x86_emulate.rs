@@ -33,7 +33,7 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     let mode = *u.choose(&Mode::WEIGHTED)?;
     // The emulator fetches the bytes that the VMM does not supply.
     let supplied = u.int_in_range(0..=15)?;
-    let mut guest = Guest::new(MODEL, mode, *u.choose(&[0, 3])?);
+    let mut guest = Guest::new(host_model(), mode, *u.choose(&[0, 3])?);
     guest.load_program(u)?;
     let mut start = guest.start;
     start.ticks = 1;
@@ -53,7 +53,7 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         reached.add("memory written", is_written);
         match result {
             Ok(Progress::Complete) => {
-                let expected = MODEL.run(&start, Settings::INTERPRETED);
+                let expected = host_model().run(&start, Settings::INTERPRETED);
                 // One tick may cover only a part of a repeated string instruction.
                 if expected.cpu.partial_reps == 0 {
                     assert_eq!(state.registers, expected.cpu.state.registers, "{code:x?}");
@@ -80,8 +80,13 @@ fn compare(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
     Ok(())
 }
 
-/// The vendor that the emulator follows.
-const MODEL: Model = Model::Amd;
+/// The emulator follows the host's vendor. Only AMD's designs have `SSE4a`.
+fn host_model() -> Model {
+    match is_x86_feature_detected!("sse4a") {
+        true => Model::Amd,
+        false => Model::Intel,
+    }
+}
 
 impl Translate for Image {
     type Error = Infallible;

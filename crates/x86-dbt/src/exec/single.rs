@@ -111,7 +111,6 @@ impl InstructionUnit {
         let ram = Ram::new(memory)
             .map_err(io::Error::other)?
             .with_reported_writes();
-        // The supported instructions behave alike on Intel and AMD.
         let cpuid = Cpuid::new(host_vendor(), Features::ALL, 0);
         let mut cpu = Cpu::interpreter(cpuid, ram, Frame::private()?)?;
         cpu.run.linear = Some(LinearAccess::default());
