@@ -79,7 +79,7 @@ impl<'h> Emulator<'h> {
         alive
     }
 
-    /// Decides how the running `Cpu` goes on after the hooks of an event.
+    /// Decides how the running `Cpu` continues after the hooks of an event.
     #[inline(always)]
     pub(super) fn finish_event(&mut self, kind: HookKind) -> AfterHooks {
         match self.guest.cpu.access {

@@ -1,4 +1,4 @@
-//! Calls the hooks of an event, and decides how the run goes on after them.
+//! Calls the hooks of an event, and decides how the run continues after them.
 
 use super::cpu_handle::Access;
 use super::processor::Processor;

@@ -58,7 +58,7 @@ impl Emulator<'_> {
     pub fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Error> {
         let guest = &mut self.guest;
         guest.cpu.mark_changed();
-        // Within a hook, only a snapshot of that same moment lets the instruction go on.
+        // Within a hook, only a snapshot of that same moment lets the instruction continue.
         let is_current = snapshot.processor.ticks == guest.cpu.origin.ticks
             && snapshot.is_partly_done == guest.cpu.instruction.is_partly_done;
         if snapshot.is_partly_done && !is_current {

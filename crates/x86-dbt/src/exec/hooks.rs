@@ -63,7 +63,7 @@ impl From<HookPoint> for HookKind {
     }
 }
 
-/// How the processor goes on after the hooks of an event.
+/// How the processor continues after the hooks of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AfterHooks {
     Continue,

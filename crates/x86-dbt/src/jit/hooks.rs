@@ -12,7 +12,7 @@ use crate::exec::Cpu;
 use crate::exec::block::Block;
 use crate::memory::layout::Header;
 
-/// Tells the trampoline how to go on after a hook.
+/// Tells the trampoline how to continue after a hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum ThunkResult {
