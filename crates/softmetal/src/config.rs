@@ -1,4 +1,5 @@
-//! The configuration of a guest: its options, and the settings derived from them.
+//! The options of a guest, completed with those that they imply. The module `description` turns
+//! them into a VM.
 
 mod choices;
 mod command;
@@ -7,6 +8,8 @@ mod devices;
 mod dirs;
 mod environment;
 mod exports;
+mod kernel_choice;
+mod native;
 mod network;
 mod payload;
 mod processor;
@@ -18,8 +21,10 @@ mod resolution;
 mod resolve;
 mod search;
 mod setup;
+mod share_protocol;
 mod state;
 mod storage;
+mod streams;
 mod values;
 
 use std::ffi::OsString;
@@ -35,6 +40,10 @@ pub(crate) use choices::{
 pub(crate) use command::{hidden_program_dir, path_as_utf8};
 pub(crate) use count::CountArgs;
 pub(crate) use devices::DeviceArgs;
+pub(crate) use dirs::SharedDir;
+pub(crate) use exports::Exports;
+pub(crate) use kernel_choice::DEFAULT_KERNEL;
+pub(crate) use native::{allows_native, host_obstacle as native_host_obstacle, number_from_env};
 pub(crate) use network::NetworkArgs;
 pub(crate) use payload::{Origin, PayloadArgs};
 pub(crate) use processor::CpuArgs;
@@ -44,9 +53,10 @@ pub(crate) use qemu_compat::{Bus, DiskConfig};
 pub(crate) use resolution::Resolution;
 pub(crate) use resolve::Mode;
 pub(crate) use search::{SearchArgs, SearchTime, with_check_race};
-pub(crate) use state::StateArgs;
+pub(crate) use share_protocol::virtio_fs_obstacle;
+pub(crate) use state::{StateArgs, log_path};
 pub(crate) use storage::{ShareProtocol, StorageArgs};
-pub(crate) use values::{DirectArg, Forward, RootArg, Tag};
+pub(crate) use values::{DirectArg, Forward, RootArg, Tag, Threshold};
 
 /// Boots unmodified Linux without virtualization hardware, as in "boot -- make test".
 ///

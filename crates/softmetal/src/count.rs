@@ -191,14 +191,14 @@ fn serve_pass(config: &Config, path: &Path) -> Result<ExitCode> {
 fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>> {
     let program = Program::from_config(config, pass)?;
     let (config, setting, preparation) = guest::configure(config, &program)?;
-    let (saved, config) =
+    let (saved, guest) =
         warm::prepare(&config, &preparation)?.context("the warm snapshot is missing")?;
-    let mut session = assembly::prepare(&config, Some(saved))?;
+    let mut session = assembly::prepare(&guest, Some(saved))?;
     let Engine::Dbt(engine) = &mut session.engine else {
         bail!("--count needs the dbt engine");
     };
     session.counter = Some(Counter::new(engine, program));
-    let code = session.run_in_place(&config);
+    let code = session.run_in_place(&guest);
     let lost_output = session
         .stream_names
         .as_ref()

@@ -1,8 +1,7 @@
 //! Opens and attaches the optional devices, except the NIC.
 
-use anyhow::{Context, bail};
 use machine::Board;
-use machine::devices::disk_image::{Backing, DiskImage, MovableImage, Options};
+use machine::devices::disk_image::{DiskImage, MovableImage, Options};
 use machine::devices::virtio_balloon::BalloonFeatures;
 use machine::devices::virtio_scsi::ScsiDisk;
 use machine::devices::{
@@ -12,10 +11,11 @@ use machine::devices::{
 use machine::kernel::Ram;
 use qemu_compat::{Chardev, DebugExit, VgaRegisters, VirtioSerial};
 
-use crate::config::{Bus, Check, Config, ConsoleArg, Resolution, StreamsArg};
+use crate::config::{Bus, ConsoleArg, Resolution};
 use crate::console::Console;
+use crate::description::{Description, Entropy};
 use crate::shares::Shares;
-use crate::streams;
+use crate::{payload, streams};
 
 /// Devices that are open but not yet attached.
 pub(crate) struct Devices {
@@ -41,48 +41,20 @@ pub(crate) struct Devices {
     ac97: bool,
 }
 
-/// Whether the guest needs a PCI bus.
-pub(crate) fn needs_pci(config: &Config) -> bool {
-    config.network.net.is_some()
-        || !config.storage.disk.is_empty()
-        || config.devices.ac97
-        || needs_virtio(config)
-}
-
-/// Whether there are virtio devices other than the NIC.
-pub(crate) fn needs_virtio(config: &Config) -> bool {
-    let disks = config.storage.disk.iter().any(|disk| disk.bus != Bus::Ata);
-    let qemu = config.qemu.as_ref();
-    let by_name = qemu.is_some_and(|qemu| !qemu.dirs.is_empty() || !qemu.ports.is_empty());
-    disks
-        || by_name
-        || !config.storage.share.is_empty()
-        || config.devices.console == ConsoleArg::Virtio
-        || config.devices.rng
-        || config.devices.balloon.is_some()
-        || config.devices.gpu.is_some()
-}
-
 impl Devices {
     /// Opens the configured images, directories and backends.
     pub(crate) fn open(
-        config: &Config,
+        guest: &Description,
         ram: &Ram,
         console: &Console,
         shares: Shares,
     ) -> anyhow::Result<Self> {
-        if config.processor.check == Some(Check::Lockstep) && needs_virtio(config) {
-            bail!(
-                "--check lockstep runs two VMs, which cannot share virtio devices: remove those devices"
-            );
-        }
-        let qemu = config.qemu.as_ref();
+        let qemu = guest.qemu.as_ref();
         let (mut ata, mut disks, mut scsi_disks) = (Vec::new(), Vec::new(), Vec::new());
-        for disk in &config.storage.disk {
+        for disk in &guest.devices.disks {
             let options = Options {
                 format: disk.format,
-                // Allow backing files in any directory for a QEMU command line, as QEMU does.
-                backing: qemu.map_or_else(Backing::default, |_| Backing::Anywhere),
+                backing: guest.devices.backing,
                 ..disk.access.into()
             };
             let image = DiskImage::open(&disk.file, options)?;
@@ -102,34 +74,28 @@ impl Devices {
                     let about = about.with_names("QEMU", "QEMU CD-ROM", "2.5+").cdrom();
                     scsi_disks.push((image, about));
                 }
-                Bus::Ata if ata.len() < AtaDisk::MAX => {
+                Bus::Ata => {
                     let number = (ata.len() + 1).to_string();
                     let serial = Some(serial).filter(|serial| !serial.is_empty());
                     ata.push((image, disk.model.clone(), serial.unwrap_or(number)));
                 }
-                Bus::Ata => bail!(
-                    "ATA channels have {} disks: {}",
-                    AtaDisk::MAX,
-                    too_many_disks_remedy(config)
-                ),
             }
         }
         let lines = qemu.iter().flat_map(|qemu| &qemu.serials);
         let lines: Result<_, _> = lines.map(Chardev::open).collect();
-        let terminal = (config.devices.console == ConsoleArg::Virtio)
-            .then(|| streams::terminal(config, Box::new(console.clone())));
-        let is_console_used = matches!(config.program.streams, None | Some(StreamsArg::Terminal));
-        let entropy = config
+        let terminal = (guest.streams.console == ConsoleArg::Virtio)
+            .then(|| streams::terminal(guest, Box::new(console.clone())));
+        let entropy = guest
             .devices
-            .rng
-            .then(|| create_entropy_device(config))
+            .entropy
+            .map(create_entropy_device)
             .transpose()?;
         Ok(Self {
             ram: ram.clone(),
             entropy,
-            balloon: config.devices.balloon.map(|mib| mib << 20),
-            gpu: config.devices.gpu,
-            ac97: config.devices.ac97,
+            balloon: guest.devices.balloon,
+            gpu: guest.devices.gpu,
+            ac97: guest.devices.has_ac97,
             ata,
             disks,
             scsi_disks,
@@ -138,11 +104,7 @@ impl Devices {
             lines: lines?,
             screen: qemu.map(|_| VgaRegisters::default()),
             exits: qemu.map(|qemu| qemu.exits.clone()),
-            // Query the terminal size only if needed. The query may start `tput`, and a
-            // deterministic run must not depend on the size.
-            terminal_size: (terminal.is_some() && !config.processor.icount && is_console_used)
-                .then(crossterm::terminal::size)
-                .and_then(Result::ok),
+            terminal_size: guest.streams.console_size,
             terminal,
         })
     }
@@ -218,24 +180,10 @@ impl Devices {
     }
 }
 
-/// Returns the advice to show when there are too many ATA disks.
-fn too_many_disks_remedy(config: &Config) -> &'static str {
-    match config.qemu {
-        Some(_) => "further ones are virtio disks (if=virtio)",
-        None => "write --disk FILE,snapshot for further ones",
-    }
-}
-
-/// Creates the entropy source. The host's RNG is not recorded, so a replayable run uses a seeded
-/// RNG whose seed is stored in the snapshot.
-fn create_entropy_device(config: &Config) -> anyhow::Result<VirtioEntropy> {
-    let mut seed = [0; 32];
-    if config.processor.icount {
-        return Ok(VirtioEntropy::seeded(seed));
-    }
-    if config.state.record.is_none() && config.state.gdb.is_none() {
-        return Ok(VirtioEntropy::of_the_host());
-    }
-    getrandom::fill(&mut seed).context("cannot read the host's RNG")?;
-    Ok(VirtioEntropy::seeded(seed))
+fn create_entropy_device(source: Entropy) -> anyhow::Result<VirtioEntropy> {
+    Ok(match source {
+        Entropy::Host => VirtioEntropy::of_the_host(),
+        Entropy::FixedSeed => VirtioEntropy::seeded([0; 32]),
+        Entropy::RandomSeed => VirtioEntropy::seeded(payload::random()?),
+    })
 }

@@ -4,7 +4,8 @@
 use machine::Board;
 use machine::devices::{DeviceFailure, VirtioDirectory};
 
-use crate::config::{Bus, StorageArgs};
+use crate::config::Bus;
+use crate::description::Description;
 use crate::invocation::inform_on_new_line;
 
 /// The failures that have been reported.
@@ -13,19 +14,19 @@ pub(crate) struct Failures(Vec<String>);
 
 impl Failures {
     /// Reports new failures.
-    pub(crate) fn poll(&mut self, board: &mut Board, storage: &StorageArgs) {
-        self.report(board.take_failures(), storage);
+    pub(crate) fn poll(&mut self, board: &mut Board, guest: &Description) {
+        self.report(board.take_failures(), guest);
     }
 
     /// Flushes the images. Returns a summary of all failures, if any.
-    pub(crate) fn finish(&mut self, board: &mut Board, storage: &StorageArgs) -> Option<String> {
-        self.report(board.finish(), storage);
+    pub(crate) fn finish(&mut self, board: &mut Board, guest: &Description) -> Option<String> {
+        self.report(board.finish(), guest);
         (!self.0.is_empty()).then(|| self.0.join("; "))
     }
 
-    fn report(&mut self, failures: Vec<DeviceFailure>, storage: &StorageArgs) {
+    fn report(&mut self, failures: Vec<DeviceFailure>, guest: &Description) {
         for failure in failures {
-            self.add(describe(&failure, storage));
+            self.add(describe(&failure, guest));
         }
     }
 
@@ -40,18 +41,18 @@ impl Failures {
 
 /// Describes a failure, including the name of the image file. SCSI and ATA failures identify only
 /// the controller.
-fn describe(failure: &DeviceFailure, storage: &StorageArgs) -> String {
+fn describe(failure: &DeviceFailure, guest: &Description) -> String {
     if failure.device == VirtioDirectory::NAME
-        && let Some(share) = storage.share.get(failure.number)
+        && let Some(share) = guest.files.dirs.get(failure.number)
     {
-        return format!("a file in {}: {}", share.display(), failure.error);
+        return format!("a file in {}: {}", share.path.display(), failure.error);
     }
     let bus = match &*failure.device {
         "virtio disk" => Bus::Virtio,
         "virtio SCSI host" => Bus::Scsi,
         _ => Bus::Ata,
     };
-    let disks = storage.disk.iter().filter(|disk| match disk.bus {
+    let disks = guest.devices.disks.iter().filter(|disk| match disk.bus {
         Bus::Cdrom => bus == Bus::Scsi,
         own => own == bus,
     });

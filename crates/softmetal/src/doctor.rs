@@ -9,7 +9,7 @@ use linux_guests::{cache, debian, limits};
 use machine::engines::Probe;
 use vmm_sandbox::{Landlock, Sandbox};
 
-use crate::{native, sandbox};
+use crate::{config, sandbox};
 
 /// A missing feature of the host.
 struct Gap {
@@ -79,7 +79,7 @@ fn check_kvm() -> Result<String, Gap> {
 fn check_native_execution() -> Result<String, Gap> {
     let remedy = "All guest code is translated, which slows compute-bound programs.\n\
         Lift the named limit, or allow the named call in the seccomp profile.";
-    match native::host_obstacle() {
+    match config::native_host_obstacle() {
         None => Ok("compute-bound guest programs can run on the host CPU".to_owned()),
         Some(problem) => Err(gap(problem, remedy)),
     }

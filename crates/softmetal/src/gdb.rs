@@ -12,8 +12,8 @@ use linux_guests::output::say;
 use machine::engines::Engine;
 use machine::replay::{Replay, Travel};
 
-use crate::config::Config;
 use crate::console::Console;
+use crate::description::Description;
 use crate::recording::InputMode;
 use crate::session::Session;
 use crate::signals;
@@ -30,20 +30,19 @@ pub(crate) struct Server {
 
 impl Server {
     /// Starts the server if configured, and prints its address.
-    pub(crate) fn start_if_configured(config: &Config) -> Result<Option<Self>> {
-        let Some(port) = config.state.gdb else {
+    pub(crate) fn start_if_configured(guest: &Description) -> Result<Option<Self>> {
+        let Some(debugger) = guest.state.debugger else {
             return Ok(None);
         };
-        let server = gdb::Server::new(port)?;
+        let server = gdb::Server::new(debugger.port)?;
         let address = server.address()?;
         say(format_args!(
             "gdb:     waits; in gdb: target remote {address}"
         ));
         Ok(Some(Self {
             server,
-            // With a QEMU command line, `-s` without `-S` does not wait for the first client.
-            is_first: config.qemu.as_ref().is_none_or(|qemu| qemu.waits),
-            from_end: config.state.from_end,
+            is_first: debugger.waits,
+            from_end: debugger.from_end,
         }))
     }
 

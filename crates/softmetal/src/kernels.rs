@@ -49,7 +49,7 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     if position.is_err() && !io::stdin().is_terminal() {
         say("input:   the first run consumes a pipe; to give each run the input, use < FILE");
     }
-    signals::extend_deadline(shutdown::duration_max(config));
+    signals::extend_deadline(shutdown::duration_max(config.program.grace));
     for kernel in config
         .payload
         .kernel

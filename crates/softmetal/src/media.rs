@@ -4,7 +4,7 @@ use anyhow::Result;
 use machine::Board;
 use machine::kernel::Ram;
 
-use crate::config::Config;
+use crate::description::DeviceSet;
 use crate::screen::Screenshot;
 use crate::sound::Sound;
 use crate::streams::GuestStatus;
@@ -22,15 +22,15 @@ impl Media {
     /// Sets up the screenshot and the audio recording. Fails early if an output file is not
     /// writable.
     pub(crate) fn new(
-        config: &Config,
+        devices: &DeviceSet,
         ram: &Ram,
         board: &mut Board,
         status: &GuestStatus,
     ) -> Result<Self> {
         Ok(Self {
-            picture: Screenshot::new(config, ram, board, status)?,
+            picture: Screenshot::new(devices, ram, board, status)?,
             screenshot: None,
-            sound: Sound::new(&config.devices, board)?,
+            sound: Sound::new(devices, board)?,
         })
     }
 

@@ -1,6 +1,5 @@
 //! Loads the guest: a kernel with its modules, firmware, or a snapshot.
 
-mod command_line;
 mod initramfs;
 mod module;
 
@@ -9,19 +8,17 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use linux_guests::output::say;
-use linux_guests::{Flavour, debian, host};
-use machine::boot::{PciRoot, StartState};
-use machine::devices::{Chipset, VirtioDirectory};
+use machine::boot::StartState;
+use machine::devices::Chipset;
 use machine::kernel::{self, ElfEntry, Format, Guest, GuestError, KernelImage, LoadError, Loader};
 use machine::snapshot::StoredMachine;
+use qemu_compat::QemuSettings;
 use sha2::{Digest, Sha256};
 
-use crate::config::{Config, GuestArg, IommuArg, Origin, PayloadArgs};
-use crate::invocation::inform;
-use crate::native::Allocate;
-use crate::{embedded, qemu, screen, shares};
-pub(crate) use command_line::command_line;
-pub(crate) use initramfs::{initrd, packages, with_initramfs};
+use crate::config::IommuArg;
+use crate::description::{Boot, CustomKernel, Description, Linux};
+use crate::{embedded, native, qemu};
+pub(crate) use initramfs::{initrd, with_ram_disk};
 use module::Module;
 
 /// A guest before it is loaded.
@@ -41,70 +38,55 @@ pub(crate) struct Kernel {
     command_line: String,
     entry: ElfEntry,
     seed: [u8; 32],
-    screen: Option<kernel::Screen>,
-    /// Whether the embedded guest is used because Linux is unavailable.
-    is_fallback: bool,
-    uses_virtio_fs: bool,
 }
 
 impl Payload {
-    /// Reads the configured kernel or firmware.
-    pub(crate) fn from_config(config: &Config) -> anyhow::Result<Self> {
-        if let Some(path) = &config.payload.firmware {
-            return Ok(Self::Firmware(KernelImage::read(path)?));
-        }
-        let kernel = match (config.payload.custom_kernel(), config.payload.guest) {
-            (Some(path), _) if !needs_initramfs(config) => custom_guest(config, path)?,
-            (None, GuestArg::Embedded) => embedded_guest(config)?,
-            _ => linux_guest(config)?,
+    /// Reads the guest's kernel or firmware, unless it starts from the snapshot `saved`.
+    pub(crate) fn new(
+        guest: &Description,
+        saved: Option<StoredMachine<File>>,
+    ) -> anyhow::Result<Self> {
+        let kernel = match &guest.boot {
+            None => {
+                let saved = saved.expect("a guest that does not boot has a snapshot");
+                return Ok(Self::Saved(Box::new(match guest.state.is_warm() {
+                    true => saved.for_zeroed_memory(),
+                    false => saved,
+                })));
+            }
+            Some(Boot::Firmware(path)) => return Ok(Self::Firmware(KernelImage::read(path)?)),
+            Some(Boot::Custom(custom)) => custom_guest(custom, guest.qemu.as_ref())?,
+            Some(Boot::Linux(linux)) => linux_guest(linux)?,
+            Some(Boot::Embedded { command_line, .. }) => embedded_guest(command_line),
         };
-        let seed = kernel.seed(config.processor.icount)?;
-        let screen = screen::screenshot_framebuffer(&config.devices);
-        Ok(Self::Kernel(Kernel {
-            seed,
-            screen,
-            ..kernel
-        }))
+        let seed = kernel.seed(guest.processor.is_deterministic)?;
+        Ok(Self::Kernel(Kernel { seed, ..kernel }))
     }
 
-    /// Whether the embedded guest is used because Linux is unavailable.
-    pub(crate) fn is_fallback(&self) -> bool {
-        matches!(self, Self::Kernel(kernel) if kernel.is_fallback)
-    }
-
-    /// Whether the guest mounts all shared directories by virtio-fs.
-    pub(crate) fn uses_virtio_fs(&self) -> bool {
-        match self {
-            Self::Kernel(kernel) => kernel.uses_virtio_fs,
-            Self::Firmware(_) => false,
-            Self::Saved(saved) => saved.devices().any(|name| name == VirtioDirectory::NAME),
-        }
-    }
-
-    /// Allocates `size` bytes of RAM, and loads the guest. Also returns the BSP's initial state.
-    pub(crate) fn load(
-        &self,
-        (size, allocate): (u64, Allocate),
-        processors: u8,
-        chipset: Chipset,
-        pci: PciRoot,
-        iommu: Option<IommuArg>,
-        has_generation_id: bool,
-    ) -> anyhow::Result<(kernel::Ram, StartState)> {
+    /// Allocates RAM, and loads the guest. Also returns the BSP's initial state.
+    pub(crate) fn load(&self, guest: &Description) -> anyhow::Result<(kernel::Ram, StartState)> {
+        let Description {
+            processor, devices, ..
+        } = guest;
         match self {
             Self::Saved(_) => {
-                let ram = allocate(size).context("cannot allocate memory for the snapshot")?;
+                let ram = native::allocate_ram(processor)
+                    .context("cannot allocate memory for the snapshot")?;
                 Ok((ram, StartState::reset()))
             }
-            Self::Firmware(image) => Ok(kernel::load_firmware(size, image)
+            Self::Firmware(image) => Ok(kernel::load_firmware(processor.memory_mib << 20, image)
                 .map_err(|error| with_detected_format(error, image))?),
             Self::Kernel(kernel) => {
-                let ram = allocate(size)?;
+                let ram = native::allocate_ram(processor)?;
                 machine::x86_dbt::Ram::prefer_huge_pages(&ram);
-                let acpi = (chipset == Chipset::Acpi).then(|| {
-                    let capabilities = iommu.map(IommuArg::capabilities);
-                    let tables = machine::boot::describe(processors, pci, capabilities.as_ref());
-                    if has_generation_id {
+                let acpi = (devices.chipset == Chipset::Acpi).then(|| {
+                    let capabilities = devices.iommu.map(IommuArg::capabilities);
+                    let tables = machine::boot::describe(
+                        processor.vcpus,
+                        devices.pci,
+                        capabilities.as_ref(),
+                    );
+                    if devices.has_generation_id {
                         tables.with_generation_id().bytes()
                     } else {
                         tables.bytes()
@@ -121,7 +103,7 @@ impl Payload {
                 let loader = kernel.modules.iter().fold(loader, |loader, module| {
                     loader.with_module(&module.bytes, &module.text)
                 });
-                let loader = match kernel.screen {
+                let loader = match devices.framebuffer {
                     Some(screen) => loader.with_screen(screen),
                     None => loader,
                 };
@@ -178,24 +160,25 @@ fn with_detected_format(error: LoadError, image: &KernelImage) -> GuestError {
     }
 }
 
-fn read_kernel_image(payload: &PayloadArgs, path: &Path) -> Result<KernelImage, LoadError> {
-    if payload.no_unpack {
-        return KernelImage::read(path)?.decompressed();
+fn read_kernel_image(path: &Path, is_unpacked: bool) -> Result<KernelImage, LoadError> {
+    match is_unpacked {
+        true => linux_guests::kernel::read(path),
+        false => KernelImage::read(path)?.decompressed(),
     }
-    linux_guests::kernel::read(path)
 }
 
-fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
-    let initrd = match (&config.payload.initrd, &config.qemu) {
+fn custom_guest(custom: &CustomKernel, qemu: Option<&QemuSettings>) -> anyhow::Result<Kernel> {
+    let initrd = match (&custom.initrd, qemu) {
         (Some(initrd), _) => Some(Module::custom_initrd(initrd)),
-        (None, Some(qemu)) => qemu::root::build_initramfs(qemu, &config.payload, path)
-            .map(|disk| Ok(Module::initrd(disk))),
+        (None, Some(qemu)) => {
+            qemu::root::build_initramfs(qemu, custom).map(|disk| Ok(Module::initrd(disk)))
+        }
         (None, None) => None,
     };
-    let modules = config.payload.module.iter().map(|text| Module::read(text));
+    let modules = custom.modules.iter().map(|text| Module::read(text));
     let modules: anyhow::Result<Vec<_>> = initrd.into_iter().chain(modules).collect();
-    let image = read_kernel_image(&config.payload, path);
-    let image = match config.qemu {
+    let image = read_kernel_image(&custom.image, custom.is_unpacked);
+    let image = match qemu {
         // Use the same error message as QEMU, because test suites match on it.
         Some(_) => image.context("could not load kernel")?,
         None => image?,
@@ -203,72 +186,31 @@ fn custom_guest(config: &Config, path: &Path) -> anyhow::Result<Kernel> {
     Ok(Kernel {
         image,
         modules: modules?,
-        command_line: command_line(config, None),
+        command_line: custom.command_line.clone(),
         entry: ElfEntry::Auto,
         seed: [0; 32],
-        screen: None,
-        is_fallback: false,
-        uses_virtio_fs: false,
     })
 }
 
 /// The approximate heap size for the decoded code of a Linux boot.
 const HEAP: usize = 40 << 20;
 
-/// Prepares a Linux guest with a busybox initramfs.
-fn linux_guest(config: &Config) -> anyhow::Result<Kernel> {
-    if config.payload.initrd.is_some() {
-        bail!(
-            "--initrd needs --kernel, and neither --run, --share nor --root: those use the generated initramfs"
-        );
-    }
-    // Check a custom kernel first, so that an invalid file is rejected before busybox is
-    // downloaded.
-    let custom = config.payload.custom_kernel();
-    let custom = custom.map(|path| read_linux(config, path)).transpose()?;
-    let files = match files(config) {
-        Ok(files) => files,
-        Err(error) if config.payload.kernel().is_some() => return Err(error),
-        // Do not fall back to the embedded guest, which would succeed without doing the requested
-        // work.
-        Err(error) if needs_linux(config) => {
-            return Err(
-                error.context("--run, --root, --share, --install and --guest host need a Linux")
-            );
-        }
-        Err(error) => {
-            inform(format_args!("{error:#}"));
-            inform("booting the embedded guest instead; the exit code will be 3, not 0");
-            let guest = embedded_guest(config)?;
-            return Ok(Kernel {
-                is_fallback: true,
-                ..guest
-            });
-        }
-    };
-    let image = custom.map_or_else(|| read_linux(config, &files.kernel), Ok)?;
-    Ok(Kernel {
-        image,
-        modules: vec![Module::initrd(initrd(config, &files)?)],
-        command_line: command_line(config, Some(&files)),
-        entry: ElfEntry::Auto,
-        seed: [0; 32],
-        screen: None,
-        is_fallback: false,
-        uses_virtio_fs: shares::use_virtio_fs(config, &files),
-    })
-}
-
-fn read_linux(config: &Config, path: &Path) -> anyhow::Result<KernelImage> {
+fn linux_guest(linux: &Linux) -> anyhow::Result<Kernel> {
     machine::x86_dbt::vmm::warm_up(HEAP);
-    let image = read_kernel_image(&config.payload, path)?;
-    if config.payload.custom_kernel().is_some() && !is_linux(&image) {
+    let image = read_kernel_image(&linux.image, linux.is_unpacked)?;
+    if linux.initramfs.is_custom_kernel && !is_linux(&image) {
         bail!(
             "{} is not a Linux kernel: --run, --share and --root need one",
             image.name
         );
     }
-    Ok(image)
+    Ok(Kernel {
+        image,
+        modules: vec![Module::initrd(initrd(&linux.initramfs)?)],
+        command_line: linux.command_line.clone(),
+        entry: ElfEntry::Auto,
+        seed: [0; 32],
+    })
 }
 
 /// Looks for a bzImage header, or Linux's version banner.
@@ -278,105 +220,19 @@ fn is_linux(image: &KernelImage) -> bool {
     image.bytes.get(0x202..0x206) == Some(b"HdrS") || parts.any(|part| part == greeting)
 }
 
-/// Whether the options need the generated initramfs.
-fn needs_initramfs(config: &Config) -> bool {
-    let has_files = config.storage.root.is_some()
-        || !config.storage.share.is_empty()
-        || !config.payload.install.is_empty();
-    config.program.run.is_some() || config.program.awaits_commands || has_files
-}
-
-/// Whether the options rule out the embedded guest.
-fn needs_linux(config: &Config) -> bool {
-    needs_initramfs(config) || config.payload.guest == GuestArg::Host
-}
-
-/// Locates or downloads the configured kernel, and busybox.
-pub(crate) fn files(config: &Config) -> anyhow::Result<debian::Files> {
-    let net = config.network.net;
-    Ok(match config.payload.origin() {
-        Origin::File(kernel) => debian::beside(kernel, net)?,
-        Origin::Host => host::obtain(net)?,
-        _ if config.payload.guest == GuestArg::Embedded => bail!("the embedded guest is not Linux"),
-        Origin::Debian => debian_kernel(config, &|flavour| {
-            match config.preferred_kernel() {
-                Some(version) => debian::obtain_preferred(version, flavour, net),
-                None => debian::obtain(flavour, net),
-            }
-            .context("cannot get Debian's packages (--guest host takes this host's own kernel)")
-        })?,
-        Origin::DebianVersion(version) => debian_kernel(config, &|flavour| {
-            Ok(debian::obtain_version(version, flavour, net)?)
-        })?,
-        Origin::HostWithoutApt => {
-            say("guest:   this host's own kernel, since Debian's needs apt");
-            host::obtain(net)?
-        }
-    })
-}
-
-/// Debian's cloud kernel, unless the full one is requested or needed.
-fn flavour(config: &Config) -> Flavour {
-    let lacks = match config.payload.guest {
-        GuestArg::Full => return Flavour::Full,
-        _ if !config.storage.share.is_empty() => "9p driver, which shared directories may need",
-        _ if config.devices.gpu.is_some() || config.devices.ac97 => {
-            "drivers for graphics and sound"
-        }
-        _ => return Flavour::Cloud,
-    };
-    say(format_args!(
-        "guest:   Debian's full kernel, since the cloud kernel has no {lacks}"
-    ));
-    Flavour::Full
-}
-
-/// Obtains Debian's kernel. Switches from the cloud kernel to the full kernel if a snapshot needs a
-/// driver that the cloud kernel lacks.
-fn debian_kernel(
-    config: &Config,
-    obtain: &dyn Fn(Flavour) -> anyhow::Result<debian::Files>,
-) -> anyhow::Result<debian::Files> {
-    let flavour = flavour(config);
-    let files = obtain(flavour)?;
-    if flavour == Flavour::Full || !config.uses_snapshot() || config.processor.icount {
-        return Ok(files);
-    }
-    // A warm guest receives a new RNG seed with its command. Any other restored guest needs the
-    // `vmgenid` driver to reseed.
-    let reason = match config.program.awaits_commands {
-        true if initramfs::modules(config, &files).is_err() => "lacks a module",
-        false if files.modules(&["vmgenid"]).is_err() => "would not reseed its RNG after a restore",
-        _ => return Ok(files),
-    };
-    say(format_args!(
-        "guest:   Debian's full kernel, since the cloud kernel {reason}"
-    ));
-    obtain(Flavour::Full)
-}
-
-fn embedded_guest(config: &Config) -> anyhow::Result<Kernel> {
-    if config.program.run.is_some() {
-        bail!("--run needs Linux: the embedded guest has no shell");
-    }
-    if needs_initramfs(config) {
-        bail!("--root, --share and --install need Linux: the embedded guest has no files");
-    }
+fn embedded_guest(command_line: &str) -> Kernel {
     say(format_args!(
         "guest:   embedded, an integer loop of {} million instructions",
         embedded::MILLIONS
     ));
-    Ok(Kernel {
+    Kernel {
         image: KernelImage {
             name: "the embedded guest".into(),
             bytes: embedded::elf(),
         },
         modules: Vec::new(),
-        command_line: config.payload.cmdline.clone().unwrap_or_default(),
+        command_line: command_line.to_owned(),
         entry: ElfEntry::Linux64,
         seed: [0; 32],
-        screen: None,
-        is_fallback: false,
-        uses_virtio_fs: false,
-    })
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,8 @@ use machine::replay::{Recording, Replay, ReplayOutcome};
 use machine::vm_replay::{Ending, Header};
 use machine::{Board, Stop};
 
-use crate::config::{Config, NetworkArgs, StateArgs};
+use crate::config::log_path;
+use crate::description::{Description, Network, State};
 use crate::gdb::{self, Left};
 use crate::invocation::inform_on_new_line;
 use crate::session::Session;
@@ -44,21 +45,18 @@ pub(crate) struct Log {
 }
 
 impl InputMode {
-    pub(crate) fn new(config: &Config) -> Result<Self> {
-        if let Some(path) = &config.state.replay {
+    pub(crate) fn new(guest: &Description) -> Result<Self> {
+        if let Some(path) = &guest.state.replay {
             let path = log_path(path);
             let named = || format!("cannot play {}", path.display());
             let log = fs::read(&path).with_context(named)?;
             return Ok(Self::Replayed(Replay::new(log).with_context(named)?));
         }
-        let Some(path) = &config.state.record else {
+        let Some(path) = &guest.state.record else {
             return Ok(Self::Live);
         };
-        if !config.storage.share.is_empty() {
-            bail!("--record cannot be used with --share: host files are not recorded");
-        }
         let header = Header {
-            ns_per_tick: config.processor.ns_per_instruction,
+            ns_per_tick: guest.processor.ns_per_instruction,
             ..Header::default()
         };
         Ok(Self::Recorded(Box::new(Log {
@@ -74,15 +72,12 @@ impl InputMode {
     /// a backend that replays the log.
     pub(crate) fn network_backend(
         &self,
-        network: &NetworkArgs,
+        network: &Network,
         inner: impl FnOnce() -> Result<Box<dyn Wire>>,
     ) -> Result<Box<dyn Wire>> {
         match self {
-            Self::Replayed(replay) if network.net_recorded => Ok(replay.wire()),
-            // The private network is deterministic, and needs no recording.
-            Self::Recorded(log) if network.has_external_network() => {
-                Ok(log.recording.wire(inner()?))
-            }
+            Self::Replayed(replay) if network.is_logged => Ok(replay.wire()),
+            Self::Recorded(log) if network.is_logged => Ok(log.recording.wire(inner()?)),
             _ => inner(),
         }
     }
@@ -170,8 +165,8 @@ impl Log {
 }
 
 /// Saves the initial snapshot of a recording.
-pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
-    let (Some(path), InputMode::Recorded(log)) = (&config.state.record, &mut session.input_mode)
+pub(crate) fn save_start(guest: &Description, session: &mut Session) -> Result<()> {
+    let (Some(path), InputMode::Recorded(log)) = (&guest.state.record, &mut session.input_mode)
     else {
         return Ok(());
     };
@@ -181,7 +176,7 @@ pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
     // snapshot and log consistent.
     snapshot::save_to(
         path,
-        &config.hardware_options(),
+        &guest.state.hardware_options,
         &mut session.engine,
         &mut session.board,
     )?;
@@ -190,7 +185,7 @@ pub(crate) fn save_start(config: &Config, session: &mut Session) -> Result<()> {
 }
 
 /// Replays a recording to its end, or to `--until`.
-pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
+pub(crate) fn play(mut session: Session, state: &State) -> ExitCode {
     let started = Instant::now();
     if let Some(finding) = &state.finding {
         // Strip control characters before printing, because the text comes from an untrusted file.
@@ -220,7 +215,7 @@ pub(crate) fn play(mut session: Session, state: &StateArgs) -> ExitCode {
     }
 }
 
-fn replay_to_end(session: &mut Session, state: &StateArgs) -> Result<(String, bool)> {
+fn replay_to_end(session: &mut Session, state: &State) -> Result<(String, bool)> {
     let until = state.until.unwrap_or(u64::MAX);
     let begin = instruction_count(session)?;
     loop {
@@ -297,12 +292,6 @@ fn describe_replay_outcome(
         ),
         _ => (so_far, true),
     }
-}
-
-pub(crate) fn log_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".log");
-    name.into()
 }
 
 const ONLY_DBT: &str = "only runs of the dbt engine are recorded";

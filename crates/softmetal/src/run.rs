@@ -1,19 +1,23 @@
 //! `softmetal run`: boots, restores or replays one VM.
 
+use std::fs::File;
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, bail};
 use linux_guests::{new_file, output};
+use machine::snapshot::StoredMachine;
 
 use crate::assembly::prepare;
 use crate::config::{Config, EngineArg};
-use crate::{payload, recording, sandbox, signals, snapshot, warm};
+use crate::description::{ChosenKernel, Description, Initramfs};
+use crate::invocation::warn;
+use crate::{isolation, payload, recording, signals, snapshot, warm};
 
 /// Runs the guest, and returns the exit code. Returns an error only if the VM cannot start.
 pub(crate) fn run(config: &Config) -> Result<ExitCode> {
     if config.program.isolate {
-        sandbox::prepare_isolation(config)?;
+        isolation::prepare(config)?;
     }
     if config.program.quiet && !config.program.counters || config.qemu.is_some() {
         output::hold_back();
@@ -29,7 +33,7 @@ pub(crate) fn run(config: &Config) -> Result<ExitCode> {
 
 fn run_with_warm_start(config: &Config) -> Result<ExitCode> {
     match warm::prepare(config, "") {
-        Ok(Some((saved, config))) => Ok(prepare(&config, Some(saved))?.run(&config)),
+        Ok(Some((saved, guest))) => start(&guest, Some(saved)),
         Ok(None) => {
             // Default to the emulator, as a warm start would, so that the engine does not depend on
             // whether a snapshot is cached.
@@ -61,13 +65,20 @@ fn run_vm(config: &Config) -> Result<ExitCode> {
         .as_ref()
         .or(config.state.replay.as_ref())
     else {
-        return Ok(prepare(config, None)?.run(config));
+        return start(&Description::of_boot(config)?, None);
     };
-    let (snapshot, config) = snapshot::read(path, config.clone())?;
-    let session = prepare(&config, Some(snapshot))?;
-    Ok(match config.state.replay {
-        Some(_) => recording::play(session, &config.state),
-        None => session.run(&config),
+    let (saved, guest) = snapshot::read(path, config.clone())?;
+    start(&guest, Some(saved))
+}
+
+fn start(guest: &Description, saved: Option<StoredMachine<File>>) -> Result<ExitCode> {
+    if let Some(notice) = guest.kernel.as_ref().and_then(ChosenKernel::notice) {
+        warn(notice);
+    }
+    let session = prepare(guest, saved)?;
+    Ok(match guest.state.replay {
+        Some(_) => recording::play(session, &guest.state),
+        None => session.run(guest),
     })
 }
 
@@ -77,7 +88,11 @@ fn write_initrd(config: &Config, path: &Path) -> Result<()> {
             "--write-initrd takes --root or --run: with both, another VMM could not detect the command's exit"
         );
     }
-    let initrd = payload::initrd(config, &payload::files(config)?)?;
+    let kernel = ChosenKernel::obtain(config)?;
+    if let Some(notice) = kernel.notice() {
+        warn(notice);
+    }
+    let initrd = payload::initrd(&Initramfs::new(config, &kernel.files)?)?;
     let written = new_file::write(path, &initrd);
     written.with_context(|| path.display().to_string())
 }

@@ -1,35 +1,12 @@
 //! Confines `run` and `count` to what their options need, before the guest's first instruction.
 
-use std::env;
-use std::ffi::OsStr;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use linux_guests::output::{self, say};
 use vmm_sandbox::{Access, Calls, Landlock, Sandbox};
 
-use crate::config::{Config, Mode};
-use crate::{engines, payload, recording};
-
-/// The environment variable that makes `x86-dbt` verify that every memory access of translated code
-/// stays within guest memory.
-const CHECK_DATA_FLOW: &str = "SOFTMETAL_CHECK_DATA_FLOW";
-
-/// The variables that locate the cache and its packages, or configure this program.
-const OWN_VARIABLES: [&str; 10] = [
-    "APT_CONFIG",
-    "HOME",
-    "LD_PRELOAD",
-    "PATH",
-    "RUST_BACKTRACE",
-    "RUST_LOG",
-    CHECK_DATA_FLOW,
-    "SOFTMETAL_DEBIAN_MIRROR",
-    "TMPDIR",
-    "XDG_CACHE_HOME",
-];
+use crate::description::{Confinement, Description, EngineKind};
 
 /// The reason why this host cannot support `--isolate`, if any.
 pub(crate) fn isolation_obstacle() -> Option<&'static str> {
@@ -40,88 +17,15 @@ pub(crate) fn isolation_obstacle() -> Option<&'static str> {
     }
 }
 
-/// Checks that the host supports `--isolate`, then re-executes this program with only the allowed
-/// environment variables. Merely unsetting the others would leave their values in memory.
-pub(crate) fn prepare_isolation(config: &Config) -> Result<()> {
-    if let Some(obstacle) = isolation_obstacle() {
-        bail!("--isolate cannot confine the VMM, since {obstacle}: see \"softmetal doctor\"");
-    }
-    let shares = config.shared_dirs()?;
-    for inner in shares.iter().filter(|share| share.read_only) {
-        let mut writable = shares.iter().filter(|share| !share.read_only);
-        if let Some(outer) = writable.find(|outer| inner.path.starts_with(&outer.path)) {
-            bail!(
-                "--isolate cannot keep {} read-only inside the writable {}: share the outer directory with :ro, and name the writable ones in it",
-                inner.path.display(),
-                outer.path.display()
-            );
-        }
-    }
-    check_output_directories(config)?;
-    let is_kept = |name: &OsStr| {
-        let named = config.program.env.iter().map(String::as_str);
-        named.chain(OWN_VARIABLES).any(|kept| name == kept)
-            || name.as_encoded_bytes().starts_with(b"SOFT_KVM")
-    };
-    if env::vars_os().all(|(name, _)| is_kept(&name)) && env::var_os(CHECK_DATA_FLOW).is_some() {
-        return Ok(());
-    }
-    // Download packages before clearing the environment, which may contain proxy settings. Suppress
-    // the messages, because the re-executed process prints them again.
-    if config.has_generated_initramfs() {
-        output::hold_back();
-        payload::files(config)?;
-        payload::packages(&config.payload)?;
-    }
-    let mut line = env::args_os();
-    let error = Command::new(env::current_exe()?)
-        .arg0(line.next().unwrap_or_default())
-        .args(line)
-        .env_clear()
-        // Enable the check by default. If the user has set the variable, the next line overrides
-        // this value.
-        .env(CHECK_DATA_FLOW, "1")
-        .envs(env::vars_os().filter(|(name, _)| is_kept(name)))
-        .exec();
-    Err(error).context("--isolate cannot restart this program")
-}
-
-/// Checks that the directory of a snapshot or recording exposes no other files, since the VMM gets
-/// access to all of it.
-fn check_output_directories(config: &Config) -> Result<()> {
-    let (state, shares) = (&config.state, config.shared_dirs()?);
-    let log = state.record.as_deref().map(recording::log_path);
-    let outputs = || state.save.iter().chain(&state.record).chain(&log);
-    let own: Vec<_> = outputs().flat_map(|path| path.canonicalize()).collect();
-    for path in outputs().filter(|path| path.is_file() || !path.exists()) {
-        let named = || format!("cannot write {}", path.display());
-        let dir = parent_directory(path).canonicalize().with_context(named)?;
-        let is_shared = shares
-            .iter()
-            .any(|share| !share.read_only && dir.starts_with(&share.path));
-        let mut entries = dir.read_dir().with_context(named)?.flatten();
-        if !is_shared && entries.any(|entry| !own.contains(&entry.path())) {
-            bail!(
-                "--isolate would expose the other files in {}: put {} in a directory of its own",
-                dir.display(),
-                path.display()
-            );
-        }
-    }
-    Ok(())
-}
-
 /// Enters the sandbox. Disks, shares and listening sockets must already be open. The engine must
 /// not exist yet, because only threads created afterwards can signal the stub processes of native
 /// execution.
-pub(crate) fn enter(config: &Config) -> Result<()> {
-    // Race searches are not sandboxed, because they run several VMs in one process and start
-    // `addr2line`.
-    if config.program.no_sandbox || config.mode() == Mode::Races || config.qemu.is_some() {
+pub(crate) fn enter(guest: &Description) -> Result<()> {
+    let Some(confinement) = &guest.confinement else {
         return Ok(());
-    }
-    match build_sandbox(config)?.enter() {
-        Err(error) if config.program.isolate => {
+    };
+    match build_sandbox(guest, confinement)?.enter() {
+        Err(error) if confinement.is_required => {
             Err(error).context("--isolate cannot confine the VMM")
         }
         Err(error) => {
@@ -132,8 +36,8 @@ pub(crate) fn enter(config: &Config) -> Result<()> {
     }
 }
 
-fn build_sandbox(config: &Config) -> Result<Sandbox> {
-    let shares = config.shared_dirs()?;
+fn build_sandbox(guest: &Description, confinement: &Confinement) -> Result<Sandbox> {
+    let shares = &guest.files.dirs;
     let has_writable_share = shares.iter().any(|share| !share.read_only);
     let mut sandbox = match Landlock::of_host() {
         old if old < Landlock::RENAMES && has_writable_share => {
@@ -145,17 +49,17 @@ fn build_sandbox(config: &Config) -> Result<Sandbox> {
     for path in ["/proc/self", "/proc/cpuinfo", "/sys/fs/cgroup"] {
         sandbox.allow_path(path, Access::Read);
     }
-    if config.storage.host_tools {
+    if let Some(root) = &guest.files.root {
         // Allow listing all directories, because the file server lists the ancestors of exported
         // paths.
         sandbox.allow_path("/", Access::List);
-        for path in config.exports()?.shown_trees() {
+        for path in root.exports.shown_trees() {
             sandbox.allow_path(path, Access::Read);
         }
     }
     for share in shares {
         sandbox.allow_path(
-            share.path,
+            &share.path,
             if share.read_only {
                 Access::Read
             } else {
@@ -168,31 +72,34 @@ fn build_sandbox(config: &Config) -> Result<Sandbox> {
             .allow(Calls::ChangeNames)
             .allow(Calls::ChangeMetadata);
     }
-    if config.processor.direct.is_some() {
+    if guest.processor.native.is_some() {
         sandbox.allow(Calls::NativeExecution);
     }
-    if engines::decide_for_config(config)?.kvm {
+    if matches!(guest.processor.engine, EngineKind::Kvm(_)) {
         sandbox
             .allow(Calls::Kvm)
             .allow_path("/dev/kvm", Access::Full);
     }
-    if config.network.net_outside && !config.program.isolate {
+    if confinement.connects {
         sandbox.allow(Calls::Connect);
     }
-    allow_outputs(&mut sandbox, config)?;
+    if let Some(socket) = &guest.devices.qmp {
+        sandbox
+            .allow(Calls::ChangeNames)
+            .allow_path(parent_directory(socket), Access::Remove);
+    }
+    allow_outputs(&mut sandbox, confinement)?;
     Ok(sandbox)
 }
 
-fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
-    let (devices, state) = (&config.devices, &config.state);
-    for path in devices.screen.iter().chain(&devices.sound) {
+fn allow_outputs(sandbox: &mut Sandbox, confinement: &Confinement) -> Result<()> {
+    for path in &confinement.written {
         output::can_write(Some(path))?;
         sandbox.allow_path(path, Access::Write);
     }
     // Grant access to the parent directory of a regular output file, because the file is replaced
     // by creating a new one there and renaming it.
-    let log = state.record.as_deref().map(recording::log_path);
-    for path in state.save.iter().chain(&state.record).chain(&log) {
+    for path in &confinement.replaced {
         match path.metadata().is_ok_and(|file| !file.is_file()) {
             true => sandbox.allow_path(path, Access::Write),
             false => sandbox
@@ -200,20 +107,13 @@ fn allow_outputs(sandbox: &mut Sandbox, config: &Config) -> Result<()> {
                 .allow_path(parent_directory(path), Access::Full),
         };
     }
-    if let Some(socket) = &devices.qmp {
-        sandbox
-            .allow(Calls::ChangeNames)
-            .allow_path(parent_directory(socket), Access::Remove);
-        // With a GPU, a monitor client may pass any path to `screendump`, so allow writing
-        // everywhere.
-        if devices.gpu.is_some() && !config.program.isolate {
-            sandbox.allow_path("/", Access::Write);
-        }
+    if confinement.writes_anywhere {
+        sandbox.allow_path("/", Access::Write);
     }
     Ok(())
 }
 
-fn parent_directory(file: &Path) -> PathBuf {
+pub(crate) fn parent_directory(file: &Path) -> PathBuf {
     let mut path = Path::new(".").join(linux_guests::new_file::target(file));
     path.pop();
     path
@@ -221,10 +121,11 @@ fn parent_directory(file: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::net::{TcpListener, TcpStream};
+    use std::{env, fs};
 
     use super::*;
+    use crate::config::Config;
 
     /// Enters the sandbox for `options` on a separate thread, and returns which of five test
     /// operations succeed there.
@@ -241,7 +142,10 @@ mod tests {
         if !config.program.isolate {
             config.storage.lower_dirs.push(temporary.path().to_owned());
         }
-        let sandbox = build_sandbox(&config).unwrap();
+        // Firmware needs no download.
+        config.payload.firmware = Some("firmware".into());
+        let guest = Description::of_boot(&config).unwrap();
+        let sandbox = build_sandbox(&guest, guest.confinement.as_ref().unwrap()).unwrap();
         let confined = || {
             sandbox.enter_thread().unwrap();
             [
@@ -256,17 +160,6 @@ mod tests {
     }
 
     #[test]
-    fn isolated_output_needs_its_own_directory() {
-        let dir = tempfile::tempdir().unwrap();
-        let line = format!("boot --isolate --record {}/run", dir.path().display());
-        for (name, is_accepted) in [("run", true), ("run.log", true), ("private", false)] {
-            fs::write(dir.path().join(name), "").unwrap();
-            let checked = check_output_directories(&Config::from_line(&line));
-            assert_eq!(checked.is_ok(), is_accepted, "{name}");
-        }
-    }
-
-    #[test]
     fn sandbox_grants_only_rights_that_options_need() {
         test_support::require!("landlock", isolation_obstacle().is_none());
         assert_eq!(rights("--engine dbt"), [true, true, false, false, false]);
@@ -275,7 +168,7 @@ mod tests {
             [true, true, false, false, true]
         );
         assert_eq!(
-            rights("--engine dbt --qmp socket --screen /dev/null"),
+            rights("--engine dbt --qmp socket --sound /dev/null"),
             [true, true, false, false, false]
         );
         let is_system = env::current_dir().unwrap().starts_with("/usr");

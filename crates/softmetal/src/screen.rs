@@ -3,20 +3,14 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use machine::Board;
 use machine::devices::virtio_gpu;
 use machine::kernel::{Ram, Screen};
 use qemu_compat::write_png;
 
-use crate::config::{Config, DeviceArgs};
+use crate::description::DeviceSet;
 use crate::streams::GuestStatus;
-
-/// The framebuffer to give the guest, if a screenshot is wanted and there is no GPU.
-pub(crate) fn screenshot_framebuffer(devices: &DeviceArgs) -> Option<Screen> {
-    let is_wanted = devices.screen.is_some() && devices.gpu.is_none();
-    is_wanted.then(|| Screen::new(WIDTH, HEIGHT))
-}
 
 /// A pending screenshot.
 #[derive(Debug)]
@@ -32,26 +26,15 @@ pub(crate) struct Screenshot {
 impl Screenshot {
     /// Fails early if the file is not writable.
     pub(crate) fn new(
-        config: &Config,
+        devices: &DeviceSet,
         ram: &Ram,
         board: &mut Board,
         status: &GuestStatus,
     ) -> Result<Option<Self>> {
-        let Some(path) = config.devices.screen.clone() else {
+        let Some(path) = devices.screenshot.clone() else {
             return Ok(None);
         };
-        let screen = screenshot_framebuffer(&config.devices).map(|screen| (screen, ram.clone()));
-        // Without a GPU, the screenshot needs a framebuffer. Reject the options that bypass a
-        // direct kernel boot, which is the only way to announce a framebuffer to the guest.
-        for (is_so, option) in [
-            (config.payload.firmware.is_some(), "--firmware"),
-            (config.state.restore.is_some(), "--restore"),
-            (config.state.replay.is_some(), "--replay"),
-        ] {
-            if is_so && screen.is_some() {
-                bail!("--screen with {option} needs a VM with a GPU: --gpu");
-            }
-        }
+        let screen = devices.framebuffer.map(|screen| (screen, ram.clone()));
         linux_guests::output::can_write(Some(&path))?;
         let at_end = Arc::default();
         let (kept, status) = (Arc::clone(&at_end), status.clone());
@@ -98,7 +81,3 @@ fn lock(
 ) -> std::sync::MutexGuard<'_, Option<virtio_gpu::Picture>> {
     picture.lock().unwrap_or_else(PoisonError::into_inner)
 }
-
-/// The screen size in pixels, which fits 128 columns and 48 rows of text.
-const WIDTH: u16 = 1024;
-const HEIGHT: u16 = 768;

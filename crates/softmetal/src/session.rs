@@ -16,9 +16,10 @@ use machine::engines::Engine;
 use machine::{Board, Outcome, Stop};
 use qemu_compat::HostResources;
 
-use crate::config::{Config, ConsoleArg, CpuArgs, StreamsArg};
+use crate::config::{ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
 use crate::count::Counter;
+use crate::description::{Description, KeyboardUse, Processor};
 use crate::disks::Failures;
 use crate::gdb::{self, Left};
 use crate::invocation::{inform, inform_on_new_line, warn};
@@ -65,8 +66,8 @@ pub(crate) struct Session {
 
 impl Session {
     /// Runs the guest until it stops, prints the result, and returns the exit code.
-    pub(crate) fn run(mut self, config: &Config) -> ExitCode {
-        let code = self.run_in_place(config);
+    pub(crate) fn run(mut self, guest: &Description) -> ExitCode {
+        let code = self.run_in_place(guest);
         self.close();
         code
     }
@@ -80,9 +81,9 @@ impl Session {
     }
 
     /// Like [`run`](Self::run), and keeps the VM.
-    pub(crate) fn run_in_place(&mut self, config: &Config) -> ExitCode {
+    pub(crate) fn run_in_place(&mut self, guest: &Description) -> ExitCode {
         let started = Instant::now();
-        for text in [Some(READY), config.program.expect.as_deref()]
+        for text in [Some(READY), guest.control.expect.as_deref()]
             .into_iter()
             .flatten()
         {
@@ -90,7 +91,7 @@ impl Session {
         }
         let before = report::total_instructions(&self.engine);
         let mut ready = None;
-        let end = self.run_until_end(config, started, before, &mut ready);
+        let end = self.run_until_end(guest, started, before, &mut ready);
         let end = end.and_then(|end| {
             if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
                 (&mut self.input_mode, &mut self.engine)
@@ -101,7 +102,7 @@ impl Session {
         });
         crate::translations::flush();
         self.finish_9p_shares();
-        let lost = self.failures.finish(&mut self.board, &config.storage);
+        let lost = self.failures.finish(&mut self.board, guest);
         let elapsed = started.elapsed();
         if self.console.is_mid_line() {
             say("");
@@ -114,8 +115,7 @@ impl Session {
             }
         };
         self.console.write_pending();
-        if let (Some(qemu), None, None) = (&config.qemu, &lost, self.console.lost_output_message())
-        {
+        if let (Some(qemu), None, None) = (&guest.qemu, &lost, self.console.lost_output_message()) {
             return match end {
                 ExitReason::Machine(stop) => qemu::exit_or_reboot(qemu, stop),
                 _ => ExitCode::SUCCESS,
@@ -128,16 +128,16 @@ impl Session {
             before,
             board: &self.board,
         };
-        let is_verbose = !config.program.quiet && config.qemu.is_none();
-        if config.program.counters || is_verbose && native::is_verification_enabled() {
+        let is_verbose = !guest.control.is_quiet && guest.qemu.is_none();
+        if guest.control.prints_counters || is_verbose && native::is_verification_enabled() {
             report.print();
-            native::suggest_direct_option(config, &self.engine);
+            native::suggest_direct_option(&guest.processor, &self.engine);
         }
-        if config.processor.icount && self.counter.is_none() {
+        if guest.processor.is_deterministic && self.counter.is_none() {
             report.print_digest(&mut self.console.for_channel(Channel::Output));
             self.console.write_pending();
         }
-        let (mut verdict, mut code) = self.final_message_and_exit_code(end, config);
+        let (mut verdict, mut code) = self.final_message_and_exit_code(end, guest);
         let plain_length = verdict.len();
         if let Some(lost) = lost {
             verdict = format!("{verdict}, but lost data: {lost}");
@@ -175,7 +175,7 @@ impl Session {
             true => inform(verdict),
             false => self.explain_quiet_end(end, code, has_losses, &verdict),
         }
-        self.print_hints(config);
+        self.print_hints(guest);
         ExitCode::from(code)
     }
 
@@ -209,21 +209,21 @@ impl Session {
     /// Runs the guest until it stops by itself or is shut down, and returns the reason.
     fn run_until_end(
         &mut self,
-        config: &Config,
+        guest: &Description,
         started: Instant,
         before: u64,
         ready: &mut Option<Duration>,
     ) -> anyhow::Result<ExitReason> {
-        let mut keyboard = open_keyboard(config);
+        let mut keyboard = open_keyboard(guest);
         let progress = progress_spinner();
-        let limit = config.program.timeout.map(Duration::from_secs);
+        let limit = guest.control.timeout.map(Duration::from_secs);
         let mut share_warnings = BTreeSet::new();
         let mut clock = ClockSync::AwaitsRequest;
         let (mut request, mut shutdown) = (None, None::<Shutdown>);
-        if config.program.supervisor {
-            signals::extend_deadline(shutdown::duration_max(config));
+        if guest.control.is_supervised {
+            signals::extend_deadline(shutdown::duration_max(guest.control.grace));
             if self.start.is_some() {
-                self.forward_input(None, false, config);
+                self.forward_input(None, false, guest);
             }
         }
         let reason = loop {
@@ -238,11 +238,11 @@ impl Session {
                 request.get_or_insert(ExitReason::Quit);
             }
             if let Some(shutdown) = &mut shutdown {
-                if self.continue_shutdown(shutdown, config) {
+                if self.continue_shutdown(shutdown, guest) {
                     break shutdown.reason;
                 }
             } else if let Some(reason) = request {
-                shutdown = self.begin_shutdown(reason, config);
+                shutdown = self.begin_shutdown(reason, guest);
                 if shutdown.is_none() {
                     break reason;
                 }
@@ -251,7 +251,7 @@ impl Session {
             if !sent.is_empty() {
                 self.board.push_input(&sent);
             }
-            self.update_balloon(&config.processor);
+            self.update_balloon(&guest.processor);
             self.resources.monitors.screendumps().write(&self.board);
             let is_live = matches!(self.input_mode, InputMode::Live);
             let keys = self.resources.monitors.keys();
@@ -259,19 +259,19 @@ impl Session {
             // Use short time slices during startup, to deliver the script sooner and to set the
             // guest clock more precisely.
             let is_starting = self.start.is_some()
-                || config.program.start.is_some()
-                    && config.program.supervisor
+                || guest.state.is_warm()
+                    && guest.control.is_supervised
                     && matches!(clock, ClockSync::AwaitsRequest)
                 || matches!(clock, ClockSync::AwaitsAnswer(_));
             let slice = if is_starting { SLICE / 10 } else { SLICE };
             let slice_start = self.board.now();
-            let stop = self.run_slice(config.processor.icount, slice)?;
-            self.sync_clock(&mut clock, slice_start, config);
-            self.failures.poll(&mut self.board, &config.storage);
+            let stop = self.run_slice(guest.processor.is_deterministic, slice)?;
+            self.sync_clock(&mut clock, slice_start, guest);
+            self.failures.poll(&mut self.board, guest);
             self.print_share_warnings(&mut share_warnings);
             self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();
-            if config.qemu.is_none() {
+            if guest.qemu.is_none() {
                 self.console.print(&debug_output);
             }
             self.console.write_pending();
@@ -288,8 +288,8 @@ impl Session {
                 *ready = Some(started.elapsed());
             }
             if request.is_none()
-                && config
-                    .program
+                && guest
+                    .control
                     .expect
                     .as_ref()
                     .is_some_and(|text| self.console.has_printed(text))
@@ -311,7 +311,7 @@ impl Session {
                 request.get_or_insert(ExitReason::TimedOut);
             }
             if request.is_none() || shutdown.is_some() {
-                let typed = self.forward_input(keyboard.as_mut(), ready.is_some(), config);
+                let typed = self.forward_input(keyboard.as_mut(), ready.is_some(), guest);
                 request = request.or(typed);
             }
         };
@@ -324,16 +324,16 @@ impl Session {
         &mut self,
         keyboard: Option<&mut Keyboard>,
         is_up: bool,
-        config: &Config,
+        guest: &Description,
     ) -> Option<ExitReason> {
         if let Some(start) = &mut self.start {
             if self.status.wants_input() {
                 let length = start.len().min(Streams::PIECE);
                 let chunk: Vec<u8> = start.drain(..length).collect();
-                if chunk.is_empty() || config.program.supervisor && length < Streams::PIECE {
+                if chunk.is_empty() || guest.control.is_supervised && length < Streams::PIECE {
                     self.start = None;
                 }
-                if config.program.supervisor {
+                if guest.control.is_supervised {
                     self.board
                         .push_input_on("COM4", &with_length_prefix(&chunk));
                     self.status.mark_input_sent();
@@ -343,21 +343,21 @@ impl Session {
             }
             return None;
         }
-        if self.notify_closed_pipes(config) {
+        if self.notify_closed_pipes(guest) {
             return Some(ExitReason::ConsoleClosed);
         }
-        if config.program.streams.is_some_and(StreamsArg::has_input) {
+        if guest.streams.mode.is_some_and(StreamsArg::has_input) {
             self.forward_stdin(keyboard?);
             return None;
         }
         match keyboard?.take_console_input()? {
             ConsoleInput::ForGuest(bytes)
-                if bytes.contains(&CTRL_C) && self.is_booting(config, is_up) =>
+                if bytes.contains(&CTRL_C) && self.is_booting(guest, is_up) =>
             {
                 return Some(ExitReason::Interrupted);
             }
             ConsoleInput::ForGuest(bytes) => {
-                self.send_console_input(&escape_sysrq(bytes, config.devices.console));
+                self.send_console_input(&escape_sysrq(bytes, guest.streams.console));
             }
             ConsoleInput::Save => self.save_snapshot(),
             ConsoleInput::Quit => return Some(ExitReason::Quit),
@@ -367,10 +367,10 @@ impl Session {
 
     /// Applies a monitor's balloon request. Statistics are not polled while recording, because the
     /// log has no such event.
-    fn update_balloon(&mut self, processor: &CpuArgs) {
+    fn update_balloon(&mut self, processor: &Processor) {
         let is_live = matches!(self.input_mode, InputMode::Live);
         let balloon = self.resources.monitors.balloon();
-        let wanted = balloon.sync(&mut self.board, processor.memory << 20, is_live);
+        let wanted = balloon.sync(&mut self.board, processor.memory_mib << 20, is_live);
         if let Some(bytes) = wanted {
             let (engine, board) = (&mut self.engine, &mut self.board);
             self.input_mode.set_balloon(engine, board, bytes);
@@ -379,12 +379,12 @@ impl Session {
 
     /// Notifies the guest of closed output pipes, so that the command gets SIGPIPE. Returns whether
     /// the VM should stop because its console has no reader.
-    fn notify_closed_pipes(&mut self, config: &Config) -> bool {
+    fn notify_closed_pipes(&mut self, guest: &Description) -> bool {
         for line in self.console.take_closed() {
             let line = match line {
                 Channel::Output => Streams::OUTPUT_CLOSED,
                 Channel::Errors => Streams::ERRORS_CLOSED,
-                Channel::Console => match config.is_console_only() {
+                Channel::Console => match guest.control.is_console_only {
                     true => return true,
                     false => continue,
                 },
@@ -396,11 +396,11 @@ impl Session {
     }
 
     /// Whether the guest is still booting, so that no guest program could receive Ctrl-C yet.
-    fn is_booting(&self, config: &Config, is_up: bool) -> bool {
-        match config.program.streams {
+    fn is_booting(&self, guest: &Description, is_up: bool) -> bool {
+        match guest.streams.mode {
             Some(StreamsArg::Terminal) => !self.status.has_started(),
             Some(_) => false,
-            None => config.has_generated_initramfs() && !is_up,
+            None => guest.control.announces_user_space && !is_up,
         }
     }
 
@@ -498,16 +498,12 @@ fn escape_sysrq(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
 }
 
 /// Returns a reader for standard input, if the guest uses it.
-fn open_keyboard(config: &Config) -> Option<Keyboard> {
-    if let Some(qemu) = &config.qemu {
+fn open_keyboard(guest: &Description) -> Option<Keyboard> {
+    if let Some(qemu) = &guest.qemu {
         return qemu.keyboard().map(Keyboard::for_qemu);
     }
-    let for_console = match config.program.streams {
-        None | Some(StreamsArg::Terminal) => true,
-        Some(streams) if streams.has_input() => false,
-        Some(_) => return None,
-    };
-    (!config.processor.icount).then(|| Keyboard::new(for_console))
+    let usage = guest.streams.keyboard?;
+    Some(Keyboard::new(usage == KeyboardUse::Console))
 }
 
 fn progress_spinner() -> ProgressBar {

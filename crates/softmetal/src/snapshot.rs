@@ -16,7 +16,8 @@ use machine::devices::{GenerationId, SaveError, Section};
 use machine::engines::Engine;
 use machine::snapshot::{MachineStateError, SavedMachine, StoredMachine};
 
-use crate::config::{Config, StorageArgs};
+use crate::config::{Config, DiskConfig};
+use crate::description::Description;
 use crate::payload;
 use crate::session::clock;
 use crate::signals;
@@ -32,12 +33,12 @@ pub(crate) struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    pub(crate) fn new(config: &Config) -> Result<Option<Self>> {
-        let Some(path) = config.state.save.clone() else {
+    pub(crate) fn new(guest: &Description) -> Result<Option<Self>> {
+        let Some(path) = guest.state.save.clone() else {
             return Ok(None);
         };
         let requested = signals::register_snapshot_signal().context("cannot wait for SIGUSR1")?;
-        let options = config.hardware_options();
+        let options = guest.state.hardware_options.clone();
         Ok(Some(Self {
             path,
             requested,
@@ -108,13 +109,13 @@ pub(crate) fn write(
 }
 
 /// Like [`open`], for a path.
-pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, Config)> {
+pub(crate) fn read(path: &Path, given: Config) -> Result<(StoredMachine<File>, Description)> {
     let named = || format!("cannot restore {}", path.display());
     open(File::open(path).with_context(named)?, given).with_context(named)
 }
 
-/// Opens a snapshot. Also returns `given` with the snapshot's hardware options applied.
-pub(crate) fn open(file: File, given: Config) -> Result<(StoredMachine<File>, Config)> {
+/// Opens a snapshot. Also describes the guest of `given` with the snapshot's hardware options.
+pub(crate) fn open(file: File, given: Config) -> Result<(StoredMachine<File>, Description)> {
     let (saved, program) = SavedMachine::open(file)?;
     let options: Vec<String> = program.get(VERSION)?;
     hardware::reject_host_access_options(&options)?;
@@ -127,7 +128,8 @@ pub(crate) fn open(file: File, given: Config) -> Result<(StoredMachine<File>, Co
     if let Some(conflict) = hardware::conflict(&given, &options) {
         bail!(conflict);
     }
-    Ok((saved, hardware::merge(given, &built)))
+    let guest = Description::of_snapshot(&hardware::merge(given, &built), &saved)?;
+    Ok((saved, guest))
 }
 
 /// Loads the snapshot into the VM.
@@ -135,11 +137,11 @@ pub(crate) fn restore(
     engine: &mut Engine,
     board: &mut Board,
     saved: &StoredMachine<File>,
-    config: &Config,
+    guest: &Description,
 ) -> Result<()> {
-    let is_warm = config.program.start.is_some();
+    let is_warm = guest.state.is_warm();
     let restored = match &mut *engine {
-        Engine::Dbt(engine) if is_warm && config.devices.balloon.is_none() => {
+        Engine::Dbt(engine) if is_warm && guest.devices.balloon.is_none() => {
             saved.put_on_demand(engine, board)
         }
         engine => engine.restore(board, saved),
@@ -159,7 +161,7 @@ pub(crate) fn restore(
         ));
     }
     // Replays and deterministic runs must resume with the exact saved state.
-    if config.state.replay.is_some() || config.processor.icount {
+    if guest.state.replay.is_some() || guest.processor.is_deterministic {
         return Ok(());
     }
     if is_warm {
@@ -167,8 +169,8 @@ pub(crate) fn restore(
         // command.
         board.set_time_of_day(clock::rtc_time());
     } else {
-        warn_if_large_images_changed(saved, &config.storage);
-        reseed_and_advance_clock(engine, board, saved, config)?;
+        warn_if_large_images_changed(saved, &guest.devices.disks);
+        reseed_and_advance_clock(engine, board, saved, guest)?;
     }
     Ok(())
 }
@@ -179,7 +181,7 @@ fn reseed_and_advance_clock(
     engine: &mut Engine,
     board: &mut Board,
     saved: &StoredMachine<File>,
-    config: &Config,
+    guest: &Description,
 ) -> Result<()> {
     let id = payload::random()?;
     board.with_device(|generation: &mut GenerationId| generation.renew(id));
@@ -187,9 +189,9 @@ fn reseed_and_advance_clock(
         .saved_at()
         .and_then(|then| SystemTime::now().duration_since(then).ok());
     // Do not advance the clock when recording, because a recorded run takes its time from the log.
-    if let (Some(since), None) = (since, &config.state.record) {
+    if let (Some(since), None) = (since, &guest.state.record) {
         engine.advance_clock(since);
-        if config.state.gdb.is_none() {
+        if guest.state.debugger.is_none() {
             run_until_idle(engine, board);
         }
     }
@@ -220,11 +222,11 @@ pub(crate) fn run_until_idle(engine: &mut Engine, board: &mut Board) {
 
 /// Warns about each large disk image that was modified after the snapshot was taken. A restore
 /// compares only samples of such an image, so a change may go unnoticed.
-fn warn_if_large_images_changed(saved: &StoredMachine<File>, storage: &StorageArgs) {
+fn warn_if_large_images_changed(saved: &StoredMachine<File>, disks: &[DiskConfig]) {
     let Some(saved_at) = saved.saved_at() else {
         return;
     };
-    for disk in &storage.disk {
+    for disk in disks {
         let Ok(file) = disk.file.metadata() else {
             continue;
         };

@@ -8,7 +8,7 @@ use machine::Board;
 use machine::devices::ac97::Ac97;
 use pc_devices::I8254;
 
-use crate::config::DeviceArgs;
+use crate::description::DeviceSet;
 use card::Card;
 use speaker::Speaker;
 
@@ -21,12 +21,12 @@ pub(crate) enum Sound {
 
 impl Sound {
     /// Starts recording. Fails early if the file is not writable.
-    pub(crate) fn new(devices: &DeviceArgs, board: &mut Board) -> Result<Option<Self>> {
+    pub(crate) fn new(devices: &DeviceSet, board: &mut Board) -> Result<Option<Self>> {
         linux_guests::output::can_write(devices.sound.as_ref())?;
         let Some(path) = devices.sound.clone() else {
             return Ok(None);
         };
-        Ok(Some(if devices.ac97 {
+        Ok(Some(if devices.has_ac97 {
             board.with_sound(Ac97::listen);
             Self::Card(Card::new(path))
         } else {

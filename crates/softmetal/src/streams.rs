@@ -1,21 +1,19 @@
 //! The guest command's standard streams, and the control port on which the guest reports its
 //! status.
 
-use std::fs::File;
-use std::io::{self, IsTerminal, Write};
-use std::os::fd::AsFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use linux_guests::initramfs::Streams;
 use machine::Board;
 use machine::devices::{SerialPort, VirtioSlot, VirtioTerminal};
 use machine::kernel::Ram;
 
-use crate::config::{Config, ConsoleArg, StreamsArg};
+use crate::config::{ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
+use crate::description::{Description, Resumption};
 
 /// Parses the guest's control port. Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -40,60 +38,31 @@ struct StatusState {
     console: Option<Console>,
 }
 
-/// Selects the stream mode that matches this process's own streams. A deterministic run has no
-/// input.
-pub(crate) fn choose(config: &Config) -> StreamsArg {
-    if config.processor.icount {
-        return StreamsArg::Apart;
-    }
-    if io::stdin().is_terminal() && io::stdout().is_terminal() {
-        return StreamsArg::Terminal;
-    }
-    let has_input = config.state.gdb.is_none() && !is_dev_null(io::stdin());
-    let joined = same_file(io::stdout(), io::stderr());
-    match (has_input, joined) {
-        (true, false) => StreamsArg::Input,
-        (true, true) => StreamsArg::InputJoined,
-        (false, false) => StreamsArg::Apart,
-        (false, true) => StreamsArg::Joined,
-    }
-}
-
-/// Rejects a configuration in which stdin cannot reach the command.
-pub(crate) fn check_stdin_reaches_command(config: &Config) -> Result<()> {
-    let has_input = config.program.streams.is_some_and(StreamsArg::has_input);
-    if has_input && config.state.record.is_some() && config.devices.console == ConsoleArg::Virtio {
-        bail!(
-            "--record with --console virtio cannot record the command's input: leave --console virtio out, or write < /dev/null"
-        );
-    }
-    Ok(())
-}
-
 /// Sets up the console for the stream mode, and creates the status parser.
-pub(crate) fn guest_status(config: &Config, console: &Console) -> GuestStatus {
-    let mut streams = config.program.streams.into_iter();
+pub(crate) fn guest_status(guest: &Description, console: &Console) -> GuestStatus {
+    let mut streams = guest.streams.mode.into_iter();
     if streams.any(|streams| streams != StreamsArg::Terminal) {
         console.reserve_stdout();
     }
-    if config.program.quiet {
+    if guest.control.is_quiet {
         console.show_commands();
     }
     let status = GuestStatus::default();
     status.state().console = Some(console.clone());
-    status.state().code = config.program.reported_code;
+    status.state().code = guest.control.reported_code;
+    let is_restored = guest.state.resumption == Some(Resumption::Restore);
     // Assume that a restored guest has already requested input. If it has not, the input stays
     // queued until it does.
-    status.state().wants_input = config.state.restore.is_some();
+    status.state().wants_input = is_restored || guest.state.is_warm();
     // Unless the snapshot is a warm one, its command has already started.
-    status.state().has_started = config.state.restore.is_some() && config.program.start.is_none();
+    status.state().has_started = is_restored;
     status
 }
 
 /// Attaches the ports for the command's streams. Without a console their output is discarded.
 pub(crate) fn attach(
     board: &mut Board,
-    config: &Config,
+    guest: &Description,
     ram: &Ram,
     console: Option<&Console>,
     status: &GuestStatus,
@@ -104,11 +73,11 @@ pub(crate) fn attach(
             None => Box::new(io::sink()),
         }
     };
-    if config.program.streams == Some(StreamsArg::Terminal) {
+    if guest.streams.mode == Some(StreamsArg::Terminal) {
         // No extra ports are needed, because the command's streams use the console.
-    } else if config.devices.console == ConsoleArg::Virtio {
+    } else if guest.streams.console == ConsoleArg::Virtio {
         for line in [Channel::Output, Channel::Errors] {
-            let terminal = terminal(config, to(line));
+            let terminal = terminal(guest, to(line));
             board.plug(|socket| VirtioSlot::new(terminal, ram, socket))?;
         }
     } else {
@@ -124,9 +93,9 @@ pub(crate) fn attach(
 }
 
 /// Creates a virtio console.
-pub(crate) fn terminal(config: &Config, output: machine::devices::Console) -> VirtioTerminal {
+pub(crate) fn terminal(guest: &Description, output: machine::devices::Console) -> VirtioTerminal {
     let terminal = VirtioTerminal::new(output);
-    match config.has_late_interrupts() {
+    match guest.streams.has_late_interrupts {
         true => terminal.with_late_interrupts(),
         false => terminal,
     }
@@ -260,30 +229,6 @@ impl Write for GuestStatus {
 const LINE_MAX: usize = 64;
 pub(crate) const DISCARDED_MAX: usize = 8;
 
-/// Whether the stream is `/dev/null`, or closed.
-fn is_dev_null(stream: impl AsFd) -> bool {
-    let null = File::open("/dev/null").and_then(|null| null.metadata());
-    let stream = metadata(stream);
-    match (stream, null) {
-        (Ok(stream), Ok(null)) => {
-            stream.file_type().is_char_device() && stream.rdev() == null.rdev()
-        }
-        _ => true,
-    }
-}
-
-/// Whether both descriptors refer to the same file.
-fn same_file(one: impl AsFd, other: impl AsFd) -> bool {
-    match (metadata(one), metadata(other)) {
-        (Ok(one), Ok(other)) => (one.dev(), one.ino()) == (other.dev(), other.ino()),
-        _ => false,
-    }
-}
-
-fn metadata(stream: impl AsFd) -> io::Result<std::fs::Metadata> {
-    File::from(stream.as_fd().try_clone_to_owned()?).metadata()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -306,14 +251,5 @@ mod tests {
         assert!(status.has_started());
         status.write_all(&[b'x'; 1000]).unwrap();
         assert_eq!(status.state().line.len(), LINE_MAX);
-    }
-
-    #[test]
-    fn detects_null_and_shared_streams() {
-        let null = || File::open("/dev/null").unwrap();
-        let (reader, writer) = io::pipe().unwrap();
-        assert!(is_dev_null(null()) && !is_dev_null(&reader));
-        assert!(same_file(&writer, writer.try_clone().unwrap()));
-        assert!(!same_file(&writer, null()));
     }
 }

@@ -4,23 +4,19 @@ use std::sync::OnceLock;
 
 use machine::x86_dbt::jit::TranslationStore;
 
-use crate::config::Config;
-use crate::{engines, private_cache};
+use crate::description::StoreAccess;
+use crate::private_cache;
 
 /// The process-wide translation store. It must be opened before the process enters its sandbox.
 static STORE: OnceLock<Option<TranslationStore>> = OnceLock::new();
 
-/// Opens the store, if the run can use one. Call it before the process is confined.
-pub(crate) fn open(config: &Config) {
-    let is_emulated = || engines::decide_for_config(config).is_ok_and(|decision| !decision.kvm);
-    if !config.processor.uses_translation_cache() || !is_emulated() {
-        return;
-    }
+/// Opens the store. Call it before the process is confined.
+pub(crate) fn open(access: StoreAccess) {
     STORE.get_or_init(|| {
         let directory = private_cache::root().map(|root| root.join("translations"));
-        let opened = directory.and_then(match config.program.isolate {
-            true => TranslationStore::open_read_only,
-            false => TranslationStore::open,
+        let opened = directory.and_then(match access {
+            StoreAccess::ReadOnly => TranslationStore::open_read_only,
+            StoreAccess::ReadWrite => TranslationStore::open,
         });
         opened
             .inspect_err(|error| log::info!("no translation cache: {error}"))

@@ -11,8 +11,9 @@ use linux_guests::output::say;
 use machine::snapshot::StoredMachine;
 
 use crate::config::{Config, Profile, StreamsArg};
+use crate::description::{ChosenKernel, Description, Initramfs, decide_engine, uses_virtio_fs};
 use crate::private_cache::PrivateCache;
-use crate::{engines, payload, shares, signals, snapshot};
+use crate::{payload, signals, snapshot};
 pub(crate) use create::TimedOut;
 
 /// The options that allow a warm start by default, because a restored guest then behaves like a
@@ -26,8 +27,8 @@ const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate heap size for the decoded code of a short command.
 const HEAP: usize = 16 << 20;
 
-/// A verified snapshot, and the configuration that restores it and sends it the command.
-pub(crate) type WarmStart = (StoredMachine<File>, Config);
+/// A verified snapshot, and the description of the guest that restores it and gets the command.
+pub(crate) type WarmStart = (StoredMachine<File>, Description);
 
 /// Whether a run tries to start from a snapshot.
 pub(crate) fn should_try_warm_start(config: &Config) -> bool {
@@ -41,7 +42,7 @@ fn is_default(config: &Config) -> bool {
     config.program.quiet
         && config.program.supervisor
         && config.explicit.iter().all(is_equivalent)
-        && engines::decide_for_config(config).is_ok_and(|decision| !decision.kvm)
+        && decide_engine(config).is_ok_and(|decision| !decision.kvm)
 }
 
 /// Finds or creates the snapshot for `config`. A deterministic guest runs the script `preamble`
@@ -57,39 +58,43 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
     }
     let is_deterministic = config.profile() == Profile::Deterministic;
     let is_requested = config.program.warm || is_deterministic;
-    let files = match payload::files(&waiting) {
+    let kernel = match ChosenKernel::obtain(&waiting) {
         // Boot cold if the kernel predates virtio-fs, because it may be unable to reseed its RNG.
         // Also boot cold after an error, which that boot will report.
-        Ok(files) if !is_requested && !shares::use_virtio_fs(config, &files) => return Ok(None),
+        Ok(kernel) if !is_requested && !uses_virtio_fs(config, &kernel.files) => return Ok(None),
         Err(_) if !is_requested => return Ok(None),
-        files => files?,
+        kernel => kernel?,
     };
     let seed = payload::random()?;
-    let start = payload::with_initramfs(config, &files, |disk| match is_deterministic {
+    let initramfs = Initramfs::new(config, &kernel.files)?;
+    let start = payload::with_ram_disk(&initramfs, |disk| match is_deterministic {
         true => [preamble, &disk.start()].concat().into_bytes(),
         false => disk.plan(&seed),
     })?;
-    let name = key::snapshot_cache_key(&waiting, &files)?;
+    let waiting = Description::of_linux(&waiting, kernel)?;
+    let name = key::snapshot_cache_key(&waiting)?;
     let mut restored = config.clone();
     restored.state.restore = Some(PathBuf::from(&name));
     restored.program.start = Some(start);
     machine::x86_dbt::vmm::warm_up(HEAP);
-    match from_cache(&restored, &name, is_requested) {
-        Ok(start) => Ok(Some(start)),
-        Err(error) if error.is::<TimedOut>() || signals::has_arrived() => Err(error),
-        Err(error) if is_requested && error.is::<create::BootFailed>() => Err(error),
+    let (saved, guest) = match from_cache(&restored, &name, is_requested) {
+        Ok(start) => start,
+        Err(error) if error.is::<TimedOut>() || signals::has_arrived() => return Err(error),
+        Err(error) if is_requested && error.is::<create::BootFailed>() => return Err(error),
         // A deterministic run must not fall back, because a cold boot has a different digest and
         // counts.
         Err(_) if is_deterministic => {
             let file = tempfile::NamedTempFile::new().context("cannot store the snapshot")?;
             create::create_in_subprocess(config, &file, &name, is_requested)?;
-            open(file.into_file(), &restored).map(Some)
+            open(file.into_file(), &restored)?
         }
         Err(error) => {
             say(format_args!("warm:    booting cold: {error:#}"));
-            Ok(None)
+            return Ok(None);
         }
-    }
+    };
+    let kernel = waiting.kernel;
+    Ok(Some((saved, Description { kernel, ..guest })))
 }
 
 /// Derives the configuration of the snapshot's VM, which boots and waits for a command.
@@ -136,9 +141,9 @@ fn from_cache(config: &Config, name: &str, is_requested: bool) -> Result<WarmSta
 /// Opens a snapshot and verifies every page now, since it is too late to fall back once the command
 /// runs.
 fn open(file: File, config: &Config) -> Result<WarmStart> {
-    let (saved, config) = snapshot::open(file, config.clone())?;
+    let (saved, guest) = snapshot::open(file, config.clone())?;
     saved.verify()?;
-    Ok((saved, config))
+    Ok((saved, guest))
 }
 
 #[cfg(test)]

@@ -20,8 +20,6 @@ impl Config {
     /// Adds the settings that a host program implies: the host's root, the current directory, and a
     /// script that starts it.
     pub(super) fn with_command(mut self) -> Result<Self> {
-        // Look for kernel module names now, before environment variables are added to the script.
-        self.payload.has_distribution_module = self.names_distribution_module();
         if self.program.command.is_empty() {
             // Do not export the user's paths in a recorded or replayed run, because a recording
             // must not depend on this host's environment.

@@ -60,9 +60,9 @@ pub(crate) struct PayloadArgs {
     /// Kernel modules that replace the guest's own.
     #[arg(skip)]
     pub(crate) own_modules: Vec<PathBuf>,
-    /// The command line names a module file that may be built for the distribution's kernel.
+    /// Why a module in the command needs the distribution's kernel, if it does.
     #[arg(skip)]
-    pub(crate) has_distribution_module: bool,
+    pub(crate) module_reason: Option<String>,
 }
 
 /// Where a Linux kernel comes from.

@@ -1,8 +1,10 @@
 //! vCPUs, memory and time.
 
+use std::sync::OnceLock;
+
 use clap::Args;
-use machine::Board;
-use machine::engines::Schedule;
+use machine::engines::{Decision, Schedule};
+use machine::{Board, EngineChoice};
 
 use super::values::{DirectArg, Threshold, parse_memory_size, parse_threshold};
 use super::{Check, CpuArg, EngineArg, MachineArg};
@@ -109,5 +111,17 @@ impl CpuArgs {
     /// Whether to use the translation cache. Cached code would ignore a custom `--translate-after`.
     pub(crate) fn uses_translation_cache(&self) -> bool {
         !self.no_translation_cache && self.translate_after == Threshold(Some(16))
+    }
+}
+
+impl EngineArg {
+    /// Resolves `--engine`. The probe of KVM is cached, because it can take 100 ms.
+    pub(crate) fn decide(self) -> Decision {
+        static AUTO: OnceLock<Decision> = OnceLock::new();
+        match self {
+            Self::Auto => AUTO.get_or_init(|| EngineChoice::Auto.decide()).clone(),
+            Self::Dbt => EngineChoice::Dbt.decide(),
+            Self::Kvm => EngineChoice::Kvm.decide(),
+        }
     }
 }

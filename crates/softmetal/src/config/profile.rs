@@ -1,14 +1,8 @@
 //! The two guest profiles: ordinary and deterministic.
 
-use std::path::Path;
-
-use machine::kernel;
 use machine::x86_dbt::{Cpuid, Features, Vendor};
 
-use super::{Config, CpuArg, Mode, ShareProtocol};
-
-const PREFERRED_KERNEL: &str = "6.12";
-const MODULE_SUFFIXES: [&str; 4] = [".ko", ".ko.gz", ".ko.xz", ".ko.zst"];
+use super::{Config, CpuArg, Mode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Profile {
@@ -30,44 +24,6 @@ impl Config {
     /// Whether this is the ordinary profile, without `--setup minimal`.
     pub(crate) fn mirrors_host(&self) -> bool {
         self.profile() == Profile::Ordinary && self.has_full_setup()
-    }
-
-    /// Returns the kernel version to boot when `--kernel` is not given, or `None` for the
-    /// distribution's default kernel. Linux 6.12 is preferred because its multi-size huge pages
-    /// avoid most page faults. The default kernel is kept for recordings, gdb and a written
-    /// initramfs, which depend on a specific kernel, and for cached 9p shares, where 6.12 can lose
-    /// writes.
-    pub(crate) fn preferred_kernel(&self) -> Option<&'static str> {
-        let keeps_kernel = !self.mirrors_host()
-            || self.state.is_recorded()
-            || self.state.gdb.is_some()
-            || self.payload.has_distribution_module
-            || self.payload.write_initrd.is_some()
-            || self.storage.share_protocol == Some(ShareProtocol::P9Mmap);
-        (!keeps_kernel).then_some(PREFERRED_KERNEL)
-    }
-
-    /// Whether the guest command mentions kernel module files, and none of them is known to be
-    /// built for the preferred kernel. In that case the distribution's kernel is booted, as in
-    /// earlier releases.
-    pub(super) fn names_distribution_module(&self) -> bool {
-        let command = self.program.command.iter().filter_map(|text| text.to_str());
-        let texts = command.chain(self.program.run.as_deref());
-        let is_separator = |c: char| c.is_whitespace() || "\"'`;&|()<>=,".contains(c);
-        let modules: Vec<_> = texts
-            .flat_map(|text| text.split(is_separator).chain([text]))
-            .filter(|word| MODULE_SUFFIXES.iter().any(|end| word.ends_with(end)))
-            .map(Path::new)
-            .collect();
-        let is_preferred = |module: &Path| {
-            let mut shares = self.shared_dirs().into_iter().flatten();
-            is_for_preferred_kernel(module)
-                || shares.any(|dir| {
-                    let inside = module.strip_prefix(&dir.at).unwrap_or(module);
-                    is_for_preferred_kernel(&dir.path.join(inside))
-                })
-        };
-        !modules.is_empty() && !modules.into_iter().any(is_preferred)
     }
 
     /// Seeds RDRAND if instructions will be executed twice: by a replay, by reverse execution in
@@ -109,13 +65,6 @@ impl Config {
     }
 }
 
-fn is_for_preferred_kernel(module: &Path) -> bool {
-    let magic = format!("vermagic={PREFERRED_KERNEL}.").into_bytes();
-    module.is_file()
-        && kernel::read_file(module)
-            .is_ok_and(|bytes| bytes.windows(magic.len()).any(|part| part == magic))
-}
-
 fn host_has_v3() -> bool {
     let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 0);
     cpuid.with_x86_64_v3().is_ok()
@@ -124,28 +73,6 @@ fn host_has_v3() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn deterministic_runs_keep_the_distribution_kernel() {
-        let kernel = |options: &str| {
-            let config = Config::from_line(&format!("boot {options}"));
-            config.with_setup_defaults().unwrap().preferred_kernel()
-        };
-        for options in ["-- x", "--run x", "--run x --save s"] {
-            assert_eq!(kernel(options), Some("6.12"), "{options}");
-        }
-        for options in [
-            "--icount --setup full",
-            "--count -- x",
-            "--races -- x",
-            "--record r",
-            "--gdb 1",
-            "--setup minimal",
-            "--write-initrd i --setup full",
-        ] {
-            assert_eq!(kernel(options), None, "{options}");
-        }
-    }
 
     #[test]
     fn virtualization_guest_gets_ordinary_cpu_features() {

@@ -73,7 +73,7 @@ pub(crate) struct ProgramArgs {
     /// The time that the command has to clean up after a signal or --timeout, before it is killed.
     #[arg(long, value_name = "TIME", default_value = "5", value_parser = parse_duration, conflicts_with_all = ["icount", "count", "races"])]
     pub(crate) grace: u64,
-    /// Show the kernel's own messages.
+    /// Show the description of the guest, and the kernel's own messages.
     #[arg(long)]
     pub(crate) verbose: bool,
     /// Print a table at the end: times, instructions, exits to devices by cause, and the cost of

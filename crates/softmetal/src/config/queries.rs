@@ -32,14 +32,15 @@ impl Config {
             || self.payload.firmware.is_some()
             || self.state.is_resumed()
             || self.payload.guest == GuestArg::Embedded;
+        !is_other && (self.payload.custom_kernel().is_none() || self.needs_initramfs())
+    }
+
+    /// Whether the options need the generated initramfs.
+    pub(crate) fn needs_initramfs(&self) -> bool {
         let has_files = self.storage.root.is_some()
             || !self.storage.share.is_empty()
             || !self.payload.install.is_empty();
-        !is_other
-            && (self.payload.custom_kernel().is_none()
-                || self.program.run.is_some()
-                || self.program.awaits_commands
-                || has_files)
+        self.program.run.is_some() || self.program.awaits_commands || has_files
     }
 
     /// Whether console output is the VM's only effect, so that it can stop when the reader exits.

@@ -3,9 +3,8 @@
 use anyhow::Result;
 use linux_guests::{Net, limits};
 
-use super::Config;
+use super::{Config, native, share_protocol, streams};
 use crate::invocation::warn;
-use crate::{native, shares, streams};
 
 /// The subcommand to execute: `run`, `count` or `races`. All three are configured by a [`Config`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,12 +32,13 @@ impl Config {
             Mode::Races => config.with_native_execution()?,
             Mode::Run => config
                 .with_native_execution()?
+                .with_module_reason()
                 .with_command()?
                 .with_profile()
                 .with_rdrand_seed()?
                 .with_implied_devices(),
         };
-        shares::check_share_protocol(&config)?;
+        share_protocol::check_share_protocol(&config)?;
         warn_if_memory_exceeds_limit(&config);
         Ok(config)
     }

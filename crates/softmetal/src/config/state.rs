@@ -1,6 +1,6 @@
 //! Snapshots, record and replay, and the debugger.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 
@@ -49,4 +49,10 @@ impl StateArgs {
     pub(crate) fn is_resumed(&self) -> bool {
         self.restore.is_some() || self.replay.is_some()
     }
+}
+
+pub(crate) fn log_path(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".log");
+    name.into()
 }

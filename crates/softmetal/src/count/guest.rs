@@ -18,7 +18,7 @@ use super::listing::Listing;
 use super::results::Setting;
 use super::warm_up::{self, FirstCalls};
 use crate::config::{Config, ConsoleArg, EngineArg, StreamsArg, hidden_program_dir, path_as_utf8};
-use crate::payload;
+use crate::description::ChosenKernel;
 
 /// One run of the program. Criterion's benchmarks need up to three.
 #[derive(Debug, Serialize, Deserialize)]
@@ -165,7 +165,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     config.program.streams = Some(StreamsArg::Apart);
     let environment = program_environment(&config)?;
     config.program.run = Some(program_script(program, &environment)?);
-    let files = payload::files(&config)?;
+    let files = ChosenKernel::obtain(&config)?.files;
     if files.modules(&["overlay"]).is_ok() {
         config.payload.load.push("overlay".to_owned());
     }

@@ -1,27 +1,21 @@
 //! A 9p export as the guest's root file system.
 
-use std::path::Path;
-
 use linux_guests::debian;
 use linux_guests::initramfs::{Addressing, RamDisk, SharedRoot};
 use qemu_compat::QemuSettings;
 
-use crate::config::PayloadArgs;
+use crate::description::CustomKernel;
 
 /// Builds an initramfs that mounts a 9p root. Distribution kernels have those drivers as modules,
 /// and would panic without it.
-pub(crate) fn build_initramfs(
-    qemu: &QemuSettings,
-    payload: &PayloadArgs,
-    kernel: &Path,
-) -> Option<Vec<u8>> {
-    let root = shared_root(payload.cmdline.as_deref()?)?;
+pub(crate) fn build_initramfs(qemu: &QemuSettings, kernel: &CustomKernel) -> Option<Vec<u8>> {
+    let root = shared_root(&kernel.command_line)?;
     if !qemu.dirs.iter().any(|dir| dir.tag == root.tag) {
         return None;
     }
     // Build no initramfs if the kernel's modules cannot be found, since loading them is its only
     // purpose.
-    let files = debian::beside(kernel, None).ok()?;
+    let files = debian::beside(&kernel.image, None).ok()?;
     let needed = files.modules(&DRIVERS).ok()?;
     let wanted = files.modules_if_any(&["virtio_console"]).ok()?;
     let modules = [needed, wanted].concat();

@@ -12,6 +12,7 @@ use race_finder::Kernel;
 
 use super::{pairs::Pairs, recordings};
 use crate::config::{Config, ConsoleArg, EngineArg, GuestArg, StreamsArg};
+use crate::description::Description;
 use crate::streams::GuestStatus;
 
 /// Returns the configuration of a deterministic VM that runs the program in a loop. With `--pairs`,
@@ -115,7 +116,7 @@ pub(super) fn boot(
     config: &Config,
     is_over: &dyn Fn() -> bool,
 ) -> Result<Option<(Machine, Kernel, GuestStatus)>> {
-    let mut session = crate::assembly::prepare(config, None)?;
+    let mut session = crate::assembly::prepare(&Description::of_boot(config)?, None)?;
     session.console.capture_output();
     let Engine::Dbt(mut engine) = session.engine else {
         bail!("--races needs the dbt engine");

@@ -12,8 +12,8 @@ use machine::replay::Recording;
 use machine::vm_replay::Header;
 use race_finder::{MinimalReproducer, Search};
 
-use crate::config::Config;
-use crate::{recording, snapshot};
+use crate::config::{Config, log_path};
+use crate::snapshot;
 
 /// Records the run from the search's checkpoint up to the fault. Returns the VM and the file name.
 pub(super) fn save(
@@ -47,7 +47,7 @@ pub(super) fn save(
     race.found.run(&mut machine);
     let (engine, board) = machine.parts_mut();
     recording.end(engine, board)?;
-    let log = recording::log_path(&path);
+    let log = log_path(&path);
     let written = NewFile::create(&log).and_then(|file| {
         file.file().write_all(&recording.take())?;
         file.keep()

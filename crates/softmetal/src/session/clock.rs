@@ -8,7 +8,7 @@ use machine::Board;
 use machine::engines::Engine;
 
 use super::{Session, shares};
-use crate::config::Config;
+use crate::description::Description;
 
 /// Added to the time sent to the guest, so that its clock stays ahead of the host's despite the
 /// synchronization error. Otherwise `make` would warn about file timestamps in the future.
@@ -25,10 +25,15 @@ pub(super) enum ClockSync {
 
 impl Session {
     /// Handles the guest's messages from the time slice that began at guest time `slice_start`.
-    pub(super) fn sync_clock(&mut self, sync: &mut ClockSync, slice_start: u64, config: &Config) {
+    pub(super) fn sync_clock(
+        &mut self,
+        sync: &mut ClockSync,
+        slice_start: u64,
+        guest: &Description,
+    ) {
         match (*sync, &mut self.engine) {
             (ClockSync::AwaitsRequest, Engine::Dbt(engine))
-                if self.status.wants_time() && should_set_guest_clock(&self.board, config) =>
+                if self.status.wants_time() && should_set_guest_clock(&self.board, guest) =>
             {
                 // Keep the guest clock from catching up with the host's while the time is being
                 // sent. Otherwise we could not tell when the guest set its time.
@@ -36,7 +41,7 @@ impl Session {
                 let now = time_of_day() + MARGIN;
                 // Send nanoseconds to the supervisor. The shell script in older snapshots accepts
                 // only whole seconds.
-                let (time, fraction) = match config.program.supervisor {
+                let (time, fraction) = match guest.control.is_supervised {
                     true => (now.as_nanos(), Duration::ZERO),
                     false => (now.as_secs().into(), Duration::new(0, now.subsec_nanos())),
                 };
@@ -47,7 +52,7 @@ impl Session {
             (ClockSync::AwaitsRequest, _) if self.status.wants_time() => {
                 // Send the time only to a restored guest. A freshly booted guest has already read
                 // it from the RTC.
-                self.send_request(&match config.program.start {
+                self.send_request(&match guest.control.start {
                     Some(_) => rtc_time().as_nanos().to_string(),
                     None => Streams::NO_TIME.to_owned(),
                 });
@@ -66,8 +71,8 @@ impl Session {
 }
 
 /// Whether the emulator sets this guest's clock before its command.
-fn should_set_guest_clock(board: &Board, config: &Config) -> bool {
-    shares::directories(board).next().is_some() && !config.is_explicit("--ns-per-instruction")
+fn should_set_guest_clock(board: &Board, guest: &Description) -> bool {
+    shares::directories(board).next().is_some() && guest.control.tracks_host_clock
 }
 
 /// The initial time of the RTC. Linux reads whole seconds and adds half a second, so the guest is

@@ -3,7 +3,7 @@
 use machine::engines::Engine;
 
 use super::Session;
-use crate::config::Config;
+use crate::description::Description;
 use crate::invocation::warn;
 use crate::streams::DISCARDED_MAX;
 
@@ -29,15 +29,15 @@ impl Session {
         }
     }
 
-    pub(super) fn print_hints(&self, config: &Config) {
+    pub(super) fn print_hints(&self, guest: &Description) {
         self.warn_if_home_changes_discarded();
         if self.snapshot.is_some() && !self.was_save_requested {
             warn("no snapshot was taken: --save needs the text of --expect, SIGUSR1 or Ctrl-A s");
         }
         let code = self.status.exit_code();
-        if config.storage.host_tools
+        if let Some(root) = &guest.files.root
             && code.is_some()
-            && let Some(path) = config.unshared_argument()
+            && let Some(path) = &root.unshared_argument
         {
             warn(format_args!(
                 "{} is not shared with the host, so any output there was discarded: use a path in the project, or add --share DIR",
@@ -46,7 +46,7 @@ impl Session {
         }
         // Go writes the message in lower case.
         let was_read_only = || self.console.has_printed("ead-only file system");
-        if config.storage.host_tools && code.is_some_and(|code| code != 0) && was_read_only() {
+        if guest.files.root.is_some() && code.is_some_and(|code| code != 0) && was_read_only() {
             warn("the host's other directories are read-only: to write to one, add --share DIR");
         }
         // Report a refused allocation only if the command failed, because a program may retry with
@@ -59,15 +59,15 @@ impl Session {
         {
             warn(format_args!(
                 "the guest ran out of its {} MiB of memory: raise --memory",
-                config.processor.memory
+                guest.processor.memory_mib
             ));
         }
         // Only the full setup detects illegal instructions in the kernel log. Otherwise, rely on
         // the exit code.
         let was_illegal = self.status.saw_illegal_instruction()
-            || !config.has_full_setup() && code == Some(ILLEGAL_INSTRUCTION);
+            || !guest.control.has_full_setup && code == Some(ILLEGAL_INSTRUCTION);
         if was_illegal && !matches!(self.engine, Engine::Kvm(_)) {
-            let advice = if config.processor.v3 || config.processor.is_epyc {
+            let advice = if guest.processor.is_v3 {
                 "if it needs more than --x86-64-v3 offers, such as AVX-512, build it for that level"
             } else {
                 "if it needs AVX2, BMI or FMA, add --x86-64-v3"

@@ -8,7 +8,7 @@ use signal_hook::consts::SIGTERM;
 
 use super::Session;
 use super::verdict::ExitReason;
-use crate::config::Config;
+use crate::description::Description;
 use crate::invocation::warn;
 use crate::signals;
 
@@ -23,9 +23,9 @@ pub(super) struct Shutdown {
     killed_at: Option<Instant>,
 }
 
-/// The longest time that a shutdown takes.
-pub(crate) fn duration_max(config: &Config) -> Duration {
-    Duration::from_secs(config.program.grace).saturating_add(POWER_OFF_TIMEOUT)
+/// The longest time that a shutdown takes, with a grace period in seconds.
+pub(crate) fn duration_max(grace: u64) -> Duration {
+    Duration::from_secs(grace).saturating_add(POWER_OFF_TIMEOUT)
 }
 
 impl Session {
@@ -33,16 +33,16 @@ impl Session {
     pub(super) fn begin_shutdown(
         &mut self,
         reason: ExitReason,
-        config: &Config,
+        guest: &Description,
     ) -> Option<Shutdown> {
-        let has_shares = !config.storage.share.is_empty();
+        let has_shares = !guest.files.dirs.is_empty();
         // After the expected output, stop at once if there are no shares to flush, or if a snapshot
         // refers to files that the command's cleanup would change.
         if reason == ExitReason::Expected && (!has_shares || self.snapshot.is_some()) {
             return None;
         }
-        if !config.program.supervisor {
-            if has_shares && self.is_unfinished(config) && self.counter.is_none() {
+        if !guest.control.is_supervised {
+            if has_shares && self.is_unfinished(guest) && self.counter.is_none() {
                 warn("this guest takes no signals, so its command may leave unfinished files");
             }
             return None;
@@ -64,11 +64,15 @@ impl Session {
 
     /// Advances the shutdown, and kills the command once the grace period is over. Returns true
     /// once the guest has also used up its time to power off after the kill.
-    pub(super) fn continue_shutdown(&mut self, shutdown: &mut Shutdown, config: &Config) -> bool {
+    pub(super) fn continue_shutdown(
+        &mut self,
+        shutdown: &mut Shutdown,
+        guest: &Description,
+    ) -> bool {
         if let Some(killed_at) = shutdown.killed_at {
             return killed_at.elapsed() >= POWER_OFF_TIMEOUT;
         }
-        let grace = config.program.grace;
+        let grace = guest.control.grace;
         let is_late = shutdown.signalled_at.elapsed().as_secs() >= grace;
         if is_late || signals::has_second_signal() {
             shutdown.killed_at = Some(Instant::now());

@@ -10,7 +10,7 @@ use machine::x86_dbt::Cpu;
 use machine::x86_dbt::debug::StopReason;
 use syscalls::Sysno;
 
-use crate::config::Config;
+use crate::description::StreamSetup;
 use crate::guest_calls::{RAX, RDI, RDX, RSI, read_path, vcpu};
 
 #[derive(Debug, Default)]
@@ -36,15 +36,10 @@ pub(crate) struct StreamNames {
 impl StreamNames {
     /// Creates the detector, or returns `None` if this run cannot lose output through `/dev/stdout`
     /// or `/dev/stderr`.
-    pub(crate) fn new(config: &Config) -> Option<Self> {
-        // Infer the setup from the owner mapping, which only the full setup has. Snapshots store
-        // the mapping, but not the setup.
-        let is_minimal = config.storage.shown_owner.is_none();
-        let has_command = config.program.streams.is_some() && config.state.gdb.is_none();
-        let is_counted = config.count.count;
-        (config.processor.icount && (is_minimal || is_counted) && has_command).then(|| Self {
-            is_linked: [!is_minimal; 2],
-            are_files: is_counted,
+    pub(crate) fn new(streams: &StreamSetup) -> Option<Self> {
+        streams.watched_names.map(|names| Self {
+            is_linked: [names.are_linked; 2],
+            are_files: names.are_files,
             ..Self::default()
         })
     }

@@ -4,7 +4,7 @@ use linux_guests::initramfs::{CANNOT, FAILED};
 use machine::{Outcome, Stop};
 
 use super::Session;
-use crate::config::Config;
+use crate::description::Description;
 use crate::embedded;
 
 /// Why a session ended.
@@ -27,10 +27,10 @@ impl Session {
     pub(super) fn final_message_and_exit_code(
         &self,
         end: ExitReason,
-        config: &Config,
+        guest: &Description,
     ) -> (String, u8) {
-        let (text, code) = self.classify(end, config);
-        let missing = config.program.expect.as_ref();
+        let (text, code) = self.classify(end, guest);
+        let missing = guest.control.expect.as_ref();
         match missing.filter(|text| !self.console.has_printed(text)) {
             Some(expected) => (
                 format!("{text}, and never printed {expected:?}"),
@@ -41,15 +41,15 @@ impl Session {
     }
 
     /// Whether the guest has a command that has not reported an exit code.
-    pub(super) fn is_unfinished(&self, config: &Config) -> bool {
-        config.program.streams.is_some() && self.status.exit_code().is_none()
+    pub(super) fn is_unfinished(&self, guest: &Description) -> bool {
+        guest.streams.mode.is_some() && self.status.exit_code().is_none()
     }
 
-    fn classify(&self, end: ExitReason, config: &Config) -> (String, u8) {
+    fn classify(&self, end: ExitReason, guest: &Description) -> (String, u8) {
         let printed = |words: &[&str]| words.iter().any(|words| self.console.kernel_printed(words));
         let failed_if = |wrong| if wrong { FAILURE } else { 0 };
-        let has_command = config.program.streams.is_some();
-        let is_unfinished = self.is_unfinished(config);
+        let has_command = guest.streams.mode.is_some();
+        let is_unfinished = self.is_unfinished(guest);
         let stop = match end {
             _ if self.save_failed => return ("the snapshot was not saved".to_owned(), FAILURE),
             ExitReason::Expected => return ("the expected text was printed".to_owned(), 0),
@@ -72,10 +72,10 @@ impl Session {
                 );
             }
             ExitReason::TimedOut => {
-                let limit = config.program.timeout.unwrap_or(0);
+                let limit = guest.control.timeout.unwrap_or(0);
                 return (
                     format!("timed out after {limit} s"),
-                    config.program.timeout_code,
+                    guest.control.timeout_code,
                 );
             }
             ExitReason::Machine(stop) => stop,
@@ -99,14 +99,13 @@ impl Session {
             );
         }
         // Older snapshots have no control port, and report a failure on the console.
-        if !has_command && !config.storage.share.is_empty() && printed(&[FAILED]) {
+        if !has_command && !guest.files.dirs.is_empty() && printed(&[FAILED]) {
             return ("the guest's commands failed".to_owned(), FAILURE);
         }
         let (text, code) = match stop {
             Stop::Outcome(Outcome::PowerOff) => {
-                let wrong = !has_command
-                    && config.payload.kernel().is_none()
-                    && printed(&[embedded::WRONG]);
+                let wrong =
+                    !has_command && guest.control.may_be_embedded && printed(&[embedded::WRONG]);
                 ("the guest powered off".to_owned(), failed_if(wrong))
             }
             Stop::Outcome(Outcome::Reset) => ("the guest reset the machine".to_owned(), 0),

@@ -17,9 +17,10 @@ use tempfile::NamedTempFile;
 
 use super::key;
 use crate::config::Config;
+use crate::description::Description;
 use crate::private_cache::{PrivateCache, UNPUBLISHED};
 use crate::session::STEP;
-use crate::{assembly, payload, signals, snapshot, subprocess};
+use crate::{assembly, signals, snapshot, subprocess};
 
 /// Exit codes of the subprocess. A timeout has its own fixed code, because the value of
 /// `--timeout-code` may equal the code of another failure.
@@ -135,22 +136,23 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
     subprocess::end_with_parent()?;
     // Suppress status messages, because the parent process has already printed the package names.
     output::hold_back();
+    let guest = &Description::of_boot(config)?;
     ensure!(
-        fs::read(path)? == key::snapshot_cache_key(config, &payload::files(config)?)?.as_bytes(),
+        fs::read(path)? == key::snapshot_cache_key(guest)?.as_bytes(),
         "the kernel or this program has just changed: try again"
     );
     // Open the file without truncating it, because ext4 flushes a truncated file on close.
     let file = File::options().write(true).open(path)?;
     let started = Instant::now();
-    let limit = config.program.timeout.map(Duration::from_secs);
-    let mut session = assembly::prepare(config, None)?;
-    if config.program.quiet {
+    let limit = guest.control.timeout.map(Duration::from_secs);
+    let mut session = assembly::prepare(guest, None)?;
+    if guest.control.is_quiet {
         session.console.mark_command_exited();
     }
     while !session.status.wants_input() {
         let stop = match &mut session.engine {
             // Run a fixed number of instructions, so that the snapshot is identical on every host.
-            Engine::Dbt(engine) if config.processor.icount => {
+            Engine::Dbt(engine) if guest.processor.is_deterministic => {
                 let stop = engine.run_for(&mut session.board, STEP);
                 stop.unwrap_or(Stop::TimeLimit)
             }
@@ -169,14 +171,14 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
             std::process::exit(TIMED_OUT);
         }
     }
-    if !config.processor.icount {
+    if !guest.processor.is_deterministic {
         // Let the kernel finish its deferred boot work before the snapshot, so that restored runs
         // do not repeat it.
         session.engine.advance_clock(Duration::from_secs(2));
         snapshot::run_until_idle(&mut session.engine, &mut session.board);
     }
-    let options = config.hardware_options();
-    let written = snapshot::write(&mut session.engine, &mut session.board, &options, &file);
+    let options = &guest.state.hardware_options;
+    let written = snapshot::write(&mut session.engine, &mut session.board, options, &file);
     session.close();
     match written {
         Err(error) if error.chain().any(|cause| cause.is::<io::Error>()) => {

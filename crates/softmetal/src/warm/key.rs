@@ -5,40 +5,44 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use anyhow::{Context, Result};
-use linux_guests::debian;
+use anyhow::{Context, Result, bail};
 use sha2::{Digest, Sha256};
 
-use crate::config::{Config, EngineArg};
-use crate::{payload, shares};
+use crate::description::{Boot, Description};
+use crate::payload;
 
-pub(super) fn snapshot_cache_key(config: &Config, files: &debian::Files) -> Result<String> {
-    let initramfs = payload::with_initramfs(config, files, |disk| disk.identity())?;
-    let mut lines = config.hardware_options();
+/// `guest` must be the one that boots and waits for a command.
+pub(super) fn snapshot_cache_key(guest: &Description) -> Result<String> {
+    let Some(Boot::Linux(linux)) = &guest.boot else {
+        bail!("a warm start needs Linux");
+    };
+    let processor = &guest.processor;
+    let initramfs = payload::with_ram_disk(&linux.initramfs, |disk| disk.identity())?;
+    let mut lines = guest.state.hardware_options.clone();
     lines.extend([
         // Identify this program by `/proc/self/exe`, because the file at its original path may have
         // been replaced by a newer version.
         file_fingerprint(Path::new("/proc/self/exe"))?,
-        file_fingerprint(&files.kernel)?,
-        payload::command_line(config, Some(files)),
+        file_fingerprint(&linux.image)?,
+        linux.command_line.clone(),
         initramfs.context("cannot build the initramfs")?,
-        shares::device_count(config).to_string(),
+        guest.files.device_count.to_string(),
         host_features().unwrap_or_default(),
-        format!("{:?}", payload::packages(&config.payload)?),
-        format!("{:?}", config.devices.balloon),
+        format!("{:?}", linux.initramfs.packages),
+        format!("{:?}", guest.devices.balloon),
     ]);
+    let is_isolated = guest.confinement.as_ref().is_some_and(|it| it.is_required);
     let flags = [
-        // `--count` is part of the key because it changes the inode numbers that the guest sees.
-        config.count.count,
+        guest.files.is_repeatable,
         // `--isolate` changes which host files are visible. This matters for a deterministic guest,
         // whose snapshot has some of them cached.
-        config.program.isolate && config.processor.icount,
+        is_isolated && processor.is_deterministic,
         // The execution options are part of the key because each engine has its own CPU features
         // and clocks.
-        config.processor.direct.is_some(),
-        config.processor.threads,
-        config.processor.engine == EngineArg::Kvm,
-        config.payload.no_unpack,
+        processor.native.is_some(),
+        processor.has_threads,
+        processor.is_kvm_forced,
+        linux.is_unpacked,
     ];
     let sum = Sha256::digest(format!("{lines:?} {flags:?}"));
     let digits = sum.iter().take(12).map(|byte| format!("{byte:02x}"));

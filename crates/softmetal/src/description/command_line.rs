@@ -6,7 +6,7 @@ use super::initramfs::starts_aps_late;
 use crate::config::{Config, ConsoleArg, IommuArg};
 
 /// The value of `--cmdline`, or else the default for the kernel in `files`.
-pub(crate) fn command_line(config: &Config, files: Option<&Files>) -> String {
+pub(super) fn command_line(config: &Config, files: Option<&Files>) -> String {
     let given = config.payload.cmdline.clone();
     given.unwrap_or_else(|| default_command_line(config, files))
 }
