@@ -4,6 +4,7 @@
 mod apt;
 mod commands;
 mod dependencies;
+mod headers;
 mod kernel_packages;
 mod module_index;
 pub(crate) mod modules;

@@ -27,6 +27,8 @@ pub(crate) enum Request {
     Kvm(OsString, Vec<OsString>),
     Doctor,
     Kernels,
+    /// The version of the kernel whose headers are wanted, unless it is the default.
+    Headers(Option<String>),
     Network,
     Completions(Shell),
     Man(PathBuf),
@@ -109,6 +111,9 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
                 arguments.cloned().collect(),
             ))
         }
+        Some(("kernels", matches)) if matches.contains_id("headers") => {
+            Ok(Request::Headers(matches.get_one("headers").cloned()))
+        }
         Some(("kernels", _)) => Ok(Request::Kernels),
         Some(("doctor", _)) => Ok(Request::Doctor),
         Some(("completions", matches)) => {
@@ -172,8 +177,9 @@ fn command() -> Command {
         .arg_required_else_help(true)
         .after_help(help::KVM);
     let kernels = Command::new("kernels")
-        .about("List the kernel versions that -k accepts")
+        .about("List the kernel versions that -k accepts, or get their headers")
         .before_help("Example: softmetal kernels")
+        .arg(arg!(--headers [VERSION] "Download a kernel's headers, and print their path"))
         .after_help(help::KERNELS);
     let doctor = Command::new("doctor")
         .about("Report what this host supports, and how to fix each gap")

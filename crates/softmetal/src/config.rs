@@ -45,7 +45,7 @@ pub(crate) use exports::Exports;
 pub(crate) use kernel_choice::DEFAULT_KERNEL;
 pub(crate) use native::{allows_native, host_obstacle as native_host_obstacle, number_from_env};
 pub(crate) use network::NetworkArgs;
-pub(crate) use payload::{Origin, PayloadArgs};
+pub(crate) use payload::{Origin, PayloadArgs, is_kernel_version};
 pub(crate) use processor::CpuArgs;
 pub(crate) use profile::Profile;
 pub(crate) use programs::ProgramArgs;

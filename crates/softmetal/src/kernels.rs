@@ -3,15 +3,16 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Instant;
 
 use comfy_table::{Table, presets};
-use linux_guests::debian;
-use linux_guests::output::say;
+use linux_guests::output::{hold_back, say};
+use linux_guests::{Flavour, debian, host};
 use rustix::fs::{SeekFrom, seek, tell};
 
-use crate::config::Config;
+use crate::config::{Config, DEFAULT_KERNEL, is_kernel_version};
 use crate::invocation::warn;
 use crate::session::shutdown;
 use crate::{signals, subprocess};
@@ -36,6 +37,25 @@ pub(crate) fn list() -> anyhow::Result<ExitCode> {
         }
     }
     Ok(code)
+}
+
+/// Prints the directory with the headers of the kernel that `run [-k KERNEL] -- COMMAND` boots.
+pub(crate) fn print_headers(kernel: Option<&str>) -> anyhow::Result<ExitCode> {
+    hold_back();
+    let files = match kernel {
+        Some(file) if Path::new(file).is_file() => debian::beside(Path::new(file), None)?,
+        Some(version) => {
+            anyhow::ensure!(
+                is_kernel_version(version),
+                "{version:?} is neither a file nor a version: \"softmetal kernels\" lists the versions"
+            );
+            debian::obtain_version(version, Flavour::Full, None)?
+        }
+        None if debian::has_apt() => debian::obtain_preferred(DEFAULT_KERNEL, Flavour::Full, None)?,
+        None => host::obtain(None)?,
+    };
+    cli_output::println!("{}", files.headers()?.display());
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Runs this program once for each kernel, and returns the highest exit code.

@@ -84,6 +84,7 @@ fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) ->
             kvm_library,
         )),
         Ok(Request::Kernels) => kernels::list(),
+        Ok(Request::Headers(version)) => kernels::print_headers(version.as_deref()),
         Ok(Request::Network) => network_process::serve(),
         Ok(Request::Doctor) => Ok(doctor::run(kvm_library)),
         Ok(Request::Completions(shell)) => Ok(cli::print_completions(shell)),

@@ -13,6 +13,7 @@ mod engines;
 mod firmware;
 mod gdb;
 mod gpu_and_sound;
+mod headers;
 mod host_tools;
 mod install;
 mod isolation;

@@ -152,6 +152,14 @@ impl Apt {
         })
     }
 
+    /// The directory with a package of kernel headers, their common part and the build tools.
+    pub(super) fn headers_dir(&self, name: &str) -> Result<PathBuf> {
+        self.with_index(|| {
+            let output = self.query(&["depends", name])?;
+            self.unpack_together(&kernel_packages::resolve_headers(name, &output))
+        })
+    }
+
     /// The directory that a package is unpacked in.
     pub(super) fn package(&self, name: &str) -> Result<PathBuf> {
         self.with_index(|| self.unpack_together(&[name.to_owned()]))

@@ -40,6 +40,16 @@ pub(super) fn resolve_meta_packages(metas: &[&str], output: &str) -> Vec<String>
     Vec::new()
 }
 
+/// Returns the package `headers`, and those of its dependencies that have headers or build tools.
+pub(super) fn resolve_headers(headers: &str, output: &str) -> Vec<String> {
+    let mut names = parse_dependencies(output)
+        .remove(headers)
+        .unwrap_or_default();
+    names.retain(|name| name.contains("-headers-") || name.starts_with("linux-kbuild-"));
+    names.insert(0, headers);
+    names.into_iter().map(str::to_owned).collect()
+}
+
 /// Selects the kernel images from a list of package names, skipping those whose module package is
 /// missing. Backports keeps a superseded kernel's signed packages after it has removed the modules.
 pub(super) fn complete_images(names: &str) -> Vec<&str> {

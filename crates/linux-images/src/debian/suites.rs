@@ -92,6 +92,18 @@ pub(super) fn newest_kernel_dir(host: &Apt, version: &str, flavour: Flavour) -> 
     ))
 }
 
+/// Opens the source from which the cached file `kernel` was downloaded.
+pub(super) fn source_of(host: Apt, kernel: &Path) -> Result<Apt> {
+    let suites = cache::directory()?.join(DIRECTORY);
+    match SUITES
+        .iter()
+        .find(|suite| kernel.starts_with(suites.join(suite)))
+    {
+        Some(suite) => open(&host, suite),
+        None => Ok(host),
+    }
+}
+
 fn versions(apt: &Apt) -> Result<Vec<String>> {
     Ok(kernel_packages::versions(&apt.kernel_names()?))
 }

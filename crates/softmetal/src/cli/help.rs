@@ -19,6 +19,9 @@ Environment:
   RUST_LOG=soft_kvm=debug  Log each rejected ioctl";
 
 pub(super) const KERNELS: &str = "\
+To build a module for the kernel that \"softmetal run -- COMMAND\" boots:
+  make -C \"$(softmetal kernels --headers)\" M=$PWD modules
+
 The indexes of Debian's suites are kept in the cache, and their signatures are
 checked. apt's configuration is not changed.
 

@@ -77,6 +77,13 @@ pub(crate) enum Origin<'a> {
     HostWithoutApt,
 }
 
+/// Whether a value of `--kernel` has the form of a version.
+pub(crate) fn is_kernel_version(name: &str) -> bool {
+    let is_number = |part: &str| part.starts_with(|first: char| first.is_ascii_digit());
+    name == linux_guests::debian::LATEST
+        || name.contains('.') && name.split(['.', '-']).all(is_number)
+}
+
 impl PayloadArgs {
     /// Returns the first `--kernel` value, if any. If several kernels are given, each is booted in
     /// a separate run.
@@ -115,9 +122,6 @@ impl PayloadArgs {
     /// The value of `--kernel`, if it is a version.
     pub(crate) fn kernel_version(&self) -> Option<&str> {
         let name = self.kernel()?.to_str()?;
-        let is_number = |part: &str| part.starts_with(|first: char| first.is_ascii_digit());
-        let is_version = name == linux_guests::debian::LATEST
-            || name.contains('.') && name.split(['.', '-']).all(is_number);
-        (is_version && !Path::new(name).is_file()).then_some(name)
+        (is_kernel_version(name) && !Path::new(name).is_file()).then_some(name)
     }
 }
