@@ -3,6 +3,7 @@
 mod guest;
 mod help;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -94,7 +95,7 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
     }
     let matches = command()
         .try_get_matches_from(line)
-        .map_err(|error| with_docker_advice(error, line))?;
+        .map_err(|error| with_docker_advice(with_nearest_subcommand(error, line), line))?;
     let guest =
         |mode| guest::parse(mode, &line[2..]).map(|config| Request::Guest(Box::new(config)));
     match matches.subcommand() {
@@ -125,6 +126,35 @@ fn parse(line: &[OsString]) -> Result<Request, clap::Error> {
             "name a subcommand",
         )),
     }
+}
+
+/// Suggests a subcommand that is one slip away. clap's measure of similarity fails for short words.
+fn with_nearest_subcommand(mut error: clap::Error, line: &[OsString]) -> clap::Error {
+    if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
+        && line.get(1).is_some_and(|first| first == word.as_str())
+    {
+        let (command, typed) = (command(), with_one_omission(word));
+        let mut names = command.get_subcommands().map(Command::get_name);
+        if let Some(name) = names.find(|name| !with_one_omission(name).is_disjoint(&typed)) {
+            error.insert(
+                ContextKind::SuggestedSubcommand,
+                ContextValue::String(name.into()),
+            );
+        }
+    }
+    error
+}
+
+/// Returns `word`, and each spelling of it that lacks one character.
+fn with_one_omission(word: &str) -> BTreeSet<String> {
+    let omit =
+        |(at, letter): (usize, char)| [&word[..at], &word[at + letter.len_utf8()..]].concat();
+    // No subcommand is longer, and the cost is quadratic.
+    word.char_indices()
+        .take(16)
+        .map(omit)
+        .chain([word.into()])
+        .collect()
 }
 
 /// Adds the correct command line to the usage error for input such as `softmetal docker ps`.

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use cli_output::println;
-use linux_guests::{cache, debian, limits};
+use linux_guests::{cache, debian, host, limits};
 use machine::engines::Probe;
 use vmm_sandbox::{Landlock, Sandbox};
 
@@ -57,6 +57,9 @@ pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
 }
 
 fn check_kvm() -> Result<String, Gap> {
+    if std::env::var_os("SOFT_KVM").is_some_and(|value| value == "soft") {
+        return Ok("not probed, since SOFT_KVM=soft".to_owned());
+    }
     let probe = Probe::run();
     let remedy = match probe {
         _ if probe.is_hardware() => return Ok(probe.to_string()),
@@ -127,12 +130,21 @@ fn check_isolation() -> Result<String, Gap> {
 }
 
 fn check_package_source() -> Result<String, Gap> {
-    let remedy = "Use a Debian or Ubuntu container. Otherwise install a static busybox, and\n\
-        pass -k FILE or --guest host; --install and \"softmetal docker\" need apt.";
-    match debian::has_apt() {
-        true => Ok("apt has sources configured (not contacted)".to_owned()),
-        false => Err(gap("apt, its sources or dpkg-deb are missing", remedy)),
+    if debian::has_apt() {
+        return Ok("apt has sources configured (not contacted)".to_owned());
     }
+    let problem = "apt, its sources or dpkg-deb are missing";
+    Err(match host::obtain(None) {
+        Ok(files) => gap(
+            format_args!("{problem}, so guests boot {}", files.kernel.display()),
+            "For -k VERSION, --install and \"softmetal docker\", use a Debian or Ubuntu container.",
+        ),
+        Err(error) => gap(
+            format_args!("{problem}, and {error}"),
+            "Without apt, a Linux guest needs busybox, and the host's kernel or -k FILE.\n\
+             Install them, or use a Debian or Ubuntu container.",
+        ),
+    })
 }
 
 fn check_qemu() -> Result<String, Gap> {

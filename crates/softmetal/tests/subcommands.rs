@@ -52,6 +52,25 @@ fn errors_name_the_subcommand() {
 }
 
 #[test]
+fn mistyped_subcommand_suggests_the_nearest() {
+    for (typed, meant) in [
+        ("rn", "run"),
+        ("rnu", "run"),
+        ("km", "kvm"),
+        ("kern", "kernels"),
+    ] {
+        let text = output(&mut softmetal(typed), 2);
+        assert!(text.contains(&format!("exists: '{meant}'")), "{text}");
+    }
+}
+
+#[test]
+fn doctor_does_not_probe_kvm_that_is_ruled_out() {
+    let text = output(softmetal("doctor").env("SOFT_KVM", "soft"), 0);
+    assert!(text.contains("KVM: not probed"), "{text}");
+}
+
+#[test]
 fn doctor_subcommand_suggests_a_remedy_for_each_missing_requirement() {
     let dir = tempfile::tempdir().unwrap();
     let doctor = || output(softmetal("doctor").env("PATH", dir.path()), 0);
