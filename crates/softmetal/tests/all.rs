@@ -20,6 +20,7 @@ mod isolation;
 mod kernels;
 mod ordinary;
 mod output;
+mod package_index;
 mod pipes;
 mod qemu;
 mod races;

@@ -1,23 +1,24 @@
 //! Finds packages in the host's package index, or in a private one.
 
+mod fallback;
+mod host;
+mod index;
 mod unpack;
 
-use std::cell::Cell;
-use std::env;
-use std::fs::{self, File};
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::cell::{Cell, OnceCell};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, SystemTime};
 
 use durable_files::FileLock;
 
-use super::commands::{run, run_with_stderr, update_failure};
+use super::commands::run;
 use super::record::{Record, missing_package_error};
 use super::{dependencies, kernel_packages};
 use crate::error::ErrorContext;
-use crate::output::{complain, say};
 use crate::{Error, Flavour, Result, cache, new_file, programs};
+
+pub(super) use host::has_sources;
 
 /// The host's apt with our cache directory, which stays locked while this value exists.
 pub(super) struct Apt {
@@ -29,6 +30,12 @@ pub(super) struct Apt {
     source: Option<String>,
     /// A package was missing or failed to download, so the index may be stale.
     is_outdated: Cell<bool>,
+    /// Whether this value has tried to fetch an index. A second attempt would only add delay.
+    has_fetched: Cell<bool>,
+    /// Why that attempt failed, which explains any query that finds nothing.
+    fetch_failure: OnceCell<String>,
+    /// Whether an older index or package can be used, so that apt should give up early.
+    has_fallback: Cell<bool>,
 }
 
 impl Apt {
@@ -41,6 +48,9 @@ impl Apt {
             architecture: None,
             source: None,
             is_outdated: Cell::new(false),
+            has_fetched: Cell::new(false),
+            fetch_failure: OnceCell::new(),
+            has_fallback: Cell::new(false),
         })
     }
 
@@ -66,29 +76,16 @@ impl Apt {
     }
 
     pub(super) fn has_private_index(&self) -> bool {
-        self.private_index_dir().exists()
+        self.private_index().is_some()
     }
 
     /// Fetches the private index if it is missing or a day old. Offline, an old one stays in use.
-    pub(super) fn update_daily(&self, suite: &str) -> Result<()> {
-        let lists = self.private_index_dir();
-        let age = file_stamp(&lists).map(|(_, _, modified)| modified.elapsed().unwrap_or_default());
-        if age.is_some_and(|age| age < Duration::from_secs(24 * 3600)) {
-            return Ok(());
+    pub(super) fn update_daily(&self) -> Result<()> {
+        if !self.has_private_index() {
+            return self.fetch_index();
         }
-        complain(format_args!(
-            "package: downloading the index of Debian {suite}"
-        ));
-        match self.fetch_index() {
-            Err(error) if age.is_some() => {
-                complain(format_args!(
-                    "package: keeping the old index for a day: {error}"
-                ));
-                let directory = File::open(&lists).at(&lists)?;
-                directory.set_modified(SystemTime::now()).at(&lists)
-            }
-            result => result,
-        }
+        self.refresh_if_older(index::DAY);
+        Ok(())
     }
 
     /// The URL of Debian's main archive among the sources.
@@ -120,14 +117,16 @@ impl Apt {
 
     /// The directory with the kernel of the first of these meta-packages that apt knows.
     pub(super) fn kernel_dir_for_meta_packages(&self, metas: &[&str]) -> Result<PathBuf> {
-        self.with_index(|| {
+        let request = metas.join(" or ");
+        let found = self.newest_or_previous(&request, || {
             let query_args = [&kernel_packages::DEPENDS_ARGS[..], metas].concat();
             let packages = kernel_packages::resolve_meta_packages(metas, &self.query(&query_args)?);
             if packages.is_empty() {
-                return Err(missing_package_error(&metas.join(" or ")));
+                return Ok(None);
             }
-            self.unpack_together(&packages)
-        })
+            self.unpack_together(&packages).map(Some)
+        });
+        found?.ok_or_else(|| missing_package_error(&request))
     }
 
     /// The directory with the newest kernel of a version and its modules, if there is one.
@@ -136,7 +135,7 @@ impl Apt {
         version: &str,
         flavour: Flavour,
     ) -> Result<Option<PathBuf>> {
-        self.with_index(|| {
+        self.newest_or_previous(&format!("{version} {flavour:?}"), || {
             let names = self.kernel_names()?;
             let image = kernel_packages::newest_image(version, flavour == Flavour::Cloud, &names);
             let Some(image) = image else {
@@ -154,15 +153,18 @@ impl Apt {
 
     /// The directory with a package of kernel headers, their common part and the build tools.
     pub(super) fn headers_dir(&self, name: &str) -> Result<PathBuf> {
-        self.with_index(|| {
-            let output = self.query(&["depends", name])?;
-            self.unpack_together(&kernel_packages::resolve_headers(name, &output))
-        })
+        let found = self.newest_or_previous(name, || {
+            let names = kernel_packages::resolve_headers(name, &self.query(&["depends", name])?);
+            self.unpack_together(&names).map(Some)
+        });
+        found?.ok_or_else(|| missing_package_error(name))
     }
 
     /// The directory that a package is unpacked in.
     pub(super) fn package(&self, name: &str) -> Result<PathBuf> {
-        self.with_index(|| self.unpack_together(&[name.to_owned()]))
+        let found =
+            self.newest_or_previous(name, || self.unpack_together(&[name.into()]).map(Some));
+        found?.ok_or_else(|| missing_package_error(name))
     }
 
     /// Unpacks `names` and their dependencies, except base system tools, into one directory each.
@@ -185,10 +187,9 @@ impl Apt {
     fn with_index<T>(&self, get: impl Fn() -> Result<T>) -> Result<T> {
         self.is_outdated.set(false);
         let got = get();
-        if got.is_ok() || !self.is_outdated.get() {
+        if got.is_ok() || !self.is_outdated.get() || self.has_fetched.get() {
             return got;
         }
-        say("package: the package index is outdated, fetching a new one");
         self.fetch_index()?;
         get()
     }
@@ -213,6 +214,7 @@ impl Apt {
     }
 
     fn run_cached_query(&self, program: &str, arguments: &[&str]) -> Result<String> {
+        self.refresh_if_older(index::AGE_MAX);
         let cached = self.cache.join("answers").join(file_name(arguments));
         let state = self.index_state();
         if let (Some(state), Ok(text)) = (&state, fs::read_to_string(&cached))
@@ -230,85 +232,30 @@ impl Apt {
         Ok(output)
     }
 
-    /// Runs a query, fetching a private index if the host has none.
+    /// Runs a query. If it finds nothing, fetches a private index and repeats it.
     fn run_query(&self, program: &str, arguments: &[&str]) -> Result<String> {
+        self.refresh_if_sources_changed();
         let run_query = || run(self.command(program)?.args(arguments));
-        match run_query() {
-            Ok(output) if !output.trim().is_empty() => Ok(output),
-            _ if self.has_private_index() => run_query(),
-            _ => {
-                complain("package: downloading the package index");
-                self.fetch_index()?;
-                run_query()
-            }
-        }
-    }
-
-    /// Fetches a private index. A failed fetch leaves the old index in place.
-    fn fetch_index(&self) -> Result<()> {
-        let lists = self.private_index_dir();
-        let new = lists.with_extension("new");
-        let _ = fs::remove_dir_all(&new);
-        fs::create_dir_all(new.join("partial")).at(&new)?;
-        let mut update = self.command_with("apt-get", Some(&new))?;
-        let (_, stderr) = run_with_stderr(update.args(["update", "-q"]))?;
-        // Check that an index was fetched, because apt-get exits successfully even without a
-        // network or on a full disk.
-        let mut names = fs::read_dir(&new)
-            .at(&new)?
-            .flatten()
-            .map(|entry| entry.file_name());
-        let has_packages = names.any(|name| name.to_string_lossy().contains("_Packages"));
-        if !has_packages {
-            let _ = fs::remove_dir_all(&new);
-            let reason = format!("fetched no package index: {}", update_failure(&stderr));
-            return Err(Error::program("apt-get update", reason));
-        }
-        new_file::sync_below(&new).at(&new)?;
-        let _ = fs::remove_dir_all(&lists);
-        fs::rename(new, &lists).at(&lists)
-    }
-
-    /// A fingerprint of the index and apt's settings, which invalidates cached queries.
-    fn index_state(&self) -> Option<String> {
-        let lists = match self.private_index_dir() {
-            own if own.exists() => own,
-            _ => system_index_dir()?,
-        };
-        let mut hasher = DefaultHasher::new();
-        // Invalidates results cached by earlier releases, which included installed packages.
-        "index alone".hash(&mut hasher);
-        for file in directory_stamps(&lists)?
-            .into_iter()
-            .chain(system_config_stamps())
-            .chain(apt_config_file().and_then(|settings| file_stamp(&settings)))
-        {
-            file.hash(&mut hasher);
-        }
-        Some(format!("{:016x}", hasher.finish()))
-    }
-
-    /// The directory of the private index, for non-root users and containers without package lists.
-    /// There is one per source or `APT_CONFIG`, which may select another release.
-    fn private_index_dir(&self) -> PathBuf {
-        match self
-            .source
+        let result = run_query();
+        if result
             .as_ref()
-            .map(PathBuf::from)
-            .or_else(apt_config_file)
+            .is_ok_and(|output| !output.trim().is_empty())
         {
-            None => self.cache.join("lists"),
-            Some(settings) => {
-                let mut hasher = DefaultHasher::new();
-                settings.hash(&mut hasher);
-                self.cache.join(format!("lists-{:016x}", hasher.finish()))
-            }
+            return result;
         }
+        self.is_outdated.set(true);
+        if let Some(failure) = self.fetch_failure.get() {
+            return Err(Error::program(index::UPDATE, failure));
+        }
+        if self.has_fetched.get() {
+            return result;
+        }
+        self.fetch_index()?;
+        run_query()
     }
 
     fn command(&self, program: &str) -> Result<Command> {
-        let lists = Some(self.private_index_dir()).filter(|lists| lists.exists());
-        self.command_with(program, lists.as_deref())
+        self.command_with(program, self.private_index().as_deref())
     }
 
     fn command_with(&self, program: &str, lists: Option<&Path>) -> Result<Command> {
@@ -321,6 +268,9 @@ impl Apt {
         command.args(["-o", "APT::Sandbox::User=root", "-o", "Debug::NoLocking=1"]);
         // Ignore installed versions: they may be newer than the index and cannot be downloaded.
         command.args(["-o", "Dir::State::status=/dev/null"]);
+        if self.has_fallback.get() {
+            command.args(["-oAcquire::Retries=0", "-oAcquire::http::Timeout=10"]);
+        }
         if let Some(architecture) = self.architecture {
             for key in ["Architecture", "Architectures"] {
                 command.args(["-o", &format!("APT::{key}={architecture}")]);
@@ -368,95 +318,13 @@ const APT_CACHES: [(&str, &str); 2] = [
     ("srcpkgcache", "srcpkgcache.bin"),
 ];
 
-/// Whether apt has package sources. Other distributions have apt without sources, or an `apt-get`
-/// that wraps their own tool. A positive answer is cached, because the query would delay each
-/// start.
-pub(super) fn has_sources() -> bool {
-    let Ok(mut apt) = programs::command("apt-get") else {
-        return false;
-    };
-    let mut hasher = DefaultHasher::new();
-    (
-        file_stamp(apt.get_program().as_ref()),
-        system_config_stamps(),
-    )
-        .hash(&mut hasher);
-    let state = hasher.finish().to_le_bytes();
-    // `APT_CONFIG` may name sources outside `/etc/apt`.
-    let cache = cache::directory()
-        .ok()
-        .filter(|_| apt_config_file().is_none());
-    let cached = cache.map(|dir| dir.join("has-sources"));
-    if let Some(file) = &cached
-        && fs::read(file).is_ok_and(|known| known == state)
-    {
-        return true;
-    }
-    // Hide the indexes from apt, which would otherwise spend a second reading them all.
-    apt.args([
-        "-oDir::State::lists=/nonexistent",
-        "-oDir::State::status=/dev/null",
-    ]);
-    apt.args(["-oDir::Cache::pkgcache=", "-oDir::Cache::srcpkgcache="]);
-    let listed = apt.args(["indextargets", "--no-release-info"]).output();
-    let found = listed.is_ok_and(|listed| listed.status.success() && !listed.stdout.is_empty());
-    if found && let Some(file) = cached {
-        let _ = new_file::write(&file, &state);
-    }
-    found
-}
-
-fn system_config_stamps() -> Vec<Stamp> {
-    let dirs = ["", "sources.list.d", "preferences.d", "apt.conf.d"];
-    let stamps = dirs.map(|dir| directory_stamps(&Path::new("/etc/apt").join(dir)));
-    stamps.into_iter().flatten().flatten().collect()
-}
-
-/// The additional configuration file named by `APT_CONFIG`.
-fn apt_config_file() -> Option<PathBuf> {
-    env::var_os("APT_CONFIG").map(PathBuf::from)
-}
-
-/// Where the host's own index is.
-fn system_index_dir() -> Option<PathBuf> {
-    if apt_config_file().is_none() {
-        return Some(PathBuf::from("/var/lib/apt/lists"));
-    }
-    let mut command = programs::command("apt-config").ok()?;
-    let output = run(command.args(["shell", "lists", "Dir::State::lists/d"])).ok()?;
-    let path = output.trim().strip_prefix("lists='")?.strip_suffix('\'')?;
-    Some(PathBuf::from(path))
-}
-
 /// The cache file name for a query.
 fn file_name(query_args: &[&str]) -> String {
     let name = query_args.join("_");
     if name.len() <= 200 {
         return name;
     }
-    let mut hasher = DefaultHasher::new();
-    name.hash(&mut hasher);
-    format!("{:016x}", hasher.finish())
-}
-
-type Stamp = (PathBuf, u64, SystemTime);
-
-/// The sorted path, size and mtime of each entry; `None` if the directory is unreadable.
-fn directory_stamps(directory: &Path) -> Option<Vec<Stamp>> {
-    let entries = fs::read_dir(directory).ok()?;
-    let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut stamps: Vec<_> = paths.filter_map(|path| file_stamp(&path)).collect();
-    stamps.sort();
-    Some(stamps)
-}
-
-fn file_stamp(path: &Path) -> Option<Stamp> {
-    let metadata = fs::metadata(path).ok()?;
-    Some((
-        path.to_path_buf(),
-        metadata.len(),
-        metadata.modified().ok()?,
-    ))
+    index::fingerprint(name)
 }
 
 #[cfg(test)]

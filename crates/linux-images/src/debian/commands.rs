@@ -8,18 +8,12 @@ use crate::{Error, Result};
 
 /// Runs a command and returns its stdout. On failure, the error is taken from its stderr.
 pub(super) fn run(command: &mut Command) -> Result<String> {
-    run_with_stderr(command).map(|(output, _)| output)
-}
-
-/// Like [`run`], but also returns stderr on success.
-pub(super) fn run_with_stderr(command: &mut Command) -> Result<(String, String)> {
     let name = Path::new(command.get_program()).file_name();
     let name = name.unwrap_or_default().to_string_lossy().into_owned();
     let output = command.output().doing(|| format!("run {name}"))?;
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
     if output.status.success() {
-        let output = String::from_utf8_lossy(&output.stdout).into_owned();
-        return Ok((output, stderr));
+        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     Err(Error::program(name, failure_cause(&stderr)))
 }
@@ -33,7 +27,7 @@ fn failure_cause(stderr: &str) -> String {
     })
 }
 
-/// Explains why a successful `apt-get update` produced no index.
+/// Explains why `apt-get update` produced no index.
 pub(super) fn update_failure(stderr: &str) -> String {
     let first = stderr.lines().map(str::trim).find(|line| !line.is_empty());
     let first = first.map_or_else(String::new, |line| format!(" ({line})"));

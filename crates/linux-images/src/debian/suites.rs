@@ -110,7 +110,7 @@ fn versions(apt: &Apt) -> Result<Vec<String>> {
 
 fn open_and_update_suite(host: &Apt, suite: &str) -> Result<Apt> {
     let apt = open(host, suite)?;
-    apt.update_daily(suite)?;
+    apt.update_daily()?;
     Ok(apt)
 }
 
@@ -161,7 +161,7 @@ mod tests {
         fs::write(suite.join("Release"), release).unwrap();
         let source = source(&format!("file:{}", mirror.path().display()), "unstable");
         let apt = Apt::with_source(cache.path().to_owned(), source).unwrap();
-        let error = apt.update_daily("unstable").unwrap_err().to_string();
+        let error = apt.update_daily().unwrap_err().to_string();
         assert!(error.contains("is not signed"), "{error}");
         assert!(!apt.has_private_index());
     }

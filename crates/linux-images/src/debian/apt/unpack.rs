@@ -13,7 +13,7 @@ use crate::output::{complain, say};
 use crate::{Error, Result, new_file, programs};
 
 /// The file with the checksums of a directory's packages. It is written last.
-const CHECKSUMS: &str = ".sha256";
+pub(super) const CHECKSUMS: &str = ".sha256";
 
 impl Apt {
     /// Returns one directory for each group of packages, named after the group's first package.
