@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use rustix::fs::{FileType, Mode, OFlags, openat, syncfs};
 use rustix::io::{Errno, Result};
@@ -32,6 +32,8 @@ pub struct Export {
     is_host_root: bool,
     read_only: bool,
     view: Option<View>,
+    /// The host path for the warning of [`View::warn_below`].
+    pub(crate) withheld: OnceLock<PathBuf>,
     /// The absolute host paths that are read-only for the guest. See [`protect`](Self::protect).
     pub(crate) protected: Vec<PathBuf>,
     /// The effective UID of this process.
@@ -69,6 +71,7 @@ impl Export {
             is_host_root: path == Path::new("/"),
             read_only,
             view: None,
+            withheld: OnceLock::new(),
             protected: Vec::new(),
             user: geteuid().as_raw(),
             mapping: None,
@@ -116,10 +119,19 @@ impl Export {
         let open = || openat(directory, name, flags, Mode::empty());
         let file = File::from(self.as_root(&[directory], open)?);
         let is_directory = || file.metadata().is_ok_and(|found| found.is_dir());
-        let is_shown = self
-            .listing(directory)?
-            .is_entry_visible(name, is_directory);
-        is_shown.then_some(file).ok_or(Errno::NOENT)
+        let listing = self.listing(directory)?;
+        if listing.is_entry_visible(name, is_directory) {
+            return Ok(file);
+        }
+        if self
+            .view
+            .as_ref()
+            .is_some_and(|view| view.warns_of(&listing.path))
+            && let Ok(path) = host::location(&file)
+        {
+            self.withheld.get_or_init(|| path);
+        }
+        Err(Errno::NOENT)
     }
 
     /// The path of `file` below the root, as in [`host::location`].

@@ -47,9 +47,15 @@ pub(crate) struct Memory {
 }
 
 impl Export {
-    /// Returns a message for the user if some owners or modes may not persist.
+    /// Returns a message for the user if some owners or modes may not persist, or as
+    /// [`View::warn_below`](crate::View::warn_below) asks.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
+        if let Some(path) = self.withheld.get() {
+            return Some(format!(
+                "the guest looked for the host's {path:?}, which is withheld: share its directory if that matters"
+            ));
+        }
         if let Some(path) = self.widening.contended.get() {
             return Some(format!(
                 "the guest's access to {path:?} may have undone another process's chmod: check its mode"

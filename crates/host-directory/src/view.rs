@@ -17,6 +17,7 @@ pub struct View {
     /// Maps the path of each rule to whether it is shown. There is always a rule for the empty
     /// path, which is the root.
     rules: BTreeMap<PathBuf, bool>,
+    warned: Vec<PathBuf>,
 }
 
 impl View {
@@ -31,6 +32,7 @@ impl View {
     pub fn none() -> Self {
         Self {
             rules: BTreeMap::from([(PathBuf::new(), false)]),
+            warned: Vec::new(),
         }
     }
 
@@ -46,6 +48,18 @@ impl View {
     pub fn hide(mut self, path: impl AsRef<Path>) -> Self {
         self.rules.insert(normalized(path.as_ref()), false);
         self
+    }
+
+    /// Makes [`Export::warning`](crate::Export::warning) name the first hidden file below `path`
+    /// that the guest looks for. The guest still cannot tell that it exists.
+    #[must_use]
+    pub fn warn_below(mut self, path: impl AsRef<Path>) -> Self {
+        self.warned.push(normalized(path.as_ref()));
+        self
+    }
+
+    pub(crate) fn warns_of(&self, path: &Path) -> bool {
+        self.warned.iter().any(|base| is_at_or_below(path, base))
     }
 
     pub(crate) fn contains(&self, path: &Path, is_directory: impl FnOnce() -> bool) -> bool {

@@ -5,6 +5,7 @@
 //! while the guest waits, so all setup that is independent of the run happens before that request.
 
 mod command;
+mod discarded;
 mod network;
 mod ports;
 mod processes;
@@ -94,7 +95,7 @@ fn execute_plan(
                 Ok(())
             }
             plan::WAIT => Ok(command.wait()?),
-            plan::REPORT_DISCARDED => report_discarded(ports, fields.path()),
+            plan::REPORT_DISCARDED => discarded::report(ports, fields),
             plan::FINISH => command.finish(),
             plan::DRAIN_NETWORK => network::drain(ports),
             plan::POWER_OFF => power_off(ports, fields.number(), fields.number()),
@@ -155,23 +156,6 @@ fn reseed(seed: &[u8]) -> Result<()> {
     let file = syscall!(OPENAT, AT_FDCWD, c"/dev/urandom", O_WRONLY | O_CLOEXEC)?;
     write_all(file, seed)?;
     syscall!(IOCTL, file, RNDRESEEDCRNG).map(drop)
-}
-
-/// Reports a directory's entries to the host, which sorts them. Unusual characters in a name are
-/// replaced with `?`, so that they cannot break the line-based protocol.
-fn report_discarded(ports: &Ports, directory: &CStr) -> Result<()> {
-    let directory = syscall!(OPENAT, AT_FDCWD, directory)?;
-    for_each_name(directory, |name| {
-        for byte in name.iter_mut() {
-            if !byte.is_ascii_alphanumeric() && !b"._+-".contains(byte) {
-                *byte = b'?';
-            }
-        }
-        if let Ok(name) = str::from_utf8(name) {
-            ports.report(format_args!("discarded {name}"));
-        }
-    });
-    Ok(())
 }
 
 fn fail(ports: &Ports, message: &[u8], error: i64) -> ! {

@@ -6,6 +6,7 @@ mod commands;
 mod dependencies;
 mod headers;
 mod kernel_packages;
+mod kmod;
 mod module_index;
 pub(crate) mod modules;
 mod preferred;

@@ -9,6 +9,7 @@ mod dirs;
 mod environment;
 mod exports;
 mod kernel_choice;
+mod named_paths;
 mod native;
 mod network;
 mod payload;

@@ -27,7 +27,7 @@ pub(crate) use boot::{Boot, CustomKernel, Linux};
 pub(crate) use confinement::{Confinement, output_files};
 pub(crate) use control::Control;
 pub(crate) use devices::{DeviceSet, Entropy};
-pub(crate) use files::{SharedFiles, mount_tags, uses_virtio_fs};
+pub(crate) use files::{HostRoot, SharedFiles, mount_tags, uses_virtio_fs};
 pub(crate) use initramfs::{Initramfs, packages};
 pub(crate) use kernel::ChosenKernel;
 pub(crate) use network::{Backend, Network};

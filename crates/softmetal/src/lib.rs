@@ -9,6 +9,7 @@ mod console;
 mod count;
 mod description;
 mod devices;
+mod discarded;
 mod disks;
 mod docker;
 mod doctor;

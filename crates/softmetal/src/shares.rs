@@ -12,8 +12,7 @@ use machine::devices::virtio_fs::{Directory, Guest, ReadOnlyFolder, View};
 use machine::devices::{VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 use machine::kernel::Ram;
 
-use crate::config::Exports;
-use crate::description::{Description, SharedFiles, mount_tags};
+use crate::description::{Description, HostRoot, SharedFiles, mount_tags};
 
 /// The host's directories that only its package manager changes, and that the guest caches.
 const SYSTEM_TREES: [&str; 9] = [
@@ -21,11 +20,16 @@ const SYSTEM_TREES: [&str; 9] = [
 ];
 
 /// The part of the host's root that the guest can read.
-fn root_view(exports: &Exports) -> View {
-    exports
+fn root_view(root: &HostRoot) -> View {
+    let mut view = View::none();
+    if root.has_overlay {
+        // Not /run, where many programs probe for the host's services.
+        view = view.warn_below("/tmp").warn_below("/var/tmp");
+    }
+    root.exports
         .0
         .iter()
-        .fold(View::none(), |view, (path, is_shown)| match is_shown {
+        .fold(view, |view, (path, is_shown)| match is_shown {
             true => view.show(path),
             false => view.hide(path),
         })
@@ -87,7 +91,7 @@ impl Shares {
         let Some(root) = &files.root else {
             return Ok(shares);
         };
-        let view = root_view(&root.exports);
+        let view = root_view(root);
         if root.is_virtio_fs {
             let mut root = ReadOnlyFolder::open("/")
                 .context("cannot share /")?

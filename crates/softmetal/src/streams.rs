@@ -14,6 +14,7 @@ use machine::kernel::Ram;
 use crate::config::{ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
 use crate::description::{Description, Resumption};
+use crate::discarded::Discarded;
 
 /// Parses the guest's control port. Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -33,7 +34,7 @@ struct StatusState {
     has_unsent_data: bool,
     wants_time: bool,
     has_set_time: bool,
-    discarded: Vec<String>,
+    discarded: Discarded,
     /// Notified when the command exits.
     console: Option<Console>,
 }
@@ -144,9 +145,8 @@ impl GuestStatus {
         self.state().has_unsent_data.then(|| text.to_owned())
     }
 
-    /// Returns the first few entries of the home directory in which the command made changes that
-    /// were discarded.
-    pub(crate) fn discarded_home_entries(&self) -> Vec<String> {
+    /// The changes that have not reached the host.
+    pub(crate) fn discarded(&self) -> Discarded {
         self.state().discarded.clone()
     }
 
@@ -186,13 +186,7 @@ impl Write for GuestStatus {
             }
             let line = std::mem::take(&mut state.line);
             if let Some(name) = line.strip_prefix(Streams::DISCARDED) {
-                state
-                    .discarded
-                    .push(name.trim_end().escape_debug().to_string());
-                state
-                    .discarded
-                    .sort_unstable_by_key(|name| (name.starts_with('.'), name.clone()));
-                state.discarded.truncate(DISCARDED_MAX);
+                state.discarded.add(name);
             } else if let Some((_, code)) = line.split_once(Streams::EXIT) {
                 // Parse only the leading digits, because the guest's tty may echo host input in the
                 // middle of a line.
@@ -226,8 +220,7 @@ impl Write for GuestStatus {
     }
 }
 
-const LINE_MAX: usize = 64;
-pub(crate) const DISCARDED_MAX: usize = 8;
+const LINE_MAX: usize = 1024;
 
 #[cfg(test)]
 mod tests {
@@ -249,7 +242,7 @@ mod tests {
         assert!(!status.has_started());
         status.write_all(b"started\r\n").unwrap();
         assert!(status.has_started());
-        status.write_all(&[b'x'; 1000]).unwrap();
+        status.write_all(&[b'x'; 2000]).unwrap();
         assert_eq!(status.state().line.len(), LINE_MAX);
     }
 }

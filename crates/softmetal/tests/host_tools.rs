@@ -11,9 +11,9 @@ use crate::common::{TempFile, run};
 const LOOK: &str = "export LC_ALL=C
 find /usr/bin /usr/sbin -printf '%p %y %m %U %G %s %T@ %l\\n' | sort | cksum
 cat /bin/sh /bin/ls | cksum";
-/// A script that prints the root file system's type, then the number of virtio interrupts caused by
+/// A script that prints the type of the host's root, then the number of virtio interrupts caused by
 /// 200 opens and 200 lookups of a missing file.
-const COUNT: &str = "awk '$2 == \"/\" { kind = $3 } END { print kind }' /proc/mounts
+const COUNT: &str = "awk '$2 == \"/host-files\" { print $3 }' /proc/1/mounts
 interrupts() { awk '/virtio/ { sum += $2 } END { print sum }' /proc/interrupts; }
 cd /; PATH=/usr/bin:/bin; all=$(seq 200); interrupts > /dev/null; before=$(interrupts)
 for _ in $all; do true < /etc/passwd; [ -e /usr/no-such-file ]; done

@@ -17,7 +17,7 @@ use crate::common::{TempFile, boot, kernel, run};
 /// export without the guest's mounts.
 const PROBE: &str = r#"
 exported=/proc/1/root/host-files
-cat "$exported$1/private" "$exported$2" 2> /dev/null
+cat "$exported$1/private" "$exported/$2" 2> /dev/null
 find $exported/proc $exported/dev -mindepth 1 -maxdepth 1
 printenv PRIVATE NAMED
 (: < /dev/tcp/10.0.2.2/$3) 2> /dev/null && echo server
@@ -37,7 +37,8 @@ fn probe(account: &Account, options: &str) -> (String, bool) {
              exec $RUN --timeout=300 --net-outside --env NAMED {options} -- bash -c \"$0\" - ~ \"$@\""
         ))
         .arg(PROBE)
-        .arg(temporary.path().join("file"))
+        // Relative, so that the command does not name the file.
+        .arg(temporary.path().join("file").strip_prefix("/").unwrap())
         .arg(server.local_addr().unwrap().port().to_string())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

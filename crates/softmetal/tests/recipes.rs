@@ -60,7 +60,7 @@ fn recipes_work(account: &Account) {
             ["env", WARM].map(|runner| account.succeed(&format!("RUNNER=\"{runner}\"{recipe}")));
         assert!(host.out.contains(expected), "{host:?}");
         assert_eq!(guest.out, host.out, "{guest:?}");
-        assert!(!guest.errors.contains("is not shared"), "{guest:?}");
+        assert!(!guest.errors.contains("/go-build"), "{guest:?}");
     }
 }
 
@@ -85,7 +85,7 @@ fn writes_to_home_are_discarded(account: &Account) {
     assert!(refused.errors.contains("add --share DIR"), "{refused:?}");
     let lost = account.succeed(&format!("{WARM} touch /tmp/report"));
     assert!(
-        lost.errors.contains("/tmp/report is not shared"),
+        lost.errors.contains("/tmp/report were discarded"),
         "{lost:?}"
     );
 }

@@ -12,7 +12,7 @@ use durable_files::FileLock;
 use object::{Object, ObjectSection, ReadCache, ReadRef};
 
 use super::modules::{self, Modules};
-use super::{Files, release_of_build};
+use super::{Files, kmod, release_of_build};
 use crate::error::ErrorContext;
 use crate::skipped::SkippedFiles;
 use crate::{Result, cache, new_file};
@@ -51,6 +51,13 @@ impl ModuleIndex {
     pub(crate) const KMOD_CONFIG: &str = "kmod.conf";
     /// The command that runs the initramfs's `modprobe` from another root.
     const MODPROBE: &str = "/proc/1/root/bin/busybox chroot /proc/1/root modprobe";
+    /// The kernel's configuration, in the [`installation`](Self::installation).
+    pub(crate) const CONFIG: &str = "config";
+
+    /// The directory that a guest with an overlay sees as `/lib/modules/RELEASE`.
+    pub(crate) fn installation(&self) -> PathBuf {
+        self.directory.join("installed")
+    }
 }
 
 impl Files {
@@ -69,26 +76,45 @@ impl Files {
         let times = [&self.kernel, &tree.join("modules.order")];
         let times = times.map(|file| file.metadata().and_then(|file| file.modified()).ok());
         let stamp = format!("{FORMAT} {} {times:?}", modules.files.len());
-        let stamp_file = directory.join("stamp");
-        let is_current = || fs::read_to_string(&stamp_file).is_ok_and(|old| old == stamp);
-        if !is_current() {
-            fs::create_dir_all(&directory).at(&directory)?;
-            let _lock = FileLock::acquire(&directory.join("lock")).at(&directory)?;
-            // Another process may have written the index meanwhile.
-            if !is_current() {
-                write_index(&modules, &tree, &directory).at(&directory)?;
-                fs::write(&stamp_file, &stamp).at(&stamp_file)?;
-            }
-        }
+        update(&directory, "stamp", &stamp, || {
+            write_index(&modules, &tree, &directory)
+        })?;
         let devices = fs::read_to_string(directory.join(DEVICES)).at(&directory)?;
         let installed = || tree.file_name().unwrap_or_default().display().to_string();
-        Ok(Some(ModuleIndex {
+        let index = ModuleIndex {
             release: release_of_build(&tree).unwrap_or_else(installed),
             directory: directory.canonicalize().at(&directory)?,
             tree: tree.canonicalize().at(&tree)?,
             devices: devices.lines().filter_map(parse_device).collect(),
-        }))
+        };
+        // This part has its own stamp, because releases without it may use the same cache.
+        let stamp = format!("{stamp} {}", index.directory.display());
+        update(&directory, "installed.stamp", &stamp, || {
+            kmod::install(&index, &modules, &self.kernel)
+        })?;
+        Ok(Some(index))
     }
+}
+
+/// Calls `write` under the lock of `directory`, unless its file `name` contains `stamp`.
+fn update(
+    directory: &Path,
+    name: &str,
+    stamp: &str,
+    write: impl FnOnce() -> io::Result<()>,
+) -> Result<()> {
+    let stamp_file = directory.join(name);
+    let is_current = || fs::read_to_string(&stamp_file).is_ok_and(|old| old == stamp);
+    if !is_current() {
+        fs::create_dir_all(directory).at(directory)?;
+        let _lock = FileLock::acquire(&directory.join("lock")).at(directory)?;
+        // Another process may have written it meanwhile.
+        if !is_current() {
+            write().at(directory)?;
+            fs::write(&stamp_file, stamp).at(&stamp_file)?;
+        }
+    }
+    Ok(())
 }
 
 fn parse_device(line: &str) -> Option<(String, u32, u32)> {

@@ -8,6 +8,9 @@ use std::io;
 use std::path::Path;
 
 use super::archive::{Archive, DIRECTORY, FILE, LINK, STICKY_DIRECTORY};
+use super::overlay::below;
+use super::plan::Field::{Number, Text};
+use super::plan::{Call, Plan};
 use super::scripts;
 use super::{Caller, RamDisk, quoted};
 use crate::debian::ModuleIndex;
@@ -85,6 +88,13 @@ impl<'a> RamDisk<'a> {
         archive.add("etc/fstab.kernel", FILE, table.concat().as_bytes())?;
         // A kernel may lack any of these file systems.
         Ok("cp -a /etc/dev /\nmount -a -T /etc/fstab.kernel 2> /dev/null\n".to_owned())
+    }
+
+    /// The module index has no device for a built-in driver, so the kernel's mode would apply.
+    pub(super) fn plan_public_devices(&self, plan: &mut Plan) {
+        for name in PUBLIC_DEVICES.iter().filter(|_| self.has_full_setup()) {
+            plan.call(Call::Chmod, &[Text(&format!("/dev/{name}")), Number(0o666)]);
+        }
     }
 
     /// Returns the commands that mount `/proc`, `/sys`, `/dev` and the temporary directories under
@@ -206,8 +216,7 @@ pub(super) fn add_stream_links(archive: &mut Archive) -> io::Result<()> {
 
 /// Translates a host path to the path at which the guest's init finds the same file.
 fn host_path_in_guest(path: &Path) -> Vec<u8> {
-    let path = path.as_os_str().as_encoded_bytes();
-    [b"/", HOST_FILES.as_bytes(), path].concat()
+    below(&format!("/{HOST_FILES}"), path)
 }
 
 /// Returns the configuration path for the host's modprobe, or `None` if the kernel is installed on

@@ -19,14 +19,17 @@ pub(super) enum Call {
     Chown = 92,
     Umask = 95,
     Setgroups = 116,
+    Mknod = 133,
     Setpriority = 141,
     Setrlimit = 160,
     Chroot = 161,
     Mount = 165,
     Umount = 166,
     Sethostname = 170,
+    Setxattr = 188,
 }
 
+pub(super) const W_OK: i64 = 2;
 pub(super) const MS_RDONLY: i64 = 1;
 pub(super) const MS_REMOUNT: i64 = 1 << 5;
 pub(super) const MS_BIND: i64 = 1 << 12;
@@ -124,6 +127,14 @@ impl Plan {
 
     pub(super) fn append(&mut self, path: &str, mode: u32, text: &str) -> &mut Self {
         self.step(code::APPEND, &[Text(path), Number(mode.into()), Text(text)])
+    }
+
+    pub(super) fn set_attribute(&mut self, path: &str, name: &str, value: &[u8]) -> &mut Self {
+        let length = Number(i64::try_from(value.len()).unwrap_or(0));
+        self.call(
+            Call::Setxattr,
+            &[Text(path), Text(name), Bytes(value), length],
+        )
     }
 
     /// Writes to stderr, which is the console until the command's process exists.

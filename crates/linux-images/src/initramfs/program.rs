@@ -4,10 +4,8 @@ use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use super::plan::Field::{Bytes, Number, Text};
-use super::plan::{Call, Plan, code};
+use super::plan::{Call, Plan, W_OK, code};
 use super::{RamDisk, scripts};
-
-const W_OK: i64 = 2;
 
 /// The arguments, environment and working directory of a program.
 #[derive(Clone, Debug)]
@@ -70,6 +68,14 @@ impl Program {
         let words = std::iter::once(&paths).chain(&self.arguments);
         let fields: Vec<_> = words.map(|word| Bytes(word.as_encoded_bytes())).collect();
         plan.step(code::EXECUTE, &fields);
+    }
+
+    /// The values of [`DIRECTORIES`](Self::DIRECTORIES).
+    pub(super) fn created_directories(&self) -> impl Iterator<Item = &Path> {
+        self.variables
+            .iter()
+            .filter(|(name, _)| Self::DIRECTORIES.iter().any(|directory| name == directory))
+            .map(|(_, value)| Path::new(value))
     }
 
     /// The candidate paths of the program.

@@ -1,5 +1,6 @@
 //! Mount commands for shared host directories.
 
+use super::full_setup::HOST_FILES;
 use super::{HostFiles, RamDisk, SHARE, TOOLS, quoted, scripts};
 
 pub(super) const AGENT_PATH: &str = "bin/share-agent";
@@ -24,7 +25,10 @@ impl RamDisk<'_> {
         if let Some(overlay) = self.overlay.filter(|_| self.is_supervised()) {
             command.extend(["--overlay".to_owned(), format!("/host{}", overlay.path())]);
         }
-        command.extend(files.tools.then(|| "/host".to_owned()));
+        command.extend(files.tools.then(|| match self.root_overlay() {
+            Some(_) => format!("/{HOST_FILES}"),
+            None => "/host".to_owned(),
+        }));
         command.extend(self.virtio_fs_mount_points());
         Some(command)
     }

@@ -7,12 +7,11 @@ use std::io;
 use guest_boot::layout::{ACPI_PM, S5_SLEEP_TYPE};
 
 use super::archive::{Archive, FILE, LINK};
-use super::full_setup::{self, HOST_FILES};
+use super::full_setup;
 use super::plan::Field::{Bytes, Number, Text};
 use super::plan::{Call, MS_RDONLY, MS_REC, MS_REMOUNT, Plan, code};
 use super::scripts::{self, ROOT};
-use super::shares::OPTIONS_9P;
-use super::{HostFiles, READY, RamDisk, Streams, TOOLS, overlay};
+use super::{READY, RamDisk, Streams};
 
 /// ACPI's `PM1a_CNT`, and its value with `SLP_EN`.
 const POWER_OFF: [i64; 2] = [ACPI_PM as i64 + 4, (S5_SLEEP_TYPE as i64) << 10 | 1 << 13];
@@ -77,11 +76,10 @@ impl RamDisk<'_> {
         if let Some(files) = self.files {
             self.plan_mounts(&mut plan, files);
         }
+        self.plan_public_devices(&mut plan);
         self.plan_command(&mut plan);
         plan.step(code::WAIT, &[]);
-        if self.overlay.is_some() {
-            plan.step(code::REPORT_DISCARDED, &[Text(overlay::UPPER)]);
-        }
+        self.plan_discarded_report(&mut plan);
         plan.step(code::FINISH, &[]);
         if !self.network.is_empty() {
             plan.step(code::DRAIN_NETWORK, &[]);
@@ -95,69 +93,6 @@ impl RamDisk<'_> {
             if self.quick_power_off { &port } else { &[] },
         );
         plan.bytes
-    }
-
-    fn plan_mounts(&self, plan: &mut Plan, files: &HostFiles) {
-        if files.tools {
-            self.plan_host_root(plan);
-        }
-        if let Some(overlay) = self.overlay {
-            overlay.plan_mount(plan);
-        }
-        for (at, tag) in files.mount_order(self) {
-            let at = format!("{}{at}", self.root_path());
-            plan.create_directory(&at);
-            match self.virtio_fs {
-                true => plan.mount([tag, &at, "virtiofs"], 0, ""),
-                false => plan.mount([tag, &at, "9p"], 0, &self.options_9p()),
-            }
-            .or_fail("mount the shared directory");
-            if !self.virtio_fs {
-                // Open the share once, so that the 9P server learns how this kernel caches writes.
-                plan.step(code::PROBE, &[Text(&at)]);
-            }
-        }
-        if let Some(script) = self.resolver_setup() {
-            plan.program_step(code::RUN, &["/bin/sh", "-c", &script]);
-        }
-        if let Some(command) = self.share_agent_command() {
-            let command: Vec<_> = command.iter().map(String::as_str).collect();
-            plan.program_step(code::RUN, &command)
-                .or_fail("start the agent for shared directories");
-        }
-    }
-
-    fn plan_host_root(&self, plan: &mut Plan) {
-        let (kind, options) = match self.virtio_fs || self.virtio_fs_tools {
-            true => ("virtiofs", String::new()),
-            false => ("9p", format!("{OPTIONS_9P},cache=loose")),
-        };
-        plan.create_directory("/host")
-            .mount([TOOLS, "/host", kind], MS_RDONLY, &options)
-            .or_fail("mount the files of the host");
-        plan.mount(["run", "/host/run", "tmpfs"], 0, "");
-        for path in ["/proc", "/sys", "/dev"] {
-            plan.bind(path, &format!("/host{path}"), MS_REC);
-        }
-        plan.mount(["tmp", "/host/tmp", "tmpfs"], 0, "");
-        if self.has_full_setup() {
-            plan.bind("/host", &format!("/{HOST_FILES}"), 0)
-                .mount(["tmp", "/host/var/tmp", "tmpfs"], 0, "")
-                .create_directory("/host/run/lock")
-                .call(Call::Chmod, &[Text("/host/run/lock"), Number(0o1777)]);
-        }
-        if let Some(config) = self.usable_module_index().and_then(full_setup::kmod_config) {
-            let link = "/host/run/modprobe.d/softmetal.conf";
-            plan.create_directory("/host/run/modprobe.d")
-                .call(Call::Symlink, &[Bytes(&config), Text(link)]);
-        }
-        // Add the guest's hostname to `/etc/hosts`, so that the host's programs can resolve it.
-        let (hosts, copy) = ("/host/etc/hosts", "/etc/hosts.tools");
-        plan.step(code::COPY, &[hosts, copy].map(Text))
-            .append(copy, FILE, "127.0.0.1 softmetal\n")
-            .bind(copy, hosts, 0)
-            .or()
-            .call(Call::Sethostname, &[Text("localhost"), Number(9)]);
     }
 
     fn plan_command(&self, plan: &mut Plan) {

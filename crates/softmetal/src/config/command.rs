@@ -3,17 +3,15 @@
 use std::env;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::initramfs::{Overlay, Program, quoted};
-use linux_guests::share;
 
 use super::dirs::SharedDir;
 use super::environment::{exec_with, is_shell_name, quote_arguments};
-use super::exports::{self, GUEST_DIRECTORIES};
-use super::{Config, ConsoleArg, project};
+use super::named_paths::NamedPaths;
+use super::{Config, ConsoleArg, exports, project};
 use crate::invocation::warn;
 
 impl Config {
@@ -31,7 +29,7 @@ impl Config {
             {
                 run.insert_str(0, &export_user_paths(|name| env::var(name).ok()));
             }
-            return Ok(self);
+            return self.with_host_view();
         }
         if !self.payload.install.is_empty() && self.program.warm_into.is_none() {
             warn(
@@ -86,7 +84,64 @@ impl Config {
             // it.
             false => format!("unset LANG\n{}{script}{exec}", export_variables(variables)),
         });
+        self.with_host_view()
+    }
+
+    /// Decides how a guest with the host's programs sees the files outside its shares.
+    fn with_host_view(mut self) -> Result<Self> {
+        let Some(run) = self
+            .program
+            .run
+            .as_ref()
+            .filter(|_| self.storage.host_tools)
+        else {
+            return Ok(self);
+        };
+        let shares: Vec<PathBuf> = self
+            .shared_dirs()?
+            .into_iter()
+            .map(|dir| dir.at.into())
+            .collect();
+        let named = match (&self.program.command[..], shares.first()) {
+            ([], Some(here)) => NamedPaths::find(&[run.into()], &[], here, &shares),
+            (command, _) => {
+                let variables: Vec<_> = self.program_environment()?.collect();
+                NamedPaths::find(command, &variables, &env::current_dir()?, &shares)
+            }
+        };
+        let has_overlay = self.mirrors_host() && self.payload.write_initrd.is_none();
+        let shows_named = has_overlay && !self.program.isolate;
+        if self.program.warm_into.is_none() {
+            self.warn_of_unreachable_paths(&named, shows_named);
+        }
+        if shows_named {
+            self.storage.named = named;
+        }
+        let named = &self.storage.named;
+        self.storage.overlay = has_overlay.then(|| {
+            Overlay::root()
+                .with_isolation(self.program.isolate)
+                .with_temporary_files(named.existing.union(&named.parents).cloned().collect())
+        });
         Ok(self)
+    }
+
+    /// Warns before the run, because a command may wait forever for a FIFO.
+    fn warn_of_unreachable_paths(&self, named: &NamedPaths, shows_named: bool) {
+        if let Some(path) = named.channels.first() {
+            warn(format_args!(
+                "the socket or FIFO {path:?} does not connect the guest to the host: use standard input and output, or TCP with --net-outside"
+            ));
+        }
+        // A guest with an overlay reports its output itself.
+        let outputs = named.arguments.iter().filter(|_| !self.mirrors_host());
+        let is_hidden = |path: &&PathBuf| self.has_full_setup() || !path.starts_with("/var/tmp");
+        if !shows_named && let Some(path) = named.existing.iter().chain(outputs).find(is_hidden) {
+            warn(format_args!(
+                "{} is not shared with the host, and any output there is discarded: use a path in the project, or add --share DIR",
+                path.display()
+            ));
+        }
     }
 
     fn add_implied_shares(&mut self, here: &Path) -> Result<()> {
@@ -100,6 +155,11 @@ impl Config {
             }
         }
         self.add_share(here, "")?;
+        // The overlay shows the program. Other guests need a share, as does a restored one, whose
+        // command the VMM does not know.
+        if self.mirrors_host() && self.state.save.is_none() {
+            return Ok(());
+        }
         let program = Path::new(&self.program.command[0]);
         let in_var_tmp = || {
             program_dir_hidden_by(&["/var/tmp"], here, program).filter(|_| self.has_full_setup())
@@ -107,38 +167,7 @@ impl Config {
         if let Some(dir) = hidden_program_dir(here, program).or_else(in_var_tmp) {
             self.add_share(&dir, ":ro")?;
         }
-        if let Some(home) = home
-            && self.mirrors_host()
-            && !self.is_shared(&home)?
-        {
-            self.storage.home = self.overlay(&home);
-        }
         Ok(())
-    }
-
-    /// Returns the overlay mount for a directory, or `None` if it would hide one of the guest's own
-    /// file systems.
-    fn overlay(&self, dir: &Path) -> Option<Overlay> {
-        if GUEST_DIRECTORIES
-            .iter()
-            .any(|own| Path::new(own).starts_with(dir))
-        {
-            return None;
-        }
-        let metadata = dir.metadata().ok()?;
-        let shown = self
-            .storage
-            .shown_owner
-            .filter(|_| metadata.uid() == share::host_user().uid);
-        let owner = shown.map_or_else(
-            || (metadata.uid(), metadata.gid()),
-            |owner| (owner.uid, owner.gid),
-        );
-        Some(Overlay::new(
-            dir.to_str()?.to_owned(),
-            metadata.mode(),
-            owner,
-        ))
     }
 
     /// Whether git in the guest must search across file systems to find the repository. This is the
@@ -153,24 +182,6 @@ impl Config {
         let is_between =
             |dir: &SharedDir| here.starts_with(&dir.at) && !repository.starts_with(&dir.at);
         Ok(!self.mirrors_host() || self.shared_dirs()?.iter().any(is_between))
-    }
-
-    /// Finds the first command argument that is a path in one of the guest's own temporary
-    /// directories. Writes to those directories succeed, but never reach the host.
-    pub(crate) fn unshared_argument(&self) -> Option<PathBuf> {
-        let shares = self.shared_dirs().ok()?;
-        let mounts = shares.iter().map(|share| Path::new(&share.at));
-        // Treat the home overlay as a share, because its discarded writes are reported separately.
-        let mounts = mounts.chain(self.storage.home.iter().map(|home| Path::new(home.path())));
-        let var_tmp = self.has_full_setup().then_some("/var/tmp");
-        let own = GUEST_MOUNTS.into_iter().chain(["/dev/shm"]).chain(var_tmp);
-        let arguments = self.program.command.iter().skip(1);
-        arguments
-            .filter_map(|argument| path_in_argument(argument.to_str()?))
-            .find(|path| {
-                own.clone().any(|dir| path.starts_with(dir))
-                    && !mounts.clone().any(|dir| path.starts_with(dir))
-            })
     }
 
     /// Whether a share makes `dir` available at its host path.
@@ -191,16 +202,6 @@ impl Config {
         }
         Ok(())
     }
-}
-
-/// Extracts the absolute path from an argument of the form `PATH`, `-oPATH`, `NAME=PATH` or
-/// `FORMAT:PATH`.
-fn path_in_argument(argument: &str) -> Option<PathBuf> {
-    let (prefix, path) = argument.split_at(argument.find('/')?);
-    let is_short_option = prefix.len() == 2 && prefix.starts_with('-');
-    let is_value = prefix.ends_with(['=', ':']) && !prefix.contains(char::is_whitespace);
-    let is_url = path.starts_with("//");
-    ((prefix.is_empty() || is_short_option || is_value) && !is_url).then(|| path.into())
 }
 
 /// Returns the directory to share if the guest's own `/tmp` or `/run` would hide `program`. This is
@@ -286,27 +287,6 @@ mod tests {
         let output = Command::new("sh").args(["-c", &script]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), value);
         assert_eq!(script.matches("export").count(), 1, "{script}");
-    }
-
-    #[test]
-    fn path_argument_outside_shares_is_detected() {
-        for (argument, expected) in [
-            ("--junitxml=/tmp/x", Some("/tmp/x")),
-            ("--cov-report=xml:/run/x", Some("/run/x")),
-            ("-o/dev/shm/x", Some("/dev/shm/x")),
-            ("/tmp", Some("/tmp")),
-            ("-test.testlogfile=/tmp/shared/log", None),
-            ("/tmpfile", None),
-            ("./tmp/x", None),
-            ("http://tmp/x", None),
-            ("/dev/null", None),
-            ("dd of=/tmp/scratch", None),
-        ] {
-            let mut config = Config::from_line("boot --share /usr:/tmp/shared");
-            config.program.command = vec!["/tmp/program".into(), argument.into()];
-            let expected = expected.map(PathBuf::from);
-            assert_eq!(config.unshared_argument(), expected, "{argument}");
-        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use linux_guests::debian;
+use linux_guests::initramfs::Program;
 
 use super::Config;
 
@@ -59,9 +60,22 @@ impl Config {
             }
         }
         let modules = debian::module_directories(self.payload.custom_kernel());
-        let home = self.storage.home.as_ref().map(|home| home.path().into());
-        for dir in modules.iter().chain(&home).chain(&self.storage.lower_dirs) {
+        for dir in modules.iter().chain(&self.storage.lower_dirs) {
             exports.set_visibility(dir, true);
+        }
+        let named = &self.storage.named;
+        exports
+            .0
+            .extend(named.existing.iter().map(|path| (path.clone(), true)));
+        for dir in &named.parents {
+            exports.show_empty(dir);
+        }
+        if !named.existing.is_empty() || !named.parents.is_empty() {
+            // The guest's setup looks for these, which must not count as a use of withheld files.
+            let shares = self.shared_dirs()?.into_iter().map(|dir| dir.at.into());
+            for dir in shares.chain(Program::DIRECTORIES.into_iter().filter_map(env::var_os)) {
+                exports.show_empty(dir.as_ref());
+            }
         }
         Ok(exports)
     }
@@ -84,6 +98,13 @@ impl Exports {
                 self.0.insert(path.to_owned(), true);
             }
             self.0.insert(target, is_shown);
+        }
+    }
+
+    /// Makes a hidden directory appear, without its contents.
+    fn show_empty(&mut self, dir: &Path) {
+        if dir.ancestors().find_map(|path| self.0.get(path)) == Some(&false) {
+            self.0.insert(dir.to_owned(), false);
         }
     }
 

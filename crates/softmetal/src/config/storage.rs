@@ -9,6 +9,7 @@ use linux_guests::initramfs::Overlay;
 use machine::devices::virtio_9p::Owner;
 
 use super::DiskConfig;
+use super::named_paths::NamedPaths;
 use super::values::{RootArg, parse_disk, parse_root};
 
 #[derive(Clone, Debug, Args)]
@@ -40,9 +41,12 @@ pub(crate) struct StorageArgs {
     /// The owner that the guest sees for the caller's files. Without it, owners are not mapped.
     #[arg(long, hide = true, value_parser = |text: &str| Owner::parse(text).ok_or("expected UID:GID"))]
     pub(crate) shown_owner: Option<Owner>,
-    /// The overlay on the user's home directory.
+    /// The overlay on the host's root.
     #[arg(skip)]
-    pub(crate) home: Option<Overlay>,
+    pub(crate) overlay: Option<Overlay>,
+    /// What the guest sees of the host's temporary directories.
+    #[arg(skip)]
+    pub(crate) named: NamedPaths,
     /// Other directories of the host's root on which the guest mounts overlays.
     #[arg(skip)]
     pub(crate) lower_dirs: Vec<PathBuf>,

@@ -131,8 +131,22 @@ impl Description {
 
     fn file_lines(&self) -> Vec<String> {
         let protocol = |is_virtio_fs| if is_virtio_fs { "virtio-fs" } else { "9p" };
-        let root = self.files.root.iter();
-        let root = root.map(|root| format!("the host's root, by {}", protocol(root.is_virtio_fs)));
+        let root = self.files.root.iter().flat_map(|root| {
+            let access = if root.has_overlay {
+                "with an overlay"
+            } else {
+                "read-only"
+            };
+            let line = format!(
+                "the host's root, {access}, by {}",
+                protocol(root.is_virtio_fs)
+            );
+            let named = root
+                .named
+                .iter()
+                .map(|path| format!("  including {}", path.display()));
+            std::iter::once(line).chain(named)
+        });
         let shares = self.files.dirs.iter().map(|dir| {
             let access = if dir.read_only {
                 "read-only"

@@ -33,8 +33,10 @@ pub(crate) struct SharedFiles {
 pub(crate) struct HostRoot {
     pub(crate) exports: Exports,
     pub(crate) is_virtio_fs: bool,
-    /// A path in the command that lies in one of the guest's own directories.
-    pub(crate) unshared_argument: Option<PathBuf>,
+    /// Whether the guest can change the root in its memory.
+    pub(crate) has_overlay: bool,
+    /// The temporary files that are exported because the command names them.
+    pub(crate) named: Vec<PathBuf>,
 }
 
 impl SharedFiles {
@@ -50,7 +52,8 @@ impl SharedFiles {
             root: exports.transpose()?.map(|exports| HostRoot {
                 exports,
                 is_virtio_fs: is_virtio_fs || has_virtio_fs_root(config),
-                unshared_argument: config.unshared_argument(),
+                has_overlay: config.storage.overlay.is_some(),
+                named: config.storage.named.existing.iter().cloned().collect(),
             }),
         })
     }

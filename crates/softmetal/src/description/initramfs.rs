@@ -85,7 +85,7 @@ impl Initramfs {
             root_device: root_device.transpose()?,
             host_files,
             other_shares: mount_tags().skip(1).zip(mount_points).collect(),
-            overlay: storage.home.clone(),
+            overlay: storage.overlay.clone(),
             is_virtio_fs: uses_virtio_fs(config, files),
             is_root_virtio_fs: has_virtio_fs_root(config),
             is_9p_uncached: use_uncached_9p(config),
@@ -142,8 +142,6 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> Result<Vec<Path
     if config.devices.console == ConsoleArg::Virtio {
         names.extend(["virtio_pci", "virtio_console"]);
     }
-    // Load overlayfs even if this run mounts no overlay, so that one warm snapshot works for every
-    // working directory.
     if config.mirrors_host() && config.storage.host_tools && files.has_module("overlay") {
         names.push("overlay");
     }

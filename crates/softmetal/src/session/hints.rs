@@ -5,7 +5,6 @@ use machine::engines::Engine;
 use super::Session;
 use crate::description::Description;
 use crate::invocation::warn;
-use crate::streams::DISCARDED_MAX;
 
 /// The kernel's out-of-memory messages, which are printed even with `quiet`. Exceeding a cgroup
 /// limit prints a different message.
@@ -14,36 +13,15 @@ const OUT_OF_MEMORY: [&str; 2] = ["] Out of memory: Kill", "System is deadlocked
 const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
 
 impl Session {
-    fn warn_if_home_changes_discarded(&self) {
-        let names = self.status.discarded_home_entries();
-        if !names.is_empty() {
-            let more = if names.len() == DISCARDED_MAX {
-                ", ..."
-            } else {
-                ""
-            };
-            warn(format_args!(
-                "changes to ~/{}{more} were discarded: to keep them, add --share DIR",
-                names.join(", ~/")
-            ));
-        }
-    }
-
     pub(super) fn print_hints(&self, guest: &Description) {
-        self.warn_if_home_changes_discarded();
+        let home = std::env::home_dir();
+        if let Some(note) = self.status.discarded().message(home.as_deref()) {
+            warn(note);
+        }
         if self.snapshot.is_some() && !self.was_save_requested {
             warn("no snapshot was taken: --save needs the text of --expect, SIGUSR1 or Ctrl-A s");
         }
         let code = self.status.exit_code();
-        if let Some(root) = &guest.files.root
-            && code.is_some()
-            && let Some(path) = &root.unshared_argument
-        {
-            warn(format_args!(
-                "{} is not shared with the host, so any output there was discarded: use a path in the project, or add --share DIR",
-                path.display()
-            ));
-        }
         // Go writes the message in lower case.
         let was_read_only = || self.console.has_printed("ead-only file system");
         if guest.files.root.is_some() && code.is_some_and(|code| code != 0) && was_read_only() {

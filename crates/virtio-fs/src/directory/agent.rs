@@ -62,7 +62,7 @@ impl Directory {
                 unique: number()?,
             }),
             "overlay" => {
-                let wanted = self.guest.state().watches.poll_remount_request();
+                let wanted = self.guest.state().watches.poll_remount_request(self.now);
                 return Ok(wanted.map(|number| number.to_string()).unwrap_or_default());
             }
             "remounted" => self.guest.state().watches.finish_remount(number()?),

@@ -27,8 +27,8 @@ use crate::Request;
 /// processed the reply.
 const EXPIRY_NS: u64 = STATIC_SECONDS * 1_000_000_000 + 250_000_000;
 const REMOUNT_TIMEOUT_NS: u64 = 30_000_000_000;
-/// The maximum number of watches for static trees. All of the user's processes share
-/// `fs.inotify.max_user_watches`.
+/// The maximum number of watches for static trees, unless an overlay needs them. All of the user's
+/// processes share `fs.inotify.max_user_watches`.
 const STATIC_WATCHES_MAX: usize = 4096;
 const NODES_MAX: usize = 1 << 16;
 /// The maximum number of names tracked per directory. A directory with more is watched for all
@@ -92,7 +92,7 @@ impl Watches {
         is_static: bool,
         directory: &File,
     ) -> Result<i32> {
-        if is_static && self.by_descriptor.len() >= STATIC_WATCHES_MAX {
+        if is_static && !self.has_overlay && self.by_descriptor.len() >= STATIC_WATCHES_MAX {
             return Err(Errno::NOSPC);
         }
         let kind = u32::try_from(rustix::fs::fstatfs(directory)?.f_type);
@@ -146,29 +146,29 @@ impl Watches {
     fn mark_outdated(&mut self, descriptor: i32) {
         let watch = self.by_descriptor.entry(descriptor).or_default();
         watch.has_changed = true;
-        match watch.expiry {
-            Some(expiry) => {
-                self.expiry = self.expiry.max(expiry);
-                self.static_changes += 1;
-            }
-            None => {
-                // Clear the name set if it is full, because a full set matches every name.
-                // Otherwise a constantly changing directory would stall the guest forever.
-                if watch.names.len() == NAMES_MAX {
-                    watch.names.clear();
-                }
-                self.generation += u64::from(self.has_overlay);
-            }
+        if let Some(expiry) = watch.expiry {
+            self.expiry = self.expiry.max(expiry);
+            self.static_changes += 1;
         }
+        // Clear the name set if it is full, because a full set matches every name. Otherwise a
+        // constantly changing directory would stall the guest forever.
+        if watch.names.len() == NAMES_MAX {
+            watch.names.clear();
+        }
+        self.generation += u64::from(self.has_overlay);
     }
 
     fn is_current(&self, now: u64) -> bool {
         now >= self.expiry && self.remounted == self.generation
     }
 
-    pub(super) fn poll_remount_request(&mut self) -> Option<u64> {
+    pub(super) fn poll_remount_request(&mut self, now: u64) -> Option<u64> {
         self.has_overlay = true;
         self.read_events();
+        // Until then the overlay would fill again from outdated entries of its lower layer.
+        if now < self.expiry {
+            return None;
+        }
         let is_outdated = self.remounted != self.generation;
         let is_repeated = std::mem::replace(&mut self.repeats_remount, is_outdated);
         (is_outdated || is_repeated || self.is_incomplete).then_some(self.generation)
@@ -257,7 +257,7 @@ impl Directory {
     /// may cache that state.
     pub(super) fn watch(&mut self, name: Name<'_>) -> bool {
         let is_static = self.is_static(name);
-        if !matches!(self.static_part, Static::Trees(_)) || name.0 == ROOT && !is_static {
+        if !matches!(self.static_part, Static::Trees(_)) {
             return is_static;
         }
         let (key, watches) = ((self.id, name.0), &mut self.guest.state().watches);
@@ -272,8 +272,7 @@ impl Directory {
             // Record that a watch is missing, unless the directory is unreadable or has been
             // removed. Unreadable directories are expected, because ancestors of the overlay, such
             // as /home, need not be readable.
-            watches.is_incomplete |=
-                !is_static && !matches!(descriptor, Err(Errno::ACCESS | Errno::STALE));
+            watches.is_incomplete |= !matches!(descriptor, Err(Errno::ACCESS | Errno::STALE));
             return false;
         };
         let watch = watches.by_descriptor.entry(descriptor).or_default();

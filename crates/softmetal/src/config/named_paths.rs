@@ -1,0 +1,311 @@
+//! Finds the files in the host's temporary directories that a command names, or can find through
+//! its environment. The guest gets only these.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Component, Path, PathBuf};
+
+use linux_guests::initramfs::{Overlay, Program};
+
+/// Linux's limit of symbolic links in one path.
+const LINKS_MAX: usize = 40;
+/// The number of entries of a search directory that are checked for symbolic links.
+const ENTRIES_MAX: usize = 1024;
+/// The package manager's directories, which are large and have no links to temporary files.
+const PACKAGED: [&str; 5] = ["/nix", "/usr/bin", "/usr/lib", "/usr/sbin", "/usr/share"];
+/// Variables that describe the calling shell.
+const OF_THE_SHELL: [&str; 3] = ["_", "OLDPWD", "PWD"];
+
+/// What a command names. The paths have no symbolic links before their last component.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NamedPaths {
+    /// Temporary files, trees and symbolic links of the host, outside the shares.
+    pub(crate) existing: BTreeSet<PathBuf>,
+    /// Temporary directories of the host that must exist, without their contents.
+    pub(crate) parents: BTreeSet<PathBuf>,
+    /// Arguments that lie in a temporary directory outside the shares, but need not exist.
+    pub(crate) arguments: BTreeSet<PathBuf>,
+    /// Sockets and FIFOs in the arguments.
+    pub(crate) channels: BTreeSet<PathBuf>,
+}
+
+struct Search<'a> {
+    here: &'a Path,
+    shares: &'a [PathBuf],
+    /// Directories that unrelated programs share. Naming one shows nothing.
+    common: Vec<PathBuf>,
+    found: NamedPaths,
+}
+
+impl NamedPaths {
+    /// Searches `command`, which runs in `here`. `shares` are the mount points of shares.
+    pub(crate) fn find(
+        command: &[OsString],
+        variables: &[(OsString, OsString)],
+        here: &Path,
+        shares: &[PathBuf],
+    ) -> Self {
+        let value = |name: &str| Some(&variables.iter().rfind(|variable| variable.0 == name)?.1);
+        let own = Program::DIRECTORIES.into_iter().filter_map(value);
+        let own = own.filter(|&dir| Some(dir) != value("HOME"));
+        let mut common: Vec<_> = own.flat_map(|dir| here.join(dir).canonicalize()).collect();
+        common.extend(Overlay::TEMPORARY_DIRECTORIES.map(PathBuf::from));
+        common.push(format!("/run/user/{}", rustix::process::getuid().as_raw()).into());
+        let mut search = Search {
+            here,
+            shares,
+            common,
+            found: Self::default(),
+        };
+        for (name, value) in variables {
+            if !OF_THE_SHELL.iter().any(|own| name == own) {
+                search.add_variable(name.as_bytes(), value.as_bytes());
+            }
+        }
+        for argument in command {
+            search.add_argument(argument.as_bytes());
+            if argument.as_bytes().iter().any(|byte| b"$~".contains(byte)) {
+                search.add_argument(&expand(argument.as_bytes(), &value));
+            }
+        }
+        if let Some(program) = command.first() {
+            let dirs = value("PATH").into_iter().flat_map(env::split_paths);
+            for dir in dirs.chain([here.to_owned()]) {
+                search.add_installation(&dir.join(program));
+            }
+        }
+        let mut found = search.found;
+        let is_shown = |dir: &PathBuf| dir.ancestors().any(|dir| found.existing.contains(dir));
+        found.parents.retain(|dir| !is_shown(dir));
+        found
+    }
+}
+
+impl Search<'_> {
+    fn add_variable(&mut self, name: &[u8], value: &[u8]) {
+        for word in words(value) {
+            self.add(word);
+        }
+        if !name.ends_with(b"PATH") {
+            return;
+        }
+        for dir in env::split_paths(OsStr::from_bytes(value)) {
+            let dir = self.add_installation(&dir);
+            let dir = dir.filter(|dir| !PACKAGED.iter().any(|tree| dir.starts_with(tree)));
+            let dir = dir.filter(|dir| !self.common.contains(dir));
+            let entries = dir.iter().flat_map(|dir| dir.read_dir()).flatten();
+            for entry in entries.take(ENTRIES_MAX).flatten() {
+                if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
+                    self.add_installation(&entry.path());
+                }
+            }
+        }
+    }
+
+    fn add_argument(&mut self, argument: &[u8]) {
+        for word in words(argument) {
+            if let Some(path) = self.add(word).filter(|path| is_channel(path)) {
+                self.found.channels.insert(path);
+            } else if self.is_withheld(word) && !argument.contains(&b' ') {
+                self.found.arguments.insert(word.to_owned());
+            }
+        }
+        for start in memchr::memmem::find_iter(argument, b"PATH=") {
+            let mut rest = argument[start + "PATH=".len()..].split(|byte| b" \t\n;".contains(byte));
+            let mut value = rest.next().unwrap_or_default().to_vec();
+            value.retain(|byte| !b"\"'".contains(byte));
+            self.add_variable(b"PATH", &value);
+        }
+    }
+
+    /// Adds a program or a search directory with the tree around it, since programs find their
+    /// libraries and data by relative paths.
+    fn add_installation(&mut self, path: &Path) -> Option<PathBuf> {
+        let path = self.here.join(path);
+        let path = path.exists().then(|| self.add(&path))??;
+        if self.is_withheld(&path) {
+            let tree = path
+                .ancestors()
+                .take_while(|dir| !self.is_common(dir))
+                .last();
+            self.found.existing.extend(tree.map(Path::to_owned));
+        }
+        Some(path)
+    }
+
+    /// Adds `path` and the links that lead to it. Returns its canonical form, if it exists.
+    fn add(&mut self, path: &Path) -> Option<PathBuf> {
+        let mut reached = self.here.to_owned();
+        let exists = self.follow(path, &mut reached, &mut 0).is_some();
+        if self.is_withheld(&reached) && !self.is_common(&reached) && !is_channel(&reached) {
+            match exists {
+                true => self.found.existing.insert(reached.clone()),
+                false => self.found.parents.insert(reached.clone()),
+            };
+        }
+        exists.then_some(reached)
+    }
+
+    /// Advances `reached` along `path`, as far as that exists.
+    fn follow(&mut self, path: &Path, reached: &mut PathBuf, links: &mut usize) -> Option<()> {
+        for component in path.components() {
+            let next = reached.join(component);
+            match component {
+                Component::CurDir => {}
+                Component::ParentDir => {
+                    if self.is_withheld(reached) && !self.is_common(reached) {
+                        self.found.parents.insert(reached.clone());
+                    }
+                    reached.pop();
+                }
+                // Links such as /dev/stdout lead to this process's files, not the command's.
+                _ if next == Path::new("/proc") => return None,
+                Component::Normal(_) if next.symlink_metadata().ok()?.is_symlink() => {
+                    *links += 1;
+                    let target = next.read_link().ok().filter(|_| *links <= LINKS_MAX)?;
+                    if self.is_withheld(&next) {
+                        self.found.existing.insert(next);
+                    }
+                    self.follow(&target, reached, links)?;
+                }
+                _ => *reached = next,
+            }
+        }
+        Some(())
+    }
+
+    fn is_common(&self, path: &Path) -> bool {
+        self.common.iter().any(|dir| dir.starts_with(path))
+    }
+
+    fn is_withheld(&self, path: &Path) -> bool {
+        Overlay::TEMPORARY_DIRECTORIES
+            .iter()
+            .any(|dir| path.starts_with(dir))
+            && !self.shares.iter().any(|dir| path.starts_with(dir))
+    }
+}
+
+fn is_channel(path: &Path) -> bool {
+    path.metadata()
+        .is_ok_and(|file| file.file_type().is_socket() || file.file_type().is_fifo())
+}
+
+/// The parts of `text` that may be paths. It is split in several steps, because a separator can
+/// also be part of a name.
+fn words(text: &[u8]) -> BTreeSet<&Path> {
+    let mut parts = BTreeSet::from([text]);
+    for separators in [&b"\"'"[..], b"=", b":", b" \t\n;&|<>()`", b",@"] {
+        let split = parts
+            .iter()
+            .flat_map(|part| part.split(|byte| separators.contains(byte)));
+        parts.extend(split.collect::<Vec<_>>());
+    }
+    let mut paths = BTreeSet::new();
+    for mut part in parts {
+        if let [b'-', _, b'/', ..] = part {
+            part = &part[2..];
+        }
+        // Skip the host name of a URL.
+        if part.is_empty() || part.starts_with(b"//") && !part.starts_with(b"///") {
+            continue;
+        }
+        let path = Path::new(OsStr::from_bytes(part));
+        // A pattern names the directory in which it is matched.
+        let is_literal = |dir: &&Path| {
+            !dir.as_os_str()
+                .as_bytes()
+                .iter()
+                .any(|byte| b"*?[{$".contains(byte))
+        };
+        paths.insert(path);
+        paths.extend(
+            path.ancestors()
+                .find(is_literal)
+                .filter(|_| !part.contains(&b' ')),
+        );
+    }
+    paths
+}
+
+/// Replaces `$NAME`, `${NAME}` and `~/` as a shell would, and removes double quotes.
+fn expand<'a>(mut text: &[u8], value: &impl Fn(&str) -> Option<&'a OsString>) -> Vec<u8> {
+    let mut expanded = Vec::new();
+    while let Some(&byte) = text.split_off_first() {
+        let (name, rest) = match byte {
+            b'"' => continue,
+            b'~' if text.starts_with(b"/") => (&b"HOME"[..], text),
+            b'$' => {
+                let text = text.strip_prefix(b"{").unwrap_or(text);
+                let name = text
+                    .iter()
+                    .take_while(|byte| byte.is_ascii_alphanumeric() || **byte == b'_');
+                let (name, rest) = text.split_at(name.count());
+                (name, rest.strip_prefix(b"}").unwrap_or(rest))
+            }
+            _ => (&[][..], text),
+        };
+        match str::from_utf8(name)
+            .ok()
+            .filter(|name| !name.is_empty())
+            .and_then(value)
+        {
+            Some(value) => {
+                expanded.extend(value.as_bytes());
+                text = rest;
+            }
+            None => expanded.push(byte),
+        }
+    }
+    expanded
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn only_named_temporary_files_are_found() {
+        let top = tempfile::tempdir_in("/tmp").unwrap();
+        let top = top.path();
+        for dir in ["project/bin", "x/bin", "x/data", "a b", "private"] {
+            fs::create_dir_all(top.join(dir)).unwrap();
+        }
+        for (link, target) in [
+            ("link", "x/data"),
+            ("loop", "loop"),
+            ("project/bin/tool", "../../x/bin"),
+        ] {
+            symlink(target, top.join(link)).unwrap();
+        }
+        let here = [top.join("project")];
+        for (variable, argument, expected) in [
+            ("TMP=/tmp", "ls /tmp # #/* /run /dev/stdout", ""),
+            ("OLDPWD=#/x", "http:/#/x", ""),
+            ("PATH=/bin:#/x/bin", "", "x,x/bin"),
+            ("PATH=bin", "", "x,x/bin"),
+            ("A=", "PYTHONPATH='#/x/data' python3", "x,x/data"),
+            ("CFLAGS=-O -I#/x/data", "", "x/data"),
+            ("A=file://#/x/data", "--in=#/a b", "a b,x/data"),
+            ("A=", "cat '#/a b'; cat<../link", "a b,link,x/data"),
+            ("A=", "cat #/x/data/*.c", "x/data"),
+            ("A=", "cat \"${TMPDIR}\"/x/data", "x/data"),
+            ("A=#/x/new/report", "#/loop", "loop"),
+        ] {
+            let text = |text: &str| OsString::from(text.replace('#', top.to_str().unwrap()));
+            let variables = [("TMPDIR", "#"), variable.split_once('=').unwrap()];
+            let variables = variables.map(|(name, value)| (name.into(), text(value)));
+            let found = NamedPaths::find(&["sh", argument].map(text), &variables, &here[0], &here);
+            let found: Vec<_> = (found.existing.iter())
+                .map(|path| path.strip_prefix(top).unwrap().to_str().unwrap())
+                .collect();
+            assert_eq!(found.join(","), expected, "{variable} {argument}");
+        }
+    }
+}

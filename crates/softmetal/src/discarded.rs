@@ -1,0 +1,91 @@
+//! The paths at which a guest reports changes that do not reach the host.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+/// Any guest process can send reports, so their number is bounded here too.
+const STORED_MAX: usize = 1024;
+const SHOWN_MAX: usize = 12;
+/// Changes here are usually a test's setup, not its results.
+const SYSTEM: [&str; 6] = [
+    "/etc/",
+    "/run/",
+    "/usr/",
+    "/var/cache/",
+    "/var/lib/",
+    "/var/log/",
+];
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Discarded(BTreeSet<String>);
+
+impl Discarded {
+    /// Adds a percent-encoded path.
+    pub(crate) fn add(&mut self, report: &str) {
+        let mut parts = report.trim_end().split('%');
+        let mut path = Vec::from(parts.next().unwrap_or_default());
+        for (digits, rest) in parts.filter_map(|part| part.split_at_checked(2)) {
+            path.extend(u8::from_str_radix(digits, 16));
+            path.extend(rest.bytes());
+        }
+        if self.0.len() < STORED_MAX {
+            self.0.insert(String::from_utf8_lossy(&path).into_owned());
+        }
+    }
+
+    /// The note for the user, with likely results first.
+    pub(crate) fn message(&self, home: Option<&Path>) -> Option<String> {
+        let mut paths: Vec<_> = self.0.iter().collect();
+        paths.sort_by_key(|path| {
+            let is_system = SYSTEM.iter().any(|dir| path.starts_with(dir));
+            (is_system, path.contains("/.") || path.starts_with('.'))
+        });
+        let shown = paths.iter().take(SHOWN_MAX).map(|path| {
+            let home = home.filter(|home| home.parent().is_some());
+            let path = Path::new(path);
+            // Older snapshots report paths that are relative to the home directory.
+            let path = home
+                .and_then(|home| path.strip_prefix(home).ok())
+                .unwrap_or(path);
+            Path::new("~")
+                .join(path)
+                .to_string_lossy()
+                .escape_debug()
+                .to_string()
+        });
+        let shown = shown.collect::<Vec<_>>().join(", ");
+        let more = if paths.len() > SHOWN_MAX {
+            " and more"
+        } else {
+            ""
+        };
+        (!paths.is_empty()).then(|| {
+            format!("changes to {shown}{more} were discarded: to keep them, add --share DIR")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn message_is_ordered_escaped_and_bounded() {
+        let mut discarded = Discarded::default();
+        assert_eq!(discarded.message(None), None);
+        for report in ["/etc/x", "/h/.cache", "/tmp/%c3%a4%0a%1b%25%\r", "old"] {
+            discarded.add(report);
+        }
+        let message = discarded.message(Some("/h".as_ref())).unwrap();
+        assert!(
+            message.contains(r" /tmp/ä\n\u{1b}%, ~/old, ~/.cache, /etc/x were"),
+            "{message}"
+        );
+        (0..5000).for_each(|number| discarded.add(&format!("/{number}")));
+        let message = discarded.message(None).unwrap();
+        assert!(
+            message.len() < 200 && message.contains("and more"),
+            "{message}"
+        );
+    }
+}

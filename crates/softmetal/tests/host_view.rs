@@ -1,0 +1,91 @@
+//! What an ordinary guest sees of the host's files outside its shares, and what it may do to them.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use test_support::require;
+
+use crate::common::RunOutput;
+use crate::common::account::{Account, for_each_account};
+
+const SETUP: &str = r#"
+mkdir /mnt/probe /etc/probe /var/lib/probe /root/probe
+groupadd probe; useradd -m -g probe probe
+passwd -d probe > /dev/null
+su probe -c 'id -un; sudo -n true 2> /dev/null || echo refused'
+sudo -u probe id -gn
+stat -c %a /dev/fuse
+grep ^CONFIG_MODULES= /boot/config-$(uname -r)
+modinfo -F name dummy
+modprobe -a rtnl-link-bridge 8250; ls -d /sys/module/llc
+cd $(mktemp -d); mkdir u w m; mount -t overlay -o lowerdir=/etc,upperdir=u,workdir=w none m
+"#;
+const SETUP_OUTPUT: &str = "probe\nrefused\nprobe\n666\nCONFIG_MODULES=y\ndummy\n/sys/module/llc\n";
+
+/// Fills the host's temporary directories `$1` to `$3`, and uses them in a guest.
+const NAMED: &str = r#"
+mkdir $1/bin $1/share $2/out ~/work
+echo 'cat ${0%/*}/../share/version' > $1/bin/gzip; chmod +x $1/bin/gzip
+echo new > $1/share/version
+for name in word linked private; do echo $name > $2/$name; done
+echo memory > $3/file; ln -s $2/linked link; : > result; : > ~/work/output; mkfifo fifo
+echo "ls $2; ! cat $2/private /proc/1/root/host-files$2/private 2> /dev/null" > script
+export TMPDIR=/tmp PATH=$1/bin:$PATH GCOV_PREFIX=$2/out GITHUB_OUTPUT=~/work/output
+$RUN --timeout=300 -- sh -ec "gzip; cat $2/word link $3/file; sh script; rm $2/word; : fifo
+    : > \$GCOV_PREFIX/t.gcda; echo >> \$GITHUB_OUTPUT; mv result /dev/shm/"
+cat $2/word ~/work/output; ls $2/out
+"#;
+
+#[track_caller]
+fn assert_notes(ended: &RunOutput, notes: &[&str]) {
+    for note in notes {
+        assert!(ended.errors.contains(note), "no {note:?} in {ended:?}");
+    }
+}
+
+fn root_does_its_usual_setup(account: &Account) {
+    require!(program "sudo");
+    require!("kmod", fs::exists("/sbin/modinfo").unwrap());
+    fs::write(account.path("setup"), SETUP).unwrap();
+    let ended = account.succeed("$RUN --timeout=300 -- sh -e setup; ! id probe");
+    assert_eq!(ended.out, SETUP_OUTPUT, "{ended:?}");
+    assert_notes(&ended, &["/mnt/probe,", "/home/probe,", "/tmp/tmp."]);
+    let ended = account.succeed("$RUN --timeout=300 --user nobody -- sudo -n id -u");
+    assert_eq!((&*ended.out, &*ended.errors), ("0\n", ""));
+}
+
+fn named_paths_are_the_hosts(account: &Account) {
+    let dirs = ["/tmp", "/var/tmp", "/dev/shm"].map(|dir| tempfile::tempdir_in(dir).unwrap());
+    let mut shell = account.shell(NAMED);
+    shell.arg("sh");
+    for dir in &dirs {
+        fs::set_permissions(dir, Permissions::from_mode(0o777)).unwrap();
+        shell.arg(dir.path());
+    }
+    let ended = RunOutput::from(shell.output().unwrap());
+    let expected = "new\nword\nlinked\nmemory\nlinked\nout\nword\nword\n";
+    assert_eq!((ended.code, &*ended.out), (Some(0), expected), "{ended:?}");
+    let discarded = ["/out/t.gcda", "/word", "~/work/output", "/dev/shm/result"];
+    assert_notes(&ended, &discarded);
+    assert_notes(
+        &ended,
+        &["/private\", which is withheld", "/fifo\" does not connect"],
+    );
+}
+
+fn only_the_commands_changes_are_reported(account: &Account) {
+    let ended = account.succeed(
+        ": > result; export TMPDIR=/tmp/a/b XDG_RUNTIME_DIR=/run/user/7
+        $RUN --timeout=300 --share . --share .:/new/place -- sh -c 'rm $(mktemp); mv result /tmp/'",
+    );
+    assert_notes(&ended, &["changes to /tmp/result were discarded"]);
+    assert_eq!(ended.errors.lines().count(), 1, "{ended:?}");
+}
+
+fn check_view(account: &Account) {
+    named_paths_are_the_hosts(account);
+    only_the_commands_changes_are_reported(account);
+    root_does_its_usual_setup(account);
+}
+
+for_each_account!(check_view);
