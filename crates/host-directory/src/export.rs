@@ -4,16 +4,18 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, ErrorKind};
+use std::mem::MaybeUninit;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use rustix::fs::{FileType, Mode, OFlags, openat, syncfs};
+use rustix::fs::{FileType, Mode, OFlags, RawDir, SeekFrom, openat, seek, syncfs, tell};
 use rustix::io::{Errno, Result};
 use rustix::process::geteuid;
 
 use crate::View;
 use crate::host::{self, DESCRIPTORS};
+use crate::mounts::Mount;
 use crate::overrides::{self, Memory, Owner};
 use crate::widening::Widening;
 
@@ -40,6 +42,7 @@ pub struct Export {
     pub(crate) user: u32,
     /// An owner on the host, and the owner that the guest sees instead.
     pub(crate) mapping: Option<(Owner, Owner)>,
+    pub(crate) mounts: OnceLock<Option<Vec<Mount>>>,
     pub(crate) memory: Mutex<Memory>,
     pub(crate) widening: Widening,
 }
@@ -75,6 +78,7 @@ impl Export {
             protected: Vec::new(),
             user: geteuid().as_raw(),
             mapping: None,
+            mounts: OnceLock::new(),
             memory: Mutex::default(),
             widening: Widening::default(),
         })
@@ -229,6 +233,28 @@ impl Export {
 }
 
 impl Listing<'_> {
+    /// Moves to the position `offset`, which may come from an earlier descriptor of the directory.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of `lseek` and `getdents`.
+    pub fn seek(&self, offset: u64) -> Result<()> {
+        if offset != 0 {
+            match tell(self.directory)? {
+                position if position == offset => return Ok(()),
+                // If a descriptor's first read is at the end, ext4 finds nothing after a rewind.
+                0 => {
+                    let mut buffer = [MaybeUninit::uninit(); 1024];
+                    RawDir::new(self.directory, &mut buffer)
+                        .next()
+                        .transpose()?;
+                }
+                _ => {}
+            }
+        }
+        seek(self.directory, SeekFrom::Start(offset)).map(drop)
+    }
+
     /// Returns the file type that the guest sees for a directory entry of host type `kind`, or
     /// `None` if the entry is hidden from the guest.
     #[must_use]

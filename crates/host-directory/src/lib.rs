@@ -5,6 +5,7 @@ mod attributes;
 mod export;
 pub mod host;
 mod locks;
+mod mounts;
 mod names;
 mod overrides;
 mod protection;

@@ -4,7 +4,7 @@
 //! Files are compared by inode, so the export may reach them through a bind mount.
 
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata};
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -46,10 +46,10 @@ impl Export {
         let (path, root) = (std::path::absolute(path)?, host::location(self.root())?);
         let (entries, own) = (resolve_entries(&path), inode(&self.root().metadata()?));
         // Record the path only if it may be reachable through the export. Most exports then have no
-        // protected paths to check.
+        // protected paths to check. A mount can make any host directory reachable.
         if entries.iter().any(|entry| entry.directory == Some(own))
             || is_inside_protected_directory(&root, &entries)
-            || may_have_mounts(&root)
+            || self.mounts().is_none_or(|mounts| !mounts.is_empty())
         {
             self.protected.push(path);
         }
@@ -185,20 +185,4 @@ fn is_inside_protected_directory(location: &Path, entries: &[Entry]) -> bool {
         location.starts_with(&last.path)
             || last.file.is_some() && location.ancestors().any(|path| inode_at(path) == last.file)
     })
-}
-
-/// Returns whether there may be mount points below `root`. A mount can make any host directory
-/// reachable.
-fn may_have_mounts(root: &Path) -> bool {
-    let Ok(table) = fs::read("/proc/self/mountinfo") else {
-        return true;
-    };
-    let mut prefix = root.join("").to_string_lossy().into_owned();
-    for special in ['\\', ' ', '\t', '\n'] {
-        prefix = prefix.replace(special, &format!("\\{:03o}", u32::from(special)));
-    }
-    String::from_utf8_lossy(&table)
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .any(|point| point.starts_with(&prefix))
 }
