@@ -10,4 +10,5 @@ mod owners;
 mod peer;
 mod read_only;
 mod saving;
+mod warnings;
 mod write_back;

@@ -97,3 +97,16 @@ fn a_forged_state_is_refused() {
     };
     assert_eq!((number, source.raw_os_error()), (file, Some(30)));
 }
+
+#[test]
+fn directory_that_was_saved_at_its_end_can_be_rewound() {
+    let mut client = Client::new();
+    client.lopen(ROOT, 0).unwrap();
+    let read = |client: &mut Client, at| client.call(40, &[Word(ROOT), Long(at), Word(999)]);
+    let all = read(&mut client, 0).unwrap();
+    // Skip the count, the first entry and the second one's qid.
+    let end = crate::client::u64_at(&all, 4 + 24 + usize::from(all[26]) + 13);
+    client.server.restore(client.server.state()).unwrap();
+    assert_eq!(read(&mut client, end).unwrap(), [0; 4]);
+    assert_eq!(read(&mut client, 0).unwrap(), all);
+}

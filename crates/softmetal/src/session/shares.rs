@@ -12,6 +12,8 @@ use crate::invocation::warn;
 
 /// How long to wait for the guest to sync. This is shorter than the grace period after a signal.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
+const DIRECTORY_LOCK: &str =
+    "over 9p, flock of a shared directory does not exclude the host: lock a file";
 
 /// The directories that the guest mounts with virtio-fs.
 pub(super) fn directories(board: &Board) -> impl Iterator<Item = &Directory> {
@@ -55,13 +57,15 @@ impl Session {
     pub(super) fn finish_9p_shares(&mut self) {
         for slot in self.board.devices_of::<VirtioSlot<VirtioShare>>() {
             let directory = slot.device().behind();
-            if directory.may_have_locked_directory()
-                && self
-                    .stream_names
-                    .as_ref()
-                    .is_some_and(|calls| calls.has_seen_flock)
-            {
-                warn("over 9p, flock of a shared directory does not exclude the host: lock a file");
+            match &self.stream_names {
+                Some(calls) if calls.has_seen_flock && directory.may_have_locked_directory() => {
+                    warn(DIRECTORY_LOCK);
+                }
+                // Without the guest's system calls, a lock cannot be told from other uses.
+                None if directory.may_have_locked_directory_after_setup() => warn(format_args!(
+                    "the guest may have locked a directory; {DIRECTORY_LOCK}"
+                )),
+                _ => {}
             }
             if let Err(error) = directory.finish() {
                 self.failures.add(error.to_string());
@@ -83,7 +87,7 @@ impl Session {
 
     pub(super) fn print_share_warnings(&self, printed: &mut BTreeSet<String>) {
         let over_9p = self.board.devices_of::<VirtioSlot<VirtioShare>>();
-        let over_9p = over_9p.filter_map(|slot| slot.device().behind().warning());
+        let over_9p = over_9p.flat_map(|slot| slot.device().behind().warnings());
         for warning in servers(&self.board)
             .flat_map(Directory::warnings)
             .chain(over_9p)

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use host_directory::host;
+use rustix::fs::{OFlags, fcntl_getfl};
 
 use super::Folder;
 
@@ -32,7 +33,19 @@ pub(super) struct Audit {
     pub(super) has_changed: bool,
     /// The fids of open directories that were neither listed nor synced.
     pub(super) unlisted: HashSet<u32>,
-    has_closed_unlisted: bool,
+    closed_unlisted: usize,
+    /// Whether the guest has opened nothing since it mounted the directory.
+    pub(super) is_new_mount: bool,
+    /// Whether it opened the root first, as its setup does.
+    has_probed: bool,
+    /// The size that the guest assumes for each file, after its own writes.
+    assumed: HashMap<(u64, u64), u64>,
+    /// A file in which the guest has overwritten data beyond the size that it assumed.
+    overwritten: Option<PathBuf>,
+    /// A file whose lock has stayed in the guest.
+    locked: Option<PathBuf>,
+    /// A directory on another file system than the root's.
+    mounted: Option<PathBuf>,
 }
 
 /// The state of a fid opened with `O_APPEND`. Linux does not tell the server when `F_SETFL` clears
@@ -62,8 +75,65 @@ fn has_changed(path: &Path, old: Version) -> bool {
         .is_ok_and(|now| file_version(&now) == old)
 }
 
+fn note_first(path: &mut Option<PathBuf>, file: &File) {
+    path.get_or_insert_with(|| host::location(file).unwrap_or_default());
+}
+
 impl Audit {
+    fn unlisted_count(&self) -> usize {
+        self.closed_unlisted + self.unlisted.len()
+    }
+
+    pub(super) fn note_directory_open(&mut self, fid: u32, file: &File, root: (u64, u64)) {
+        self.unlisted.insert(fid);
+        if self.cached.is_none()
+            && let Ok(metadata) = file.metadata()
+        {
+            self.has_probed |= self.is_new_mount && file_id(&metadata) == root;
+            if metadata.dev() != root.0 {
+                note_first(&mut self.mounted, file);
+            }
+        }
+    }
+
+    /// A loose cache is exempt, because any change of its files is reported.
+    pub(super) fn note_local_lock(&mut self, file: &File) {
+        if self.cached.is_none() {
+            note_first(&mut self.locked, file);
+        }
+    }
+
+    /// Call this before a write. Linux does not send an `O_APPEND` that `F_SETFL` sets, so such an
+    /// append arrives as a write at the size that the guest assumes. A `pwrite` there looks the
+    /// same, so the server can neither move the data nor refuse it.
+    pub(super) fn check_overwrite(&mut self, file: &File, offset: u64, length: usize) {
+        let Ok(metadata) = file.metadata() else {
+            return;
+        };
+        let end = offset.saturating_add(length as u64);
+        // After a restore the assumed size is unknown.
+        let size = self
+            .assumed
+            .get(&file_id(&metadata))
+            .copied()
+            .unwrap_or(metadata.len());
+        if (offset..end.min(metadata.len())).contains(&size)
+            && fcntl_getfl(file).is_ok_and(|flags| !flags.contains(OFlags::APPEND))
+        {
+            note_first(&mut self.overwritten, file);
+        }
+        self.assume_size(&metadata, size.max(end));
+    }
+
+    fn assume_size(&mut self, metadata: &Metadata, size: u64) {
+        if self.assumed.len() == CACHED_MAX {
+            self.assumed.clear();
+        }
+        self.assumed.insert(file_id(metadata), size);
+    }
+
     pub(super) fn note_open(&mut self, file: &File) {
+        self.is_new_mount = false;
         if let Some(cached) = &self.cached
             && let Ok(path) = host::location(file)
         {
@@ -93,6 +163,7 @@ impl Audit {
             self.reported.clear();
         }
         self.reported.insert(file_id(metadata), metadata.len());
+        self.assume_size(metadata, metadata.len());
         for appender in self.appenders.values_mut() {
             if appender.file == file_id(metadata) {
                 appender.size_min = appender.size_min.min(metadata.len());
@@ -129,7 +200,7 @@ impl Audit {
 
     pub(super) fn note_close(&mut self, fid: u32) {
         self.appenders.remove(&fid);
-        self.has_closed_unlisted |= self.unlisted.remove(&fid);
+        self.closed_unlisted += usize::from(self.unlisted.remove(&fid));
     }
 
     pub(super) fn note_write(&mut self, fid: u32, file: &File, offset: u64, length: usize) {
@@ -152,12 +223,41 @@ impl Folder {
         self
     }
 
-    /// Returns whether an uncached guest may have locked a directory, which Linux does not report
+    /// Returns whether a writing guest may have locked a directory, which Linux does not report
     /// to the server. The heuristic is that the guest opened a directory without listing or syncing
     /// it.
     #[must_use]
     pub fn may_have_locked_directory(&self) -> bool {
-        self.locks.is_some() && (self.audit.has_closed_unlisted || !self.audit.unlisted.is_empty())
+        (self.locks.is_some() || !self.is_read_only()) && self.audit.unlisted_count() > 0
+    }
+
+    /// Like [`may_have_locked_directory`](Self::may_have_locked_directory), but ignores an open of
+    /// the root directly after the mount.
+    #[must_use]
+    pub fn may_have_locked_directory_after_setup(&self) -> bool {
+        self.may_have_locked_directory()
+            && self.audit.unlisted_count() > self.audit.has_probed.into()
+    }
+
+    /// Messages for the user about what 9P could not convey to the guest or from it. They include
+    /// the [`warning`](Self::warning) about owners.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let audit = &self.audit;
+        let overwritten = audit.overwritten.iter().map(|path| {
+            format!("the guest has overwritten what another side appended to {path:?}: over 9p, append only with O_APPEND in open, and without a cache")
+        });
+        let locked = audit.locked.iter().map(|path| {
+            format!("over cached 9p, the guest's lock on {path:?} does not exclude the host: do not change that file during the run")
+        });
+        let mounted = audit.mounted.iter().map(|path| {
+            format!("over 9p, the guest cannot see that {path:?} is on another file system, so options such as --one-file-system enter it: share it by itself")
+        });
+        overwritten
+            .chain(locked)
+            .chain(mounted)
+            .chain(self.warning())
+            .collect()
     }
 
     /// Call this when the guest has ended. It writes an uncached guest's changes to the disk,

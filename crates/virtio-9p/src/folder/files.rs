@@ -4,7 +4,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
 
 use host_directory::host;
-use rustix::fs::{FileType, OFlags, RawDir, SeekFrom, seek};
+use rustix::fs::{FileType, OFlags, RawDir};
 use rustix::io::Errno;
 
 use super::attributes::qid_kind;
@@ -80,7 +80,8 @@ impl Folder {
                 .map_err(errno)?;
         }
         if qid.kind == qid_kind(FileType::Directory) {
-            self.audit.unlisted.insert(number);
+            self.audit
+                .note_directory_open(number, &fid.path, (self.device, self.inode));
         }
         self.audit.note_open(&fid.path);
         if flags & TRUNC != 0 {
@@ -151,6 +152,7 @@ impl Folder {
         let data = fields.bytes(usize::try_from(count).unwrap_or(usize::MAX))?;
         let written = match &mut self.fids.get_mut(number)?.open {
             Open::File(file) => {
+                self.audit.check_overwrite(file, offset, data.len());
                 let written = self.write_back.write(number, file, data, offset);
                 let written = written.map_err(errno)?;
                 self.audit.note_write(number, file, offset, written);
@@ -186,7 +188,7 @@ impl Folder {
         let above = (device == self.device && inode == self.inode).then_some(inode);
         let file = self.fids.get(number)?.file()?;
         let listing = self.export.listing(file)?;
-        seek(file, SeekFrom::Start(offset))?;
+        listing.seek(offset)?;
         let start = reply.len() + COUNT;
         reply.put_u32(0);
         let mut buffer = Vec::with_capacity(room.clamp(ENTRIES_MIN, ENTRIES_MAX));

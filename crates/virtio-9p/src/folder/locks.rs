@@ -91,6 +91,9 @@ impl Folder {
         let number = fields.u32()?;
         self.fids.get(number)?.file()?;
         let (kind, _flags, range) = (fields.u8()?, fields.u32()?, (fields.u64()?, fields.u64()?));
+        if self.locks.is_none() && kind != TYPE_UNLOCK {
+            self.audit.note_local_lock(&self.fids.get(number)?.path);
+        }
         let taken = match kind {
             TYPE_UNLOCK => Ok(()),
             // Take a shared lock only for a whole-file read lock or on a read-only share. Databases

@@ -211,6 +211,7 @@ impl Folder {
             return Err(Errno::INVAL);
         }
         self.reset();
+        self.audit.is_new_mount = true;
         self.msize = msize.min(MSIZE_MAX);
         reply.put_u32(u32::try_from(self.msize).unwrap_or(0));
         let known = version == VERSION;
