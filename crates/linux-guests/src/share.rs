@@ -51,7 +51,9 @@ pub fn open_mapped(path: &Path, read_only: bool, shown_as: Owner) -> Result<Fold
 pub fn open_virtio_fs(path: &Path, read_only: bool, shown_as: Option<Owner>) -> Result<Directory> {
     raise_file_limit();
     let action = || format!("share {}", path.display());
-    let mut directory = Directory::open(path, read_only).doing(action)?;
+    let mut directory = Directory::open(path, read_only)
+        .doing(action)?
+        .with_submounts();
     for path in cache::protected_directories() {
         directory = directory.with_protected(&path).doing(action)?;
     }

@@ -13,6 +13,7 @@ mod flock;
 mod plan;
 mod runtime;
 mod shares;
+mod submounts;
 mod supervisor;
 mod tracepoint;
 

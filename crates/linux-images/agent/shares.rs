@@ -3,11 +3,11 @@
 
 use core::ffi::CStr;
 
-use crate::flock;
 use crate::linux::*;
+use crate::{flock, submounts};
 
-/// The number of slots on a PCI bus.
-pub const MOUNTS_MAX: usize = 32;
+/// The number of shares and submounts that fit into the tracepoint's filter.
+const MOUNTS_MAX: usize = 48;
 const IDLE_INTERVAL_MS: i64 = 50;
 /// The polling interval after recent work. It is short, because a program that needed the agent for
 /// one lock is likely to take another lock soon.
@@ -17,17 +17,17 @@ const OVERLAY_INTERVAL_MS: i64 = 100;
 
 pub fn main(mut arguments: impl Iterator<Item = &'static CStr>) -> Result<()> {
     detach();
-    let (mut roots, mut count, mut overlay) = ([0; MOUNTS_MAX], 0, None);
+    let (mut shares, mut count, mut overlay) = ([(0, c""); MOUNTS_MAX], 0, None);
     while let Some(argument) = arguments.next() {
         if argument == c"--overlay" {
             overlay = arguments.next().map(clone_mount).transpose()?;
         } else {
-            roots[count] = open(clone_mount(argument)?, format_args!("."), O_RDONLY)?;
-            send(roots[count], format_args!("start"))?;
+            shares[count] = (syscall!(OPEN_TREE, AT_FDCWD, argument)?, argument);
             count += 1;
         }
     }
-    let roots = &roots[..count];
+    let mut roots = [0; MOUNTS_MAX];
+    let roots = start(&shares[..count], &mut roots)?;
     if flock::watch(roots).is_err() {
         send(roots[0], format_args!("no-tracepoint"))?;
     }
@@ -38,6 +38,38 @@ pub fn main(mut arguments: impl Iterator<Item = &'static CStr>) -> Result<()> {
         spawn(|| serve_overlay(roots[0], overlay))?;
     }
     spawn(|| serve(roots)).map(drop)
+}
+
+/// Announces the agent to the servers of `shares`, which are mounts with their paths, parents
+/// first. Returns the roots of all shares and submounts.
+fn start<'a>(shares: &[(Fd, &CStr)], roots: &'a mut [Fd]) -> Result<&'a [Fd]> {
+    let mut count = 0;
+    for (number, &(mount, path)) in shares.iter().enumerate() {
+        if count > number {
+            submounts::uncover(mount, path)?;
+        }
+        let first = count;
+        roots[first] = open_root(mount)?;
+        count += 1;
+        let answer = send(roots[first], format_args!("start"))?;
+        for index in 0..answer.as_str().parse().unwrap_or(0) {
+            // Ignore errors. The server warns if the guest enters a mount that it cannot see.
+            if count + shares.len() - number <= roots.len()
+                && let Ok(root) = submounts::attach(mount, &roots[first..count], index)
+            {
+                roots[count] = root;
+                count += 1;
+            }
+        }
+        close(mount);
+    }
+    Ok(&roots[..count])
+}
+
+/// Opens the root of `mount` through a detached copy, which does not keep the original busy.
+pub fn open_root(mount: Fd) -> Result<Fd> {
+    let copy = syscall!(OPEN_TREE, mount, c"", AT_EMPTY_PATH | OPEN_TREE_CLONE)?;
+    open(copy, format_args!("."), O_RDONLY)
 }
 
 /// Shields this process from the command's signals and the OOM killer, and closes its streams.

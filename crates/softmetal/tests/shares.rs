@@ -164,6 +164,83 @@ mod coherence {
     for_each_account!(check_coherence);
 }
 
+#[test]
+#[ignore = "system test"]
+fn handles_keep_their_state_with_few_descriptors() {
+    if let Some(account) = Account::new(false, "6.12") {
+        run_host_guest_check(&account, "eviction");
+    }
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_listings_are_right_beside_host_changes() {
+    if let Some(account) = Account::new(true, "6.12") {
+        run_host_guest_check(&account, "listings 100000");
+    }
+}
+
+/// Runs a script in a mount namespace of its own.
+fn with_own_mounts(account: &Account, script: &str) -> Option<RunOutput> {
+    require!("python3", fs::exists("/usr/bin/python3").unwrap());
+    require!(
+        "user-namespaces",
+        account.run("unshare -rm true").code == Some(0)
+    );
+    fs::write(account.path("sides.py"), include_str!("shares/sides.py")).unwrap();
+    fs::write(account.path("script"), script).unwrap();
+    Some(account.succeed("unshare -rm sh -e script"))
+}
+
+fn check_submounts(as_root: bool, kernel: &'static str) {
+    if let Some(account) = Account::new(as_root, kernel)
+        && let Some(ended) = with_own_mounts(&account, "python3 sides.py submounts")
+    {
+        assert!(
+            ended.errors.contains("cannot see that \"late\""),
+            "{ended:?}"
+        );
+    }
+}
+
+#[test]
+#[ignore = "system test"]
+fn mount_points_are_visible_and_coherent() {
+    check_submounts(true, "6.12");
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_mount_points_are_visible_without_root_on_other_kernels() {
+    check_submounts(false, "6.1");
+    check_submounts(false, "latest");
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_mount_points_survive_a_snapshot_and_9p_warns_of_them() {
+    let script = r#"mkdir v; mount -t tmpfs none v; printf old > v/data
+        $RUN --save ../saved --expect ready -- python3 -uc 'from sides import *
+f = open("v/data"); m = mmap.mmap(f.fileno(), 0, prot=mmap.PROT_READ); m[0]; print("ready")
+while not os.path.exists("v/restored"): pass
+fcntl.flock(f, fcntl.LOCK_SH)
+Path("v/log").write_text(m[:].decode() + sh("mountpoint -q v; flock -n v true || echo 1"))' >&2
+        printf new 1<> v/data; : > v/restored
+        flock v ${RUN% -k *} --restore ../saved --share . --host-tools --timeout 300 >&2
+        cat v/log; $RUN --share-protocol 9p -- ls v >&2"#;
+    if let Some(account) = Account::new(true, "6.1")
+        && let Some(ended) = with_own_mounts(&account, script)
+    {
+        assert_eq!(ended.out, "new1");
+        let count = |text| ended.errors.matches(text).count();
+        assert_eq!(
+            ["cannot see", "9p, the guest cannot see", "may have locked"].map(count),
+            [1, 1, 0],
+            "{ended:?}"
+        );
+    }
+}
+
 mod agent {
     use super::*;
 
@@ -235,7 +312,12 @@ mod uncached_9p {
 
     fn check_9p_warnings(account: &Account) {
         if let Some(errors) = run_host_guest_check(account, "over_9p") {
-            for text in ["cannot clear O_APPEND", "which the guest had cached"] {
+            for text in [
+                "overwritten what another side appended",
+                "may have locked a directory",
+                "cannot clear O_APPEND",
+                "which the guest had cached",
+            ] {
                 assert!(errors.contains(text), "{errors}");
             }
         }

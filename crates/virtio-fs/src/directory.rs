@@ -3,9 +3,11 @@
 mod agent;
 mod attributes;
 mod directory_locks;
+mod eviction;
 mod files;
 mod guest;
 mod leases;
+mod listings;
 mod locks;
 mod lookup;
 mod names;
@@ -15,6 +17,7 @@ mod page_cache;
 mod read_only;
 mod refresh;
 mod state;
+mod submounts;
 mod watches;
 mod wire;
 mod xattr;
@@ -34,10 +37,12 @@ use rustix::io::{Errno, Result};
 use crate::device::{RETRY, Request, Server};
 use agent::Agent;
 use leases::Leases;
+use listings::Listings;
 use locks::Locks;
 use lookup::{Caching, Static};
 use nodes::Nodes;
 use open::Handles;
+use submounts::Submounts;
 use wire::{Fields, append_u64s_then_u32s};
 
 pub use guest::Guest;
@@ -55,6 +60,8 @@ pub struct Directory {
     static_part: Static,
     nodes: Nodes,
     handles: Handles,
+    listings: Listings,
+    submounts: Submounts,
     locks: Locks,
     leases: Leases,
     /// Whether the driver keeps mappings coherent with I/O that bypasses its cache.
@@ -120,6 +127,8 @@ impl Directory {
             static_part: Static::Nothing,
             nodes: Nodes::new(export, &status),
             handles: Handles::default(),
+            listings: Listings::default(),
+            submounts: Submounts::default(),
             locks: Locks::default(),
             leases: Leases::default(),
             has_streams: false,
@@ -193,6 +202,7 @@ impl Directory {
             .chain(self.guest.state().watches.warning());
         contended
             .chain(texts.map(String::from))
+            .chain(self.submounts.warning())
             .chain(self.nodes.export.warning())
             .collect()
     }
@@ -354,6 +364,7 @@ impl Directory {
             flags |= wire::POSIX_ACL | wire::DONT_MASK;
         }
         let (readahead, offered) = (fields.u32()?, fields.u32()?);
+        self.submounts.has_driver_support = offered & wire::SUBMOUNTS != 0;
         let offered_high = fields.u32().ok().filter(|_| offered & wire::INIT_EXT != 0);
         let high = offered_high.unwrap_or(0) & wire::DIRECT_IO_ALLOW_MMAP;
         self.has_streams =
@@ -379,6 +390,7 @@ impl Directory {
     fn end_session(&mut self) {
         self.nodes.clear();
         self.handles = Handles::default();
+        self.listings = Listings::default();
         self.locks.clear();
         self.leases = Leases::default();
         self.held_replies.clear();
@@ -400,20 +412,26 @@ impl Server for Directory {
         if std::mem::take(&mut self.lacks_watches) {
             self.watch_restored_nodes();
         }
-        let mut result = match agent::parse_message(request) {
+        let mut result = match self.parse_message(request) {
             Some(message) => self
-                .answer_agent(message)
-                .map(|answer| reply.extend(answer.bytes())),
+                .answer_agent(request.node, message)
+                .map(|answer| reply.extend(answer)),
             None => self.dispatch_in_order(request, reply),
         };
         self.publish(request.node);
+        if matches!(result, Err(Errno::STALE | Errno::ACCESS))
+            && self
+                .nodes
+                .peek(request.node)
+                .is_some_and(nodes::Node::has_evicted_handle)
+        {
+            self.warnings.insert(eviction::TOO_FEW_DESCRIPTORS);
+        }
         // Report `EMFILE` as `ENFILE`, because the guest's process has not reached its own
         // descriptor limit.
         if result == Err(Errno::MFILE) {
             result = Err(Errno::NFILE);
-            self.warnings.insert(
-                "shared files need more descriptors than the host allows: raise `ulimit -Hn`",
-            );
+            self.warnings.insert(eviction::TOO_FEW_DESCRIPTORS);
         }
         result.map_err(|error| u16::try_from(error.raw_os_error()).unwrap_or(u16::MAX))
     }

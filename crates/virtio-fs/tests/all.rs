@@ -3,4 +3,9 @@
 
 mod device;
 mod directory;
+/// The same tests, with a server that loses its descriptors after each request.
+#[allow(clippy::duplicate_mod, reason = "the module's name selects the mode")]
+#[path = "directory.rs"]
+mod directory_with_eviction;
 mod folder;
+mod handles;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 use tempfile::TempDir;
@@ -16,19 +16,32 @@ const EROFS: u16 = 30;
 const ESTALE: u16 = 116;
 
 /// A shared directory with the file `a`, and a file `secret` beside it.
-struct Share {
-    server: Directory,
-    path: PathBuf,
-    now: u64,
+pub(crate) struct Share {
+    pub(crate) server: Directory,
+    pub(crate) path: PathBuf,
+    /// Whether the server loses its descriptors after each request.
+    pub(crate) evicts: bool,
+    pub(crate) now: u64,
     _outside: TempDir,
 }
 
-fn read_u64_at(bytes: &[u8], at: usize) -> u64 {
+pub(crate) fn read_u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(*bytes[at..].first_chunk().unwrap())
 }
 
+/// Repeats `replace` until the clock has ticked, so that `path` has a new time of creation. ext4
+/// reuses the inode number at once.
+pub(crate) fn recreate(path: &Path, replace: impl Fn() -> std::io::Result<()>) {
+    let birth = || path.metadata().unwrap().created().ok();
+    let old = birth();
+    replace().unwrap();
+    while old.is_some() && birth() == old {
+        replace().unwrap();
+    }
+}
+
 impl Share {
-    fn new(read_only: bool) -> Self {
+    pub(crate) fn new(read_only: bool) -> Self {
         let outside = tempfile::tempdir().unwrap();
         let path = outside.path().join("share");
         fs::create_dir(&path).unwrap();
@@ -40,24 +53,35 @@ impl Share {
         Self {
             server,
             path,
+            evicts: module_path!().ends_with("eviction"),
             now: 0,
             _outside: outside,
         }
     }
 
-    fn ask(&mut self, opcode: u32, node: u64, words: &[u64], text: &str) -> Result<Vec<u8>, u16> {
+    pub(crate) fn ask(
+        &mut self,
+        opcode: u32,
+        node: u64,
+        words: &[u64],
+        text: &str,
+    ) -> Result<Vec<u8>, u16> {
         let words = words.iter().flat_map(|word| word.to_le_bytes());
         let arguments: Vec<_> = words.chain(text.bytes()).chain([0]).collect();
         let (mut request, mut reply) = (Request::new(opcode, node, &arguments), Vec::new());
         request.now = self.now;
-        self.server.handle(request, &mut reply).map(|()| reply)
+        let result = self.server.handle(request, &mut reply);
+        if self.evicts {
+            self.server.evict_all_descriptors();
+        }
+        result.map(|()| reply)
     }
 
-    fn find(&mut self, name: &str) -> u64 {
+    pub(crate) fn find(&mut self, name: &str) -> u64 {
         read_u64_at(&self.ask(1, ROOT, &[], name).unwrap(), 0)
     }
 
-    fn open(&mut self, node: u64, flags: u64) -> Result<u64, u16> {
+    pub(crate) fn open(&mut self, node: u64, flags: u64) -> Result<u64, u16> {
         self.ask(14, node, &[flags], "")
             .map(|reply| read_u64_at(&reply, 0))
     }
@@ -129,6 +153,8 @@ fn only_failed_write_back_is_reported_to_the_host() {
 #[test]
 fn cached_lookup_of_an_executable_is_revalidated_on_use() {
     let mut share = Share::new(false);
+    // Only a descriptor can keep a file that the host removes.
+    share.evicts = false;
     let timeouts = |share: &mut Share| {
         let entry = share.ask(1, ROOT, &[], "a").unwrap();
         [16, 24, 32].map(|at| read_u64_at(&entry, at))
@@ -153,8 +179,9 @@ fn directory_recreated_by_host_is_reported_as_stale_instead_of_empty() {
     fs::create_dir(&path).unwrap();
     let old = share.find("d");
     share.ask(OPENDIR, old, &[0], "").unwrap();
-    fs::remove_dir(&path).unwrap();
-    fs::create_dir(&path).unwrap();
+    recreate(&path, || {
+        fs::remove_dir(&path).and_then(|()| fs::create_dir(&path))
+    });
     fs::write(path.join("new"), "").unwrap();
     assert_eq!(share.ask(OPENDIR, old, &[0], ""), Err(ESTALE));
     assert_eq!(share.ask(1, old, &[], "new"), Err(ESTALE));
@@ -192,6 +219,8 @@ fn node_id_stays_valid_across_links_renames_and_removal() {
 #[test]
 fn file_removed_by_host_stays_readable_through_its_node_id() {
     let mut share = Share::new(false);
+    // Only a descriptor can keep a file that the host removes.
+    share.evicts = false;
     let old = share.find("a");
     fs::remove_file(share.path.join("a")).unwrap();
     fs::write(share.path.join("b"), "new").unwrap();

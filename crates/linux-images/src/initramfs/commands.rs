@@ -78,8 +78,9 @@ impl RamDisk<'_> {
         let Some(files) = self.files.filter(|_| self.virtio_fs) else {
             return Vec::new();
         };
-        let all = std::iter::once(&files.at).chain(self.folders.iter().map(|(_, at)| at));
-        all.map(|at| format!("{}{at}", self.root_path())).collect()
+        let all = files.mount_order(self).into_iter();
+        all.map(|(at, _)| format!("{}{at}", self.root_path()))
+            .collect()
     }
 
     /// Whether the guest boots the operating system on its root disk or shared root, instead of

@@ -59,6 +59,8 @@ def serve() -> None:
     """Replies with the value of the last statement, or with the name of its error."""
     scope = dict(globals())
     for line in sys.stdin:
+        for file in scope.get("ballast", []):
+            os.fsync(file)
         *first, last = ast.parse(ast.literal_eval(line)).body
         scope["value"] = None
         code = "value = " * isinstance(last, ast.Expr) + ast.unparse(last)
@@ -504,6 +506,71 @@ def coherence(seeds: str) -> None:
     unlocked_mappings_fail_the_run()
 
 
+def eviction() -> None:
+    """Before each statement, the guests use more files than their servers can keep open."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (160, 160))
+    with three_sides() as sides:
+        host, first, _ = sides
+        at_once(sides[1:], "ballast = [os.open(SCRIPT, os.O_RDONLY) for _ in range(90)]")
+        locks_protect_data(sides)
+        locks_cover_pages_that_were_read(host, first)
+        dirty_pages(first)
+        streams(first)
+        references_outlive_names(first)
+        sh("mkdir listed; cd listed; seq 2000 | xargs touch")
+        first.expect("entries = os.scandir('listed'); os.unlink(next(entries))")
+        sh("mv listed moved")
+        first.expect("len(list(entries)), len(os.listdir('moved'))", (1999, 1999))
+
+
+def wrong_listings(rounds: int) -> int:
+    """Keeps 100 listings in progress."""
+    wrong, expected = 0, sorted(map(str, range(1, 21)))
+    for _ in range(rounds // 100):
+        started = [(next(rest), rest) for rest in map(os.scandir, ["listed"] * 100)]
+        for first, rest in started:
+            names = [entry.name for entry in [first, *rest]]
+            wrong += sorted(filter(str.isdigit, names)) != expected
+    return wrong
+
+
+def listings(rounds: str) -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, (160, 160))
+    sh("mkdir listed; cd listed; seq 20 | xargs touch new0")
+    side, number = guest(), 0
+    side.start(f"wrong_listings({rounds})")
+    while not select.select([side.process.stdout], [], [], 0.005)[0]:
+        os.rename(f"listed/new{number}", f"listed/new{number + 1}")
+        number += 1
+    equal(side.result(), 0)
+    side.end()
+
+
+def submounts() -> None:
+    """Needs a mount namespace of its own."""
+    sh("""for point in build/volume 'build/volume/in ner'; do
+            mkdir -p "$point"; mount -t tmpfs none "$point"; echo data > "$point/kept"
+        done; mkdir build/volume/ro late""")
+    options = ["--share", "build/volume/ro:ro", "--cpus=2"]
+    sides = [Side([]), guest(*options), guest(*options)]
+    host, first, _ = sides
+    script = """! rm -rf --one-file-system build 2> /dev/null; find build -xdev
+        mountpoint build/volume/in*; cat build/volume/kept; ls -A build/volume"""
+    first.expect(f"sh({script!r})", sh(script))
+    first.expect("os.mkdir('build/volume/ro/new')", "EROFS")
+    first.expect("'virtio-fs-submount' in Path('/proc/mounts').read_text()", False)
+    sh("mount -t tmpfs none late")
+    first.expect("os.listdir('late')", [])
+    os.chdir("build/volume/in ner")
+    at_once(sides, f"os.chdir({os.getcwd()!r})")
+    directory_locks(sides)
+    locks_protect_data(sides)
+    locks_cover_pages_that_were_read(host, first)
+    sequences(sides, 1)
+    for side in sides:
+        side.end()
+
+
 def query(database: str, statement: str) -> list[object]:
     with closing(sqlite3.connect(database, timeout=600, isolation_level=None)) as connection:
         return connection.execute(statement).fetchall()
@@ -588,6 +655,9 @@ def over_9p() -> None:
     side.expect("sh('cat ../cached')", "old")
     sh("echo newer > ../cached")
     side.call("sh('cat ../cached')")
+    side.expect("f = open('late', 'wb', 0); fcntl.fcntl(f, fcntl.F_SETFL, os.O_APPEND)", 0)
+    sh("echo host >> late")
+    side.expect("f.write(b'guest'); sh('flock . true')", "")
     side.expect("f = open('new', 'ab', 0); f.write(b'a'); fcntl.fcntl(f, fcntl.F_SETFL, 0)", 0)
     side.expect("os.pwrite(f.fileno(), b'b', 0)", 1)
     side.end(1)

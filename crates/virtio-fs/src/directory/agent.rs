@@ -7,7 +7,6 @@
 use rustc_hash::FxHashMap;
 use rustix::io::{Errno, Result};
 
-use super::nodes::ROOT;
 use super::refresh::Wait;
 use super::wire::{self, Fields};
 use super::{Directory, LockWaiter};
@@ -36,16 +35,16 @@ pub(super) struct Agent {
     next_waiter: usize,
 }
 
-pub(super) fn parse_message(request: Request<'_>) -> Option<&str> {
-    if (request.opcode, request.node) != (wire::GETXATTR, ROOT) {
-        return None;
-    }
-    let name = Fields(request.arguments.get(8..)?).string().ok()?;
-    str::from_utf8(name.strip_prefix(PREFIX)?).ok()
-}
-
 impl Directory {
-    pub(super) fn answer_agent(&mut self, message: &str) -> Result<String> {
+    pub(super) fn parse_message<'a>(&self, request: Request<'a>) -> Option<&'a str> {
+        if request.opcode != wire::GETXATTR || self.nodes.tree(request.node) != request.node {
+            return None;
+        }
+        let name = Fields(request.arguments.get(8..)?).string().ok()?;
+        str::from_utf8(name.strip_prefix(PREFIX)?).ok()
+    }
+
+    pub(super) fn answer_agent(&mut self, root: u64, message: &str) -> Result<Vec<u8>> {
         let mut words = message.split(' ');
         let verb = words.next().unwrap_or_default();
         let mut number = || {
@@ -55,32 +54,40 @@ impl Directory {
                 .ok_or(Errno::INVAL)
         };
         match verb {
-            "start" => self.agent.exists = true,
-            "poll" => return Ok(self.pending_agent_tasks()),
+            "start" => {
+                self.agent.exists = true;
+                if let count @ 1.. = self.submounts.points().len() {
+                    return Ok(count.to_string().into());
+                }
+            }
+            "submount" => return self.submounts.offer(number()?),
+            "poll" => return Ok(self.pending_agent_tasks(root).into()),
             "signalled" => self.lock_waiters().interrupt(LockWaiter {
                 pid: number()?.try_into().map_err(|_| Errno::INVAL)?,
                 unique: number()?,
             }),
             "overlay" => {
                 let wanted = self.guest.state().watches.poll_remount_request(self.now);
-                return Ok(wanted.map(|number| number.to_string()).unwrap_or_default());
+                return Ok(wanted
+                    .map(|number| number.to_string().into())
+                    .unwrap_or_default());
             }
             "remounted" => self.guest.state().watches.finish_remount(number()?),
             "no-tracepoint" => _ = self.warnings.insert(NO_TRACEPOINT),
             "late" => _ = self.warnings.insert(LATE),
             _ => return Err(Errno::OPNOTSUPP),
         }
-        Ok(String::new())
+        Ok(Vec::new())
     }
 
     /// Returns the agent's pending tasks, one per line: aliases to open, and lock waiters to check
     /// for signals.
-    fn pending_agent_tasks(&mut self) -> String {
+    fn pending_agent_tasks(&mut self, root: u64) -> String {
         if self.now.abs_diff(self.agent.compared_at) > REFRESH_INTERVAL_NS {
             self.agent.compared_at = self.now;
             self.request_refresh_of_outdated_files();
         }
-        let mut lines = self.awaited_files();
+        let mut lines = self.awaited_files_in(root);
         lines.truncate(LINES_MAX);
         let waiters = self.lock_waiters().list();
         for _ in 0..waiters.len().min(LINES_MAX) {

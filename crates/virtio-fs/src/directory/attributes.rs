@@ -151,6 +151,9 @@ impl Directory {
         let (mode, _, uid, gid) = (fields.u32()?, fields.u32()?, fields.u32()?, fields.u32()?);
         let has = |bits| valid & bits != 0;
         let file = self.nodes.descriptor(id)?;
+        if has(UID | GID | MODE) {
+            self.reopen_handles(id);
+        }
         if has(UID | GID) {
             self.nodes
                 .export

@@ -3,7 +3,6 @@
 use host_directory::{Lock, LockClass, LockKind};
 use rustix::io::{Errno, Result};
 
-use super::nodes::ROOT;
 use super::wire::{Fields, append_u64s_then_u32s};
 use super::{Directory, POSTPONE};
 use crate::Request;
@@ -68,7 +67,7 @@ impl Directory {
     pub(super) fn release_directory(&mut self, request: Request<'_>) -> Result<()> {
         let mut fields = Fields(request.arguments);
         let (id, handle) = (request.node, fields.u64()?);
-        if id == ROOT
+        if id == self.nodes.tree(id)
             && fields
                 .u32()
                 .is_ok_and(|flags| flags & AGENT_FLAGS == AGENT_FLAGS)
@@ -76,6 +75,7 @@ impl Directory {
             self.guest.state().is_agent_killed = true;
         }
         self.release_locks(request.unique, id, |lock| lock.handle == handle)?;
+        self.remove_listing(handle);
         if self
             .locks
             .files

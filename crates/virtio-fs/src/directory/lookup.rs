@@ -1,22 +1,20 @@
-//! Name lookups and directory listings, and how long the guest may cache them.
+//! Name lookups, and how long the guest may cache them.
 //!
 //! virtio-fs cannot notify the guest of changes, so caching could make the guest see the host's
 //! changes out of order. For example, git creates `packed-refs` and then removes a loose ref. A
 //! guest that sees only the removal would find no branch.
 
 use std::fs::File;
-use std::mem::MaybeUninit;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
 use host_directory::host;
-use rustix::fs::{FileType, OFlags, RawDir, SeekFrom, Statx, seek};
+use rustix::fs::{FileType, OFlags, Statx};
 use rustix::io::{Errno, Result};
 
 use super::Directory;
 use super::nodes::{Name, ROOT};
-use super::open::{FOPEN_CACHE_DIR, FOPEN_KEEP_CACHE};
-use super::wire::{self, ENTRY_SIZE, Fields, append_u64s_then_u32s};
+use super::wire::{ENTRY_SIZE, Fields, append_u64s_then_u32s};
 use crate::Request;
 
 pub(super) const STATIC_SECONDS: u64 = 5;
@@ -54,12 +52,17 @@ pub(super) enum Caching {
     MountPoint,
     /// The name, the attributes, and a directory's entries are all cached.
     Static,
+    /// The node is the root of a [submount](super::submounts), which has no name in the guest.
+    Submount,
 }
 
 impl Directory {
     pub(super) fn look_up(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
         let name = (request.node, Fields(request.arguments).name()?);
         if let Some(result) = self.look_up_alias(request.pid, name, reply) {
+            return result;
+        }
+        if let Some(result) = self.look_up_submount(name, reply) {
             return result;
         }
         self.warn_if_agent_is_killed();
@@ -183,7 +186,7 @@ impl Directory {
                 // the name up again on each use.
                 false => (0, node.kind.is_file().into()),
             },
-            Caching::Never => (0, may_cache.into()),
+            Caching::Never | Caching::Submount => (0, may_cache.into()),
             Caching::Program => (0, 1),
             Caching::MountPoint | Caching::Static => (UNLIMITED_SECONDS, 0),
         };
@@ -198,77 +201,5 @@ impl Directory {
             &[nanoseconds, 0],
         );
         self.put_attributes(id, status, reply)
-    }
-
-    /// Handles OPENDIR. A directory's handle only identifies its lock: each READDIR carries its
-    /// offset.
-    pub(super) fn open_directory(&mut self, id: u64, reply: &mut Vec<u8>) -> Result<()> {
-        self.nodes.open_for_reading(id, FileType::Directory)?;
-        if self.static_part == Static::Everything {
-            // Return ENOSYS, which makes Linux open directories without a request and cache their
-            // entries.
-            return Err(Errno::NOSYS);
-        }
-        self.warn_if_agent_is_killed();
-        self.nodes.check_not_removed(id)?;
-        self.handles.latest += 1;
-        let is_cached = id != ROOT && self.watch_node(id);
-        append_u64s_then_u32s(
-            reply,
-            &[self.handles.latest],
-            &[
-                if is_cached {
-                    FOPEN_CACHE_DIR | FOPEN_KEEP_CACHE
-                } else {
-                    0
-                },
-                0,
-            ],
-        );
-        Ok(())
-    }
-
-    /// Handles READDIR and READDIRPLUS by appending as many directory entries as fit. READDIRPLUS
-    /// replies contain no attributes, because the guest would not be allowed to cache them.
-    pub(super) fn read_directory(
-        &mut self,
-        request: Request<'_>,
-        reply: &mut Vec<u8>,
-    ) -> Result<()> {
-        const BEFORE_NAME: usize = 24;
-        let (_, offset, room) = Fields(request.arguments).io_range()?;
-        let before_entry = if request.opcode == wire::READDIRPLUS {
-            ENTRY_SIZE
-        } else {
-            0
-        };
-        let directory = self
-            .nodes
-            .open_for_reading(request.node, FileType::Directory)?;
-        let device = self.nodes.get(request.node)?.device();
-        let device_bits = self.inode_bits_for_device(device);
-        let listing = self.nodes.export.listing(&directory)?;
-        seek(&directory, SeekFrom::Start(offset))?;
-        let mut buffer = [MaybeUninit::uninit(); 4096];
-        let mut entries = RawDir::new(&directory, &mut buffer);
-        while let Some(entry) = entries.next().transpose()? {
-            let name = entry.file_name().to_bytes();
-            let start = reply.len() + before_entry;
-            let end = (start + BEFORE_NAME + name.len()).next_multiple_of(8);
-            if end > room {
-                break;
-            }
-            let kind = match listing.kind(name, entry.file_type()) {
-                None => continue,
-                Some(FileType::Unknown) => 0,
-                Some(kind) => kind.as_raw_mode() >> 12,
-            };
-            reply.resize(start, 0);
-            let position = [entry.ino() ^ device_bits, entry.next_entry_cookie()];
-            append_u64s_then_u32s(reply, &position, &[name.len() as u64, kind.into()]);
-            reply.extend(name);
-            reply.resize(end, 0);
-        }
-        Ok(())
     }
 }

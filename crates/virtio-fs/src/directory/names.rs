@@ -63,9 +63,7 @@ impl Directory {
         reply: &mut Vec<u8>,
     ) -> Result<u64> {
         let status = self.nodes.export.attributes(&file)?;
-        let id = self
-            .nodes
-            .insert(name.map(|name| (parent, name)), &status)?;
+        let id = self.nodes.insert(parent, name, &status)?;
         self.nodes.hold_descriptor(id, Arc::new(file));
         self.put_entry(id, &status, false, reply).map(|()| id)
     }
@@ -129,7 +127,7 @@ impl Directory {
     }
 
     fn record_rename(&mut self, status: &Statx, old: Name<'_>, new: Name<'_>) -> Result<()> {
-        if let Some(id) = self.nodes.find_by_status(status) {
+        if let Some(id) = self.nodes.find_by_status(old.0, status) {
             let node = self.nodes.get(id)?;
             node.remove_name(old);
             node.add_name(new);
@@ -141,7 +139,7 @@ impl Directory {
     /// Keeps an unlinked file open, because the guest may still use it as a mount or through
     /// `O_PATH`.
     fn record_unlink(&mut self, (file, before): (File, Statx), name: Name<'_>) -> Result<()> {
-        let Some(id) = self.nodes.find_by_status(&before) else {
+        let Some(id) = self.nodes.find_by_status(name.0, &before) else {
             return Ok(());
         };
         let node = self.nodes.get(id)?;

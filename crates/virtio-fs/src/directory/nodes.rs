@@ -36,7 +36,8 @@ pub(super) type Identity = (u64, u64, u64);
 pub(super) struct Nodes {
     pub(super) export: Export,
     known: FxHashMap<u64, Node>,
-    by_identity: FxHashMap<Identity, u64>,
+    /// The node of each file, by tree and identity.
+    by_identity: FxHashMap<(u64, Identity), u64>,
     /// Whether link counts of directories are meaningful. Some file systems always report 0.
     counts_links: bool,
     /// The latest node ID; IDs are never reused.
@@ -53,6 +54,11 @@ pub(super) struct Node {
     pub(super) names: Vec<(u64, Box<[u8]>)>,
     /// The host file's identity, or `None` after a restore until the file is found.
     identity: Option<Identity>,
+    /// The root of the guest's file system that has this node: [`ROOT`] or a submount.
+    tree: u64,
+    /// The time of creation, if a handle's descriptor was evicted. Nothing then keeps the host from
+    /// giving the file's name and inode number to another.
+    pub(super) birth: Option<host::Time>,
     /// Lookups that the guest has not forgotten.
     pub(super) lookups: u64,
     pub(super) kind: FileType,
@@ -82,6 +88,8 @@ impl Node {
         Self {
             names: Vec::with_capacity(1),
             identity: None,
+            tree: ROOT,
+            birth: None,
             lookups: 1,
             kind,
             caching: Caching::Never,
@@ -100,6 +108,17 @@ impl Node {
 
     pub(super) fn device(&self) -> u64 {
         self.identity().1
+    }
+
+    pub(super) fn has_evicted_handle(&self) -> bool {
+        self.open.len() < self.opens
+    }
+
+    fn is_replaced_by(&self, status: &Statx) -> bool {
+        self.open.is_empty()
+            && self
+                .birth
+                .is_some_and(|birth| birth != host::time(status.stx_btime))
     }
 
     fn has_name(&self, name: Name<'_>) -> bool {
@@ -153,7 +172,7 @@ impl Nodes {
         });
     }
 
-    fn names(&self, id: u64) -> Vec<&[u8]> {
+    pub(super) fn names(&self, id: u64) -> Vec<&[u8]> {
         let name = |id| self.peek(id)?.names.first();
         let upwards = std::iter::successors(name(id), |below| name(below.0)).take(DEPTH_MAX);
         let mut names: Vec<_> = upwards.map(|name| &*name.1).collect();
@@ -173,9 +192,16 @@ impl Nodes {
         self.known.get_mut(&id).ok_or(Errno::STALE)
     }
 
-    /// Returns the node ID of the host file that `status` describes, if the guest has looked it up.
-    pub(super) fn find_by_status(&self, status: &Statx) -> Option<u64> {
-        self.by_identity.get(&identity(status)).copied()
+    /// The root of the guest's file system that has the node.
+    pub(super) fn tree(&self, id: u64) -> u64 {
+        self.peek(id).map_or(ROOT, |node| node.tree)
+    }
+
+    /// Returns the node ID of a host file in the tree of `parent`, if the guest has looked it up.
+    pub(super) fn find_by_status(&self, parent: u64, status: &Statx) -> Option<u64> {
+        self.by_identity
+            .get(&(self.tree(parent), identity(status)))
+            .copied()
     }
 
     /// The node's path in the shared directory, for messages.
@@ -185,9 +211,9 @@ impl Nodes {
 
     /// Counts a lookup of the file that was found at `name`, and returns its node ID.
     pub(super) fn look_up(&mut self, name: Name<'_>, status: &Statx) -> Result<u64> {
-        match self.find_by_status(status) {
+        match self.find_by_status(name.0, status) {
             Some(id) if self.is_same_file(id, name, status) => self.link(id, name).map(|()| id),
-            _ => self.insert(Some(name), status),
+            _ => self.insert(name.0, Some(name.1), status),
         }
     }
 
@@ -210,11 +236,33 @@ impl Nodes {
         let is_other_link = node.kind.is_symlink() && node.reported != Some(file_version(status));
         node.kind == host::kind(status)
             && !is_other_link
+            && !node.is_replaced_by(status)
             && (node.has_name(name) || self.descriptor(id).is_ok())
     }
 
     /// Adds a node with one lookup.
-    pub(super) fn insert(&mut self, name: Option<Name<'_>>, status: &Statx) -> Result<u64> {
+    pub(super) fn insert(
+        &mut self,
+        parent: u64,
+        name: Option<&[u8]>,
+        status: &Statx,
+    ) -> Result<u64> {
+        self.insert_into(self.tree(parent), name.map(|name| (parent, name)), status)
+    }
+
+    /// Adds a second node for the directory `point`, as the root of a new tree.
+    pub(super) fn insert_submount(&mut self, point: u64) -> Result<(u64, Statx)> {
+        let directory = self.directory(point)?;
+        let status = self.export.attributes(&directory)?;
+        let (parent, name) = self.get(point)?.names.first().ok_or(Errno::INVAL)?.clone();
+        let id = self.insert_into(self.latest + 1, Some((parent, &name)), &status)?;
+        let node = self.get(id)?;
+        // Some kernels forget the node together with the alias, while it is still mounted.
+        (node.caching, node.lookups) = (Caching::Submount, u64::MAX);
+        Ok((id, status))
+    }
+
+    fn insert_into(&mut self, tree: u64, name: Option<Name<'_>>, status: &Statx) -> Result<u64> {
         if self.known.len() >= NODES_MAX {
             return Err(Errno::NFILE);
         }
@@ -222,9 +270,10 @@ impl Nodes {
         if let Some(name) = name {
             node.add_name(name);
         }
-        node.identity = Some(identity(status));
+        (node.tree, node.identity) = (tree, Some(identity(status)));
         self.latest += 1;
-        self.by_identity.insert(identity(status), self.latest);
+        self.by_identity
+            .insert((tree, identity(status)), self.latest);
         self.known.insert(self.latest, node);
         Ok(self.latest)
     }
@@ -254,7 +303,7 @@ impl Nodes {
         }
         // Remove the identity mapping only if it points to this node, because a newer node may have
         // reused the inode number.
-        let identity = node.identity.unwrap_or_default();
+        let identity = (node.tree, node.identity());
         if self.by_identity.get(&identity) == Some(&id) {
             self.by_identity.remove(&identity);
         }
@@ -306,6 +355,10 @@ impl Nodes {
         id: u64,
         index: usize,
     ) -> Result<(Arc<File>, Statx)> {
+        let tree = match self.peek(id).ok_or(Errno::STALE)? {
+            node if node.caching == Caching::Submount => id,
+            node => self.tree(node.names[index].0),
+        };
         let node = self.known.get_mut(&id).ok_or(Errno::STALE)?;
         let file = match self.export.look_up(directory, &node.names[index].1) {
             Err(Errno::NOENT) => Err(Errno::STALE),
@@ -313,10 +366,12 @@ impl Nodes {
         }?;
         let status = self.export.attributes(&file)?;
         if node.identity.is_none() && node.kind == host::kind(&status) {
-            node.identity = Some(identity(&status));
-            self.by_identity.insert(identity(&status), id);
+            (node.tree, node.identity) = (tree, Some(identity(&status)));
+            self.by_identity.insert((tree, identity(&status)), id);
         }
-        if (Some(identity(&status)), host::kind(&status)) != (node.identity, node.kind) {
+        if (Some(identity(&status)), host::kind(&status)) != (node.identity, node.kind)
+            || node.is_replaced_by(&status)
+        {
             return Err(Errno::STALE);
         }
         Ok((Arc::new(file), status))
@@ -329,7 +384,8 @@ impl Nodes {
         }
         let mut closed = Vec::new();
         let mut directory = loop {
-            if let Some(directory) = self.held_file(id) {
+            let held = self.held_file(id);
+            if let Some(directory) = held.or_else(|| self.peek(id)?.open.first().cloned()) {
                 break directory;
             }
             if closed.len() > self.known.len().min(DEPTH_MAX) {
@@ -395,6 +451,18 @@ impl Nodes {
         self.held.remove(&id);
     }
 
+    /// Closes the descriptors of all nodes that can be found again.
+    pub(super) fn close_named(&mut self) {
+        self.held.retain(|id, _| self.known[id].names.is_empty());
+    }
+
+    /// Forgets the descriptor of one of the node's handles.
+    pub(super) fn remove_open(&mut self, id: u64, closed: &Arc<File>) {
+        if let Ok(node) = self.get(id) {
+            node.open.retain(|file| !Arc::ptr_eq(file, closed));
+        }
+    }
+
     fn insert_held(&mut self, id: u64, file: Arc<File>, is_readable: bool) {
         // Limit the cached descriptors to a small fraction of `RLIMIT_NOFILE`, which leaves the
         // rest for open files and other shared directories.
@@ -419,7 +487,7 @@ impl Nodes {
     fn close_half(&mut self) {
         let order = |(&id, held): (&u64, &Held)| match &self.known[&id] {
             node if !node.names.is_empty() => Some((held.last_use, id)),
-            node => (node.opens == 0 || !node.open.is_empty()).then_some((!held.last_use, id)),
+            node => (!node.has_evicted_handle()).then_some((!held.last_use, id)),
         };
         let mut closable: Vec<_> = self.held.iter().filter_map(order).collect();
         closable.sort_unstable();

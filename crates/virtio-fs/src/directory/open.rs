@@ -1,7 +1,6 @@
 //! Opens and closes files.
 
 use std::fs::File;
-use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use host_directory::host;
@@ -23,9 +22,7 @@ const FOPEN_DIRECT_IO: u64 = 1 << 0;
 pub(super) const FOPEN_KEEP_CACHE: u64 = 1 << 1;
 pub(super) const FOPEN_CACHE_DIR: u64 = 1 << 3;
 const FOPEN_NOFLUSH: u64 = 1 << 5;
-const HANDLES_MAX: usize = 1 << 20;
-/// The number of open files that keep their descriptors even if the process is short of them.
-const DESCRIPTORS_MIN: usize = 8;
+pub(super) const HANDLES_MAX: usize = 1 << 20;
 /// The minimum file size for reading without the cache. Linux pins a reader's whole buffer, which
 /// costs more than caching a small file.
 const STREAM_SIZE_MIN: u64 = 1 << 20;
@@ -35,9 +32,7 @@ const CAPABILITIES: &[u8] = b"security.capability";
 #[derive(Debug, Default)]
 pub(super) struct Handles {
     pub(super) open: FxHashMap<u64, Handle>,
-    /// The host descriptor of each handle. All guest processes together are subject to this
-    /// process's descriptor limit, so an idle handle's descriptor may be closed, and is then
-    /// reopened on its next use.
+    /// The host descriptor of each handle, unless it was [evicted](super::eviction).
     descriptors: FxHashMap<u64, Descriptor>,
     pub(super) latest: u64,
     uses: u64,
@@ -83,7 +78,7 @@ impl Purpose {
         }
     }
 
-    fn access(self) -> OFlags {
+    pub(super) fn access(self) -> OFlags {
         match self {
             Self::Read | Self::Refresh => OFlags::RDONLY,
             Self::Write | Self::Append => OFlags::WRONLY,
@@ -93,6 +88,18 @@ impl Purpose {
 }
 
 impl Handles {
+    pub(super) fn next_use(&mut self) -> u64 {
+        self.uses += 1;
+        self.uses
+    }
+
+    /// The last use and the number of each handle that has a descriptor.
+    pub(super) fn last_uses(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.descriptors
+            .iter()
+            .map(|(&number, open)| (open.last_use, number))
+    }
+
     pub(super) fn get(&self, handle: u64) -> Result<Handle> {
         self.open.get(&handle).copied().ok_or(Errno::BADF)
     }
@@ -303,11 +310,7 @@ impl Directory {
     }
 
     fn add_descriptor(&mut self, number: u64, file: File) -> Result<()> {
-        // Close idle descriptors when half of the limit is in use. The host assigns the lowest free
-        // number, so the new descriptor's number also accounts for other shared directories.
-        if u64::from(file.as_raw_fd().cast_unsigned()) > self.nodes.descriptors_max / 2 {
-            self.close_idle_descriptors();
-        }
+        self.make_room_for(&file);
         let file = Arc::new(file);
         self.nodes
             .get(self.handles.get(number)?.node)?
@@ -325,27 +328,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Closes the least recently used half of the descriptors, skipping files that could not be
-    /// reopened.
-    fn close_idle_descriptors(&mut self) {
-        let descriptors = self.handles.descriptors.iter();
-        let mut idle: Vec<_> = descriptors
-            .map(|(&number, open)| (open.last_use, number))
-            .collect();
-        idle.sort_unstable();
-        for &(_, number) in &idle[..idle.len().saturating_sub(DESCRIPTORS_MIN) / 2] {
-            let id = self.handles.open[&number].node;
-            if self.nodes.open_by_name(id).is_ok() {
-                self.close_descriptor(number, id);
-            }
-        }
-    }
-
-    fn close_descriptor(&mut self, number: u64, id: u64) {
-        if let (Some(closed), Ok(node)) =
-            (self.handles.descriptors.remove(&number), self.nodes.get(id))
-        {
-            node.open.retain(|file| !Arc::ptr_eq(file, &closed.file));
+    pub(super) fn close_descriptor(&mut self, number: u64, id: u64) {
+        if let Some(closed) = self.handles.descriptors.remove(&number) {
+            self.nodes.remove_open(id, &closed.file);
         }
     }
 
@@ -383,7 +368,7 @@ impl Directory {
             node.pages.explicit_mtime = None;
         }
         if node.opens == 0 {
-            node.pages.is_mapped = false;
+            (node.pages.is_mapped, node.birth) = (false, None);
             self.locks.files.remove(&id);
             self.publish(id);
             self.nodes.forget(id, 0);

@@ -10,9 +10,10 @@ use std::sync::{Arc, Weak};
 
 use rustix::io::Result;
 
+use super::eviction::Location;
 use super::guest::NodeKey;
 use super::lookup::Caching;
-use super::nodes::{Name, Node, ROOT};
+use super::nodes::{Name, Node};
 use super::page_cache::{Stamp, current_stamp};
 use super::wire::append_u64s_then_u32s;
 use super::{Directory, Guest, POSTPONE};
@@ -33,6 +34,10 @@ const NO_AGENT: &str = "this guest has no agent, so its locks do not cover its m
 #[derive(Debug, Default)]
 pub(super) struct OpenFile {
     file: Weak<File>,
+    /// Where the file is, if it has no descriptor.
+    evicted: Option<Location>,
+    /// The root in which the alias is, because each of the guest's file systems has its own cache.
+    tree: u64,
     expected: Option<Stamp>,
     has_pages: bool,
     is_mapped: bool,
@@ -61,7 +66,10 @@ impl OpenFile {
     }
 
     fn is_outdated(&self) -> bool {
-        let file = self.file.upgrade();
+        let file = self
+            .file
+            .upgrade()
+            .or_else(|| self.evicted.as_ref()?.open());
         file.is_some_and(|file| has_changed(&file, self.expected, self.has_pages))
     }
 
@@ -162,7 +170,11 @@ impl Directory {
         self.aliases_of_matching_files(OpenFile::is_awaited)
     }
 
-    fn aliases_of_matching_files(&self, test: fn(&OpenFile) -> bool) -> Vec<String> {
+    pub(super) fn awaited_files_in(&self, tree: u64) -> Vec<String> {
+        self.aliases_of_matching_files(|file| file.is_awaited() && file.tree == tree)
+    }
+
+    fn aliases_of_matching_files(&self, test: impl Fn(&OpenFile) -> bool) -> Vec<String> {
         let state = self.guest.state();
         let files = state
             .files
@@ -175,6 +187,10 @@ impl Directory {
 
     pub(super) fn request_refresh_of_outdated_files(&self) {
         for (key, file) in &mut self.guest.state().files {
+            if key.0 == self.id && file.evicted.is_some() {
+                // The guest may have renamed the file or one of its ancestors.
+                file.evicted = Some(self.location(key.1));
+            }
             if key.0 == self.id && file.is_outdated() {
                 file.wanted = file.started + 1;
             }
@@ -199,9 +215,11 @@ impl Directory {
                 .names
                 .iter()
                 .any(|name| name.1.ends_with(b"-journal") || name.1.ends_with(b"-wal")),
+            tree: self.nodes.tree(id),
             ..OpenFile::default()
         });
         file.file = node.open.first().map_or_else(Weak::new, Arc::downgrade);
+        file.evicted = node.open.is_empty().then(|| self.location(id));
         file.expected = node.pages.expected;
         file.has_pages = node.pages.has_pages;
         file.is_mapped = node.pages.is_mapped;
@@ -223,16 +241,13 @@ impl Directory {
         name: Name<'_>,
         reply: &mut Vec<u8>,
     ) -> Option<Result<()>> {
-        let rest = name
-            .1
-            .strip_prefix(ALIAS_PREFIX.as_bytes())
-            .filter(|_| name.0 == ROOT)?;
+        let rest = name.1.strip_prefix(ALIAS_PREFIX.as_bytes())?;
         let id = str::from_utf8(rest).ok()?.split_once('-')?.0.parse().ok()?;
         self.guest
             .state()
             .files
             .get(&(self.id, id))
-            .filter(|file| file.is_awaited() || file.is_outdated())?;
+            .filter(|file| file.tree == name.0 && (file.is_awaited() || file.is_outdated()))?;
         let status = self.status(id).ok()?;
         let node = self.nodes.get(id).ok()?;
         node.lookups = node.lookups.saturating_add(1);
@@ -313,7 +328,8 @@ impl Directory {
         id: u64,
         change: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
-        let node = self.prepare_to_modify(id)?.nodes.peek(id);
+        self.prepare_to_modify(id)?.reopen_reader(id);
+        let node = self.nodes.peek(id);
         // Update the expected stamp only if the file is open for reading. Otherwise the file cannot
         // be mapped, and the next open revalidates it anyway.
         let current = node

@@ -166,12 +166,15 @@ impl Directory {
     }
 
     fn deleted_content(&mut self, id: u64, room: &mut u64) -> io::Result<Vec<u8>> {
-        let found = self.nodes.descriptor(id)?;
-        if host::status(&found)?.stx_nlink > 0 {
-            return Err(io::Error::other(
-                "it has moved to a name that the guest does not know; close it first",
-            ));
-        }
+        let found = match self.nodes.descriptor(id) {
+            Ok(found) if host::status(&found)?.stx_nlink == 0 => found,
+            Ok(_) | Err(Errno::STALE) => {
+                return Err(io::Error::other(
+                    "it has moved to a name that the guest does not know; close it first",
+                ));
+            }
+            Err(error) => return Err(error.into()),
+        };
         let mut content = Vec::new();
         self.nodes
             .export

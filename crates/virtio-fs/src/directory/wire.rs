@@ -60,6 +60,7 @@ pub(super) const PARALLEL_DIROPS: u32 = 1 << 18;
 pub(super) const POSIX_ACL: u32 = 1 << 20;
 pub(super) const MAX_PAGES: u32 = 1 << 22;
 pub(super) const CACHE_SYMLINKS: u32 = 1 << 23;
+pub(super) const SUBMOUNTS: u32 = 1 << 27;
 pub(super) const HANDLE_KILLPRIV_V2: u32 = 1 << 28;
 pub(super) const INIT_EXT: u32 = 1 << 30;
 /// An INIT flag in the second flags word, `flags2`.
