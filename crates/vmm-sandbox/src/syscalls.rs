@@ -148,6 +148,7 @@ const STREAMS: &[c_long] = &[
     SYS_writev,
     SYS_dup,
     SYS_pipe2,
+    SYS_tee,
     SYS_epoll_create1,
     SYS_epoll_ctl,
     SYS_epoll_wait,
