@@ -28,8 +28,9 @@ pub(crate) const EXECUTE: u8 = 5;
 pub(crate) const RESEED: u8 = 6;
 /// Asks the host for the time of day, and sets the clock.
 pub(crate) const SET_TIME: u8 = 7;
-/// Forks the command's process, which executes the following steps, up to [`WAIT`]. The two fields
-/// say whether the command has input, and whether its stderr is merged into stdout.
+/// Forks the command's process, which executes the following steps, up to [`WAIT`]. The fields say
+/// whether the command has input, whether its stderr is merged into stdout, and whether the host
+/// wants to know how much input it reads.
 pub(crate) const SPAWN: u8 = 8;
 /// Relays the command's streams and signals until it exits.
 pub(crate) const WAIT: u8 = 9;
@@ -48,3 +49,13 @@ pub(crate) const SET_VARIABLE: u8 = 14;
 pub(crate) const PROBE: u8 = 15;
 /// Waits for closed TCP connections to send their last data.
 pub(crate) const DRAIN_NETWORK: u8 = 16;
+/// Starts to send the kernel's log. The field says whether to send all of it.
+pub(crate) const RELAY_KERNEL_LOG: u8 = 32;
+/// Creates the controlling terminal from a `struct termios` and a `struct winsize`.
+pub(crate) const OPEN_TERMINAL: u8 = 33;
+/// Connects one of the command's standard descriptors to the controlling terminal.
+pub(crate) const USE_TERMINAL: u8 = 34;
+/// Connects descriptor 1 or 2 to a new terminal with the given `struct winsize`.
+pub(crate) const USE_OTHER_TERMINAL: u8 = 35;
+/// Leaves one of the command's standard descriptors closed.
+pub(crate) const CLOSE_STREAM: u8 = 36;

@@ -6,12 +6,14 @@
 
 mod command;
 mod discarded;
+mod kernel_log;
 mod network;
 mod ports;
 mod processes;
 mod program;
 mod steps;
 mod streams;
+mod terminal;
 
 use core::ffi::CStr;
 
@@ -27,7 +29,7 @@ use steps::{Fields, Steps};
 const PLAN_MAX: usize = 32 << 20;
 
 /// Runs the supervisor. `device` is the name prefix of the ports for stdout and stderr (`ttyS` or
-/// `hvc`), or `None` if the command runs on a terminal.
+/// `hvc`), or `None` if the command runs on the console.
 pub fn main(device: Option<&CStr>) -> Result<()> {
     protect();
     let ports = Ports::open(device)?;
@@ -88,8 +90,18 @@ fn execute_plan(
             }
             plan::RESEED => reseed(fields.bytes()),
             plan::SET_TIME => ports.set_time(),
+            plan::RELAY_KERNEL_LOG => command.kernel_log.relay(fields.number() != 0),
+            plan::OPEN_TERMINAL => command.open_terminal(fields.bytes(), fields.bytes()),
+            plan::USE_TERMINAL => command.use_terminal(fields.number() as usize),
+            plan::USE_OTHER_TERMINAL => {
+                command.use_other_terminal(fields.number() as usize, fields.bytes())
+            }
+            plan::CLOSE_STREAM => {
+                command.close_stream(fields.number() as usize);
+                Ok(())
+            }
             plan::SPAWN => {
-                if command.fork(fields.number() != 0, fields.number() != 0)? != 0 {
+                if command.fork([(); 3].map(|()| fields.number() != 0))? != 0 {
                     steps.skip_to(plan::WAIT);
                 }
                 Ok(())
@@ -98,8 +110,14 @@ fn execute_plan(
             plan::REPORT_DISCARDED => discarded::report(ports, fields),
             plan::FINISH => command.finish(),
             plan::DRAIN_NETWORK => network::drain(ports),
-            plan::POWER_OFF => power_off(ports, fields.number(), fields.number()),
-            plan::FAIL => fail(ports, fields.bytes(), result.err().unwrap_or(0)),
+            plan::POWER_OFF => {
+                command.kernel_log.finish(ports);
+                power_off(ports, fields.number(), fields.number())
+            }
+            plan::FAIL => {
+                command.kernel_log.finish(ports);
+                fail(ports, fields.bytes(), result.err().unwrap_or(0))
+            }
             plan::PROBE => syscall!(OPENAT, AT_FDCWD, fields.path()).map(close),
             _ => return Err(EINVAL),
         };

@@ -3,8 +3,10 @@
 mod archive;
 mod caller;
 mod commands;
+mod descriptors;
 mod drivers;
 mod full_setup;
+mod kernel_log;
 mod mounts;
 mod overlay;
 mod plan;
@@ -12,6 +14,7 @@ mod program;
 mod scripts;
 mod setup_layer;
 mod shares;
+mod shell;
 mod streams;
 mod supervisor;
 mod trees;
@@ -26,10 +29,13 @@ use crate::libraries;
 use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, LINK, PIPE, STICKY_DIRECTORY};
 
 pub use caller::Caller;
+pub use descriptors::{Descriptor, Descriptors, WindowSize};
 pub use full_setup::numeric_user;
+pub use kernel_log::KernelLog;
 pub use overlay::Overlay;
 pub use program::Program;
 pub use scripts::quoted;
+pub use shell::Shell;
 pub use streams::Streams;
 pub use trees::of_dirs_excluding;
 pub use trees::of_folders;
@@ -87,6 +93,9 @@ pub struct RamDisk<'a> {
     root: Option<&'a str>,
     shared_root: Option<&'a SharedRoot>,
     streams: Option<Streams>,
+    descriptors: Option<Descriptors>,
+    kernel_log: Option<KernelLog>,
+    shell: Option<&'a Shell>,
     programs: &'a [(String, Vec<u8>)],
     user: Option<&'a str>,
     own_kernel: bool,
@@ -147,6 +156,9 @@ impl<'a> RamDisk<'a> {
             root: None,
             shared_root: None,
             streams: None,
+            descriptors: None,
+            kernel_log: None,
+            shell: None,
             programs: &[],
             user: None,
             own_kernel: false,
@@ -404,6 +416,8 @@ impl<'a> RamDisk<'a> {
             // Exclude the settings that `start` sends later.
             described = Self {
                 commands: None,
+                descriptors: None,
+                kernel_log: None,
                 files: None,
                 folders: &[],
                 user: None,

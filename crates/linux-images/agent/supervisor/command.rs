@@ -4,9 +4,11 @@
 //! The supervisor and the command are one process group, so that a single `kill` reaches all of the
 //! command's processes, as Ctrl-C does. The supervisor blocks every signal.
 
+use super::kernel_log::KernelLog;
 use super::ports::{self, CONSOLE, Ports};
 use super::processes::{self, Leader};
-use super::streams::{Input, Output};
+use super::streams::{CLOSED, Input, Output};
+use super::terminal::{self, Terminal};
 use crate::linux::*;
 
 /// The polling interval for processes that are not children of the supervisor.
@@ -24,7 +26,8 @@ pub struct Command<'a> {
     requests: Fd,
     /// A signalfd for SIGCHLD, or negative if the kernel lacks `CONFIG_SIGNALFD`.
     children: Fd,
-    kernel_log: Result<Fd>,
+    pub kernel_log: KernelLog,
+    terminal: Option<Terminal>,
     input: Input,
     outputs: [Output; 2],
     /// The command's stdin, stdout and stderr.
@@ -39,7 +42,6 @@ pub struct Command<'a> {
 impl<'a> Command<'a> {
     pub fn new(ports: &'a Ports) -> Result<Self> {
         let flags = O_NONBLOCK | O_CLOEXEC;
-        let kernel_log = syscall!(OPENAT, AT_FDCWD, c"/dev/kmsg", flags);
         let (mut outputs, mut streams) = ([Output::NONE; 2], [0, 1, 2]);
         if let Some([_, output, errors]) = ports.streams {
             streams = [
@@ -52,7 +54,8 @@ impl<'a> Command<'a> {
             ports,
             requests: ports.control,
             children: syscall!(SIGNALFD4, -1, &(1_u64 << (SIGCHLD - 1)), 8, flags).unwrap_or(-1),
-            kernel_log: kernel_log.and_then(|log| syscall!(LSEEK, log, 0, SEEK_END).map(|_| log)),
+            kernel_log: KernelLog::open()?,
+            terminal: None,
             input: Input::new()?,
             outputs,
             streams,
@@ -63,21 +66,55 @@ impl<'a> Command<'a> {
         })
     }
 
+    pub fn open_terminal(&mut self, modes: &[u8], size: &[u8]) -> Result<()> {
+        self.terminal = Some(Terminal::open(modes, size)?);
+        Ok(())
+    }
+
+    pub fn use_terminal(&mut self, number: usize) -> Result<()> {
+        let terminal = self.terminal.as_mut().ok_or(ENODEV)?;
+        self.streams[number] = terminal.slave;
+        if number > 0 && terminal.output.is_none() {
+            terminal.output = Some(core::mem::replace(
+                &mut self.outputs[number - 1],
+                Output::NONE,
+            ));
+        }
+        Ok(())
+    }
+
+    pub fn use_other_terminal(&mut self, number: usize, size: &[u8]) -> Result<()> {
+        let output = self.outputs.get_mut(number.wrapping_sub(1)).ok_or(EINVAL)?;
+        let [master, slave] = terminal::open_pair(size)?;
+        output.read_from(master);
+        self.streams[number] = slave;
+        // The host's terminal translates the line feeds.
+        ports::make_raw(slave)
+    }
+
+    pub fn close_stream(&mut self, number: usize) {
+        self.streams[number] = CLOSED;
+    }
+
     /// Like `fork`. A signal for the child stays pending until it executes a program.
-    pub fn fork(&mut self, has_input: bool, is_joined: bool) -> Result<i64> {
+    pub fn fork(&mut self, [has_input, is_joined, is_counted]: [bool; 3]) -> Result<i64> {
         if let Some([port, ..]) = self.ports.streams.filter(|_| has_input) {
-            self.streams[0] = self.input.connect(port, self.ports)?;
+            self.streams[0] = self.input.connect(port, is_counted, self.ports)?;
         }
         if is_joined {
             self.streams[2] = self.streams[1];
         }
+        // Only the supervisor writes to the control port, so that its lines stay whole.
+        self.ports.report(format_args!("started"));
         self.leader = Leader::fork()?;
         if self.leader.pid == 0 {
             set_oom_score(b"0");
             for (number, stream) in (0..).zip(self.streams) {
-                syscall!(DUP2, stream, number)?;
+                match stream {
+                    CLOSED => close(number),
+                    _ => drop(syscall!(DUP2, stream, number)?),
+                }
             }
-            self.ports.report(format_args!("started"));
         }
         Ok(self.leader.pid)
     }
@@ -102,12 +139,13 @@ impl<'a> Command<'a> {
             // exit code.
             ports::drain(CONSOLE);
         }
-        self.report_failure_causes();
+        self.kernel_log.copy(self.ports);
         Ok(())
     }
 
     pub fn finish(&mut self) -> Result<()> {
         let code = self.code.ok_or(EINVAL)?;
+        self.input.report_consumed(self.ports);
         self.ports.report(format_args!("exit {code}"));
         self.input.close();
         let (started, mut signal) = (now_ms(), SIGTERM);
@@ -124,6 +162,7 @@ impl<'a> Command<'a> {
         for output in &mut self.outputs {
             while output.copy(self.buffer) {}
         }
+        while self.copy_terminal() {}
         Ok(())
     }
 
@@ -167,27 +206,9 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Searches the kernel log for illegal instructions and refused allocations, and reports them
-    /// to the host. A quiet console does not show these messages, because their log level is too
-    /// low.
-    fn report_failure_causes(&mut self) {
-        const CAUSES: [(&[u8], &str); 2] = [
-            (b"trap invalid opcode", "illegal"),
-            (b"__vm_enough_memory:", "refused"),
-        ];
-        while let Ok(log) = self.kernel_log {
-            let record = match syscall!(READ, log, &mut *self.buffer, PIPE_CAPACITY as i64) {
-                Ok(length @ 1..) => &self.buffer[..length as usize],
-                // `EPIPE` means that some log records were overwritten. Continue with the next one.
-                Err(EPIPE) => continue,
-                _ => return,
-            };
-            for (text, cause) in CAUSES {
-                if record.windows(text.len()).any(|part| part.iter().eq(text)) {
-                    self.ports.report(format_args!("{cause}"));
-                }
-            }
-        }
+    fn copy_terminal(&mut self) -> bool {
+        let terminal = self.terminal.as_mut();
+        terminal.is_some_and(|terminal| terminal.copy(self.ports, self.buffer))
     }
 
     fn serve_for_poll_interval(&mut self) {
@@ -205,23 +226,40 @@ impl<'a> Command<'a> {
             self.input.awaited(),
             [self.requests as i32, POLLIN],
             [self.children as i32, POLLIN],
+            self.terminal
+                .as_ref()
+                .map_or([CLOSED as i32, 0], Terminal::awaited),
+            // The log is polled last, so that it is ready if it was written before any output.
+            self.kernel_log.awaited(),
         ];
-        let _ = syscall!(POLL, &mut polled, 5, timeout_ms);
-        let [outputs @ .., input, request, child] = polled.map(|[_, events]| events >> 16 != 0);
+        let timeouts = [
+            (timeout_ms >= 0).then_some(timeout_ms),
+            self.input.check_interval_ms(),
+            self.terminal.as_ref().map(|_| terminal::WATCH_INTERVAL_MS),
+        ];
+        let timeout_ms = timeouts.into_iter().flatten().min().unwrap_or(-1);
+        let _ = syscall!(POLL, &mut polled, 7, timeout_ms);
+        let [outputs @ .., input, request, child, _, log] =
+            polled.map(|[_, events]| events >> 16 != 0);
+        if log {
+            self.kernel_log.copy(self.ports);
+        }
         for (output, is_ready) in self.outputs.iter_mut().zip(outputs) {
             if is_ready {
                 output.copy(self.buffer);
             }
         }
         if input {
-            self.input.copy(self.ports);
+            self.input.copy();
         }
+        self.input.ask_for_more(self.ports);
         if request {
             match ports::read_line(self.requests) {
                 Ok(line) => self.handle(line.as_str()),
                 Err(_) => self.requests = -1,
             }
         }
+        self.copy_terminal();
         if child || self.children < 0 {
             self.reap();
         }
@@ -242,7 +280,11 @@ impl<'a> Command<'a> {
                 // `timeout` does.
                 signal_and_continue(-self.leader.pid, signal);
             }
-            _ => {}
+            _ => {
+                if let Some(terminal) = &mut self.terminal {
+                    terminal.handle(request, self.ports, self.buffer);
+                }
+            }
         }
     }
 

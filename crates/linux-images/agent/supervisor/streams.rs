@@ -6,7 +6,9 @@ use super::ports::{CHUNK_MAX, Ports, make_raw, read_chunk};
 use crate::linux::*;
 
 /// `poll` skips a negative descriptor.
-const CLOSED: Fd = -1;
+pub const CLOSED: Fd = -1;
+/// The longest interval between two checks of whether the command has read its input.
+const CHECK_INTERVAL_MAX_MS: i64 = 128;
 
 pub struct Output {
     pipe: Fd,
@@ -29,6 +31,11 @@ impl Output {
         Ok(writer)
     }
 
+    /// Replaces the pipe with another non-blocking source.
+    pub fn read_from(&mut self, source: Fd) {
+        close(core::mem::replace(&mut self.pipe, source));
+    }
+
     pub fn awaited(&self) -> [i32; 2] {
         [self.pipe as i32, POLLIN]
     }
@@ -47,7 +54,7 @@ impl Output {
     /// Writes `bytes` to the port, and doubles each carriage return that precedes a line feed. The
     /// host strips one carriage return before each line feed, because a terminal would have added
     /// it.
-    fn send(&mut self, bytes: &[u8]) -> Result<()> {
+    pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
         let mut sent = 0;
         for (at, &byte) in bytes.iter().enumerate() {
             if byte == b'\n' && self.last_byte == b'\r' {
@@ -60,9 +67,14 @@ impl Output {
         write_all(self.port, &bytes[sent..])
     }
 
+    /// Writes bytes to which a terminal has added the carriage returns that the host strips.
+    pub fn send_translated(&self, bytes: &[u8]) -> Result<()> {
+        write_all(self.port, bytes)
+    }
+
     /// Closes the pipe, so that the command's next write gets SIGPIPE.
     pub fn close(&mut self) {
-        close(core::mem::replace(&mut self.pipe, CLOSED));
+        self.read_from(CLOSED);
     }
 }
 
@@ -71,6 +83,9 @@ pub struct Input {
     port: Fd,
     chunk: &'static mut [u8],
     unsent: Range<usize>,
+    /// Whether the host leaves the bytes that the command does not read to its next reader.
+    is_counted: bool,
+    check_interval_ms: i64,
 }
 
 impl Input {
@@ -80,15 +95,17 @@ impl Input {
             port: CLOSED,
             chunk: allocate(CHUNK_MAX)?,
             unsent: 0..0,
+            is_counted: false,
+            check_interval_ms: 1,
         })
     }
 
     /// Connects a new pipe to `port`, and returns the command's end of it.
-    pub fn connect(&mut self, port: Fd, ports: &Ports) -> Result<Fd> {
+    pub fn connect(&mut self, port: Fd, is_counted: bool, ports: &Ports) -> Result<Fd> {
         let [reader, writer] = pipe()?;
         syscall!(FCNTL, writer, F_SETFL, O_NONBLOCK)?;
         make_raw(port)?;
-        (self.pipe, self.port) = (writer, port);
+        (self.pipe, self.port, self.is_counted) = (writer, port, is_counted);
         ports.report(format_args!("more"));
         Ok(reader)
     }
@@ -100,7 +117,7 @@ impl Input {
         }
     }
 
-    pub fn copy(&mut self, ports: &Ports) {
+    pub fn copy(&mut self) {
         if self.unsent.is_empty() {
             self.unsent = 0..read_chunk(self.port, self.chunk).unwrap_or(0);
         }
@@ -108,11 +125,43 @@ impl Input {
         match syscall!(WRITE, self.pipe, unsent, unsent.len() as i64) {
             Ok(length @ 1..) => self.unsent.start += length as usize,
             Err(EAGAIN) => {}
-            _ => return self.close(),
+            _ => self.close(),
         }
-        if self.unsent.is_empty() {
+    }
+
+    /// When to call [`Self::ask_for_more`] again. A pipe has no event for becoming empty.
+    pub fn check_interval_ms(&self) -> Option<i64> {
+        self.is_chunk_written().then_some(self.check_interval_ms)
+    }
+
+    /// Asks the host for the next chunk, if the last one is used up.
+    pub fn ask_for_more(&mut self, ports: &Ports) {
+        if !self.is_chunk_written() {
+            return;
+        }
+        if self.is_counted && self.unread() > 0 {
+            self.check_interval_ms = CHECK_INTERVAL_MAX_MS.min(2 * self.check_interval_ms);
+        } else {
+            (self.unsent, self.check_interval_ms) = (0..0, 1);
             ports.report(format_args!("more"));
         }
+    }
+
+    pub fn report_consumed(&self, ports: &Ports) {
+        if self.is_counted {
+            let length = self.unsent.start.saturating_sub(self.unread());
+            ports.report(format_args!("consumed {length}"));
+        }
+    }
+
+    fn is_chunk_written(&self) -> bool {
+        self.pipe != CLOSED && self.unsent.is_empty() && self.unsent.end > 0
+    }
+
+    fn unread(&self) -> usize {
+        let mut length = 0_u32;
+        let _ = syscall!(IOCTL, self.pipe, FIONREAD, &mut length);
+        length as usize
     }
 
     pub fn close(&mut self) {

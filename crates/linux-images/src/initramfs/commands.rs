@@ -110,6 +110,12 @@ impl RamDisk<'_> {
 
     /// The inittab and the scripts that it runs.
     pub(super) fn init_files(&self) -> Vec<(&'static str, u32, String)> {
+        if let Some(shell) = self
+            .shell
+            .filter(|_| self.commands.is_none() && !self.later)
+        {
+            return shell.init_files();
+        }
         let mut files = match self.streams {
             _ if self.later => return streams::init_files_for_deferred_commands().into(),
             Some(streams) if self.reports_exit_code() => vec![

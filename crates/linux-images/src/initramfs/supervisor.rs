@@ -73,6 +73,7 @@ impl RamDisk<'_> {
     }
 
     fn finish_plan(&self, mut plan: Plan) -> Vec<u8> {
+        self.plan_kernel_log(&mut plan);
         if let Some(files) = self.files {
             self.plan_mounts(&mut plan, files);
         }
@@ -96,11 +97,7 @@ impl RamDisk<'_> {
     }
 
     fn plan_command(&self, plan: &mut Plan) {
-        let streams = match self.streams {
-            Some(Streams::Apart { input, joined, .. }) => [input, joined],
-            _ => [false; 2],
-        };
-        plan.step(code::SPAWN, &streams.map(|is_set| Number(is_set.into())));
+        self.plan_spawn(plan);
         if self.has_full_setup() {
             self.plan_launch(plan);
         } else {

@@ -1,0 +1,107 @@
+//! Gives a supervisor's command the same kinds of standard descriptors as its caller has.
+
+use super::plan::Field::{Bytes, Number};
+use super::plan::{Plan, code};
+use super::{RamDisk, Streams};
+
+/// What a standard descriptor of the command is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Descriptor {
+    /// A pipe or `/dev/null`, as [`Streams::Apart`] says.
+    Stream,
+    /// The descriptor is not open.
+    Closed,
+    /// The controlling terminal.
+    Terminal,
+    /// Another terminal, for output only.
+    OtherTerminal(WindowSize),
+}
+
+/// A terminal's rows and columns, and its width and height in pixels.
+pub type WindowSize = [u16; 4];
+
+/// The standard descriptors and the controlling terminal of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Descriptors {
+    /// Stdin, stdout and stderr.
+    pub standard: [Descriptor; 3],
+    /// The size of the controlling terminal, if the command has one.
+    pub terminal: Option<WindowSize>,
+    /// That terminal's `struct termios`, as `TCSETS` takes it, unless it has the default modes.
+    pub modes: Option<[u8; 36]>,
+}
+
+impl Default for Descriptors {
+    fn default() -> Self {
+        Self {
+            standard: [Descriptor::Stream; 3],
+            terminal: None,
+            modes: None,
+        }
+    }
+}
+
+impl Streams {
+    /// The prefix of a supervisor's lines about the terminal of [`Descriptors`].
+    ///
+    /// - `typed` asks for the next [`KEYS`](Self::KEYS).
+    /// - `output HEX` has output, unless that uses the port of stdout or stderr.
+    /// - `state` has four binary digits. They say whether a process is blocked in a read, whether
+    ///   the modes or the foreground group have changed, whether keys such as Ctrl-C have ceased to
+    ///   signal the command's first group, and whether line feeds are written untranslated.
+    pub const TERMINAL: &str = "terminal ";
+    /// The prefix of the host's input for the terminal, in hexadecimal.
+    pub const KEYS: &str = "keys ";
+    /// Like [`KEYS`](Self::KEYS), for input that the host's terminal has already echoed.
+    pub const ECHOED_KEYS: &str = "echoed ";
+    /// The most bytes of input in one line.
+    pub const KEYS_MAX: usize = 480;
+    /// The prefix of the terminal's new `struct winsize`, in hexadecimal.
+    pub const RESIZE: &str = "size ";
+    /// The prefix of the number of bytes that the command has read of its last input chunk.
+    pub const CONSUMED: &str = "consumed ";
+}
+
+impl RamDisk<'_> {
+    /// Refines [`Streams::Apart`] for a [supervisor](Self::with_supervisor). It then asks for more
+    /// input only when the command has read all, and finally sends [`Streams::CONSUMED`].
+    #[must_use]
+    pub fn with_descriptors(self, descriptors: Option<Descriptors>) -> Self {
+        Self {
+            descriptors,
+            ..self
+        }
+    }
+
+    pub(super) fn plan_spawn(&self, plan: &mut Plan) {
+        let mut flags = [false; 3];
+        if let Some(Streams::Apart { input, joined, .. }) = self.streams {
+            flags = [input, joined, self.descriptors.is_some()];
+            self.descriptors.unwrap_or_default().plan(plan);
+        }
+        plan.step(code::SPAWN, &flags.map(|is_set| Number(is_set.into())));
+    }
+}
+
+impl Descriptors {
+    fn plan(&self, plan: &mut Plan) {
+        let encoded = |size: WindowSize| size.map(u16::to_le_bytes).concat();
+        if let Some(size) = self.terminal {
+            let modes = self.modes.as_slice().as_flattened();
+            plan.step(code::OPEN_TERMINAL, &[Bytes(modes), Bytes(&encoded(size))]);
+        }
+        for (number, descriptor) in (0..).map(Number).zip(self.standard) {
+            match descriptor {
+                Descriptor::Stream => continue,
+                Descriptor::Closed => plan.step(code::CLOSE_STREAM, &[number]),
+                Descriptor::Terminal => plan.step(code::USE_TERMINAL, &[number]),
+                Descriptor::OtherTerminal(size) => {
+                    plan.step(code::USE_OTHER_TERMINAL, &[number, Bytes(&encoded(size))])
+                }
+            }
+            .or_fail("create a terminal, which needs CONFIG_UNIX98_PTYS");
+        }
+    }
+}

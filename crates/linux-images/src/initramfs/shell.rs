@@ -1,0 +1,48 @@
+//! An interactive shell whose exit powers the guest off.
+
+use super::archive::{EXECUTABLE, FILE};
+use super::{RamDisk, WindowSize, quoted, scripts};
+
+/// The shell of a guest without commands.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shell {
+    greeting: String,
+    size: WindowSize,
+}
+
+impl Shell {
+    /// The prefix of the shell's exit code on the console.
+    pub const EXITED: &str = "softmetal: the shell exited with code ";
+
+    /// A shell that starts after `greeting`, on a console of this size.
+    #[must_use]
+    pub fn new(greeting: String, size: WindowSize) -> Self {
+        Self { greeting, size }
+    }
+
+    pub(super) fn init_files(&self) -> Vec<(&'static str, u32, String)> {
+        // Use `once`, because init defers `poweroff` during a `wait` entry.
+        let inittab = "::sysinit:/etc/rc\n::once:/bin/busybox cttyhack /etc/shell\n\
+                       ::shutdown:/bin/busybox sync\n";
+        let ([rows, columns, ..], greeting) = (self.size, quoted(&self.greeting));
+        // Ignore SIGTTOU at the end, because a killed shell stays the foreground group.
+        let script = format!(
+            "#!/bin/sh\ntrap : INT QUIT\nstty rows {rows} cols {columns}\necho {greeting}\n\
+             /bin/sh -l\necho \"{}$?\"\ntrap '' TTOU\nexec /etc/off\n",
+            Self::EXITED
+        );
+        vec![
+            ("etc/inittab", FILE, inittab.to_owned()),
+            ("etc/shell", EXECUTABLE, script),
+            ("etc/off", EXECUTABLE, scripts::OFF.to_owned()),
+        ]
+    }
+}
+
+impl<'a> RamDisk<'a> {
+    /// Makes a guest without commands power off when its shell exits, instead of starting another.
+    #[must_use]
+    pub fn with_shell(self, shell: Option<&'a Shell>) -> Self {
+        Self { shell, ..self }
+    }
+}
