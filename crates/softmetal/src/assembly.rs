@@ -19,6 +19,7 @@ use qemu_compat::QemuSettings;
 use crate::config::{Forward, IommuArg};
 use crate::console::Console;
 use crate::description::{Backend, Boot, Description, EngineKind, Network};
+use crate::kernel_log::KernelLog;
 use crate::media::Media;
 use crate::network_process::NetworkProcess;
 use crate::payload::{self, Payload};
@@ -166,7 +167,8 @@ pub(crate) fn prepare(
     if let Some(path) = &guest.devices.qmp {
         resources.monitors.listen(path)?;
     }
-    let status = streams::guest_status(guest, &console);
+    let kernel_log = KernelLog::open(&guest.reports)?;
+    let status = streams::guest_status(guest, &console, &kernel_log);
     let shares = Shares::open(guest, &status.end_flag())?;
     let mut extra = devices::Devices::open(guest, &ram, &console, shares)?;
     let input_mode = InputMode::new(guest)?;
@@ -232,6 +234,7 @@ pub(crate) fn prepare(
         was_save_requested: false,
         input_mode,
         status,
+        kernel_log,
         start: guest.control.start.clone(),
         resources,
         is_fallback: matches!(

@@ -1,11 +1,14 @@
 //! Routes guest output to the host's standard streams.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use indicatif::ProgressBar;
 use linux_guests::initramfs::READY;
 use linux_guests::output;
 use qemu_compat::Chardev;
+
+use crate::kernel_log::KernelMessages;
 
 /// A writer for one output channel. All clones and channels share their state.
 #[derive(Clone, Debug, Default)]
@@ -34,6 +37,9 @@ struct ConsoleState {
     hidden: Hidden,
     /// Receives a copy of the console output.
     copy: Option<Chardev>,
+    kernel_messages: Option<KernelMessages>,
+    /// Erased before any output, because erasing it later would take that output along.
+    spinner: Option<ProgressBar>,
     /// The strings being watched for, and whether each has appeared in the output.
     awaited: Vec<(String, bool)>,
     bytes: u64,
@@ -101,6 +107,18 @@ impl Console {
         if alone {
             state.hidden = Hidden::All;
         }
+    }
+
+    pub(crate) fn copy_kernel_messages_to(&self, messages: KernelMessages) {
+        self.state().kernel_messages = Some(messages);
+    }
+
+    pub(crate) fn erase_before_output(&self, spinner: ProgressBar) {
+        self.state().spinner = Some(spinner);
+    }
+
+    pub(crate) fn erase_spinner(&self) {
+        self.state().erase_spinner();
     }
 
     /// Hides kernel messages, and shows only the command's output.
@@ -175,6 +193,13 @@ impl Console {
         contains(&self.state().lines[Channel::Console as usize].recent, text)
     }
 
+    /// What follows the last `prefix` in its line of the kernel console.
+    pub(crate) fn rest_of_line(&self, prefix: &str) -> Option<String> {
+        let state = self.state();
+        let recent = String::from_utf8_lossy(&state.lines[Channel::Console as usize].recent);
+        Some(recent.rsplit_once(prefix)?.1.lines().next()?.to_owned())
+    }
+
     /// Describes output that could not be written. A closed pipe (for example, after `head` exits)
     /// is not reported.
     pub(crate) fn lost_output_message(&self) -> Option<String> {
@@ -225,6 +250,9 @@ impl Write for Console {
         state.bytes += bytes.len() as u64;
         if self.line == Channel::Console {
             state.record_recent_output(self.line, bytes);
+            if let Some(messages) = &state.kernel_messages {
+                messages.push_console(bytes);
+            }
             if let Some(Err(lost)) = state.copy.as_mut().map(|end| end.put(bytes)) {
                 state.record_error(self.line, lost, bytes.len());
             }
@@ -300,6 +328,7 @@ impl ConsoleState {
         if bytes.is_empty() {
             return;
         }
+        self.erase_spinner();
         self.is_mid_line = !bytes.ends_with(b"\n");
         let to_output = match line {
             Channel::Console => !self.has_streams,
@@ -315,6 +344,12 @@ impl ConsoleState {
         }
     }
 
+    fn erase_spinner(&mut self) {
+        if let Some(spinner) = self.spinner.take() {
+            spinner.finish_and_clear();
+        }
+    }
+
     fn record_error(&mut self, line: Channel, (reason, written): (io::Error, usize), all: usize) {
         if reason.kind() == ErrorKind::BrokenPipe {
             let was_closed = std::mem::replace(&mut self.lines[line as usize].is_closed, true);
@@ -327,7 +362,17 @@ impl ConsoleState {
 
     fn write_pending(&mut self) {
         for line in [Channel::Console, Channel::Output, Channel::Errors] {
-            let pending = std::mem::take(&mut self.lines[line as usize].pending);
+            let buffer = &mut self.lines[line as usize];
+            let is_terminal = || match line {
+                Channel::Errors => io::stderr().is_terminal(),
+                _ => io::stdout().is_terminal(),
+            };
+            // A terminal's cursor must move now. If a line feed follows, it just moves twice.
+            if buffer.pending_cr && self.captured.is_none() && is_terminal() {
+                buffer.pending_cr = false;
+                buffer.pending.push(b'\r');
+            }
+            let pending = std::mem::take(&mut buffer.pending);
             if !pending.is_empty() {
                 self.write(line, &pending);
             }

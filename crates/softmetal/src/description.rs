@@ -10,6 +10,7 @@ mod display;
 mod files;
 mod initramfs;
 mod kernel;
+mod kernel_reports;
 mod network;
 mod processor;
 mod state;
@@ -30,6 +31,7 @@ pub(crate) use devices::{DeviceSet, Entropy};
 pub(crate) use files::{HostRoot, SharedFiles, mount_tags, uses_virtio_fs};
 pub(crate) use initramfs::{Initramfs, packages};
 pub(crate) use kernel::ChosenKernel;
+pub(crate) use kernel_reports::KernelReports;
 pub(crate) use network::{Backend, Network};
 pub(crate) use processor::{EngineKind, KvmKind, Nested, Processor, StoreAccess, decide_engine};
 pub(crate) use state::{Resumption, State};
@@ -46,6 +48,7 @@ pub(crate) struct Description {
     pub(crate) network: Option<Network>,
     pub(crate) files: SharedFiles,
     pub(crate) streams: StreamSetup,
+    pub(crate) reports: KernelReports,
     pub(crate) control: Control,
     pub(crate) state: State,
     /// `None` if the VMM enters no sandbox.
@@ -77,6 +80,7 @@ impl Description {
     ) -> Result<Self> {
         let has_saved = |device| saved.map(|saved| saved.devices().any(|name| name == device));
         let streams = StreamSetup::new(config)?;
+        let reports = KernelReports::new(config)?;
         let devices = DeviceSet::new(config, has_saved(GenerationId::NAME))?;
         let network = Network::new(config)?;
         let state = State::new(config)?;
@@ -95,6 +99,7 @@ impl Description {
             network,
             files: SharedFiles::new(config, is_virtio_fs)?,
             streams,
+            reports,
             control: Control::new(config),
             state,
             confinement: Confinement::new(config),

@@ -5,7 +5,6 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use crossterm::terminal;
 pub(crate) use linux_guests::gdb::Left;
 use linux_guests::gdb::{self, Screen, Way};
 use linux_guests::output::say;
@@ -72,17 +71,11 @@ pub(crate) fn serve_client(session: &mut Session) -> Result<Left> {
     };
     // Leave raw mode while gdb is connected, so that Ctrl-C reaches this process. The guest gets no
     // keyboard input during that time.
-    let was_raw = terminal::is_raw_mode_enabled().unwrap_or(false);
-    if was_raw {
-        let _ = terminal::disable_raw_mode();
-    }
+    crate::terminal_modes::restore();
+    signals::divert_typed_signals(false);
     signals::stop_polling();
     let from_end = std::mem::take(&mut server.from_end);
-    let left = run_debug_session(session, stream, from_end);
-    if was_raw {
-        let _ = terminal::enable_raw_mode();
-    }
-    left
+    run_debug_session(session, stream, from_end)
 }
 
 fn run_debug_session(session: &mut Session, stream: TcpStream, from_end: bool) -> Result<Left> {

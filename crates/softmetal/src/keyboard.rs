@@ -1,17 +1,16 @@
 //! Forwards standard input to the guest.
 
 use std::io::{self, IsTerminal, Read};
+use std::os::fd::AsFd;
 use std::sync::OnceLock;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::thread;
 
-use crossterm::terminal;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
-use rustix::process::getpgrp;
-use rustix::termios::tcgetpgrp;
 
 use crate::signals;
+use crate::terminal_modes::{self, RawMode};
 
 /// The error that occurred while reading the command's input, if any. The command itself only sees
 /// end of file.
@@ -27,7 +26,7 @@ pub(crate) struct Keyboard {
     raw: bool,
     /// Ctrl-A is an escape key even if stdin is not a terminal.
     is_multiplexed: bool,
-    escaped: bool,
+    escapes: Escapes,
     /// Input that has been read but not consumed.
     rest: Vec<u8>,
 }
@@ -58,7 +57,7 @@ impl Keyboard {
             for_console,
             raw: false,
             is_multiplexed,
-            escaped: false,
+            escapes: Escapes::default(),
             rest: Vec::new(),
         };
         keyboard.start_reader();
@@ -71,10 +70,11 @@ impl Keyboard {
             return;
         }
         let is_terminal = io::stdin().is_terminal();
-        if is_terminal && !is_in_foreground() {
+        if is_terminal && !terminal_modes::is_in_foreground(io::stdin()) {
             return;
         }
-        self.raw = self.for_console && is_terminal && signals::enter_raw_mode();
+        self.raw = self.for_console && is_terminal;
+        self.keep_raw();
         let (sender, typed) = mpsc::sync_channel(READ_AHEAD);
         let is_data = !self.for_console && !is_terminal;
         thread::spawn(move || {
@@ -82,12 +82,24 @@ impl Keyboard {
             loop {
                 match read_blocking(&mut bytes) {
                     Ok(count @ 1..) if sender.send(bytes[..count].to_vec()).is_ok() => {}
-                    Err(error) if is_data => return drop(READ_ERROR.set(error)),
+                    Err(error) if is_data => return Self::record_error(error),
                     _ => return,
                 }
             }
         });
         self.typed = Some(typed);
+    }
+
+    /// Enters raw mode again after gdb, a shell or another run has had the terminal.
+    fn keep_raw(&self) {
+        if self.raw {
+            signals::enter_raw_mode(io::stdin(), RawMode::default());
+        }
+    }
+
+    /// Records that the command's input is truncated.
+    pub(crate) fn record_error(error: io::Error) {
+        READ_ERROR.get_or_init(|| error);
     }
 
     /// Returns an error message if a read error has truncated the command's input.
@@ -96,9 +108,10 @@ impl Keyboard {
         Some(format!("its standard input could not be read: {error}"))
     }
 
-    /// Takes new console input. Ctrl-A x quits, Ctrl-A s saves, and Ctrl-A twice sends Ctrl-A.
+    /// Takes new console input.
     pub(crate) fn take_console_input(&mut self) -> Option<ConsoleInput> {
         self.start_reader();
+        self.keep_raw();
         let bytes: Vec<u8> = self.typed.as_ref()?.try_iter().flatten().collect();
         if bytes.is_empty() {
             return None;
@@ -106,7 +119,7 @@ impl Keyboard {
         if !self.raw && !self.is_multiplexed {
             return Some(ConsoleInput::ForGuest(bytes));
         }
-        self.process_escapes(&bytes)
+        self.escapes.process(&bytes)
     }
 
     /// Takes up to `max` bytes of the stream, if any are ready. An empty chunk means end of file.
@@ -126,8 +139,16 @@ impl Keyboard {
         let length = self.rest.len().min(max);
         (length > 0 || has_ended).then(|| self.rest.drain(..length).collect())
     }
+}
 
-    fn process_escapes(&mut self, bytes: &[u8]) -> Option<ConsoleInput> {
+/// Ctrl-A x quits, Ctrl-A s saves, and Ctrl-A twice sends Ctrl-A.
+#[derive(Debug, Default)]
+pub(crate) struct Escapes {
+    escaped: bool,
+}
+
+impl Escapes {
+    pub(crate) fn process(&mut self, bytes: &[u8]) -> Option<ConsoleInput> {
         let mut for_guest = Vec::new();
         for &byte in bytes {
             match (std::mem::take(&mut self.escaped), byte) {
@@ -146,7 +167,7 @@ impl Keyboard {
 impl Drop for Keyboard {
     fn drop(&mut self) {
         if self.raw {
-            let _ = terminal::disable_raw_mode();
+            terminal_modes::restore();
         }
     }
 }
@@ -173,9 +194,12 @@ fn is_unconnected_socket_error(error: &io::Error) -> bool {
         && fstat(io::stdin()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_socket())
 }
 
-/// Whether this job is in the foreground. True if stdin is not our controlling terminal.
-fn is_in_foreground() -> bool {
-    tcgetpgrp(io::stdin()).map_or(true, |foreground| foreground == getpgrp())
+/// Whether a read would return at once.
+pub(crate) fn is_readable(stream: impl AsFd) -> bool {
+    poll(
+        &mut [PollFd::new(&stream, PollFlags::IN)],
+        Some(&Timespec::default()),
+    ) == Ok(1)
 }
 
 /// The input queue's length, in chunks. A full queue blocks the writer.
@@ -192,24 +216,24 @@ mod tests {
             for_console: false,
             raw: false,
             is_multiplexed: false,
-            escaped: false,
+            escapes: Escapes::default(),
             rest: Vec::new(),
         }
     }
 
     #[test]
     fn ctrl_a_escapes_console_commands() {
-        let mut keyboard = keyboard(mpsc::channel().1);
+        let mut escapes = Escapes::default();
         assert_eq!(
-            keyboard.process_escapes(b"a\x01\x01b"),
+            escapes.process(b"a\x01\x01b"),
             Some(ConsoleInput::ForGuest(b"a\x01b".to_vec()))
         );
         assert_eq!(
-            keyboard.process_escapes(b"\x01"),
+            escapes.process(b"\x01"),
             Some(ConsoleInput::ForGuest(Vec::new()))
         );
-        assert_eq!(keyboard.process_escapes(b"x"), Some(ConsoleInput::Quit));
-        assert_eq!(keyboard.process_escapes(b"\x01s"), Some(ConsoleInput::Save));
+        assert_eq!(escapes.process(b"x"), Some(ConsoleInput::Quit));
+        assert_eq!(escapes.process(b"\x01s"), Some(ConsoleInput::Save));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The entry points of the `softmetal` and `boot` commands. To run VMs from Rust, use the crates
 //! `machine` and `linux-guests`.
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 mod assembly;
 mod cli;
@@ -8,6 +8,7 @@ mod config;
 mod console;
 mod count;
 mod description;
+mod descriptors;
 mod devices;
 mod discarded;
 mod disks;
@@ -20,6 +21,7 @@ mod gdb;
 mod guest_calls;
 mod invocation;
 mod isolation;
+mod kernel_log;
 mod kernels;
 mod keyboard;
 mod media;
@@ -28,6 +30,7 @@ mod native;
 mod network_process;
 mod os_text;
 mod payload;
+mod peeked_input;
 mod perf_map;
 mod private_cache;
 mod qemu;
@@ -44,6 +47,8 @@ mod snapshot;
 mod sound;
 mod streams;
 mod subprocess;
+mod terminal;
+mod terminal_modes;
 mod translations;
 mod volumes;
 mod warm;
@@ -97,6 +102,10 @@ fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) ->
 
 fn run_guest(config: Config) -> anyhow::Result<ExitCode> {
     if config.payload.kernel.len() > 1 {
+        anyhow::ensure!(
+            config.program.kernel_log.is_none(),
+            "--kernel-log holds the log of one kernel: give one -k for each run"
+        );
         return Ok(kernels::run_on_each(&config));
     }
     let config = config.resolve()?;

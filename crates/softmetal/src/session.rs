@@ -1,13 +1,16 @@
 //! The main loop of a run: time slices, input, stop conditions and the exit code.
 
 pub(crate) mod clock;
+mod descriptor_hint;
 mod hints;
+mod input;
 mod shares;
 pub(crate) mod shutdown;
 pub(crate) mod stream_names;
 mod verdict;
 
 use std::collections::BTreeSet;
+use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -16,22 +19,23 @@ use machine::engines::Engine;
 use machine::{Board, Outcome, Stop};
 use qemu_compat::HostResources;
 
-use crate::config::{ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
 use crate::count::Counter;
-use crate::description::{Description, KeyboardUse, Processor};
+use crate::description::{Description, Processor};
 use crate::disks::Failures;
 use crate::gdb::{self, Left};
 use crate::invocation::{inform, inform_on_new_line, warn};
-use crate::keyboard::{ConsoleInput, Keyboard};
+use crate::kernel_log::KernelLog;
+use crate::keyboard::Keyboard;
 use crate::media::Media;
 use crate::recording::InputMode;
 use crate::report::Report;
 use crate::snapshot::SnapshotWriter;
 use crate::streams::GuestStatus;
-use crate::{engines, native, qemu, report, signals};
+use crate::{engines, native, qemu, report, signals, terminal_modes};
 use clock::ClockSync;
-use linux_guests::initramfs::{READY, Streams};
+use input::Stdin;
+use linux_guests::initramfs::{CANNOT, READY};
 use linux_guests::output::{self, complain, say};
 use shutdown::Shutdown;
 use stream_names::StreamNames;
@@ -50,6 +54,7 @@ pub(crate) struct Session {
     pub(crate) input_mode: InputMode,
     /// The command's status, as reported by the guest.
     pub(crate) status: GuestStatus,
+    pub(crate) kernel_log: KernelLog,
     /// The part of a warm guest's start plan or script that has not been sent yet.
     pub(crate) start: Option<Vec<u8>>,
     /// The monitors, and serial input from a character device.
@@ -91,7 +96,11 @@ impl Session {
         }
         let before = report::total_instructions(&self.engine);
         let mut ready = None;
-        let end = self.run_until_end(guest, started, before, &mut ready);
+        let mut stdin = Stdin::open(guest);
+        let end = self.run_until_end(guest, &mut stdin, started, before, &mut ready);
+        self.console.erase_spinner();
+        self.close_input(stdin);
+        let kernel_failures = self.kernel_log.finish();
         let end = end.and_then(|end| {
             if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
                 (&mut self.input_mode, &mut self.engine)
@@ -156,7 +165,7 @@ impl Session {
             self.status.lost_output_message(),
             Keyboard::lost_input_message(),
         ];
-        for lost in losses.into_iter().flatten() {
+        for lost in losses.into_iter().flatten().chain(kernel_failures) {
             verdict = format!("{verdict}, but {lost}");
             code = code.max(FAILURE);
         }
@@ -171,11 +180,15 @@ impl Session {
         let (engine, seconds) = (engines::name(&self.engine), report::seconds(elapsed));
         let has_losses = verdict.len() > plain_length;
         let verdict = format!("{verdict} ({seconds}, {engine} engine)");
+        if is_verbose && !guest.reports.is_console_shown && self.is_unfinished(guest) {
+            self.print_last_console_lines();
+        }
         match is_verbose {
             true => inform(verdict),
             false => self.explain_quiet_end(end, code, has_losses, &verdict),
         }
         self.print_hints(guest);
+        self.warn_if_descriptor_was_missed(guest);
         ExitCode::from(code)
     }
 
@@ -194,7 +207,7 @@ impl Session {
             return inform(verdict);
         }
         if blames_guest {
-            complain(self.console.last_lines());
+            self.print_last_console_lines();
         }
         // Print the buffered status lines if the boot has failed, because they name the packages
         // and the engine.
@@ -206,16 +219,25 @@ impl Session {
         warn(verdict);
     }
 
+    /// Prints the end of a hidden console, unless it would repeat the kernel's reports.
+    fn print_last_console_lines(&self) {
+        let is_explained = self.kernel_log.has_printed_report() && self.status.has_started();
+        if !is_explained || self.console.kernel_printed(CANNOT) {
+            complain(self.console.last_lines());
+        }
+    }
+
     /// Runs the guest until it stops by itself or is shut down, and returns the reason.
     fn run_until_end(
         &mut self,
         guest: &Description,
+        stdin: &mut Stdin,
         started: Instant,
         before: u64,
         ready: &mut Option<Duration>,
     ) -> anyhow::Result<ExitReason> {
-        let mut keyboard = open_keyboard(guest);
-        let progress = progress_spinner();
+        let progress = progress_spinner(guest);
+        self.console.erase_before_output(progress.clone());
         let limit = guest.control.timeout.map(Duration::from_secs);
         let mut share_warnings = BTreeSet::new();
         let mut clock = ClockSync::AwaitsRequest;
@@ -223,7 +245,7 @@ impl Session {
         if guest.control.is_supervised {
             signals::extend_deadline(shutdown::duration_max(guest.control.grace));
             if self.start.is_some() {
-                self.forward_input(None, false, guest);
+                self.forward_input(stdin, false, guest);
             }
         }
         let reason = loop {
@@ -277,13 +299,15 @@ impl Session {
             self.console.write_pending();
             let has_output = match &self.counter {
                 Some(counter) => counter.has_ended(),
-                None => self.console.bytes() > 0,
+                None => self.console.bytes() > 0 || self.status.has_started(),
             };
             if has_output {
-                progress.finish_and_clear();
-            } else {
+                self.console.erase_spinner();
+            } else if !progress.is_finished() {
                 progress.set_message(report::progress(&self.engine, before, started.elapsed()));
             }
+            self.kernel_log
+                .poll(guest.control.is_supervised && !self.status.has_started());
             if ready.is_none() && self.console.has_printed(READY) {
                 *ready = Some(started.elapsed());
             }
@@ -311,58 +335,12 @@ impl Session {
                 request.get_or_insert(ExitReason::TimedOut);
             }
             if request.is_none() || shutdown.is_some() {
-                let typed = self.forward_input(keyboard.as_mut(), ready.is_some(), guest);
+                let typed = self.forward_input(stdin, ready.is_some(), guest);
                 request = request.or(typed);
             }
         };
         self.sync_shares()?;
         Ok(reason)
-    }
-
-    /// Sends the start script or standard input to the guest. Returns a reason to stop, if any.
-    fn forward_input(
-        &mut self,
-        keyboard: Option<&mut Keyboard>,
-        is_up: bool,
-        guest: &Description,
-    ) -> Option<ExitReason> {
-        if let Some(start) = &mut self.start {
-            if self.status.wants_input() {
-                let length = start.len().min(Streams::PIECE);
-                let chunk: Vec<u8> = start.drain(..length).collect();
-                if chunk.is_empty() || guest.control.is_supervised && length < Streams::PIECE {
-                    self.start = None;
-                }
-                if guest.control.is_supervised {
-                    self.board
-                        .push_input_on("COM4", &with_length_prefix(&chunk));
-                    self.status.mark_input_sent();
-                } else {
-                    self.send_chunk(&chunk);
-                }
-            }
-            return None;
-        }
-        if self.notify_closed_pipes(guest) {
-            return Some(ExitReason::ConsoleClosed);
-        }
-        if guest.streams.mode.is_some_and(StreamsArg::has_input) {
-            self.forward_stdin(keyboard?);
-            return None;
-        }
-        match keyboard?.take_console_input()? {
-            ConsoleInput::ForGuest(bytes)
-                if bytes.contains(&CTRL_C) && self.is_booting(guest, is_up) =>
-            {
-                return Some(ExitReason::Interrupted);
-            }
-            ConsoleInput::ForGuest(bytes) => {
-                self.send_console_input(&escape_sysrq(bytes, guest.streams.console));
-            }
-            ConsoleInput::Save => self.save_snapshot(),
-            ConsoleInput::Quit => return Some(ExitReason::Quit),
-        }
-        None
     }
 
     /// Applies a monitor's balloon request. Statistics are not polled while recording, because the
@@ -375,59 +353,6 @@ impl Session {
             let (engine, board) = (&mut self.engine, &mut self.board);
             self.input_mode.set_balloon(engine, board, bytes);
         }
-    }
-
-    /// Notifies the guest of closed output pipes, so that the command gets SIGPIPE. Returns whether
-    /// the VM should stop because its console has no reader.
-    fn notify_closed_pipes(&mut self, guest: &Description) -> bool {
-        for line in self.console.take_closed() {
-            let line = match line {
-                Channel::Output => Streams::OUTPUT_CLOSED,
-                Channel::Errors => Streams::ERRORS_CLOSED,
-                Channel::Console => match guest.control.is_console_only {
-                    true => return true,
-                    false => continue,
-                },
-            };
-            let (engine, board) = (&mut self.engine, &mut self.board);
-            self.input_mode.send_control_line(engine, board, line);
-        }
-        false
-    }
-
-    /// Whether the guest is still booting, so that no guest program could receive Ctrl-C yet.
-    fn is_booting(&self, guest: &Description, is_up: bool) -> bool {
-        match guest.streams.mode {
-            Some(StreamsArg::Terminal) => !self.status.has_started(),
-            Some(_) => false,
-            None => guest.control.announces_user_space && !is_up,
-        }
-    }
-
-    fn send_console_input(&mut self, bytes: &[u8]) {
-        let (engine, board) = (&mut self.engine, &mut self.board);
-        self.input_mode.send_console_input(engine, board, bytes);
-    }
-
-    /// Sends the next chunk of stdin, if the guest has asked for one.
-    fn forward_stdin(&mut self, keyboard: &mut Keyboard) {
-        if !self.status.wants_input() || !self.are_shares_current() {
-            return;
-        }
-        if let Some(chunk) = keyboard.take_chunk(Streams::PIECE) {
-            self.send_chunk(&chunk);
-        }
-    }
-
-    /// Sends a chunk of input, preceded by its length.
-    fn send_chunk(&mut self, chunk: &[u8]) {
-        let bytes = with_length_prefix(chunk);
-        match self.input_mode {
-            // Always use the serial port: on other consoles Linux intercepts some bytes.
-            InputMode::Live => self.board.push_input(&bytes),
-            _ => self.send_console_input(&bytes),
-        }
-        self.status.mark_input_sent();
     }
 
     /// Takes a snapshot, and reports a failure. The guest keeps running.
@@ -484,47 +409,17 @@ impl Session {
     }
 }
 
-fn with_length_prefix(chunk: &[u8]) -> Vec<u8> {
-    [format!("{}\n", chunk.len()).as_bytes(), chunk].concat()
-}
-
-/// Doubles Ctrl-O, which is the `SysRq` prefix on `hvc0`.
-fn escape_sysrq(bytes: Vec<u8>, console: ConsoleArg) -> Vec<u8> {
-    if console == ConsoleArg::Serial || !bytes.contains(&CTRL_O) {
-        return bytes;
+/// The spinner is hidden if there is no boot to wait for, or if the screen may be another
+/// program's.
+fn progress_spinner(guest: &Description) -> ProgressBar {
+    let has_screen = io::stdout().is_terminal() && terminal_modes::is_in_foreground(io::stdout());
+    if !has_screen || guest.state.is_warm() && guest.control.is_supervised {
+        return ProgressBar::hidden();
     }
-    let twice = |byte| std::iter::repeat_n(byte, 1 + usize::from(byte == CTRL_O));
-    bytes.into_iter().flat_map(twice).collect()
-}
-
-/// Returns a reader for standard input, if the guest uses it.
-fn open_keyboard(guest: &Description) -> Option<Keyboard> {
-    if let Some(qemu) = &guest.qemu {
-        return qemu.keyboard().map(Keyboard::for_qemu);
-    }
-    let usage = guest.streams.keyboard?;
-    Some(Keyboard::new(usage == KeyboardUse::Console))
-}
-
-fn progress_spinner() -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {msg}").expect("a constant template");
     ProgressBar::new_spinner().with_style(style)
 }
 
-const CTRL_C: u8 = 0x03;
-const CTRL_O: u8 = 0x0f;
 const SLICE: Duration = Duration::from_millis(20);
 /// The number of instructions between checks of whether a deterministic guest is waiting for input.
 pub(crate) const STEP: u64 = 100_000;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ctrl_o_reaches_programs_on_either_console() {
-        let text = b"save\x0f\r".to_vec();
-        assert_eq!(escape_sysrq(text.clone(), ConsoleArg::Serial), text);
-        assert_eq!(escape_sysrq(text, ConsoleArg::Virtio), b"save\x0f\x0f\r");
-    }
-}

@@ -3,19 +3,20 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crossterm::terminal;
-use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-use signal_hook::iterator::Signals;
+use rustix::process::{getpgrp, getpid};
+use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
+use signal_hook::iterator::exfiltrator::WithRawSiginfo;
+use signal_hook::iterator::{Signals, SignalsInfo};
 use signal_hook::low_level;
 
-/// Held while the terminal mode is changed, so that a signal cannot end the program and leave the
-/// terminal in raw mode.
-static TERMINAL_LOCK: Mutex<()> = Mutex::new(());
+use crate::terminal_modes::{self, RawMode};
+
 /// The received signal, or 0.
 static RECEIVED: AtomicI32 = AtomicI32::new(0);
 /// Whether a second termination signal has arrived.
@@ -26,6 +27,14 @@ static EXTENSION: AtomicU64 = AtomicU64::new(0);
 static IS_POLLED: AtomicBool = AtomicBool::new(false);
 /// Whether SIGUSR1 requests a snapshot.
 static IS_USR1_RESERVED: AtomicBool = AtomicBool::new(false);
+
+/// The signals that the terminal has sent for Ctrl-C and Ctrl-\.
+struct Typed {
+    /// They go to the command's terminal, instead of ending the run.
+    are_diverted: bool,
+    last: Option<(i32, Instant)>,
+    is_pending: bool,
+}
 
 /// Makes SIGUSR1 request a snapshot instead of ending the run. Returns the flag that the signal
 /// sets.
@@ -75,33 +84,91 @@ pub(crate) fn stop_polling() {
 pub(crate) fn reraise() {
     match RECEIVED.load(Ordering::Relaxed) {
         0 => {}
-        signal => terminate_by(signal),
+        signal => take_default_action(signal),
     }
 }
 
 /// Tries to put the terminal into raw mode. A fatal signal restores it.
-pub(crate) fn enter_raw_mode() -> bool {
+pub(crate) fn enter_raw_mode(terminal: impl AsFd, mode: RawMode) -> bool {
     start_signal_thread();
-    let _changing = TERMINAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    terminal::enable_raw_mode().is_ok()
+    terminal_modes::enter(terminal, mode)
+}
+
+/// Makes Ctrl-Z restore the terminal's modes before it stops this process.
+pub(crate) fn restore_terminal_on_suspend() {
+    static WATCHED: Once = Once::new();
+    WATCHED.call_once(|| {
+        if let Ok(mut signals) = Signals::new(unless_ignored([SIGTSTP])) {
+            thread::spawn(move || signals.forever().for_each(take_default_action));
+        }
+    });
+}
+
+/// Sets whether Ctrl-C and Ctrl-\ go to [`take_typed_signal`], instead of ending the run.
+pub(crate) fn divert_typed_signals(are_diverted: bool) {
+    typed().are_diverted = are_diverted;
+}
+
+pub(crate) fn take_typed_signal() -> Option<i32> {
+    let mut typed = typed();
+    let is_pending = std::mem::take(&mut typed.is_pending);
+    typed.last.filter(|_| is_pending).map(|(signal, _)| signal)
+}
+
+/// Whether a typed signal may be ending a parent in this job. The shell then takes the terminal
+/// back without waiting for this process, so the modes must be the original ones.
+pub(crate) fn may_lose_terminal() -> bool {
+    typed()
+        .last
+        .is_some_and(|(_, at)| at.elapsed() < PARENT_EXIT_TIME)
+        && getpgrp() != getpid()
+}
+
+/// Has [`reraise`] end this process by a typed signal, if the command's exit code says that it has
+/// died of it. Only then does a shell leave its loop or script.
+pub(crate) fn adopt_typed_signal(code: u8) {
+    if typed().last.is_some_and(|(signal, _)| signal == SIGINT) && i32::from(code) == 128 + SIGINT {
+        RECEIVED.store(SIGINT, Ordering::Relaxed);
+    }
+}
+
+/// Returns whether the signal was typed, and is kept for the command's terminal.
+fn divert(info: &libc::siginfo_t) -> bool {
+    let mut typed = typed();
+    let is_typed = info.si_code == libc::SI_KERNEL && matches!(info.si_signo, SIGINT | SIGQUIT);
+    if is_typed && typed.are_diverted {
+        (typed.last, typed.is_pending) = (Some((info.si_signo, Instant::now())), true);
+    }
+    is_typed && typed.are_diverted
+}
+
+fn typed() -> MutexGuard<'static, Typed> {
+    static TYPED: Mutex<Typed> = Mutex::new(Typed {
+        are_diverted: false,
+        last: None,
+        is_pending: false,
+    });
+    TYPED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Starts the thread that handles signals. Only the first call has an effect.
 fn start_signal_thread() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
-        let ignored = ignored_signal_mask();
         let watched = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM];
-        // Signals that were ignored at start, as under `nohup`, stay ignored.
-        let watched = watched
-            .iter()
-            .filter(|&&signal| ignored & 1 << (signal - 1) == 0);
-        let Ok(mut signals) = Signals::new(watched) else {
+        let Ok(mut signals) = SignalsInfo::<WithRawSiginfo>::new(unless_ignored(watched)) else {
             return;
         };
         thread::spawn(move || {
             let mut previous: Option<Instant> = None;
-            for signal in signals.forever() {
+            for info in signals.forever() {
+                let signal = info.si_signo;
+                if divert(&info) {
+                    if may_lose_terminal() {
+                        terminal_modes::restore();
+                    }
+                    continue;
+                }
                 if signal == SIGUSR1 && IS_USR1_RESERVED.load(Ordering::Relaxed) {
                     continue;
                 }
@@ -122,18 +189,24 @@ fn handle_signal(signal: i32) {
         false => !is_first && IS_REPEATED.swap(true, Ordering::Relaxed),
     };
     if is_fatal || !IS_POLLED.load(Ordering::Relaxed) {
-        terminate_by(signal);
+        take_default_action(signal);
     }
     thread::spawn(move || {
         thread::sleep(CLEANUP_TIMEOUT.saturating_add(extension));
-        terminate_by(signal);
+        take_default_action(signal);
     });
 }
 
-fn terminate_by(signal: i32) {
-    let _changing = TERMINAL_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
-    let _ = terminal::disable_raw_mode();
-    let _ = low_level::emulate_default_handler(signal);
+fn take_default_action(signal: i32) {
+    terminal_modes::restore_during(|| drop(low_level::emulate_default_handler(signal)));
+}
+
+/// Signals that were ignored at start, as under `nohup`, stay ignored.
+fn unless_ignored(signals: impl IntoIterator<Item = i32>) -> impl Iterator<Item = i32> {
+    let ignored = ignored_signal_mask();
+    signals
+        .into_iter()
+        .filter(move |signal| ignored & 1 << (signal - 1) == 0)
 }
 
 /// The mask of ignored signals, with signal 1 in bit 0 (proc(5), `SigIgn`).
@@ -151,3 +224,5 @@ fn ignored_signal_mask() -> u64 {
 const DUPLICATE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the program may take to close its files after a signal.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a parent may take to exit after Ctrl-C.
+const PARENT_EXIT_TIME: Duration = Duration::from_secs(1);

@@ -15,6 +15,8 @@ use crate::config::{ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
 use crate::description::{Description, Resumption};
 use crate::discarded::Discarded;
+use crate::kernel_log::{KernelLog, KernelMessages};
+use crate::terminal::Terminal;
 
 /// Parses the guest's control port. Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -37,19 +39,27 @@ struct StatusState {
     discarded: Discarded,
     /// Notified when the command exits.
     console: Option<Console>,
+    kernel_messages: KernelMessages,
+    terminal: Option<Terminal>,
+    consumed_input: usize,
 }
 
 /// Sets up the console for the stream mode, and creates the status parser.
-pub(crate) fn guest_status(guest: &Description, console: &Console) -> GuestStatus {
+pub(crate) fn guest_status(guest: &Description, console: &Console, log: &KernelLog) -> GuestStatus {
     let mut streams = guest.streams.mode.into_iter();
     if streams.any(|streams| streams != StreamsArg::Terminal) {
         console.reserve_stdout();
     }
-    if guest.control.is_quiet {
+    if !guest.reports.is_console_shown {
         console.show_commands();
     }
     let status = GuestStatus::default();
     status.state().console = Some(console.clone());
+    if guest.reports.are_watched {
+        console.copy_kernel_messages_to(log.messages.clone());
+        status.state().kernel_messages = log.messages.clone();
+    }
+    status.state().terminal = guest.streams.terminal.and_then(Terminal::open);
     status.state().code = guest.control.reported_code;
     let is_restored = guest.state.resumption == Some(Resumption::Restore);
     // Assume that a restored guest has already requested input. If it has not, the input stays
@@ -106,6 +116,21 @@ impl GuestStatus {
     /// Whether the guest waits for a chunk of input.
     pub(crate) fn wants_input(&self) -> bool {
         self.state().wants_input
+    }
+
+    /// How much of the last chunk of input the command has read. `usize::MAX` means all.
+    pub(crate) fn consumed_input(&self) -> usize {
+        let state = self.state();
+        if state.wants_input {
+            usize::MAX
+        } else {
+            state.consumed_input
+        }
+    }
+
+    /// The command's controlling terminal.
+    pub(crate) fn terminal(&self) -> Option<Terminal> {
+        self.state().terminal.clone()
     }
 
     /// Records that the requested chunk has been sent.
@@ -173,6 +198,25 @@ impl GuestStatus {
     }
 }
 
+impl StatusState {
+    /// Handles the lines that carry data, in which any other keyword may occur by chance. Returns
+    /// whether this is one of them.
+    fn dispatch(&mut self, line: &str) -> bool {
+        if let Some(rest) = line.strip_prefix(Streams::KERNEL) {
+            self.kernel_messages.push_status(rest);
+        } else if let Some(rest) = line.strip_prefix(Streams::TERMINAL) {
+            if let Some(terminal) = &self.terminal {
+                terminal.push_status(rest);
+            }
+        } else if let Some(length) = line.strip_prefix(Streams::CONSUMED) {
+            self.consumed_input = length.parse().unwrap_or(0);
+        } else {
+            return false;
+        }
+        true
+    }
+}
+
 impl Write for GuestStatus {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut state = self.state();
@@ -185,6 +229,9 @@ impl Write for GuestStatus {
                 continue;
             }
             let line = std::mem::take(&mut state.line);
+            if state.dispatch(&line) {
+                continue;
+            }
             if let Some(name) = line.strip_prefix(Streams::DISCARDED) {
                 state.discarded.add(name);
             } else if let Some((_, code)) = line.split_once(Streams::EXIT) {
@@ -220,7 +267,8 @@ impl Write for GuestStatus {
     }
 }
 
-const LINE_MAX: usize = 1024;
+/// Enough for a record of the kernel's log.
+const LINE_MAX: usize = 9 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -242,7 +290,7 @@ mod tests {
         assert!(!status.has_started());
         status.write_all(b"started\r\n").unwrap();
         assert!(status.has_started());
-        status.write_all(&[b'x'; 2000]).unwrap();
+        status.write_all(&[b'x'; LINE_MAX + 1]).unwrap();
         assert_eq!(status.state().line.len(), LINE_MAX);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) use create::TimedOut;
 const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env \
     --forward --grace --guest --host-tools --isolate --kernel --memory --net --net-outside \
     --no-sandbox --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout \
-    --timeout-code --translate-after --user --x86-64-v3";
+    --timeout-code --translate-after --user --x86-64-v3 --allow-oops --fail-on-warning --kernel-log";
 /// The cache's size limit: about ten snapshots.
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate heap size for the decoded code of a short command.
@@ -100,10 +100,8 @@ pub(crate) fn prepare(config: &Config, preamble: &str) -> Result<Option<WarmStar
 /// Derives the configuration of the snapshot's VM, which boots and waits for a command.
 fn warm_snapshot_config(config: &Config) -> Config {
     let mut waiting = config.clone();
-    if config.program.streams != Some(StreamsArg::Terminal) {
-        // Boot with `Input`, because its ports cover the needs of every other non-terminal mode.
-        waiting.program.streams = Some(StreamsArg::Input);
-    }
+    // Boot with `Input`, because its ports cover the needs of every other mode.
+    waiting.program.streams = Some(StreamsArg::Input);
     waiting.program.run = None;
     waiting.program.awaits_commands = true;
     waiting

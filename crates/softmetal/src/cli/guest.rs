@@ -37,7 +37,7 @@ const RUN: Spec = Spec {
     description: help::RUN,
     example: "-k 6.1 -- make test",
     common: "command run user isolate cold timeout kernel share net_outside memory cpus threads",
-    rare: "warm install env grace no_sandbox \
+    rare: "warm install env grace no_sandbox fail_on_warning allow_oops kernel_log \
         expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \
@@ -50,7 +50,7 @@ const COUNT: Spec = Spec {
     description: help::COUNT,
     example: "--results counts.json -- cargo bench",
     common: "command results baseline threshold env kernel memory timeout",
-    rare: "sample user timeout_code verbose share share_protocol turns no_sandbox \
+    rare: "sample user timeout_code verbose share share_protocol turns no_sandbox allow_oops \
         count_into count_in count_pass warm_into",
 };
 

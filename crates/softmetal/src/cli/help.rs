@@ -38,9 +38,9 @@ and images persist.";
 pub(super) const RUN: &str = "\
 Boot Linux, and run a host program or a shell in it.
 
-Without arguments, Debian's cloud kernel boots to a busybox shell; Ctrl-A x
-quits. The exit code is the program's; otherwise 1 if the guest fails, 2 for
-invalid input, and 3 if no kernel is available.";
+Without arguments, Debian's cloud kernel boots to a busybox shell; exit or
+Ctrl-A x quits. The exit code is the program's; otherwise 1 if the guest fails,
+2 for invalid input, and 3 if no kernel is available.";
 
 pub(super) const COUNT: &str = "\
 Count a program's instructions, system calls, page faults and allocations, with

@@ -27,7 +27,7 @@ pub(crate) enum GuestArg {
 /// How the guest command's standard streams are connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum StreamsArg {
-    /// Stdin, stdout and stderr all use the console.
+    /// Stdin, stdout and stderr all use the console. Only older snapshots and recordings have it.
     Terminal,
     /// Separate ports, with stdin.
     Input,
@@ -37,12 +37,21 @@ pub(crate) enum StreamsArg {
     Apart,
     /// Without stdin; stderr is merged into stdout.
     Joined,
+    /// Stdin is a pseudo-terminal, whose keys use the control port.
+    Keys,
+    /// Stdin is a pseudo-terminal; stderr is merged into stdout.
+    KeysJoined,
 }
 
 impl StreamsArg {
-    /// Whether stdin is forwarded as a stream rather than typed on the console.
+    /// Whether stdin is forwarded as a stream rather than typed on a terminal.
     pub(crate) fn has_input(self) -> bool {
         matches!(self, Self::Input | Self::InputJoined)
+    }
+
+    /// Whether stdin is a pseudo-terminal.
+    pub(crate) fn has_keys(self) -> bool {
+        matches!(self, Self::Keys | Self::KeysJoined)
     }
 
     /// The corresponding setting of the initramfs.
@@ -51,7 +60,7 @@ impl StreamsArg {
             Self::Terminal => Streams::Terminal,
             _ => Streams::Apart {
                 input: self.has_input(),
-                joined: matches!(self, Self::InputJoined | Self::Joined),
+                joined: matches!(self, Self::InputJoined | Self::Joined | Self::KeysJoined),
                 virtio: console == ConsoleArg::Virtio,
             },
         }

@@ -37,11 +37,15 @@ impl Config {
             );
         }
         self.program.quiet = !self.program.verbose;
-        // Prefer virtio-console unless stdin and stdout are both terminals, because it needs one VM
-        // exit per buffer rather than one per byte. Keep the default console for a custom kernel,
-        // which may lack the driver.
-        let at_terminal = io::stdin().is_terminal() && io::stdout().is_terminal();
-        if !at_terminal && self.payload.custom_kernel().is_none() {
+        // Prefer virtio-console, because it needs one VM exit per buffer rather than one per byte.
+        // A custom kernel may lack the driver. At a terminal, keep the serial console where stored
+        // digests depend on it, or where it may be the only one.
+        let keeps_serial = io::stdin().is_terminal()
+            && io::stdout().is_terminal()
+            && (self.processor.icount
+                || self.is_explicit("--machine")
+                || self.is_explicit("--console"));
+        if !keeps_serial && self.payload.custom_kernel().is_none() {
             self.devices.console = ConsoleArg::Virtio;
         }
         let here = env::current_dir().context("cannot read the current directory")?;

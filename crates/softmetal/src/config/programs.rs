@@ -73,6 +73,18 @@ pub(crate) struct ProgramArgs {
     /// The time that the command has to clean up after a signal or --timeout, before it is killed.
     #[arg(long, value_name = "TIME", default_value = "5", value_parser = parse_duration, conflicts_with_all = ["icount", "count", "races"])]
     pub(crate) grace: u64,
+    /// Fail if the kernel reports a warning.
+    ///
+    /// This includes hung tasks, lockups, and the reports of lockdep and the sanitizers. They are
+    /// always printed, but by default only an oops fails the run.
+    #[arg(long, conflicts_with_all = ["count", "races", "restore", "replay", "write_initrd"])]
+    pub(crate) fail_on_warning: bool,
+    /// Do not fail because of a kernel oops, as a test that provokes one needs.
+    #[arg(long, conflicts_with_all = ["races", "replay", "write_initrd"])]
+    pub(crate) allow_oops: bool,
+    /// Write the kernel's whole log to this file, from the boot on.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["count", "races", "restore", "replay", "write_initrd"])]
+    pub(crate) kernel_log: Option<PathBuf>,
     /// Show the description of the guest, and the kernel's own messages.
     #[arg(long)]
     pub(crate) verbose: bool,

@@ -14,7 +14,13 @@ pub(super) fn command_line(config: &Config, files: Option<&Files>) -> String {
 /// Builds the default command line. Skipping the crypto self-tests cuts a boot to a third of the
 /// instructions.
 fn default_command_line(config: &Config, files: Option<&Files>) -> String {
-    let verbosity = if config.program.verbose { "" } else { " quiet" };
+    // Only the console has the log of a boot that fails.
+    let is_logged = config.program.kernel_log.is_some() && !config.program.awaits_commands;
+    let verbosity = if config.program.verbose || is_logged {
+        ""
+    } else {
+        " quiet"
+    };
     let second = match config.devices.console {
         ConsoleArg::Serial => "",
         ConsoleArg::Virtio => " console=hvc0",

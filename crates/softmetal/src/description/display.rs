@@ -4,6 +4,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use linux_guests::initramfs::Descriptor;
 use machine::network::AdapterKind;
 
 use super::{Backend, Boot, Description, EngineKind, Nested, Resumption};
@@ -17,6 +18,7 @@ impl fmt::Display for Description {
             ("network", vec![self.network_line()]),
             ("files", self.file_lines()),
             ("streams", vec![self.stream_line()]),
+            ("reports", vec![self.report_line()]),
             ("end", vec![self.end_line()]),
             ("sandbox", vec![self.sandbox_line()]),
         ];
@@ -164,10 +166,43 @@ impl Description {
     }
 
     fn stream_line(&self) -> String {
-        match self.streams.mode {
-            Some(mode) => format!("{mode:?}").to_lowercase(),
-            None => "the console".to_owned(),
+        let Some(mode) = self.streams.mode else {
+            return "the console".to_owned();
+        };
+        let descriptors = self.streams.descriptors.unwrap_or_default();
+        let mut line = format!("{mode:?}").to_lowercase();
+        for (name, descriptor) in ["stdin", "stdout", "stderr"]
+            .iter()
+            .zip(descriptors.standard)
+        {
+            line.extend(match descriptor {
+                Descriptor::Stream => None,
+                Descriptor::Closed => Some(format!(", {name} is closed")),
+                _ => Some(format!(", {name} is a terminal")),
+            });
         }
+        with_flags(line, &[(descriptors.terminal.is_some(), "with /dev/tty")])
+    }
+
+    fn report_line(&self) -> String {
+        let reports = &self.reports;
+        if !reports.are_watched {
+            return "only on the console".to_owned();
+        }
+        let mut line = "on stderr".to_owned();
+        line.extend(
+            reports
+                .file
+                .iter()
+                .map(|file| format!(", the whole log in {}", file.display())),
+        );
+        with_flags(
+            line,
+            &[
+                (!reports.allows_oops, "an oops fails"),
+                (reports.fails_on_warning, "a warning fails"),
+            ],
+        )
     }
 
     fn end_line(&self) -> String {

@@ -4,9 +4,12 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use linux_guests::debian::{self, ModuleIndex};
-use linux_guests::initramfs::{Addressing, Caller, HostFiles, Overlay, Program, Streams};
+use linux_guests::initramfs::{
+    Addressing, Caller, Descriptors, HostFiles, KernelLog, Overlay, Program, Shell, Streams,
+};
 
 use super::files::{has_virtio_fs_root, mount_tags, use_uncached_9p, uses_virtio_fs};
+use super::{KernelReports, streams};
 use crate::config::{Bus, Config, ConsoleArg, PayloadArgs, Profile};
 use crate::volumes;
 
@@ -41,6 +44,9 @@ pub(crate) struct Initramfs {
     pub(crate) direct_program: Option<Program>,
     pub(crate) awaits_commands: bool,
     pub(crate) streams: Option<Streams>,
+    pub(crate) descriptors: Option<Descriptors>,
+    pub(crate) kernel_log: Option<KernelLog>,
+    pub(crate) shell: Option<Shell>,
     pub(crate) user: Option<String>,
     pub(crate) caller: Option<Caller>,
 }
@@ -96,6 +102,9 @@ impl Initramfs {
             streams: program
                 .streams
                 .map(|streams| streams.to_initramfs_streams(config.devices.console)),
+            descriptors: streams::command_descriptors(config),
+            kernel_log: KernelReports::new(config)?.relay,
+            shell: streams::plain_shell(config),
             user: program.user.clone(),
             caller: program.caller.clone(),
         })

@@ -1,8 +1,13 @@
 //! The console, and the standard streams of the guest's command.
 
-use anyhow::{Result, bail};
+use std::io::{self, IsTerminal};
 
-use crate::config::{Config, ConsoleArg, StreamsArg};
+use anyhow::{Result, bail};
+use linux_guests::initramfs::{Descriptors, Shell};
+
+use crate::config::{Config, ConsoleArg, Profile, StreamsArg};
+use crate::descriptors::{self, TerminalSource};
+use crate::invocation;
 
 #[derive(Debug)]
 pub(crate) struct StreamSetup {
@@ -13,8 +18,14 @@ pub(crate) struct StreamSetup {
     pub(crate) has_late_interrupts: bool,
     /// The columns and rows of a virtio console.
     pub(crate) console_size: Option<(u16, u16)>,
-    /// `None` if this process does not read its standard input.
+    /// `None` if standard input is unused, or is the command's terminal.
     pub(crate) keyboard: Option<KeyboardUse>,
+    /// Where to look for the command's controlling terminal.
+    pub(crate) terminal: Option<TerminalSource>,
+    /// The descriptors of a command that this run starts under a supervisor.
+    pub(crate) descriptors: Option<Descriptors>,
+    /// The descriptors whose paths are in the command's arguments, as `<(...)` puts them there.
+    pub(crate) named_descriptors: Vec<u32>,
     /// Set if the command could lose output by opening `/dev/stdout` or `/dev/stderr`.
     pub(crate) watched_names: Option<WatchedNames>,
 }
@@ -40,6 +51,10 @@ impl StreamSetup {
         let keyboard = match mode {
             _ if config.processor.icount => None,
             None | Some(StreamsArg::Terminal) => Some(KeyboardUse::Console),
+            // A snapshot from a terminal can be restored without one.
+            Some(mode) if mode.has_keys() && !io::stdin().is_terminal() => {
+                Some(KeyboardUse::Console)
+            }
             Some(mode) => mode.has_input().then_some(KeyboardUse::Command),
         };
         let is_virtio = console == ConsoleArg::Virtio;
@@ -58,9 +73,61 @@ impl StreamSetup {
                 .then(crossterm::terminal::size)
                 .and_then(Result::ok),
             keyboard,
+            terminal: terminal_source(config),
+            descriptors: command_descriptors(config),
+            named_descriptors: named_descriptors(config),
             watched_names: watched_names(config),
         })
     }
+}
+
+fn terminal_source(config: &Config) -> Option<TerminalSource> {
+    let program = &config.program;
+    match program.streams? {
+        _ if !program.supervisor || program.awaits_commands || config.state.replay.is_some() => {
+            None
+        }
+        StreamsArg::Terminal => None,
+        mode if mode.has_keys() => Some(TerminalSource::Stdin),
+        // Untrusted code gets the user's keys only as its standard input.
+        _ => (!program.isolate).then_some(TerminalSource::Controlling),
+    }
+}
+
+pub(super) fn command_descriptors(config: &Config) -> Option<Descriptors> {
+    let starts_command = config.program.supervisor && config.program.run.is_some();
+    starts_command.then(|| descriptors::describe(terminal_source(config)))
+}
+
+fn named_descriptors(config: &Config) -> Vec<u32> {
+    let arguments = config
+        .program
+        .command
+        .iter()
+        .filter_map(|word| word.to_str());
+    let numbers = arguments.filter_map(|word| {
+        let (_, number) = word
+            .split_once("/dev/fd/")
+            .or(word.split_once("/proc/self/fd/"))?;
+        number.parse().ok()
+    });
+    numbers.collect()
+}
+
+/// The shell of a guest without a command. A deterministic guest and a written initramfs keep the
+/// shell that restarts.
+pub(super) fn plain_shell(config: &Config) -> Option<Shell> {
+    let is_plain = config.program.streams.is_none()
+        && config.profile() == Profile::Ordinary
+        && config.payload.write_initrd.is_none();
+    is_plain.then(|| {
+        let greeting = format!(
+            "To leave, type exit or Ctrl-D. Ctrl-A x stops the VM at once.\n\
+             For your own files and programs, use: {} -- bash",
+            invocation::command_line_for("run")
+        );
+        Shell::new(greeting, descriptors::window_size(io::stdout()))
+    })
 }
 
 fn watched_names(config: &Config) -> Option<WatchedNames> {

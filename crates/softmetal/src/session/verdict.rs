@@ -1,6 +1,6 @@
 //! Turns the end of a run into a message and an exit code.
 
-use linux_guests::initramfs::{CANNOT, FAILED};
+use linux_guests::initramfs::{CANNOT, FAILED, Shell};
 use machine::{Outcome, Stop};
 
 use super::Session;
@@ -97,6 +97,14 @@ impl Session {
                 format!("the guest's commands failed with code {code}"),
                 code,
             );
+        }
+        if !has_command
+            && let Some(Ok(code)) = self
+                .console
+                .rest_of_line(Shell::EXITED)
+                .map(|code| code.parse())
+        {
+            return ("the guest powered off after its shell".to_owned(), code);
         }
         // Older snapshots have no control port, and report a failure on the console.
         if !has_command && !guest.files.dirs.is_empty() && printed(&[FAILED]) {

@@ -171,6 +171,12 @@ pub(super) fn serve(config: &Config, path: &Path) -> Result<()> {
             std::process::exit(TIMED_OUT);
         }
     }
+    // Without a supervisor, a restored run cannot learn of an oops during the boot.
+    if !guest.control.is_supervised
+        && let Some(failure) = session.kernel_log.finish().pop()
+    {
+        bail!("the guest has booted, but {failure}");
+    }
     if !guest.processor.is_deterministic {
         // Let the kernel finish its deferred boot work before the snapshot, so that restored runs
         // do not repeat it.
