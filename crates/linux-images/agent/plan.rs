@@ -1,11 +1,12 @@
 //! The encoding of a plan, which is the list of steps that the supervisor executes for one run. The
 //! format has no version number, because the host and the agent are built together.
 //!
-//! Each step begins with an operation (1 byte), a condition (1 byte) and a field count (4 bytes),
-//! and its fields follow. A numeric field is the marker [`NUMBER`] (4 bytes) and a value (8 bytes).
-//! A string field is a length (4 bytes), that many bytes, and a terminating NUL.
+//! Each step begins with an operation (1 byte), a condition (1 byte) and a field count, and its
+//! fields follow. A numeric field is the marker [`NUMBER`] and a value. A string field is a length
+//! and that many bytes, of which the last is NUL. All numbers are unsigned LEB128, because each
+//! byte takes two accesses to a serial port.
 
-pub(crate) const NUMBER: u32 = u32::MAX;
+pub(crate) const NUMBER: u64 = 0;
 
 // The conditions under which a step runs. They refer to the result of the last executed step.
 pub(crate) const ALWAYS: u8 = 0;

@@ -23,7 +23,7 @@ impl<'a> Iterator for Steps<'a> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let [operation, condition] = take(&mut self.0)?;
-        let count = u32::from_le_bytes(take(&mut self.0)?);
+        let count = take_number(&mut self.0)?;
         let mut rest = Fields(self.0);
         for _ in 0..count {
             rest.next_field()?;
@@ -53,14 +53,26 @@ impl<'a> Fields<'a> {
     }
 
     fn next_field(&mut self) -> Option<(i64, &'a [u8])> {
-        Some(match u32::from_le_bytes(take(&mut self.0)?) {
-            NUMBER => (i64::from_le_bytes(take(&mut self.0)?), &[]),
+        Some(match take_number(&mut self.0)? {
+            NUMBER => (take_number(&mut self.0)? as i64, &[]),
             length => {
-                let bytes = self.0.split_off(..=length as usize)?;
+                let bytes = self.0.split_off(..length as usize)?;
                 (bytes.register(), bytes)
             }
         })
     }
+}
+
+fn take_number(bytes: &mut &[u8]) -> Option<u64> {
+    let mut number = 0;
+    for shift in (0..64).step_by(7) {
+        let [byte] = take(bytes)?;
+        number |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            break;
+        }
+    }
+    Some(number)
 }
 
 fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {

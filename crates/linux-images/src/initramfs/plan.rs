@@ -53,19 +53,33 @@ pub(super) struct Plan {
 
 impl Plan {
     pub(super) fn step(&mut self, operation: u8, fields: &[Field<'_>]) -> &mut Self {
-        let encoded = |length| u32::try_from(length).unwrap_or(0).to_le_bytes();
         let condition = self.condition.take().unwrap_or(code::ALWAYS);
         self.bytes.extend([operation, condition]);
-        self.bytes.extend(encoded(fields.len()));
+        self.push_number(fields.len() as u64);
         for field in fields {
-            let parts: [&[u8]; 3] = match field {
-                Number(number) => [&code::NUMBER.to_le_bytes(), &number.to_le_bytes(), &[]],
-                Text(text) => [&encoded(text.len()), text.as_bytes(), &[0]],
-                Bytes(bytes) => [&encoded(bytes.len()), bytes, &[0]],
-            };
-            self.bytes.extend(parts.concat());
+            match field {
+                Number(number) => {
+                    self.push_number(code::NUMBER);
+                    self.push_number(number.cast_unsigned());
+                }
+                Text(text) => self.push_string(text.as_bytes()),
+                Bytes(bytes) => self.push_string(bytes),
+            }
         }
         self
+    }
+
+    fn push_number(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.bytes.push(number.to_le_bytes()[0] | 0x80);
+            number >>= 7;
+        }
+        self.bytes.push(number.to_le_bytes()[0]);
+    }
+
+    fn push_string(&mut self, bytes: &[u8]) {
+        self.push_number(bytes.len() as u64 + 1);
+        self.bytes.extend(bytes.iter().chain(&[0]));
     }
 
     /// Makes the next step conditional on the previous one's success, like a shell's `&&`.
