@@ -1,4 +1,5 @@
-//! Forwards `flock` of shared directories, which Linux handles without the server.
+//! Forwards `flock` of shared directories and of the host's files in the overlay, which Linux
+//! handles without the server.
 //!
 //! The tracepoint `flock_lock_inode` wakes a real-time process on the caller's CPU, which therefore
 //! runs before the call returns. It stops the caller with ptrace, asks the server, and sets the
@@ -17,6 +18,8 @@ const IOCTL_FLOCK: i64 = 0x76f0;
 /// A flag in the argument of [`IOCTL_FLOCK`]. It says that the caller's `flock` has already
 /// returned, so the server must treat a conflict as a failure.
 const LATE: i64 = 1 << 8;
+/// The offset that forwards `flock` of a file in the overlay, with the operation in its low bits.
+const SEEK_FLOCK: i64 = 0x76f0 << 48;
 const RETRY_INTERVAL_MS: i64 = 50;
 /// Bounds the wait for another CPU.
 const SPINS_MAX: u32 = 10_000_000;
@@ -25,8 +28,16 @@ const CPUS_MAX: usize = 256;
 const TRACEES_MAX: usize = 256;
 const DESCRIPTORS_MAX: Fd = 1024;
 
+/// The mounts whose locks are forwarded.
+#[derive(Clone, Copy)]
+pub struct Mounts<'a> {
+    pub roots: &'a [Fd],
+    /// The overlay's device number.
+    pub overlay: Option<u32>,
+}
+
 /// Starts a watcher process on each CPU.
-pub fn watch(roots: &[Fd]) -> Result<()> {
+pub fn watch(mounts: Mounts<'_>) -> Result<()> {
     let id = tracepoint::id()?;
     syscall!(SCHED_SETSCHEDULER, 0, SCHED_FIFO, &99_u32)?;
     let exists = |cpu: &usize| {
@@ -40,14 +51,14 @@ pub fn watch(roots: &[Fd]) -> Result<()> {
     };
     let events = &mut [None; CPUS_MAX][..=(1..CPUS_MAX).take_while(exists).count()];
     for (cpu, event) in events.iter_mut().enumerate() {
-        *event = match tracepoint::open_event(id, cpu, roots) {
+        *event = match tracepoint::open_event(id, cpu, mounts) {
             Err(ENODEV) => None,
             opened => Some(opened?),
         };
     }
     let [reader, writer] = pipe()?;
     for cpu in 0..events.len() {
-        spawn(|| watch_cpu(id, cpu, events, writer, roots))?;
+        spawn(|| watch_cpu(id, cpu, events, writer, mounts))?;
     }
     close(writer);
     let is_ready = |_| syscall!(READ, reader, &mut 0_u8, 1) == Ok(1);
@@ -56,12 +67,18 @@ pub fn watch(roots: &[Fd]) -> Result<()> {
 
 /// Intercepts the `flock` calls on one CPU. This process must sleep only in `poll`, or it would
 /// miss a caller, so it leaves requests to the server to child processes.
-fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]) -> Result<()> {
+fn watch_cpu(
+    id: u64,
+    cpu: usize,
+    events: &[Option<Fd>],
+    ready: Fd,
+    mounts: Mounts<'_>,
+) -> Result<()> {
     pin_to_cpu(cpu);
     // Keep this descriptor open for as long as the process lives. The server recognizes it by its
     // flags, and takes its release to mean that this process was killed.
     open(
-        roots[roots.len() - 1],
+        mounts.roots[mounts.roots.len() - 1],
         format_args!("."),
         O_APPEND | O_DSYNC | O_NOATIME,
     )?;
@@ -75,7 +92,7 @@ fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]
     let _ = syscall!(BIND, uevents, &[AF_NETLINK as u32, 0, 1], 12);
     let online = Text::of(format_args!("online@/devices/system/cpu/cpu{cpu}"));
     let mut tracer = Tracer {
-        roots,
+        mounts,
         tracees: [None; TRACEES_MAX],
     };
     syscall!(WRITE, ready, &0_u8, 1)?;
@@ -99,7 +116,7 @@ fn watch_cpu(id: u64, cpu: usize, events: &[Option<Fd>], ready: Fd, roots: &[Fd]
         if polled[1][1] != POLLIN
             && Text::filled(|buffer| syscall!(READ, uevents, buffer, TEXT_MAX))
                 .is_ok_and(|uevent| uevent.as_c_str() == online.as_c_str())
-            && let Ok(event) = tracepoint::open_event(id, cpu, roots)
+            && let Ok(event) = tracepoint::open_event(id, cpu, mounts)
         {
             pin_to_cpu(cpu);
             if events[cpu]
@@ -119,7 +136,7 @@ fn pin_to_cpu(cpu: usize) {
 }
 
 struct Tracer<'a> {
-    roots: &'a [Fd],
+    mounts: Mounts<'a>,
     tracees: [Option<Tracee>; TRACEES_MAX],
 }
 
@@ -143,8 +160,8 @@ impl Tracer<'_> {
                 awaited: caller.thread,
                 is_blocking: false,
             });
-        } else if spawn(|| caller.report_locks_late(self.roots)).is_err() {
-            let _ = caller.report_locks_late(self.roots);
+        } else if spawn(|| caller.report_locks_late(self.mounts)).is_err() {
+            let _ = caller.report_locks_late(self.mounts);
         }
     }
 
@@ -157,7 +174,7 @@ impl Tracer<'_> {
                 .find(|slot| slot.is_some_and(|tracee| tracee.awaited == pid))
             {
                 *slot =
-                    slot.and_then(|tracee| tracee.handle_wait_status(status.into(), self.roots));
+                    slot.and_then(|tracee| tracee.handle_wait_status(status.into(), self.mounts));
             }
         }
     }
@@ -166,7 +183,7 @@ impl Tracer<'_> {
 impl Tracee {
     /// Handles the wait status of `awaited`. Returns `None` once the traced thread has been resumed
     /// or has died, and so needs no more tracking.
-    fn handle_wait_status(mut self, status: i64, roots: &[Fd]) -> Option<Self> {
+    fn handle_wait_status(mut self, status: i64, mounts: Mounts<'_>) -> Option<Self> {
         let (caller, code) = (self.caller, status >> 8);
         if self.awaited != caller.thread {
             // After ERESTARTSYS, Linux handles pending signals and repeats the call.
@@ -189,13 +206,13 @@ impl Tracee {
             [USER_CS, FLOCK, 0, 0] => (registers[RDI], registers[RSI] & 0xf),
             [USER32_CS, FLOCK_I386, 0, 0] => (registers[RBX], registers[RCX] & 0xf),
             _ => {
-                let _ = caller.report_locks_late(roots);
+                let _ = caller.report_locks_late(mounts);
                 let _ = syscall!(PTRACE, PTRACE_DETACH, caller.thread, 0, signal);
                 return None;
             }
         };
         self.is_blocking = operation & LOCK_NB == 0;
-        self.awaited = spawn(|| caller.forward_flock(file, operation, roots))
+        self.awaited = spawn(|| caller.forward_flock(file, operation, mounts))
             .inspect_err(|_| caller.resume(ENOLCK))
             .ok()?;
         Some(self)
@@ -217,14 +234,22 @@ impl Caller {
     }
 
     /// Repeats the call on the host, and undoes it in the guest if that fails.
-    fn forward_flock(&self, file: Fd, operation: i64, roots: &[Fd]) -> Result<()> {
-        let file =
-            match duplicate_shared_directory(syscall!(PIDFD_OPEN, self.process)?, file, roots) {
-                // Linux before 5.6 lacks `pidfd_getfd`, so report that locks cannot be forwarded.
-                Err(ENOSYS) => return send(roots[0], format_args!("no-tracepoint")).map(drop),
-                file => file.map_err(|_| ENOLCK)?,
-            };
-        let result = syscall!(IOCTL, file, IOCTL_FLOCK, operation & !LOCK_NB);
+    fn forward_flock(&self, file: Fd, operation: i64, mounts: Mounts<'_>) -> Result<()> {
+        let file = match syscall!(PIDFD_GETFD, syscall!(PIDFD_OPEN, self.process)?, file) {
+            // Linux before 5.6 lacks `pidfd_getfd`, so report that locks cannot be forwarded.
+            Err(ENOSYS) => return send(mounts.roots[0], format_args!("no-tracepoint")).map(drop),
+            file => file.map_err(|_| ENOLCK)?,
+        };
+        let result = match directory_device(file) {
+            Ok(device) if Some(device) != mounts.overlay => {
+                syscall!(IOCTL, file, IOCTL_FLOCK, operation & !LOCK_NB)
+            }
+            Ok(_) => return send(mounts.roots[0], format_args!("local-lock")).map(drop),
+            Err(_) => match syscall!(LSEEK, file, SEEK_FLOCK | operation & !LOCK_NB, SEEK_DATA) {
+                Err(ENXIO) => Ok(0),
+                result => result,
+            },
+        };
         if result.is_err() {
             syscall!(FLOCK, file, LOCK_UN)?;
         }
@@ -236,11 +261,11 @@ impl Caller {
 
     /// Reports the lock state of each shared directory that the process has open. This is the
     /// fallback for a caller that could not be stopped before its `flock` returned.
-    fn report_locks_late(&self, roots: &[Fd]) -> Result<()> {
-        send(roots[0], format_args!("late"))?;
+    fn report_locks_late(&self, mounts: Mounts<'_>) -> Result<()> {
+        send(mounts.roots[0], format_args!("late"))?;
         let process = syscall!(PIDFD_OPEN, self.process)?;
         for file in
-            (0..DESCRIPTORS_MAX).flat_map(|file| duplicate_shared_directory(process, file, roots))
+            (0..DESCRIPTORS_MAX).flat_map(|file| duplicate_shared_directory(process, file, mounts))
         {
             let info = read(AT_FDCWD, format_args!("/proc/self/fdinfo/{file}"))?;
             let operation = match info.as_str().lines().find(|line| line.contains("FLOCK")) {
@@ -257,10 +282,14 @@ impl Caller {
 }
 
 /// Duplicates another process's descriptor, if it is a directory in one of the mounts.
-fn duplicate_shared_directory(process: Fd, file: Fd, roots: &[Fd]) -> Result<Fd> {
+fn duplicate_shared_directory(process: Fd, file: Fd, mounts: Mounts<'_>) -> Result<Fd> {
     let file = syscall!(PIDFD_GETFD, process, file)?;
     let device = directory_device(file);
-    if roots.iter().any(|&root| directory_device(root) == device) {
+    if mounts
+        .roots
+        .iter()
+        .any(|&root| directory_device(root) == device)
+    {
         return Ok(file);
     }
     close(file);

@@ -262,6 +262,7 @@ pub const PIDFD_GETFD: i64 = 438;
 
 // Errors.
 pub const ENOENT: i64 = 2;
+pub const ENXIO: i64 = 6;
 pub const EAGAIN: i64 = 11;
 pub const ENODEV: i64 = 19;
 pub const EINVAL: i64 = 22;
@@ -272,6 +273,7 @@ pub const ERESTARTSYS: i64 = 512;
 
 // Constants for files and mounts.
 pub const PATH_MAX: usize = 4096;
+pub const SEEK_DATA: i64 = 3;
 pub const AT_FDCWD: i64 = -100;
 pub const AT_SYMLINK_NOFOLLOW: i64 = 0x100;
 pub const AT_EMPTY_PATH: i64 = 0x1000;

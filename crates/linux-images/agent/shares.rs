@@ -28,7 +28,11 @@ pub fn main(mut arguments: impl Iterator<Item = &'static CStr>) -> Result<()> {
     }
     let mut roots = [0; MOUNTS_MAX];
     let roots = start(&shares[..count], &mut roots)?;
-    if flock::watch(roots).is_err() {
+    let mounts = flock::Mounts {
+        roots,
+        overlay: overlay.map(flock::directory_device).transpose()?,
+    };
+    if flock::watch(mounts).is_err() {
         send(roots[0], format_args!("no-tracepoint"))?;
     }
     // Remount the overlay in a separate process. A refresh in `serve` can block on a reply that the

@@ -3,7 +3,7 @@
 use core::fmt::Write;
 use core::sync::atomic::{AtomicU64, Ordering};
 
-use crate::flock::{Caller, directory_device};
+use crate::flock::{Caller, Mounts, directory_device};
 use crate::linux::*;
 
 pub fn id() -> Result<u64> {
@@ -29,8 +29,8 @@ pub fn register() -> Result<Fd> {
     )
 }
 
-/// Opens an event that sends SIGIO to this process group for each lock in the mounts `roots`.
-pub fn open_event(id: u64, cpu: usize, roots: &[Fd]) -> Result<Fd> {
+/// Opens an event that sends SIGIO to this process group for each lock in `mounts`.
+pub fn open_event(id: u64, cpu: usize, mounts: Mounts<'_>) -> Result<Fd> {
     // `struct perf_event_attr`: a sample and a wakeup for each hit.
     let attributes = [PERF_TYPE_TRACEPOINT, id, 1, PERF_SAMPLE_TID, 0, 0, 1, 0];
     let event = syscall!(PERF_EVENT_OPEN, &attributes, -1, cpu as i64, -1)?;
@@ -40,10 +40,12 @@ pub fn open_event(id: u64, cpu: usize, roots: &[Fd]) -> Result<Fd> {
         let mut filter = Text::of(format_args!(
             "ret == 0 && !({flags} & {FL_CLOSE}) && comm != \"share-agent\" && ("
         ));
-        for &root in roots {
+        for &root in mounts.roots {
             let _ = write!(filter, "s_dev == {} || ", directory_device(root)?);
         }
-        let _ = write!(filter, "s_dev == 0)");
+        // overlayfs marks the files of its lower layer in the top bits of the inode number.
+        let (overlay, lower) = (mounts.overlay.unwrap_or(0), 1_u64 << 60);
+        let _ = write!(filter, "(s_dev == {overlay} && i_ino >= {lower}))");
         syscall!(IOCTL, event, PERF_EVENT_IOC_SET_FILTER, filter.as_c_str())
     };
     // Try both names of the field, because Linux 6.9 renamed `fl_flags` to `flags`.

@@ -36,6 +36,20 @@ $RUN --timeout=300 -- sh -ec "gzip; cat $2/word link $3/file; sh script; rm $2/w
 cat $2/word ~/work/output; ls $2/out
 "#;
 
+/// Locks and replaces a file outside the shares while the guest uses it.
+const CONCURRENT: &str = r#"
+echo 0 > ~/file; : > ~/held; : > ~/free; exec 8< ~/held; flock 8
+$RUN --timeout=300 -- sh -ec 'flock -n ~/held true || echo guest is excluded
+    cp ~/file copy; exec 9< ~/free; flock 9; flock ~ true
+    while read x < ~/file; [ $x != 3 ]; do : > seen$x; done' &
+for x in 0 1 2; do
+    until [ -e seen$x ]; do kill -0 $!; sleep 0.1; done
+    [ $x != 1 ] || flock -n ~/free true || : > excluded
+    echo $((x + 1)) > ~/new; mv ~/new ~/file
+done
+wait $!; cat excluded copy
+"#;
+
 #[track_caller]
 fn assert_notes(ended: &RunOutput, notes: &[&str]) {
     for note in notes {
@@ -82,7 +96,31 @@ fn only_the_commands_changes_are_reported(account: &Account) {
     assert_eq!(ended.errors.lines().count(), 1, "{ended:?}");
 }
 
+fn locks_and_changes_pass_the_overlay(account: &Account) {
+    let ended = account.succeed(CONCURRENT);
+    assert_eq!(ended.out, "guest is excluded\n0\n", "{ended:?}");
+    assert_notes(&ended, &["only flock of a file excludes the host"]);
+    assert!(!ended.errors.contains("tale"), "{ended:?}");
+}
+
+#[test]
+#[ignore = "system test"]
+fn kernel_without_overlayfs_has_a_read_only_root() {
+    let Some(account) = Account::new(false, "6.12") else {
+        return;
+    };
+    // The module loads, but does not register its file system.
+    let ended = account.succeed(
+        r#"file=$(mktemp); trap 'rm $file' EXIT; echo named > $file
+        $RUN --timeout=300 --cold --append initcall_blacklist=ovl_init -- sh -c "cat $file
+            touch /etc/probe /tmp/report; getent hosts softmetal > /dev/null""#,
+    );
+    assert_eq!(ended.out, "named\n", "{ended:?}");
+    assert_notes(&ended, &["Read-only file system", "/tmp/report"]);
+}
+
 fn check_view(account: &Account) {
+    locks_and_changes_pass_the_overlay(account);
     named_paths_are_the_hosts(account);
     only_the_commands_changes_are_reported(account);
     root_does_its_usual_setup(account);

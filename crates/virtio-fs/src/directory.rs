@@ -13,6 +13,7 @@ mod lookup;
 mod names;
 mod nodes;
 mod open;
+mod overlay;
 mod page_cache;
 mod read_only;
 mod refresh;
@@ -268,6 +269,7 @@ impl Directory {
             wire::FSYNC => self.sync(fields)?,
             wire::FSYNCDIR => fsync(self.nodes.open_for_reading(node, FileType::Directory)?)?,
             wire::GETXATTR | wire::LISTXATTR => self.read_xattr(request, reply)?,
+            wire::LSEEK if self.is_below_overlay() => self.seek(request, reply)?,
             wire::IOCTL => self.ioctl(request, reply)?,
             wire::SETATTR => {
                 self.apply_guest_change(node, |this| this.set_attributes(node, fields, reply))?;

@@ -7,6 +7,7 @@
 use rustc_hash::FxHashMap;
 use rustix::io::{Errno, Result};
 
+use super::overlay::LOCAL_LOCK;
 use super::refresh::Wait;
 use super::wire::{self, Fields};
 use super::{Directory, LockWaiter};
@@ -74,6 +75,7 @@ impl Directory {
             }
             "remounted" => self.guest.state().watches.finish_remount(number()?),
             "no-tracepoint" => _ = self.warnings.insert(NO_TRACEPOINT),
+            "local-lock" => _ = self.warnings.insert(LOCAL_LOCK),
             "late" => _ = self.warnings.insert(LATE),
             _ => return Err(Errno::OPNOTSUPP),
         }

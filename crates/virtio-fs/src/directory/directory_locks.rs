@@ -28,7 +28,21 @@ impl Directory {
         if command != IOCTL_FLOCK || !self.nodes.get(id)?.kind.is_dir() {
             return Err(Errno::NOTTY);
         }
-        let operation = fields.u64()?;
+        self.repeat_flock(request, handle, fields.u64()?, reply)?;
+        // A zeroed `struct fuse_ioctl_out`.
+        append_u64s_then_u32s(reply, &[], &[0; 4]);
+        Ok(())
+    }
+
+    /// Repeats on the host an operation that has succeeded in the guest.
+    pub(super) fn repeat_flock(
+        &mut self,
+        request: Request<'_>,
+        handle: u64,
+        operation: u64,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
+        let id = request.node;
         let kind = match operation & !LATE {
             LOCK_SH => LockKind::Shared,
             LOCK_EX => LockKind::Exclusive,
@@ -52,8 +66,7 @@ impl Directory {
             let path = format!("./{}", self.nodes.path(id));
             self.fail(format!("the guest's lock on the directory {path:?} did not exclude another side; lock a file instead"));
         }
-        // On success, reply with a zeroed `struct fuse_ioctl_out`.
-        result.map(|()| append_u64s_then_u32s(reply, &[], &[0; 4]))
+        result
     }
 
     /// Warns if the agent was killed. Call this only when the guest uses the directory, because a

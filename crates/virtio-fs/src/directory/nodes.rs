@@ -121,7 +121,7 @@ impl Node {
                 .is_some_and(|birth| birth != host::time(status.stx_btime))
     }
 
-    fn has_name(&self, name: Name<'_>) -> bool {
+    pub(super) fn has_name(&self, name: Name<'_>) -> bool {
         self.names.iter().any(|own| (own.0, &*own.1) == name)
     }
 

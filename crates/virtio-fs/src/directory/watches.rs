@@ -78,6 +78,8 @@ pub(super) struct Watches {
 struct Watch {
     /// The names in the directory that the guest has looked up.
     names: FxHashSet<Box<[u8]>>,
+    /// Those that the host has changed since.
+    changed: FxHashSet<Box<[u8]>>,
     /// In a static tree, the time by which everything that the guest has cached expires.
     expiry: Option<u64>,
     /// Whether the guest caches the attributes and the listing of the directory itself.
@@ -135,6 +137,14 @@ impl Watches {
                 let is_known = event.file_name().is_none_or(|name| {
                     watch.names.len() == NAMES_MAX || watch.names.remove(name.to_bytes())
                 });
+                if is_known && changes_listing && self.has_overlay {
+                    if watch.changed.len() == NAMES_MAX {
+                        watch.changed.clear();
+                    }
+                    watch
+                        .changed
+                        .extend(event.file_name().map(|name| name.to_bytes().into()));
+                }
                 if is_known || watch.is_listed && changes_listing {
                     self.mark_outdated(event.wd());
                 }
@@ -155,7 +165,15 @@ impl Watches {
         if watch.names.len() == NAMES_MAX {
             watch.names.clear();
         }
+        self.request_remount();
+    }
+
+    pub(super) fn request_remount(&mut self) {
         self.generation += u64::from(self.has_overlay);
+    }
+
+    pub(super) fn changed_names(&mut self, key: NodeKey) -> Option<&mut FxHashSet<Box<[u8]>>> {
+        Some(&mut self.by_descriptor.get_mut(self.by_node.get(&key)?)?.changed)
     }
 
     fn is_current(&self, now: u64) -> bool {
@@ -214,6 +232,7 @@ impl Directory {
         // Check the guest's caches after handling the request, so that the check covers every host
         // change that the reply may reflect.
         if result == Err(POSTPONE) || self.guest.is_current(self.now) {
+            self.check_overlay(request, reply);
             return result;
         }
         // Keep the guest from caching this reply, because it may predate the host's change.
@@ -315,7 +334,6 @@ impl Directory {
                 self.guest.state().watches.expiry = self.now.saturating_add(EXPIRY_NS);
             }
         }
-        let watches = &mut self.guest.state().watches;
-        watches.generation += u64::from(watches.has_overlay);
+        self.guest.state().watches.request_remount();
     }
 }

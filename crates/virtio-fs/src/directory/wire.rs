@@ -44,6 +44,7 @@ pub(super) const BATCH_FORGET: u32 = 42;
 pub(super) const FALLOCATE: u32 = 43;
 pub(super) const READDIRPLUS: u32 = 44;
 pub(super) const RENAME2: u32 = 45;
+pub(super) const LSEEK: u32 = 46;
 pub(super) const COPY_FILE_RANGE: u32 = 47;
 pub(super) const SYNCFS: u32 = 50;
 pub(super) const TMPFILE: u32 = 51;
