@@ -3,7 +3,7 @@
 
 shards=(slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads kafka
   parquet s3 ballista semver benches iommu peer_benches features alone platforms msrv outside
-  publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn)
+  publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -68,6 +68,14 @@ step_tools() {
   install_programs debootstrap pip:python3-pip
   .ci/debian13 tools
   run_long_tests "$tool_tests"
+}
+
+step_cpython() {
+  update_package_lists
+  /usr/bin/python3 -c 'import test.test_os' 2> /dev/null ||
+    install_packages python3 libpython3.11-testsuite
+  cargo build --profile system -p softmetal --bin softmetal
+  .ci/cpython.py "${CARGO_TARGET_DIR:-target}/system/softmetal"
 }
 
 step_dpdk() {

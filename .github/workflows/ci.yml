@@ -45,6 +45,7 @@ jobs:
           - kafka parquet
           - tpch
           - unicorn
+          - cpython
           - fuzz_sanitized
           - s3
           - ballista
