@@ -35,8 +35,8 @@ pub(crate) const SET_TIME: u8 = 7;
 pub(crate) const SPAWN: u8 = 8;
 /// Relays the command's streams and signals until it exits.
 pub(crate) const WAIT: u8 = 9;
-/// Reports changed paths. Fields: the host's root, the setup's own paths, then the directories
-/// that hold changes.
+/// Reports changed paths. Fields: the host's root, the setup's own paths, and the directory
+/// that holds the changes.
 pub(crate) const REPORT_DISCARDED: u8 = 10;
 /// Reports the exit code, ends all leftover processes and sends the last output.
 pub(crate) const FINISH: u8 = 11;

@@ -35,10 +35,13 @@ impl Discarded {
 
     /// The note for the user, with likely results first.
     pub(crate) fn message(&self, home: Option<&Path>) -> Option<String> {
+        let is_system = |path: &str| SYSTEM.iter().any(|dir| path.starts_with(dir));
         let mut paths: Vec<_> = self.0.iter().collect();
         paths.sort_by_key(|path| {
-            let is_system = SYSTEM.iter().any(|dir| path.starts_with(dir));
-            (is_system, path.contains("/.") || path.starts_with('.'))
+            (
+                is_system(path),
+                path.contains("/.") || path.starts_with('.'),
+            )
         });
         let shown = paths.iter().take(SHOWN_MAX).map(|path| {
             let home = home.filter(|home| home.parent().is_some());
@@ -59,9 +62,11 @@ impl Discarded {
         } else {
             ""
         };
-        (!paths.is_empty()).then(|| {
-            format!("changes to {shown}{more} were discarded: to keep them, add --share DIR")
-        })
+        let advice = match is_system(paths.first()?) {
+            true => "",
+            false => ": to keep results, write them to the project, or add --share DIR",
+        };
+        Some(format!("changes to {shown}{more} were discarded{advice}"))
     }
 }
 

@@ -3,10 +3,11 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
+use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::RunOutput;
 use crate::common::account::{Account, for_each_account};
+use crate::common::{RunOutput, run};
 
 const SETUP: &str = r#"
 mkdir /mnt/probe /etc/probe /var/lib/probe /root/probe
@@ -106,17 +107,33 @@ fn locks_and_changes_pass_the_overlay(account: &Account) {
 #[test]
 #[ignore = "system test"]
 fn kernel_without_overlayfs_has_a_read_only_root() {
-    let Some(account) = Account::new(false, "6.12") else {
+    let Some(account) = Account::new(true, "6.1") else {
         return;
     };
-    // The module loads, but does not register its file system.
-    let ended = account.succeed(
-        r#"file=$(mktemp); trap 'rm $file' EXIT; echo named > $file
-        $RUN --timeout=300 --cold --append initcall_blacklist=ovl_init -- sh -c "cat $file
-            touch /etc/probe /tmp/report; getent hosts softmetal > /dev/null""#,
+    let files = debian::obtain_version("6.1", Flavour::Full, None).unwrap();
+    let mut shell = account.shell(
+        r#"cd "${0%/boot/*}"
+        cp -r --parents boot lib/modules/*/modules.builtin lib/modules/*/kernel/fs/fuse \
+            lib/modules/*/kernel/drivers/virtio ~
+        cd ~/project; file=$(mktemp); trap 'rm $file' EXIT; echo named > $file
+        ${RUN% *} ~/boot/vmlinuz* --timeout=300 --cold -- sh -c "touch /etc/probe /tmp/report
+            getent hosts softmetal > /dev/null && cat $file""#,
     );
+    let ended = RunOutput::from(shell.arg(files.kernel).output().unwrap());
     assert_eq!(ended.out, "named\n", "{ended:?}");
-    assert_notes(&ended, &["Read-only file system", "/tmp/report"]);
+    assert_notes(&ended, &["Read-only file system", "to /tmp/report were"]);
+}
+
+#[test]
+fn program_that_the_guest_would_not_find_is_refused() {
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    fs::write(dir.path().join("gzip"), "").unwrap();
+    let path = format!("--env=PATH={}:/usr/bin", dir.path().display());
+    for option in ["--icount", "--setup=minimal"] {
+        let ended = run(&[option, &path, "--", "gzip"]);
+        assert_eq!(ended.code, Some(2), "{ended:?}");
+        assert_notes(&ended, &["PATH leads to"]);
+    }
 }
 
 fn check_view(account: &Account) {

@@ -31,10 +31,7 @@ pub fn report(ports: &Ports, mut fields: Fields<'_>) -> Result<()> {
         path: [0; _],
         reports: 0,
     };
-    for layer in core::iter::repeat_with(|| fields.path()).take_while(|path| !path.is_empty()) {
-        walk.reports = 0;
-        walk.visit(syscall!(OPENAT, AT_FDCWD, layer)?, 0);
-    }
+    walk.visit(syscall!(OPENAT, AT_FDCWD, fields.path())?, 0);
     Ok(())
 }
 

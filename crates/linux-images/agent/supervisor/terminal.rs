@@ -63,8 +63,8 @@ impl Terminal {
                 let mut size = [0; 8];
                 decode(digits, &mut size);
                 let _ = syscall!(IOCTL, self.master, TIOCSWINSZ, &size);
-// A host that has restored a snapshot begins with the size, and needs the state.
-self.reported = None;
+                // A host that has restored a snapshot begins with the size, and needs the state.
+                self.reported = None;
             }
             Some(("keys", digits)) => self.unsent = 0..decode(digits, &mut self.keys),
             Some(("echoed", digits)) => {
@@ -110,8 +110,8 @@ self.reported = None;
             .try_fold(output, |rest, key| match rest {
                 [b'\r', b'\n', rest @ ..] if *key == b'\n' => Some(rest),
                 [first, rest @ ..] if first == key => Some(rest),
-// Ctrl-D has no echo.
-_ if *key == 4 => Some(rest),
+                // Ctrl-D has no echo.
+                _ if *key == 4 => Some(rest),
                 _ => None,
             });
         self.show(rest.unwrap_or(output), ports);

@@ -58,6 +58,18 @@ impl ModuleIndex {
     pub(crate) fn installation(&self) -> PathBuf {
         self.directory.join("installed")
     }
+
+    /// The kernel's build tree, or else where [`Files::headers`] would unpack its headers.
+    pub(crate) fn headers(&self) -> Option<PathBuf> {
+        let built = release_of_build(&self.tree).map(|_| self.tree.clone());
+        built.or_else(|| {
+            self.tree.ancestors().find_map(|dir| {
+                let rest = dir.file_name()?.to_str()?.strip_prefix("linux-image-")?;
+                let package = dir.with_file_name(format!("linux-headers-{rest}"));
+                Some(package.join(format!("usr/src/linux-headers-{}", self.release)))
+            })
+        })
+    }
 }
 
 impl Files {

@@ -166,7 +166,7 @@ impl RamDisk<'_> {
             return;
         }
         let shares = self.files.iter().flat_map(|files| files.mount_order(self));
-        let own: Vec<_> = shares
+        let mut own: Vec<_> = shares
             .map(|(at, _)| Path::new(at))
             .chain(
                 self.direct_program
@@ -175,14 +175,22 @@ impl RamDisk<'_> {
             )
             .chain(self.resolver_setup().map(|_| "/etc/resolv.conf".as_ref()))
             .map(resolved)
-            .chain(self.host_entries("/dev/shm"))
             .chain(Overlay::TEMPORARY_DIRECTORIES.map(PathBuf::from))
             .chain(RUNTIME_STATE.map(PathBuf::from))
             .map(|path| below("", &path))
             .collect();
-        let (host, own) = (format!("/{HOST_FILES}"), own.join(&0));
-        let fields = [Text(&host), Bytes(&own), Text(UPPER), Text(TEMPORARY)];
-        plan.step(code::REPORT_DISCARDED, &fields);
+        let host = format!("/{HOST_FILES}");
+        plan.step(
+            code::REPORT_DISCARDED,
+            &[Text(&host), Bytes(&own.join(&0)), Text(UPPER)],
+        );
+        // In a tmpfs, the host's entries are mount points.
+        let entries = Overlay::TEMPORARY_DIRECTORIES.map(|dir| self.host_entries(dir));
+        own.extend(entries.iter().flatten().map(|path| below("", path)));
+        plan.step(
+            code::REPORT_DISCARDED,
+            &[Text(&host), Bytes(&own.join(&0)), Text(TEMPORARY)],
+        );
     }
 }
 

@@ -37,7 +37,10 @@ const USUAL_DIRECTORIES: [&str; 6] = ["/home", "/mnt", "/opt", "/root", "/var/li
 impl RamDisk<'_> {
     pub(super) fn plan_setup_layer(&self, plan: &mut Plan, overlay: &Overlay) {
         let is_unreadable = |path: &str| match overlay.is_isolated {
-            true => path.starts_with("/etc/") && fs::metadata(path).is_ok_and(is_private),
+            true => {
+                path.starts_with("/etc/")
+                    && fs::metadata(path).is_ok_and(|file| file.mode() & 0o4 == 0)
+            }
             false => File::open(path).is_err_and(|error| error.kind() == PermissionDenied),
         };
         for path in PRIVATE_FILES.into_iter().filter(|path| is_unreadable(path)) {
@@ -65,10 +68,6 @@ impl RamDisk<'_> {
             plan_kernel_files(plan, index, overlay);
         }
     }
-}
-
-fn is_private(file: fs::Metadata) -> bool {
-    file.mode() & 0o4 == 0
 }
 
 fn layer_path(path: &str) -> String {
@@ -127,9 +126,13 @@ fn plan_kernel_files(plan: &mut Plan, index: &ModuleIndex, overlay: &Overlay) {
         let (target, source) = (layer_path(&usual), below("", &index.installation()));
         plan.create_directory(&target)
             .set_attribute(&target, "trusted.overlay.redirect", &source);
-        // The host may have the headers without the kernel.
-        for name in ["build", "source"] {
-            if let Ok(headers) = on_host.join(name).canonicalize() {
+        // The host may have the headers without the kernel. The first link of a name stays.
+        for (name, headers) in [
+            ("build", Some(on_host.join("build"))),
+            ("build", index.headers()),
+            ("source", Some(on_host.join("source"))),
+        ] {
+            if let Some(Ok(headers)) = headers.map(fs::canonicalize) {
                 let link = format!("{target}/{name}");
                 plan.call(Call::Symlink, &[Bytes(&below("", &headers)), Text(&link)]);
             }

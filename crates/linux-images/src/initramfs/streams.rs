@@ -70,8 +70,8 @@ impl Streams {
     /// The host's request that a supervisor kill all processes of the commands.
     pub const KILL: &str = "kill";
     /// The prefix of a report that the commands have changed files in an
-    /// [`Overlay`](super::Overlay). A percent-encoded path follows, which is absolute for the root's
-    /// overlay, and otherwise the name of an entry. Sent before the exit code.
+    /// [`Overlay`](super::Overlay). A percent-encoded path follows, which is absolute for the
+    /// root's overlay, and otherwise the name of an entry. Sent before the exit code.
     pub const DISCARDED: &str = "discarded ";
 
     pub(super) fn inittab(self) -> String {

@@ -114,9 +114,10 @@ impl Config {
             }
         };
         let has_overlay = self.mirrors_host() && self.payload.write_initrd.is_none();
-        let shows_named = has_overlay && !self.program.isolate;
+        // A restored guest would lose these files, because the VMM does not know its command.
+        let shows_named = has_overlay && !self.program.isolate && self.state.save.is_none();
         if self.program.warm_into.is_none() {
-            self.warn_of_unreachable_paths(&named, shows_named);
+            self.check_unreachable_paths(&named, shows_named)?;
         }
         if shows_named {
             self.storage.named = named;
@@ -130,8 +131,9 @@ impl Config {
         Ok(self)
     }
 
-    /// Warns before the run, because a command may wait forever for a FIFO.
-    fn warn_of_unreachable_paths(&self, named: &NamedPaths, shows_named: bool) {
+    /// Refuses to run another program than the host would. Warns of other paths now, because a
+    /// command may wait forever for a FIFO.
+    fn check_unreachable_paths(&self, named: &NamedPaths, shows_named: bool) -> Result<()> {
         if let Some(path) = named.channels.first() {
             warn(format_args!(
                 "the socket or FIFO {path:?} does not connect the guest to the host: use standard input and output, or TCP with --net-outside"
@@ -140,12 +142,19 @@ impl Config {
         // A guest with an overlay reports its output itself.
         let outputs = named.arguments.iter().filter(|_| !self.mirrors_host());
         let is_hidden = |path: &&PathBuf| self.has_full_setup() || !path.starts_with("/var/tmp");
+        if !shows_named && let Some(path) = named.program.iter().find(is_hidden) {
+            bail!(
+                "PATH leads to {}, through a temporary directory that this guest does not get: add --share DIR:ro",
+                path.display()
+            );
+        }
         if !shows_named && let Some(path) = named.existing.iter().chain(outputs).find(is_hidden) {
             warn(format_args!(
                 "{} is not shared with the host, and any output there is discarded: use a path in the project, or add --share DIR",
                 path.display()
             ));
         }
+        Ok(())
     }
 
     fn add_implied_shares(&mut self, here: &Path) -> Result<()> {
@@ -159,8 +168,7 @@ impl Config {
             }
         }
         self.add_share(here, "")?;
-        // The overlay shows the program. Other guests need a share, as does a restored one, whose
-        // command the VMM does not know.
+        // The overlay shows the program. Other guests need a share, as does a saved one.
         if self.mirrors_host() && self.state.save.is_none() {
             return Ok(());
         }

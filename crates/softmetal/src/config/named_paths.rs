@@ -28,6 +28,8 @@ pub(crate) struct NamedPaths {
     pub(crate) parents: BTreeSet<PathBuf>,
     /// Arguments that lie in a temporary directory outside the shares, but need not exist.
     pub(crate) arguments: BTreeSet<PathBuf>,
+    /// The program, if `PATH` leads to it through one of `existing`.
+    pub(crate) program: Option<PathBuf>,
     /// Sockets and FIFOs in the arguments.
     pub(crate) channels: BTreeSet<PathBuf>,
 }
@@ -60,6 +62,18 @@ impl NamedPaths {
             common,
             found: Self::default(),
         };
+        if let Some(program) = command.first() {
+            if program.as_bytes().contains(&b'/') {
+                search.add_installation(program.as_ref());
+            } else {
+                let dirs = value("PATH").into_iter().flat_map(env::split_paths);
+                let path = dirs
+                    .map(|dir| here.join(dir).join(program))
+                    .find(|path| path.is_file());
+                let path = path.and_then(|path| search.add_installation(&path));
+                search.found.program = path.filter(|_| !search.found.existing.is_empty());
+            }
+        }
         for (name, value) in variables {
             if !OF_THE_SHELL.iter().any(|own| name == own) {
                 search.add_variable(name.as_bytes(), value.as_bytes());
@@ -69,12 +83,6 @@ impl NamedPaths {
             search.add_argument(argument.as_bytes());
             if argument.as_bytes().iter().any(|byte| b"$~".contains(byte)) {
                 search.add_argument(&expand(argument.as_bytes(), &value));
-            }
-        }
-        if let Some(program) = command.first() {
-            let dirs = value("PATH").into_iter().flat_map(env::split_paths);
-            for dir in dirs.chain([here.to_owned()]) {
-                search.add_installation(&dir.join(program));
             }
         }
         let mut found = search.found;

@@ -27,6 +27,16 @@ impl Session {
         if guest.files.root.is_some() && code.is_some_and(|code| code != 0) && was_read_only() {
             warn("the host's other directories are read-only: to write to one, add --share DIR");
         }
+        let has_overlay = guest
+            .files
+            .root
+            .as_ref()
+            .is_some_and(|root| root.has_overlay);
+        if has_overlay && code != Some(0) && self.console.has_printed("o space left on device") {
+            warn(
+                "files outside the shares use the guest's memory: raise --memory, or add --share DIR",
+            );
+        }
         // Report a refused allocation only if the command failed, because a program may retry with
         // less memory.
         let was_refused = self.status.saw_refused_allocation() && code != Some(0);

@@ -27,15 +27,14 @@ use crate::Request;
 /// processed the reply.
 const EXPIRY_NS: u64 = STATIC_SECONDS * 1_000_000_000 + 250_000_000;
 const REMOUNT_TIMEOUT_NS: u64 = 30_000_000_000;
-/// The maximum number of watches for static trees, unless an overlay needs them. All of the user's
-/// processes share `fs.inotify.max_user_watches`.
-const STATIC_WATCHES_MAX: usize = 4096;
+/// All of the user's processes share `fs.inotify.max_user_watches`.
+const WATCHES_MAX: usize = 8192;
 const NODES_MAX: usize = 1 << 16;
 /// The maximum number of names tracked per directory. A directory with more is watched for all
 /// names.
 const NAMES_MAX: usize = 1024;
-const UNWATCHED: &str = "the host's new files may appear late in the overlay: raise the limits in \
-    /proc/sys/fs/inotify, or share the directory if it is on a network file system";
+const UNWATCHED: &str = "the host's new files may appear late in the overlay, whose directories are \
+    too many for inotify or on a network file system: share those that change";
 /// The `statfs` types of file systems that other machines can change without causing an inotify
 /// event: NFS, SMB2, CIFS, Ceph, AFS (two types), 9p, FUSE, Lustre, GFS2 and OCFS2.
 const REMOTE_TYPES: [u32; 11] = [
@@ -94,7 +93,7 @@ impl Watches {
         is_static: bool,
         directory: &File,
     ) -> Result<i32> {
-        if is_static && !self.has_overlay && self.by_descriptor.len() >= STATIC_WATCHES_MAX {
+        if (is_static || self.has_overlay) && self.by_descriptor.len() >= WATCHES_MAX {
             return Err(Errno::NOSPC);
         }
         let kind = u32::try_from(rustix::fs::fstatfs(directory)?.f_type);
@@ -127,6 +126,7 @@ impl Watches {
         let mut events = inotify::Reader::new(&inotify, &mut buffer);
         while let Ok(event) = events.next() {
             if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+                self.request_remount();
                 for descriptor in Vec::from_iter(self.by_descriptor.keys().copied()) {
                     self.mark_outdated(descriptor);
                 }
@@ -148,6 +148,10 @@ impl Watches {
                 if is_known || watch.is_listed && changes_listing {
                     self.mark_outdated(event.wd());
                 }
+                // overlayfs caches names, but no listings.
+                if is_known {
+                    self.request_remount();
+                }
             }
         }
         self.inotify = Some(inotify);
@@ -165,7 +169,6 @@ impl Watches {
         if watch.names.len() == NAMES_MAX {
             watch.names.clear();
         }
-        self.request_remount();
     }
 
     pub(super) fn request_remount(&mut self) {
