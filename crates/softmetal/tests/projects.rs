@@ -26,6 +26,21 @@ const SUDO: Project = Project {
     cause: "FAILED: other users cannot read the spool",
 };
 
+/// With the fault, the script still succeeds. Only the kernel's warning fails the run.
+const MODULE: Project = Project {
+    name: "module",
+    programs: &["make", "gcc-12"],
+    fault: ["tally.c", "atomic_long_dec(&pending);", ""],
+    cause: "tally: requests were not completed",
+};
+
+const EBPF: Project = Project {
+    name: "ebpf",
+    programs: &["make", "clang"],
+    fault: ["calls.bpf.c", "if (count)", ""],
+    cause: "invalid mem access 'map_value_or_null'",
+};
+
 impl Project {
     fn check(&self, as_root: bool) {
         for &program in self.programs {
@@ -82,4 +97,28 @@ fn sudo_project_as_root() {
 #[ignore = "system test"]
 fn sudo_project_as_ordinary_user() {
     SUDO.check(false);
+}
+
+#[test]
+#[ignore = "system test"]
+fn module_project_as_root() {
+    MODULE.check(true);
+}
+
+#[test]
+#[ignore = "system test"]
+fn module_project_as_ordinary_user() {
+    MODULE.check(false);
+}
+
+#[test]
+#[ignore = "system test"]
+fn ebpf_project_as_root() {
+    EBPF.check(true);
+}
+
+#[test]
+#[ignore = "system test"]
+fn ebpf_project_as_ordinary_user() {
+    EBPF.check(false);
 }
