@@ -35,9 +35,16 @@ pub(crate) fn module_name(path: &Path) -> Option<String> {
     Some(stem.replace('-', "_"))
 }
 
-/// Finds the modules below `dirs`, nearest first. `name` limits the search to one module.
-pub(crate) fn search(dirs: &[PathBuf], name: Option<&str>) -> impl Iterator<Item = ModuleFile> {
-    let (mut pending, mut found) = (VecDeque::from(dirs.to_vec()), Vec::new());
+/// Finds the modules at and below `paths`, nearest first. `name` limits the search to one module.
+pub(crate) fn search(paths: &[PathBuf], name: Option<&str>) -> impl Iterator<Item = ModuleFile> {
+    let is_wanted =
+        |path: &PathBuf| module_name(path).is_some_and(|own| name.is_none_or(|name| name == own));
+    let mut found: Vec<_> = paths
+        .iter()
+        .filter(|path| is_wanted(path))
+        .cloned()
+        .collect();
+    let mut pending = VecDeque::from(paths.to_vec());
     let mut budget = 0..ENTRIES_MAX;
     while let Some(dir) = pending.pop_front().filter(|_| !budget.is_empty()) {
         for (entry, _) in dir
@@ -50,7 +57,7 @@ pub(crate) fn search(dirs: &[PathBuf], name: Option<&str>) -> impl Iterator<Item
             let path = entry.path();
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 pending.extend((!path.ends_with(".git")).then_some(path));
-            } else if module_name(&path).is_some_and(|own| name.is_none_or(|name| name == own)) {
+            } else if is_wanted(&path) {
                 found.push(path);
             }
         }

@@ -4,6 +4,7 @@ pub(crate) mod clock;
 mod descriptor_hint;
 mod hints;
 mod input;
+mod module_hint;
 mod shares;
 pub(crate) mod shutdown;
 pub(crate) mod stream_names;
@@ -188,6 +189,7 @@ impl Session {
             false => self.explain_quiet_end(end, code, has_losses, &verdict),
         }
         self.print_hints(guest);
+        self.warn_if_module_does_not_fit(guest);
         self.warn_if_descriptor_was_missed(guest);
         ExitCode::from(code)
     }

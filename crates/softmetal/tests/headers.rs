@@ -1,4 +1,4 @@
-//! `softmetal kernels --headers`.
+//! `softmetal kernels --headers`, and modules for another kernel than the default.
 
 use std::fs;
 
@@ -14,29 +14,28 @@ module_param(answer, int, 0444);
 MODULE_LICENSE("GPL");
 "#;
 
-fn module_builds_and_loads(as_root: bool, kernel: &'static str, version: &str) {
+#[test]
+#[ignore = "system test"]
+fn module_that_does_not_fit_names_its_kernel() {
     require!(program "make");
     require!(program "gcc-12");
-    let Some(account) = Account::new(as_root, kernel) else {
+    let Some(account) = Account::new(false, "6.1") else {
         return;
     };
     fs::write(account.path("m.c"), MODULE).unwrap();
-    let ended = account.succeed(&format!(
+    account.succeed(&format!(
         r#"echo 'obj-m := m.o' > Kbuild
-        make -C "$({SOFTMETAL} kernels --headers {version})" M=$PWD modules >&2
-        $RUN -- sh -c 'insmod m.ko && cat /sys/module/m/parameters/answer'"#
+        echo 'insmod m.ko && cat /sys/module/m/parameters/answer' > test
+        make -C "$({SOFTMETAL} kernels --headers 6.1)" M=$PWD modules"#
     ));
-    assert_eq!(ended.out, "42\n");
-}
-
-#[test]
-#[ignore = "system test"]
-fn module_builds_for_the_default_kernel() {
-    module_builds_and_loads(true, "6.12", "");
-}
-
-#[test]
-#[ignore = "long test"]
-fn long_module_builds_for_a_named_kernel_without_root() {
-    module_builds_and_loads(false, "6.1", "6.1");
+    let run = |options: &str| {
+        account.run(&format!(
+            "{SOFTMETAL} run --engine=dbt {options} -- sh test"
+        ))
+    };
+    let failed = run("");
+    assert_eq!(failed.code, Some(1), "{failed:?}");
+    let (_, advice) = failed.errors.split_once(": pass ").expect(&failed.errors);
+    let passed = run(advice.split(',').next().unwrap());
+    assert_eq!(passed.out, "42\n", "{passed:?}");
 }

@@ -144,3 +144,17 @@ fn package_installs_man_pages_and_completions() {
         0,
     );
 }
+
+#[test]
+fn verbose_run_shows_the_description() {
+    let line = "run --guest embedded --engine dbt --memory 96 --rng --timeout 300 --verbose";
+    let text = output(&mut softmetal(line), 0);
+    for part in [
+        "the embedded guest",
+        "1 vCPU on the emulator, 96 MiB",
+        "RNG",
+        "after 300 s",
+    ] {
+        assert!(text.contains(part), "{text}");
+    }
+}

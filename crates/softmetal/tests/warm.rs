@@ -177,7 +177,11 @@ fn module_file_in_command_selects_matching_kernel() {
         let mut command = boot(&["--setup", setup, "--", "sh", "-c", &script]);
         let ended = command.current_dir(&dir).output().unwrap();
         assert!(ended.status.success(), "{ended:?}");
-        String::from_utf8(ended.stdout).unwrap()
+        let release = String::from_utf8(ended.stdout).unwrap();
+        let notice = format!("the kernel is {} instead of the default", release.trim());
+        let has_notice = String::from_utf8_lossy(&ended.stderr).contains(&notice);
+        assert_eq!(has_notice, !release.starts_with("6.12."), "{release}");
+        release
     };
     assert_eq!(release("full", "old.ko"), release("minimal", ""));
     assert_eq!(release("full", "new.ko"), release("full", ""));
