@@ -290,8 +290,8 @@ impl Monitor<'_> {
     fn answer(&mut self) -> Result<bool> {
         self.traps += 1;
         let mut registers = self.machine.cpu.registers();
-        // INT n is two bytes long.
-        registers.rip += 2;
+        let length = self.machine.cpu.instruction_length();
+        registers.rip += length.context("cannot read the kernel's call")?;
         match u32::try_from(registers.gpr[0])? {
             kernel::SET_IDT => self.believed.idt = kernel::IDT,
             kernel::DELIVER => {
