@@ -78,6 +78,23 @@ fn the_outer_run_continues_after_a_nested_one() {
 }
 
 #[test]
+fn nested_run_leaves_the_count_of_a_run_that_resumes_after_an_exception() {
+    // nop; div ecx; inc ebx; inc ebx; inc ebx
+    let uc = Uc::new(b"\x90\xf7\xf1\xff\xc3\xff\xc3\xff\xc3");
+    uc.write(DATA, &[0x90; 16]);
+    let nest = |address, _| {
+        if address == CODE {
+            ok(uc_emu_start(uc.handle(), DATA, DATA + 16, 0, 0));
+        }
+    };
+    let skip = |_| uc.set(RIP, CODE + 3);
+    uc.hook_code(HOOK_CODE, 0, &nest);
+    uc.hook_interrupt(HOOK_INTERRUPT, 0, &skip);
+    ok(uc_emu_start(uc.handle(), CODE, 0, 0, 4));
+    assert_eq!(uc.get(RIP), CODE + 7);
+}
+
+#[test]
 fn nesting_is_limited() {
     let (uc, results) = (Uc::new(b"\xcc"), RefCell::new(Vec::new()));
     let hook = |_| {

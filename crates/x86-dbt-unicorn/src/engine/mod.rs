@@ -58,6 +58,8 @@ pub struct Engine {
     calls: Cell<u32>,
     /// The number of runs that are in progress.
     runs: Cell<u32>,
+    /// What finished runs and restored snapshots have added to the emulator's instruction count.
+    uncounted: Cell<u64>,
     has_panicked: Cell<bool>,
     /// The instruction count, and the writes to the x87 stack at that count.
     stack_writes: Cell<(u64, StackWrites)>,
@@ -97,6 +99,7 @@ impl Engine {
             detour: Cell::new(None),
             calls: Cell::new(0),
             runs: Cell::new(0),
+            uncounted: Cell::new(0),
             has_panicked: Cell::new(false),
             stack_writes: Cell::default(),
             hooks: RefCell::default(),

@@ -53,7 +53,7 @@ impl Active<'_, '_> {
         let outer_requests = engine.requests.fetch_and(inherited, Ordering::SeqCst);
         self.set_rip(self.offset_of_start(begin));
         engine.runs.set(depth + 1);
-        let result = self.run(&mut run);
+        let result = self.uncounted(|it| it.run(&mut run));
         engine.runs.set(depth);
         engine.requests.fetch_and(STOP_ALL, Ordering::SeqCst);
         engine.request(outer_requests);
@@ -64,6 +64,20 @@ impl Active<'_, '_> {
         require(!engine.has_panicked.get(), Status::Resource)?;
         self.end_waivers(&mut run.waivers)?;
         result
+    }
+
+    /// Keeps `operation` from changing how many instructions an outer run has left.
+    pub(super) fn uncounted<T>(&mut self, operation: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.counted();
+        let result = operation(self);
+        let offset = self.emulator.instructions().wrapping_sub(before);
+        self.engine.uncounted.set(offset);
+        result
+    }
+
+    fn counted(&self) -> u64 {
+        let offset = self.engine.uncounted.get();
+        self.emulator.instructions().wrapping_sub(offset)
     }
 
     /// Only a 16-bit engine starts at a linear address.
@@ -124,13 +138,12 @@ impl Active<'_, '_> {
         } else {
             1
         };
-        let before = self.emulator.instructions();
+        let before = self.counted();
         let exit = match run.until {
             Some(until) => self.emulator.run_until(until, limit),
             None => self.emulator.run(limit),
         };
-        // A hook that restores a snapshot sets the count back.
-        let executed = self.emulator.instructions().saturating_sub(before);
+        let executed = self.counted().wrapping_sub(before);
         run.remaining = run.remaining.saturating_sub(executed);
         if executed != 0 {
             run.faults = 0;

@@ -98,7 +98,7 @@ impl Active<'_, '_> {
                 .ok_or(Status::Argument)?;
             match snapshots.content & REGISTERS {
                 0 => self.emulator.restore_memory(snapshot)?,
-                _ => self.emulator.restore(snapshot)?,
+                _ => self.uncounted(|it| it.emulator.restore(snapshot))?,
             }
             self.engine.regions.replace(regions.clone());
         }
