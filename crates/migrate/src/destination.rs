@@ -10,14 +10,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use linux_guests::output::say;
 use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver};
-use live_migration::{Accepts, Config, Section};
+use live_migration::{Accepts, Config, Layout, Section};
 use machine::engines::{Engine, HotCode, Pretranslator};
 
 use crate::engine::EngineArg;
 use crate::guest::Guest;
 use crate::line::{Faults, Line};
 use crate::network::{HostLink, Network};
-use crate::shape::GuestConfig;
+use crate::shape::{GuestConfig, difference};
 use crate::sides::{
     ADAPTER, BETWEEN, CAME, HOT_CODE, LISTENS, NO_PAGES, RECENT_CODE, RUNS, ReceiveReport, Running,
     now,
@@ -57,6 +57,13 @@ impl DestinationSide {
 }
 
 impl DestinationVmm for DestinationSide {
+    fn refused_layout(&self, source: &Layout, own: &Layout) {
+        say(format_args!(
+            "migrate: refused a guest: {}",
+            difference(source, own)
+        ));
+    }
+
     fn prepare(&self, ahead: Vec<Section>) {
         let code = |name| {
             let section = ahead.iter().find(|section| section.name == name);

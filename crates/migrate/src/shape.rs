@@ -111,14 +111,16 @@ impl Part {
     }
 }
 
+const VIRTIO_FS_SHIFT: u32 = 13;
+
 const PARTS: [Part; 7] = [
     part(0, 7, "both ends need the same --cpus"),
     part(7, 1, "both ends need a --tap, or neither"),
     part(8, 5, "both ends need as many --disk"),
     part(
-        13,
+        VIRTIO_FS_SHIFT,
         1,
-        "both ends need --share, with --share-9p if one is an earlier release",
+        "both ends need --share, and the same protocol",
     ),
     part(14, 2, "both ends need --share, with :ro or without"),
     part(
@@ -138,11 +140,20 @@ const fn part(shift: u32, bits: u32, remedy: &'static str) -> Part {
 }
 
 /// The advice to the user if the destination's memory size or VM configuration differs.
-pub(crate) fn difference(own: &Layout, other: &Layout) -> &'static str {
-    if (own.pages, own.page_size) != (other.pages, other.page_size) {
+pub(crate) fn difference(source: &Layout, destination: &Layout) -> &'static str {
+    if (source.pages, source.page_size) != (destination.pages, destination.page_size) {
         return "both ends need the same --memory";
     }
-    let differs = |part: &&Part| (own.machine ^ other.machine) >> part.shift & part.mask() != 0;
+    let bits = source.machine ^ destination.machine;
+    if bits == 1 << VIRTIO_FS_SHIFT {
+        return match source.machine & bits {
+            0 => {
+                "the source shares over 9p, as earlier releases do: start the destination with --share-9p"
+            }
+            _ => "the source shares over virtio-fs: start a current destination without --share-9p",
+        };
+    }
+    let differs = |part: &&Part| bits >> part.shift & part.mask() != 0;
     PARTS
         .iter()
         .find(differs)

@@ -155,3 +155,19 @@ fn source_reports_a_failed_write() {
     source.read_text_after("the guest has lost data");
     assert_eq!(source.read_text_after("status "), "1");
 }
+
+#[test]
+fn destination_names_the_option_for_a_source_that_shares_over_9p() {
+    if !can_migrate() {
+        return;
+    }
+    let shared = tempfile::tempdir().unwrap();
+    let share = ["--share", shared.path().to_str().unwrap()];
+    let receive = ["receive", "--listen", "127.0.0.1:0"];
+    let mut destination = End::start(MIGRATE, &[&receive[..], &share].concat());
+    let address = destination.read_text_after("listens at ");
+    let send = ["send", "--to", &address, "--share-9p"];
+    let _source = End::start(MIGRATE, &[&send[..], &share].concat());
+    let remedy = destination.read_text_after("refused a guest: ");
+    assert!(remedy.ends_with("destination with --share-9p"), "{remedy}");
+}

@@ -15,7 +15,9 @@ use super::connection::{Clock, Writer, invalid_data_error, lock, read_frame, rea
 use super::memory::Memory;
 use super::sys::Faults;
 use super::{Channel, End, GuestRam};
-use crate::wire::{Frame, FrameReader, FrameWriter, HEADER_LEN, Hello, Kind, NO_SECRET};
+use crate::wire::{
+    Frame, FrameReader, FrameWriter, HEADER_LEN, Hello, Kind, Layout, NO_SECRET, VERSION,
+};
 use crate::{
     Accepts, Destination, DestinationAction, DestinationEvent, DestinationPhase, Features, Message,
     PageBatch, PageRange, Section,
@@ -57,6 +59,10 @@ pub trait DestinationVmm: Send + Sync + 'static {
     /// Called when the guest, or a device that is being loaded, blocks on a page that has not
     /// arrived.
     fn waits_for(&self, _page: u64) {}
+
+    /// Reports a source that is refused because its layout differs, so that the operator can be
+    /// told what to change. The receiver remains ready for another source.
+    fn refused_layout(&self, _source: &Layout, _own: &Layout) {}
 }
 
 /// Receives a guest from a [`Sender`](super::Sender).
@@ -174,6 +180,11 @@ impl<V: DestinationVmm> Receiver<V> {
             }
         }
         *lock(&shared.link) = link;
+        if hello.version == VERSION && hello.layout != shared.accepts.layout {
+            shared
+                .vmm
+                .refused_layout(&hello.layout, &shared.accepts.layout);
+        }
         let message = Message::Hello(Hello {
             channel: 0,
             ..hello
