@@ -36,6 +36,8 @@ TESTED_BY_SHARDS = {
     "crates/dataflow/tests/kafka_source.rs",
     "crates/blocking-store/src/settings.rs",
     "crates/blocking-store/src/upload.rs",
+    "crates/chandy-lamport/examples/verify_snapshots.rs",
+    "crates/rdd/examples/copy_lines.rs",
     "crates/rdd/tests/object_stores.rs",
     "crates/rdd/tests/object_stores/faults.rs",
     "crates/rdd/tests/parquet_rows.rs",

@@ -194,7 +194,8 @@ step_parquet() {
   "${test[@]}" -- sources object datasets parquet settings blocking memory::exact_values
   install_python_packages duckdb==2.0.1 pyarrow==27.0.0
   PATH=$python_environment/bin:$PATH "${test[@]}" -- --ignored parquet_rows:: long_peers_read
-  cargo test --profile system -p chandy-lamport --features object-store --test all -- object_stores
+  cargo test --profile system -p chandy-lamport --features object-store --test all \
+    --example verify_snapshots -- object_stores
   cargo test --profile system -p vm-snapshot --features lz4 --test all
 }
 
