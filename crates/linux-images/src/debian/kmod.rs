@@ -77,11 +77,11 @@ fn link_modules<'a>(
         let Ok(mut source) = file.canonicalize() else {
             continue;
         };
-        let inside = source.strip_prefix(&index.tree);
-        let mut path = inside.map_or(
-            source.file_name().unwrap_or_default().into(),
-            Path::to_owned,
-        );
+        let file_name = Path::new(source.file_name().unwrap_or_default());
+        let mut path = source
+            .strip_prefix(&index.tree)
+            .unwrap_or(file_name)
+            .to_owned();
         let unpacked = index.directory.join(format!("{name}.ko"));
         if path.extension().is_some_and(|end| end != "ko") && unpacked.exists() {
             path.set_extension("");

@@ -54,8 +54,8 @@ impl RamDisk<'_> {
                 plan.create_directory(&layer_path(path));
             }
         } else if let Some(user) = self.user {
-            let user =
-                numeric_user(user).map_or(format!("\"{user}\""), |ids| format!("#{}", ids.0));
+            let user = numeric_user(user)
+                .map_or_else(|| format!("\"{user}\""), |ids| format!("#{}", ids.0));
             let (original, copy) = (
                 format!("/{HOST_FILES}{SUDOERS}"),
                 format!("{SETUP}{SUDOERS}"),
