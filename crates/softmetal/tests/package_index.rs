@@ -35,6 +35,7 @@ fn index_expires_and_yields_to_a_newer_one_of_the_host() {
     check(
         "takes 6.12.1; archive one 6.12.2; takes 6.12.1; downloads_nothing
         age_index; takes 6.12.2
+        ./softmetal kernels --headers 6.12.1 | grep headers-6.12.1-
         archive one 6.12.3; apt-get update; takes 6.12.3",
     );
 }

@@ -139,7 +139,7 @@ impl Apt {
             let names = self.kernel_names()?;
             let image = kernel_packages::newest_image(version, flavour == Flavour::Cloud, &names);
             let Some(image) = image else {
-                return Ok(None);
+                return Ok(self.cached_release(version, flavour));
             };
             let query_args = [&kernel_packages::DEPENDS_ARGS[..], &[image]].concat();
             let mut packages = vec![image.to_owned()];

@@ -108,7 +108,7 @@ fn image_version(name: &str) -> Option<Vec<u32>> {
     (ordinary && starts).then(|| version_components(version))
 }
 
-fn version_components(version: &str) -> Vec<u32> {
+pub(super) fn version_components(version: &str) -> Vec<u32> {
     let parts = version.split(|sign: char| !sign.is_ascii_digit());
     parts.filter_map(|part| part.parse().ok()).collect()
 }

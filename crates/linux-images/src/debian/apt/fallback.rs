@@ -7,12 +7,30 @@ use std::time::Duration;
 use super::index::{fingerprint, is_younger};
 use super::unpack::CHECKSUMS;
 use super::{Apt, host};
-use crate::Result;
+use crate::debian::kernel_packages;
 use crate::output::complain;
+use crate::{Flavour, Result};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 impl Apt {
+    /// The cached kernel of an exact release such as 6.1.0-60, which archives drop after a while.
+    pub(super) fn cached_release(&self, version: &str, flavour: Flavour) -> Option<PathBuf> {
+        version.split('.').nth(2)?;
+        let entries = self.cache.read_dir().ok()?.flatten();
+        let matching = entries.filter_map(|entry| {
+            let name = entry.file_name().into_string().ok()?;
+            let package = name.split_once('_')?.0;
+            kernel_packages::newest_image(version, flavour == Flavour::Cloud, package)?;
+            entry
+                .path()
+                .join(CHECKSUMS)
+                .exists()
+                .then(|| (kernel_packages::version_components(&name), entry.path()))
+        });
+        matching.max().map(|(_, directory)| directory)
+    }
+
     /// Like [`with_index`](Self::with_index). If the sources fail, prints a notice and returns the
     /// directory that the same `request` gave last time.
     pub(super) fn newest_or_previous(
@@ -43,6 +61,8 @@ impl Apt {
                     let _ = fs::write(record, name.as_encoded_bytes());
                     return Ok(Some(newest));
                 }
+                // A suite has moved on to a later version.
+                Ok(None) if self.source.is_some() => return Ok(previous),
                 result => return result,
             }
         }
