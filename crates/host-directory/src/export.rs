@@ -17,6 +17,7 @@ use crate::View;
 use crate::host::{self, DESCRIPTORS};
 use crate::mounts::Mount;
 use crate::overrides::{self, Memory, Owner};
+use crate::protection::Outside;
 use crate::widening::Widening;
 
 const WIDENING_RETRIES: usize = 16;
@@ -38,6 +39,7 @@ pub struct Export {
     pub(crate) withheld: OnceLock<PathBuf>,
     /// The absolute host paths that are read-only for the guest. See [`protect`](Self::protect).
     pub(crate) protected: Vec<PathBuf>,
+    pub(crate) outside: Mutex<Outside>,
     /// The effective UID of this process.
     pub(crate) user: u32,
     /// An owner on the host, and the owner that the guest sees instead.
@@ -76,6 +78,7 @@ impl Export {
             view: None,
             withheld: OnceLock::new(),
             protected: Vec::new(),
+            outside: Mutex::default(),
             user: geteuid().as_raw(),
             mapping: None,
             mounts: OnceLock::new(),

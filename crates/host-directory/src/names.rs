@@ -219,7 +219,7 @@ impl Export {
     /// Returns the errors of `unlinkat`.
     pub fn unlink(&self, directory: &File, name: &[u8], flags: AtFlags) -> Result<()> {
         self.check_entry_writable(directory, name, false)?;
-        let status = host::status(&self.look_up(directory, name)?)?;
+        let status = self.as_root(&[directory], || host::entry_status(directory, name))?;
         self.as_root(&[directory], || unlinkat(directory, name, flags))?;
         self.after_unlink(directory, &status);
         Ok(())

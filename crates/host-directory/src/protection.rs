@@ -1,13 +1,20 @@
 //! Directories that a guest cannot change, although its export is writable.
 //!
-//! A protected path is resolved again for each change, because the host may delete and recreate it.
 //! Files are compared by inode, so the export may reach them through a bind mount.
+//!
+//! Resolving the protected paths takes a system call for each component, so the directories that
+//! were found outside them are remembered. A result applies only while the directory has the same
+//! path and inode, and each protected path leads to the same inode or error. It thus follows
+//! renames, and the host may delete and recreate a protected directory.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
 
 use rustix::io::{Errno, Result};
 
@@ -15,6 +22,9 @@ use crate::{Export, host};
 
 /// Linux's limit of symbolic links in one path.
 const LINKS_MAX: usize = 40;
+/// How long a result is remembered. This bounds the memory, and the delay if the host leads a
+/// protected path to the same target through a directory that the guest could change until then.
+const TERM: Duration = Duration::from_millis(100);
 
 /// A device and an inode number.
 type Inode = (u64, u64);
@@ -116,24 +126,85 @@ impl Export {
     }
 
     /// Fails with `EROFS` if the export is read-only, if `file` is inside a protected directory, or
-    /// if `is_refused` returns `true` for the entries of a protected path.
+    /// if `is_refused` returns `true` for the entries of a protected path. It may do so only if
+    /// `file` has one of these entries, or if a directory is unsearchable.
     fn check_unprotected(&self, file: &File, is_refused: &dyn Fn(&[Entry]) -> bool) -> Result<()> {
         if self.is_read_only() {
             return Err(Errno::ROFS);
         }
+        if self.protected.is_empty() {
+            return Ok(());
+        }
+        let location = match host::location(file) {
+            // Treat a file with an overlong path as unprotected, because host programs cannot open
+            // it by path either.
+            Err(Errno::NAMETOOLONG) => None,
+            location => Some(location?),
+        };
+        let mut outside = self.outside.lock().unwrap_or_else(PoisonError::into_inner);
+        outside.revalidate(&self.protected);
+        let mut key = location.as_ref().and_then(|path| outside.key(file, path));
+        if key.as_ref().is_some_and(|key| outside.keys.contains(key)) {
+            return Ok(());
+        }
         for path in &self.protected {
             let entries = resolve_entries(path);
-            let is_protected = match host::location(file) {
-                // Treat a file with an overlong path as unprotected, because host programs cannot
-                // open it by path either.
-                Err(Errno::NAMETOOLONG) => false,
-                location => is_inside_protected_directory(&location?, &entries),
-            };
-            if is_protected || is_refused(&entries) {
+            let is_protected = |path| is_inside_protected_directory(path, &entries);
+            if location.as_deref().is_some_and(is_protected) || is_refused(&entries) {
                 return Err(Errno::ROFS);
             }
+            key.take_if(|key| {
+                let has_entry = entries
+                    .iter()
+                    .any(|entry| entry.directory == Some(key.inode));
+                has_entry && !key.is_parent || self.find_unsearchable_directory(&entries).is_some()
+            });
         }
+        outside.keys.extend(key);
         Ok(())
+    }
+}
+
+/// The directories in which changes were recently allowed.
+#[derive(Debug, Default)]
+pub(crate) struct Outside {
+    /// What the protected paths led to.
+    targets: Vec<std::result::Result<Inode, io::ErrorKind>>,
+    since: Option<Instant>,
+    keys: HashSet<Key>,
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct Key {
+    directory: PathBuf,
+    inode: Inode,
+    /// Whether the result is for the directory's files, rather than for itself and its names.
+    is_parent: bool,
+}
+
+impl Outside {
+    fn revalidate(&mut self, protected: &[PathBuf]) {
+        let target = |path: &PathBuf| path.metadata().as_ref().map(inode).map_err(io::Error::kind);
+        let targets: Vec<_> = protected.iter().map(target).collect();
+        if targets != self.targets || self.since.is_none_or(|since| since.elapsed() > TERM) {
+            (self.targets, self.since) = (targets, Some(Instant::now()));
+            self.keys.clear();
+        }
+    }
+
+    fn key(&self, file: &File, location: &Path) -> Option<Key> {
+        let own = file.metadata().ok()?;
+        let is_parent = !own.is_dir();
+        let (directory, inode) = match is_parent {
+            true if self.targets.contains(&Ok(inode(&own))) => return None,
+            true => (location.parent()?, inode_at(location.parent()?)?),
+            false => (location, inode(&own)),
+        };
+        Some(Key {
+            directory: directory.into(),
+            inode,
+            is_parent,
+        })
     }
 }
 

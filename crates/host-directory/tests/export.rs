@@ -341,3 +341,30 @@ fn directory_stays_protected_when_ancestor_is_unsearchable() {
     });
     thread.join().unwrap();
 }
+
+#[test]
+fn protection_follows_the_hosts_renames_and_links_at_once() {
+    let top = tempfile::tempdir().unwrap();
+    let path = |name| top.path().join(name);
+    fs::create_dir_all(path("work/sub")).unwrap();
+    fs::create_dir(path("cache")).unwrap();
+    fs::write(path("work/sub/file"), "").unwrap();
+    let export = export_with_protected_path(top.path(), &path("cache"));
+    let files = ["work/sub", "work/sub/file"].map(|name| find(&export, name).unwrap());
+    let change = || files.each_ref().map(|file| export.set_mode(file, 0o700));
+    assert_eq!(change(), [Ok(()); 2]);
+    fs::rename(path("work"), path("cache/work")).unwrap();
+    assert_eq!(change(), [Err(Errno::ROFS); 2]);
+    fs::rename(path("cache/work"), path("work")).unwrap();
+    assert_eq!(change(), [Ok(()); 2]);
+    fs::remove_dir(path("cache")).unwrap();
+    std::os::unix::fs::symlink("work", path("cache")).unwrap();
+    assert_eq!(change(), [Err(Errno::ROFS); 2]);
+    // An allowed change of one name says nothing about its siblings.
+    let (root, creator) = (export.root(), Creator::new(None, 0, 0));
+    export.mkdir(root, b"other", 0o700, creator).unwrap();
+    assert_eq!(
+        export.unlink(root, b"cache", AtFlags::empty()),
+        Err(Errno::ROFS)
+    );
+}

@@ -233,8 +233,12 @@ impl Directory {
         }
         let result = self.dispatch(request, reply);
         // Check the guest's caches after handling the request, so that the check covers every host
-        // change that the reply may reflect.
-        if result == Err(POSTPONE) || self.guest.is_current(self.now) {
+        // change that the reply may reflect. The reply to a close reflects none.
+        let is_close = matches!(
+            request.opcode,
+            wire::FLUSH | wire::RELEASE | wire::RELEASEDIR
+        );
+        if result == Err(POSTPONE) || is_close || self.guest.is_current(self.now) {
             self.check_overlay(request, reply);
             return result;
         }
