@@ -165,8 +165,8 @@ mod coherence {
 }
 
 #[test]
-#[ignore = "system test"]
-fn handles_keep_their_state_with_few_descriptors() {
+#[ignore = "long test"]
+fn long_handles_keep_their_state_with_few_descriptors() {
     if let Some(account) = Account::new(false, "6.12") {
         run_host_guest_check(&account, "eviction");
     }

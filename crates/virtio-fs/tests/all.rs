@@ -4,7 +4,7 @@
 mod device;
 mod directory;
 /// The same tests, with a server that loses its descriptors after each request.
-#[allow(clippy::duplicate_mod, reason = "the module's name selects the mode")]
+#[expect(clippy::duplicate_mod, reason = "the module's name selects the mode")]
 #[path = "directory.rs"]
 mod directory_with_eviction;
 mod folder;
