@@ -210,6 +210,7 @@ pub fn exit(result: Result<()>) -> ! {
 pub const READ: i64 = 0;
 pub const WRITE: i64 = 1;
 pub const CLOSE: i64 = 3;
+pub const FSTAT: i64 = 5;
 pub const POLL: i64 = 7;
 pub const LSEEK: i64 = 8;
 pub const MMAP: i64 = 9;
@@ -274,6 +275,7 @@ pub const ERESTARTSYS: i64 = 512;
 // Constants for files and mounts.
 pub const PATH_MAX: usize = 4096;
 pub const SEEK_DATA: i64 = 3;
+pub const SEEK_CUR: i64 = 1;
 pub const AT_FDCWD: i64 = -100;
 pub const AT_SYMLINK_NOFOLLOW: i64 = 0x100;
 pub const AT_EMPTY_PATH: i64 = 0x1000;

@@ -51,12 +51,14 @@ pub(crate) const PROBE: u8 = 15;
 /// Waits for closed TCP connections to send their last data.
 pub(crate) const DRAIN_NETWORK: u8 = 16;
 /// Starts to send the kernel's log. The field says whether to send all of it.
-pub(crate) const RELAY_KERNEL_LOG: u8 = 32;
+pub(crate) const RELAY_KERNEL_LOG: u8 = 17;
 /// Creates the controlling terminal from a `struct termios` and a `struct winsize`.
-pub(crate) const OPEN_TERMINAL: u8 = 33;
+pub(crate) const OPEN_TERMINAL: u8 = 18;
 /// Connects one of the command's standard descriptors to the controlling terminal.
-pub(crate) const USE_TERMINAL: u8 = 34;
+pub(crate) const USE_TERMINAL: u8 = 19;
 /// Connects descriptor 1 or 2 to a new terminal with the given `struct winsize`.
-pub(crate) const USE_OTHER_TERMINAL: u8 = 35;
+pub(crate) const USE_OTHER_TERMINAL: u8 = 20;
 /// Leaves one of the command's standard descriptors closed.
-pub(crate) const CLOSE_STREAM: u8 = 36;
+pub(crate) const CLOSE_STREAM: u8 = 21;
+/// Makes a file the command's input. Fields: path, size, nanoseconds of mtime, and position.
+pub(crate) const USE_INPUT_FILE: u8 = 22;

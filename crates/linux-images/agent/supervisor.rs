@@ -96,6 +96,9 @@ fn execute_plan(
             plan::USE_OTHER_TERMINAL => {
                 command.use_other_terminal(fields.number() as usize, fields.bytes())
             }
+            plan::USE_INPUT_FILE => {
+                command.use_input_file(fields.path(), [(); 3].map(|()| fields.number()))
+            }
             plan::CLOSE_STREAM => {
                 command.close_stream(fields.number() as usize);
                 Ok(())
@@ -111,11 +114,11 @@ fn execute_plan(
             plan::FINISH => command.finish(),
             plan::DRAIN_NETWORK => network::drain(ports),
             plan::POWER_OFF => {
-                command.kernel_log.finish(ports);
+                command.kernel_log.flush(ports);
                 power_off(ports, fields.number(), fields.number())
             }
             plan::FAIL => {
-                command.kernel_log.finish(ports);
+                command.kernel_log.flush(ports);
                 fail(ports, fields.bytes(), result.err().unwrap_or(0))
             }
             plan::PROBE => syscall!(OPENAT, AT_FDCWD, fields.path()).map(close),

@@ -29,7 +29,7 @@ use crate::libraries;
 use archive::{Archive, DIRECTORY, EXECUTABLE, FILE, LINK, PIPE, STICKY_DIRECTORY};
 
 pub use caller::Caller;
-pub use descriptors::{Descriptor, Descriptors, WindowSize};
+pub use descriptors::{Descriptor, Descriptors, InputFile, WindowSize};
 pub use full_setup::numeric_user;
 pub use kernel_log::KernelLog;
 pub use overlay::Overlay;
@@ -94,6 +94,7 @@ pub struct RamDisk<'a> {
     shared_root: Option<&'a SharedRoot>,
     streams: Option<Streams>,
     descriptors: Option<Descriptors>,
+    input_file: Option<&'a InputFile>,
     kernel_log: Option<KernelLog>,
     shell: Option<&'a Shell>,
     programs: &'a [(String, Vec<u8>)],
@@ -157,6 +158,7 @@ impl<'a> RamDisk<'a> {
             shared_root: None,
             streams: None,
             descriptors: None,
+            input_file: None,
             kernel_log: None,
             shell: None,
             programs: &[],
@@ -417,6 +419,7 @@ impl<'a> RamDisk<'a> {
             described = Self {
                 commands: None,
                 descriptors: None,
+                input_file: None,
                 kernel_log: None,
                 files: None,
                 folders: &[],

@@ -1,6 +1,7 @@
 //! Routes guest output to the host's standard streams.
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use indicatif::ProgressBar;
@@ -193,11 +194,11 @@ impl Console {
         contains(&self.state().lines[Channel::Console as usize].recent, text)
     }
 
-    /// What follows the last `prefix` in its line of the kernel console.
-    pub(crate) fn rest_of_line(&self, prefix: &str) -> Option<String> {
+    /// The number that follows the last `prefix` in its line of the kernel console.
+    pub(crate) fn number_after<T: FromStr>(&self, prefix: &str) -> Option<T> {
         let state = self.state();
         let recent = String::from_utf8_lossy(&state.lines[Channel::Console as usize].recent);
-        Some(recent.rsplit_once(prefix)?.1.lines().next()?.to_owned())
+        recent.rsplit_once(prefix)?.1.lines().next()?.parse().ok()
     }
 
     /// Describes output that could not be written. A closed pipe (for example, after `head` exits)

@@ -115,6 +115,16 @@ impl KernelLog {
         failures
     }
 
+    /// Whether to send `Streams::FLUSH_LOG` now.
+    pub(crate) fn take_flush_request(&self) -> bool {
+        self.messages.sources().take_flush_request()
+    }
+
+    /// Counts an oops that the user has seen on the console.
+    pub(crate) fn count_oops(&mut self) {
+        self.count(Kind::Oops);
+    }
+
     pub(crate) fn has_printed_report(&self) -> bool {
         self.has_printed_report
     }

@@ -40,7 +40,7 @@ impl PeekedInput {
             Source::Pipe(reader, writer)
         } else if metadata.is_file() && metadata.len() > 0 {
             // Files in `/proc` have no length, and reading them may block.
-            Source::File(0)
+            Source::File((&file).stream_position().ok()?)
         } else {
             return None;
         };
@@ -77,26 +77,37 @@ impl PeekedInput {
     pub(crate) fn consume(&mut self, length: usize) -> io::Result<()> {
         let mut used = std::mem::take(&mut self.offered);
         used.truncate(length);
-        let is_only_reader = match self.source {
-            _ if used.is_empty() => true,
-            Source::File(position) => {
-                let length = used.len() as u64;
-                self.file.seek(SeekFrom::Current(length.cast_signed()))? == position + length
-            }
+        match self.source {
+            _ if used.is_empty() => Ok(()),
+            Source::File(_) => self.seek((used.len() as u64).cast_signed()),
             Source::Pipe(..) => {
                 let mut taken = vec![0; used.len()];
-                keyboard::is_readable(&self.file)
-                    && self.file.read(&mut taken)? == used.len()
-                    && taken == used
+                ensure_only_reader(
+                    keyboard::is_readable(&self.file)
+                        && self.file.read(&mut taken)? == used.len()
+                        && taken == used,
+                )
             }
-        };
-        match is_only_reader {
-            true => Ok(()),
-            false => Err(io::Error::other(
-                "another process has read the same bytes: give each its own input",
-            )),
         }
     }
+
+    /// Moves a regular file's position as the command has.
+    pub(crate) fn seek(&mut self, distance: i64) -> io::Result<()> {
+        match self.source {
+            Source::File(start) if distance != 0 => {
+                let end = self.file.seek(SeekFrom::Current(distance))?;
+                ensure_only_reader(start.checked_add_signed(distance) == Some(end))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn ensure_only_reader(is_only_reader: bool) -> io::Result<()> {
+    let text = "another process has read the same bytes: give each its own input";
+    is_only_reader
+        .then_some(())
+        .ok_or_else(|| io::Error::other(text))
 }
 
 #[cfg(test)]

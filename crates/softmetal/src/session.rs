@@ -36,7 +36,7 @@ use crate::streams::GuestStatus;
 use crate::{engines, native, qemu, report, signals, terminal_modes};
 use clock::ClockSync;
 use input::Stdin;
-use linux_guests::initramfs::{CANNOT, READY};
+use linux_guests::initramfs::{CANNOT, READY, Shell, Streams};
 use linux_guests::output::{self, complain, say};
 use shutdown::Shutdown;
 use stream_names::StreamNames;
@@ -101,7 +101,7 @@ impl Session {
         let end = self.run_until_end(guest, &mut stdin, started, before, &mut ready);
         self.console.erase_spinner();
         self.close_input(stdin);
-        let kernel_failures = self.kernel_log.finish();
+        let kernel_failures = self.finish_kernel_log(guest);
         let end = end.and_then(|end| {
             if let (InputMode::Recorded(log), Engine::Dbt(engine)) =
                 (&mut self.input_mode, &mut self.engine)
@@ -308,8 +308,7 @@ impl Session {
             } else if !progress.is_finished() {
                 progress.set_message(report::progress(&self.engine, before, started.elapsed()));
             }
-            self.kernel_log
-                .poll(guest.control.is_supervised && !self.status.has_started());
+            self.poll_kernel_log(guest.control.is_supervised);
             if ready.is_none() && self.console.has_printed(READY) {
                 *ready = Some(started.elapsed());
             }
@@ -343,6 +342,23 @@ impl Session {
         };
         self.sync_shares()?;
         Ok(reason)
+    }
+
+    fn poll_kernel_log(&mut self, is_supervised: bool) {
+        self.kernel_log
+            .poll(is_supervised && !self.status.has_started());
+        if is_supervised && self.kernel_log.take_flush_request() {
+            self.send_request(Streams::FLUSH_LOG);
+        }
+    }
+
+    /// Returns the reasons for which the kernel fails the run.
+    fn finish_kernel_log(&mut self, guest: &Description) -> Vec<String> {
+        if guest.streams.mode.is_none() && self.console.number_after::<u64>(Shell::OOPSED).is_some()
+        {
+            self.kernel_log.count_oops();
+        }
+        self.kernel_log.finish()
     }
 
     /// Applies a monitor's balloon request. Statistics are not polled while recording, because the

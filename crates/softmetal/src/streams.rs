@@ -42,6 +42,7 @@ struct StatusState {
     kernel_messages: KernelMessages,
     terminal: Option<Terminal>,
     consumed_input: usize,
+    input_distance: i64,
 }
 
 /// Sets up the console for the stream mode, and creates the status parser.
@@ -128,6 +129,11 @@ impl GuestStatus {
         }
     }
 
+    /// How far the command has moved in an input file that the guest has opened itself.
+    pub(crate) fn input_distance(&self) -> i64 {
+        self.state().input_distance
+    }
+
     /// The command's controlling terminal.
     pub(crate) fn terminal(&self) -> Option<Terminal> {
         self.state().terminal.clone()
@@ -210,6 +216,8 @@ impl StatusState {
             }
         } else if let Some(length) = line.strip_prefix(Streams::CONSUMED) {
             self.consumed_input = length.parse().unwrap_or(0);
+        } else if let Some(distance) = line.strip_prefix(Streams::MOVED) {
+            self.input_distance = distance.parse().unwrap_or(0);
         } else {
             return false;
         }

@@ -88,6 +88,7 @@ impl Terminal {
                 };
                 // Do not wait for the end of the time slice, because output follows.
                 state.update_modes();
+                state.route_signal_keys(true);
             }
             _ => {}
         }
@@ -97,7 +98,7 @@ impl Terminal {
     pub(crate) fn take_input(&self, is_running: bool) -> Option<ConsoleInput> {
         let mut state = self.state();
         state.update_modes();
-        signals::divert_typed_signals(is_running && (state.is_raw || signals::may_lose_terminal()));
+        state.route_signal_keys(is_running);
         if let Some(signal) = signals::take_typed_signal() {
             let code = if signal == SIGINT {
                 SpecialCodeIndex::VINTR
@@ -169,6 +170,11 @@ impl State {
             translates_output: !self.guest.has_raw_output,
         };
         self.is_raw = signals::enter_raw_mode(file, mode);
+    }
+
+    /// Leaves Ctrl-C to the command only where Ctrl-A x can still end a guest that hangs.
+    fn route_signal_keys(&self, is_running: bool) {
+        signals::divert_typed_signals(is_running && (self.is_raw || signals::may_lose_terminal()));
     }
 
     /// Whether to read while the terminal has its own modes. The guest cannot detect a command

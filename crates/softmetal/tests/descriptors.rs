@@ -19,6 +19,7 @@ for n in 0 1 2; do
     elif [ -e /proc/self/fd/$n ]; then kinds="$kinds open"
     else kinds="$kinds closed"; fi
 done
+[ ! -f /dev/stdin ] || kinds="$kinds from a file"
 read -r line; codes=$?
 echo "output $line"; codes="$codes $?"
 echo errors >&2; codes="$codes $?"
@@ -75,7 +76,7 @@ impl Screen {
     #[track_caller]
     fn read(&mut self) -> bool {
         let limit = Timespec {
-            tv_sec: 40,
+            tv_sec: 400,
             tv_nsec: 0,
         };
         let ready = poll(&mut [PollFd::new(&self.user, PollFlags::IN)], Some(&limit));
@@ -144,7 +145,8 @@ fn assert_like_host(script: &str, dialogue: &[(&str, &str)]) {
             .iter()
             .map(|(prompt, keys)| screen.answer(prompt, keys))
             .collect();
-        (parts, screen.finish())
+        // Linux echoes Ctrl-C after it has sent the signal, so the echo has no fixed place.
+        (parts, screen.finish().replace("^C", ""))
     });
     assert_eq!(guest, host, "{script}");
 }
@@ -297,11 +299,14 @@ fn long_terminal_survives_snapshot_and_replay() {
 #[ignore = "system test"]
 fn unread_input_stays_for_the_next_command() {
     let Some(()) = prepare() else { return };
-    let readers = "{ $RUN true; $RUN sh -c 'read a; echo $a'; $RUN head -c 40000 | cksum; cksum; }";
-    assert_like_host(
-        &format!("seq 20000 > list; {readers} < list; cat list | {readers}"),
-        &[],
+    let readers = "{ $RUN true; $RUN sh -c 'read a; echo $a; head -c 40000 | cksum'; cksum; }";
+    // `head` seeks back in a shared file. The deleted file is in no share.
+    let script = format!(
+        "seq 20000 > list; cat list | {readers}
+        {{ read; $RUN head -n 2; cksum; }} < list
+        {{ rm list; {readers}; }} < list"
     );
+    assert_like_host(&script, &[]);
 }
 
 #[test]

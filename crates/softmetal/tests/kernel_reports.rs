@@ -139,12 +139,29 @@ fn long_reports_count_in_every_kind_of_guest() {
     let Some(project) = Project::new(true, "6.1") else {
         return;
     };
-    project.check_verdicts();
+    project.check("", "commit oops; dmesg > oops", 1, OOPS);
     project.check("--cold --kernel-log ../log", "commit oops", 1, OOPS);
     project.check_log(OOPS);
     project.check("--kernel-log ../log", "commit buried", 0, WARNING);
     project.check_log(&["WARNING: CPU", "      7\n", "   1999\n"]);
+    // The command outlasts the time for which console lines wait for their records.
+    project.check(
+        "",
+        "tail -n 60 oops | cut -c 16- > /dev/console; sleep 12",
+        0,
+        &[],
+    );
+    let at_terminal = r#"f() { S=$1 script -qec '$RUN -- sh -c "$S" 2>&3' screen 3>&2; }; f"#;
+    project.check_line(at_terminal, "[ -t 1 ] && commit oops", 1, OOPS);
     project.check_line("$RUN --share . --run", "commit oops", 1, OOPS);
+    for (options, end, code) in [
+        ("", "exit", 1),
+        ("", "poweroff", 1),
+        ("--allow-oops", "exit", 0),
+    ] {
+        let shell = format!(r#"f() {{ echo "cd /mnt; $1" | $RUN --share . {options} >&2; }}; f"#);
+        project.check_line(&shell, &format!("commit oops; {end}"), code, OOPS);
+    }
     project.check("--icount", "commit oops", 1, OOPS);
     let count = format!("{SOFTMETAL} count -k 6.1");
     project.check_line(&format!("{count} -- sh -c"), "commit oops", 1, OOPS);
@@ -165,6 +182,14 @@ fn long_reports_count_in_every_kind_of_guest() {
         OOPS,
     );
     project.check_log(OOPS);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_reports_decide_the_exit_code_as_root_on_6_1() {
+    if let Some(project) = Project::new(true, "6.1") {
+        project.check_verdicts();
+    }
 }
 
 /// The report appears while the command still hangs, and a signal then ends the run.

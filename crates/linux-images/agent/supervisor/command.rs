@@ -4,6 +4,8 @@
 //! The supervisor and the command are one process group, so that a single `kill` reaches all of the
 //! command's processes, as Ctrl-C does. The supervisor blocks every signal.
 
+use core::ffi::CStr;
+
 use super::kernel_log::KernelLog;
 use super::ports::{self, CONSOLE, Ports};
 use super::processes::{self, Leader};
@@ -29,6 +31,8 @@ pub struct Command<'a> {
     pub kernel_log: KernelLog,
     terminal: Option<Terminal>,
     input: Input,
+    /// The initial position of stdin, if that is a file.
+    input_start: Option<i64>,
     outputs: [Output; 2],
     /// The command's stdin, stdout and stderr.
     streams: [Fd; 3],
@@ -57,6 +61,7 @@ impl<'a> Command<'a> {
             kernel_log: KernelLog::open()?,
             terminal: None,
             input: Input::new()?,
+            input_start: None,
             outputs,
             streams,
             buffer: allocate(PIPE_CAPACITY)?,
@@ -92,13 +97,32 @@ impl<'a> Command<'a> {
         ports::make_raw(slave)
     }
 
+    /// Opens the host's standard input, unless the path leads to another file here.
+    pub fn use_input_file(
+        &mut self,
+        path: &CStr,
+        [size, mtime_ns, position]: [i64; 3],
+    ) -> Result<()> {
+        let (file, mut stat) = (syscall!(OPENAT, AT_FDCWD, path, O_CLOEXEC)?, [0_i64; 18]);
+        syscall!(FSTAT, file, &mut stat)?;
+        if (stat[6], stat[12]) == (size, mtime_ns) {
+            self.input_start = Some(syscall!(LSEEK, file, position)?);
+            self.streams[0] = file;
+        }
+        Ok(())
+    }
+
     pub fn close_stream(&mut self, number: usize) {
         self.streams[number] = CLOSED;
     }
 
     /// Like `fork`. A signal for the child stays pending until it executes a program.
     pub fn fork(&mut self, [has_input, is_joined, is_counted]: [bool; 3]) -> Result<i64> {
-        if let Some([port, ..]) = self.ports.streams.filter(|_| has_input) {
+        if let Some([port, ..]) = self
+            .ports
+            .streams
+            .filter(|_| has_input && self.input_start.is_none())
+        {
             self.streams[0] = self.input.connect(port, is_counted, self.ports)?;
         }
         if is_joined {
@@ -146,6 +170,11 @@ impl<'a> Command<'a> {
     pub fn finish(&mut self) -> Result<()> {
         let code = self.code.ok_or(EINVAL)?;
         self.input.report_consumed(self.ports);
+        if let Some(start) = self.input_start
+            && let Ok(end) = syscall!(LSEEK, self.streams[0], 0, SEEK_CUR)
+        {
+            self.ports.report(format_args!("moved {}", end - start));
+        }
         self.ports.report(format_args!("exit {code}"));
         self.input.close();
         let (started, mut signal) = (now_ms(), SIGTERM);
@@ -269,6 +298,7 @@ impl<'a> Command<'a> {
         match (request, request.strip_prefix("signal ").map(str::parse)) {
             ("out", _) => self.outputs[0].close(),
             ("err", _) => self.outputs[1].close(),
+            ("log", _) => self.kernel_log.flush(self.ports),
             ("kill", _) => {
                 self.is_signalled = false;
                 processes::signal_all(self.leader, SIGKILL);

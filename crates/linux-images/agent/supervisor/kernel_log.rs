@@ -77,8 +77,9 @@ impl KernelLog {
     }
 
     /// Sends the new records, and waits until the host has them. They thus arrive before any later
-    /// output of the command, at which the host may end the run.
-    pub fn copy(&mut self, ports: &Ports) {
+    /// output of the command, at which the host may end the run. Returns whether none is left.
+    pub fn copy(&mut self, ports: &Ports) -> bool {
+        let mut is_at_end = false;
         let is_relayed = self.relay != Relay::Nothing;
         let (mut last_time, mut follows_gap, mut has_gap) = (None, false, false);
         for _ in 0..BATCH_MAX {
@@ -88,7 +89,10 @@ impl KernelLog {
                     (follows_gap, has_gap) = (true, true);
                     continue;
                 }
-                Err(_) => break,
+                Err(error) => {
+                    is_at_end = error == EAGAIN;
+                    break;
+                }
             };
             for (_, cause) in CAUSES.iter().filter(|(text, _)| contains(record, text)) {
                 ports.report(format_args!("{cause}"));
@@ -119,13 +123,14 @@ impl KernelLog {
             }
             ports::drain(ports.control);
         }
+        is_at_end
     }
 
-    /// Sends the last records, and the taint flags, which outlast overwritten records.
-    pub fn finish(&mut self, ports: &Ports) {
+    /// Sends the remaining records, and the taint flags, which outlast overwritten records.
+    pub fn flush(&mut self, ports: &Ports) {
         if self.relay != Relay::Nothing {
-            self.copy(ports);
-            self.report_taint(ports, "end");
+            let is_at_end = self.copy(ports);
+            self.report_taint(ports, if is_at_end { "end" } else { "tainted" });
         }
     }
 

@@ -59,8 +59,8 @@ impl Output {
         for (at, &byte) in bytes.iter().enumerate() {
             if byte == b'\n' && self.last_byte == b'\r' {
                 write_all(self.port, &bytes[sent..at])?;
-                write_all(self.port, b"\r")?;
-                sent = at;
+                write_all(self.port, b"\r\n")?;
+                sent = at + 1;
             }
             self.last_byte = byte;
         }

@@ -46,7 +46,7 @@ impl Terminal {
             probe: open_slave(master, O_NONBLOCK)?,
             output: None,
             initial_modes: modes_of(master),
-            reported: Some([false; 4]),
+            reported: None,
             keys: [0; _],
             unsent: 0..0,
         })
@@ -103,6 +103,8 @@ impl Terminal {
     fn type_without_echo(&mut self, ports: &Ports, buffer: &mut [u8]) {
         let (keys, length) = (self.keys, self.unsent.end);
         self.type_keys(ports);
+        // Polling the slave makes Linux process the keys now, unless older input is waiting.
+        let _ = syscall!(POLL, &mut [self.probe as i32, POLLIN], 1, 0);
         let _ = syscall!(POLL, &mut self.awaited(), 1, ECHO_TIMEOUT_MS);
         let output = self.read(buffer);
         let rest = keys[..length]

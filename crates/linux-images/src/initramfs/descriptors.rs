@@ -1,6 +1,9 @@
 //! Gives a supervisor's command the same kinds of standard descriptors as its caller has.
 
-use super::plan::Field::{Bytes, Number};
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+
+use super::plan::Field::{Bytes, Number, Text};
 use super::plan::{Plan, code};
 use super::{RamDisk, Streams};
 
@@ -43,6 +46,27 @@ impl Default for Descriptors {
     }
 }
 
+/// A shared file that the command gets as its stdin, so that it can seek and map it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InputFile {
+    path: String,
+    numbers: [i64; 3],
+}
+
+impl InputFile {
+    /// The file at the guest's `path`, from `position` on. If the guest finds no file with this
+    /// `metadata` there, it asks for input as usual.
+    #[must_use]
+    pub fn new(path: String, metadata: &Metadata, position: u64) -> Self {
+        let numbers = [
+            metadata.len().cast_signed(),
+            metadata.mtime_nsec(),
+            position.cast_signed(),
+        ];
+        Self { path, numbers }
+    }
+}
+
 impl Streams {
     /// The prefix of a supervisor's lines about the terminal of [`Descriptors`].
     ///
@@ -62,9 +86,11 @@ impl Streams {
     pub const RESIZE: &str = "size ";
     /// The prefix of the number of bytes that the command has read of its last input chunk.
     pub const CONSUMED: &str = "consumed ";
+    /// The prefix of the signed distance by which the command has moved in its [`InputFile`].
+    pub const MOVED: &str = "moved ";
 }
 
-impl RamDisk<'_> {
+impl<'a> RamDisk<'a> {
     /// Refines [`Streams::Apart`] for a [supervisor](Self::with_supervisor). It then asks for more
     /// input only when the command has read all, and finally sends [`Streams::CONSUMED`].
     #[must_use]
@@ -75,7 +101,19 @@ impl RamDisk<'_> {
         }
     }
 
+    /// Lets a [supervisor](Self::with_supervisor) open the input itself, if the commands run as
+    /// root. Another user's streams are made accessible to all, which would change the host's file.
+    #[must_use]
+    pub fn with_input_file(self, input_file: Option<&'a InputFile>) -> Self {
+        Self { input_file, ..self }
+    }
+
     pub(super) fn plan_spawn(&self, plan: &mut Plan) {
+        if let Some(file) = self.input_file.filter(|_| self.user.is_none()) {
+            let path = format!("{}{}", self.root_path(), file.path);
+            let [size, mtime, position] = file.numbers.map(Number);
+            plan.step(code::USE_INPUT_FILE, &[Text(&path), size, mtime, position]);
+        }
         let mut flags = [false; 3];
         if let Some(Streams::Apart { input, joined, .. }) = self.streams {
             flags = [input, joined, self.descriptors.is_some()];

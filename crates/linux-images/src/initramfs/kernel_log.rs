@@ -22,8 +22,10 @@ impl Streams {
     /// - `read TIME` says that all records up to this time were sent or skipped.
     /// - `lost TIME` says that unread records before this time were overwritten.
     /// - `tainted FLAGS` follows a loss, and has the value of `/proc/sys/kernel/tainted`.
-    /// - `end FLAGS` has the same value, and is the last line.
+    /// - `end FLAGS` has the same value, and says that no record is left.
     pub const KERNEL: &str = "kernel ";
+    /// The host's request for the remaining records, and for their `end`.
+    pub const FLUSH_LOG: &str = "log";
 }
 
 impl RamDisk<'_> {

@@ -54,13 +54,18 @@ impl StreamsArg {
         matches!(self, Self::Keys | Self::KeysJoined)
     }
 
+    /// Whether stderr is merged into stdout.
+    pub(crate) fn is_joined(self) -> bool {
+        matches!(self, Self::InputJoined | Self::Joined | Self::KeysJoined)
+    }
+
     /// The corresponding setting of the initramfs.
     pub(crate) fn to_initramfs_streams(self, console: ConsoleArg) -> Streams {
         match self {
             Self::Terminal => Streams::Terminal,
             _ => Streams::Apart {
                 input: self.has_input(),
-                joined: matches!(self, Self::InputJoined | Self::Joined | Self::KeysJoined),
+                joined: self.is_joined(),
                 virtio: console == ConsoleArg::Virtio,
             },
         }

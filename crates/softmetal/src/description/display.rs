@@ -8,6 +8,7 @@ use linux_guests::initramfs::Descriptor;
 use machine::network::AdapterKind;
 
 use super::{Backend, Boot, Description, EngineKind, Nested, Resumption};
+use crate::config::StreamsArg;
 
 impl fmt::Display for Description {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -166,21 +167,24 @@ impl Description {
     }
 
     fn stream_line(&self) -> String {
-        let Some(mode) = self.streams.mode else {
+        let Some(mode) = self
+            .streams
+            .mode
+            .filter(|&mode| mode != StreamsArg::Terminal)
+        else {
             return "the console".to_owned();
         };
         let descriptors = self.streams.descriptors.unwrap_or_default();
-        let mut line = format!("{mode:?}").to_lowercase();
-        for (name, descriptor) in ["stdin", "stdout", "stderr"]
-            .iter()
-            .zip(descriptors.standard)
-        {
-            line.extend(match descriptor {
-                Descriptor::Stream => None,
-                Descriptor::Closed => Some(format!(", {name} is closed")),
-                _ => Some(format!(", {name} is a terminal")),
+        let [input, output, errors] =
+            [0, 1, 2].map(|number| match (number, descriptors.standard[number]) {
+                (_, Descriptor::Closed) => "closed",
+                (0, _) if mode.has_input() => "forwarded",
+                (0, _) if !mode.has_keys() => "empty",
+                (2, _) if mode.is_joined() => "the same",
+                (1.., Descriptor::Stream) => "a pipe",
+                _ => "a terminal",
             });
-        }
+        let line = format!("stdin is {input}, stdout is {output}, stderr is {errors}");
         with_flags(line, &[(descriptors.terminal.is_some(), "with /dev/tty")])
     }
 

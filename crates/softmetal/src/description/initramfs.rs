@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use linux_guests::debian::{self, ModuleIndex};
 use linux_guests::initramfs::{
-    Addressing, Caller, Descriptors, HostFiles, KernelLog, Overlay, Program, Shell, Streams,
+    Addressing, Caller, Descriptors, HostFiles, InputFile, KernelLog, Overlay, Program, Shell,
+    Streams,
 };
 
 use super::files::{has_virtio_fs_root, mount_tags, use_uncached_9p, uses_virtio_fs};
@@ -45,6 +46,7 @@ pub(crate) struct Initramfs {
     pub(crate) awaits_commands: bool,
     pub(crate) streams: Option<Streams>,
     pub(crate) descriptors: Option<Descriptors>,
+    pub(crate) input_file: Option<InputFile>,
     pub(crate) kernel_log: Option<KernelLog>,
     pub(crate) shell: Option<Shell>,
     pub(crate) user: Option<String>,
@@ -103,6 +105,7 @@ impl Initramfs {
                 .streams
                 .map(|streams| streams.to_initramfs_streams(config.devices.console)),
             descriptors: streams::command_descriptors(config),
+            input_file: streams::input_file(config),
             kernel_log: KernelReports::new(config)?.relay,
             shell: streams::plain_shell(config),
             user: program.user.clone(),

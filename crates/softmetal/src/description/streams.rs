@@ -1,9 +1,11 @@
 //! The console, and the standard streams of the guest's command.
 
+use std::fs;
 use std::io::{self, IsTerminal};
+use std::path::Path;
 
 use anyhow::{Result, bail};
-use linux_guests::initramfs::{Descriptors, Shell};
+use linux_guests::initramfs::{Descriptors, InputFile, Shell};
 
 use crate::config::{Config, ConsoleArg, Profile, StreamsArg};
 use crate::descriptors::{self, TerminalSource};
@@ -99,6 +101,27 @@ pub(super) fn command_descriptors(config: &Config) -> Option<Descriptors> {
     starts_command.then(|| descriptors::describe(terminal_source(config)))
 }
 
+/// Standard input, if it is a file in a share. A snapshot must take its input from each restore.
+pub(super) fn input_file(config: &Config) -> Option<InputFile> {
+    const STDIN: &str = "/proc/self/fd/0";
+    if !config.program.streams?.has_input() || config.state.save.is_some() {
+        return None;
+    }
+    let metadata = fs::metadata(STDIN).ok().filter(fs::Metadata::is_file)?;
+    let (path, position) = (
+        fs::read_link(STDIN).ok()?,
+        rustix::fs::tell(io::stdin()).ok()?,
+    );
+    config.shared_dirs().ok()?.iter().find_map(|dir| {
+        let path = Path::new(&dir.at).join(path.strip_prefix(&dir.path).ok()?);
+        Some(InputFile::new(
+            path.to_str()?.to_owned(),
+            &metadata,
+            position,
+        ))
+    })
+}
+
 fn named_descriptors(config: &Config) -> Vec<u32> {
     let arguments = config
         .program
@@ -108,7 +131,7 @@ fn named_descriptors(config: &Config) -> Vec<u32> {
     let numbers = arguments.filter_map(|word| {
         let (_, number) = word
             .split_once("/dev/fd/")
-            .or(word.split_once("/proc/self/fd/"))?;
+            .or_else(|| word.split_once("/proc/self/fd/"))?;
         number.parse().ok()
     });
     numbers.collect()

@@ -23,6 +23,7 @@ pub(super) struct Sources {
     read_until_us: u64,
     next_sequence: u64,
     now: Duration,
+    is_flush_requested: bool,
     merged: Vec<Message>,
     pub(super) first_sequence: Option<u64>,
     pub(super) has_lost_records: bool,
@@ -64,11 +65,12 @@ impl Sources {
                 self.has_lost_records = true;
                 self.substitute_while(|(_, line)| line.time_us < time_us);
             }
-            ("tainted", Ok(flags)) => self.taint = flags,
+            ("tainted", Ok(flags)) => (self.taint, self.is_flush_requested) = (flags, false),
             ("end", Ok(flags)) => {
                 self.taint = flags;
                 // Lines that still have no record were written to the console by a process.
                 self.waiting.clear();
+                self.is_flush_requested = false;
             }
             _ => {}
         }
@@ -105,6 +107,15 @@ impl Sources {
     pub(super) fn advance(&mut self, now: Duration) {
         self.now = now;
         self.substitute_while(|(arrival, _)| now.saturating_sub(*arrival) > PATIENCE);
+    }
+
+    /// Whether to ask the supervisor about waiting lines. Its answer shows that the kernel is
+    /// alive, and has not printed them.
+    pub(super) fn take_flush_request(&mut self) -> bool {
+        let is_late =
+            |(arrival, _): &(Duration, _)| self.now.saturating_sub(*arrival) > PATIENCE / 10;
+        self.waiting.front().is_some_and(is_late)
+            && !std::mem::replace(&mut self.is_flush_requested, true)
     }
 
     fn substitute_while(&mut self, is_due: impl Fn(&(Duration, Message)) -> bool) {

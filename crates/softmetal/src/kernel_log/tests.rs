@@ -3,7 +3,7 @@ use super::*;
 
 /// `/dev/kmsg` of Debian's 6.12 while a module commits one fault after another. Between some of
 /// them, the kernel notes a write to `drop_caches`.
-const LOG: &str = include_str!("linux-6.12.kmsg");
+const LOG: &str = include_str!("../../tests/data/linux-6.12.kmsg");
 const KINDS: [Kind; 7] = [
     Kind::HungTask,
     Kind::Lockup,
@@ -120,6 +120,8 @@ fn text_of_processes_is_no_report() {
     }
     assert_eq!(kinds(merged(sources)), []);
     let mut sources = after_console_output();
+    sources.advance(Duration::from_secs(2));
+    assert!(sources.take_flush_request() && !sources.take_flush_request());
     sources.push_status("end 0");
     assert_eq!(kinds(merged(sources)), []);
     assert_eq!(

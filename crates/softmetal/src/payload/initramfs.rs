@@ -35,6 +35,7 @@ pub(crate) fn with_ram_disk<T>(
         .with_commands_later(contents.awaits_commands)
         .with_streams(contents.streams)
         .with_descriptors(contents.descriptors)
+        .with_input_file(contents.input_file.as_ref())
         .with_kernel_log(contents.kernel_log)
         .with_shell(contents.shell.as_ref())
         .with_network(&contents.network_modules)

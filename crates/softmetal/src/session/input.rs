@@ -114,7 +114,9 @@ impl Session {
         if let Stdin::Peeked(mut input) = stdin {
             // A guest that has crashed reports nothing, and the chunk stays.
             let consumed = input.consume(self.status.consumed_input());
-            consumed.unwrap_or_else(Keyboard::record_error);
+            consumed
+                .and_then(|()| input.seek(self.status.input_distance()))
+                .unwrap_or_else(Keyboard::record_error);
         }
         if let Some(terminal) = self.status.terminal() {
             terminal.close();

@@ -98,12 +98,7 @@ impl Session {
                 code,
             );
         }
-        if !has_command
-            && let Some(Ok(code)) = self
-                .console
-                .rest_of_line(Shell::EXITED)
-                .map(|code| code.parse())
-        {
+        if !has_command && let Some(code) = self.console.number_after(Shell::EXITED) {
             return ("the guest powered off after its shell".to_owned(), code);
         }
         // Older snapshots have no control port, and report a failure on the console.
