@@ -50,6 +50,8 @@ pub(crate) struct KernelLog {
     silent_slices: u32,
     worst_warning: Option<Kind>,
     has_oops: bool,
+    /// After an oops, the length of the guest's output, and since when it has had that length.
+    silence: Option<(u64, Instant)>,
     /// The modules that the kernel has rejected as built for another one.
     pub(crate) rejected_modules: BTreeSet<String>,
     has_printed_report: bool,
@@ -70,6 +72,7 @@ impl KernelLog {
             silent_slices: 0,
             worst_warning: None,
             has_oops: false,
+            silence: None,
             rejected_modules: BTreeSet::new(),
             has_printed_report: false,
         })
@@ -118,6 +121,19 @@ impl KernelLog {
     /// Whether to send `Streams::FLUSH_LOG` now.
     pub(crate) fn take_flush_request(&self) -> bool {
         self.messages.sources().take_flush_request()
+    }
+
+    /// Whether to give up on a guest that has printed `output_bytes`. An oops can leave locks held
+    /// or work items stalled, and the run has failed anyway.
+    pub(crate) fn is_silent_after_oops(&mut self, output_bytes: u64) -> bool {
+        if !self.has_oops || !self.settings.ends_silent_guest {
+            return false;
+        }
+        self.silence.take_if(|(bytes, _)| *bytes != output_bytes);
+        let (_, since) = self
+            .silence
+            .get_or_insert_with(|| (output_bytes, Instant::now()));
+        since.elapsed() > Duration::from_secs(60)
     }
 
     /// Counts an oops that the user has seen on the console.

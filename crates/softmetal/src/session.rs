@@ -335,6 +335,9 @@ impl Session {
             if limit.is_some_and(|limit| started.elapsed() >= limit) {
                 request.get_or_insert(ExitReason::TimedOut);
             }
+            if self.kernel_log.is_silent_after_oops(self.console.bytes()) {
+                request.get_or_insert(ExitReason::SilentAfterOops);
+            }
             if request.is_none() || shutdown.is_some() {
                 let typed = self.forward_input(stdin, ready.is_some(), guest);
                 request = request.or(typed);

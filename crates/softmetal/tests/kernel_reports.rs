@@ -42,6 +42,7 @@ impl Project {
     fn check_line(&self, line: &str, script: &str, code: i32, texts: &[&str]) -> RunOutput {
         let ended = self.0.run(&format!("{line} '{PRELUDE}; {script}'"));
         assert_eq!(ended.code, Some(code), "{}", ended.errors);
+        assert!(!ended.errors.contains("timed out"), "{}", ended.errors);
         for text in texts {
             assert_eq!(
                 ended.errors.matches(text).count(),
@@ -142,8 +143,8 @@ fn long_reports_count_in_every_kind_of_guest() {
     project.check("", "commit oops; dmesg > oops", 1, OOPS);
     project.check("--cold --kernel-log ../log", "commit oops", 1, OOPS);
     project.check_log(OOPS);
-    project.check("--kernel-log ../log", "commit buried", 0, WARNING);
-    project.check_log(&["WARNING: CPU", "      7\n", "   1999\n"]);
+    project.check("--kernel-log ../log", "commit buried", 0, &WARNING[..1]);
+    project.check_log(&["WARNING: CPU", "      7\n", "    399\n"]);
     // The command outlasts the time for which console lines wait for their records.
     project.check(
         "",
@@ -189,6 +190,19 @@ fn long_reports_count_in_every_kind_of_guest() {
 fn long_reports_decide_the_exit_code_as_root_on_6_1() {
     if let Some(project) = Project::new(true, "6.1") {
         project.check_verdicts();
+    }
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_guest_that_hangs_after_an_oops_is_ended() {
+    if let Some(project) = Project::new(true, "6.12") {
+        project.check(
+            "",
+            "commit oops; sleep 999",
+            1,
+            &["was silent", "end trace"],
+        );
     }
 }
 

@@ -16,6 +16,8 @@ pub(crate) struct KernelReports {
     /// The user sees the console, so reports that appear on it need no second copy.
     pub(crate) is_console_shown: bool,
     pub(crate) allows_oops: bool,
+    /// The run ends if it falls silent after an oops, unless a user may be inspecting the guest.
+    pub(crate) ends_silent_guest: bool,
     pub(crate) fails_on_warning: bool,
     pub(crate) file: Option<PathBuf>,
 }
@@ -55,6 +57,9 @@ impl KernelReports {
             }),
             is_console_shown: !program.quiet && (file.is_none() || program.verbose),
             allows_oops: program.allow_oops,
+            ends_silent_guest: !program.allow_oops
+                && config.state.gdb.is_none()
+                && !program.streams.is_some_and(StreamsArg::has_keys),
             fails_on_warning: program.fail_on_warning,
             file,
         })

@@ -16,6 +16,7 @@ pub(super) enum ExitReason {
     Killed,
     Signal,
     TimedOut,
+    SilentAfterOops,
     /// Ctrl-C arrived during the boot.
     Interrupted,
     /// The console's pipe has closed, and the VM has no other effect.
@@ -69,6 +70,12 @@ impl Session {
                 return (
                     "the output pipe was closed".to_owned(),
                     failed_if(has_command),
+                );
+            }
+            ExitReason::SilentAfterOops => {
+                return (
+                    "the guest was silent for a minute and was ended".to_owned(),
+                    FAILURE,
                 );
             }
             ExitReason::TimedOut => {

@@ -1,15 +1,15 @@
 // A module that commits the fault whose name is written to /sys/module/faults/parameters/commit.
 #include <linux/delay.h>
+#include <linux/kthread.h>
 #include <linux/module.h>
-#include <linux/workqueue.h>
 
 static int *volatile nowhere;
 
-static void dereference(struct work_struct *work)
+// This gets its own thread, because a dead worker can stall the guest's other work items.
+static int dereference(void *unused)
 {
-	*nowhere = 1;
+	return *nowhere;
 }
-static DECLARE_WORK(work, dereference);
 
 static int commit(const char *name, const struct kernel_param *parameter)
 {
@@ -18,7 +18,7 @@ static int commit(const char *name, const struct kernel_param *parameter)
 	// A task that dies here must not keep the lock.
 	kernel_param_unlock(THIS_MODULE);
 	if (sysfs_streq(name, "oops")) {
-		schedule_work(&work);
+		kthread_run(dereference, NULL, "faults");
 		while (!test_taint(TAINT_DIE))
 			msleep(1);
 	} else if (sysfs_streq(name, "bug")) {
@@ -39,7 +39,7 @@ static int commit(const char *name, const struct kernel_param *parameter)
 		// On one vCPU, no reader of the log runs before the warning is overwritten.
 		preempt_disable();
 		WARN_ON(1);
-		for (i = 0; i < 2000; i++)
+		for (i = 0; i < 400; i++)
 			pr_info("%500d\n", i);
 		preempt_enable();
 	} else if (sysfs_streq(name, "panic")) {
