@@ -29,12 +29,13 @@ impl Shell {
         let ([rows, columns, ..], greeting) = (self.size, quoted(&self.greeting));
         // Ignore SIGTTOU at the end, because a killed shell stays the foreground group.
         let script = format!(
-            "#!/bin/sh\ntrap : INT QUIT\nstty rows {rows} cols {columns}\necho {greeting}\n\
+            "#!/bin/sh\ntrap : INT QUIT\nstty rows {rows} cols {columns} 2> /dev/null\n\
+             echo {greeting}\n\
              /bin/sh -l\necho \"{}$?\"\n. /etc/taint\ntrap '' TTOU\nexec /etc/off\n",
             Self::EXITED
         );
         let taint = format!(
-            "#!/bin/sh\nread -r flags < /proc/sys/kernel/tainted\n\
+            "#!/bin/sh\nflags=$(cat /proc/sys/kernel/tainted)\n\
              [ $((flags & 128)) = 0 ] || echo \"{}$flags\"\n",
             Self::OOPSED
         );
