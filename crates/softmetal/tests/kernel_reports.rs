@@ -8,8 +8,8 @@ use crate::common::account::Account;
 use crate::common::{RunOutput, run};
 
 const SOFTMETAL: &str = env!("CARGO_BIN_EXE_softmetal");
-const PRELUDE: &str =
-    "insmod faults.ko; commit() { echo $1 > /sys/module/faults/parameters/commit; }";
+const PRELUDE: &str = "PATH=$PATH:/sbin; insmod faults.ko; \
+    commit() { echo $1 > /sys/module/faults/parameters/commit; }";
 const OOPS: &[&str] = &[
     "BUG: kernel NULL pointer dereference",
     "Call Trace:",
