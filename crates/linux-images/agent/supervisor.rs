@@ -9,6 +9,7 @@ mod discarded;
 mod kernel_log;
 mod network;
 mod ports;
+mod private;
 mod processes;
 mod program;
 mod steps;
@@ -112,6 +113,8 @@ fn execute_plan(
             plan::WAIT => Ok(command.wait()?),
             plan::REPORT_DISCARDED => discarded::report(ports, fields),
             plan::FINISH => command.finish(),
+            plan::COPY_METADATA => private::copy_metadata(fields.path(), fields.path()),
+            plan::WRITE_BACK => private::write_back(fields.path()),
             plan::DRAIN_NETWORK => network::drain(ports),
             plan::POWER_OFF => {
                 command.kernel_log.flush(ports);

@@ -10,6 +10,7 @@ mod kernel_log;
 mod mounts;
 mod overlay;
 mod plan;
+mod private;
 mod program;
 mod scripts;
 mod setup_layer;
@@ -33,6 +34,7 @@ pub use descriptors::{Descriptor, Descriptors, InputFile, WindowSize};
 pub use full_setup::numeric_user;
 pub use kernel_log::KernelLog;
 pub use overlay::Overlay;
+pub use private::ScratchDisk;
 pub use program::Program;
 pub use scripts::quoted;
 pub use shell::Shell;
@@ -113,6 +115,8 @@ pub struct RamDisk<'a> {
     quick_power_off: bool,
     direct_program: Option<&'a Program>,
     overlay: Option<&'a Overlay>,
+    private_tags: &'a [String],
+    scratch_disk: Option<&'a ScratchDisk>,
 }
 
 /// Files of the host that the guest sees, shared by the tag [`SHARE`].
@@ -174,6 +178,8 @@ impl<'a> RamDisk<'a> {
             caller: None,
             share_agent: false,
             supervisor: false,
+            private_tags: &[],
+            scratch_disk: None,
             direct_program: None,
             quick_power_off: false,
             overlay: None,
@@ -375,6 +381,7 @@ impl<'a> RamDisk<'a> {
             // the snapshot to the host's files.
             setup += &self.mount_tools();
         }
+        setup.extend(self.scratch_disk.map(ScratchDisk::setup_script));
         if self.late_processors {
             setup += scripts::PROCESSORS;
         }
@@ -428,6 +435,7 @@ impl<'a> RamDisk<'a> {
                 overlay: None,
                 quick_power_off: false,
                 direct_program: None,
+                private_tags: &[],
                 uncached_9p: self.uncached_9p && !self.virtio_fs,
                 ..described
             };

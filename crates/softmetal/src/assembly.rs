@@ -25,6 +25,7 @@ use crate::network_process::NetworkProcess;
 use crate::payload::{self, Payload};
 use crate::recording::{self, InputMode};
 use crate::session::stream_names::StreamNames;
+use crate::session::write_back::WriteBack;
 use crate::session::{Session, clock};
 use crate::shares::Shares;
 use crate::snapshot::{self, SnapshotWriter};
@@ -247,6 +248,8 @@ pub(crate) fn prepare(
         failures: disks::Failures::default(),
         debugger,
         media,
+        scratch_file: extra.scratch_file,
+        write_back: WriteBack::default(),
         counter: None,
         stream_names: StreamNames::new(&guest.streams),
     };

@@ -13,6 +13,7 @@ mod named_paths;
 mod native;
 mod network;
 mod payload;
+mod private;
 mod processor;
 mod profile;
 mod programs;

@@ -1,7 +1,11 @@
 //! Opens and attaches the optional devices, except the NIC.
 
+use std::fs::File;
+
+use anyhow::Context;
+use linux_guests::initramfs::ScratchDisk;
 use machine::Board;
-use machine::devices::disk_image::{DiskImage, MovableImage, Options};
+use machine::devices::disk_image::{Access, DiskImage, MovableImage, Options};
 use machine::devices::virtio_balloon::BalloonFeatures;
 use machine::devices::virtio_scsi::ScsiDisk;
 use machine::devices::{
@@ -10,12 +14,13 @@ use machine::devices::{
 };
 use machine::kernel::Ram;
 use qemu_compat::{Chardev, DebugExit, VgaRegisters, VirtioSerial};
+use rustix::process::{Resource, getrlimit};
 
 use crate::config::{Bus, ConsoleArg, Resolution};
 use crate::console::Console;
 use crate::description::{Description, Entropy};
 use crate::shares::Shares;
-use crate::{payload, streams};
+use crate::{payload, private_cache, streams};
 
 /// Devices that are open but not yet attached.
 pub(crate) struct Devices {
@@ -24,6 +29,8 @@ pub(crate) struct Devices {
     ata: Vec<(DiskImage, String, String)>,
     /// virtio-blk disks with their serial numbers.
     disks: Vec<(MovableImage, String)>,
+    /// The file behind the disk of `--private`.
+    pub(crate) scratch_file: Option<File>,
     scsi_disks: Vec<(MovableImage, ScsiDisk)>,
     shares: Shares,
     ports: Vec<VirtioSerial>,
@@ -81,6 +88,18 @@ impl Devices {
                 }
             }
         }
+        let scratch_file = guest
+            .files
+            .scratch_disk
+            .as_ref()
+            .map(create_scratch_file)
+            .transpose()
+            .context("cannot create the scratch disk of --private")?;
+        if let Some(file) = &scratch_file {
+            let image = DiskImage::from_file(file.try_clone()?, Access::Write)?;
+            // Only a movable image can be in a warm snapshot.
+            disks.push((MovableImage::new(image), "scratch".to_owned()));
+        }
         let lines = qemu.iter().flat_map(|qemu| &qemu.serials);
         let lines: Result<_, _> = lines.map(Chardev::open).collect();
         let terminal = (guest.streams.console == ConsoleArg::Virtio)
@@ -98,6 +117,7 @@ impl Devices {
             ac97: guest.devices.has_ac97,
             ata,
             disks,
+            scratch_file,
             scsi_disks,
             shares,
             ports: qemu.map_or_else(Vec::new, |qemu| qemu.ports.clone()),
@@ -178,6 +198,21 @@ impl Devices {
         }
         Ok(())
     }
+}
+
+/// Creates a sparse file without a name. It is not in `/tmp`, which may be the host's memory.
+fn create_scratch_file(disk: &ScratchDisk) -> anyhow::Result<File> {
+    let limit = getrlimit(Resource::Fsize).current;
+    anyhow::ensure!(
+        limit.is_none_or(|limit| limit >= disk.bytes()),
+        "its {} MiB exceed the limit on file sizes: raise ulimit -f",
+        disk.bytes() >> 20
+    );
+    let file = private_cache::root()
+        .and_then(tempfile::tempfile_in)
+        .or_else(|_| tempfile::tempfile_in("/var/tmp"))?;
+    file.set_len(disk.bytes())?;
+    Ok(file)
 }
 
 fn create_entropy_device(source: Entropy) -> anyhow::Result<VirtioEntropy> {

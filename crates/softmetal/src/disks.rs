@@ -59,6 +59,9 @@ fn describe(failure: &DeviceFailure, guest: &Description) -> String {
     let files: Vec<_> = disks.map(|disk| disk.file.display().to_string()).collect();
     let file = match bus {
         Bus::Scsi | Bus::Cdrom | Bus::Ata => Some(files.join(" or ")),
+        Bus::Virtio if failure.number == files.len() && guest.files.scratch_disk.is_some() => {
+            Some("the scratch disk of --private".to_owned())
+        }
         Bus::Virtio => files.get(failure.number).cloned(),
     };
     match file.filter(|file| !file.is_empty()) {

@@ -9,8 +9,10 @@ mod shares;
 pub(crate) mod shutdown;
 pub(crate) mod stream_names;
 mod verdict;
+pub(crate) mod write_back;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -41,6 +43,7 @@ use linux_guests::output::{self, complain, say};
 use shutdown::Shutdown;
 use stream_names::StreamNames;
 use verdict::{ExitReason, FAILURE, FALLBACK};
+use write_back::WriteBack;
 
 /// A loaded VM.
 #[derive(Debug)]
@@ -65,6 +68,9 @@ pub(crate) struct Session {
     pub(crate) failures: Failures,
     pub(crate) debugger: Option<gdb::Server>,
     pub(crate) media: Media,
+    /// For `--private`.
+    pub(crate) scratch_file: Option<File>,
+    pub(crate) write_back: WriteBack,
     /// For `--count`.
     pub(crate) counter: Option<Counter>,
     pub(crate) stream_names: Option<StreamNames>,
@@ -112,6 +118,7 @@ impl Session {
         });
         crate::translations::flush();
         self.finish_9p_shares();
+        let unwritten = self.finish_write_back(guest);
         let lost = self.failures.finish(&mut self.board, guest);
         let elapsed = started.elapsed();
         if self.console.is_mid_line() {
@@ -163,6 +170,7 @@ impl Session {
         let losses = [
             self.console.lost_output_message(),
             misdirected,
+            unwritten,
             self.status.lost_output_message(),
             Keyboard::lost_input_message(),
         ];
@@ -293,6 +301,7 @@ impl Session {
             self.sync_clock(&mut clock, slice_start, guest);
             self.failures.poll(&mut self.board, guest);
             self.print_share_warnings(&mut share_warnings);
+            self.follow_write_back(guest);
             self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();
             if guest.qemu.is_none() {
@@ -332,7 +341,9 @@ impl Session {
             if stop != Stop::TimeLimit {
                 return Ok(request.unwrap_or(ExitReason::Machine(stop)));
             }
-            if limit.is_some_and(|limit| started.elapsed() >= limit) {
+            if limit.is_some_and(|limit| started.elapsed() >= limit)
+                && !self.write_back.is_advancing()
+            {
                 request.get_or_insert(ExitReason::TimedOut);
             }
             if self.kernel_log.is_silent_after_oops(self.console.bytes()) {

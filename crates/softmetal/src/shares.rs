@@ -63,9 +63,12 @@ impl Shares {
                 shares.add_9p(files, &tag, directory)?;
                 continue;
             }
-            let directory = share::open_virtio_fs(&dir.path, dir.read_only, files.shown_owner)?
+            let mut directory = share::open_virtio_fs(&dir.path, dir.read_only, files.shown_owner)?
                 .with_guest(&guest)
                 .with_end_flag(Arc::clone(has_ended));
+            if files.scratch_disk.is_some() && !dir.read_only {
+                directory = directory.into_private()?;
+            }
             shares
                 .over_virtio_fs
                 .push(VirtioDirectory::new(&tag, directory)?);

@@ -23,6 +23,8 @@ static RECEIVED: AtomicI32 = AtomicI32::new(0);
 static IS_REPEATED: AtomicBool = AtomicBool::new(false);
 /// Extra seconds to wait for cleanup, in addition to [`CLEANUP_TIMEOUT`].
 static EXTENSION: AtomicU64 = AtomicU64::new(0);
+/// The time before which [`CLEANUP_TIMEOUT`] does not begin.
+static POSTPONED: Mutex<Option<Instant>> = Mutex::new(None);
 /// Whether a loop polls for signals, and will shut down cleanly.
 static IS_POLLED: AtomicBool = AtomicBool::new(false);
 /// Whether SIGUSR1 requests a snapshot.
@@ -73,6 +75,15 @@ pub(crate) fn has_second_signal() -> bool {
 /// longer ends the process immediately.
 pub(crate) fn extend_deadline(time: Duration) {
     EXTENSION.store(time.as_secs(), Ordering::Relaxed);
+}
+
+/// Keeps the time for cleanup after a signal from beginning before `until`.
+pub(crate) fn postpone_deadline(until: Instant) {
+    *postponed() = Some(until);
+}
+
+fn postponed() -> MutexGuard<'static, Option<Instant>> {
+    POSTPONED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Makes termination signals end the process immediately, until the next call of [`pending`].
@@ -193,6 +204,10 @@ fn handle_signal(signal: i32) {
     }
     thread::spawn(move || {
         thread::sleep(CLEANUP_TIMEOUT.saturating_add(extension));
+        let left = || ((*postponed())? + CLEANUP_TIMEOUT).checked_duration_since(Instant::now());
+        while let Some(left) = left() {
+            thread::sleep(left);
+        }
         take_default_action(signal);
     });
 }

@@ -25,6 +25,7 @@ mod ordinary;
 mod output;
 mod package_index;
 mod pipes;
+mod private;
 mod projects;
 mod qemu;
 mod races;

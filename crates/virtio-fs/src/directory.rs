@@ -15,6 +15,7 @@ mod nodes;
 mod open;
 mod overlay;
 mod page_cache;
+mod private;
 mod read_only;
 mod refresh;
 mod state;
@@ -27,8 +28,8 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 
 use host_directory::{Export, View, host};
 use rustc_hash::FxHashMap;
@@ -48,6 +49,7 @@ use wire::{Fields, append_u64s_then_u32s};
 
 pub use guest::Guest;
 pub use locks::{LockWaiter, LockWaiters};
+pub use private::WriteBackError;
 pub use read_only::ReadOnlyFolder;
 pub use state::DirectoryState;
 
@@ -59,6 +61,7 @@ const THREADS_MAX: usize = 1 << 16;
 #[derive(Debug)]
 pub struct Directory {
     static_part: Static,
+    private: Option<Box<Mutex<private::Private>>>,
     nodes: Nodes,
     handles: Handles,
     listings: Listings,
@@ -126,6 +129,7 @@ impl Directory {
         let status = host::status(export.root())?;
         Ok(Self {
             static_part: Static::Nothing,
+            private: None,
             nodes: Nodes::new(export, &status),
             handles: Handles::default(),
             listings: Listings::default(),
@@ -365,6 +369,9 @@ impl Directory {
         if self.static_part == Static::Nothing {
             flags |= wire::POSIX_ACL | wire::DONT_MASK;
         }
+        if self.private.is_some() {
+            flags |= wire::POSIX_ACL | wire::EXPORT_SUPPORT | wire::HANDLE_KILLPRIV_V2;
+        }
         let (readahead, offered) = (fields.u32()?, fields.u32()?);
         self.submounts.has_driver_support = offered & wire::SUBMOUNTS != 0;
         let offered_high = fields.u32().ok().filter(|_| offered & wire::INIT_EXT != 0);
@@ -418,6 +425,7 @@ impl Server for Directory {
             Some(message) => self
                 .answer_agent(request.node, message)
                 .map(|answer| reply.extend(answer)),
+            None if self.private.is_some() => self.dispatch_private(request, reply),
             None => self.dispatch_in_order(request, reply),
         };
         self.publish(request.node);

@@ -7,7 +7,9 @@ mod directory;
 
 pub use device::{InvalidTag, RETRY, Request, Server, VirtioFs, VirtioFsState};
 #[cfg(feature = "folder")]
-pub use directory::{Directory, DirectoryState, Guest, LockWaiter, LockWaiters, ReadOnlyFolder};
+pub use directory::{
+    Directory, DirectoryState, Guest, LockWaiter, LockWaiters, ReadOnlyFolder, WriteBackError,
+};
 #[cfg(feature = "folder")]
 pub use host_directory::View;
 pub use virtqueue;

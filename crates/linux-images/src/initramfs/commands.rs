@@ -73,13 +73,14 @@ impl RamDisk<'_> {
         }
     }
 
-    /// The paths at which init finds the directories that use virtio-fs.
+    /// The paths at which init finds the coherent directories that use virtio-fs.
     pub(super) fn virtio_fs_mount_points(&self) -> Vec<String> {
         let Some(files) = self.files.filter(|_| self.virtio_fs) else {
             return Vec::new();
         };
         let all = files.mount_order(self).into_iter();
-        all.map(|(at, _)| format!("{}{at}", self.root_path()))
+        all.filter(|(_, tag)| !self.is_private(tag))
+            .map(|(at, _)| format!("{}{at}", self.root_path()))
             .collect()
     }
 

@@ -9,7 +9,7 @@ use super::overlay::{SETUP, UPPER, below, resolved};
 use super::plan::Field::{Bytes, Number, Text};
 use super::plan::{Call, MS_BIND, MS_RDONLY, MS_REC, Plan, W_OK, code};
 use super::shares::OPTIONS_9P;
-use super::{HostFiles, Overlay, Program, RamDisk, TOOLS};
+use super::{HostFiles, Overlay, Program, RamDisk, TOOLS, private};
 
 /// Shows the guest's temporary directories without the mounts in them, which may not respond.
 const TEMPORARY: &str = "/own";
@@ -39,6 +39,10 @@ impl RamDisk<'_> {
         for (at, tag) in files.mount_order(self) {
             let at = format!("{}{at}", self.root_path());
             plan.create_directory(&at);
+            if self.is_private(tag) {
+                private::plan_mount(plan, tag, &at);
+                continue;
+            }
             match self.virtio_fs {
                 true => plan.mount([tag, &at, "virtiofs"], 0, ""),
                 false => plan.mount([tag, &at, "9p"], 0, &self.options_9p()),

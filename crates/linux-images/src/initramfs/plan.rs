@@ -32,6 +32,7 @@ pub(super) enum Call {
 pub(super) const W_OK: i64 = 2;
 pub(super) const MS_RDONLY: i64 = 1;
 pub(super) const MS_REMOUNT: i64 = 1 << 5;
+pub(super) const MS_NOATIME: i64 = 1 << 10;
 pub(super) const MS_BIND: i64 = 1 << 12;
 pub(super) const MS_REC: i64 = 1 << 14;
 

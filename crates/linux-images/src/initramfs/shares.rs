@@ -30,7 +30,7 @@ impl RamDisk<'_> {
             None => "/host".to_owned(),
         }));
         command.extend(self.virtio_fs_mount_points());
-        Some(command)
+        (command.len() > 1).then_some(command)
     }
 
     /// Returns the shell command that starts the agent.

@@ -82,6 +82,7 @@ impl RamDisk<'_> {
         plan.step(code::WAIT, &[]);
         self.plan_discarded_report(&mut plan);
         plan.step(code::FINISH, &[]);
+        self.plan_write_back(&mut plan);
         if !self.network.is_empty() {
             plan.step(code::DRAIN_NETWORK, &[]);
         }

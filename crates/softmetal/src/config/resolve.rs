@@ -38,6 +38,7 @@ impl Config {
                 .with_rdrand_seed()?
                 .with_implied_devices(),
         };
+        let config = config.with_private_shares()?;
         share_protocol::check_share_protocol(&config)?;
         warn_if_memory_exceeds_limit(&config);
         Ok(config)

@@ -30,6 +30,12 @@ pub(crate) struct StorageArgs {
     /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
     #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
+    /// Write changes to the shares back only when the command ends, which is faster.
+    ///
+    /// This is for jobs that have their writable shares to themselves. If the host changes the same
+    /// file meanwhile, both versions are kept and the run fails.
+    #[arg(long)]
+    pub(crate) private: bool,
     /// The protocol of shared directories. The default is virtio-fs, unless the kernel lacks it or
     /// the run is deterministic or debugged.
     #[arg(long, value_enum, value_name = "PROTOCOL")]

@@ -153,6 +153,8 @@ impl Description {
         let shares = self.files.dirs.iter().map(|dir| {
             let access = if dir.read_only {
                 "read-only"
+            } else if self.files.scratch_disk.is_some() {
+                "private"
             } else {
                 "writable"
             };

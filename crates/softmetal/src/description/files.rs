@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use linux_guests::debian;
-use linux_guests::initramfs::SHARE;
+use linux_guests::initramfs::{SHARE, ScratchDisk};
 use machine::devices::virtio_9p::Owner;
 
-use crate::config::{Config, Exports, ShareProtocol, SharedDir, virtio_fs_obstacle};
+use crate::config::{Bus, Config, Exports, ShareProtocol, SharedDir, virtio_fs_obstacle};
 
 /// The minimum number of virtio-fs devices: one each for a project, its repository and its build
 /// directory, plus a spare.
@@ -20,6 +20,8 @@ pub(crate) struct SharedFiles {
     pub(crate) is_virtio_fs: bool,
     /// The number of virtio-fs devices for `dirs`, including spare ones.
     pub(crate) device_count: usize,
+    /// Set if the writable `dirs` are private.
+    pub(crate) scratch_disk: Option<ScratchDisk>,
     pub(crate) is_9p_uncached: bool,
     /// Whether 9p shows the same inode numbers and times on every host.
     pub(crate) is_repeatable: bool,
@@ -46,6 +48,7 @@ impl SharedFiles {
             dirs: config.shared_dirs()?,
             is_virtio_fs,
             device_count: device_count(config),
+            scratch_disk: scratch_disk(config)?,
             is_9p_uncached: use_uncached_9p(config),
             is_repeatable: config.count.count,
             shown_owner: config.storage.shown_owner,
@@ -69,6 +72,25 @@ fn device_count(config: &Config) -> usize {
         .share
         .len()
         .max(if is_padded { DEVICES_MIN } else { 0 })
+}
+
+/// The disk of `--private`, which follows the other virtio disks.
+pub(super) fn scratch_disk(config: &Config) -> Result<Option<ScratchDisk>> {
+    if !config.storage.private {
+        return Ok(None);
+    }
+    let others = config
+        .storage
+        .disk
+        .iter()
+        .filter(|disk| disk.bus == Bus::Virtio);
+    let letter = ('a'..='z')
+        .nth(others.count())
+        .context("--private needs a disk of its own: remove a --disk")?;
+    Ok(Some(ScratchDisk::new(
+        format!("/dev/vd{letter}"),
+        config.processor.memory << 20,
+    )))
 }
 
 /// The tags of shared directories, in order.

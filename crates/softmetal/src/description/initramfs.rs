@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use linux_guests::debian::{self, ModuleIndex};
 use linux_guests::initramfs::{
-    Addressing, Caller, Descriptors, HostFiles, InputFile, KernelLog, Overlay, Program, Shell,
-    Streams,
+    Addressing, Caller, Descriptors, HostFiles, InputFile, KernelLog, Overlay, Program,
+    ScratchDisk, Shell, Streams,
 };
 
-use super::files::{has_virtio_fs_root, mount_tags, use_uncached_9p, uses_virtio_fs};
+use super::files::{has_virtio_fs_root, mount_tags, scratch_disk, use_uncached_9p, uses_virtio_fs};
 use super::{KernelReports, streams};
 use crate::config::{Bus, Config, ConsoleArg, PayloadArgs, Profile};
 use crate::volumes;
@@ -36,6 +36,8 @@ pub(crate) struct Initramfs {
     pub(crate) host_files: Option<HostFiles>,
     /// The tag and mount point of each share after the first.
     pub(crate) other_shares: Vec<(String, String)>,
+    pub(crate) private_tags: Vec<String>,
+    pub(crate) scratch_disk: Option<ScratchDisk>,
     pub(crate) overlay: Option<Overlay>,
     pub(crate) is_virtio_fs: bool,
     pub(crate) is_root_virtio_fs: bool,
@@ -56,7 +58,12 @@ pub(crate) struct Initramfs {
 impl Initramfs {
     pub(crate) fn new(config: &Config, files: &debian::Files) -> Result<Self> {
         let (program, storage) = (&config.program, &config.storage);
-        let mut mount_points = config.shared_dirs()?.into_iter().map(|dir| dir.at);
+        let dirs = config.shared_dirs()?;
+        let private_tags = mount_tags()
+            .zip(&dirs)
+            .filter_map(|(tag, dir)| (storage.private && !dir.read_only).then_some(tag))
+            .collect();
+        let mut mount_points = dirs.into_iter().map(|dir| dir.at);
         let host_files = mount_points.next().map(|at| HostFiles {
             at,
             tools: storage.host_tools,
@@ -93,6 +100,8 @@ impl Initramfs {
             root_device: root_device.transpose()?,
             host_files,
             other_shares: mount_tags().skip(1).zip(mount_points).collect(),
+            private_tags,
+            scratch_disk: scratch_disk(config)?,
             overlay: storage.overlay.clone(),
             is_virtio_fs: uses_virtio_fs(config, files),
             is_root_virtio_fs: has_virtio_fs_root(config),
@@ -156,6 +165,15 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> Result<Vec<Path
     }
     if config.mirrors_host() && config.storage.host_tools && files.has_module("overlay") {
         names.push("overlay");
+    }
+    if config.storage.private {
+        for name in ["virtiofs", "overlay", "virtio_blk"] {
+            ensure!(
+                files.has_module(name),
+                "--private needs a kernel with {name}: choose another with -k, or leave it out"
+            );
+            names.push(name);
+        }
     }
     if config.devices.rng {
         names.extend(["virtio_pci", "virtio_rng"]);

@@ -28,6 +28,7 @@ pub(crate) fn with_ram_disk<T>(
         .with_supervisor(contents.is_supervised)
         .with_quick_power_off(contents.skips_shutdown)
         .with_overlay(contents.overlay.as_ref())
+        .with_private_shares(&contents.private_tags, contents.scratch_disk.as_ref())
         .with_module_index(contents.module_index.as_ref())
         .with_caller(contents.caller.as_ref())
         .with_commands(contents.commands.as_deref())

@@ -8,6 +8,7 @@ use signal_hook::consts::SIGTERM;
 
 use super::Session;
 use super::verdict::ExitReason;
+use super::write_back::STALL_TIMEOUT;
 use crate::description::Description;
 use crate::invocation::warn;
 use crate::signals;
@@ -26,6 +27,14 @@ pub(super) struct Shutdown {
 /// The longest time that a shutdown takes, with a grace period in seconds.
 pub(crate) fn duration_max(grace: u64) -> Duration {
     Duration::from_secs(grace).saturating_add(POWER_OFF_TIMEOUT)
+}
+
+/// A guest with private shares gets longer, because stopping it loses all its changes.
+fn power_off_timeout(guest: &Description) -> Duration {
+    match guest.files.scratch_disk {
+        Some(_) => STALL_TIMEOUT,
+        None => POWER_OFF_TIMEOUT,
+    }
 }
 
 impl Session {
@@ -70,12 +79,14 @@ impl Session {
         guest: &Description,
     ) -> bool {
         if let Some(killed_at) = shutdown.killed_at {
-            return killed_at.elapsed() >= POWER_OFF_TIMEOUT;
+            return killed_at.elapsed() >= power_off_timeout(guest)
+                && !self.write_back.is_advancing();
         }
         let grace = guest.control.grace;
         let is_late = shutdown.signalled_at.elapsed().as_secs() >= grace;
         if is_late || signals::has_second_signal() {
             shutdown.killed_at = Some(Instant::now());
+            signals::postpone_deadline(Instant::now() + power_off_timeout(guest));
             if self.status.exit_code().is_none() {
                 self.send_request(Streams::KILL);
                 if is_late && grace > 0 {

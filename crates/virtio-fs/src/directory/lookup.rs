@@ -18,7 +18,7 @@ use super::wire::{ENTRY_SIZE, Fields, append_u64s_then_u32s};
 use crate::Request;
 
 pub(super) const STATIC_SECONDS: u64 = 5;
-const UNLIMITED_SECONDS: u64 = 1 << 30;
+pub(super) const UNLIMITED_SECONDS: u64 = 1 << 30;
 /// File names that guests use as mount points, and whose entries must therefore never expire: see
 /// [`Caching::MountPoint`].
 const COVERED_FILES: [&[u8]; 2] = [b"hosts", b"resolv.conf"];

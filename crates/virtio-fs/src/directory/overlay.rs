@@ -12,7 +12,7 @@ use crate::Request;
 
 /// The upper half of an offset whose lower half is an operation of `flock`.
 const SEEK_FLOCK: u64 = 0x76f0_0000;
-const SEEK_DATA: u32 = 3;
+pub(super) const SEEK_DATA: u32 = 3;
 const IN_USE: &str = "the host has replaced a file outside the shares that is open in the guest, \
     so its name is stale until it is closed: share its directory";
 pub(super) const LOCAL_LOCK: &str = "outside the shares, only flock of a file excludes the host, and \

@@ -88,6 +88,9 @@ impl Directory {
     ///
     /// If the host has moved an open file, or the open files that are deleted exceed 64 MiB.
     pub fn state(&mut self) -> io::Result<DirectoryState> {
+        if self.private.is_some() && self.is_mounted {
+            return Err(io::Error::other("a private directory is mounted"));
+        }
         let mut ids: Vec<_> = self
             .nodes
             .iter()

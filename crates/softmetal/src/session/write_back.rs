@@ -1,0 +1,76 @@
+//! Follows the write-back of private shares, and completes it when the guest has stopped.
+
+use std::time::{Duration, Instant};
+
+use machine::devices::virtio_fs::Directory;
+
+use super::Session;
+use super::shares::directories;
+use crate::description::Description;
+use crate::invocation::warn;
+use crate::signals;
+
+/// How long a write-back may make no progress before a shutdown or a timeout ends it.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(crate) struct WriteBack {
+    bytes: u64,
+    advanced_at: Option<Instant>,
+    reported_at: Option<Instant>,
+}
+
+impl WriteBack {
+    pub(super) fn is_advancing(&self) -> bool {
+        self.advanced_at
+            .is_some_and(|at| at.elapsed() < STALL_TIMEOUT)
+    }
+
+    fn advance(&mut self, amount: u64, unit: &str) {
+        let now = *self.advanced_at.insert(Instant::now());
+        signals::postpone_deadline(now + STALL_TIMEOUT);
+        if now - *self.reported_at.get_or_insert(now) >= REPORT_INTERVAL {
+            self.reported_at = Some(now);
+            warn(format_args!("writing the changes back: {amount} {unit}"));
+        }
+    }
+}
+
+impl Session {
+    pub(super) fn follow_write_back(&mut self, guest: &Description) {
+        if guest.files.scratch_disk.is_none() || self.status.exit_code().is_none() {
+            return;
+        }
+        let bytes = directories(&self.board)
+            .map(Directory::received_bytes)
+            .sum();
+        if bytes > self.write_back.bytes || self.write_back.advanced_at.is_none() {
+            self.write_back.bytes = bytes;
+            self.write_back.advance(bytes >> 20, "MiB copied");
+        }
+    }
+
+    /// Applies the changes, and prints each problem. Returns a summary if there was any.
+    pub(super) fn finish_write_back(&mut self, guest: &Description) -> Option<String> {
+        if guest.files.scratch_disk.is_none() || !self.status.has_started() {
+            return None;
+        }
+        // Discard the swapped pages, which would otherwise be flushed like those of any disk.
+        if let Some(file) = &self.scratch_file {
+            let _ = file.set_len(0);
+        }
+        let (mut files, mut has_failed) = (0, false);
+        for (directory, dir) in directories(&self.board).zip(&guest.files.dirs) {
+            let errors = directory.apply_changes(&mut || {
+                files += 1;
+                self.write_back.advance(files, "files done");
+            });
+            for error in errors {
+                warn(format_args!("{}: {error}", dir.path.display()));
+                has_failed = true;
+            }
+        }
+        has_failed.then(|| "its changes were not all written back".to_owned())
+    }
+}

@@ -1,0 +1,203 @@
+//! `--private`: results, conflicts and endings.
+
+use std::fs;
+
+use test_support::require;
+
+use crate::common::account::{Account, for_each_account};
+
+/// `meanwhile BEFORE HOST AFTER` runs the host's commands between two parts of a guest's, and
+/// prints the run's exit code.
+const MEANWHILE: &str = r#"meanwhile() {
+    rm -f ../in ../out; mkfifo ../in ../out
+    $RUN --private --grace 0 -- sh -ec "$1; echo; read line; $3" < ../in > ../out &
+    exec 3> ../in 4< ../out; read line <&4
+    eval "$2"; [ -z "$3" ] || echo >&3
+    wait $! && echo 0 || echo $?
+}
+"#;
+
+/// Applies the same seeded operations to a local directory and to a share, in `rounds` runs.
+fn compare_sequences(account: &Account, trees: u32, rounds: u32) {
+    require!(program "python3");
+    fs::write(
+        account.path("../ops.py"),
+        include_str!("private/operations.py"),
+    )
+    .unwrap();
+    account.succeed(&format!(
+        r#"all=$(seq {trees}); mkdir -p ../local; ops="python3 -IS $HOME/ops.py"
+        for top in . ../local; do (cd $top; mkdir $all; $ops 0 80 $all > ../log); done
+        for seed in $(seq {rounds}); do
+            (cd ../local; $ops $seed 40 $all) > ../expected
+            $RUN --private -- $ops $seed 40 $all > ../seen
+            diff ../expected ../seen
+            $ops 0 0 $all > ../written
+            grep -v ^error ../expected | diff - ../written
+        done
+        test "$(ls -A)" = "$(ls -A ../local)"; rm -r $all"#
+    ));
+}
+
+/// The default share gives the expected owners, devices and holes.
+fn metadata_is_as_in_a_coherent_share(account: &Account) {
+    account.succeed(
+        r#"for top in private coherent; do
+            mkdir -p $top/closed; echo a > $top/closed/old; chmod 555 $top/closed
+            (cd $top; echo a > owned; echo a > same; echo a > moved; echo a > holes; truncate -s 1G holes)
+        done
+        job='cd $0; chown 7:8 owned .; echo b > setuid; chown 9 setuid; chmod 4711 setuid
+            mknod device c 1 3; ln -s nowhere link; chown -h 5:6 link; : >> same; mv moved renamed
+            echo b > closed/old; mkdir -m 2500 new; echo b > new/secret; chmod 0 new/secret
+            echo b >> holes; truncate -s 1G sparse; echo b >> sparse'
+        before=$(stat -c '%i %z' private/same; stat -c %i private/moved)
+        $RUN --private -- sh -ec "$job" private
+        test "$before" = "$(stat -c '%i %z' private/same; stat -c %i private/renamed)"
+        $RUN -- sh -ec "$job"'
+            list() { find . -printf "%p %M %U %G %s %b %l\n" | sort; stat -c %t:%T device; cat */*; }
+            list > ../expected; cd ../private; list | diff ../expected -' coherent
+        test ! -u private/setuid; test ! -c private/device
+        chmod -R u+rwx .; rm -r ./*"#,
+    );
+}
+
+fn conflicts_keep_both_versions(account: &Account) {
+    let ended = account.succeed(&format!(
+        "{MEANWHILE}mkdir tree linked ../outside
+        for name in modified unseen deleted removed tree/old mine yours; do echo old > $name; done
+        meanwhile 'for name in modified created deleted linked/new mine; do echo guest > $name; done
+                rm -r removed tree' \
+            'for name in modified unseen created removed tree/added yours; do echo host > $name; done
+                grep -q old mine; rm -r deleted linked; ln -s ../outside linked' \
+            'echo guest > unseen'
+        rmdir ../outside; grep -r . | sort; rm -r ./*"
+    ));
+    let expected = "1 created.guest-1:guest created:host deleted.guest-1:guest \
+        linked.guest-1/new:guest mine:guest modified.guest-1:guest modified:host removed:host \
+        tree/added:host unseen.guest-1:guest unseen:host yours:host ";
+    assert_eq!(ended.out.replace('\n', " "), expected, "{ended:?}");
+    for name in "created deleted linked modified removed tree/added unseen".split(' ') {
+        assert!(
+            ended.errors.contains(&format!("has changed {name:?}")),
+            "{ended:?}"
+        );
+    }
+}
+
+fn each_ending_writes_back_or_fails(account: &Account) {
+    let ended = account.succeed(&format!(
+        r#"{MEANWHILE}$RUN --private -- sh -c ': > failed; exit 7' || echo $?
+        meanwhile 'trap "" TERM; : > killed' 'kill $!' ''
+        $RUN --private -- sh -c ': > off; echo o > /proc/sysrq-trigger; sleep 500' || echo $?
+        ls -A; rm ./*"#
+    ));
+    assert_eq!(ended.out, "7\n143\n1\nfailed\nkilled\n", "{ended:?}");
+    assert_eq!(
+        ended.errors.matches("none was written back").count(),
+        1,
+        "{ended:?}"
+    );
+}
+
+fn check(account: &Account) {
+    compare_sequences(account, 4, 1);
+    metadata_is_as_in_a_coherent_share(account);
+    conflicts_keep_both_versions(account);
+    each_ending_writes_back_or_fails(account);
+}
+
+for_each_account!(check, user_on_6_12, false, "6.12", "system test");
+for_each_account!(check, long_root_on_6_1, true, "6.1", "long test");
+for_each_account!(check, long_root_on_latest, true, "latest", "long test");
+for_each_account!(many_sequences, long_sequences, false, "6.12", "long test");
+for_each_account!(spilling, long_spilling, false, "6.12", "long test");
+for_each_account!(rare_endings, long_rare_endings, false, "6.12", "long test");
+for_each_account!(mounts, long_mounts, true, "6.12", "long test");
+for_each_account!(attributes, long_attributes, false, "6.12", "long test");
+
+fn many_sequences(account: &Account) {
+    compare_sequences(account, 30, 4);
+}
+
+fn spilling(account: &Account) {
+    account.succeed(
+        "seq 1000000 > part; ln part link; job='for n in $(seq 60); do echo $n; cat part; done'
+        $RUN --private --memory 256 -- sh -ec \"echo >> link; $job > large; cmp part link\"
+        sh -c \"$job\" | cmp - large",
+    );
+}
+
+fn rare_endings(account: &Account) {
+    let ended = account.succeed(
+        r#"$RUN --private -- sh -c ': > panic; echo c > /proc/sysrq-trigger' || echo $?
+        $RUN --private --timeout 15 -- sh -c ': > late; sleep 500' || echo $?
+        ls -A; cache=$HOME/.cache/softmetal; mkdir -p $cache
+        $RUN --private --share $HOME -- touch $cache/new || echo $?
+        test ! -e $cache/new"#,
+    );
+    assert_eq!(ended.out, "1\n1\nlate\n1\n", "{ended:?}");
+    for text in [
+        "none was written back",
+        "timed out",
+        "Read-only file system",
+    ] {
+        assert!(ended.errors.contains(text), "{ended:?}");
+    }
+}
+
+/// A mount point stays one, a read-only share stays read-only, and a full disk changes nothing.
+fn mounts(account: &Account) {
+    require!(
+        "root",
+        account.run("unshare -m mount -t tmpfs small .").code == Some(0)
+    );
+    let ended = account.succeed(
+        r#"mkdir small fixed; unshare -m sh -ec 'mount -t tmpfs -o size=1m small small
+        $RUN --private --share . --share fixed:ro -- \
+            sh -ec "mountpoint -q small; echo a > small/old; ! touch fixed/new"
+        $RUN --private -- sh -ec "rm small/old; head -c 2M /dev/zero > small/new" || echo $?
+        ls -A small; rmdir fixed'"#,
+    );
+    assert_eq!(ended.out, "1\nold\n", "{ended:?}");
+    assert!(ended.errors.contains("No space left"), "{ended:?}");
+}
+
+fn attributes(account: &Account) {
+    require!(program "python3");
+    require!(
+        "landlock",
+        account.run("$RUN --isolate -- true").code == Some(0)
+    );
+    let ended = account.succeed(
+        r#"mkdir dir; touch file same; each='from os import *
+for path in ".", "dir", "file", "same":'
+        python3 -c "$each setxattr(path, 'user.a', b'1'); setxattr(path, 'user.b', b'2')"
+        $RUN --private --isolate -- python3 -c "$each removexattr(path, 'user.a'); \
+            setxattr(path, 'user.c', b'3' * 999); truncate('file', 1)"
+        python3 -c "$each print(sorted((a, len(getxattr(path, a))) for a in listxattr(path)))""#,
+    );
+    assert_eq!(ended.out, "[('user.b', 1), ('user.c', 999)]\n".repeat(4));
+}
+
+#[test]
+fn options_that_it_cannot_honour_are_refused() {
+    for (options, reason) in [
+        ("--icount -- true", "deterministic"),
+        ("--save unused -- true", "--save"),
+        ("--share-protocol 9p -- true", "9p"),
+        ("--setup minimal -- true", "minimal"),
+        ("--share .", "without a command"),
+        ("--share .:ro --run true", "writable share"),
+    ] {
+        let arguments: Vec<_> = ["--private"]
+            .into_iter()
+            .chain(options.split(' '))
+            .collect();
+        let ended = crate::common::run(&arguments);
+        assert_ne!(ended.code, Some(0));
+        assert!(
+            ended.errors.contains("--private") && ended.errors.contains(reason),
+            "{ended:?}"
+        );
+    }
+}

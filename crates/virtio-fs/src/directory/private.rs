@@ -1,0 +1,246 @@
+//! A private directory: the guest caches all of it, uses it as the lower layer of an overlay, and
+//! sends the upper layer when its work has ended.
+//!
+//! The upper layer is first stored in a [staging] directory, so an incomplete transfer changes
+//! nothing. Renames then [apply] it.
+
+mod apply;
+mod baseline;
+mod metadata;
+mod receive;
+mod records;
+mod staging;
+
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use host_directory::host;
+use rustix::fs::{FileType, SeekFrom, seek};
+use rustix::io::{Errno, Result};
+
+use super::Directory;
+use super::lookup::{Caching, Static, UNLIMITED_SECONDS};
+use super::nodes::ROOT;
+use super::overlay::SEEK_DATA;
+use super::wire::{self, ENTRY_SIZE, Fields, append_u64s_then_u32s};
+use crate::Request;
+use baseline::Baseline;
+use receive::Receiver;
+use records::Decoder;
+
+pub use apply::WriteBackError;
+
+/// The name and node ID of the file to which the agent writes the [records].
+const CHANNEL_NAME: &[u8] = b".virtio-fs-changes";
+const CHANNEL: u64 = u64::MAX;
+
+#[derive(Debug)]
+pub(super) struct Private {
+    baseline: Baseline,
+    decoder: Decoder,
+    receiver: Receiver,
+    /// Whether the agent has announced the transfer, which makes the channel exist.
+    has_channel: bool,
+}
+
+impl Directory {
+    /// Lets the guest cache everything, and refuses its requests for changes. The guest must mount
+    /// an overlay, and send the upper layer for [`apply_changes`](Self::apply_changes). Call this
+    /// after the other settings. Such a directory cannot be saved while it is mounted.
+    ///
+    /// # Errors
+    ///
+    /// The host's error if the directory's attributes cannot be read.
+    pub fn into_private(mut self) -> std::io::Result<Self> {
+        self.static_part = Static::Everything;
+        self.nodes.get(ROOT)?.caching = Caching::Static;
+        self.private = Some(Box::new(Mutex::new(Private {
+            baseline: Baseline::new(&self.status(ROOT)?),
+            decoder: Decoder::default(),
+            receiver: Receiver::default(),
+            has_channel: false,
+        })));
+        Ok(self)
+    }
+
+    /// The host's mount points inside the directory and relative to it, parents first.
+    #[must_use]
+    pub fn mount_points(&self) -> Vec<PathBuf> {
+        self.nodes.export.mount_points()
+    }
+
+    /// The number of bytes of changes that a private directory has received.
+    #[must_use]
+    pub fn received_bytes(&self) -> u64 {
+        self.private().map_or(0, |private| private.decoder.position)
+    }
+
+    /// Applies the changes that a private directory has received, and returns all that went wrong.
+    /// Call this once, when the guest has stopped. It calls `progress` for each file.
+    #[must_use]
+    pub fn apply_changes(&self, progress: &mut dyn FnMut()) -> Vec<WriteBackError> {
+        let Ok(mut private) = self.private() else {
+            return Vec::new();
+        };
+        let received = std::mem::take(&mut private.receiver);
+        apply::apply(
+            &self.nodes.export,
+            &mut private.baseline,
+            received,
+            progress,
+        )
+    }
+
+    fn private(&self) -> Result<MutexGuard<'_, Private>> {
+        let private = self.private.as_ref().ok_or(Errno::OPNOTSUPP)?;
+        Ok(private.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn open_channel(&self) -> Result<()> {
+        self.private()?.has_channel = true;
+        Ok(())
+    }
+
+    pub(super) fn dispatch_private(
+        &mut self,
+        request: Request<'_>,
+        reply: &mut Vec<u8>,
+    ) -> Result<()> {
+        let (id, mut fields) = (request.node, Fields(request.arguments));
+        match request.opcode {
+            // Nodes are kept, because overlayfs stores their IDs as the origins of its copies.
+            wire::FORGET | wire::BATCH_FORGET => {}
+            wire::OPEN | wire::FLUSH | wire::FSYNC | wire::FSYNCDIR | wire::SYNCFS | wire::POLL => {
+                return Err(Errno::NOSYS);
+            }
+            _ if id == CHANNEL => self.serve_channel(request, reply)?,
+            wire::LOOKUP => self.look_up_private(id, fields.string()?, reply)?,
+            wire::GETATTR => {
+                let status = self.status(id)?;
+                append_u64s_then_u32s(reply, &[UNLIMITED_SECONDS, 0], &[]);
+                self.put_attributes(id, &status, reply)?;
+            }
+            wire::GETXATTR => {
+                fields.u64()?;
+                if metadata::is_overlays(fields.string()?) {
+                    return Err(Errno::NODATA);
+                }
+                self.read_xattr(request, reply)?;
+            }
+            wire::LISTXATTR => {
+                let file = self.nodes.descriptor(id)?;
+                self.private()?
+                    .baseline
+                    .note_xattrs(&self.nodes.export, id, &file)?;
+                self.read_xattr(request, reply)?;
+            }
+            wire::LSEEK => {
+                let position = match (fields.u64()?, fields.u64()?, fields.u32()?) {
+                    (_, offset, SEEK_DATA) => SeekFrom::Data(offset),
+                    (_, offset, _) => SeekFrom::Hole(offset),
+                };
+                let file = self.nodes.open_for_reading(id, FileType::RegularFile)?;
+                append_u64s_then_u32s(reply, &[seek(file, position)?], &[]);
+            }
+            wire::READDIR => {
+                self.note_hidden_mount(id);
+                self.read_directory(request, reply)?;
+            }
+            wire::INIT
+            | wire::DESTROY
+            | wire::STATFS
+            | wire::READLINK
+            | wire::READ
+            | wire::OPENDIR => {
+                self.dispatch(request, reply)?;
+            }
+            wire::IOCTL => return Err(Errno::NOTTY),
+            _ => return Err(Errno::ROFS),
+        }
+        Ok(())
+    }
+
+    fn look_up_private(&mut self, parent: u64, name: &[u8], reply: &mut Vec<u8>) -> Result<()> {
+        let put_header = |reply: &mut Vec<u8>, id| {
+            append_u64s_then_u32s(
+                reply,
+                &[id, 0, UNLIMITED_SECONDS, UNLIMITED_SECONDS, 0],
+                &[],
+            );
+        };
+        let (id, status) = match name {
+            // Linux uses these two names to decode a file handle.
+            b"." => (parent, self.status(parent)?),
+            b".." => {
+                let id = self
+                    .nodes
+                    .get(parent)?
+                    .names
+                    .first()
+                    .map_or(ROOT, |name| name.0);
+                (id, self.status(id)?)
+            }
+            CHANNEL_NAME if parent == ROOT => {
+                self.private()?
+                    .has_channel
+                    .then_some(())
+                    .ok_or(Errno::NOENT)?;
+                put_header(reply, CHANNEL);
+                put_channel_attributes(reply);
+                return Ok(());
+            }
+            _ => {
+                let directory = self.nodes.directory(parent)?;
+                let file = match self.nodes.export.look_up(&directory, host::checked(name)?) {
+                    Err(Errno::NOENT) => {
+                        put_header(reply, 0);
+                        reply.resize(ENTRY_SIZE, 0);
+                        return Ok(());
+                    }
+                    file => file?,
+                };
+                let status = self.nodes.export.attributes(&file)?;
+                let id = self.nodes.look_up((parent, name), &status)?;
+                self.private()?.baseline.note((parent, name), id, &status);
+                (id, status)
+            }
+        };
+        put_header(reply, id);
+        self.put_attributes(id, &status, reply)
+    }
+
+    fn serve_channel(&self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        match request.opcode {
+            wire::GETATTR => {
+                append_u64s_then_u32s(reply, &[UNLIMITED_SECONDS, 0], &[]);
+                put_channel_attributes(reply);
+            }
+            wire::WRITE => {
+                let mut fields = Fields(request.arguments);
+                let (_, offset, length) = fields.io_range()?;
+                // The rest of `struct fuse_write_in`.
+                fields.bytes(20)?;
+                let Private {
+                    baseline,
+                    decoder,
+                    receiver,
+                    ..
+                } = &mut *self.private()?;
+                let result = decoder.feed(offset, fields.bytes(length)?, &mut |record| {
+                    receiver.receive(&self.nodes.export, baseline, record)
+                });
+                result.inspect_err(|&error| receiver.fail(error))?;
+                append_u64s_then_u32s(reply, &[length as u64], &[]);
+            }
+            _ => return Err(Errno::NODATA),
+        }
+        Ok(())
+    }
+}
+
+/// Appends `struct fuse_attr`. The file is so large that no write extends it.
+fn put_channel_attributes(reply: &mut Vec<u8>) {
+    let mode = (FileType::RegularFile.as_raw_mode() | 0o200).into();
+    let narrow = [0, 0, 0, mode, 1, 0, 0, 0, 0, 0];
+    append_u64s_then_u32s(reply, &[CHANNEL, 1 << 62, 0, 0, 0, 0], &narrow);
+}

@@ -1,0 +1,150 @@
+//! The host's files as the guest first saw them, by which the host's later changes are detected.
+
+use std::fs::File;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use host_directory::Export;
+use host_directory::host::{self, Time};
+use rustc_hash::FxHashMap;
+use rustix::fs::{FileType, Statx};
+use rustix::io::{Errno, Result};
+
+use super::metadata::{Metadata, read_xattrs};
+use crate::directory::nodes::{Identity, Name, ROOT, identity};
+
+#[derive(Debug)]
+pub(super) struct Baseline {
+    started: Time,
+    files: FxHashMap<u64, Seen>,
+    names: FxHashMap<(u64, Box<[u8]>), u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct Seen {
+    /// The first name. Its parent was seen earlier, so the parents form no cycle.
+    pub(super) name: (u64, Box<[u8]>),
+    pub(super) identity: Identity,
+    pub(super) kind: FileType,
+    pub(super) links: u32,
+    pub(super) is_sparse: bool,
+    pub(super) metadata: Metadata,
+    has_xattrs: bool,
+    /// `None` if the host had already changed the file during the run.
+    version: Option<Version>,
+}
+
+/// The size, mode, mtime and ctime.
+type Version = (u64, u16, Time, Time);
+
+impl Baseline {
+    pub(super) fn new(root: &Statx) -> Self {
+        let (files, names) = Default::default();
+        let mut baseline = Self {
+            started: now(),
+            files,
+            names,
+        };
+        baseline.note((0, b""), ROOT, root);
+        baseline
+    }
+
+    pub(super) fn note(&mut self, (parent, name): Name<'_>, id: u64, status: &Statx) {
+        self.names.entry((parent, name.into())).or_insert(id);
+        let kind = host::kind(status);
+        let changed = if kind.is_dir() {
+            status.stx_btime
+        } else {
+            status.stx_ctime
+        };
+        let is_changed = (self.started..now()).contains(&host::time(changed));
+        self.files.entry(id).or_insert_with(|| Seen {
+            name: (parent, name.into()),
+            identity: identity(status),
+            kind,
+            links: status.stx_nlink,
+            is_sparse: status.stx_blocks < status.stx_size / 512,
+            metadata: Metadata::of(status),
+            has_xattrs: false,
+            version: (!is_changed).then(|| version(status)),
+        });
+    }
+
+    /// Call this when the guest lists a file's attributes, which it does before it copies the file.
+    pub(super) fn note_xattrs(&mut self, export: &Export, id: u64, file: &File) -> Result<()> {
+        if let Some(seen) = self.files.get_mut(&id).filter(|seen| !seen.has_xattrs) {
+            (seen.metadata.xattrs, seen.has_xattrs) = (read_xattrs(export, file)?, true);
+        }
+        Ok(())
+    }
+
+    /// Keeps a change of the write-back, such as a new link, from counting as the host's.
+    pub(super) fn note_own_change(&mut self, export: &Export, id: u64, file: &File) -> Result<()> {
+        let seen = self.files.get_mut(&id).ok_or(Errno::STALE)?;
+        seen.version = Some(version(&export.attributes(file)?));
+        Ok(())
+    }
+
+    pub(super) fn get(&self, id: u64) -> Result<&Seen> {
+        self.files.get(&id).ok_or(Errno::STALE)
+    }
+
+    /// The node that had this name. A new directory, which is `None`, had no names.
+    pub(super) fn find(&self, parent: Option<u64>, name: &[u8]) -> Option<u64> {
+        self.names.get(&(parent?, name.into())).copied()
+    }
+
+    pub(super) fn remove_name(&mut self, name: &(u64, Box<[u8]>)) {
+        self.names.remove(name);
+    }
+
+    pub(super) fn is_unchanged(&self, id: u64, status: &Statx) -> bool {
+        let found = (identity(status), Some(version(status)));
+        self.get(id)
+            .is_ok_and(|seen| (seen.identity, seen.version) == found)
+    }
+
+    /// The nodes from below the root down to `id`.
+    pub(super) fn lineage(&self, mut id: u64) -> Result<Vec<&Seen>> {
+        let mut nodes = Vec::new();
+        while id != ROOT {
+            let seen = self.get(id)?;
+            nodes.push(seen);
+            id = seen.name.0;
+        }
+        nodes.reverse();
+        Ok(nodes)
+    }
+
+    /// Opens a node by its path. Returns `None` if the host has removed or replaced it.
+    pub(super) fn open(&self, export: &Export, id: u64) -> Result<Option<File>> {
+        let mut file = host::reference(export.root())?;
+        for seen in self.lineage(id)? {
+            file = match export.look_up(&file, &seen.name.1) {
+                Err(Errno::NOENT | Errno::NOTDIR) => return Ok(None),
+                file => file?,
+            };
+        }
+        Ok((identity(&host::status(&file)?) == self.get(id)?.identity).then_some(file))
+    }
+}
+
+fn version(status: &Statx) -> Version {
+    let (mode, [mtime, ctime]) = (
+        status.stx_mode,
+        [status.stx_mtime, status.stx_ctime].map(host::time),
+    );
+    match host::kind(status) {
+        // A directory's entries are compared one by one.
+        FileType::Directory => (0, mode, (0, 0), (0, 0)),
+        // To read such a file, the export changes its mode for a moment, and thus its ctime.
+        _ if mode & 0o400 == 0 => (status.stx_size, mode, mtime, (0, 0)),
+        _ => (status.stx_size, mode, mtime, ctime),
+    }
+}
+
+fn now() -> Time {
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    (now.as_secs().cast_signed(), now.subsec_nanos())
+}

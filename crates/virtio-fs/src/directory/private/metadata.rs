@@ -1,0 +1,120 @@
+//! The owner, mode, times and extended attributes of a file, as the guest sees them.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+
+use host_directory::Export;
+use host_directory::host::{self, Time};
+use rustix::fs::{Statx, Timespec, Timestamps, XattrFlags};
+use rustix::io::{Errno, Result};
+
+pub(super) type Xattrs = BTreeMap<Box<[u8]>, Vec<u8>>;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Metadata {
+    pub(super) mode: u32,
+    pub(super) owner: (u32, u32),
+    pub(super) atime: Time,
+    pub(super) mtime: Time,
+    pub(super) xattrs: Xattrs,
+}
+
+impl Metadata {
+    /// Leaves out the extended attributes.
+    pub(super) fn of(status: &Statx) -> Self {
+        Self {
+            mode: host::mode(status),
+            owner: (status.stx_uid, status.stx_gid),
+            atime: host::time(status.stx_atime),
+            mtime: host::time(status.stx_mtime),
+            xattrs: Xattrs::new(),
+        }
+    }
+
+    pub(super) fn read(export: &Export, file: &File) -> Result<Self> {
+        let xattrs = read_xattrs(export, file)?;
+        Ok(Self {
+            xattrs,
+            ..Self::of(&export.attributes(file)?)
+        })
+    }
+
+    /// Changes only what differs, so that an unchanged file keeps its ctime.
+    pub(super) fn write(&self, export: &Export, file: &File) -> Result<()> {
+        let old = Self::read(export, file)?;
+        if self.owner != old.owner {
+            export.set_owner(file, Some(self.owner.0), Some(self.owner.1))?;
+        }
+        for name in old
+            .xattrs
+            .keys()
+            .filter(|&name| !self.xattrs.contains_key(name))
+        {
+            export.remove_xattr(file, name)?;
+        }
+        for (name, value) in &self.xattrs {
+            if old.xattrs.get(name) != Some(value) {
+                export.set_xattr(file, name, value, XattrFlags::empty())?;
+            }
+        }
+        if self.mode != old.mode {
+            export.set_mode(file, self.mode)?;
+        }
+        if (self.atime, self.mtime) == (old.atime, old.mtime) {
+            return Ok(());
+        }
+        let [last_access, last_modification] =
+            [self.atime, self.mtime].map(|(tv_sec, nanoseconds)| Timespec {
+                tv_sec,
+                tv_nsec: nanoseconds.into(),
+            });
+        match export.set_times(
+            file,
+            &Timestamps {
+                last_access,
+                last_modification,
+            },
+        ) {
+            // Only its owner can set the times of a directory, which our renames have advanced.
+            Err(Errno::PERM) if host::kind(&host::status(file)?).is_dir() => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Combines the guest's changes since `base` with the host's. Returns `None` if they conflict.
+    pub(super) fn merge(&self, base: &Self, host: &Self) -> Option<Self> {
+        fn pick<T: PartialEq>([guest, base, host]: [T; 3]) -> Option<T> {
+            match guest == base {
+                true => Some(host),
+                false => (host == base || host == guest).then_some(guest),
+            }
+        }
+        let all = [self, base, host];
+        let latest = |times: [Time; 3]| pick(times).unwrap_or_else(|| times[0].max(times[2]));
+        Some(Self {
+            mode: pick(all.map(|side| side.mode))?,
+            owner: pick(all.map(|side| side.owner))?,
+            atime: pick(all.map(|side| side.atime)).unwrap_or(self.atime),
+            mtime: latest(all.map(|side| side.mtime)),
+            xattrs: pick(all.map(|side| &side.xattrs))?.clone(),
+        })
+    }
+}
+
+/// Whether overlayfs interprets this attribute. It doubles the prefix of those that it only stores.
+pub(super) fn is_overlays(name: &[u8]) -> bool {
+    name.strip_prefix(b"trusted.overlay.")
+        .is_some_and(|rest| !rest.starts_with(b"overlay."))
+}
+
+pub(super) fn read_xattrs(export: &Export, file: &File) -> Result<Xattrs> {
+    let names = match export.xattr_names(file) {
+        Err(Errno::OPNOTSUPP) => Vec::new(),
+        names => names?,
+    };
+    names
+        .split(|&byte| byte == 0)
+        .filter(|name| !name.is_empty() && !is_overlays(name))
+        .map(|name| Ok((name.into(), export.xattr(file, name)?)))
+        .collect()
+}
