@@ -101,6 +101,13 @@ impl Shares {
                 .with_view(view)
                 .with_guest(&guest)
                 .with_static_trees(&SYSTEM_TREES);
+            if files.scratch_disk.is_some() {
+                let points = files
+                    .dirs
+                    .iter()
+                    .map(|dir| dir.at.trim_start_matches('/').into());
+                root = root.with_mount_points(points.collect());
+            }
             if let Some((host, guest)) = mapping {
                 root = root.with_mapped_owner(host, guest);
             }

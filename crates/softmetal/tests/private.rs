@@ -166,13 +166,13 @@ fn attributes(account: &Account) {
     require!(program "python3");
     require!(
         "landlock",
-        account.run("$RUN --isolate -- true").code == Some(0)
+        vmm_sandbox::Landlock::of_host() >= vmm_sandbox::Landlock::TRUNCATION
     );
     let ended = account.succeed(
         r#"mkdir dir; touch file same; each='from os import *
 for path in ".", "dir", "file", "same":'
         python3 -c "$each setxattr(path, 'user.a', b'1'); setxattr(path, 'user.b', b'2')"
-        $RUN --private --isolate -- python3 -c "$each removexattr(path, 'user.a'); \
+        $RUN --private --isolate --share . -- python3 -c "$each removexattr(path, 'user.a'); \
             setxattr(path, 'user.c', b'3' * 999); truncate('file', 1)"
         python3 -c "$each print(sorted((a, len(getxattr(path, a))) for a in listxattr(path)))""#,
     );

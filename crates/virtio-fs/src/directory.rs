@@ -27,7 +27,7 @@ mod xattr;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -62,6 +62,8 @@ const THREADS_MAX: usize = 1 << 16;
 pub struct Directory {
     static_part: Static,
     private: Option<Box<Mutex<private::Private>>>,
+    /// The directories on which the guest mounts others, relative to the root.
+    covered: Vec<PathBuf>,
     nodes: Nodes,
     handles: Handles,
     listings: Listings,
@@ -130,6 +132,7 @@ impl Directory {
         Ok(Self {
             static_part: Static::Nothing,
             private: None,
+            covered: Vec::new(),
             nodes: Nodes::new(export, &status),
             handles: Handles::default(),
             listings: Listings::default(),

@@ -151,6 +151,7 @@ impl Directory {
         let is_checked =
             self.agent.exists && (name.0 != ROOT || self.static_part == Static::Nothing);
         let is_granted = is_checked
+            && !self.leads_to_mount(name.0, None)
             && self.nodes.peek(id).is_some_and(|node| {
                 node.kind.is_dir()
                     && node.caching == Caching::Never

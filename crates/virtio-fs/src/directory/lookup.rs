@@ -110,6 +110,23 @@ impl Directory {
         }
     }
 
+    /// Whether the directory `id`, or its `entry`, is at or above one that the guest covers. The
+    /// guest searches such a directory without a request, so its entries cannot be checked then.
+    pub(super) fn leads_to_mount(&self, id: u64, entry: Option<&[u8]>) -> bool {
+        self.covered.iter().any(|path| {
+            let mut parts = path.iter().map(|part| part.as_encoded_bytes());
+            self.nodes
+                .peek(id)
+                .is_some_and(|node| node.caching == Caching::MountPoint)
+                && self
+                    .nodes
+                    .names(id)
+                    .into_iter()
+                    .chain(entry)
+                    .all(|name| parts.next() == Some(name))
+        })
+    }
+
     /// Returns whether a file starts with the ELF magic number. An execute bit is not enough to
     /// identify a program, because locks do not refresh the pages of programs, and a data file may
     /// be executable too.
@@ -133,9 +150,14 @@ impl Directory {
         let has_static_parent = name.0 == ROOT && self.static_part != Static::Nothing;
         match host::kind(status) {
             _ if self.is_static(name) => Caching::Static,
-            FileType::Directory if has_static_parent => Caching::MountPoint,
+            FileType::Directory
+                if has_static_parent || self.leads_to_mount(name.0, Some(name.1)) =>
+            {
+                Caching::MountPoint
+            }
             FileType::RegularFile
                 if !has_static_parent
+                    && !self.leads_to_mount(name.0, None)
                     && status.stx_size >= PROGRAM_SIZE_MIN
                     && is_code()
                     && self.is_elf(file, status) =>
@@ -158,7 +180,7 @@ impl Directory {
             // only in the directory of the link that the writer used.
             Some(node) if !node.kind.is_dir() && status.stx_nlink > 1 => 0,
             Some(_) => STATIC_SECONDS,
-            None => 0,
+            None => self.leads_to_mount(id, None).into(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! The server for a directory that rarely changes, such as `/usr`.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use host_directory::View;
@@ -54,6 +54,15 @@ impl ReadOnlyFolder {
     pub fn with_static_trees(mut self, names: &[&str]) -> Self {
         let names = names.iter().map(|name| name.as_bytes().into());
         self.directory.static_part = Static::Trees(names.collect());
+        self
+    }
+
+    /// Names the directories, relative to the root, on which the guest mounts others. Paths through
+    /// them then need no requests: the guest keeps their names and their ancestors', and caches
+    /// their attributes for a second.
+    #[must_use]
+    pub fn with_mount_points(mut self, paths: Vec<PathBuf>) -> Self {
+        self.directory.covered = paths;
         self
     }
 
