@@ -8,8 +8,9 @@ use super::plan::{Call, MS_NOATIME, MS_RDONLY, MS_REMOUNT, Plan, code};
 /// The tmpfs that has a directory with the layers of each share.
 const LAYERS: &str = "/private";
 /// With `index`, the hard links of a lower file stay one file, and each copy names its origin.
+/// With `metacopy`, opening a renamed file for writing would change its mtime.
 const OPTIONS: &str =
-    "lowerdir=lower,upperdir=upper,workdir=work,redirect_dir=on,index=on,metacopy=on,xino=on";
+    "lowerdir=lower,upperdir=upper,workdir=work,redirect_dir=on,index=on,metacopy=off,xino=on";
 /// The memory for each file of the tmpfs. Its inode cannot be swapped, and takes under half of it.
 const BYTES_PER_FILE: u64 = 2560;
 
@@ -77,7 +78,7 @@ impl<'a> RamDisk<'a> {
 pub(super) fn plan_mount(plan: &mut Plan, tag: &str, at: &str) {
     plan.call(Call::Chdir, &[Text(LAYERS)])
         .or_fail("use the scratch disk of a private share, which needs CONFIG_SWAP");
-    // By default, overlayfs refuses to rename a lower file with a path of over 256 bytes.
+    // By default, overlayfs refuses to rename a directory with a path of over 256 bytes.
     plan.append("/sys/module/overlay/parameters/redirect_max", FILE, "65535");
     plan.create_directory(tag).call(Call::Chdir, &[Text(tag)]);
     for layer in ["lower", "upper", "work"] {

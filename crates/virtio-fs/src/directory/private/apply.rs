@@ -141,7 +141,7 @@ impl Writer<'_> {
                 .into_values()
                 .filter_map(|source| match source {
                     Source::Staged(staged) => Some(staged),
-                    _ => None,
+                    Source::Origin(_) => None,
                 }),
         );
         self.visit(b".", |this| this.finish_directory(top, root));

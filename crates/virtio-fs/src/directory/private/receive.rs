@@ -32,7 +32,7 @@ pub(super) enum Change {
     /// A new link to one of the host's nodes.
     Link(Staged, u64),
     Directory(Box<Tree>),
-    /// It has changed only the name or metadata of a file that the host no longer has.
+    /// A link to a node that the host has changed during the transfer.
     Lost,
 }
 
@@ -51,7 +51,6 @@ pub(super) struct Tree {
 pub(super) enum Source {
     Staged(Staged),
     Origin(u64),
-    Lost,
 }
 
 #[derive(Debug, Default)]
@@ -191,21 +190,14 @@ impl Receiver {
         if let Some(source) = entry.shared_inode.and_then(|inode| self.shared.get(&inode)) {
             return self.add_file(export, baseline, entry, source.clone());
         }
-        let mut contents = None;
-        if entry.is_metacopy || !entry.kind.is_file() {
-            if let Some((id, _)) = unchanged_origin(export, baseline, &entry)? {
-                self.updated.push((id, entry.metadata.clone()));
-                return self.add_file(export, baseline, entry, Source::Origin(id));
-            }
-            if entry.is_metacopy {
-                contents = baseline.open(export, entry.origin.ok_or(Errno::PROTO)?)?;
-                if contents.is_none() {
-                    return self.add_file(export, baseline, entry, Source::Lost);
-                }
-            }
+        if !entry.kind.is_file()
+            && let Some((id, _)) = unchanged_origin(export, baseline, &entry)?
+        {
+            self.updated.push((id, entry.metadata.clone()));
+            return self.add_file(export, baseline, entry, Source::Origin(id));
         }
-        let (staged, file) = self.create(export, baseline, &entry, contents.as_ref())?;
-        if entry.kind.is_file() && !entry.is_metacopy {
+        let (staged, file) = self.create(export, baseline, &entry, None)?;
+        if entry.kind.is_file() {
             self.current = Some((entry, staged, file));
             return Ok(());
         }
@@ -306,7 +298,6 @@ impl Receiver {
             return Ok(());
         };
         let change = match source {
-            Source::Lost => Change::Lost,
             Source::Staged(staged) if entry.shared_inode.is_none() => Change::File(staged),
             Source::Staged(staged) => {
                 Change::File(self.staging(export, baseline)?.duplicate(export, &staged)?)

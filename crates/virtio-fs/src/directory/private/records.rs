@@ -40,8 +40,6 @@ pub(super) struct Entry {
     pub(super) metadata: Metadata,
     /// The node of which this is a copy.
     pub(super) origin: Option<u64>,
-    /// Whether the contents are still those of the origin, and are not sent.
-    pub(super) is_metacopy: bool,
     /// Whether the upper layer cannot store `user` attributes, and has dropped those of the origin.
     pub(super) lacks_user_xattrs: bool,
 }
@@ -128,12 +126,12 @@ fn decode_entry(mut fields: Fields<'_>, flags: u64) -> Result<Entry> {
     let (atime, _) = ((stat.u64()?.cast_signed(), stat.u32()?), stat.u32()?);
     let mtime = (stat.u64()?.cast_signed(), stat.u32()?);
     let (name, target) = (fields.name()?, fields.string()?);
-    let (mut xattrs, mut origin, mut is_metacopy) = (Xattrs::new(), None, false);
+    let (mut xattrs, mut origin) = (Xattrs::new(), None);
     while !fields.0.is_empty() {
         let (name, length) = (fields.string()?, fields.u32()?);
         match (name, fields.bytes(length as usize)?) {
             (b"trusted.overlay.origin", handle) => origin = Some(decode_origin(handle)?),
-            (b"trusted.overlay.metacopy", _) => is_metacopy = true,
+            (b"trusted.overlay.metacopy", _) => return Err(Errno::PROTO),
             _ if is_overlays(name) => {}
             (_, value) => _ = xattrs.insert(name.into(), value.into()),
         }
@@ -154,7 +152,6 @@ fn decode_entry(mut fields: Fields<'_>, flags: u64) -> Result<Entry> {
             xattrs,
         },
         origin,
-        is_metacopy,
         lacks_user_xattrs: flags & NO_USER_XATTRS != 0,
     })
 }
