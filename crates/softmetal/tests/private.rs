@@ -119,12 +119,15 @@ fn many_sequences(account: &Account) {
     compare_sequences(account, 30, 4);
 }
 
+/// The file exceeds the guest's memory, and is written back after a signal.
 fn spilling(account: &Account) {
-    account.succeed(
-        "seq 1000000 > part; ln part link; job='for n in $(seq 60); do echo $n; cat part; done'
-        $RUN --private --memory 256 -- sh -ec \"echo >> link; $job > large; cmp part link\"
-        sh -c \"$job\" | cmp - large",
-    );
+    let ended = account.succeed(&format!(
+        r#"{MEANWHILE}seq 1000000 > part; ln part link; RUN="$RUN --memory 256"
+        job='for n in $(seq 60); do echo $n; cat part; done'
+        meanwhile "echo >> link; $job > large; cmp part link" 'kill $!' ''
+        sh -c "$job" | cmp - large"#
+    ));
+    assert_eq!(ended.out, "143\n", "{ended:?}");
 }
 
 fn rare_endings(account: &Account) {

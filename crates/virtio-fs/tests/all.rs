@@ -9,3 +9,4 @@ mod directory;
 mod directory_with_eviction;
 mod folder;
 mod handles;
+mod private;
