@@ -21,8 +21,8 @@ pub(crate) use create::TimedOut;
 const EQUIVALENT_OPTIONS: &str = "--append --counters --cpu --cpus --direct --engine --env \
     --forward --grace --guest --host-tools --isolate --kernel --memory --net --net-outside \
     --no-sandbox --no-translation-cache --perf-map --rdrand --setup --share --threads --timeout \
-    --timeout-code --translate-after --user --x86-64-v3 --allow-oops --fail-on-warning --kernel-log \
-    --private";
+    --timeout-code --translate-after --user --x86-64-v3 --allow-oops --fail-on-warning \
+    --kernel-log --private";
 /// The cache's size limit: about ten snapshots.
 const CACHE_BYTES_MAX: u64 = 1 << 30;
 /// The approximate heap size for the decoded code of a short command.

@@ -44,7 +44,8 @@ fn metadata_is_as_in_a_coherent_share(account: &Account) {
     account.succeed(
         r#"for top in private coherent; do
             mkdir -p $top/closed; echo a > $top/closed/old; chmod 555 $top/closed
-            (cd $top; echo a > owned; echo a > same; echo a > moved; echo a > holes; truncate -s 1G holes)
+            (cd $top; echo a > owned; echo a > same; echo a > moved; echo a > holes)
+            truncate -s 1G $top/holes
         done
         job='cd $0; chown 7:8 owned .; echo b > setuid; chown 9 setuid; chmod 4711 setuid
             mknod device c 1 3; ln -s nowhere link; chown -h 5:6 link; : >> same; mv moved renamed
@@ -54,7 +55,8 @@ fn metadata_is_as_in_a_coherent_share(account: &Account) {
         $RUN --private -- sh -ec "$job" private
         test "$before" = "$(stat -c '%i %z' private/same; stat -c %i private/renamed)"
         $RUN -- sh -ec "$job"'
-            list() { find . -printf "%p %M %U %G %s %b %l\n" | sort; stat -c %t:%T device; cat */*; }
+            list() { find . -printf "%p %M %U %G %s %b %l\n" | sort
+                stat -c %t:%T device; cat */*; }
             list > ../expected; cd ../private; list | diff ../expected -' coherent
         test ! -u private/setuid; test ! -c private/device
         chmod -R u+rwx .; rm -r ./*"#,
@@ -67,7 +69,8 @@ fn conflicts_keep_both_versions(account: &Account) {
         for name in modified unseen deleted removed tree/old mine yours; do echo old > $name; done
         meanwhile 'for name in modified created deleted linked/new mine; do echo guest > $name; done
                 rm -r removed tree' \
-            'for name in modified unseen created removed tree/added yours; do echo host > $name; done
+            'for name in modified unseen created removed tree/added yours
+                do echo host > $name; done
                 grep -q old mine; rm -r deleted linked; ln -s ../outside linked' \
             'echo guest > unseen'
         rmdir ../outside; grep -r . | sort; rm -r ./*"

@@ -46,8 +46,8 @@ impl ScratchDisk {
 }
 
 impl<'a> RamDisk<'a> {
-    /// Mounts overlays on the shares with these `tags`, and sends their changes to the host when the
-    /// commands have ended. This needs a supervisor, private virtio-fs servers, and the modules
+    /// Mounts overlays on the shares with these `tags`, and sends their changes to the host when
+    /// the commands have ended. This needs a supervisor, private virtio-fs servers, and the modules
     /// `overlay` and `virtio_blk`.
     #[must_use]
     pub fn with_private_shares(
