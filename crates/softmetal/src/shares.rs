@@ -94,14 +94,14 @@ impl Shares {
         let Some(root) = &files.root else {
             return Ok(shares);
         };
-        let view = root_view(root);
+        let (view, caches_parents) = (root_view(root), root.caches_share_parents);
         if root.is_virtio_fs {
             let mut root = ReadOnlyFolder::open("/")
                 .context("cannot share /")?
                 .with_view(view)
                 .with_guest(&guest)
                 .with_static_trees(&SYSTEM_TREES);
-            if files.scratch_disk.is_some() {
+            if caches_parents {
                 let points = files
                     .dirs
                     .iter()

@@ -37,6 +37,8 @@ pub(crate) struct HostRoot {
     pub(crate) is_virtio_fs: bool,
     /// Whether the guest can change the root in its memory.
     pub(crate) has_overlay: bool,
+    /// Whether the guest caches the directories above its shares.
+    pub(crate) caches_share_parents: bool,
     /// The temporary files that are exported because the command names them.
     pub(crate) named: Vec<PathBuf>,
 }
@@ -56,6 +58,10 @@ impl SharedFiles {
                 exports,
                 is_virtio_fs: is_virtio_fs || has_virtio_fs_root(config),
                 has_overlay: config.storage.overlay.is_some(),
+                // A saved guest may be restored with other shares, or by another release.
+                caches_share_parents: is_virtio_fs
+                    && (config.program.start.is_some() && config.state.save.is_none()
+                        || !config.state.saves_or_restores()),
                 named: config.storage.named.existing.iter().cloned().collect(),
             }),
         })
