@@ -50,10 +50,6 @@ pub(crate) const SET_VARIABLE: u8 = 14;
 pub(crate) const PROBE: u8 = 15;
 /// Waits for closed TCP connections to send their last data.
 pub(crate) const DRAIN_NETWORK: u8 = 16;
-/// Copies the owner, mode, times and attributes of one directory to another.
-pub(crate) const COPY_METADATA: u8 = 24;
-/// Sends a private share's changes, given the directory that has `lower`, `upper` and `work`.
-pub(crate) const WRITE_BACK: u8 = 25;
 /// Starts to send the kernel's log. The field says whether to send all of it.
 pub(crate) const RELAY_KERNEL_LOG: u8 = 17;
 /// Creates the controlling terminal from a `struct termios` and a `struct winsize`.
@@ -66,3 +62,7 @@ pub(crate) const USE_OTHER_TERMINAL: u8 = 20;
 pub(crate) const CLOSE_STREAM: u8 = 21;
 /// Makes a file the command's input. Fields: path, size, nanoseconds of mtime, and position.
 pub(crate) const USE_INPUT_FILE: u8 = 22;
+/// Copies the owner, mode, times and attributes of one directory to another.
+pub(crate) const COPY_METADATA: u8 = 23;
+/// Sends a private share's changes, given the directory that has `lower`, `upper` and `work`.
+pub(crate) const WRITE_BACK: u8 = 24;

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use comfy_table::{Table, presets};
 use linux_guests::output::{hold_back, say};
@@ -69,7 +69,11 @@ pub(crate) fn run_on_each(config: &Config) -> ExitCode {
     if position.is_err() && !io::stdin().is_terminal() {
         say("input:   the first run consumes a pipe; to give each run the input, use < FILE");
     }
-    signals::extend_deadline(shutdown::duration_max(config.program.grace));
+    signals::extend_deadline(match config.storage.private {
+        // Only the child knows whether its write-back makes progress, and it has its own deadline.
+        true => Duration::MAX,
+        false => shutdown::duration_max(config.program.grace),
+    });
     for kernel in config
         .payload
         .kernel

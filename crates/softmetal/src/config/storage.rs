@@ -30,7 +30,7 @@ pub(crate) struct StorageArgs {
     /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
     #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
-    /// Write changes to the shares back only when the command ends, which is faster.
+    /// Write changed files back only at the end; faster.
     ///
     /// This is for jobs that have their writable shares to themselves. If the host changes the same
     /// file meanwhile, both versions are kept and the run fails.

@@ -12,6 +12,8 @@ use crate::signals;
 
 /// How long a write-back may make no progress before a shutdown or a timeout ends it.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The agent sends at least this many bytes at a time, except at the end.
+const PROGRESS_MIN: u64 = 64 << 10;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -39,13 +41,15 @@ impl WriteBack {
 
 impl Session {
     pub(super) fn follow_write_back(&mut self, guest: &Description) {
-        if guest.files.scratch_disk.is_none() || self.status.exit_code().is_none() {
+        let (Some(disk), Some(_)) = (&guest.files.scratch_disk, self.status.exit_code()) else {
             return;
-        }
+        };
         let bytes = directories(&self.board)
             .map(Directory::received_bytes)
             .sum();
-        if bytes > self.write_back.bytes || self.write_back.advanced_at.is_none() {
+        // A guest must not evade its timeout by sending single bytes, or more than it can hold.
+        let is_progress = (self.write_back.bytes + PROGRESS_MIN..disk.bytes()).contains(&bytes);
+        if is_progress || self.write_back.advanced_at.is_none() {
             self.write_back.bytes = bytes;
             self.write_back.advance(bytes >> 20, "MiB copied");
         }
