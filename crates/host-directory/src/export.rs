@@ -130,15 +130,17 @@ impl Export {
         if listing.is_entry_visible(name, is_directory) {
             return Ok(file);
         }
-        if self
-            .view
-            .as_ref()
-            .is_some_and(|view| view.warns_of(&listing.path))
-            && let Ok(path) = host::location(&file)
+        self.note_withheld(&listing.path, &file);
+        Err(Errno::NOENT)
+    }
+
+    fn note_withheld(&self, parent: &Path, file: &File) {
+        if self.withheld.get().is_none()
+            && self.view.as_ref().is_some_and(|view| view.warns_of(parent))
+            && let Ok(path) = host::location(file)
         {
             self.withheld.get_or_init(|| path);
         }
-        Err(Errno::NOENT)
     }
 
     /// The path of `file` below the root, as in [`host::location`].
@@ -264,6 +266,10 @@ impl Listing<'_> {
     pub fn kind(&self, name: &[u8], kind: FileType) -> Option<FileType> {
         let look_up = || self.export.look_up(self.directory, name);
         if !matches!(name, b"." | b"..") && !self.is_entry_visible(name, || look_up().is_ok()) {
+            // A listing of the warned directory itself is not a search for particular files.
+            if let Some(parent) = self.path.parent() {
+                self.export.note_withheld(parent, self.directory);
+            }
             return None;
         }
         if kind.is_file()

@@ -51,7 +51,8 @@ impl View {
     }
 
     /// Makes [`Export::warning`](crate::Export::warning) name the first hidden file below `path`
-    /// that the guest looks for. The guest still cannot tell that it exists.
+    /// that the guest looks for, or the first directory with hidden files that it lists. The guest
+    /// still cannot tell that they exist.
     #[must_use]
     pub fn warn_below(mut self, path: impl AsRef<Path>) -> Self {
         self.warned.push(normalized(path.as_ref()));

@@ -143,7 +143,7 @@ pub(crate) fn prepare(
     guest: &Description,
     saved: Option<StoredMachine<File>>,
 ) -> anyhow::Result<Session> {
-    if guest.control.prints_description {
+    if guest.control.is_verbose {
         complain(guest);
     }
     log::debug!("building a VM: {}", guest.state.hardware_options.join(" "));

@@ -6,14 +6,14 @@ use std::path::Path;
 /// Any guest process can send reports, so their number is bounded here too.
 const STORED_MAX: usize = 1024;
 const SHOWN_MAX: usize = 12;
-/// Changes here are usually a test's setup, not its results.
+/// Changes here are usually a test's setup, not its results. Later ones are more surely so.
 const SYSTEM: [&str; 6] = [
-    "/etc/",
-    "/run/",
-    "/usr/",
-    "/var/cache/",
-    "/var/lib/",
     "/var/log/",
+    "/var/lib/",
+    "/usr/",
+    "/run/",
+    "/var/cache/",
+    "/etc/",
 ];
 
 #[derive(Clone, Debug, Default)]
@@ -34,16 +34,17 @@ impl Discarded {
     }
 
     /// The note for the user, with likely results first.
-    pub(crate) fn message(&self, home: Option<&Path>) -> Option<String> {
-        let is_system = |path: &str| SYSTEM.iter().any(|dir| path.starts_with(dir));
+    pub(crate) fn message(&self, home: Option<&Path>, lists_all: bool) -> Option<String> {
+        let shown_max = if lists_all { STORED_MAX } else { SHOWN_MAX };
+        let system_rank = |path: &str| SYSTEM.iter().position(|dir| path.starts_with(dir));
         let mut paths: Vec<_> = self.0.iter().collect();
         paths.sort_by_key(|path| {
             (
-                is_system(path),
+                system_rank(path),
                 path.contains("/.") || path.starts_with('.'),
             )
         });
-        let shown = paths.iter().take(SHOWN_MAX).map(|path| {
+        let shown = paths.iter().take(shown_max).map(|path| {
             let home = home.filter(|home| home.parent().is_some());
             let path = Path::new(path);
             // Older snapshots report paths that are relative to the home directory.
@@ -57,12 +58,12 @@ impl Discarded {
                 .to_string()
         });
         let shown = shown.collect::<Vec<_>>().join(", ");
-        let more = if paths.len() > SHOWN_MAX {
-            " and more"
+        let more = if paths.len() > shown_max {
+            " and more (see --verbose)"
         } else {
             ""
         };
-        let advice = match is_system(paths.first()?) {
+        let advice = match system_rank(paths.first()?).is_some() {
             true => "",
             false => ": to keep results, write them to the project, or add --share DIR",
         };
@@ -77,19 +78,26 @@ mod tests {
     #[test]
     fn message_is_ordered_escaped_and_bounded() {
         let mut discarded = Discarded::default();
-        assert_eq!(discarded.message(None), None);
-        for report in ["/etc/x", "/h/.cache", "/tmp/%c3%a4%0a%1b%25%\r", "old"] {
+        assert_eq!(discarded.message(None, false), None);
+        for report in [
+            "/etc/x",
+            "/var/log/x",
+            "/h/.cache",
+            "/tmp/%c3%a4%0a%1b%25%\r",
+            "old",
+        ] {
             discarded.add(report);
         }
-        let message = discarded.message(Some("/h".as_ref())).unwrap();
+        let message = discarded.message(Some("/h".as_ref()), false).unwrap();
         assert!(
-            message.contains(r" /tmp/ä\n\u{1b}%, ~/old, ~/.cache, /etc/x were"),
+            message.contains(r" /tmp/ä\n\u{1b}%, ~/old, ~/.cache, /var/log/x, /etc/x were"),
             "{message}"
         );
         (0..5000).for_each(|number| discarded.add(&format!("/{number}")));
-        let message = discarded.message(None).unwrap();
+        assert!(discarded.message(None, true).unwrap().contains("/etc/x"));
+        let message = discarded.message(None, false).unwrap();
         assert!(
-            message.len() < 200 && message.contains("and more"),
+            message.len() < 250 && message.contains("and more"),
             "{message}"
         );
     }

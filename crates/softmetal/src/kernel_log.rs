@@ -99,6 +99,13 @@ impl KernelLog {
         self.classifier.flush();
         self.print_reports();
         self.account_for_lost_records();
+        let stuck = self.messages.sources().stuck.take();
+        if let Some(process) = stuck {
+            self.count(Kind::HungTask);
+            warn(format_args!(
+                "a hung task has survived SIGKILL: process {process}"
+            ));
+        }
         let mut failures = Vec::new();
         if self.has_oops && !self.settings.allows_oops {
             failures.push(

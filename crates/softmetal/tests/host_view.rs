@@ -30,7 +30,7 @@ echo 'cat ${0%/*}/../share/version' > $1/bin/gzip; chmod +x $1/bin/gzip
 echo new > $1/share/version
 for name in word linked private; do echo $name > $2/$name; done
 echo memory > $3/file; ln -s $2/linked link; : > result; : > ~/work/output; mkfifo fifo
-echo "ls $2; ! cat $2/private /proc/1/root/host-files$2/private 2> /dev/null" > script
+echo "cat $2/private /proc/1/root/host-files$2/private 2> /dev/null; ls $2" > script
 export TMPDIR=/tmp PATH=$1/bin:$PATH GCOV_PREFIX=$2/out GITHUB_OUTPUT=~/work/output
 $RUN --timeout=300 -- sh -ec "gzip; cat $2/word link $3/file; sh script; rm $2/word; : fifo
     : > \$GCOV_PREFIX/t.gcda; echo >> \$GITHUB_OUTPUT; mv result /dev/shm/"
@@ -122,6 +122,28 @@ fn kernel_without_overlayfs_has_a_read_only_root() {
     let ended = RunOutput::from(shell.arg(files.kernel).output().unwrap());
     assert_eq!(ended.out, "named\n", "{ended:?}");
     assert_notes(&ended, &["Read-only file system", "to /tmp/report were"]);
+}
+
+#[test]
+#[ignore = "system test"]
+fn temporary_files_that_are_not_named_get_a_warning() {
+    let Some(account) = Account::new(true, "6.12") else {
+        return;
+    };
+    let ended = account.succeed(
+        r#"export TMPDIR=$(mktemp -d); trap 'rm -r $TMPDIR' EXIT; ln -s $(mktemp -d) build
+        $RUN --timeout=300 -- sh -c 'cd $TMPDIR; ls; mkdir u w m
+            ! mount -t overlay -o lowerdir=/etc,upperdir=u,workdir=w none m'"#,
+    );
+    assert_eq!(ended.out, "");
+    assert_notes(
+        &ended,
+        &[
+            "/build\" leads to a temporary",
+            "which is withheld",
+            "mount a tmpfs",
+        ],
+    );
 }
 
 #[test]

@@ -93,6 +93,12 @@ impl Project {
         self.check("--fail-on-warning", "commit buried", 1, WARNING);
         self.check(
             "--fail-on-warning",
+            "commit hang & until grep -q faults /proc/$!/stack; do :; done",
+            1,
+            &["hung task has survived SIGKILL"],
+        );
+        self.check(
+            "--fail-on-warning",
             "dmesg -n 1; commit buried",
             1,
             &["tainted by a warning"],

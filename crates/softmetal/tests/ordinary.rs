@@ -91,7 +91,11 @@ impl Project {
         let prefix = [&boot[..], options, &["--"]].concat();
         let (guest, guest_files) = self.run(&prefix, &format!("{ANYWHERE}{extra}"));
         assert_eq!(guest.out, host.out + extra_output);
-        assert_eq!(guest.errors, host.errors);
+        // Over 9p, the host does not see a lock on a directory, and the run warns about that.
+        let errors: String = (guest.errors.split_inclusive('\n'))
+            .filter(|line| !line.contains("the guest may have locked a directory"))
+            .collect();
+        assert_eq!(errors, host.errors);
         assert!(guest_files.keys().eq(host_files.keys()));
         for (path, content) in host_files {
             assert_eq!(guest_files[&path], content, "{path:?}");

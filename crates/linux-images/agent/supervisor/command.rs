@@ -184,7 +184,12 @@ impl<'a> Command<'a> {
                 0 => 0,
                 // Give up. A process that survives SIGKILL is blocked on a device, and will write
                 // no more output.
-                2.. if signal == SIGKILL => break,
+                2.. if signal == SIGKILL => {
+                    processes::for_each(self.leader, |pid, _| {
+                        self.kernel_log.report_if_stuck(pid, self.ports)
+                    });
+                    break;
+                }
                 _ => SIGKILL,
             };
         }

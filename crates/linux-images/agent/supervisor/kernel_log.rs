@@ -134,6 +134,21 @@ impl KernelLog {
         }
     }
 
+    /// Reports a process that has survived SIGKILL, unless it is merely slow to exit. Linux would
+    /// report it only after two minutes.
+    pub fn report_if_stuck(&self, pid: i64, ports: &Ports) {
+        let file = |name| read(AT_FDCWD, format_args!("/proc/{pid}/{name}"));
+        if self.relay != Relay::Nothing
+            && let Ok(stat) = file("stat")
+            && let Some((process, _)) = stat.as_str().rsplit_once(") D ")
+        {
+            let function = file("wchan");
+            let function = function.as_ref().map_or("?", Text::as_str);
+            let process = process.escape_default();
+            ports.report(format_args!("kernel stuck {process}) in {function}"));
+        }
+    }
+
     fn report_taint(&self, ports: &Ports, word: &str) {
         if let Ok(flags) = Text::filled(|text| syscall!(PREAD64, self.taint, text, 32, 0)) {
             ports.report(format_args!("kernel {word} {}", flags.as_str().trim_end()));

@@ -23,6 +23,7 @@ impl Streams {
     /// - `lost TIME` says that unread records before this time were overwritten.
     /// - `tainted FLAGS` follows a loss, and has the value of `/proc/sys/kernel/tainted`.
     /// - `end FLAGS` has the same value, and says that no record is left.
+    /// - `stuck PID (NAME) in FUNCTION` names a process that SIGKILL has not ended.
     pub const KERNEL: &str = "kernel ";
     /// The host's request for the remaining records, and for their `end`.
     pub const FLUSH_LOG: &str = "log";

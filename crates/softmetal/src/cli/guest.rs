@@ -37,8 +37,8 @@ const RUN: Spec = Spec {
     description: help::RUN,
     example: "-k 6.1 -- make test",
     common: "command run user isolate cold timeout kernel share private net_outside memory cpus \
-        threads",
-    rare: "warm install env grace no_sandbox fail_on_warning allow_oops kernel_log \
+        threads fail_on_warning",
+    rare: "warm install env grace no_sandbox allow_oops kernel_log \
         expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \

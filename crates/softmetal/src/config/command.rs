@@ -139,6 +139,15 @@ impl Config {
                 "the socket or FIFO {path:?} does not connect the guest to the host: use standard input and output, or TCP with --net-outside"
             ));
         }
+        if let Some(link) = named
+            .links
+            .first()
+            .filter(|_| !self.program.command.is_empty())
+        {
+            warn(format_args!(
+                "the link {link:?} leads to a temporary file that the guest does not get: add --share DIR for its target"
+            ));
+        }
         // A guest with an overlay reports its output itself.
         let outputs = named.arguments.iter().filter(|_| !self.mirrors_host());
         let is_hidden = |path: &&PathBuf| self.has_full_setup() || !path.starts_with("/var/tmp");

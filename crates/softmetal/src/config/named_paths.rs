@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::env;
 use std::ffi::{OsStr, OsString};
+use std::fs::DirEntry;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
@@ -12,7 +13,7 @@ use linux_guests::initramfs::{Overlay, Program};
 
 /// Linux's limit of symbolic links in one path.
 const LINKS_MAX: usize = 40;
-/// The number of entries of a search directory that are checked for symbolic links.
+/// The number of entries of a directory that are checked for symbolic links.
 const ENTRIES_MAX: usize = 1024;
 /// The package manager's directories, which are large and have no links to temporary files.
 const PACKAGED: [&str; 5] = ["/nix", "/usr/bin", "/usr/lib", "/usr/sbin", "/usr/share"];
@@ -30,6 +31,9 @@ pub(crate) struct NamedPaths {
     pub(crate) arguments: BTreeSet<PathBuf>,
     /// The program, if `PATH` leads to it through one of `existing`.
     pub(crate) program: Option<PathBuf>,
+    /// Symbolic links at the top of a share or in the current directory, which lead to temporary
+    /// files that are not named.
+    pub(crate) links: BTreeSet<PathBuf>,
     /// Sockets and FIFOs in the arguments.
     pub(crate) channels: BTreeSet<PathBuf>,
 }
@@ -85,6 +89,10 @@ impl NamedPaths {
                 search.add_argument(&expand(argument.as_bytes(), &value));
             }
         }
+        if let Some(dir) = value("TMPDIR") {
+            search.add_own_temporary_directory(dir.as_ref());
+        }
+        search.add_unnamed_links();
         let mut found = search.found;
         let is_shown = |dir: &PathBuf| dir.ancestors().any(|dir| found.existing.contains(dir));
         found.parents.retain(|dir| !is_shown(dir));
@@ -93,9 +101,68 @@ impl NamedPaths {
 }
 
 impl Search<'_> {
+    /// Lets the file server see the guest's use of a `TMPDIR` with files, so that it can warn.
+    fn add_own_temporary_directory(&mut self, dir: &Path) {
+        if let Ok(dir) = dir.canonicalize()
+            && dir.parent().is_some_and(|parent| self.is_withheld(parent))
+            && self.is_withheld(&dir)
+            && dir
+                .read_dir()
+                .is_ok_and(|mut entries| entries.next().is_some())
+        {
+            self.found.parents.insert(dir);
+        }
+    }
+
+    fn add_unnamed_links(&mut self) {
+        let shares = self.shares.iter().map(PathBuf::as_path);
+        for dir in BTreeSet::from_iter(shares.chain([self.here])) {
+            for entry in entries(dir) {
+                if entry.file_type().is_ok_and(|kind| kind.is_symlink())
+                    && let Ok(target) = entry.path().canonicalize()
+                    && self.is_withheld(&target)
+                    && !self.is_common(&target)
+                    && !target
+                        .ancestors()
+                        .any(|dir| self.found.existing.contains(dir))
+                {
+                    self.found.links.insert(entry.path());
+                }
+            }
+        }
+    }
+
+    /// Adds the entries of a common directory that begin and end as a pattern does. A bare `*`
+    /// names nothing.
+    fn add_matches(&mut self, word: &Path) -> Option<()> {
+        let is_wildcard = |byte: &u8| b"*?[]".contains(byte);
+        let has_wildcard = |path: &&Path| path.as_os_str().as_bytes().iter().any(is_wildcard);
+        let pattern = word.ancestors().take_while(has_wildcard).last()?;
+        let dir = pattern
+            .parent()
+            .filter(|dir| self.is_withheld(dir) && self.is_common(dir))?;
+        let mut parts = pattern.file_name()?.as_bytes().split(is_wildcard);
+        let (start, end) = (parts.next()?, parts.next_back()?);
+        if start.is_empty() && end.is_empty() {
+            return None;
+        }
+        for entry in dir.read_dir().ok()?.flatten() {
+            let name = entry.file_name();
+            if name
+                .as_bytes()
+                .strip_prefix(start)
+                .is_some_and(|rest| rest.ends_with(end))
+            {
+                self.add(&entry.path());
+            }
+        }
+        Some(())
+    }
+
     fn add_variable(&mut self, name: &[u8], value: &[u8]) {
         for word in words(value) {
             self.add(word);
+            self.add_matches(word);
         }
         if !name.ends_with(b"PATH") {
             return;
@@ -104,8 +171,7 @@ impl Search<'_> {
             let dir = self.add_installation(&dir);
             let dir = dir.filter(|dir| !PACKAGED.iter().any(|tree| dir.starts_with(tree)));
             let dir = dir.filter(|dir| !self.common.contains(dir));
-            let entries = dir.iter().flat_map(|dir| dir.read_dir()).flatten();
-            for entry in entries.take(ENTRIES_MAX).flatten() {
+            for entry in dir.iter().flat_map(|dir| entries(dir)) {
                 if entry.file_type().is_ok_and(|kind| kind.is_symlink()) {
                     self.add_installation(&entry.path());
                 }
@@ -115,6 +181,7 @@ impl Search<'_> {
 
     fn add_argument(&mut self, argument: &[u8]) {
         for word in words(argument) {
+            self.add_matches(word);
             if let Some(path) = self.add(word).filter(|path| is_channel(path)) {
                 self.found.channels.insert(path);
             } else if self.is_withheld(word) && !argument.contains(&b' ') {
@@ -195,6 +262,14 @@ impl Search<'_> {
             .any(|dir| path.starts_with(dir))
             && !self.shares.iter().any(|dir| path.starts_with(dir))
     }
+}
+
+fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> {
+    dir.read_dir()
+        .into_iter()
+        .flatten()
+        .take(ENTRIES_MAX)
+        .flatten()
 }
 
 fn is_channel(path: &Path) -> bool {
@@ -304,6 +379,7 @@ mod tests {
             ("A=", "cat '#/a b'; cat<../link", "a b,link,x/data"),
             ("A=", "cat #/x/data/*.c", "x/data"),
             ("A=", "cat \"${TMPDIR}\"/x/data", "x/data"),
+            ("A=", "ls #/pri* #/[a-z]ink/*", "link,private,x/data"),
             ("A=#/x/new/report", "#/loop", "loop"),
         ] {
             let text = |text: &str| OsString::from(text.replace('#', top.to_str().unwrap()));

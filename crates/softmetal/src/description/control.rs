@@ -28,7 +28,7 @@ pub(crate) struct Control {
     pub(crate) is_console_only: bool,
     /// Only the command's own output is shown.
     pub(crate) is_quiet: bool,
-    pub(crate) prints_description: bool,
+    pub(crate) is_verbose: bool,
     pub(crate) prints_counters: bool,
 }
 
@@ -49,7 +49,7 @@ impl Control {
             grace: program.grace,
             is_console_only: config.is_console_only(),
             is_quiet: program.quiet,
-            prints_description: program.verbose && !program.awaits_commands,
+            is_verbose: program.verbose && !program.awaits_commands,
             prints_counters: program.counters,
         }
     }

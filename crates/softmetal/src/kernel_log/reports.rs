@@ -39,8 +39,8 @@ pub(super) struct Report {
 #[derive(Debug, Default)]
 pub(super) struct Classifier {
     open: Option<Report>,
-    /// The last message, if it may explain a report that follows.
-    preamble: Option<Message>,
+    /// The last error and the ruler below it, which may explain a report that follows.
+    preamble: Vec<Message>,
     complete: Vec<Report>,
 }
 
@@ -57,11 +57,12 @@ impl Classifier {
         {
             self.flush();
         }
-        let preamble = self.preamble.take();
+        let mut preamble = std::mem::take(&mut self.preamble);
+        preamble.retain(|line| message.follows(line, PAUSE_US));
         if let Some(kind) = heading {
             let report = self.open.get_or_insert_with(|| Report {
                 kind,
-                messages: Vec::from_iter(preamble.filter(|line| message.follows(line, PAUSE_US))),
+                messages: std::mem::take(&mut preamble),
                 is_certain: false,
                 has_trace: false,
                 may_be_complete: false,
@@ -73,10 +74,14 @@ impl Classifier {
         }
         match &mut self.open {
             Some(report) => report.add(message),
-            None => {
-                let is_error = message.priority.is_some_and(|priority| priority <= ERROR);
-                self.preamble = (is_error || message.text.starts_with(RULER)).then_some(message);
+            None if message.text.starts_with(RULER) => {
+                self.preamble
+                    .extend(preamble.pop().into_iter().chain([message]));
             }
+            None if message.priority.is_some_and(|priority| priority <= ERROR) => {
+                self.preamble.push(message);
+            }
+            None => {}
         }
     }
 
@@ -179,7 +184,7 @@ impl fmt::Display for Kind {
             Self::Locking => "a locking error",
             Self::HungTask => "a hung task",
             Self::Lockup => "a lockup",
-            Self::Bug => "a bug",
+            Self::Bug => "a failed check",
             Self::Sanitizer => "a sanitizer's finding",
             Self::Oops => "an oops",
             Self::Panic => "a panic",

@@ -28,6 +28,8 @@ pub(super) struct Sources {
     pub(super) first_sequence: Option<u64>,
     pub(super) has_lost_records: bool,
     pub(super) taint: u64,
+    /// The first process that SIGKILL has not ended.
+    pub(super) stuck: Option<String>,
 }
 
 impl Sources {
@@ -60,6 +62,11 @@ impl Sources {
         let (word, rest) = line.split_once(' ').unwrap_or_default();
         match (word, rest.parse()) {
             ("record", _) => self.push_record(rest),
+            ("stuck", _) => {
+                _ = self
+                    .stuck
+                    .get_or_insert_with(|| rest.escape_debug().to_string())
+            }
             ("read", Ok(time_us)) => self.mark_read(time_us),
             ("lost", Ok(time_us)) => {
                 self.has_lost_records = true;

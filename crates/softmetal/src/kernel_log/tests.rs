@@ -172,6 +172,13 @@ fn other_headings_are_classified() {
 }
 
 #[test]
+fn slab_report_keeps_the_diagnosis_above_its_ruler() {
+    let log = "3,0,1,-;[Right Redzone overwritten]\n3,1,2,-;====================\n\
+        3,2,3,-;BUG kmalloc-8 (Not tainted): Object corrupt";
+    assert_eq!(reports(messages(log))[0].messages, messages(log));
+}
+
+#[test]
 fn prefixes_and_escapes_are_decoded() {
     let line = Message::from_console(b"[   12.000034][  T123] text\r");
     assert_eq!(line.to_string(), "[   12.000034] text");

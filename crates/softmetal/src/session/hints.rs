@@ -15,7 +15,11 @@ const ILLEGAL_INSTRUCTION: u8 = 128 + 4;
 impl Session {
     pub(super) fn print_hints(&self, guest: &Description) {
         let home = std::env::home_dir();
-        if let Some(note) = self.status.discarded().message(home.as_deref()) {
+        if let Some(note) = self
+            .status
+            .discarded()
+            .message(home.as_deref(), guest.control.is_verbose)
+        {
             warn(note);
         }
         if self.snapshot.is_some() && !self.was_save_requested {
@@ -35,6 +39,11 @@ impl Session {
         if has_overlay && code != Some(0) && self.console.has_printed("o space left on device") {
             warn(
                 "files outside the shares use the guest's memory: raise --memory, or add --share DIR",
+            );
+        }
+        if has_overlay && self.console.kernel_printed("not supported as upperdir") {
+            warn(
+                "the root is an overlay, as is a /tmp with files of the host: mount a tmpfs for your own overlay's upper layer",
             );
         }
         // Report a refused allocation only if the command failed, because a program may retry with
