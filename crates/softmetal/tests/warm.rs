@@ -288,7 +288,7 @@ fn warm_run_reuses_snapshot() {
     let seconds: u64 = second[1].parse().unwrap();
     assert!(now.as_secs().abs_diff(seconds) < 60, "{seconds}");
     assert_ne!(first[2], second[2]);
-    assert_eq!(second[3..], ["65735546"; 2], "FUSE_SUPER_MAGIC");
+    assert_eq!(second[3..], ["65735546", "794c7630"], "FUSE and overlayfs");
 }
 
 #[test]
