@@ -10,6 +10,7 @@ mod names;
 mod overrides;
 mod protection;
 mod scatter;
+mod unstored_xattrs;
 mod view;
 mod widening;
 mod xattr;

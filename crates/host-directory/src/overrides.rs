@@ -10,6 +10,7 @@ use rustix::io::{Errno, Result};
 
 use crate::Export;
 use crate::host::{self, Time};
+use crate::unstored_xattrs::UnstoredXattrs;
 use crate::xattr::list_host_xattrs;
 
 const OWNER: &[u8] = b"user.virtio-9p.owner";
@@ -28,7 +29,7 @@ pub(crate) const SET_ID: u32 = 0o6000;
 /// A UID and a GID.
 pub(crate) type Owner = (u32, u32);
 /// Identifies a file by device, inode and the time of creation, because inode numbers are reused.
-type FileKey = (u64, u64, Time);
+pub(crate) type FileKey = (u64, u64, Time);
 
 /// The attributes of a file that differ between guest and host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,6 +45,7 @@ pub(crate) struct Memory {
     cached: HashMap<FileKey, (Time, Overrides)>,
     /// The overrides that the host's file system could not store.
     unstored: HashMap<FileKey, Overrides>,
+    pub(crate) xattrs: UnstoredXattrs<FileKey>,
 }
 
 impl Export {
@@ -61,6 +63,12 @@ impl Export {
                 "the guest's access to {path:?} may have undone another process's chmod: check its mode"
             ));
         }
+        if !self.lock_memory().xattrs.is_empty() {
+            let files = "symbolic links, pipes and sockets";
+            return Some(format!(
+                "the extended attributes of {files} last only for this run"
+            ));
+        }
         (!self.lock_memory().unstored.is_empty()).then(|| {
             "some owners or modes last only for this run: the shared directory's file system has \
              no extended attributes, or no room for more"
@@ -68,7 +76,7 @@ impl Export {
         })
     }
 
-    fn lock_memory(&self) -> MutexGuard<'_, Memory> {
+    pub(crate) fn lock_memory(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -199,6 +207,7 @@ impl Export {
             return;
         }
         self.lock_memory().unstored.remove(&file_key(status));
+        self.lock_memory().xattrs.remove_file(&file_key(status));
         if self.entry_owner(directory, status).is_some() {
             // Ignore errors, because a leftover entry only wastes space.
             let _ = self.set_entry_owner(directory, status, None);
@@ -294,7 +303,7 @@ pub(crate) fn supports_user_xattrs(status: &Statx) -> bool {
     )
 }
 
-fn file_key(status: &Statx) -> FileKey {
+pub(crate) fn file_key(status: &Statx) -> FileKey {
     (
         host::device(status),
         status.stx_ino,

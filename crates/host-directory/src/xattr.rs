@@ -8,7 +8,7 @@ use rustix::fs::{XattrFlags, flistxattr, getxattr, listxattr, removexattr, setxa
 use rustix::io::{Errno, Result};
 
 use crate::attributes::is_device;
-use crate::overrides::SET_ID;
+use crate::overrides::{FileKey, SET_ID, file_key, supports_user_xattrs};
 use crate::{Export, host};
 
 /// The prefix of reserved attribute names, which the guest can neither see nor set.
@@ -26,6 +26,13 @@ impl Export {
     /// Returns the errors of `getxattr`. `trusted` and `security` attributes need mapped owners.
     pub fn xattr(&self, file: &File, name: &[u8]) -> Result<Vec<u8>> {
         let stored = self.host_xattr_name(name)?;
+        if !self.lock_memory().xattrs.is_empty()
+            && let Some(key) = self.unstored_key(file, name)?
+        {
+            let memory = self.lock_memory();
+            let value = memory.xattrs.of(&key).and_then(|all| all.get(name));
+            return value.cloned().ok_or(Errno::NODATA);
+        }
         // Report a missing attribute as `ENODATA`. Linux reads ACLs and capabilities as part of
         // other system calls, and any other error would make those calls fail.
         if !name.starts_with(b"user.")
@@ -49,6 +56,10 @@ impl Export {
                 list.extend(name.iter().chain(&[0]));
             }
         }
+        let key = file_key(&host::status(file)?);
+        for (name, _) in self.lock_memory().xattrs.of(&key).into_iter().flatten() {
+            list.extend(name.iter().chain(&[0]));
+        }
         Ok(list)
     }
 
@@ -64,6 +75,13 @@ impl Export {
         value: &[u8],
         flags: XattrFlags,
     ) -> Result<()> {
+        if let Some(key) = self.unstored_key(file, name)? {
+            self.check_writable(file)?;
+            if name.len() + value.len() > XATTR_MAX {
+                return Err(Errno::TOOBIG);
+            }
+            return self.lock_memory().xattrs.set(key, name, value, flags);
+        }
         let old = self.attributes(file)?;
         let set_id_bits = host::mode(&old) & SET_ID;
         self.set_host_xattr(file, &self.host_xattr_name(name)?, value, flags)?;
@@ -81,7 +99,23 @@ impl Export {
     ///
     /// Returns the errors of `removexattr`.
     pub fn remove_xattr(&self, file: &File, name: &[u8]) -> Result<()> {
+        if let Some(key) = self.unstored_key(file, name)? {
+            self.check_writable(file)?;
+            return self.lock_memory().xattrs.remove(&key, name);
+        }
         self.remove_host_xattr(file, &self.host_xattr_name(name)?)
+    }
+
+    /// Identifies `file` if its attribute `name` can only be kept in memory.
+    fn unstored_key(&self, file: &File, name: &[u8]) -> Result<Option<FileKey>> {
+        // Overlayfs works without its attributes on these files, and expects `EPERM` then.
+        if !self.host_xattr_name(name)?.starts_with(RESERVED)
+            || name.starts_with(b"trusted.overlay.")
+        {
+            return Ok(None);
+        }
+        let status = host::status(file)?;
+        Ok((self.is_mapped(&status) && !supports_user_xattrs(&status)).then(|| file_key(&status)))
     }
 
     /// Whether the guest may use an extended attribute of this name.

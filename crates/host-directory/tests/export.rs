@@ -72,6 +72,31 @@ fn export_with_mapped_owners(path: &Path) -> Export {
     export
 }
 
+#[test]
+fn trusted_attribute_of_a_symbolic_link_lasts_for_the_run() -> Result<()> {
+    let top = tempfile::tempdir().unwrap();
+    std::os::unix::fs::symlink(".", top.path().join("link")).unwrap();
+    let export = export_with_mapped_owners(top.path());
+    let link = find(&export, "link")?;
+    let set = |name: &str, flags| export.set_xattr(&link, name.as_bytes(), b"43", flags);
+    assert_eq!(set("user.a", XattrFlags::empty()), Err(Errno::PERM));
+    assert_eq!(set("trusted.a", XattrFlags::REPLACE), Err(Errno::NODATA));
+    set("trusted.a", XattrFlags::CREATE)?;
+    assert_eq!(set("trusted.a", XattrFlags::CREATE), Err(Errno::EXIST));
+    assert_eq!(export.xattr(&link, b"trusted.a")?, b"43");
+    assert_eq!(export.xattr_names(&link)?, b"trusted.a\0");
+    assert_eq!(
+        export.xattr(export.root(), b"trusted.a"),
+        Err(Errno::NODATA)
+    );
+    assert!(export.warning().unwrap().contains("only for this run"));
+    export.remove_xattr(&link, b"trusted.a")?;
+    assert_eq!(export.warning(), None);
+    let refused = (0..2000).find(|n| set(&format!("trusted.{n}"), XattrFlags::empty()).is_err());
+    assert_eq!(refused, Some(1024));
+    Ok(())
+}
+
 fn roots_changes_persist(top: &Path) -> Result<()> {
     let (export, creator) = (
         export_with_mapped_owners(top),
