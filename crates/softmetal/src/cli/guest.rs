@@ -36,9 +36,9 @@ const RUN: Spec = Spec {
     about: "Boot Linux, and run a host program or a shell in it",
     description: help::RUN,
     example: "-k 6.1 -- make test",
-    common: "command run user isolate cold timeout kernel share private net_outside memory cpus \
+    common: "command run user isolate timeout kernel share private net_outside memory cpus \
         threads fail_on_warning",
-    rare: "warm install env grace no_sandbox allow_oops kernel_log \
+    rare: "cold warm install env grace no_sandbox allow_oops kernel_log \
         expect timeout_code verbose counters initrd module firmware option_rom \
         write_initrd no_unpack disk root host_tools forward net_tap plant_dma console balloon \
         screen sound qmp test_device engine svm vmx direct clusters machine icount turns check \
