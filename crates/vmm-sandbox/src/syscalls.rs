@@ -102,6 +102,7 @@ const FILES: &[c_long] = &[
     SYS_flock,
     SYS_inotify_init1,
     SYS_inotify_add_watch,
+    SYS_inotify_rm_watch,
     SYS_getxattr,
     SYS_lgetxattr,
     SYS_fgetxattr,
