@@ -237,6 +237,7 @@ pub const CHMOD: i64 = 90;
 pub const CHOWN: i64 = 92;
 pub const PTRACE: i64 = 101;
 pub const SYSLOG: i64 = 103;
+pub const SETPGID: i64 = 109;
 pub const GETPGRP: i64 = 111;
 pub const SETSID: i64 = 112;
 pub const GETPGID: i64 = 121;

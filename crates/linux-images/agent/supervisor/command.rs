@@ -1,8 +1,8 @@
 //! Manages the command's process: relays its streams, forwards the host's signals, and waits for it
 //! to exit.
 //!
-//! The supervisor and the command are one process group, so that a single `kill` reaches all of the
-//! command's processes, as Ctrl-C does. The supervisor blocks every signal.
+//! The command has a process group of its own, so that `kill -9 0` spares the supervisor. At a
+//! terminal, both stay in the foreground group. The supervisor blocks every signal.
 
 use core::ffi::CStr;
 
@@ -130,7 +130,7 @@ impl<'a> Command<'a> {
         }
         // Only the supervisor writes to the control port, so that its lines stay whole.
         self.ports.report(format_args!("started"));
-        self.leader = Leader::fork()?;
+        self.leader = Leader::fork(self.ports.streams.is_some() && self.terminal.is_none())?;
         if self.leader.pid == 0 {
             set_oom_score(b"0");
             for (number, stream) in (0..).zip(self.streams) {
@@ -155,7 +155,7 @@ impl<'a> Command<'a> {
             });
         }
         if self.is_signalled {
-            self.await_cleanup()?;
+            self.await_cleanup();
         }
         self.await_filters();
         if self.ports.streams.is_none() {
@@ -203,8 +203,8 @@ impl<'a> Command<'a> {
     /// Waits for the command's remaining processes after a signal, because a shell may exit while
     /// its children are still cleaning up. Processes in other groups did not get the signal, so
     /// they get SIGTERM before the guest powers off.
-    fn await_cleanup(&mut self) -> Result<()> {
-        let own_group = syscall!(GETPGRP)?;
+    fn await_cleanup(&mut self) {
+        let own_group = self.leader.group;
         processes::for_each(self.leader, |pid, group| {
             let is_new = group > own_group || pid < self.leader.pid;
             if is_new && group != own_group && group != self.leader.pid {
@@ -214,7 +214,6 @@ impl<'a> Command<'a> {
         while self.is_signalled && processes::signal_all(self.leader, 0) {
             self.serve_for_poll_interval();
         }
-        Ok(())
     }
 
     fn await_filters(&mut self) {
@@ -310,7 +309,7 @@ impl<'a> Command<'a> {
             }
             (_, Some(Ok(signal))) => {
                 self.is_signalled = true;
-                signal_and_continue(0, signal);
+                signal_and_continue(-self.leader.group, signal);
                 // Also signal the command's own process group, in case it has created one, as
                 // `timeout` does.
                 signal_and_continue(-self.leader.pid, signal);

@@ -15,14 +15,35 @@ const TICK_MS: i64 = 10;
 pub struct Leader {
     /// The process ID, or zero in the leader itself.
     pub pid: i64,
+    /// The process group in which it starts.
+    pub group: i64,
     start_tick: i64,
 }
 
 impl Leader {
-    pub fn fork() -> Result<Self> {
+    pub fn fork(has_own_group: bool) -> Result<Self> {
+        let group = if has_own_group {
+            create_group()
+        } else {
+            syscall!(GETPGRP)
+        }?;
         let start_tick = now_ms() / TICK_MS;
-        syscall!(FORK).map(|pid| Self { pid, start_tick })
+        let pid = syscall!(FORK)?;
+        // Both processes do this, because either may run first.
+        let _ = syscall!(SETPGID, pid, group);
+        Ok(Self {
+            pid,
+            group,
+            start_tick,
+        })
     }
+}
+
+/// Creates a process group that lasts until the next `wait`. The command must not lead its group,
+/// because its `setsid` would then fail.
+fn create_group() -> Result<i64> {
+    let pid = spawn(|| Ok(()))?;
+    syscall!(SETPGID, pid, pid).map(|_| pid)
 }
 
 /// Calls `visit` with the ID and group of each live process started since `leader`.
@@ -31,12 +52,12 @@ pub fn for_each(leader: Leader, mut visit: impl FnMut(i64, i64)) {
     // to `ns_last_pid`. Most belong to kernel threads, which `getpgid` detects much faster than a
     // read of `/proc`. The `tgkill` call skips threads other than a process's main thread.
     let own = syscall!(GETPID).unwrap_or(0);
-    for pid in (2..leader.pid).filter(|&pid| pid != own) {
+    for pid in (2..leader.pid).filter(|&pid| pid != own && pid != leader.group) {
         if let Ok(group @ 1..) = syscall!(GETPGID, pid)
             && syscall!(TGKILL, pid, pid, 0).is_ok()
             // Exclude other groups' processes from the clock tick in which the leader started,
             // because the setup may have started a daemon in that tick.
-            && group_if_live(pid, leader.start_tick + i64::from(group != own)).is_some()
+            && group_if_live(pid, leader.start_tick + i64::from(group != leader.group)).is_some()
         {
             visit(pid, group);
         }
