@@ -41,6 +41,8 @@ pub(super) struct Private {
     receiver: Receiver,
     /// Whether the agent has announced the transfer, which makes the channel exist.
     has_channel: bool,
+    /// A file that the host has changed without a conflict, while the guest had cached it.
+    stale: Option<PathBuf>,
 }
 
 impl Directory {
@@ -59,6 +61,7 @@ impl Directory {
             decoder: Decoder::default(),
             receiver: Receiver::default(),
             has_channel: false,
+            stale: None,
         })));
         Ok(self)
     }
@@ -83,12 +86,23 @@ impl Directory {
             return Vec::new();
         };
         let received = std::mem::take(&mut private.receiver);
-        apply::apply(
+        let stale = private.baseline.find_stale(&self.nodes.export);
+        let errors = apply::apply(
             &self.nodes.export,
             &mut private.baseline,
             received,
             progress,
-        )
+        );
+        private.stale = stale.filter(|_| errors.is_empty());
+        errors
+    }
+
+    pub(super) fn private_warning(&self) -> Option<String> {
+        let path = self.private().ok()?.stale.clone()?;
+        Some(format!(
+            "the host changed {path:?} after the guest had cached it, so the guest may have read \
+             old contents: keep such files out of a private share"
+        ))
     }
 
     fn private(&self) -> Result<MutexGuard<'_, Private>> {

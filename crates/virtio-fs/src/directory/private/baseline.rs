@@ -1,6 +1,9 @@
 //! The host's files as the guest first saw them, by which the host's later changes are detected.
 
+use std::ffi::OsStr;
 use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use host_directory::Export;
@@ -29,6 +32,8 @@ pub(super) struct Seen {
     pub(super) is_sparse: bool,
     pub(super) metadata: Metadata,
     has_xattrs: bool,
+    /// The size and mtime that the guest has cached.
+    cached: (u64, Time),
     /// `None` if the host had already changed the file during the run.
     version: Option<Version>,
 }
@@ -65,6 +70,7 @@ impl Baseline {
             is_sparse: status.stx_blocks < status.stx_size / 512,
             metadata: Metadata::of(status),
             has_xattrs: false,
+            cached: size_and_mtime(status),
             version: (!is_changed).then(|| version(status)),
         });
     }
@@ -103,6 +109,19 @@ impl Baseline {
             .is_ok_and(|seen| (seen.identity, seen.version) == found)
     }
 
+    /// The path of a regular file that the host has changed since the guest looked it up.
+    pub(super) fn find_stale(&self, export: &Export) -> Option<PathBuf> {
+        let mut files = self.files.iter().filter(|(_, seen)| seen.kind.is_file());
+        let (&id, _) = files.find(|&(&id, seen)| match self.open(export, id) {
+            Ok(Some(file)) => {
+                host::status(&file).is_ok_and(|now| size_and_mtime(&now) != seen.cached)
+            }
+            missing => missing.is_ok(),
+        })?;
+        let names = self.lineage(id).ok()?.into_iter();
+        Some(names.map(|seen| OsStr::from_bytes(&seen.name.1)).collect())
+    }
+
     /// The nodes from below the root down to `id`.
     pub(super) fn lineage(&self, mut id: u64) -> Result<Vec<&Seen>> {
         let mut nodes = Vec::new();
@@ -126,6 +145,10 @@ impl Baseline {
         }
         Ok((identity(&host::status(&file)?) == self.get(id)?.identity).then_some(file))
     }
+}
+
+fn size_and_mtime(status: &Statx) -> (u64, Time) {
+    (status.stx_size, host::time(status.stx_mtime))
 }
 
 fn version(status: &Statx) -> Version {
