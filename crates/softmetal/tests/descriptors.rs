@@ -304,6 +304,7 @@ fn unread_input_stays_for_the_next_command() {
     let script = format!(
         "seq 20000 > list; cat list | {readers}
         {{ read; $RUN head -n 2; cksum; }} < list
+        {{ $RUN head -n 1; cksum; }} < /etc/os-release
         {{ rm list; {readers}; }} < list"
     );
     assert_like_host(&script, &[]);

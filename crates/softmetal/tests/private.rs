@@ -41,7 +41,7 @@ fn compare_sequences(account: &Account, trees: u32, rounds: u32) {
 
 /// The default share gives the expected owners, devices and holes.
 fn metadata_is_as_in_a_coherent_share(account: &Account) {
-    account.succeed(
+    let ended = account.succeed(
         r#"for top in private coherent; do
             mkdir -p $top/closed; echo a > $top/closed/old; chmod 555 $top/closed
             (cd $top; echo a > owned; echo a > same; echo a > moved; echo a > holes)
@@ -60,6 +60,19 @@ fn metadata_is_as_in_a_coherent_share(account: &Account) {
             list > ../expected; cd ../private; list | diff ../expected -' coherent
         test ! -u private/setuid; test ! -c private/device
         chmod -R u+rwx .; rm -r ./*"#,
+    );
+    assert!(!ended.errors.contains("chmod"), "{ended:?}");
+}
+
+fn killed_process_group_is_written_back(account: &Account) {
+    let ended = account.succeed(
+        "setsid -w $RUN --private -- sh -c 'ls log; echo a > kept; kill -9 0' > log || echo $?
+        cat kept; rm kept log",
+    );
+    assert_eq!(ended.out, "137\na\n", "{ended:?}");
+    assert!(
+        ended.errors.contains("the host changed \"log\""),
+        "{ended:?}"
     );
 }
 
@@ -105,6 +118,7 @@ fn each_ending_writes_back_or_fails(account: &Account) {
 fn check(account: &Account) {
     compare_sequences(account, 4, 1);
     metadata_is_as_in_a_coherent_share(account);
+    killed_process_group_is_written_back(account);
     conflicts_keep_both_versions(account);
     each_ending_writes_back_or_fails(account);
 }

@@ -95,8 +95,8 @@ pub(crate) struct ProgramArgs {
     /// A host program and its arguments.
     ///
     /// It runs in the guest with the current directory, environment and standard streams, as root.
-    /// It can write to its project and to the directories of cargo and go. Changes elsewhere in
-    /// your home directory are discarded, unless you add --share.
+    /// It can write to its project and to the directories of cargo and go. Changes elsewhere
+    /// are discarded, unless you add --share.
     #[arg(last = true, value_name = "PROGRAM", conflicts_with_all = ["run", "firmware", "restore", "replay", "write_initrd", "initrd"])]
     pub(crate) command: Vec<OsString>,
     /// How the command's streams are connected, if the VM has ports for them.

@@ -27,7 +27,8 @@ pub(crate) struct StorageArgs {
     /// Share a host directory; repeatable.
     ///
     /// The syntax is `DIR[:MOUNTPOINT][:ro]`. By default the first is mounted at /mnt, where the
-    /// commands run, and the others at their host paths. With :ro the guest cannot write to it.
+    /// commands run, and the others at their host paths. A host program finds all at their host
+    /// paths. With :ro the guest cannot write to it.
     #[arg(long, value_name = "DIR", conflicts_with = "firmware")]
     pub(crate) share: Vec<OsString>,
     /// Write changed files back only at the end; faster.

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Result, bail};
-use linux_guests::initramfs::{Descriptors, InputFile, Shell};
+use linux_guests::initramfs::{Descriptors, InputFile, Overlay, Shell};
 
 use crate::config::{Config, ConsoleArg, Profile, StreamsArg};
 use crate::descriptors::{self, TerminalSource};
@@ -101,7 +101,8 @@ pub(super) fn command_descriptors(config: &Config) -> Option<Descriptors> {
     starts_command.then(|| descriptors::describe(terminal_source(config)))
 }
 
-/// Standard input, if it is a file in a share. A snapshot must take its input from each restore.
+/// Standard input, if it is a file in a share or in the host's root.
+/// A snapshot must take its input from each restore.
 pub(super) fn input_file(config: &Config) -> Option<InputFile> {
     const STDIN: &str = "/proc/self/fd/0";
     if !config.program.streams?.has_input() || config.state.save.is_some() {
@@ -112,14 +113,19 @@ pub(super) fn input_file(config: &Config) -> Option<InputFile> {
         fs::read_link(STDIN).ok()?,
         rustix::fs::tell(io::stdin()).ok()?,
     );
-    config.shared_dirs().ok()?.iter().find_map(|dir| {
-        let path = Path::new(&dir.at).join(path.strip_prefix(&dir.path).ok()?);
-        Some(InputFile::new(
-            path.to_str()?.to_owned(),
-            &metadata,
-            position,
-        ))
-    })
+    let shared = (config.shared_dirs().ok()?.iter())
+        .find_map(|dir| Some(Path::new(&dir.at).join(path.strip_prefix(&dir.path).ok()?)));
+    // The guest has its own files in these. If another path is withheld, it falls back to a pipe.
+    let mut own = ["/dev", "/proc", "/sys"]
+        .iter()
+        .chain(&Overlay::TEMPORARY_DIRECTORIES);
+    let is_in_root = config.storage.overlay.is_some() && !own.any(|dir| path.starts_with(dir));
+    let path = shared.or(is_in_root.then_some(path))?;
+    Some(InputFile::new(
+        path.to_str()?.to_owned(),
+        &metadata,
+        position,
+    ))
 }
 
 fn named_descriptors(config: &Config) -> Vec<u32> {
