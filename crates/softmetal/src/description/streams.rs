@@ -120,7 +120,7 @@ pub(super) fn input_file(config: &Config) -> Option<InputFile> {
         .iter()
         .chain(&Overlay::TEMPORARY_DIRECTORIES);
     let is_in_root = config.storage.overlay.is_some() && !own.any(|dir| path.starts_with(dir));
-    let path = shared.or(is_in_root.then_some(path))?;
+    let path = shared.or_else(|| is_in_root.then_some(path))?;
     Some(InputFile::new(
         path.to_str()?.to_owned(),
         &metadata,

@@ -63,9 +63,8 @@ impl Sources {
         match (word, rest.parse()) {
             ("record", _) => self.push_record(rest),
             ("stuck", _) => {
-                _ = self
-                    .stuck
-                    .get_or_insert_with(|| rest.escape_debug().to_string())
+                self.stuck
+                    .get_or_insert_with(|| rest.escape_debug().to_string());
             }
             ("read", Ok(time_us)) => self.mark_read(time_us),
             ("lost", Ok(time_us)) => {
