@@ -180,7 +180,8 @@ fn crashes_fail(account: &Account, with_all: bool) {
         "echo 0 > /proc/sys/kernel/printk; echo c > /proc/sysrq-trigger",
         "/proc/1/root/bin/busybox halt -f",
         "/proc/1/root/bin/busybox poweroff -f",
-        "kill -KILL 0",
+        // The parent is the supervisor.
+        "kill -KILL $PPID",
     ];
     for (crash, output) in cases(&crashes, with_all) {
         let script =
