@@ -66,7 +66,7 @@ fn metadata_is_as_in_a_coherent_share(account: &Account) {
 
 fn killed_process_group_is_written_back(account: &Account) {
     let ended = account.succeed(
-        "setsid -w $RUN --private -- sh -c 'ls log; echo a > kept; kill -9 0' > log || echo $?
+        "setsid -w $RUN --private -- sh -ec 'stat log; echo a > kept; kill -9 0' > log || echo $?
         cat kept; rm kept log",
     );
     assert_eq!(ended.out, "137\na\n", "{ended:?}");

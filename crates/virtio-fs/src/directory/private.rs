@@ -169,6 +169,8 @@ impl Directory {
                 self.dispatch(request, reply)?;
             }
             wire::IOCTL => return Err(Errno::NOTTY),
+            // Linux falls back from newer requests, such as `STATX`, only after `ENOSYS`.
+            newer if newer > wire::TMPFILE => return Err(Errno::NOSYS),
             _ => return Err(Errno::ROFS),
         }
         Ok(())
