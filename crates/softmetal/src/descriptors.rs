@@ -7,10 +7,9 @@ use std::os::fd::{AsFd, AsRawFd, IntoRawFd};
 use linux_guests::initramfs::{Descriptor, Descriptors, WindowSize};
 use rustix::fs::{FileType, Mode, OFlags, fstat, open, stat};
 use rustix::io::{FdFlags, fcntl_getfd};
-use rustix::termios::{
-    LocalModes, SpecialCodeIndex as Code, Termios, tcgetattr, tcgetpgrp, tcgetwinsize,
-};
+use rustix::termios::{LocalModes, SpecialCodeIndex as Code, Termios, tcgetattr, tcgetwinsize};
 
+use crate::job_control::{is_controlling, is_in_foreground};
 use crate::terminal_modes;
 
 // SAFETY: The function only makes system calls, so it needs nothing that Rust's runtime sets up.
@@ -76,8 +75,8 @@ pub(crate) fn describe(source: Option<TerminalSource>) -> Descriptors {
     descriptors.terminal = terminal.as_ref().map(window_size);
     // Without line editing, the modes are those of a pager, a shell's prompt or another run.
     let modes = terminal.and_then(|terminal| tcgetattr(terminal).ok());
-    let is_alone = descriptors.standard[..2] == [Descriptor::Terminal; 2]
-        && terminal_modes::is_in_foreground(io::stdin());
+    let is_alone =
+        descriptors.standard[..2] == [Descriptor::Terminal; 2] && is_in_foreground(io::stdin());
     let is_meant = |modes: &Termios| {
         modes.local_modes.contains(LocalModes::ICANON)
             || is_alone && !terminal_modes::is_marked(modes)
@@ -111,10 +110,6 @@ pub(crate) fn window_size(terminal: impl AsFd) -> WindowSize {
     tcgetwinsize(terminal).map_or([0; 4], |size| {
         [size.ws_row, size.ws_col, size.ws_xpixel, size.ws_ypixel]
     })
-}
-
-pub(crate) fn is_controlling(terminal: impl AsFd) -> bool {
-    tcgetpgrp(terminal).is_ok()
 }
 
 fn is_closed(standard: impl AsFd) -> bool {

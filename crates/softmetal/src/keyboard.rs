@@ -9,6 +9,7 @@ use std::thread;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 
+use crate::job_control;
 use crate::signals;
 use crate::terminal_modes::{self, RawMode};
 
@@ -70,7 +71,7 @@ impl Keyboard {
             return;
         }
         let is_terminal = io::stdin().is_terminal();
-        if is_terminal && !terminal_modes::is_in_foreground(io::stdin()) {
+        if is_terminal && !job_control::is_in_foreground(io::stdin()) {
             return;
         }
         self.raw = self.for_console && is_terminal;

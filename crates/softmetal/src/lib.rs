@@ -21,6 +21,7 @@ mod gdb;
 mod guest_calls;
 mod invocation;
 mod isolation;
+mod job_control;
 mod kernel_log;
 mod kernels;
 mod keyboard;

@@ -35,7 +35,7 @@ use crate::recording::InputMode;
 use crate::report::Report;
 use crate::snapshot::SnapshotWriter;
 use crate::streams::GuestStatus;
-use crate::{engines, native, qemu, report, signals, terminal_modes};
+use crate::{engines, job_control, native, qemu, report, signals};
 use clock::ClockSync;
 use input::Stdin;
 use linux_guests::initramfs::{CANNOT, READY, Shell, Streams};
@@ -444,7 +444,7 @@ impl Session {
 /// The spinner is hidden if there is no boot to wait for, or if the screen may be another
 /// program's.
 fn progress_spinner(guest: &Description) -> ProgressBar {
-    let has_screen = io::stdout().is_terminal() && terminal_modes::is_in_foreground(io::stdout());
+    let has_screen = io::stdout().is_terminal() && job_control::is_in_foreground(io::stdout());
     if !has_screen || guest.state.is_warm() && guest.control.is_supervised {
         return ProgressBar::hidden();
     }

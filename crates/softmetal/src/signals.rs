@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{getpgrp, getpid};
 use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 use signal_hook::iterator::{Signals, SignalsInfo};
 use signal_hook::low_level;
 
+use crate::job_control;
 use crate::terminal_modes::{self, RawMode};
 
 /// The received signal, or 0.
@@ -132,7 +132,7 @@ pub(crate) fn may_lose_terminal() -> bool {
     typed()
         .last
         .is_some_and(|(_, at)| at.elapsed() < PARENT_EXIT_TIME)
-        && getpgrp() != getpid()
+        && !job_control::is_group_leader()
 }
 
 /// Has [`reraise`] end this process by a typed signal, if the command's exit code says that it has

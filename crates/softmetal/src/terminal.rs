@@ -13,14 +13,13 @@ use std::time::{Duration, Instant};
 
 use linux_guests::initramfs::{Streams, WindowSize};
 use linux_guests::output;
-use rustix::process::{getpgrp, getsid};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use signal_hook::consts::SIGINT;
 
 use crate::descriptors::{self, TerminalSource};
 use crate::keyboard::{self, ConsoleInput, Escapes};
-use crate::signals;
 use crate::terminal_modes::{self, RawMode};
+use crate::{job_control, signals};
 
 /// Clones share their state.
 #[derive(Clone, Debug)]
@@ -65,8 +64,7 @@ impl Terminal {
                 file,
                 is_stdin,
                 is_interactive: is_stdin && io::stdout().is_terminal(),
-                // No shell could resume the group of a session's leader, so Linux does not stop it.
-                can_suspend: getsid(None) != Ok(getpgrp()),
+                can_suspend: job_control::can_suspend(),
                 ..State::default()
             })))
         })
@@ -166,7 +164,7 @@ impl State {
         }
         let mode = RawMode {
             // As on the host, Ctrl-C also reaches the rest of this job, such as `make`.
-            sends_signals: !self.guest.takes_signal_keys && descriptors::is_controlling(file),
+            sends_signals: !self.guest.takes_signal_keys && job_control::is_controlling(file),
             translates_output: !self.guest.has_raw_output,
         };
         self.is_raw = signals::enter_raw_mode(file, mode);
@@ -223,7 +221,7 @@ impl State {
     }
 
     fn is_readable(&self) -> bool {
-        let is_ready = |file| keyboard::is_readable(file) && terminal_modes::is_in_foreground(file);
+        let is_ready = |file| keyboard::is_readable(file) && job_control::is_in_foreground(file);
         self.file.as_ref().is_some_and(is_ready)
     }
 

@@ -6,10 +6,11 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use rustix::process::getpgrp;
 use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcsetattr,
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
+
+use crate::job_control::is_in_foreground;
 
 /// What a terminal still does by itself, while it neither echoes nor edits lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -80,11 +81,6 @@ pub(crate) fn is_output_raw() -> bool {
 pub(crate) fn is_marked(modes: &Termios) -> bool {
     modes.special_codes[SpecialCodeIndex::VEOL2] == MARK
         && !modes.local_modes.contains(LocalModes::ICANON)
-}
-
-/// Whether this job is in the foreground. True if this is not its controlling terminal.
-pub(crate) fn is_in_foreground(terminal: impl AsFd) -> bool {
-    tcgetpgrp(terminal).map_or(true, |foreground| foreground == getpgrp())
 }
 
 fn lock() -> MutexGuard<'static, Option<Change>> {

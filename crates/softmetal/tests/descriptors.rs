@@ -251,6 +251,19 @@ fn other_users_of_the_terminal_are_undisturbed() {
 
 #[test]
 #[ignore = "system test"]
+fn session_and_group_may_be_outside_the_pid_namespace() {
+    let Some(()) = prepare() else { return };
+    require!(program "unshare");
+    let probe = Command::new("unshare").args(["-pf", "true"]).status();
+    require!("root", probe.unwrap().success());
+    assert_like_host(
+        "unshare -pf --mount-proc $RUN sh -c 'echo ready; read a; echo got $a'; echo $?",
+        &[("ready\r\n", "typed\r")],
+    );
+}
+
+#[test]
+#[ignore = "system test"]
 fn suspended_run_gives_the_terminal_back() {
     let Some(()) = prepare() else { return };
     // Unlike bash, dash does not restore the modes itself.

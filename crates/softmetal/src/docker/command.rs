@@ -10,14 +10,14 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::Result;
 use linux_guests::limits;
-use rustix::process::{Pid, Signal, getpgrp, kill_process};
-use rustix::termios::tcgetpgrp;
+use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
 use super::Variable;
 use crate::invocation::inform;
+use crate::job_control;
 
 /// Runs the command, and returns its exit code as a shell would.
 pub(super) fn run(words: &[OsString], variables: &[Variable]) -> Result<u8> {
@@ -72,7 +72,7 @@ fn wait(child: &mut Child) -> Result<ExitStatus> {
 }
 
 fn is_in_foreground() -> bool {
-    File::open("/dev/tty").is_ok_and(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))
+    File::open("/dev/tty").is_ok_and(job_control::is_in_foreground)
 }
 
 const FORWARDED: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
