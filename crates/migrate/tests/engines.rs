@@ -9,6 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 use example_support::cli;
+use linux_guests::{Flavour, debian};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use test_support::{require, skip};
 
@@ -96,6 +97,9 @@ fn guest_migrates_to_kvm_and_back() {
     if !boot.exists() {
         return skip("boot", "run `cargo build -p boot` with the same profile");
     }
+    // The namespace has no route to the package sources.
+    let kernel = debian::obtain_preferred("6.12", Flavour::Full, None);
+    require!("debian-packages", kernel);
     let (boot, folder) = (boot.to_str().unwrap(), folder.to_str().unwrap());
     let done = std::thread::scope(|scope| {
         let alone = scope.spawn(|| enter_network().map(|()| there_and_back(boot, folder)));

@@ -63,3 +63,13 @@ fn cached_kernel_stays_usable_offline() {
         takes 6.12.1; downloads_nothing",
     );
 }
+
+#[test]
+#[ignore = "system test"]
+fn default_kernel_is_used_again_once_it_is_downloaded() {
+    check(
+        "mkdir -p cache/softmetal/guests; : > cache/softmetal/guests/unavailable-6.12-Full
+        if ./softmetal kernels --headers; then exit 1; fi
+        takes 6.12.1; ./softmetal kernels --headers | grep headers-6.12.1-",
+    );
+}

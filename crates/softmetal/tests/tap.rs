@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::common::{TempFile, run};
+use linux_guests::{Flavour, debian};
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use test_support::require;
 
@@ -42,6 +43,8 @@ fn serve_time(listener: &TcpListener) {
 fn tap_traffic_replays_without_tap() {
     require!(program "apt-get");
     require!(program "ip");
+    // The namespace has no route to the package sources.
+    require!("debian-packages", debian::obtain(Flavour::Cloud, None));
     let place = TempFile::new("run", b"");
     let recorded: Result<_, String> = std::thread::scope(|scope| {
         let alone = scope.spawn(|| {

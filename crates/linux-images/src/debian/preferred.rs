@@ -1,7 +1,7 @@
 //! A kernel version that is wanted but not required.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::apt::Apt;
@@ -15,14 +15,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// Like [`obtain_version`](super::obtain_version), from the host's own sources. If they lack
 /// `version` or its download fails, prints a notice and acts like [`obtain`](super::obtain) for a
-/// day.
+/// day, or until `obtain_version` gets it.
 ///
 /// # Errors
 ///
 /// As [`obtain`](super::obtain).
 pub fn obtain_preferred(version: &str, flavour: Flavour, net: Option<Net>) -> Result<Files> {
     let cache = cache::directory()?;
-    let note = cache.join(format!("unavailable-{version}-{flavour:?}"));
+    let note = unavailability_note(&cache, version, flavour);
     let apt = Apt::new(cache)?;
     let directory = preferred_or_fallback(
         version,
@@ -31,6 +31,10 @@ pub fn obtain_preferred(version: &str, flavour: Flavour, net: Option<Net>) -> Re
         || apt.kernel_dir(flavour),
     )?;
     Files::new(kernel_in(&directory)?, busybox(&apt)?, net)
+}
+
+pub(super) fn unavailability_note(cache: &Path, version: &str, flavour: Flavour) -> PathBuf {
+    cache.join(format!("unavailable-{version}-{flavour:?}"))
 }
 
 /// Returns the result of `wanted`, or that of `fallback` if `wanted` fails or finds nothing. The

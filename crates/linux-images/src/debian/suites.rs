@@ -5,6 +5,7 @@ use std::{env, fs};
 
 use super::apt::Apt;
 use super::kernel_packages;
+use super::preferred::unavailability_note;
 use crate::error::ErrorContext;
 use crate::{Error, Flavour, Result, cache};
 
@@ -61,6 +62,7 @@ pub(super) fn newest_kernel_dir(host: &Apt, version: &str, flavour: Flavour) -> 
         return open_and_update_suite(host, "unstable")?.kernel_dir(flavour);
     }
     if let Some(directory) = host.newest_kernel_dir(version, flavour)? {
+        let _ = fs::remove_file(unavailability_note(&cache::directory()?, version, flavour));
         return Ok(directory);
     }
     // Search the cached indexes first, so that a previously found version needs no network.
