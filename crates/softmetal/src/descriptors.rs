@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, IsTerminal};
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd};
+use std::path::PathBuf;
 
 use linux_guests::initramfs::{Descriptor, Descriptors, WindowSize};
 use rustix::fs::{FileType, Mode, OFlags, fstat, open, stat};
@@ -119,6 +120,14 @@ fn is_closed(standard: impl AsFd) -> bool {
 /// Whether stdout and stderr are open, and refer to the same file.
 pub(crate) fn are_outputs_joined() -> bool {
     is_same_file(io::stdout(), io::stderr()) && !is_closed(io::stdout()) && !is_closed(io::stderr())
+}
+
+/// The path and the attributes of standard input, if it is a regular file that still has its name.
+pub(crate) fn input_file() -> Option<(PathBuf, fs::Metadata)> {
+    let path = fs::read_link("/proc/self/fd/0").ok()?;
+    let named = File::from(open(&path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?);
+    let metadata = named.metadata().ok().filter(fs::Metadata::is_file)?;
+    is_same_file(named, io::stdin()).then_some((path, metadata))
 }
 
 /// Whether the stream is `/dev/null`, or closed.

@@ -318,6 +318,8 @@ fn unread_input_stays_for_the_next_command() {
         "seq 20000 > list; cat list | {readers}
         {{ read; $RUN head -n 2; cksum; }} < list
         {{ $RUN head -n 1; cksum; }} < /etc/os-release
+        {{ ${{RUN:+${{RUN% --}} --user nobody --}} head -n 1; cksum; }} < list; stat -c %a list
+        copy=$(mktemp -p /tmp); cp list $copy; {{ $RUN head -n 1; cksum; }} < $copy; rm $copy
         {{ rm list; {readers}; }} < list"
     );
     assert_like_host(&script, &[]);

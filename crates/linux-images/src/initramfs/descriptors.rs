@@ -3,6 +3,7 @@
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 
+use super::full_setup::HOST_FILES;
 use super::plan::Field::{Bytes, Number, Text};
 use super::plan::{Plan, code};
 use super::{RamDisk, Streams};
@@ -101,18 +102,21 @@ impl<'a> RamDisk<'a> {
         }
     }
 
-    /// Lets a [supervisor](Self::with_supervisor) open the input itself, if the commands run as
-    /// root. Another user's streams are made accessible to all, which would change the host's file.
+    /// Lets a [supervisor](Self::with_supervisor) open the input itself.
     #[must_use]
     pub fn with_input_file(self, input_file: Option<&'a InputFile>) -> Self {
         Self { input_file, ..self }
     }
 
     pub(super) fn plan_spawn(&self, plan: &mut Plan) {
-        if let Some(file) = self.input_file.filter(|_| self.user.is_none()) {
+        if let Some(file) = self.input_file {
             let path = format!("{}{}", self.root_path(), file.path);
             let [size, mtime, position] = file.numbers.map(Number);
             plan.step(code::USE_INPUT_FILE, &[Text(&path), size, mtime, position]);
+            // The guest's own temporary directories may cover the file.
+            let path = format!("/{HOST_FILES}{}", file.path);
+            plan.or()
+                .step(code::USE_INPUT_FILE, &[Text(&path), size, mtime, position]);
         }
         let mut flags = [false; 3];
         if let Some(Streams::Apart { input, joined, .. }) = self.streams {

@@ -9,6 +9,7 @@ use super::CANNOT;
 #[derive(Clone, Copy)]
 pub(super) enum Call {
     Write = 1,
+    Lseek = 8,
     Sigaction = 13,
     Access = 21,
     Chdir = 80,
@@ -29,6 +30,7 @@ pub(super) enum Call {
     Setxattr = 188,
 }
 
+pub(super) const SEEK_CUR: i64 = 1;
 pub(super) const W_OK: i64 = 2;
 pub(super) const MS_RDONLY: i64 = 1;
 pub(super) const MS_REMOUNT: i64 = 1 << 5;

@@ -9,7 +9,7 @@ use guest_boot::layout::{ACPI_PM, S5_SLEEP_TYPE};
 use super::archive::{Archive, FILE, LINK};
 use super::full_setup;
 use super::plan::Field::{Bytes, Number, Text};
-use super::plan::{Call, MS_RDONLY, MS_REC, MS_REMOUNT, Plan, code};
+use super::plan::{Call, MS_RDONLY, MS_REC, MS_REMOUNT, Plan, SEEK_CUR, code};
 use super::scripts::{self, ROOT};
 use super::{READY, RamDisk, Streams};
 
@@ -139,9 +139,11 @@ impl RamDisk<'_> {
         }
         if self.user.is_some() {
             // Make the streams accessible to all users, because opening /dev/stdout checks the
-            // permissions of the pipe or terminal.
+            // permissions of the pipe or terminal. A stream that can seek may be the host's file.
             for stream in 0..3 {
-                plan.call(Call::Fchmod, &[Number(stream), Number(0o666)]);
+                plan.call(Call::Lseek, &[stream, 0, SEEK_CUR].map(Number))
+                    .or()
+                    .call(Call::Fchmod, &[Number(stream), Number(0o666)]);
             }
             // Switch users through a shell, so that busybox looks up the account.
             let command = self.command_as_user(&mut exports, root, &format!("/bin/sh {file}"));

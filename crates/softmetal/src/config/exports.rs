@@ -64,9 +64,13 @@ impl Config {
             exports.set_visibility(dir, true);
         }
         let named = &self.storage.named;
-        exports
-            .0
-            .extend(named.existing.iter().map(|path| (path.clone(), true)));
+        exports.0.extend(
+            named
+                .existing
+                .iter()
+                .chain(&named.input)
+                .map(|path| (path.clone(), true)),
+        );
         for dir in &named.parents {
             exports.show_empty(dir);
         }

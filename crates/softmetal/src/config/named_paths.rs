@@ -11,6 +11,8 @@ use std::path::{Component, Path, PathBuf};
 
 use linux_guests::initramfs::{Overlay, Program};
 
+use crate::descriptors;
+
 /// Linux's limit of symbolic links in one path.
 const LINKS_MAX: usize = 40;
 /// The number of entries of a directory that are checked for symbolic links.
@@ -34,6 +36,8 @@ pub(crate) struct NamedPaths {
     /// Symbolic links at the top of a share or in the current directory, which lead to temporary
     /// files that are not named.
     pub(crate) links: BTreeSet<PathBuf>,
+    /// Standard input, if it is a temporary file. The command gets it only as a descriptor.
+    pub(crate) input: Option<PathBuf>,
     /// Sockets and FIFOs in the arguments.
     pub(crate) channels: BTreeSet<PathBuf>,
 }
@@ -93,6 +97,8 @@ impl NamedPaths {
             search.add_own_temporary_directory(dir.as_ref());
         }
         search.add_unnamed_links();
+        let input = descriptors::input_file().map(|(path, _)| path);
+        search.found.input = input.filter(|path| search.is_withheld(path));
         let mut found = search.found;
         let is_shown = |dir: &PathBuf| dir.ancestors().any(|dir| found.existing.contains(dir));
         found.parents.retain(|dir| !is_shown(dir));

@@ -1,6 +1,5 @@
 //! The console, and the standard streams of the guest's command.
 
-use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
@@ -104,22 +103,19 @@ pub(super) fn command_descriptors(config: &Config) -> Option<Descriptors> {
 /// Standard input, if it is a file in a share or in the host's root.
 /// A snapshot must take its input from each restore.
 pub(super) fn input_file(config: &Config) -> Option<InputFile> {
-    const STDIN: &str = "/proc/self/fd/0";
     if !config.program.streams?.has_input() || config.state.save.is_some() {
         return None;
     }
-    let metadata = fs::metadata(STDIN).ok().filter(fs::Metadata::is_file)?;
-    let (path, position) = (
-        fs::read_link(STDIN).ok()?,
-        rustix::fs::tell(io::stdin()).ok()?,
-    );
+    let (path, metadata) = descriptors::input_file()?;
+    let position = rustix::fs::tell(io::stdin()).ok()?;
     let shared = (config.shared_dirs().ok()?.iter())
         .find_map(|dir| Some(Path::new(&dir.at).join(path.strip_prefix(&dir.path).ok()?)));
     // The guest has its own files in these. If another path is withheld, it falls back to a pipe.
     let mut own = ["/dev", "/proc", "/sys"]
         .iter()
         .chain(&Overlay::TEMPORARY_DIRECTORIES);
-    let is_in_root = config.storage.overlay.is_some() && !own.any(|dir| path.starts_with(dir));
+    let is_in_root = config.storage.named.input.is_some()
+        || config.storage.overlay.is_some() && !own.any(|dir| path.starts_with(dir));
     let path = shared.or_else(|| is_in_root.then_some(path))?;
     Some(InputFile::new(
         path.to_str()?.to_owned(),
