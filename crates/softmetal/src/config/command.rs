@@ -148,6 +148,11 @@ impl Config {
                 "the link {link:?} leads to a temporary file that the guest does not get: add --share DIR for its target"
             ));
         }
+        if let Some((path, script)) = named.in_scripts.first_key_value() {
+            warn(format_args!(
+                "{script:?} names {path:?}, a temporary file that the guest does not get: add --share DIR if it needs the host's"
+            ));
+        }
         // A guest with an overlay reports its output itself.
         let outputs = named.arguments.iter().filter(|_| !self.mirrors_host());
         let is_hidden = |path: &&PathBuf| self.has_full_setup() || !path.starts_with("/var/tmp");

@@ -1,12 +1,12 @@
 //! Finds the files in the host's temporary directories that a command names, or can find through
 //! its environment. The guest gets only these.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::ffi::{OsStr, OsString};
-use std::fs::DirEntry;
+use std::fs::{self, DirEntry};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use linux_guests::initramfs::{Overlay, Program};
@@ -19,6 +19,8 @@ const LINKS_MAX: usize = 40;
 const ENTRIES_MAX: usize = 1024;
 /// The package manager's directories, which are large and have no links to temporary files.
 const PACKAGED: [&str; 5] = ["/nix", "/usr/bin", "/usr/lib", "/usr/sbin", "/usr/share"];
+const SCRIPT_EXTENSIONS: [&str; 6] = ["bash", "js", "pl", "py", "rb", "sh"];
+const SCRIPT_BYTES_MAX: u64 = 256 << 10;
 /// Variables that describe the calling shell.
 const OF_THE_SHELL: [&str; 3] = ["_", "OLDPWD", "PWD"];
 
@@ -36,6 +38,8 @@ pub(crate) struct NamedPaths {
     /// Symbolic links at the top of a share or in the current directory, which lead to temporary
     /// files that are not named.
     pub(crate) links: BTreeSet<PathBuf>,
+    /// Temporary files that only a script among the arguments names, each with that script.
+    pub(crate) in_scripts: BTreeMap<PathBuf, PathBuf>,
     /// Standard input, if it is a temporary file. The command gets it only as a descriptor.
     pub(crate) input: Option<PathBuf>,
     /// Sockets and FIFOs in the arguments.
@@ -97,6 +101,12 @@ impl NamedPaths {
             search.add_own_temporary_directory(dir.as_ref());
         }
         search.add_unnamed_links();
+        for word in command
+            .iter()
+            .flat_map(|argument| words(argument.as_bytes()))
+        {
+            search.add_paths_in_script(word);
+        }
         let input = descriptors::input_file().map(|(path, _)| path);
         search.found.input = input.filter(|path| search.is_withheld(path));
         let mut found = search.found;
@@ -126,14 +136,25 @@ impl Search<'_> {
             for entry in entries(dir) {
                 if entry.file_type().is_ok_and(|kind| kind.is_symlink())
                     && let Ok(target) = entry.path().canonicalize()
-                    && self.is_withheld(&target)
-                    && !self.is_common(&target)
-                    && !target
-                        .ancestors()
-                        .any(|dir| self.found.existing.contains(dir))
+                    && self.is_unnamed(&target)
                 {
                     self.found.links.insert(entry.path());
                 }
+            }
+        }
+    }
+
+    /// The guest does not get these files, because the script may not be the user's own.
+    fn add_paths_in_script(&mut self, script: &Path) {
+        let text = read_script(&self.here.join(script)).unwrap_or_default();
+        // This leaves out /run, where scripts probe for the host's services.
+        let lines = text.split(|&byte| byte == b'\n').filter(|line| {
+            memchr::memmem::find(line, b"/tmp/").is_some()
+                && !line.trim_ascii_start().starts_with(b"# ")
+        });
+        for path in lines.flat_map(words) {
+            if self.is_unnamed(path) && !self.found.parents.contains(path) && path.exists() {
+                self.found.in_scripts.insert(path.into(), script.into());
             }
         }
     }
@@ -258,6 +279,14 @@ impl Search<'_> {
         Some(())
     }
 
+    fn is_unnamed(&self, path: &Path) -> bool {
+        self.is_withheld(path)
+            && !self.is_common(path)
+            && !path
+                .ancestors()
+                .any(|dir| self.found.existing.contains(dir))
+    }
+
     fn is_common(&self, path: &Path) -> bool {
         self.common.iter().any(|dir| dir.starts_with(path))
     }
@@ -276,6 +305,18 @@ fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> {
         .flatten()
         .take(ENTRIES_MAX)
         .flatten()
+}
+
+fn read_script(path: &Path) -> Option<Vec<u8>> {
+    let metadata = path.metadata().ok()?;
+    let has_extension = path
+        .extension()
+        .is_some_and(|own| SCRIPT_EXTENSIONS.iter().any(|known| own == *known));
+    let is_candidate = metadata.is_file()
+        && (1..=SCRIPT_BYTES_MAX).contains(&metadata.len())
+        && (has_extension || metadata.mode() & 0o111 != 0);
+    let text = is_candidate.then(|| fs::read(path))?.ok()?;
+    (has_extension || text.starts_with(b"#!")).then_some(text)
 }
 
 fn is_channel(path: &Path) -> bool {
@@ -354,10 +395,32 @@ fn expand<'a>(mut text: &[u8], value: &impl Fn(&str) -> Option<&'a OsString>) ->
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn paths_in_scripts_are_noted_but_not_shown() {
+        let (project, other) = (
+            tempfile::tempdir().unwrap(),
+            tempfile::tempdir_in("/tmp").unwrap(),
+        );
+        let (here, other) = ([project.path().to_owned()], other.path().to_str().unwrap());
+        for (name, text, argument, is_noted) in [
+            ("a.sh", "PATH=@:$PATH gzip", "", true),
+            ("a.py", "listdir('@')\r\n", "", true),
+            ("a.sh", "ls @", other, false),
+            ("a.sh", "ls /tmp/ @-absent\n # @", "", false),
+            ("a.log", "@", "", false),
+        ] {
+            fs::write(here[0].join(name), text.replace('@', other)).unwrap();
+            let command = ["sh", name, argument].map(OsString::from);
+            let found = NamedPaths::find(&command, &[], &here[0], &here);
+            let expected = is_noted.then(|| (other.into(), name.into()));
+            assert_eq!(found.in_scripts, BTreeMap::from_iter(expected), "{text}");
+            assert_eq!(found.existing.is_empty(), argument.is_empty(), "{text}");
+        }
+    }
 
     #[test]
     fn only_named_temporary_files_are_found() {
