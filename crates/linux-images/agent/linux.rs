@@ -145,16 +145,21 @@ pub fn pipe() -> Result<[Fd; 2]> {
 
 /// Visits the remaining entries of a directory, except `.` and `..`.
 pub fn for_each_name(directory: Fd, mut visit: impl FnMut(&mut [u8])) {
+    for_each_entry(directory, |name, _| visit(name));
+}
+
+/// Like [`for_each_name`], with each entry's `d_type`.
+pub fn for_each_entry(directory: Fd, mut visit: impl FnMut(&mut [u8], u8)) {
     let mut buffer = [0_u8; 1024];
     while let Ok(length @ 1..) = syscall!(GETDENTS64, directory, &mut buffer, 1024) {
         let mut rest = &mut buffer[..length as usize];
-        // `struct linux_dirent64` has its length at offset 16, and the name at 19.
-        while let Some(&[low, high]) = rest.get(16..18)
+        // `struct linux_dirent64` has its length at offset 16, then the type and the name.
+        while let Some(&[low, high, kind]) = rest.get(16..19)
             && let Some(entry) = rest.split_off_mut(..usize::from(u16::from_le_bytes([low, high])))
             && let Some(name) = entry[19..].split_mut(|&byte| byte == 0).next()
         {
             if !matches!(&*name, b"." | b"..") {
-                visit(name);
+                visit(name, kind);
             }
         }
     }

@@ -66,3 +66,5 @@ pub(crate) const USE_INPUT_FILE: u8 = 22;
 pub(crate) const COPY_METADATA: u8 = 23;
 /// Sends a private share's changes, given the directory that has `lower`, `upper` and `work`.
 pub(crate) const WRITE_BACK: u8 = 24;
+/// Reports the regular files in `/dev`, which writes to missing devices have created.
+pub(crate) const REPORT_FILES_IN_DEV: u8 = 25;

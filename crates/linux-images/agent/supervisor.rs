@@ -112,6 +112,7 @@ fn execute_plan(
             }
             plan::WAIT => Ok(command.wait()?),
             plan::REPORT_DISCARDED => discarded::report(ports, fields),
+            plan::REPORT_FILES_IN_DEV => discarded::report_files_in_dev(ports),
             plan::FINISH => command.finish(),
             plan::COPY_METADATA => private::copy_metadata(fields.path(), fields.path()),
             plan::WRITE_BACK => private::write_back(fields.path()),

@@ -91,9 +91,10 @@ fn named_paths_are_the_hosts(account: &Account) {
 fn only_the_commands_changes_are_reported(account: &Account) {
     let ended = account.succeed(
         ": > result; export TMPDIR=/tmp/a/b XDG_RUNTIME_DIR=/run/user/7
-        $RUN --timeout=300 --share . --share .:/new/place -- sh -c 'rm $(mktemp); mv result /tmp/'",
+        $RUN --timeout=300 --share . --share .:/new/place -- sh -c 'rm $(mktemp); mv result /tmp/
+            echo > /dev/sdz'",
     );
-    assert_notes(&ended, &["changes to /tmp/result were discarded"]);
+    assert_notes(&ended, &["changes to /dev/sdz, /tmp/result were discarded"]);
     assert_eq!(ended.errors.lines().count(), 1, "{ended:?}");
 }
 

@@ -6,6 +6,7 @@ use super::ports::Ports;
 use super::steps::Fields;
 use crate::linux::*;
 
+const DT_REG: u8 = 8;
 const REPORTS_MAX: usize = 256;
 /// Keeps one full directory from using up all reports.
 const REPORTS_PER_DIRECTORY_MAX: usize = 32;
@@ -32,6 +33,19 @@ pub fn report(ports: &Ports, mut fields: Fields<'_>) -> Result<()> {
         reports: 0,
     };
     walk.visit(syscall!(OPENAT, AT_FDCWD, fields.path())?, 0);
+    Ok(())
+}
+
+/// Executes [`REPORT_FILES_IN_DEV`](crate::plan::REPORT_FILES_IN_DEV).
+pub fn report_files_in_dev(ports: &Ports) -> Result<()> {
+    let (directory, mut reports) = (syscall!(OPENAT, AT_FDCWD, c"/dev")?, 0);
+    for_each_entry(directory, |name, kind| {
+        if kind == DT_REG && reports < REPORTS_PER_DIRECTORY_MAX {
+            ports.report(format_args!("discarded /dev/{}", Escaped(name)));
+            reports += 1;
+        }
+    });
+    close(directory);
     Ok(())
 }
 

@@ -195,6 +195,7 @@ impl RamDisk<'_> {
             code::REPORT_DISCARDED,
             &[Text(&host), Bytes(&own.join(&0)), Text(TEMPORARY)],
         );
+        plan.step(code::REPORT_FILES_IN_DEV, &[]);
     }
 }
 
