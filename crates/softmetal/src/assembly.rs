@@ -1,5 +1,6 @@
 //! Builds the VM of a description.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
@@ -249,6 +250,7 @@ pub(crate) fn prepare(
         debugger,
         media,
         scratch_file: extra.scratch_file,
+        printed_share_warnings: BTreeSet::new(),
         write_back: WriteBack::default(),
         counter: None,
         stream_names: StreamNames::new(&guest.streams),

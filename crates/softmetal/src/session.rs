@@ -68,6 +68,7 @@ pub(crate) struct Session {
     pub(crate) failures: Failures,
     pub(crate) debugger: Option<gdb::Server>,
     pub(crate) media: Media,
+    pub(crate) printed_share_warnings: BTreeSet<String>,
     /// For `--private`.
     pub(crate) scratch_file: Option<File>,
     pub(crate) write_back: WriteBack,
@@ -119,6 +120,7 @@ impl Session {
         crate::translations::flush();
         self.finish_9p_shares();
         let unwritten = self.finish_write_back(guest);
+        self.print_share_warnings();
         let lost = self.failures.finish(&mut self.board, guest);
         let elapsed = started.elapsed();
         if self.console.is_mid_line() {
@@ -249,7 +251,6 @@ impl Session {
         let progress = progress_spinner(guest);
         self.console.erase_before_output(progress.clone());
         let limit = guest.control.timeout.map(Duration::from_secs);
-        let mut share_warnings = BTreeSet::new();
         let mut clock = ClockSync::AwaitsRequest;
         let (mut request, mut shutdown) = (None, None::<Shutdown>);
         if guest.control.is_supervised {
@@ -300,7 +301,7 @@ impl Session {
             let stop = self.run_slice(guest.processor.is_deterministic, slice)?;
             self.sync_clock(&mut clock, slice_start, guest);
             self.failures.poll(&mut self.board, guest);
-            self.print_share_warnings(&mut share_warnings);
+            self.print_share_warnings();
             self.follow_write_back(guest);
             self.media.capture(&mut self.board);
             let debug_output = self.board.take_debug_output();

@@ -1,6 +1,5 @@
 //! Reports the state of shared directories, and completes their writes when a run ends.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use machine::devices::virtio_fs::Directory;
@@ -85,14 +84,14 @@ impl Session {
             .is_none_or(|server| server.guest().is_current(self.board.now()))
     }
 
-    pub(super) fn print_share_warnings(&self, printed: &mut BTreeSet<String>) {
+    pub(super) fn print_share_warnings(&mut self) {
         let over_9p = self.board.devices_of::<VirtioSlot<VirtioShare>>();
         let over_9p = over_9p.flat_map(|slot| slot.device().behind().warnings());
         for warning in servers(&self.board)
             .flat_map(Directory::warnings)
             .chain(over_9p)
         {
-            if printed.insert(warning.clone()) {
+            if self.printed_share_warnings.insert(warning.clone()) {
                 warn(&warning);
             }
         }

@@ -66,16 +66,10 @@ impl Session {
         }
         let (mut files, mut has_failed) = (0, false);
         for (directory, dir) in directories(&self.board).zip(&guest.files.dirs) {
-            let printed = directory.warnings();
             let errors = directory.apply_changes(&mut || {
                 files += 1;
                 self.write_back.advance(files, "files done");
             });
-            for warning in directory.warnings() {
-                if !printed.contains(&warning) {
-                    warn(&warning);
-                }
-            }
             for error in errors {
                 warn(format_args!("{}: {error}", dir.path.display()));
                 has_failed = true;
