@@ -38,6 +38,15 @@ pub(super) struct Seen {
     version: Option<Version>,
 }
 
+impl Seen {
+    fn is_stale(&self, parent: &File) -> bool {
+        match host::entry_status(parent, &self.name.1) {
+            Ok(now) => (identity(&now), size_and_mtime(&now)) != (self.identity, self.cached),
+            Err(error) => error == Errno::NOENT,
+        }
+    }
+}
+
 /// The size, mode, mtime and ctime.
 type Version = (u64, u16, Time, Time);
 
@@ -111,12 +120,14 @@ impl Baseline {
 
     /// The path of a regular file that the host has changed since the guest looked it up.
     pub(super) fn find_stale(&self, export: &Export) -> Option<PathBuf> {
-        let mut files = self.files.iter().filter(|(_, seen)| seen.kind.is_file());
-        let (&id, _) = files.find(|&(&id, seen)| match self.open(export, id) {
-            Ok(Some(file)) => {
-                host::status(&file).is_ok_and(|now| size_and_mtime(&now) != seen.cached)
+        let mut files = Vec::from_iter(self.files.iter().filter(|(_, seen)| seen.kind.is_file()));
+        files.sort_unstable_by_key(|(_, seen)| seen.name.0);
+        let mut by_parent = files.chunk_by(|(_, one), (_, other)| one.name.0 == other.name.0);
+        let &(&id, _) = by_parent.find_map(|siblings| {
+            match self.open(export, siblings[0].1.name.0).ok()? {
+                Some(parent) => siblings.iter().find(|(_, seen)| seen.is_stale(&parent)),
+                None => siblings.first(),
             }
-            missing => missing.is_ok(),
         })?;
         let names = self.lineage(id).ok()?.into_iter();
         Some(names.map(|seen| OsStr::from_bytes(&seen.name.1)).collect())
