@@ -568,6 +568,28 @@ fn only_first_host_change_in_a_static_directory_delays_replies() {
 }
 
 #[test]
+fn changed_attributes_wait_for_an_earlier_change_in_a_static_directory() {
+    let (mut share, top) = (Share::new(false), tempfile::tempdir().unwrap());
+    fs::create_dir(top.path().join("etc")).unwrap();
+    let mut root = ReadOnlyFolder::open(&top)
+        .unwrap()
+        .with_static_trees(&["etc"])
+        .with_guest(share.server.guest());
+    let mut parent = ROOT;
+    for name in [&b"etc\0"[..], b"x\0"] {
+        let mut reply = Vec::new();
+        root.handle(Request::new(1, parent, name), &mut reply)
+            .unwrap();
+        parent = read_u64_at(&reply, 0);
+    }
+    let node = share.find("a");
+    fs::write(top.path().join("etc/x"), "").unwrap();
+    share.ask(3, node, &[0, 0], "").unwrap();
+    fs::write(share.path.join("a"), "of another length").unwrap();
+    assert_eq!(share.ask(3, node, &[0, 0], ""), Err(RETRY));
+}
+
+#[test]
 fn static_tree_detects_writes_without_inotify_modify_event() {
     let top = tempfile::tempdir().unwrap();
     let path = |name| top.path().join(name);

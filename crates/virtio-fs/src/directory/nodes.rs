@@ -14,6 +14,7 @@ use rustix::process::{Resource, getrlimit};
 
 use super::lookup::Caching;
 use super::page_cache::{PageCache, Version, file_version};
+use super::wire::ATTRIBUTES_SIZE;
 
 /// `FUSE_ROOT_ID`.
 pub(super) const ROOT: u64 = 1;
@@ -72,6 +73,8 @@ pub(super) struct Node {
     pub(super) open: Vec<Arc<File>>,
     /// The size and mtime that were last reported to the guest.
     pub(super) reported: Option<Version>,
+    /// The attributes in the latest reply at which the guest's caches were current.
+    pub(super) ordered_attributes: Option<[u8; ATTRIBUTES_SIZE]>,
     pub(super) pages: PageCache,
 }
 
@@ -90,6 +93,7 @@ impl Node {
             identity: None,
             tree: ROOT,
             birth: None,
+            ordered_attributes: None,
             lookups: 1,
             kind,
             caching: Caching::Never,

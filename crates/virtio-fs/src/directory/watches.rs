@@ -233,12 +233,11 @@ impl Directory {
         }
         let result = self.dispatch(request, reply);
         // Check the guest's caches after handling the request, so that the check covers every host
-        // change that the reply may reflect. The reply to a close reflects none.
-        let is_close = matches!(
-            request.opcode,
-            wire::FLUSH | wire::RELEASE | wire::RELEASEDIR
-        );
-        if result == Err(POSTPONE) || is_close || self.guest.is_current(self.now) {
+        // change that the reply may reflect.
+        if !self.may_reveal_change(request, result, reply) || self.guest.is_current(self.now) {
+            if result.is_ok() {
+                self.note_ordered_attributes(request, reply);
+            }
             self.check_overlay(request, reply);
             return result;
         }
@@ -253,6 +252,32 @@ impl Directory {
                 .insert(request.unique, result.map(|()| reply.clone()));
         }
         Err(POSTPONE)
+    }
+
+    /// Whether a reply can tell the guest of a host change that earlier replies have not shown.
+    fn may_reveal_change(&self, request: Request<'_>, result: Result<()>, reply: &[u8]) -> bool {
+        match (request.opcode, result) {
+            (wire::FLUSH | wire::RELEASE | wire::RELEASEDIR, _)
+            | (wire::WRITE, Ok(()))
+            | (_, Err(POSTPONE)) => false,
+            // Attributes that may be cached need the check, because it ends their caching.
+            (wire::GETATTR, Ok(())) if self.static_part == Static::Nothing => {
+                let node = self.nodes.peek(request.node);
+                node.is_none_or(|node| node.ordered_attributes.as_ref() != reply.last_chunk())
+            }
+            _ => true,
+        }
+    }
+
+    fn note_ordered_attributes(&mut self, request: Request<'_>, reply: &[u8]) {
+        let id = match request.opcode {
+            wire::LOOKUP => Fields(reply).u64().unwrap_or(0),
+            wire::GETATTR | wire::SETATTR => request.node,
+            _ => return,
+        };
+        if let Ok(node) = self.nodes.get(id) {
+            node.ordered_attributes = reply.last_chunk().copied();
+        }
     }
 
     fn await_current_caches(&mut self) -> Result<()> {

@@ -74,6 +74,8 @@ pub(super) const STREAMS_MINOR: u32 = 41;
 
 /// The size of `struct fuse_entry_out`.
 pub(super) const ENTRY_SIZE: usize = 128;
+/// The size of `struct fuse_attr`.
+pub(super) const ATTRIBUTES_SIZE: usize = 88;
 /// The longest read or write.
 pub(super) const TRANSFER_MAX: u32 = 1 << 20;
 
