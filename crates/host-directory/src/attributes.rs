@@ -7,7 +7,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, Result};
 
-use crate::overrides::{Owner, SET_ID};
+use crate::overrides::{Overrides, Owner, SET_ID};
 use crate::{Export, host};
 
 pub(crate) const SET_GID: u32 = 0o2000;
@@ -20,8 +20,11 @@ impl Export {
     ///
     /// Returns the errors of `statx`.
     pub fn attributes(&self, file: &File) -> Result<Statx> {
-        let mut status = host::status(file)?;
-        let overrides = self.overrides(file, &status);
+        let status = host::status(file)?;
+        Ok(self.apply_overrides(status, self.overrides(file, &status)))
+    }
+
+    fn apply_overrides(&self, mut status: Statx, overrides: Overrides) -> Statx {
         let (host, guest) = self.mapping.unwrap_or_default();
         let mapped = replace_ids((status.stx_uid, status.stx_gid), host, guest);
         (status.stx_uid, status.stx_gid) = overrides.owner.unwrap_or(mapped);
@@ -37,7 +40,7 @@ impl Export {
                 (status.stx_rdev_major, status.stx_rdev_minor) = (major(device), minor(device));
             }
         }
-        Ok(status)
+        status
     }
 
     /// Changes the user, the group, or both. With mapped owners, an owner that the host refuses is
@@ -49,11 +52,15 @@ impl Export {
     /// would have to be stored in several directories.
     pub fn set_owner(&self, file: &File, uid: Option<u32>, gid: Option<u32>) -> Result<()> {
         self.check_writable(file)?;
-        let old = self.attributes(file)?;
+        let status = host::status(file)?;
+        let overrides = self.overrides(file, &status);
+        let old = self.apply_overrides(status, overrides);
         // As in `chown`, an ID of -1 leaves the owner or group unchanged.
         let [uid, gid] = [uid, gid].map(|id| id.filter(|&id| id != u32::MAX));
         let new = (uid.unwrap_or(old.stx_uid), gid.unwrap_or(old.stx_gid));
         match self.set_host_owner(file, new) {
+            // An override is ignored, but not absent, while the file belongs to another user.
+            Ok(()) if overrides.owner.is_none() && self.is_mapped(&status) => Ok(()),
             Ok(()) => self.store_owner(file, None),
             // Store an override if the host refuses the owner. `EINVAL` means that the owner does
             // not exist in this process's user namespace.
@@ -92,9 +99,14 @@ impl Export {
     /// Returns the errors of `chmod`.
     pub fn set_mode(&self, file: &File, mode: u32) -> Result<()> {
         self.check_writable(file)?;
-        let (kind, mode) = (host::kind(&self.attributes(file)?), mode & 0o7777);
+        let (status, mode) = (host::status(file)?, mode & 0o7777);
+        if !host::kind(&status).is_file() {
+            return host::set_mode(file, mode);
+        }
+        let overrides = self.overrides(file, &status);
+        let kind = host::kind(&self.apply_overrides(status, overrides));
         let typed = kind.as_raw_mode() | mode;
-        if !host::kind(&host::status(file)?).is_file() {
+        if overrides.mode.is_none() && mode & SET_ID == 0 {
             host::set_mode(file, mode)
         } else if is_device(kind) {
             self.update_overrides(file, |stored| {

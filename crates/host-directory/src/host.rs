@@ -23,6 +23,8 @@ const WANTED: StatxFlags = StatxFlags::BASIC_STATS
 
 /// A timestamp, as seconds and nanoseconds since the Unix epoch.
 pub type Time = (i64, u32);
+/// Identifies a file by device, inode and the time of creation, because inode numbers are reused.
+pub(crate) type FileKey = (u64, u64, Time);
 
 /// The attributes of `file` as the host sees them.
 ///

@@ -9,7 +9,7 @@ use rustix::fs::{Dir, FileType, FlockOperation, OFlags, Statx, XattrFlags, flock
 use rustix::io::{Errno, Result};
 
 use crate::Export;
-use crate::host::{self, Time};
+use crate::host::{self, FileKey, Time};
 use crate::unstored_xattrs::UnstoredXattrs;
 use crate::xattr::list_host_xattrs;
 
@@ -28,8 +28,6 @@ pub(crate) const SET_ID: u32 = 0o6000;
 
 /// A UID and a GID.
 pub(crate) type Owner = (u32, u32);
-/// Identifies a file by device, inode and the time of creation, because inode numbers are reused.
-pub(crate) type FileKey = (u64, u64, Time);
 
 /// The attributes of a file that differ between guest and host.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,7 +43,7 @@ pub(crate) struct Memory {
     cached: HashMap<FileKey, (Time, Overrides)>,
     /// The overrides that the host's file system could not store.
     unstored: HashMap<FileKey, Overrides>,
-    pub(crate) xattrs: UnstoredXattrs<FileKey>,
+    pub(crate) xattrs: UnstoredXattrs,
 }
 
 impl Export {

@@ -6,25 +6,27 @@ use std::collections::{BTreeMap, HashMap};
 use rustix::fs::XattrFlags;
 use rustix::io::{Errno, Result};
 
+use crate::host::FileKey;
+
 /// With values of at most 64 KiB, a guest can make the server keep 64 MiB.
 const COUNT_MAX: usize = 1024;
 
-/// Attributes by file, which `K` identifies.
+/// Attributes by file.
 #[derive(Debug, Default)]
-pub(crate) struct UnstoredXattrs<K>(HashMap<K, BTreeMap<Vec<u8>, Vec<u8>>>);
+pub(crate) struct UnstoredXattrs(HashMap<FileKey, BTreeMap<Vec<u8>, Vec<u8>>>);
 
-impl<K: Eq + std::hash::Hash> UnstoredXattrs<K> {
+impl UnstoredXattrs {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn of(&self, file: &K) -> Option<&BTreeMap<Vec<u8>, Vec<u8>>> {
+    pub(crate) fn of(&self, file: &FileKey) -> Option<&BTreeMap<Vec<u8>, Vec<u8>>> {
         self.0.get(file)
     }
 
     pub(crate) fn set(
         &mut self,
-        file: K,
+        file: FileKey,
         name: &[u8],
         value: &[u8],
         flags: XattrFlags,
@@ -44,7 +46,7 @@ impl<K: Eq + std::hash::Hash> UnstoredXattrs<K> {
         }
     }
 
-    pub(crate) fn remove(&mut self, file: &K, name: &[u8]) -> Result<()> {
+    pub(crate) fn remove(&mut self, file: &FileKey, name: &[u8]) -> Result<()> {
         let all = self.0.get_mut(file).ok_or(Errno::NODATA)?;
         all.remove(name).ok_or(Errno::NODATA)?;
         if all.is_empty() {
@@ -53,7 +55,7 @@ impl<K: Eq + std::hash::Hash> UnstoredXattrs<K> {
         Ok(())
     }
 
-    pub(crate) fn remove_file(&mut self, file: &K) {
+    pub(crate) fn remove_file(&mut self, file: &FileKey) {
         self.0.remove(file);
     }
 }

@@ -8,7 +8,8 @@ use rustix::fs::{XattrFlags, flistxattr, getxattr, listxattr, removexattr, setxa
 use rustix::io::{Errno, Result};
 
 use crate::attributes::is_device;
-use crate::overrides::{FileKey, SET_ID, file_key, supports_user_xattrs};
+use crate::host::FileKey;
+use crate::overrides::{SET_ID, file_key, supports_user_xattrs};
 use crate::{Export, host};
 
 /// The prefix of reserved attribute names, which the guest can neither see nor set.
