@@ -362,3 +362,34 @@ fn unused_avx_keeps_snapshot_format() {
     offered.cpu.restore(&saved).unwrap();
     assert_eq!(offered.cpu.vector_state(), Some(VectorState::default()));
 }
+
+#[test]
+fn translated_stmxcsr_stores_the_guests_modes_and_exception_flags() {
+    // Intel SDM volume 1, figure 10-3: rounding toward zero, all exceptions masked, and ZE.
+    const MODES: u32 = 0x7f80;
+    const DIVISION_BY_ZERO: u32 = 1 << 2;
+    let Some(mut guest) = guest(|a| {
+        let mut again = a.create_label();
+        a.mov(dword_ptr(rbp), MODES).unwrap();
+        a.ldmxcsr(dword_ptr(rbp)).unwrap();
+        a.mov(ecx, 100).unwrap();
+        a.set_label(&mut again).unwrap();
+        a.stmxcsr(dword_ptr(rbp + 4)).unwrap();
+        a.cvtsi2sd(xmm0, ebp).unwrap();
+        // The divisor is 1, except in the last iteration.
+        a.dec(ecx).unwrap();
+        a.setne(bl).unwrap();
+        a.cvtsi2sd(xmm1, ebx).unwrap();
+        a.divsd(xmm0, xmm1).unwrap();
+        a.vstmxcsr(dword_ptr(rbp + 8)).unwrap();
+        a.jne(again).unwrap();
+        a.hlt().unwrap();
+    }) else {
+        return;
+    };
+    assert_eq!(guest.run(), ExitReason::Halt);
+    let stored = [4, 8].map(|offset| guest.read_u32(DATA + offset));
+    assert_eq!(stored, [MODES, MODES | DIVISION_BY_ZERO]);
+    let counters = guest.cpu.jit().counters();
+    assert!(counters.units > 0 && counters.simulated < 9, "{counters:?}");
+}

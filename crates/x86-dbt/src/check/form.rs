@@ -188,6 +188,9 @@ impl Form {
             Some(RegisterFile::Xmm) => XMM,
             Some(RegisterFile::Ymm) => YMM,
             Some(RegisterFile::X87) => X87,
+            // The host's MXCSR is the guest's exactly while the guest's registers are loaded.
+            _ if i.mnemonic() == Mnemonic::Stmxcsr => XMM,
+            _ if i.mnemonic() == Mnemonic::Vstmxcsr => YMM,
             _ if flow != Flow::Next || is_string => 0,
             _ if matches!(operation, Operation::Div | Operation::Idiv) => 0,
             _ => return Err(Invariant::Instruction),

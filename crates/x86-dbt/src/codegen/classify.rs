@@ -180,7 +180,7 @@ pub(super) fn classify(i: &Instruction, detail: &InstructionDetail<'_>, mode: Mo
         M::Jcxz | M::Jecxz | M::Jrcxz => Class::CounterBranch(CounterBranch::IfZero),
         _ if i.is_jcc_short_or_near() => Class::Branch,
         _ => match detail.native {
-            Some(native) => float_class(native, mode),
+            Some(native) => float_class(i, native, mode),
             None if is_passthrough(i) => integer_class(i, detail),
             None => Class::Interpret,
         },
@@ -268,12 +268,12 @@ pub(super) fn is_constant_shift(i: &Instruction) -> bool {
         && i.rflags_modified() != 0
 }
 
-fn float_class(native: &NativeOp, mode: Mode) -> Class {
+fn float_class(i: &Instruction, native: &NativeOp, mode: Mode) -> Class {
     if !mode.has_native_fp() {
         return Class::Interpret;
     }
     let registers = match native.class {
-        NativeClass::Sse if native.is_xmm() => Registers::Xmm,
+        NativeClass::Sse if native.is_xmm() || i.mnemonic() == Mnemonic::Stmxcsr => Registers::Xmm,
         NativeClass::X87 if native.is_x87() => Registers::X87,
         _ if native.is_mmx() => Registers::Mmx,
         _ => return Class::Interpret,

@@ -1,6 +1,6 @@
 //! Classifies VEX-encoded instructions for the translator.
 
-use iced_x86::Instruction;
+use iced_x86::{Instruction, Mnemonic};
 use x86_native::{NativeMemory, NativeOp, Vex};
 
 use super::classify::{Class, Passthrough, Registers, is_gpr};
@@ -14,9 +14,10 @@ pub(super) fn vex_class(i: &Instruction, native: Option<&NativeOp>, mode: Mode) 
     let Some(native) = native.filter(|_| !mode.is_16_or_32_bit()) else {
         return Class::Interpret;
     };
+    let is_kept = native.is_kept_with_vex() || i.mnemonic() == Mnemonic::Vstmxcsr;
     let registers = match native.vex {
         Some(Vex::General) => Registers::General,
-        Some(Vex::Vector) if mode.has_native_fp() && native.is_kept_with_vex() => Registers::Ymm,
+        Some(Vex::Vector) if mode.has_native_fp() && is_kept => Registers::Ymm,
         _ => return Class::Interpret,
     };
     let (span, writes_memory) = match native.memory {
