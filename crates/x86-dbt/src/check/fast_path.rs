@@ -87,42 +87,6 @@ pub(super) fn accept(code: &[u8], mode: Mode) -> Option<(usize, Flow)> {
     Slot::of(&form, displacement, mode).map(|_| (length, flow))
 }
 
-/// Fixed branch-free sequences, with the offsets of their instructions. Matching them in one step
-/// is faster than decoding each instruction.
-const SEQUENCES: [(&[u8], &[usize]); 3] = [
-    // mov r15, rax; lahf; seto al
-    (b"\x49\x89\xc7\x9f\x0f\x90\xc0", &[0, 3, 4]),
-    // mov [rsp], rax; mov rax, r15
-    (b"\x48\x89\x04\x24\x4c\x89\xf8", &[0, 4]),
-    // rorx r15, r14, 7; and r15d, 0x1ffe0
-    (
-        b"\xc4\x43\xfb\xf0\xfe\x07\x41\x81\xe7\xe0\xff\x01\x00",
-        &[0, 6],
-    ),
-];
-
-/// Accepts any [`SEQUENCES`] at the start of `code`, and records their instructions in `starts`.
-/// Returns the number of bytes accepted.
-#[inline(always)]
-pub(super) fn accept_sequences(code: &[u8], starts: &mut [Option<Flow>]) -> usize {
-    // Unrolled, so that each comparison is with constants.
-    let mut length = accept_sequence::<0>(code, starts);
-    length += accept_sequence::<1>(&code[length..], &mut starts[length..]);
-    length + accept_sequence::<2>(&code[length..], &mut starts[length..])
-}
-
-#[inline(always)]
-fn accept_sequence<const INDEX: usize>(code: &[u8], starts: &mut [Option<Flow>]) -> usize {
-    let (bytes, offsets) = const { SEQUENCES[INDEX] };
-    if !code.starts_with(bytes) {
-        return 0;
-    }
-    offsets
-        .iter()
-        .for_each(|&offset| starts[offset] = Some(Flow::Next));
-    bytes.len()
-}
-
 /// Matches instructions whose encoding is fixed except for an immediate or a harmless register.
 #[inline(always)]
 fn match_fixed_encoding(word: u64) -> Option<(usize, Flow)> {
@@ -218,21 +182,6 @@ mod tests {
     use crate::check::decode::Decoder;
     use crate::codegen::unit::CodeModel;
     use crate::memory::layout::{Bank, Header, TLB};
-
-    #[test]
-    fn sequences_consist_of_accepted_instructions() {
-        for mode in (0..).map_while(Mode::from_number) {
-            for (bytes, offsets) in SEQUENCES {
-                let mut next = 0;
-                for &offset in offsets {
-                    let (length, flow) = accept(&bytes[offset..], mode).unwrap();
-                    assert_eq!((offset, flow), (next, Flow::Next));
-                    next += length;
-                }
-                assert_eq!(next, bytes.len());
-            }
-        }
-    }
 
     #[test]
     fn accepts_only_what_the_decoder_accepts() {

@@ -15,6 +15,7 @@ mod decode;
 mod fast_path;
 mod form;
 mod graph;
+mod sequences;
 mod slots;
 mod structure;
 #[cfg(test)]
