@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use twox_hash::XxHash3_64;
+use vm_memory::{Bytes, VolatileSlice};
 use x86_native::fork::ForkEpoch;
 
 /// The file size at which no more records are added.
@@ -56,24 +57,30 @@ impl Slot {
     }
 }
 
-/// A read-only mapping of the header and the index. Slots are changed by `pwrite`, as a write to a
-/// mapping raises SIGBUS on a full disk.
+/// A read-only mapping of the header, the index, and the records that the file had when it was
+/// opened. Slots are changed by `pwrite`, as a write to a mapping raises SIGBUS on a full disk.
 #[derive(Debug)]
-struct Index(NonNull<u8>);
+struct Mapping {
+    start: NonNull<u8>,
+    /// At least [`LOG_START`].
+    length: usize,
+}
 
 // SAFETY: the mapping belongs to this value, and not to a thread.
-unsafe impl Send for Index {}
-// SAFETY: the mapping is only read, by atomic loads.
-unsafe impl Sync for Index {}
+unsafe impl Send for Mapping {}
+// SAFETY: the mapping is only read.
+unsafe impl Sync for Mapping {}
 
-impl Index {
-    fn map(file: &File) -> io::Result<Self> {
+impl Mapping {
+    fn new(file: &File, length: usize) -> io::Result<Self> {
+        assert!(length >= LOG_START);
         let (access, fd) = (libc::PROT_READ, file.as_raw_fd());
         // SAFETY: a new mapping affects no existing memory.
-        let start =
-            unsafe { libc::mmap(ptr::null_mut(), LOG_START, access, libc::MAP_SHARED, fd, 0) };
+        let start = unsafe { libc::mmap(ptr::null_mut(), length, access, libc::MAP_SHARED, fd, 0) };
         let mapped = NonNull::new(start.cast()).filter(|_| start != libc::MAP_FAILED);
-        mapped.map(Self).ok_or_else(io::Error::last_os_error)
+        mapped
+            .map(|start| Self { start, length })
+            .ok_or_else(io::Error::last_os_error)
     }
 
     /// Returns the file offset of the bucket for `key`.
@@ -82,7 +89,7 @@ impl Index {
     }
 
     fn bucket(&self, key: u64) -> [Slot; WAYS] {
-        let bucket = self.0.as_ptr().wrapping_add(Self::offset(key));
+        let bucket = self.start.as_ptr().wrapping_add(Self::offset(key));
         // SAFETY: the bucket is aligned and inside the mapping. Relaxed loads of a word are
         // permitted in read-only memory.
         let bucket = unsafe { &*bucket.cast::<Bucket>() };
@@ -90,12 +97,19 @@ impl Index {
             .each_ref()
             .map(|slot| Slot(slot.load(Ordering::Relaxed)))
     }
+
+    /// Fills `copy` from `offset` on. Returns `false` if that range is not mapped.
+    fn read(&self, offset: u64, copy: &mut [u8]) -> bool {
+        // SAFETY: the mapping has this length while `self` exists, and the slice is only read.
+        let all = unsafe { VolatileSlice::new(self.start.as_ptr(), self.length) };
+        all.read_slice(copy, offset as usize).is_ok()
+    }
 }
 
-impl Drop for Index {
+impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: this value owns the mapping, and no reference into it exists.
-        unsafe { libc::munmap(self.0.as_ptr().cast(), LOG_START) };
+        unsafe { libc::munmap(self.start.as_ptr().cast(), self.length) };
     }
 }
 
@@ -131,7 +145,7 @@ impl Writer {
 pub(crate) struct StoreFile {
     opened: ForkEpoch,
     file: File,
-    index: Index,
+    mapping: Mapping,
     fingerprint: u64,
     /// `None` if the file is read-only or full, or a write has failed.
     writer: Mutex<Option<Writer>>,
@@ -151,12 +165,14 @@ impl StoreFile {
     pub(super) fn new(file: File, log: Option<File>, fingerprint: u64) -> io::Result<Self> {
         let mut found = [[0; 8]; 2];
         file.read_exact_at(found.as_flattened_mut(), 0)?;
-        if found != header(fingerprint) || file.metadata()?.len() < LOG_START as u64 {
+        let length = file.metadata()?.len().min(BYTES_MAX) as usize;
+        if found != header(fingerprint) || length < LOG_START {
             let message = "the file of stored translations is damaged: remove it";
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
         Ok(Self {
-            index: Index::map(&file)?,
+            // The records may not fit into a limited address space.
+            mapping: Mapping::new(&file, length).or_else(|_| Mapping::new(&file, LOG_START))?,
             file,
             fingerprint,
             opened: ForkEpoch::now()?,
@@ -176,14 +192,15 @@ impl StoreFile {
         buffer: &mut Vec<u8>,
         mut accept: impl FnMut(&[u8]) -> Option<T>,
     ) -> Option<T> {
-        let mut slots = self.index.bucket(key);
+        let mut slots = self.mapping.bucket(key);
         loop {
             let newest = slots.iter_mut().filter(|slot| slot.may_have(key)).max()?;
             let slot = std::mem::replace(newest, Slot(0));
             buffer.resize(buffer.len().max(slot.length()), 0);
             let record = &mut buffer[..slot.length()];
             // Verify and use a private copy, which no other process can change in between.
-            if self.file.read_exact_at(record, slot.offset()).is_ok()
+            if (self.mapping.read(slot.offset(), record)
+                || self.file.read_exact_at(record, slot.offset()).is_ok())
                 && let Some((payload, checksum)) = record.split_last_chunk()
                 && *checksum == self.checksum(payload)
                 && let Some(found) = accept(payload)
@@ -254,8 +271,8 @@ impl StoreFile {
         let mut offset = end.saturating_sub(writer.bytes.len() as u64);
         writer.bytes.clear();
         for (key, length) in writer.records.drain(..) {
-            let at =
-                Index::offset(key) + victim(self.index.bucket(key), key, end) * size_of::<Slot>();
+            let at = Mapping::offset(key)
+                + victim(self.mapping.bucket(key), key, end) * size_of::<Slot>();
             let slot = Slot::new(key, offset, length);
             self.file.write_all_at(&slot.0.to_le_bytes(), at as u64)?;
             offset += u64::from(length);

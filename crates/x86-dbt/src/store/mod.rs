@@ -3,7 +3,7 @@
 #[expect(unsafe_code, reason = "reads the program's own ELF headers")]
 mod build_id;
 mod directory;
-#[expect(unsafe_code, reason = "maps the index")]
+#[expect(unsafe_code, reason = "maps the file")]
 mod file;
 pub(crate) mod record;
 
@@ -23,9 +23,10 @@ use file::StoreFile;
 /// guest. Loaded code passes the checker, but that does not prove it equivalent to the guest's
 /// code.
 ///
-/// Once it is open, a store uses only its file descriptors. It calls `pread64`, and a writable
-/// store also calls `write`, `lseek` and `pwrite64`. I/O errors only cause cache misses. After
-/// `fork`, the child reopens a writable store through `/proc`, and only reads if that fails.
+/// Once it is open, a store uses only its mapping and its file descriptors. It calls `pread64`, and
+/// a writable store also calls `write`, `lseek` and `pwrite64`. Their errors only cause cache
+/// misses. After `fork`, the child reopens a writable store through `/proc`, and only reads if that
+/// fails.
 ///
 /// ```
 /// use x86_dbt::jit::TranslationStore;
