@@ -38,7 +38,8 @@ LABELS = {
     "words": "word count, 200 MB",
     "reduce": "reduce by key",
     "pagerank": "PageRank",
-    "gvisor": "gVisor",
+    "gvisor": "gVisor, exclusive",
+    "gvisor-shared": "gVisor, shared",
     "polars": "Polars",
     "duckdb": "DuckDB",
     "spark": "Spark",
@@ -86,7 +87,8 @@ class Table:
         return {case: row[self.ours] / row[other] for case, row in cases if other in row}
 
     def render(self, costs: Costs) -> str:
-        cases, others = costs[self.suite], self.peers + self.baselines
+        cases = {case: row for case, row in costs[self.suite].items() if self.ours in row}
+        others = self.peers + self.baselines
         ratios = {other: self.ratios(costs, other) for other in others}
         counts = {len(cases), *(len(ratios[o]) + self.omitted.get(o, 0) for o in others)}
         if counts != {self.case_count}:
@@ -128,7 +130,10 @@ TABLES = {
     "programs": Table("programs", 4, "s", ["QEMU TCG"], ["host"]),
     "programs-translated": Table("programs", 4, "s", ["QEMU TCG"], ["host"], ours="translated"),
     "soft-kvm": Table("soft-kvm", 3, "s", ["QEMU TCG"]),
-    "everyday": Table("everyday", 16, "s", ["gvisor"], ["host"], omitted={"gvisor": 3, "host": 1}),
+    "everyday": Table(
+        "everyday", 16, "s", ["gvisor-shared"], ["host"], omitted={"gvisor-shared": 3, "host": 1}
+    ),
+    "everyday-private": Table("everyday", 13, "s", ["gvisor"], ours="private"),
 }
 
 # Subject, work, table and peer.
@@ -146,7 +151,8 @@ HEADLINES = [
     ("chandy-lamport", "keyed counts in `dataflow`, with snapshots", "streams", "Flink"),
     ("chandy-lamport", "the same; the peer takes no snapshots", "streams", "timely"),
     ("softmetal", "booting Linux", "boot", "QEMU TCG"),
-    ("softmetal", "everyday jobs such as git and pytest", "everyday", "gvisor"),
+    ("softmetal", "everyday jobs such as git and pytest", "everyday", "gvisor-shared"),
+    ("softmetal", "the same with `--private`", "everyday-private", "gvisor"),
     ("softmetal", "everyday jobs, network and disk", "everyday", "host"),
 ]
 

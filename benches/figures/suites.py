@@ -61,10 +61,11 @@ def parse_microbenchmarks(output: str) -> Samples:
 
 
 def parse_everyday(output: str) -> Samples:
-    for engine, seconds in lines(r"empty run, (\w+): # s", output):
+    for engine, seconds in lines(r"empty run, (\S+): # s", output):
         yield "empty run", engine, float(seconds)
-    for case, host, ours, gvisor in lines(r"(\w+) \| # \| # \| (\S+)", output):
-        for engine, ratio in ("host", "1"), ("ours", ours), ("gvisor", gvisor):
+    engines = ["host", "ours", *EVERYDAY_PEERS.split()]
+    for case, host, ratios in lines(r"(\w+) \| # \| (.+)", output):
+        for engine, ratio in zip(engines, ["1", *ratios.split(" | ")], strict=True):
             if ratio != "-":
                 yield case, engine, float(host) * float(ratio)
 
@@ -116,6 +117,7 @@ def unicorn_suite(name: str) -> Suite:
     )
 
 
+EVERYDAY_PEERS = "private gvisor-shared gvisor"
 WORK = "target/figures"
 PYTHON = shlex.quote(sys.executable)
 # The wheels of Spark and Flink contain their jars, and Spark's the Scala compiler.
@@ -206,7 +208,7 @@ SUITES = {
     ),
     "everyday": Suite(
         [BUILD_VMM],
-        f"cd {WORK} && {PYTHON} -B ../../benches/peers/everyday/run.py --peers gvisor --rounds 3",
+        f"{PYTHON} -B benches/peers/everyday/run.py --peers {EVERYDAY_PEERS} --rounds 3",
         parse_everyday,
     ),
 }

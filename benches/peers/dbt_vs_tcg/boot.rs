@@ -8,7 +8,7 @@ use cpu_time::{child_time, median};
 /// Only the boot, `runs` times for each case.
 pub(crate) fn run(runs: f64) {
     let guest = Guest::new();
-    for (name, extra, options) in [
+    let cases = [
         ("default options", "", &[][..]),
         (
             "without the translation cache",
@@ -16,8 +16,15 @@ pub(crate) fn run(runs: f64) {
             &["--no-translation-cache"],
         ),
         ("without crypto self-tests", "cryptomgr.notests", &[]),
-    ] {
-        let [ours, tcg] = guest.compare("true", extra, options, runs as usize);
+    ];
+    // The cases alternate, so that a change in the host's speed affects all of them alike.
+    let round = || cases.map(|(_, extra, options)| guest.compare("true", extra, options, 1));
+    let rounds: Vec<_> = (0..(runs as usize).max(1)).map(|_| round()).collect();
+    for (case, (name, ..)) in cases.iter().enumerate() {
+        let [ours, tcg] = [0, 1].map(|engine| {
+            let mut times: Vec<_> = rounds.iter().map(|round| round[case][engine]).collect();
+            median(&mut times)
+        });
         println!(
             "{name:<30} ours {ours:.2} s, TCG {tcg:.2} s of processor time: {:.2}",
             ours / tcg

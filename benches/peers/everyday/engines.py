@@ -3,7 +3,9 @@
 import os
 import shlex
 import subprocess
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,19 +22,33 @@ class Run:
     port: int
 
 
+@contextmanager
+def work_directory() -> Iterator[None]:
+    """Enters a new directory below the home directory, as a user's project would be.
+
+    It must be outside this repository, which would become the share. Guests have their own /tmp.
+    """
+    with tempfile.TemporaryDirectory(prefix="jobs-", dir=Path.home()) as work, chdir(work):
+        os.environ["PWD"] = work
+        yield
+
+
 def host(run: Run) -> list[str]:
     script = f"PORT={run.port} ADDRESS=127.0.0.1 DISK=disk.img\n{run.script}"
     return ["taskset", "-c", str(min(os.sched_getaffinity(0))), "sh", "-ec", script]
 
 
-def ours(run: Run) -> list[str]:
+def ours(run: Run, *options: str) -> list[str]:
     devices = {"network": [f"--forward={run.port}:80"], "disk": ["--disk=disk.img,rw"], None: []}
     script = f"PORT=80 ADDRESS=0.0.0.0 DISK=/dev/vda\n{run.script}"
-    return [BOOT, "--engine=dbt", "--memory=2G", *devices[run.device], "--", "sh", "-ec", script]
+    options += ("--engine=dbt", "--memory=2G", *devices[run.device])
+    return [BOOT, *options, "--", "sh", "-ec", script]
 
 
-def gvisor(run: Run) -> list[str]:
+def gvisor(run: Run, access: str) -> list[str]:
     options = [f"--root={Path.cwd()}/runsc", "--network=none", "--ignore-cgroups"]
+    # `runsc do` makes the directory part of the root mount.
+    options += [f"--file-access={access}", "--overlay2=none"]
     options += ["--rootless"] if os.geteuid() else []
     return ["runsc", *options, "do", "-force-overlay=false", "sh", "-ec", run.script]
 
@@ -75,7 +91,9 @@ def tcg(run: Run) -> list[str]:
 ENGINES: dict[str, tuple[str, Callable[[Run], list[str]]]] = {
     "host": ("taskset", host),
     "ours": (BOOT, ours),
-    "gvisor": ("runsc", gvisor),
+    "private": (BOOT, lambda run: ours(run, "--private")),
+    "gvisor-shared": ("runsc", lambda run: gvisor(run, "shared")),
+    "gvisor": ("runsc", lambda run: gvisor(run, "exclusive")),
     "uml": ("linux.uml", user_mode_linux),
     "tcg": ("qemu-system-x86_64", tcg),
 }

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
 """CPU time of everyday jobs on the host, in our guest, in gVisor, User-mode Linux and QEMU's TCG.
 
-Times cover the whole process tree, start included. The engines alternate. Needs
-`cargo build --release -p boot` (or BOOT=PROGRAM), and Debian's runsc, user-mode-linux and
+Times cover the whole process tree, start included. The engines alternate. `private` is our guest
+with --private, and `gvisor` has exclusive file access, unlike `gvisor-shared`. Needs
+`cargo build --release -p boot` (or BOOT=PROGRAM), and Debian 13's runsc, user-mode-linux and
 qemu-system-x86. Jobs whose tools are missing are skipped. Exits with 1 if a run fails.
 """
 
@@ -14,11 +15,10 @@ import shutil
 import socket
 import subprocess
 import sys
-import tempfile
-from contextlib import chdir, suppress
+from contextlib import suppress
 from statistics import geometric_mean, median
 
-from engines import ENGINES, Run
+from engines import ENGINES, Run, work_directory
 from jobs import JOBS, shell
 
 PR_SET_CHILD_SUBREAPER = 36
@@ -114,9 +114,10 @@ def report(names: list[str], engines: list[str], rounds: int) -> bool:
         if host := row.get("host"):
             ratios = (f"{row[engine] / host:.2f}" if engine in row else "-" for engine in engines)
             print(name, f"{host:.3f}", *ratios, sep=" | ", flush=True)
-    for other in ["host", *engines[1:]]:
-        if shared := [row["ours"] / row[other] for row in rows if {"ours", other} <= set(row)]:
-            print(f"ours / {other}: {geometric_mean(shared):.2f}, geometric mean of {len(shared)}")
+    pairs = [("ours", other) for other in ["host", *engines[1:]]]
+    for own, other in [*pairs, ("private", "gvisor")]:
+        if shared := [row[own] / row[other] for row in rows if {own, other} <= set(row)]:
+            print(f"{own} / {other}: {geometric_mean(shared):.2f}, geometric mean of {len(shared)}")
     return bool(rows) and not has_failed
 
 
@@ -133,10 +134,8 @@ def main() -> None:
             parser.error(f"{program} is missing: see --help")
     # Orphans come to this process, so that their time is counted.
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    # Guests have a /tmp of their own.
-    with tempfile.TemporaryDirectory(dir=os.getcwd()) as work, chdir(work):
-        os.environ.update(OPENBLAS_NUM_THREADS="1", GIT_CONFIG_GLOBAL="/dev/null")
-        os.environ.update(LC_ALL="C", PWD=work)
+    with work_directory():
+        os.environ.update(OPENBLAS_NUM_THREADS="1", GIT_CONFIG_GLOBAL="/dev/null", LC_ALL="C")
         report_start(engines, options.rounds)
         sys.exit(0 if report(options.jobs, engines, options.rounds) else 1)
 
