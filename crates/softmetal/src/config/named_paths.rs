@@ -40,7 +40,7 @@ pub(crate) struct NamedPaths {
     pub(crate) links: BTreeSet<PathBuf>,
     /// Temporary files that only a script among the arguments names, each with that script.
     pub(crate) in_scripts: BTreeMap<PathBuf, PathBuf>,
-    /// Standard input, if it is a temporary file. The command gets it only as a descriptor.
+    /// Standard input, if it is a temporary file. It needs no name in the guest's root.
     pub(crate) input: Option<PathBuf>,
     /// Sockets and FIFOs in the arguments.
     pub(crate) channels: BTreeSet<PathBuf>,
