@@ -370,6 +370,8 @@ fn translated_stmxcsr_stores_the_guests_modes_and_exception_flags() {
     const DIVISION_BY_ZERO: u32 = 1 << 2;
     let Some(mut guest) = guest(|a| {
         let mut again = a.create_label();
+        // Vector code is translated only while the x87 exceptions are masked too.
+        a.fninit().unwrap();
         a.mov(dword_ptr(rbp), MODES).unwrap();
         a.ldmxcsr(dword_ptr(rbp)).unwrap();
         a.mov(ecx, 100).unwrap();
