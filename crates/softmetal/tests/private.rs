@@ -129,7 +129,7 @@ for_each_account!(check, long_root_on_latest, true, "latest", "long test");
 for_each_account!(many_sequences, long_sequences, false, "6.12", "long test");
 for_each_account!(spilling, long_spilling, false, "6.12", "long test");
 for_each_account!(rare_endings, long_rare_endings, false, "6.12", "long test");
-for_each_account!(mounts, long_mounts, true, "6.12", "long test");
+for_each_account!(mounts, mounts_as_root, true, "6.12", "system test");
 for_each_account!(attributes, long_attributes, false, "6.12", "long test");
 
 fn many_sequences(account: &Account) {
@@ -175,8 +175,9 @@ fn mounts(account: &Account) {
         r#"mkdir small fixed; unshare -m sh -ec 'mount -t tmpfs -o size=1m small small
         $RUN --private --share . --share fixed:ro -- \
             sh -ec "mountpoint -q small; echo a > small/old; ! touch fixed/new"
-        $RUN --private -- sh -ec "rm small/old; head -c 2M /dev/zero > small/new" || echo $?
-        ls -A small; rmdir fixed'"#,
+        head -c 2M /dev/zero > large
+        $RUN --private -- sh -ec "rm small/old; mv large small" || echo $?
+        ls -A small; rm large; rmdir fixed'"#,
     );
     assert_eq!(ended.out, "1\nold\n", "{ended:?}");
     assert!(ended.errors.contains("No space left"), "{ended:?}");

@@ -64,6 +64,9 @@ impl Session {
         if let Some(file) = &self.scratch_file {
             let _ = file.set_len(0);
         }
+        if directories(&self.board).any(Directory::lacks_changes) {
+            directories(&self.board).for_each(Directory::reject_changes);
+        }
         let (mut files, mut has_failed) = (0, false);
         for (directory, dir) in directories(&self.board).zip(&guest.files.dirs) {
             let errors = directory.apply_changes(&mut || {

@@ -78,6 +78,21 @@ impl Directory {
         self.private().map_or(0, |private| private.decoder.position)
     }
 
+    /// Whether this is a private directory that has not stored all of the guest's changes.
+    #[must_use]
+    pub fn lacks_changes(&self) -> bool {
+        self.private()
+            .is_ok_and(|private| private.receiver.root.is_none())
+    }
+
+    /// Makes [`apply_changes`](Self::apply_changes) change nothing. Call this if another directory
+    /// of the guest [lacks changes](Self::lacks_changes), because a file may have moved there.
+    pub fn reject_changes(&self) {
+        if let Ok(mut private) = self.private() {
+            private.receiver.is_rejected |= private.receiver.root.take().is_some();
+        }
+    }
+
     /// Applies the changes that a private directory has received, and returns all that went wrong.
     /// Call this once, when the guest has stopped. It calls `progress` for each file.
     #[must_use]

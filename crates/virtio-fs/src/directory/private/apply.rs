@@ -33,6 +33,9 @@ pub enum WriteBackError {
     /// A file could not be staged, and no change was applied.
     #[error("cannot store {0:?}, so no change was written back: {1}")]
     NotStored(PathBuf, io::Error),
+    /// The caller has rejected the changes, and none was applied.
+    #[error("the changes to another share are incomplete, so no change was written back")]
+    Rejected,
     /// Both sides have changed the first path. The guest's version has the second.
     #[error("the host has changed {0:?} too: the guest's version is {1:?}")]
     Conflict(PathBuf, PathBuf),
@@ -94,6 +97,7 @@ pub(super) fn apply(
         (None, failure) => {
             writer.report(|_| match failure {
                 Some((path, error)) => WriteBackError::NotStored(path, error.into()),
+                None if received.is_rejected => WriteBackError::Rejected,
                 None => WriteBackError::Incomplete,
             });
             let all = writer

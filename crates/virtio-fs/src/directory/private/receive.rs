@@ -58,6 +58,8 @@ pub(super) struct Receiver {
     pub(super) staging: Option<Staging>,
     /// The root, once it is complete.
     pub(super) root: Option<Tree>,
+    /// The root was complete, but must not be applied.
+    pub(super) is_rejected: bool,
     pub(super) failure: Option<(PathBuf, Errno)>,
     /// The files with several names, by their inode numbers in the guest.
     pub(super) shared: FxHashMap<u64, Source>,
