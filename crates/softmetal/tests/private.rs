@@ -1,6 +1,7 @@
 //! `--private`: results, conflicts and endings.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 
 use test_support::require;
 
@@ -100,6 +101,36 @@ fn conflicts_keep_both_versions(account: &Account) {
     }
 }
 
+fn what_the_guest_misses_or_replaces_is_reported(account: &Account) {
+    let ended = account.succeed(&format!(
+        "{MEANWHILE}meanwhile 'mkdir -m 755 both; : > both/new' 'mkdir -m 700 both' :
+        stat -c %a both; rm both/new
+        meanwhile 'test ! -e late' ': > late' :
+        $RUN --private -- sh -c 'echo a >> log' >> log || echo $?
+        rm -r ./*"
+    ));
+    assert_eq!(ended.out, "1\n700\n0\n1\n", "{ended:?}");
+    for text in ["changed \"both\"", "changed \"late\"", "output file"] {
+        assert!(ended.errors.contains(text), "{ended:?}");
+    }
+}
+
+fn files_of_others(account: &Account) {
+    require!("root", rustix::process::geteuid().is_root());
+    for (name, mode) in [("closed", 0o644), ("open", 0o666)] {
+        fs::write(account.path(name), "").unwrap();
+        fs::set_permissions(account.path(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let ended = account.succeed(
+        "$RUN --private -- sh -ec 'echo a >> closed; echo b >> open' || echo $?
+        cat closed open .write-back-0/*",
+    );
+    assert_eq!(ended.out, "1\nb\na\n", "{ended:?}");
+    for text in ["\"closed\", which is kept", "\"open\" cannot have"] {
+        assert!(ended.errors.contains(text), "{ended:?}");
+    }
+}
+
 fn each_ending_writes_back_or_fails(account: &Account) {
     let ended = account.succeed(&format!(
         r#"{MEANWHILE}$RUN --private -- sh -c ': > failed; exit 7' || echo $?
@@ -120,10 +151,18 @@ fn check(account: &Account) {
     metadata_is_as_in_a_coherent_share(account);
     killed_process_group_is_written_back(account);
     conflicts_keep_both_versions(account);
+    what_the_guest_misses_or_replaces_is_reported(account);
     each_ending_writes_back_or_fails(account);
 }
 
 for_each_account!(check, user_on_6_12, false, "6.12", "system test");
+for_each_account!(
+    files_of_others,
+    user_modifies_files_of_root,
+    false,
+    "6.12",
+    "system test"
+);
 for_each_account!(check, long_root_on_6_1, true, "6.1", "long test");
 for_each_account!(check, long_root_on_latest, true, "latest", "long test");
 for_each_account!(many_sequences, long_sequences, false, "6.12", "long test");
@@ -198,6 +237,12 @@ for path in ".", "dir", "file", "same":'
         python3 -c "$each print(sorted((a, len(getxattr(path, a))) for a in listxattr(path)))""#,
     );
     assert_eq!(ended.out, "[('user.b', 1), ('user.c', 999)]\n".repeat(4));
+    // Whether the host can store this value depends on its file system.
+    account.succeed(
+        r#"job='echo a > $0; python3 -c "import os; os.setxattr(\"$0\", \"user.a\", bytes(9000))"'
+        sh -c "$job" host || expected=$?; $RUN --private -- sh -c "$job" guest || code=$?
+        test "$code" = "$expected"; cmp host guest"#,
+    );
 }
 
 #[test]

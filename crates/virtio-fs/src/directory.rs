@@ -211,7 +211,7 @@ impl Directory {
         contended
             .chain(texts.map(String::from))
             .chain(self.submounts.warning())
-            .chain(self.private_warning())
+            .chain(self.private_warnings())
             .chain(self.nodes.export.warning())
             .collect()
     }

@@ -1,8 +1,10 @@
 //! Follows the write-back of private shares, and completes it when the guest has stopped.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 use machine::devices::virtio_fs::Directory;
+use rustix::fs::fstat;
 
 use super::Session;
 use super::shares::directories;
@@ -15,6 +17,8 @@ pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The agent sends at least this many bytes at a time, except at the end.
 const PROGRESS_MIN: u64 = 64 << 10;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REPLACED_OUTPUT: &str = "its output file was replaced or removed, so later output is lost: \
+    redirect it to a file outside the private shares";
 
 #[derive(Debug, Default)]
 pub(crate) struct WriteBack {
@@ -67,6 +71,7 @@ impl Session {
         if directories(&self.board).any(Directory::lacks_changes) {
             directories(&self.board).for_each(Directory::reject_changes);
         }
+        let deleted_outputs = count_deleted_outputs();
         let (mut files, mut has_failed) = (0, false);
         for (directory, dir) in directories(&self.board).zip(&guest.files.dirs) {
             let errors = directory.apply_changes(&mut || {
@@ -78,6 +83,16 @@ impl Session {
                 has_failed = true;
             }
         }
-        has_failed.then(|| "its changes were not all written back".to_owned())
+        if has_failed {
+            return Some("its changes were not all written back".to_owned());
+        }
+        (count_deleted_outputs() > deleted_outputs).then(|| REPLACED_OUTPUT.to_owned())
     }
+}
+
+fn count_deleted_outputs() -> usize {
+    let outputs = [fstat(io::stdout()), fstat(io::stderr())]
+        .into_iter()
+        .flatten();
+    outputs.filter(|file| file.st_nlink == 0).count()
 }

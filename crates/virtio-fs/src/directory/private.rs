@@ -41,8 +41,7 @@ pub(super) struct Private {
     receiver: Receiver,
     /// Whether the agent has announced the transfer, which makes the channel exist.
     has_channel: bool,
-    /// A file that the host has changed without a conflict, while the guest had cached it.
-    stale: Option<PathBuf>,
+    warnings: Vec<String>,
 }
 
 impl Directory {
@@ -61,7 +60,7 @@ impl Directory {
             decoder: Decoder::default(),
             receiver: Receiver::default(),
             has_channel: false,
-            stale: None,
+            warnings: Vec::new(),
         })));
         Ok(self)
     }
@@ -101,6 +100,12 @@ impl Directory {
             return Vec::new();
         };
         let received = std::mem::take(&mut private.receiver);
+        if let (Some(path), Some(_)) = (&received.reowned, &received.root) {
+            private.warnings.push(format!(
+                "the new {path:?} cannot have the old one's owner or group on the host: use chown \
+                 if they matter"
+            ));
+        }
         let stale = private.baseline.find_stale(&self.nodes.export);
         let errors = apply::apply(
             &self.nodes.export,
@@ -108,16 +113,19 @@ impl Directory {
             received,
             progress,
         );
-        private.stale = stale.filter(|_| errors.is_empty());
+        if let Some(path) = stale.filter(|_| errors.is_empty()) {
+            private.warnings.push(format!(
+                "the host changed {path:?} after the guest had cached it, so the guest may have \
+                 read old contents: keep such files out of a private share"
+            ));
+        }
         errors
     }
 
-    pub(super) fn private_warning(&self) -> Option<String> {
-        let path = self.private().ok()?.stale.clone()?;
-        Some(format!(
-            "the host changed {path:?} after the guest had cached it, so the guest may have read \
-             old contents: keep such files out of a private share"
-        ))
+    pub(super) fn private_warnings(&self) -> Vec<String> {
+        self.private()
+            .map(|private| private.warnings.clone())
+            .unwrap_or_default()
     }
 
     fn private(&self) -> Result<MutexGuard<'_, Private>> {
@@ -224,6 +232,7 @@ impl Directory {
                 let directory = self.nodes.directory(parent)?;
                 let file = match self.nodes.export.look_up(&directory, host::checked(name)?) {
                     Err(Errno::NOENT) => {
+                        self.private()?.baseline.note_missing((parent, name));
                         put_header(reply, 0);
                         reply.resize(ENTRY_SIZE, 0);
                         return Ok(());

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use host_directory::{Export, host};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fs::{AtFlags, RenameFlags, Statx};
 use rustix::io::{Errno, Result};
 
@@ -45,6 +45,12 @@ pub enum WriteBackError {
     /// One change has failed.
     #[error("cannot write back {0:?}: {1}")]
     Failed(PathBuf, io::Error),
+    /// A file was written back without some of its metadata.
+    #[error("cannot store the extended attributes, owner, mode or times of {0:?}: {1}")]
+    Metadata(PathBuf, io::Error),
+    /// A file could not get its name, and has the second path in the directory of [`Self::Left`].
+    #[error("cannot write back {0:?}, which is kept as file {1:?}: {2}")]
+    NotRenamed(PathBuf, PathBuf, io::Error),
     /// A replaced file has hard links outside the directory.
     #[error("{0:?} was replaced, but its hard links outside the directory keep the old contents")]
     OutsideLinks(PathBuf),
@@ -61,6 +67,7 @@ struct Writer<'a> {
     detached: FxHashMap<u64, Staged>,
     /// The number of links that each of the host's nodes has lost.
     unlinked: FxHashMap<u64, u32>,
+    unwritable: FxHashSet<u64>,
     /// The file at hand.
     path: PathBuf,
     errors: BTreeMap<PathBuf, WriteBackError>,
@@ -88,6 +95,7 @@ pub(super) fn apply(
         staging: received.staging.take(),
         detached: FxHashMap::default(),
         unlinked: FxHashMap::default(),
+        unwritable: std::mem::take(&mut received.unwritable),
         path: PathBuf::new(),
         errors: BTreeMap::new(),
         progress,
@@ -148,6 +156,10 @@ impl Writer<'_> {
                     Source::Origin(_) => None,
                 }),
         );
+        for (path, error) in received.metadata_errors {
+            let entry = self.errors.entry(path.clone());
+            entry.or_insert_with(|| WriteBackError::Metadata(path, error.into()));
+        }
         self.visit(b".", |this| this.finish_directory(top, root));
     }
 
@@ -177,9 +189,8 @@ impl Writer<'_> {
     }
 
     fn visit_node(&mut self, id: u64, action: impl FnOnce(&mut Self) -> Result<()>) {
-        let lineage = self.baseline.lineage(id).unwrap_or_default();
-        let names: Vec<_> = lineage.iter().map(|seen| &*seen.name.1).collect();
-        self.visit(&names.join(&b'/'), action);
+        let path = self.baseline.path(id).unwrap_or_default();
+        self.visit(path.as_os_str().as_bytes(), action);
     }
 
     fn report(&mut self, error: impl FnOnce(PathBuf) -> WriteBackError) {
@@ -249,7 +260,11 @@ impl Writer<'_> {
             };
             self.visit(name, |this| match change {
                 Change::Removed => this.remove(place).map(drop),
-                Change::File(staged) => this.replace(place, staged),
+                Change::File(staged) => this.replace(place, staged).or_else(|error| {
+                    let name = OsStr::from_bytes(staged).into();
+                    this.report(|path| WriteBackError::NotRenamed(path, name, error.into()));
+                    Ok(())
+                }),
                 Change::Link(staged, id) => this.replace_by_link(place, staged, *id),
                 Change::Directory(tree) => this.apply_directory(place, tree),
                 Change::Lost => {
@@ -272,6 +287,16 @@ impl Writer<'_> {
             (None, Some((directory, status))) if host::kind(&status).is_dir() => {
                 if place.seen.is_some() && (tree.origin.is_none() || tree.is_moved) {
                     self.remove_entries(&directory, place.seen, &tree.entries)?;
+                }
+                let is_known = place
+                    .seen
+                    .is_some_and(|id| self.baseline.is_unchanged(id, &status));
+                if let (Some(guest), None, false) = (&tree.metadata, tree.origin, is_known)
+                    && !guest.equals_except_times(&Metadata::read(self.export, &directory)?)
+                {
+                    self.apply_entries(&directory, place.seen, tree);
+                    self.report(WriteBackError::Kept);
+                    return Ok(());
                 }
                 (directory, place.seen)
             }
@@ -297,6 +322,9 @@ impl Writer<'_> {
     }
 
     fn replace(&mut self, place: Place<'_>, staged: &[u8]) -> Result<()> {
+        if place.seen.is_some_and(|id| self.unwritable.contains(&id)) {
+            return Err(Errno::ACCESS);
+        }
         if let Some(id) = place.seen
             && let Some((old, status)) = self.find(place)?
             && !host::kind(&status).is_dir()

@@ -20,6 +20,7 @@ pub(super) struct Baseline {
     started: Time,
     files: FxHashMap<u64, Seen>,
     names: FxHashMap<(u64, Box<[u8]>), u64>,
+    missing: Vec<(u64, Box<[u8]>)>,
 }
 
 #[derive(Debug)]
@@ -38,25 +39,20 @@ pub(super) struct Seen {
     version: Option<Version>,
 }
 
-impl Seen {
-    fn is_stale(&self, parent: &File) -> bool {
-        match host::entry_status(parent, &self.name.1) {
-            Ok(now) => (identity(&now), size_and_mtime(&now)) != (self.identity, self.cached),
-            Err(error) => error == Errno::NOENT,
-        }
-    }
-}
+/// A guest can look for any number of names.
+const MISSING_MAX: usize = 1 << 16;
 
 /// The size, mode, mtime and ctime.
 type Version = (u64, u16, Time, Time);
 
 impl Baseline {
     pub(super) fn new(root: &Statx) -> Self {
-        let (files, names) = Default::default();
+        let (files, names, missing) = Default::default();
         let mut baseline = Self {
             started: now(),
             files,
             names,
+            missing,
         };
         baseline.note((0, b""), ROOT, root);
         baseline
@@ -118,19 +114,38 @@ impl Baseline {
             .is_ok_and(|seen| (seen.identity, seen.version) == found)
     }
 
-    /// The path of a regular file that the host has changed since the guest looked it up.
+    pub(super) fn note_missing(&mut self, (parent, name): Name<'_>) {
+        if self.missing.len() < MISSING_MAX {
+            self.missing.push((parent, name.into()));
+        }
+    }
+
+    /// The path of a regular file that the host has changed since the guest looked it up, or of
+    /// any file that it has created since.
     pub(super) fn find_stale(&self, export: &Export) -> Option<PathBuf> {
-        let mut files = Vec::from_iter(self.files.iter().filter(|(_, seen)| seen.kind.is_file()));
-        files.sort_unstable_by_key(|(_, seen)| seen.name.0);
-        let mut by_parent = files.chunk_by(|(_, one), (_, other)| one.name.0 == other.name.0);
-        let &(&id, _) = by_parent.find_map(|siblings| {
-            match self.open(export, siblings[0].1.name.0).ok()? {
-                Some(parent) => siblings.iter().find(|(_, seen)| seen.is_stale(&parent)),
-                None => siblings.first(),
-            }
+        let files = self.files.values().filter(|seen| seen.kind.is_file());
+        let mut cached: Vec<_> = files
+            .map(|seen| (&seen.name, Some((seen.identity, seen.cached))))
+            .chain(self.missing.iter().map(|name| (name, None)))
+            .collect();
+        cached.sort_unstable_by_key(|(name, _)| name.0);
+        let mut by_parent = cached.chunk_by(|(one, _), (other, _)| one.0 == other.0);
+        let (name, _) = by_parent.find_map(|siblings| {
+            let parent = self.open(export, siblings[0].0.0).ok()?;
+            siblings.iter().find(|(name, cached)| {
+                match parent.as_ref().map(|it| host::entry_status(it, &name.1)) {
+                    Some(Ok(now)) => *cached != Some((identity(&now), size_and_mtime(&now))),
+                    Some(Err(Errno::NOENT)) | None => cached.is_some(),
+                    Some(Err(_)) => false,
+                }
+            })
         })?;
-        let names = self.lineage(id).ok()?.into_iter();
-        Some(names.map(|seen| OsStr::from_bytes(&seen.name.1)).collect())
+        Some(self.path(name.0).ok()?.join(OsStr::from_bytes(&name.1)))
+    }
+
+    pub(super) fn path(&self, id: u64) -> Result<PathBuf> {
+        let names = self.lineage(id)?.into_iter();
+        Ok(names.map(|seen| OsStr::from_bytes(&seen.name.1)).collect())
     }
 
     /// The nodes from below the root down to `id`.

@@ -39,6 +39,10 @@ impl Metadata {
         })
     }
 
+    pub(super) fn equals_except_times(&self, other: &Self) -> bool {
+        (self.mode, self.owner, &self.xattrs) == (other.mode, other.owner, &other.xattrs)
+    }
+
     /// Changes only what differs, so that an unchanged file keeps its ctime.
     pub(super) fn write(&self, export: &Export, file: &File) -> Result<()> {
         let old = Self::read(export, file)?;
@@ -52,17 +56,23 @@ impl Metadata {
         {
             export.remove_xattr(file, name)?;
         }
+        // The guest's tmpfs takes larger values than the host's file system may.
+        let mut result = Ok(());
         for (name, value) in &self.xattrs {
             if old.xattrs.get(name) != Some(value) {
-                export.set_xattr(file, name, value, XattrFlags::empty())?;
+                result = result.and(export.set_xattr(file, name, value, XattrFlags::empty()));
             }
         }
         if self.mode != old.mode {
             export.set_mode(file, self.mode)?;
         }
-        if (self.atime, self.mtime) == (old.atime, old.mtime) {
-            return Ok(());
+        if (self.atime, self.mtime) != (old.atime, old.mtime) {
+            self.write_times(export, file)?;
         }
+        result
+    }
+
+    fn write_times(&self, export: &Export, file: &File) -> Result<()> {
         let [last_access, last_modification] =
             [self.atime, self.mtime].map(|(tv_sec, nanoseconds)| Timespec {
                 tv_sec,

@@ -8,8 +8,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use host_directory::{Creator, Export};
-use rustc_hash::FxHashMap;
+use host_directory::{Creator, Export, host};
+use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fs::{FileType, OFlags, ftruncate};
 use rustix::io::{Errno, Result};
 
@@ -69,6 +69,11 @@ pub(super) struct Receiver {
     pub(super) relinked: FxHashMap<Identity, (u64, Staged)>,
     /// The host's directories that get new names.
     pub(super) moved: Vec<u64>,
+    /// The host's files that the guest has modified, although this process may not.
+    pub(super) unwritable: FxHashSet<u64>,
+    /// A modified file whose replacement has another owner on the host.
+    pub(super) reowned: Option<PathBuf>,
+    pub(super) metadata_errors: Vec<(PathBuf, Errno)>,
     /// The unfinished directories, from the root down.
     open: Vec<(Box<[u8]>, Tree)>,
     /// The regular file whose data is arriving.
@@ -123,13 +128,17 @@ impl Receiver {
     }
 
     pub(super) fn fail(&mut self, error: Errno) {
+        let path = self.latest_path();
+        self.failure.get_or_insert((path, error));
+    }
+
+    fn latest_path(&self) -> PathBuf {
         let names = self
             .open
             .iter()
             .map(|open| &open.0)
             .chain(&self.latest_name);
-        let path = names.skip(1).map(|name| OsStr::from_bytes(name)).collect();
-        self.failure.get_or_insert((path, error));
+        names.skip(1).map(|name| OsStr::from_bytes(name)).collect()
     }
 
     fn add(&mut self, name: Option<Box<[u8]>>, change: Change) -> Result<()> {
@@ -269,16 +278,28 @@ impl Receiver {
         if errno(file.metadata())?.len() != entry.size {
             ftruncate(&file, entry.size)?;
         }
+        let original = unchanged_origin(export, baseline, &entry)?;
         // overlayfs copies a file as soon as it is opened for writing.
-        if let Some((id, origin)) = unchanged_origin(export, baseline, &entry)?
+        if let Some((id, ref origin)) = original
             && errno(origin.metadata())?.len() == entry.size
-            && are_equal(&export.reopen(&origin, OFlags::RDONLY)?, &file, entry.size)?
+            && are_equal(&export.reopen(origin, OFlags::RDONLY)?, &file, entry.size)?
         {
             self.staging(export, baseline)?.unlink(export, &staged)?;
             self.updated.push((id, entry.metadata.clone()));
             return self.add_file(export, baseline, entry, Source::Origin(id));
         }
-        entry.metadata.write(export, &file)?;
+        if let Err(error) = entry.metadata.write(export, &file) {
+            self.metadata_errors.push((self.latest_path(), error));
+        }
+        if let Some((id, origin)) = original
+            && host_owner(&origin)? != host_owner(&file)?
+        {
+            if export.reopen(&origin, OFlags::WRONLY).err() == Some(Errno::ACCESS) {
+                self.unwritable.insert(id);
+            } else if entry.metadata.owner == baseline.get(id)?.metadata.owner {
+                self.reowned = Some(baseline.path(id)?);
+            }
+        }
         if let (None, Some(id)) = (&entry.name, entry.origin) {
             self.relinked
                 .insert(baseline.get(id)?.identity, (id, staged.clone()));
@@ -334,6 +355,10 @@ impl Receiver {
                 .map(|staged| Change::Link(staged, id)),
         }
     }
+}
+
+fn host_owner(file: &File) -> Result<(u32, u32)> {
+    host::status(file).map(|status| (status.stx_uid, status.stx_gid))
 }
 
 fn unchanged_origin(
