@@ -51,7 +51,9 @@ fn metadata_is_as_in_a_coherent_share(account: &Account) {
         job='cd $0; chown 7:8 owned .; echo b > setuid; chown 9 setuid; chmod 4711 setuid
             mknod device c 1 3; ln -s nowhere link; chown -h 5:6 link; : >> same; mv moved renamed
             echo b > closed/old; mkdir -m 2500 new; echo b > new/secret; chmod 0 new/secret
-            echo b >> holes; truncate -s 1G sparse; echo b >> sparse'
+            echo b >> holes; truncate -s 1G sparse; echo b >> sparse
+            echo b | tee punched > chowned; chmod 4777 punched chowned; chown : chowned
+            setpriv --reuid 7 fallocate -p -l 1 punched'
         before=$(stat -c '%i %z' private/same; stat -c %i private/moved)
         $RUN --private -- sh -ec "$job" private
         test "$before" = "$(stat -c '%i %z' private/same; stat -c %i private/renamed)"

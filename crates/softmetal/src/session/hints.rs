@@ -38,7 +38,7 @@ impl Session {
             .is_some_and(|root| root.has_overlay);
         if has_overlay && code != Some(0) && self.console.has_printed("o space left on device") {
             warn(
-                "files outside the shares use the guest's memory: raise --memory, or add --share DIR",
+                "files outside the shares use the guest's memory: if no share's disk is full, raise --memory, or add --share DIR",
             );
         }
         if has_overlay && self.console.kernel_printed("not supported as upperdir") {

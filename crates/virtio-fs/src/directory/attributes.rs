@@ -159,7 +159,8 @@ impl Directory {
                 .export
                 .set_owner(&file, has(UID).then_some(uid), has(GID).then_some(gid))?;
         }
-        if has(KILL_SUIDGID) {
+        // Linux sends an empty request for an unprivileged `fallocate`, and for `chown(-1, -1)`.
+        if has(KILL_SUIDGID) || valid == 0 {
             self.nodes.export.clear_set_id_bits(&file)?;
         }
         if has(MODE) {
