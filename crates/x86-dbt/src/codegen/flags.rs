@@ -260,10 +260,9 @@ impl Lowering<'_> {
     /// Returns the source of the flags if this edge of the branch `op` determines all of them.
     fn zero_source(&self, op: usize, is_taken: bool) -> Option<Source> {
         use Mnemonic as M;
-        let (instructions, equal) = (
-            &self.guest.instructions,
-            if is_taken { M::Je } else { M::Jne },
-        );
+        let instructions = &self.guest.instructions;
+        let equal = if is_taken { M::Je } else { M::Jne };
+        // Hooked code keeps its flags in the header.
         if instructions[op].mnemonic() != equal || !self.guest.hooks.is_empty() {
             return None;
         }

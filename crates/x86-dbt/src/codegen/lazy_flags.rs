@@ -156,7 +156,7 @@ impl Lowering<'_> {
         let i = self.guest.instructions[source.op];
         let zero = source.is_zero.then_some(RecomputeMethod::Zero);
         match zero
-            .or(RecomputeMethod::of(&i))
+            .or_else(|| RecomputeMethod::of(&i))
             .expect("lazy flags have a recomputable source")
         {
             RecomputeMethod::Zero => self.code.alu(Alu::Xor, false, S1, S1),
