@@ -60,7 +60,8 @@ impl Metadata {
         let mut result = Ok(());
         for (name, value) in &self.xattrs {
             if old.xattrs.get(name) != Some(value) {
-                result = result.and(export.set_xattr(file, name, value, XattrFlags::empty()));
+                let stored = export.set_xattr(file, name, value, XattrFlags::empty());
+                result = result.and(stored);
             }
         }
         if self.mode != old.mode {

@@ -21,6 +21,7 @@ use crate::directory::files::read_at;
 use crate::directory::nodes::{Identity, ROOT};
 
 pub(super) const DEPTH_MAX: usize = 1000;
+const SET_ID: u32 = 0o6000;
 const BLOCK: usize = 4096;
 const CHUNK: usize = 64 << 10;
 
@@ -291,12 +292,17 @@ impl Receiver {
         if let Err(error) = entry.metadata.write(export, &file) {
             self.metadata_errors.push((self.latest_path(), error));
         }
-        if let Some((id, origin)) = original
-            && host_owner(&origin)? != host_owner(&file)?
-        {
-            if export.reopen(&origin, OFlags::WRONLY).err() == Some(Errno::ACCESS) {
+        if let Some((id, origin)) = original {
+            let (old, new) = (host::status(&origin)?, host::status(&file)?);
+            // Opening our own file or a set-ID file could change it, and so cause a conflict.
+            if old.stx_uid != new.stx_uid
+                && host::mode(&old) & SET_ID == 0
+                && export.reopen(&origin, OFlags::WRONLY).err() == Some(Errno::ACCESS)
+            {
                 self.unwritable.insert(id);
-            } else if entry.metadata.owner == baseline.get(id)?.metadata.owner {
+            } else if (old.stx_uid, old.stx_gid) != (new.stx_uid, new.stx_gid)
+                && entry.metadata.owner == baseline.get(id)?.metadata.owner
+            {
                 self.reowned = Some(baseline.path(id)?);
             }
         }
@@ -355,10 +361,6 @@ impl Receiver {
                 .map(|staged| Change::Link(staged, id)),
         }
     }
-}
-
-fn host_owner(file: &File) -> Result<(u32, u32)> {
-    host::status(file).map(|status| (status.stx_uid, status.stx_gid))
 }
 
 fn unchanged_origin(
