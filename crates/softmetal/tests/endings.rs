@@ -265,7 +265,7 @@ fn ends_properly(account: &Account) {
     files_are_left_consistent(account);
 }
 
-for_each_account!(ends_properly);
+for_each_account!(ends_properly, slow);
 
 #[test]
 #[ignore = "long test"]

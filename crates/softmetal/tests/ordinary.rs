@@ -146,8 +146,8 @@ fn root_gets_host_results_on_linux_6_12() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn unprivileged_user_gets_host_results_on_linux_6_1() {
+#[ignore = "long test"]
+fn long_unprivileged_user_gets_host_results_on_linux_6_1() {
     gives_the_hosts_results(false, "6.1");
 }
 

@@ -108,8 +108,8 @@ fn script_continues_after_pipe_closes() {
 /// Each output line raises an interrupt that the driver treats as spurious. Linux must not disable
 /// the IRQ because of that.
 #[test]
-#[ignore = "system test"]
-fn large_console_output_does_not_make_linux_disable_the_irq() {
+#[ignore = "long test"]
+fn long_large_console_output_does_not_make_linux_disable_the_irq() {
     require!(program "apt-get");
     let commands = "i=0; while [ $i -lt 100100 ]; do echo $i; i=$((i+1)); done > /dev/hvc0; dmesg | grep -c 'nobody cared'";
     let ended = run(&["--console=virtio", "--run", commands]);

@@ -37,8 +37,8 @@ fn outcome(program: &Path, dir: &Path, line: &str) -> (Vec<String>, Option<i32>)
 }
 
 #[test]
-#[ignore = "system test"]
-fn results_match_real_qemu() {
+#[ignore = "long test"]
+fn long_results_match_real_qemu() {
     let real = require!(NAME, find_real_qemu());
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();

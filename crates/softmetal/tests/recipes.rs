@@ -90,7 +90,7 @@ fn writes_to_home_are_discarded(account: &Account) {
     );
 }
 
-for_each_account!(recipes_work);
+for_each_account!(recipes_work, slow);
 
 #[test]
 fn errors_suggest_a_remedy() {

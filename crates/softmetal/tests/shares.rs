@@ -161,7 +161,7 @@ mod coherence {
         }
     }
 
-    for_each_account!(check_coherence);
+    for_each_account!(check_coherence, slow);
 }
 
 #[test]
@@ -258,7 +258,7 @@ mod agent {
         }
     }
 
-    for_each_account!(check_killed_agent_warning);
+    for_each_account!(check_killed_agent_warning, slow);
 }
 
 #[test]

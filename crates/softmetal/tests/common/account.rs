@@ -11,10 +11,17 @@ use test_support::require;
 
 use super::RunOutput;
 
-/// Defines the tests that call `$check` as root and as another user, on old and new kernels.
+/// Defines the tests that call `$check` as root and as another user, on old and new kernels. A
+/// `slow` check runs as root only in the long tests.
 macro_rules! for_each_account {
     ($check:path) => {
-        for_each_account!($check, root_on_6_1, true, "6.1", "system test");
+        for_each_account!($check, root_on_6_1, "system test");
+    };
+    ($check:path, slow) => {
+        for_each_account!($check, long_root_on_6_1, "long test");
+    };
+    ($check:path, $root_name:ident, $root_kind:literal) => {
+        for_each_account!($check, $root_name, true, "6.1", $root_kind);
         for_each_account!($check, user_on_latest, false, "latest", "system test");
         for_each_account!($check, long_root_on_6_12, true, "6.12", "long test");
         for_each_account!($check, long_user_on_6_1, false, "6.1", "long test");

@@ -62,7 +62,8 @@ fn debian_boots_in_4_level_paging() {
 }
 
 #[test]
-fn debian_boots_in_pae_paging() {
+#[ignore = "long test"]
+fn long_debian_boots_in_pae_paging() {
     require!(program "apt-get");
     assert_boots(&debian::obtain_i386().unwrap(), "i686");
 }
