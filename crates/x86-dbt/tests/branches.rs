@@ -61,11 +61,11 @@ type Emit = fn(&mut CodeAssembler) -> Result<(), IcedError>;
 /// Runs `parts`, and then JE or JNE, for pairs of operands in RBX and RDX. Returns a hash of
 /// the flags on the edges that were taken.
 fn flags_on_edges(parts: [Emit; 2], is_je: bool, threshold: Option<u32>) -> Result<u64, IcedError> {
-    const DATA: u64 = 0x1_0000;
+    const DATA: u32 = 0x1_0000;
     const VALUES: [u64; 5] = [0, 1, 0x100, 1 << 63, u64::MAX];
     let mut a = CodeAssembler::new(64)?;
     let [mut again, mut taken, mut joined] = [(); 3].map(|()| a.create_label());
-    a.mov(rbp, DATA)?;
+    a.mov(ebp, DATA)?;
     a.set_label(&mut again)?;
     a.mov(rbx, qword_ptr(rbp))?;
     a.mov(rdx, qword_ptr(rbp + 8))?;
@@ -82,13 +82,13 @@ fn flags_on_edges(parts: [Emit; 2], is_je: bool, threshold: Option<u32>) -> Resu
     a.imul_3(rsi, rsi, 65_599)?;
     a.add(rsi, rax)?;
     a.add(rbp, 16)?;
-    a.cmp(ebp, DATA as u32 + 16 * 50)?;
+    a.cmp(ebp, DATA + 16 * 50)?;
     a.jb(again)?;
     a.hlt()?;
     let code = a.assemble(0)?;
     let mut guest = Guest::long_mode(|a| a.db(&code).unwrap());
     let pairs = (0..50).flat_map(|n| [VALUES[n / 5 % 5], VALUES[n % 5]]);
-    guest.load_words(DATA, 8, &Vec::from_iter(pairs));
+    guest.load_words(DATA.into(), 8, &Vec::from_iter(pairs));
     guest.cpu.jit_mut().set_threshold(threshold);
     assert_eq!(guest.run(), ExitReason::Halt);
     Ok(guest.gpr(6))
