@@ -35,7 +35,7 @@ pub(super) struct Source {
     /// A register operand that has changed since the flags were set: its old value is in
     /// [`crate::memory::layout::Header::operand`].
     pub(super) saved: Option<Register>,
-    /// The result is known to be zero, so only ZF and PF are set, whatever the operands were.
+    /// The result is zero, so the status flags are constant: ZF and PF set, the others clear.
     pub(super) is_zero: bool,
 }
 
