@@ -35,8 +35,6 @@ pub(super) struct Source {
     /// A register operand that has changed since the flags were set: its old value is in
     /// [`crate::memory::layout::Header::operand`].
     pub(super) saved: Option<Register>,
-    /// The result is zero, so the status flags are constant: ZF and PF set, the others clear.
-    pub(super) is_zero: bool,
 }
 
 impl Flags {
@@ -92,7 +90,10 @@ impl Lowering<'_> {
         if flags.header {
             return;
         }
-        if flags.source.is_some_and(|source| source.is_zero) {
+        if flags
+            .source
+            .is_some_and(|source| is_zeroing(&self.guest.instructions[source.op]))
+        {
             return self
                 .code
                 .store_imm(offset_of!(Header, flags), image(ZF | PF) as u32);
@@ -230,13 +231,10 @@ impl Lowering<'_> {
     /// emitted code clobbers the host's flags.
     fn are_flags_live_at_clobber(&self, op: usize) -> bool {
         let instructions = self.guest.translated().iter().zip(&self.guest.details);
-        for (op, ((i, detail), class)) in instructions.zip(&self.classes).enumerate().skip(op) {
+        for ((i, detail), class) in instructions.zip(&self.classes).skip(op) {
             match class {
                 Class::Branch if is_branch_to(i, self.guest.rip) && !detail.is_followed_jump => {
                     return true;
-                }
-                Class::Branch if self.zero_source(op, detail.is_followed_jump).is_some() => {
-                    return false;
                 }
                 Class::Nop | Class::Lea | Class::Branch => {}
                 Class::Passthrough(passthrough) if passthrough.span == 0 => match flag_use(i) {
@@ -247,40 +245,6 @@ impl Lowering<'_> {
             }
         }
         self.is_loop
-    }
-
-    /// Returns the state of the flags on one edge of the branch `op`.
-    pub(super) fn flags_on_edge(&self, op: usize, is_taken: bool) -> Flags {
-        Flags {
-            source: self.zero_source(op, is_taken).or(self.flags.source),
-            ..self.flags
-        }
-    }
-
-    /// Returns the source of the flags if this edge of the branch `op` determines all of them.
-    fn zero_source(&self, op: usize, is_taken: bool) -> Option<Source> {
-        use Mnemonic as M;
-        let instructions = &self.guest.instructions;
-        let equal = if is_taken { M::Je } else { M::Jne };
-        // Hooked code keeps its flags in the header.
-        if instructions[op].mnemonic() != equal || !self.guest.hooks.is_empty() {
-            return None;
-        }
-        let may_change_flags = |&op: &usize| {
-            matches!(self.classes[op], Class::Interpret | Class::System(_))
-                || !matches!(flag_use(&instructions[op]), FlagUse::None | FlagUse::Reads)
-        };
-        let op = (0..op).rfind(may_change_flags)?;
-        // A sum can be zero with or without a carry.
-        matches!(
-            instructions[op].mnemonic(),
-            M::Cmp | M::Sub | M::Test | M::And | M::Or | M::Xor
-        )
-        .then_some(Source {
-            op,
-            saved: None,
-            is_zero: true,
-        })
     }
 
     /// Updates the tracked location of the flags after instruction `op`.
@@ -294,11 +258,7 @@ impl Lowering<'_> {
             self.flags = Flags {
                 host: true,
                 header: false,
-                source: is_recomputed.then_some(Source {
-                    op,
-                    saved: None,
-                    is_zero: is_zeroing(i),
-                }),
+                source: is_recomputed.then_some(Source { op, saved: None }),
                 undefined: undefined.expect("`define_flags` has resolved undefined flags"),
             };
         }
@@ -310,7 +270,7 @@ impl Lowering<'_> {
     /// Returns `true` if nothing was saved because the flags are dead once the instruction's checks
     /// have passed.
     pub(super) fn preserve_lazy_flags(&mut self, op: usize) -> bool {
-        let Some(source) = self.flags.source.filter(|source| !source.is_zero) else {
+        let Some(source) = self.flags.source else {
             return false;
         };
         let changed = self.clobbered_inputs(op, source);

@@ -154,11 +154,7 @@ impl Lowering<'_> {
     /// undefined. Clobbers S1.
     pub(super) fn recompute_flags(&mut self, source: Source) -> UndefinedFlags {
         let i = self.guest.instructions[source.op];
-        let zero = source.is_zero.then_some(RecomputeMethod::Zero);
-        match zero
-            .or_else(|| RecomputeMethod::of(&i))
-            .expect("lazy flags have a recomputable source")
-        {
+        match RecomputeMethod::of(&i).expect("lazy flags have a recomputable source") {
             RecomputeMethod::Zero => self.code.alu(Alu::Xor, false, S1, S1),
             RecomputeMethod::Repeat => self.repeat(source, &i),
             RecomputeMethod::Test => self.test(source, i.op_register(0)),

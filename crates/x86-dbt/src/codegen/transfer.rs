@@ -73,35 +73,30 @@ impl Lowering<'_> {
     /// few host jumps as possible. Large guests overflow the host's branch predictor.
     fn exit_if(&mut self, condition: u8, op: usize, i: &Instruction) {
         let target = i.near_branch_target();
-        let [taken, not_taken] = [true, false].map(|is_taken| self.flags_on_edge(op, is_taken));
         if self.guest.details[op].is_followed_jump {
-            self.exit_out_of_line(condition ^ 1, op, self.address_after(i), not_taken);
-            self.flags = taken;
+            self.exit_out_of_line(condition ^ 1, op, self.address_after(i));
         } else if self.ends_in_jump(op) {
-            self.exit_out_of_line(condition ^ 1, op, self.address_after(i), not_taken);
-            self.flags = taken;
+            self.exit_out_of_line(condition ^ 1, op, self.address_after(i));
             self.exit(op + 1, target);
         } else if self.guest.details[op].is_taken {
             let falls_through = self.code.jcc(condition ^ 1);
-            let x87 = self.x87;
-            self.flags = taken;
+            let (flags, x87) = (self.flags, self.x87);
             self.exit(op + 1, target);
-            (self.flags, self.x87) = (not_taken, x87);
+            (self.flags, self.x87) = (flags, x87);
             let position = self.code.position();
             self.code.bind(falls_through, position);
         } else {
-            self.exit_out_of_line(condition, op, target, taken);
-            self.flags = not_taken;
+            self.exit_out_of_line(condition, op, target);
         }
     }
 
-    fn exit_out_of_line(&mut self, condition: u8, op: usize, target: u64, flags: Flags) {
+    fn exit_out_of_line(&mut self, condition: u8, op: usize, target: u64) {
         let from = self.code.jcc(condition);
         self.cold.push(ColdPath::Leave {
             from,
             op,
             target,
-            flags,
+            flags: self.flags,
             x87: self.x87,
         });
     }
