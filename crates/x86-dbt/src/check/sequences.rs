@@ -3,6 +3,7 @@
 
 use core::mem::offset_of;
 
+use super::code_cache::NOP;
 use super::form::Flow;
 use crate::codegen::unit::Mode;
 use crate::memory::layout::{Entry, Header, table};
@@ -69,7 +70,7 @@ const fn of_bank(bank: usize) -> [Sequence; COUNT] {
         Sequence::EMPTY
             .then(Flow::Next, &[0x48, 0x83, 0x44, 0x24, BUDGET])
             .any(1)
-            .then(Flow::Link, b"\x0f\x1f\x44\x00\x00")
+            .then(Flow::Link, &NOP)
             .then(Flow::Jump, b"\xe9")
             .any(4),
         // mov r15, rax; lahf; seto al; mov [rsp], rax; mov rax, r15
