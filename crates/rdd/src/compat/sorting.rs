@@ -11,7 +11,7 @@ impl<T: Data> Rdd<T> {
     ///
     /// [`JobError`] if a job fails.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `sorted_by`: `true` is `Order::Descending`"
     )]
     #[track_caller]
@@ -32,7 +32,7 @@ impl<T: Data, C: Send + Sync + 'static> With<T, C> {
     ///
     /// [`JobError`] if a job fails.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `sorted_by`: `true` is `Order::Descending`"
     )]
     #[track_caller]
@@ -53,7 +53,7 @@ impl<K: Key + Ord, V: Data> Rdd<(K, V)> {
     ///
     /// [`JobError`] if a job fails.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `sorted_by_key`: `true` is `Order::Descending`"
     )]
     pub fn sort_by_key(&self, partitions: usize, descending: bool) -> Result<Self, JobError> {
@@ -68,7 +68,7 @@ impl<K: Key + Ord> Rdd<K> {
     ///
     /// [`JobError`] if a job fails.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `sample_ranges`: `true` is `Order::Descending`"
     )]
     pub fn range_partitioner(
@@ -83,7 +83,7 @@ impl<K: Key + Ord> Rdd<K> {
 impl<K: Data + Ord> RangePartitioner<K> {
     /// Like [`Self::with_bounds`], but with a flag that means the opposite of Spark's.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `with_bounds`: `true` is `Order::Descending`"
     )]
     pub fn new(bounds: Vec<K>, descending: bool) -> Self {
@@ -92,7 +92,7 @@ impl<K: Data + Ord> RangePartitioner<K> {
 
     /// Like [`Self::of_sample`], but with a flag that means the opposite of Spark's.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `of_sample`: `true` is `Order::Descending`"
     )]
     pub fn from_sample(sample: Vec<K>, partitions: usize, descending: bool) -> Self {
@@ -101,7 +101,7 @@ impl<K: Data + Ord> RangePartitioner<K> {
 
     /// Like [`Self::of_weighted_sample`], but with a flag that means the opposite of Spark's.
     #[deprecated(
-        since = "0.1.1",
+        since = "0.1.2",
         note = "use `of_weighted_sample`: `true` is `Order::Descending`"
     )]
     pub fn from_weighted_sample(

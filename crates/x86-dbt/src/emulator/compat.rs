@@ -19,7 +19,7 @@ pub struct GuestView<'a>(&'a Guest);
 
 impl Guest {
     /// Returns a read-only view of the guest.
-    #[deprecated(note = "use `&Guest`")]
+    #[deprecated(since = "0.1.2", note = "use `&Guest`")]
     #[must_use]
     pub fn view(&self) -> GuestView<'_> {
         GuestView(self)
@@ -64,7 +64,7 @@ impl fmt::Debug for GuestView<'_> {
 
 impl<'h> Emulator<'h> {
     /// Calls `hook` before each execution of the instruction at `address`.
-    #[deprecated(note = "use `add_address_hook`")]
+    #[deprecated(since = "0.1.2", note = "use `add_address_hook`")]
     pub fn on_address<A: Into<Action>>(
         &mut self,
         address: u64,
@@ -75,7 +75,7 @@ impl<'h> Emulator<'h> {
     }
 
     /// Calls `hook` before each basic block that starts in `range`.
-    #[deprecated(note = "use `add_block_hook`")]
+    #[deprecated(since = "0.1.2", note = "use `add_block_hook`")]
     pub fn on_block<A: Into<Action>>(
         &mut self,
         range: impl RangeBounds<u64>,
@@ -88,7 +88,10 @@ impl<'h> Emulator<'h> {
     }
 
     /// Calls `hook` after each read that overlaps `range`.
-    #[deprecated(note = "use `add_memory_hook` with `MemoryEvent::AfterRead`")]
+    #[deprecated(
+        since = "0.1.2",
+        note = "use `add_memory_hook` with `MemoryEvent::AfterRead`"
+    )]
     pub fn on_read<A: Into<Action>>(
         &mut self,
         range: impl RangeBounds<u64>,
@@ -98,7 +101,10 @@ impl<'h> Emulator<'h> {
     }
 
     /// Calls `hook` after each write that overlaps `range`.
-    #[deprecated(note = "use `add_memory_hook` with `MemoryEvent::AfterWrite`")]
+    #[deprecated(
+        since = "0.1.2",
+        note = "use `add_memory_hook` with `MemoryEvent::AfterWrite`"
+    )]
     pub fn on_write<A: Into<Action>>(
         &mut self,
         range: impl RangeBounds<u64>,
@@ -120,7 +126,7 @@ impl<'h> Emulator<'h> {
     }
 
     /// Calls `hook` for each SYSCALL, SYSENTER and INT n, with RIP at the next instruction.
-    #[deprecated(note = "use `add_system_call_hook`")]
+    #[deprecated(since = "0.1.2", note = "use `add_system_call_hook`")]
     pub fn on_system_call<A: Into<Action>>(
         &mut self,
         hook: impl FnMut(&mut Guest, SystemCall) -> A + 'h,
@@ -130,7 +136,7 @@ impl<'h> Emulator<'h> {
     }
 
     /// Calls `hook` when an instruction accesses unmapped or protected memory.
-    #[deprecated(note = "use `add_memory_fault_hook`")]
+    #[deprecated(since = "0.1.2", note = "use `add_memory_fault_hook`")]
     pub fn on_memory_fault<A: Into<Action>>(
         &mut self,
         hook: impl FnMut(&mut Guest, MemoryFault) -> A + 'h,
