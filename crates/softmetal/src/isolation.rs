@@ -53,7 +53,8 @@ pub(crate) fn prepare(config: &Config) -> Result<()> {
         named.chain(OWN_VARIABLES).any(|kept| name == kept)
             || name.as_encoded_bytes().starts_with(b"SOFT_KVM")
     };
-    if env::vars_os().all(|(name, _)| is_kept(&name)) && env::var_os(CHECK_DATA_FLOW).is_some() {
+    let check = env::var_os(CHECK_DATA_FLOW).filter(|value| !value.is_empty());
+    if env::vars_os().all(|(name, _)| is_kept(&name)) && check.is_some() {
         return Ok(());
     }
     // Download packages before clearing the environment, which may contain proxy settings. Suppress
@@ -68,10 +69,8 @@ pub(crate) fn prepare(config: &Config) -> Result<()> {
         .arg0(line.next().unwrap_or_default())
         .args(line)
         .env_clear()
-        // Enable the check by default. If the user has set the variable, the next line overrides
-        // this value.
-        .env(CHECK_DATA_FLOW, "1")
         .envs(env::vars_os().filter(|(name, _)| is_kept(name)))
+        .env(CHECK_DATA_FLOW, check.unwrap_or_else(|| "1".into()))
         .exec();
     Err(error).context("--isolate cannot restart this program")
 }

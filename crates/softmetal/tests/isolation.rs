@@ -33,7 +33,7 @@ fn probe(account: &Account, options: &str) -> (String, bool) {
     fs::write(temporary.path().join("file"), "temporary\n").unwrap();
     let mut vmm = account
         .shell(&format!(
-            "echo file > ~/private; export PRIVATE=variable NAMED=named
+            "echo file > ~/private; export PRIVATE=variable NAMED=named SOFTMETAL_CHECK_DATA_FLOW=
              exec $RUN --timeout=300 --net-outside --env NAMED {options} -- bash -c \"$0\" - ~ \"$@\""
         ))
         .arg(PROBE)
