@@ -14,12 +14,14 @@ pub(crate) struct CpuArgs {
     /// Guest memory in MiB, or such as 2G.
     ///
     /// The default is half of the host's or the container's memory, from 256 MiB to 2 GiB. It is
-    /// 512 MiB for deterministic runs, and for guests with their own initramfs or firmware.
+    /// 512 MiB for deterministic runs, recordings, gdb and checks of the engine, and for guests
+    /// with their own initramfs or firmware.
     #[arg(long, value_name = "SIZE", default_value = "512", hide_default_value = true, value_parser = parse_memory_size)]
     pub(crate) memory: u64,
     /// Number of vCPUs.
     ///
-    /// Without --threads, emulated vCPUs are time-sliced on one thread.
+    /// Without --threads, emulated vCPUs are time-sliced on one thread. A search for races uses at
+    /// least two.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=i64::from(Board::MAX_PROCESSORS)))]
     pub(crate) cpus: u8,
     /// Run each emulated vCPU on its own thread.

@@ -44,7 +44,7 @@ pub(crate) struct ProgramArgs {
     /// need.
     #[arg(long, conflicts_with = "isolate")]
     pub(crate) no_sandbox: bool,
-    /// How the guest is set up: by default full, but minimal with --icount, --count, --races and
+    /// How the guest is set up: by default full, but minimal for counts, races, --icount and
     /// --write-initrd.
     #[arg(long, value_enum)]
     pub(crate) setup: Option<SetupArg>,
