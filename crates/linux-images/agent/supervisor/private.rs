@@ -59,6 +59,8 @@ pub fn copy_metadata(from: &CStr, to: &CStr) -> Result<()> {
 
 /// Executes [`WRITE_BACK`](crate::plan::WRITE_BACK).
 pub fn write_back(layers: &CStr) -> Result<()> {
+    // A file of the share may back a loop device, whose writes are still in the page cache.
+    syscall!(SYNC)?;
     let layers = syscall!(OPENAT, AT_FDCWD, layers)?;
     let lower = syscall!(OPENAT, layers, c"lower")?;
     send(lower, format_args!("write-back"))?;
