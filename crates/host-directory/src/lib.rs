@@ -13,6 +13,7 @@ mod scatter;
 mod unstored_xattrs;
 mod view;
 mod widening;
+mod writers;
 mod xattr;
 
 pub use export::{Export, Listing};
@@ -20,3 +21,4 @@ pub use locks::{FileLocks, Lock, LockClass, LockKind};
 pub use names::Creator;
 pub use scatter::write_ranges;
 pub use view::View;
+pub use writers::has_writers;

@@ -1,7 +1,7 @@
 //! `--private`: results, conflicts and endings.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use test_support::require;
 
@@ -107,30 +107,66 @@ fn what_the_guest_misses_or_replaces_is_reported(account: &Account) {
     let ended = account.succeed(&format!(
         "{MEANWHILE}meanwhile 'mkdir -m 755 both; : > both/new' 'mkdir -m 700 both' :
         stat -c %a both; rm both/new
-        meanwhile 'test ! -e late' ': > late' :
-        $RUN --private -- sh -c 'echo a >> log' >> log || echo $?
+        ln -s both link
+        meanwhile 'test ! -e late; : link/*' ': > late; : > both/unlisted; ln -sfn . link' :
+        echo old | tee journal > read; exec 5>> journal 6< read
+        $RUN --private -- sh -c 'echo guest | tee read > journal' 5>&- 6<&- || echo $?
+        echo host >&5; cat journal journal.guest-1 read
+        $RUN --private -- rm log > log || echo $?
         rm -r ./*"
     ));
-    assert_eq!(ended.out, "1\n700\n0\n1\n", "{ended:?}");
-    for text in ["changed \"both\"", "changed \"late\"", "output file"] {
+    assert_eq!(
+        ended.out, "1\n700\n0\n1\nold\nhost\nguest\nguest\n1\n",
+        "{ended:?}"
+    );
+    for text in [
+        "changed \"both\"",
+        r#"changed "./both", "late", "link","#,
+        "\"journal\" open for writing",
+        "output file",
+    ] {
         assert!(ended.errors.contains(text), "{ended:?}");
     }
 }
 
 fn files_of_others(account: &Account) {
     require!("root", rustix::process::geteuid().is_root());
-    for (name, mode) in [("closed", 0o644), ("open", 0o666)] {
+    for (name, mode) in [("closed", 0o644), ("open", 0o666), ("moved", 0o644)] {
         fs::write(account.path(name), "").unwrap();
         fs::set_permissions(account.path(name), fs::Permissions::from_mode(mode)).unwrap();
     }
+    fs::create_dir(account.path("fixed")).unwrap();
     let ended = account.succeed(
-        "$RUN --private -- sh -ec 'echo a >> closed; echo b >> open' || echo $?
-        cat closed open .write-back-0/*",
+        r#"mkdir -p tree/inner; echo c > tree/inner/file; echo d > own
+        $RUN --private -- sh -ec 'echo a >> closed; echo b >> open; mv moved renamed
+            mv tree/inner/file tree/inner tree own fixed' || echo $?
+        cat closed open tree/inner/file own
+        $RUN --private -- cat .write-back-0/$(sed -n 's/ "closed"$//p' .write-back-0/names)"#,
     );
-    assert_eq!(ended.out, "1\nb\na\n", "{ended:?}");
-    for text in ["\"closed\", which is kept", "\"open\" cannot have"] {
+    assert_eq!(ended.out, "1\nb\nc\nd\na\n", "{ended:?}");
+    // Whether a user may link another's file depends on `fs.protected_hardlinks`.
+    let reowned = match account.path("renamed").metadata().unwrap().uid() {
+        0 => r#""open" cannot have"#,
+        _ => r#""open", "renamed" cannot have"#,
+    };
+    for text in [
+        "write back \"closed\"",
+        reowned,
+        "\"tree\" could not be moved",
+        "unfinished write-back",
+    ] {
         assert!(ended.errors.contains(text), "{ended:?}");
     }
+}
+
+fn mounted_image_is_flushed(account: &Account) {
+    require!(program "mke2fs");
+    let ended = account.succeed(
+        "PATH=$PATH:/usr/sbin; mke2fs -qt ext4 image 8M >&2
+        $RUN --private -- sh -ec 'mount image /mnt; echo a > /mnt/new'
+        e2fsck -p image >&2; debugfs -R 'cat new' image; rm image",
+    );
+    assert_eq!(ended.out, "a\n", "{ended:?}");
 }
 
 fn each_ending_writes_back_or_fails(account: &Account) {
@@ -154,6 +190,7 @@ fn check(account: &Account) {
     killed_process_group_is_written_back(account);
     conflicts_keep_both_versions(account);
     what_the_guest_misses_or_replaces_is_reported(account);
+    mounted_image_is_flushed(account);
     each_ending_writes_back_or_fails(account);
 }
 
@@ -242,8 +279,10 @@ for path in ".", "dir", "file", "same":'
     // Whether the host can store this value depends on its file system.
     account.succeed(
         r#"job='echo a > $0; python3 -c "import os; os.setxattr(\"$0\", \"user.a\", bytes(9000))"'
-        sh -c "$job" host || expected=$?; $RUN --private -- sh -c "$job" guest || code=$?
-        test "$code" = "$expected"; cmp host guest"#,
+        : > guest; ln guest link; sh -c "$job" host || expected=$?
+        $RUN --private -- sh -c "$job" guest 2> ../errors || code=$?
+        test "$code" = "$expected"; cmp host guest; cmp host link
+        test -z "$code" || grep -q 'times of "guest"' ../errors"#,
     );
 }
 

@@ -41,6 +41,7 @@ pub(super) struct Private {
     receiver: Receiver,
     /// Whether the agent has announced the transfer, which makes the channel exist.
     has_channel: bool,
+    stale_listings: Vec<PathBuf>,
     warnings: Vec<String>,
 }
 
@@ -60,7 +61,8 @@ impl Directory {
             decoder: Decoder::default(),
             receiver: Receiver::default(),
             has_channel: false,
-            warnings: Vec::new(),
+            stale_listings: Vec::new(),
+            warnings: staging::leftover_warnings(&self.nodes.export),
         })));
         Ok(self)
     }
@@ -99,24 +101,29 @@ impl Directory {
         let Ok(mut private) = self.private() else {
             return Vec::new();
         };
-        let received = std::mem::take(&mut private.receiver);
-        if let (Some(path), Some(_)) = (&received.reowned, &received.root) {
+        let mut received = std::mem::take(&mut private.receiver);
+        if received.root.is_some()
+            && let Some(paths) = format_paths(&mut received.reowned)
+        {
             private.warnings.push(format!(
-                "the new {path:?} cannot have the old one's owner or group on the host: use chown \
-                 if they matter"
+                "the new {paths} cannot have the old owner or group on the host: use chown if \
+                 they matter"
             ));
         }
-        let stale = private.baseline.find_stale(&self.nodes.export);
+        let mut stale = private.baseline.stale_files(&self.nodes.export);
+        stale.append(&mut private.stale_listings);
         let errors = apply::apply(
             &self.nodes.export,
             &mut private.baseline,
             received,
             progress,
         );
-        if let Some(path) = stale.filter(|_| errors.is_empty()) {
+        if errors.is_empty()
+            && let Some(paths) = format_paths(&mut stale)
+        {
             private.warnings.push(format!(
-                "the host changed {path:?} after the guest had cached it, so the guest may have \
-                 read old contents: keep such files out of a private share"
+                "the host changed {paths}, which the guest had cached, so the guest may have read \
+                 old contents: keep such files out of a private share"
             ));
         }
         errors
@@ -134,7 +141,11 @@ impl Directory {
     }
 
     pub(super) fn open_channel(&self) -> Result<()> {
-        self.private()?.has_channel = true;
+        let mut private = self.private()?;
+        // From now on, the staging directory changes the mtime of its parent.
+        if !std::mem::replace(&mut private.has_channel, true) {
+            private.stale_listings = private.baseline.stale_listings(&self.nodes.export);
+        }
         Ok(())
     }
 
@@ -181,6 +192,8 @@ impl Directory {
             }
             wire::READDIR => {
                 self.note_hidden_mount(id);
+                let directory = self.nodes.descriptor(id)?;
+                self.private()?.baseline.note_listing(id, &directory)?;
                 self.read_directory(request, reply)?;
             }
             wire::INIT
@@ -275,6 +288,20 @@ impl Directory {
             _ => return Err(Errno::NODATA),
         }
         Ok(())
+    }
+}
+
+/// Names the first paths in order, and counts the others. Returns `None` if there is none.
+fn format_paths(paths: &mut Vec<PathBuf>) -> Option<String> {
+    const NAMED_MAX: usize = 10;
+    paths.sort_unstable();
+    paths.dedup();
+    let named = paths.iter().take(NAMED_MAX).map(|path| format!("{path:?}"));
+    let named = named.collect::<Vec<_>>().join(", ");
+    match paths.len() {
+        0 => None,
+        1..=NAMED_MAX => Some(named),
+        count => Some(format!("{named} and {} more", count - NAMED_MAX)),
     }
 }
 

@@ -39,6 +39,10 @@ pub enum WriteBackError {
     /// Both sides have changed the first path. The guest's version has the second.
     #[error("the host has changed {0:?} too: the guest's version is {1:?}")]
     Conflict(PathBuf, PathBuf),
+    /// The guest has modified the first path, which the host has open for writing. The guest's
+    /// version has the second.
+    #[error("the host has {0:?} open for writing: the guest's version is {1:?}")]
+    InUse(PathBuf, PathBuf),
     /// The host has changed a file that the guest has removed, renamed or given other metadata.
     #[error("the host has changed {0:?}, so the guest's removal or change of it was not applied")]
     Kept(PathBuf),
@@ -48,14 +52,14 @@ pub enum WriteBackError {
     /// A file was written back without some of its metadata.
     #[error("cannot store the extended attributes, owner, mode or times of {0:?}: {1}")]
     Metadata(PathBuf, io::Error),
-    /// A file could not get its name, and has the second path in the directory of [`Self::Left`].
-    #[error("cannot write back {0:?}, which is kept as file {1:?}: {2}")]
-    NotRenamed(PathBuf, PathBuf, io::Error),
+    /// A file could not get its new name, and has this old one.
+    #[error("{0:?} could not be moved, and keeps its old name")]
+    NotRenamed(PathBuf),
     /// A replaced file has hard links outside the directory.
     #[error("{0:?} was replaced, but its hard links outside the directory keep the old contents")]
     OutsideLinks(PathBuf),
     /// This directory holds the files that could not get their names.
-    #[error("the files that were not written back are in {0:?}")]
+    #[error("the files that were not written back are in {0:?}: see its file \"names\"")]
     Left(PathBuf),
 }
 
@@ -125,13 +129,18 @@ impl Writer<'_> {
             self.visit_node(*id, |this| this.update(*id, metadata));
         }
         // Detach the deepest directories first, while their old paths are valid.
-        received.moved.sort_by_cached_key(|&id| {
+        received.moved.sort_by_cached_key(|&(id, _)| {
             Reverse(self.baseline.lineage(id).map_or(0, |all| all.len()))
         });
-        for id in received.moved {
-            self.visit_node(id, |this| this.detach(id));
+        for (id, staged) in &received.moved {
+            self.visit_node(*id, |this| this.detach(*id, staged));
         }
         self.apply_entries(top, Some(ROOT), root);
+        if !self.errors.is_empty() {
+            for (id, staged) in received.moved.iter().rev().chain(&received.renamed) {
+                self.visit_node(*id, |this| this.restore_name(*id, staged));
+            }
+        }
         if received
             .relinked
             .values()
@@ -157,8 +166,10 @@ impl Writer<'_> {
                 }),
         );
         for (path, error) in received.metadata_errors {
-            let entry = self.errors.entry(path.clone());
-            entry.or_insert_with(|| WriteBackError::Metadata(path, error.into()));
+            self.visit(path.as_os_str().as_bytes(), |this| {
+                this.report(|path| WriteBackError::Metadata(path, error.into()));
+                Ok(())
+            });
         }
         self.visit(b".", |this| this.finish_directory(top, root));
     }
@@ -230,7 +241,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn detach(&mut self, id: u64) -> Result<()> {
+    fn detach(&mut self, id: u64, staged: &[u8]) -> Result<()> {
         let name = self.baseline.get(id)?.name.clone();
         // If the directory stays, this also keeps its files from being removed with the old name.
         self.baseline.remove_name(&name);
@@ -239,14 +250,26 @@ impl Writer<'_> {
             self.report(WriteBackError::Kept);
             return Ok(());
         };
-        let staging = self.staging.as_mut().ok_or(Errno::PROTO)?;
-        let staged = staging.new_name();
+        let staging = self.staging.as_ref().ok_or(Errno::PROTO)?;
         self.export.rename(
             (&parent, &name.1),
-            (&staging.directory, &staged),
+            (&staging.directory, staged),
             RenameFlags::empty(),
         )?;
-        self.detached.insert(id, staged);
+        self.detached.insert(id, staged.into());
+        Ok(())
+    }
+
+    /// Gives a file that did not get its new name its old one, if that is still free.
+    fn restore_name(&mut self, id: u64, staged: &[u8]) -> Result<()> {
+        let (parent, name) = &self.baseline.get(id)?.name;
+        if self.staging.as_ref().is_some_and(|it| it.contains(staged))
+            && let Some(parent) = self.baseline.open(self.export, *parent)?
+            && host::entry_status(&parent, name).err() == Some(Errno::NOENT)
+        {
+            self.rename_to_new(staged, &parent, name)?;
+            self.report(WriteBackError::NotRenamed);
+        }
         Ok(())
     }
 
@@ -260,11 +283,7 @@ impl Writer<'_> {
             };
             self.visit(name, |this| match change {
                 Change::Removed => this.remove(place).map(drop),
-                Change::File(staged) => this.replace(place, staged).or_else(|error| {
-                    let name = OsStr::from_bytes(staged).into();
-                    this.report(|path| WriteBackError::NotRenamed(path, name, error.into()));
-                    Ok(())
-                }),
+                Change::File(staged) => this.replace(place, staged),
                 Change::Link(staged, id) => this.replace_by_link(place, staged, *id),
                 Change::Directory(tree) => this.apply_directory(place, tree),
                 Change::Lost => {
@@ -300,6 +319,8 @@ impl Writer<'_> {
                 }
                 (directory, place.seen)
             }
+            // The failure to detach it is reported.
+            (None, _) if tree.is_moved && tree.entries.is_empty() => return Ok(()),
             (None, _) => {
                 let name = self.vacate(place)?;
                 (
@@ -396,7 +417,12 @@ impl Writer<'_> {
                 let copy = self
                     .path
                     .with_file_name(Path::new(OsStr::from_bytes(&name)));
-                let conflict = WriteBackError::Conflict(self.path.clone(), copy);
+                let conflict = match place.seen.map(|id| self.baseline.get(id)) {
+                    Some(Ok(seen)) if seen.has_writers => {
+                        WriteBackError::InUse(self.path.clone(), copy)
+                    }
+                    _ => WriteBackError::Conflict(self.path.clone(), copy),
+                };
                 self.errors.insert(self.path.clone(), conflict);
                 return Ok(name);
             }

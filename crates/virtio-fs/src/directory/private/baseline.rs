@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use host_directory::Export;
@@ -32,11 +32,20 @@ pub(super) struct Seen {
     pub(super) links: u32,
     pub(super) is_sparse: bool,
     pub(super) metadata: Metadata,
+    pub(super) has_writers: bool,
     has_xattrs: bool,
+    /// A directory's mtime when the guest first listed it.
+    listed: Option<Time>,
     /// The size and mtime that the guest has cached.
     cached: (u64, Time),
     /// `None` if the host had already changed the file during the run.
     version: Option<Version>,
+}
+
+impl Seen {
+    pub(super) fn size(&self) -> u64 {
+        self.cached.0
+    }
 }
 
 /// A guest can look for any number of names.
@@ -74,7 +83,9 @@ impl Baseline {
             links: status.stx_nlink,
             is_sparse: status.stx_blocks < status.stx_size / 512,
             metadata: Metadata::of(status),
+            has_writers: false,
             has_xattrs: false,
+            listed: None,
             cached: size_and_mtime(status),
             version: (!is_changed).then(|| version(status)),
         });
@@ -93,6 +104,37 @@ impl Baseline {
         let seen = self.files.get_mut(&id).ok_or(Errno::STALE)?;
         seen.version = Some(version(&export.attributes(file)?));
         Ok(())
+    }
+
+    /// Makes a file count as changed, because the host's later writes would miss a replacement.
+    pub(super) fn note_writers(&mut self, id: u64) -> Result<()> {
+        let seen = self.files.get_mut(&id).ok_or(Errno::STALE)?;
+        (seen.has_writers, seen.version) = (true, None);
+        Ok(())
+    }
+
+    pub(super) fn note_listing(&mut self, id: u64, directory: &File) -> Result<()> {
+        if let Some(seen) = self.files.get_mut(&id).filter(|seen| seen.listed.is_none()) {
+            seen.listed = Some(host::time(host::status(directory)?.stx_mtime));
+        }
+        Ok(())
+    }
+
+    /// The directories whose entries have changed since the guest listed them.
+    pub(super) fn stale_listings(&self, export: &Export) -> Vec<PathBuf> {
+        let stale = self.files.iter().filter_map(|(&id, seen)| {
+            let listed = seen.listed?;
+            let now = self
+                .open(export, id)
+                .ok()?
+                .and_then(|it| host::status(&it).ok());
+            now.is_none_or(|now| host::time(now.stx_mtime) != listed)
+                .then_some(id)
+        });
+        stale
+            .flat_map(|id| self.path(id))
+            .map(|path| Path::new(".").join(path))
+            .collect()
     }
 
     pub(super) fn get(&self, id: u64) -> Result<&Seen> {
@@ -120,27 +162,34 @@ impl Baseline {
         }
     }
 
-    /// The path of a regular file that the host has changed since the guest looked it up, or of
-    /// any file that it has created since.
-    pub(super) fn find_stale(&self, export: &Export) -> Option<PathBuf> {
-        let files = self.files.values().filter(|seen| seen.kind.is_file());
-        let mut cached: Vec<_> = files
+    /// The regular files and symbolic links that the host has changed since the guest looked them
+    /// up, and all files that it has created since.
+    pub(super) fn stale_files(&self, export: &Export) -> Vec<PathBuf> {
+        let mut cached: Vec<_> = self
+            .files
+            .values()
+            .filter(|seen| seen.kind.is_file() || seen.kind.is_symlink())
             .map(|seen| (&seen.name, Some((seen.identity, seen.cached))))
             .chain(self.missing.iter().map(|name| (name, None)))
             .collect();
         cached.sort_unstable_by_key(|(name, _)| name.0);
-        let mut by_parent = cached.chunk_by(|(one, _), (other, _)| one.0 == other.0);
-        let (name, _) = by_parent.find_map(|siblings| {
-            let parent = self.open(export, siblings[0].0.0).ok()?;
-            siblings.iter().find(|(name, cached)| {
-                match parent.as_ref().map(|it| host::entry_status(it, &name.1)) {
+        let mut stale = Vec::new();
+        for siblings in cached.chunk_by(|(one, _), (other, _)| one.0 == other.0) {
+            let Ok(parent) = self.open(export, siblings[0].0.0) else {
+                continue;
+            };
+            for ((directory, name), cached) in siblings {
+                let is_stale = match parent.as_ref().map(|it| host::entry_status(it, name)) {
                     Some(Ok(now)) => *cached != Some((identity(&now), size_and_mtime(&now))),
                     Some(Err(Errno::NOENT)) | None => cached.is_some(),
                     Some(Err(_)) => false,
+                };
+                if is_stale && let Ok(path) = self.path(*directory) {
+                    stale.push(path.join(OsStr::from_bytes(name)));
                 }
-            })
-        })?;
-        Some(self.path(name.0).ok()?.join(OsStr::from_bytes(&name.1)))
+            }
+        }
+        stale
     }
 
     pub(super) fn path(&self, id: u64) -> Result<PathBuf> {

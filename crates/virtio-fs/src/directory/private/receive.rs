@@ -8,9 +8,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use host_directory::{Creator, Export, host};
+use host_directory::{Creator, Export, has_writers, host};
 use rustc_hash::{FxHashMap, FxHashSet};
-use rustix::fs::{FileType, OFlags, ftruncate};
+use rustix::fs::{FileType, Mode, OFlags, ftruncate};
 use rustix::io::{Errno, Result};
 
 use super::baseline::Baseline;
@@ -21,7 +21,6 @@ use crate::directory::files::read_at;
 use crate::directory::nodes::{Identity, ROOT};
 
 pub(super) const DEPTH_MAX: usize = 1000;
-const SET_ID: u32 = 0o6000;
 const BLOCK: usize = 4096;
 const CHUNK: usize = 64 << 10;
 
@@ -68,12 +67,14 @@ pub(super) struct Receiver {
     pub(super) updated: Vec<(u64, Metadata)>,
     /// The host's files with several links that get new contents.
     pub(super) relinked: FxHashMap<Identity, (u64, Staged)>,
-    /// The host's directories that get new names.
-    pub(super) moved: Vec<u64>,
+    /// The host's directories that get new names, and their names in the staging directory.
+    pub(super) moved: Vec<(u64, Staged)>,
+    /// The staged files that are the host's nodes, or versions of them, under new names.
+    pub(super) renamed: Vec<(u64, Staged)>,
     /// The host's files that the guest has modified, although this process may not.
     pub(super) unwritable: FxHashSet<u64>,
-    /// A modified file whose replacement has another owner on the host.
-    pub(super) reowned: Option<PathBuf>,
+    /// The files whose replacements have other owners on the host.
+    pub(super) reowned: Vec<PathBuf>,
     pub(super) metadata_errors: Vec<(PathBuf, Errno)>,
     /// The unfinished directories, from the root down.
     open: Vec<(Box<[u8]>, Tree)>,
@@ -98,10 +99,13 @@ impl Receiver {
         self.finish_file(export, baseline)?;
         let Record::Entry(mut entry) = record else {
             let (name, tree) = self.open.pop().ok_or(Errno::PROTO)?;
-            match self.open.is_empty() {
-                true => self.root = Some(tree),
-                false => self.add(Some(name), Change::Directory(tree.into()))?,
+            if !self.open.is_empty() {
+                return self.add(Some(name), Change::Directory(tree.into()));
             }
+            if let Some(staging) = &mut self.staging {
+                errno(staging.flush_names())?;
+            }
+            self.root = Some(tree);
             return Ok(());
         };
         self.latest_name.clone_from(&entry.name);
@@ -142,6 +146,16 @@ impl Receiver {
         names.skip(1).map(|name| OsStr::from_bytes(name)).collect()
     }
 
+    fn record_name(&mut self, staged: &[u8]) -> Result<()> {
+        let path = self.latest_path();
+        errno(
+            self.staging
+                .as_mut()
+                .ok_or(Errno::PROTO)?
+                .record_name(staged, &path),
+        )
+    }
+
     fn add(&mut self, name: Option<Box<[u8]>>, change: Change) -> Result<()> {
         let entries = &mut self.open.last_mut().ok_or(Errno::PROTO)?.1.entries;
         match name.and_then(|name| entries.insert(name, change)) {
@@ -174,8 +188,9 @@ impl Receiver {
             Some(entry.metadata)
         };
         if let Some(id) = moved {
-            self.staging(export, baseline)?;
-            self.moved.push(id);
+            let staged = self.staging(export, baseline)?.new_name();
+            self.record_name(&staged)?;
+            self.moved.push((id, staged));
         }
         let tree = Tree {
             origin,
@@ -213,7 +228,7 @@ impl Receiver {
             self.current = Some((entry, staged, file));
             return Ok(());
         }
-        entry.metadata.write(export, &file)?;
+        self.write_metadata(export, baseline, &entry, &file)?;
         self.add_file(export, baseline, entry, Source::Staged(staged))
     }
 
@@ -272,6 +287,24 @@ impl Receiver {
             .try_for_each(|(offset, block)| errno(file.write_all_at(block, offset)))
     }
 
+    /// A file is written back even if the host cannot store all of its metadata.
+    fn write_metadata(
+        &mut self,
+        export: &Export,
+        baseline: &Baseline,
+        entry: &Entry,
+        file: &File,
+    ) -> Result<()> {
+        if let Err(error) = entry.metadata.write(export, file) {
+            let path = match (&entry.name, entry.origin) {
+                (None, Some(id)) => baseline.path(id)?,
+                _ => self.latest_path(),
+            };
+            self.metadata_errors.push((path, error));
+        }
+        Ok(())
+    }
+
     fn finish_file(&mut self, export: &Export, baseline: &mut Baseline) -> Result<()> {
         let Some((entry, staged, file)) = self.current.take() else {
             return Ok(());
@@ -282,28 +315,32 @@ impl Receiver {
         let original = unchanged_origin(export, baseline, &entry)?;
         // overlayfs copies a file as soon as it is opened for writing.
         if let Some((id, ref origin)) = original
-            && errno(origin.metadata())?.len() == entry.size
+            && baseline.get(id)?.size() == entry.size
             && are_equal(&export.reopen(origin, OFlags::RDONLY)?, &file, entry.size)?
         {
             self.staging(export, baseline)?.unlink(export, &staged)?;
             self.updated.push((id, entry.metadata.clone()));
             return self.add_file(export, baseline, entry, Source::Origin(id));
         }
-        if let Err(error) = entry.metadata.write(export, &file) {
-            self.metadata_errors.push((self.latest_path(), error));
-        }
+        self.write_metadata(export, baseline, &entry, &file)?;
         if let Some((id, origin)) = original {
+            if export
+                .reopen(&origin, OFlags::RDONLY)
+                .is_ok_and(has_writers)
+            {
+                baseline.note_writers(id)?;
+            }
             let (old, new) = (host::status(&origin)?, host::status(&file)?);
             // Opening our own file or a set-ID file could change it, and so cause a conflict.
             if old.stx_uid != new.stx_uid
-                && host::mode(&old) & SET_ID == 0
+                && !Mode::from_raw_mode(host::mode(&old)).intersects(Mode::SUID | Mode::SGID)
                 && export.reopen(&origin, OFlags::WRONLY).err() == Some(Errno::ACCESS)
             {
                 self.unwritable.insert(id);
             } else if (old.stx_uid, old.stx_gid) != (new.stx_uid, new.stx_gid)
                 && entry.metadata.owner == baseline.get(id)?.metadata.owner
             {
-                self.reowned = Some(baseline.path(id)?);
+                self.reowned.push(baseline.path(id)?);
             }
         }
         if let (None, Some(id)) = (&entry.name, entry.origin) {
@@ -334,6 +371,15 @@ impl Receiver {
             Source::Origin(id) if self.has_name(baseline, id, name) => return Ok(()),
             Source::Origin(_) => self.stage_origin(export, baseline, &entry)?,
         };
+        if let Change::File(staged) | Change::Link(staged, _) = &change {
+            self.record_name(staged)?;
+            if let Some(id) = entry
+                .origin
+                .filter(|&id| !self.has_name(baseline, id, name))
+            {
+                self.renamed.push((id, staged.clone()));
+            }
+        }
         self.add(entry.name, change)
     }
 
@@ -350,10 +396,11 @@ impl Receiver {
             // Linux lets a user rename another's file, but not link it.
             Err(Errno::PERM) => {
                 let (staged, copy) = self.create(export, baseline, entry, Some(&origin))?;
-                entry
-                    .metadata
-                    .write(export, &copy)
-                    .map(|()| Change::File(staged))
+                self.write_metadata(export, baseline, entry, &copy)?;
+                if host::status(&copy)?.stx_uid != host::status(&origin)?.stx_uid {
+                    self.reowned.push(self.latest_path());
+                }
+                Ok(Change::File(staged))
             }
             linked => baseline
                 .note_own_change(export, id, &origin)

@@ -1,11 +1,16 @@
 //! The temporary directory that holds the guest's files until they get their names.
 
 use std::fs::File;
-use std::path::PathBuf;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
 
-use host_directory::{Creator, Export};
+use host_directory::{Creator, Export, host};
 use rustix::fs::{AtFlags, Dir, OFlags};
 use rustix::io::{Errno, Result};
+
+const PREFIX: &str = ".write-back-";
+/// Lists the path that each staged file should get, for recovery after a failure or a crash.
+const NAMES: &[u8] = b"names";
 
 #[derive(Debug)]
 pub(super) struct Staging {
@@ -13,6 +18,7 @@ pub(super) struct Staging {
     parent: File,
     name: String,
     latest: u64,
+    names: BufWriter<File>,
 }
 
 /// The name of a file in the staging directory.
@@ -21,15 +27,22 @@ pub(super) type Staged = Box<[u8]>;
 impl Staging {
     pub(super) fn create(export: &Export, parent: File) -> Result<Self> {
         for number in 0..u16::MAX {
-            let name = format!(".write-back-{number}");
+            let name = format!("{PREFIX}{number}");
             match export.mkdir(&parent, name.as_bytes(), 0o700, creator()) {
                 Err(Errno::EXIST) => {}
                 made => {
+                    let directory = made?;
+                    let names = export
+                        .create(&directory, Some(NAMES), OFlags::WRONLY, 0o600, creator())
+                        .inspect_err(|_| {
+                            let _ = export.unlink(&parent, name.as_bytes(), AtFlags::REMOVEDIR);
+                        })?;
                     return Ok(Self {
-                        directory: made?,
+                        directory,
                         parent,
                         name,
                         latest: 0,
+                        names: BufWriter::new(names),
                     });
                 }
             }
@@ -40,6 +53,19 @@ impl Staging {
     pub(super) fn new_name(&mut self) -> Staged {
         self.latest += 1;
         self.latest.to_string().into_bytes().into()
+    }
+
+    pub(super) fn record_name(&mut self, staged: &[u8], path: &Path) -> io::Result<()> {
+        self.names.write_all(staged)?;
+        writeln!(self.names, " {path:?}")
+    }
+
+    pub(super) fn flush_names(&mut self) -> io::Result<()> {
+        self.names.flush()
+    }
+
+    pub(super) fn contains(&self, staged: &[u8]) -> bool {
+        host::entry_status(&self.directory, staged).is_ok()
     }
 
     pub(super) fn link(&mut self, export: &Export, file: &File) -> Result<Staged> {
@@ -58,11 +84,31 @@ impl Staging {
 
     /// Removes the directory, and returns its path if it is not empty.
     pub(super) fn remove(self, export: &Export) -> Option<PathBuf> {
+        // NFS would keep an open file under another name.
+        drop(self.names);
+        if list(export, &self.directory).is_ok_and(|all| all.len() == 1) {
+            let _ = export.unlink(&self.directory, NAMES, AtFlags::empty());
+        }
         export
             .unlink(&self.parent, self.name.as_bytes(), AtFlags::REMOVEDIR)
             .err()?;
         export.path_of(&self.directory).ok()
     }
+}
+
+/// A warning for each staging directory of another run. Runs take the lowest free number, so this
+/// tries a few names instead of listing the root.
+pub(super) fn leftover_warnings(export: &Export) -> Vec<String> {
+    (0..10)
+        .map(|number| format!("{PREFIX}{number}"))
+        .filter(|name| host::entry_status(export.root(), name.as_bytes()).is_ok())
+        .map(|name| {
+            format!(
+                "{name:?} is from an unfinished write-back: recover the files that \
+                 \"{name}/names\" lists, then remove it"
+            )
+        })
+        .collect()
 }
 
 /// Leaves the owner of a new file as the host chooses it.
