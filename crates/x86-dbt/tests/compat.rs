@@ -20,6 +20,9 @@ use x86_dbt::{
 use crate::common::Guest;
 use crate::exits::watched_increment;
 
+const fn assert_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+const _: () = assert_unwind_safe::<x86_dbt::emulator::Snapshot>();
+
 macro_rules! methods {
     ($($name:ident)*) => { $(let _ = Cpu::$name;)* };
 }
