@@ -226,24 +226,33 @@ step_ballista() {
   cargo test --manifest-path crates/rdd-ballista/Cargo.toml
 }
 
-# cargo-semver-checks cannot follow a re-export from another crate, and reports the item as removed.
-# The crate's tests/compat.rs checks these items instead.
-declare -A reexported=([chandy-lamport]='enum chandy_lamport::StateError
-enum chandy_lamport::schema::SchemaError
-function chandy_lamport::schema::to_bytes')
+# cargo-semver-checks takes a trait for sealed if it, or a type in its methods, also has an old path
+# that is hidden in the docs. Other crates can still implement these.
+unsealed_traits=(rdd::partitioner::Partitioner rdd::runner::{Runner,TaskEnv}
+  virtqueue::{Ring,batch::BatchPolicy,features::FeatureSet,ring::MemoryHandle,ring::Ring}
+  vtd::shadow::MappingObserver x86_dbt::{mmu::PagingObserver,vmm::LinearMemory})
+
+# Succeeds if the report on standard input has findings, and all come from hidden paths.
+has_only_hidden_paths() {
+  awk -v unsealed=" ${unsealed_traits[*]} " '
+    /^--- / { lint = $3 }
+    !/^  [^ ]/ { next }
+    lint ~ /_now_doc_hidden:$/ { hidden++; next }
+    lint != "trait_newly_sealed:" || !index(unsealed, " " $2 " ") { others++ }
+    END { exit !hidden || others }'
+}
 
 # Compares the APIs of the published crates with the last release.
 step_semver() {
-  local baseline=8a5bd37b crate report findings broken=()
+  local baseline=1c9822df crate report broken=()
   install_cargo_tool cargo-semver-checks
   git cat-file -e $baseline || fail "the last release is missing: run git fetch --unshallow"
   for crate in $(.ci/publish --list); do
     if ! git cat-file -e "$baseline:crates/$crate" 2> /dev/null; then
       echo "$crate is new since the last release"
     elif ! report=$(cargo semver-checks --color never --baseline-rev $baseline -p "$crate"); then
-      findings=$(sed -nE 's/, previously in .*//; s/^  (\S)/\1/p' <<< "$report" | LC_ALL=C sort)
-      if [ "$findings" = "${reexported[$crate]:-none}" ]; then
-        echo "$crate passes: only its known re-exports were reported"
+      if has_only_hidden_paths <<< "$report"; then
+        echo "$crate passes: only its hidden paths were reported"
       else
         echo "$report"
         broken+=("$crate")
