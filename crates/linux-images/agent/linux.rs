@@ -60,7 +60,7 @@ pub struct Text {
 
 impl Text {
     const EMPTY: Self = Self {
-        bytes: [0; _],
+        bytes: [0; size_of::<Buffer>()],
         length: 0,
     };
 

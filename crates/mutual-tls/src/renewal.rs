@@ -152,7 +152,7 @@ impl State {
         let new = check_key_and_build_configs(files, self.check_key)?;
         if let Some(error) = new.rejection.as_ref().filter(|_| self.was_accepted) {
             let (authority, cause) = (authority.path.display(), describe_error(error));
-            let cause = format_args!("the CA in {authority} rejects it: {cause}");
+            let cause = format!("the CA in {authority} rejects it: {cause}");
             return Err(unusable_file_error(&certificate.path, cause));
         }
         self.was_accepted = new.rejection.is_none();

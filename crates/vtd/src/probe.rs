@@ -18,7 +18,8 @@ impl Unit {
         memory: &M,
         request: &Request,
     ) -> Option<(Context, Translation)> {
-        let memory = &SearchedMemory(&ReadOnly(memory));
+        let read_only = ReadOnly(memory);
+        let memory = &SearchedMemory(&read_only);
         let reader = ContextReader {
             memory,
             capabilities: &self.capabilities,

@@ -29,7 +29,7 @@ pub fn report(ports: &Ports, mut fields: Fields<'_>) -> Result<()> {
         ports,
         host: syscall!(OPENAT, AT_FDCWD, fields.path(), O_PATH),
         own: fields.bytes(),
-        path: [0; _],
+        path: [0; LENGTH_MAX + 1],
         reports: 0,
     };
     walk.visit(syscall!(OPENAT, AT_FDCWD, fields.path())?, 0);

@@ -113,9 +113,8 @@ fn has_writer(leader: Leader, pipe: FileId) -> bool {
     let mut is_found = false;
     for_each(leader, |pid, _| {
         for_each_number(format_args!("/proc/{pid}/fd"), 0, |file| {
-            let link = format_args!("/proc/{pid}/fd/{file}");
-            is_found |= pipe_id(link) == Some(pipe)
-                && file_mode_and_id(link, AT_SYMLINK_NOFOLLOW)
+            is_found |= pipe_id(format_args!("/proc/{pid}/fd/{file}")) == Some(pipe)
+                && file_mode_and_id(format_args!("/proc/{pid}/fd/{file}"), AT_SYMLINK_NOFOLLOW)
                     .is_some_and(|(mode, _)| mode & S_IWUSR != 0);
         });
     });

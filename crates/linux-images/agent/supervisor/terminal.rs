@@ -47,7 +47,7 @@ impl Terminal {
             output: None,
             initial_modes: modes_of(master),
             reported: None,
-            keys: [0; _],
+            keys: [0; KEYS_MAX],
             unsent: 0..0,
         })
     }

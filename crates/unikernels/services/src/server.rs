@@ -71,8 +71,10 @@ fn handle_info(store: &mut Store, replies: &mut Replies<'_>) {
         store.select(database);
         if store.count() > 0 {
             let (keys, expires) = (store.count(), store.expiring_count());
-            let line = format_args!("db{database}:keys={keys},expires={expires},avg_ttl=0\r\n");
-            append(&mut text, line);
+            append(
+                &mut text,
+                format_args!("db{database}:keys={keys},expires={expires},avg_ttl=0\r\n"),
+            );
         }
     }
     replies.bulk_string(Some(&text));

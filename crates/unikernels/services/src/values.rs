@@ -186,8 +186,9 @@ impl ExpiryError {
             Self::Number => "ERR value is not an integer or out of range",
             Self::Time => {
                 let command = command.escape_ascii();
-                let wrong = format_args!("ERR invalid expire time in '{command}' command");
-                return replies.error(wrong);
+                return replies.error(format_args!(
+                    "ERR invalid expire time in '{command}' command"
+                ));
             }
             Self::NoClock => "ERR nothing can expire here: the server has no clock",
             Self::NoCalendar => {

@@ -395,8 +395,10 @@ impl Group {
             Some(file) => format!("a snapshot of {} bytes", file.size()),
             None => "the engine's checkpoint".to_owned(),
         };
-        let event = format_args!("{event} replaces the log up to entry {}", last.index);
-        self.log_event(shared, event);
+        self.log_event(
+            shared,
+            format_args!("{event} replaces the log up to entry {}", last.index),
+        );
         if last.index == self.snapshot_index() {
             return self.driver.raft_mut().replace_snapshot(shared.now, data);
         }

@@ -42,8 +42,10 @@ impl Group {
         if (before + 1..=applied).contains(&log.membership_index()) && !log.membership().is_joint()
         {
             let (voters, learners) = (&log.membership().voters, &log.membership().learners);
-            let event = format_args!("the voters are {voters:?}, and the learners {learners:?}");
-            self.log_event(shared, event);
+            self.log_event(
+                shared,
+                format_args!("the voters are {voters:?}, and the learners {learners:?}"),
+            );
         }
     }
 

@@ -137,9 +137,10 @@ impl Group {
             Some(_) if self.should_withhold_snapshot(shared) => {}
             Some(file) => {
                 let (size, index) = (file.size(), file.last().index);
-                let event =
-                    format_args!("sends node {to} a snapshot of {size} bytes up to entry {index}");
-                self.log_event(shared, event);
+                self.log_event(
+                    shared,
+                    format_args!("sends node {to} a snapshot of {size} bytes up to entry {index}"),
+                );
                 let uploads = &mut self.transfers.get_or_insert_default().uploads;
                 uploads.insert(to, (file, message.clone()));
                 self.send(
