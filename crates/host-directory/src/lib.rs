@@ -21,4 +21,4 @@ pub use locks::{FileLocks, Lock, LockClass, LockKind};
 pub use names::Creator;
 pub use scatter::write_ranges;
 pub use view::View;
-pub use writers::has_writers;
+pub use writers::{has_writers, is_remote};

@@ -145,13 +145,17 @@ fn files_of_others(account: &Account) {
     );
     assert_eq!(ended.out, "1\nb\nc\nd\na\n", "{ended:?}");
     // Whether a user may link another's file depends on `fs.protected_hardlinks`.
-    let reowned = match account.path("renamed").metadata().unwrap().uid() {
-        0 => r#""open" cannot have"#,
-        _ => r#""open", "renamed" cannot have"#,
+    let (reowned, unchecked) = match account.path("renamed").metadata().unwrap().uid() {
+        0 => (r#""open" cannot have"#, r#"has "open" open for"#),
+        _ => (
+            r#""open", "renamed" cannot have"#,
+            r#"has "moved", "open" open for"#,
+        ),
     };
     for text in [
         "write back \"closed\"",
         reowned,
+        unchecked,
         "\"tree\" could not be moved",
         "unfinished write-back",
     ] {

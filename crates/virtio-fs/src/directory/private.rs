@@ -110,6 +110,14 @@ impl Directory {
                  they matter"
             ));
         }
+        if received.root.is_some()
+            && let Some(paths) = format_paths(&mut received.possibly_in_use)
+        {
+            private.warnings.push(format!(
+                "cannot tell whether another process has {paths} open for writing, whose later \
+                 writes would be lost: keep files that are in use out of a private share"
+            ));
+        }
         let mut stale = private.baseline.stale_files(&self.nodes.export);
         stale.append(&mut private.stale_listings);
         let errors = apply::apply(

@@ -10,7 +10,7 @@ use std::fs::File;
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use host_directory::host;
+use host_directory::{host, is_remote};
 use rustc_hash::{FxHashMap, FxHashSet};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::{Errno, Result};
@@ -35,21 +35,6 @@ const NODES_MAX: usize = 1 << 16;
 const NAMES_MAX: usize = 1024;
 const UNWATCHED: &str = "the host's new files may appear late in the overlay, whose directories are \
     too many for inotify or on a network file system: share those that change";
-/// The `statfs` types of file systems that other machines can change without causing an inotify
-/// event: NFS, SMB2, CIFS, Ceph, AFS (two types), 9p, FUSE, Lustre, GFS2 and OCFS2.
-const REMOTE_TYPES: [u32; 11] = [
-    0x6969,
-    0xfe53_4d42,
-    0xff53_4d42,
-    0x00c3_6400,
-    0x5346_414f,
-    0x6b41_4653,
-    0x0102_1997,
-    0x6573_5546,
-    0x0bd0_0bd0,
-    0x0116_1970,
-    0x7461_636f,
-];
 
 #[derive(Debug, Default)]
 pub(super) struct Watches {
@@ -96,8 +81,7 @@ impl Watches {
         if (is_static || self.has_overlay) && self.by_descriptor.len() >= WATCHES_MAX {
             return Err(Errno::NOSPC);
         }
-        let kind = u32::try_from(rustix::fs::fstatfs(directory)?.f_type);
-        if kind.is_ok_and(|kind| REMOTE_TYPES.contains(&kind)) {
+        if is_remote(directory)? {
             return Err(Errno::REMOTE);
         }
         let inotify = match &mut self.inotify {

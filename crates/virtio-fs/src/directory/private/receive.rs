@@ -75,6 +75,8 @@ pub(super) struct Receiver {
     pub(super) unwritable: FxHashSet<u64>,
     /// The files whose replacements have other owners on the host.
     pub(super) reowned: Vec<PathBuf>,
+    /// The replaced files of which Linux cannot tell whether they have writers.
+    pub(super) possibly_in_use: Vec<PathBuf>,
     pub(super) metadata_errors: Vec<(PathBuf, Errno)>,
     /// The unfinished directories, from the root down.
     open: Vec<(Box<[u8]>, Tree)>,
@@ -324,12 +326,6 @@ impl Receiver {
         }
         self.write_metadata(export, baseline, &entry, &file)?;
         if let Some((id, origin)) = original {
-            if export
-                .reopen(&origin, OFlags::RDONLY)
-                .is_ok_and(has_writers)
-            {
-                baseline.note_writers(id)?;
-            }
             let (old, new) = (host::status(&origin)?, host::status(&file)?);
             // Opening our own file or a set-ID file could change it, and so cause a conflict.
             if old.stx_uid != new.stx_uid
@@ -342,12 +338,35 @@ impl Receiver {
             {
                 self.reowned.push(baseline.path(id)?);
             }
+            if !self.unwritable.contains(&id) {
+                self.check_writers(export, baseline, id, &origin)?;
+            }
         }
         if let (None, Some(id)) = (&entry.name, entry.origin) {
             self.relinked
                 .insert(baseline.get(id)?.identity, (id, staged.clone()));
         }
         self.add_file(export, baseline, entry, Source::Staged(staged))
+    }
+
+    /// Call this for each regular file that gets a new inode, which its writers would not follow.
+    fn check_writers(
+        &mut self,
+        export: &Export,
+        baseline: &mut Baseline,
+        id: u64,
+        origin: &File,
+    ) -> Result<()> {
+        match export
+            .reopen(origin, OFlags::RDONLY)
+            .ok()
+            .and_then(has_writers)
+        {
+            Some(true) => baseline.note_writers(id)?,
+            Some(false) => {}
+            None => self.possibly_in_use.push(baseline.path(id)?),
+        }
+        Ok(())
     }
 
     fn add_file(
@@ -399,6 +418,9 @@ impl Receiver {
                 self.write_metadata(export, baseline, entry, &copy)?;
                 if host::status(&copy)?.stx_uid != host::status(&origin)?.stx_uid {
                     self.reowned.push(self.latest_path());
+                }
+                if entry.kind.is_file() {
+                    self.check_writers(export, baseline, id, &origin)?;
                 }
                 Ok(Change::File(staged))
             }
