@@ -112,10 +112,7 @@ pub(super) fn apply(
                 None if received.is_rejected => WriteBackError::Rejected,
                 None => WriteBackError::Incomplete,
             });
-            let all = writer
-                .staging
-                .as_ref()
-                .and_then(|it| list(export, &it.directory).ok());
+            let all = writer.staging.as_ref().and_then(|it| it.files(export).ok());
             writer.remove_staging(all.into_iter().flatten());
         }
     }
@@ -526,6 +523,8 @@ impl Writer<'_> {
                     Some((id, staged)) if !this.errors.contains_key(&this.path) => {
                         let staging = this.staging.as_mut().ok_or(Errno::PROTO)?;
                         let link = staging.duplicate(this.export, staged)?;
+                        staging.record_name(&link, &this.path)?;
+                        staging.flush_names()?;
                         is_changed = true;
                         this.replace(
                             Place {

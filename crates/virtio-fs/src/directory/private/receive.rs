@@ -16,7 +16,7 @@ use rustix::io::{Errno, Result};
 use super::baseline::Baseline;
 use super::metadata::Metadata;
 use super::records::{Entry, Record};
-use super::staging::{Staged, Staging};
+use super::staging::{Staged, Staging, errno};
 use crate::directory::files::read_at;
 use crate::directory::nodes::{Identity, ROOT};
 
@@ -105,7 +105,7 @@ impl Receiver {
                 return self.add(Some(name), Change::Directory(tree.into()));
             }
             if let Some(staging) = &mut self.staging {
-                errno(staging.flush_names())?;
+                staging.flush_names()?;
             }
             self.root = Some(tree);
             return Ok(());
@@ -150,12 +150,10 @@ impl Receiver {
 
     fn record_name(&mut self, staged: &[u8]) -> Result<()> {
         let path = self.latest_path();
-        errno(
-            self.staging
-                .as_mut()
-                .ok_or(Errno::PROTO)?
-                .record_name(staged, &path),
-        )
+        self.staging
+            .as_mut()
+            .ok_or(Errno::PROTO)?
+            .record_name(staged, &path)
     }
 
     fn add(&mut self, name: Option<Box<[u8]>>, change: Change) -> Result<()> {
@@ -462,8 +460,4 @@ fn are_equal(first: &File, second: &File, size: u64) -> Result<bool> {
         offset += CHUNK as u64;
     }
     Ok(chunks[0] == chunks[1])
-}
-
-fn errno<T>(result: io::Result<T>) -> Result<T> {
-    result.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }

@@ -55,17 +55,24 @@ impl Staging {
         self.latest.to_string().into_bytes().into()
     }
 
-    pub(super) fn record_name(&mut self, staged: &[u8], path: &Path) -> io::Result<()> {
-        self.names.write_all(staged)?;
-        writeln!(self.names, " {path:?}")
+    pub(super) fn record_name(&mut self, staged: &[u8], path: &Path) -> Result<()> {
+        errno(self.names.write_all(staged))?;
+        errno(writeln!(self.names, " {path:?}"))
     }
 
-    pub(super) fn flush_names(&mut self) -> io::Result<()> {
-        self.names.flush()
+    pub(super) fn flush_names(&mut self) -> Result<()> {
+        errno(self.names.flush())
     }
 
     pub(super) fn contains(&self, staged: &[u8]) -> bool {
         host::entry_status(&self.directory, staged).is_ok()
+    }
+
+    /// The staged files, without the list of their names.
+    pub(super) fn files(&self, export: &Export) -> Result<Vec<Staged>> {
+        let mut files = list(export, &self.directory)?;
+        files.retain(|name| **name != *NAMES);
+        Ok(files)
     }
 
     pub(super) fn link(&mut self, export: &Export, file: &File) -> Result<Staged> {
@@ -84,9 +91,10 @@ impl Staging {
 
     /// Removes the directory, and returns its path if it is not empty.
     pub(super) fn remove(self, export: &Export) -> Option<PathBuf> {
+        let is_empty = self.files(export).is_ok_and(|files| files.is_empty());
         // NFS would keep an open file under another name.
         drop(self.names);
-        if list(export, &self.directory).is_ok_and(|all| all.len() == 1) {
+        if is_empty {
             let _ = export.unlink(&self.directory, NAMES, AtFlags::empty());
         }
         export
@@ -121,4 +129,8 @@ pub(super) fn list(export: &Export, directory: &File) -> Result<Vec<Box<[u8]>>> 
         .map(|entry| Ok(Box::<[u8]>::from(entry?.file_name().to_bytes())))
         .filter(|name| !matches!(name.as_deref(), Ok(b"." | b"..")))
         .collect()
+}
+
+pub(super) fn errno<T>(result: io::Result<T>) -> Result<T> {
+    result.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
 }
