@@ -25,15 +25,15 @@ printenv PRIVATE NAMED
 echo end; cat
 "#;
 
-/// Runs the `PROBE` script in a guest. Returns its output, and whether the VMM's environment
-/// contains the private variable.
-fn probe(account: &Account, options: &str) -> (String, bool) {
+/// Runs the `PROBE` script in a guest, after the host's shell command `setup`. Returns its output,
+/// and whether the VMM's environment contains the private variable.
+fn probe(account: &Account, setup: &str, options: &str) -> (String, bool) {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let temporary = tempfile::tempdir_in("/tmp").unwrap();
     fs::write(temporary.path().join("file"), "temporary\n").unwrap();
     let mut vmm = account
         .shell(&format!(
-            "echo file > ~/private; export PRIVATE=variable NAMED=named SOFTMETAL_CHECK_DATA_FLOW=
+            "echo file > ~/private; export PRIVATE=variable NAMED=named; {setup}
              exec $RUN --timeout=300 --net-outside --env NAMED {options} -- bash -c \"$0\" - ~ \"$@\""
         ))
         .arg(PROBE)
@@ -67,11 +67,15 @@ fn probe(account: &Account, options: &str) -> (String, bool) {
 fn assert_isolation(account: &Account) {
     require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
     assert_eq!(
-        probe(account, ""),
+        probe(account, "", ""),
         ("file variable named server works".into(), true)
     );
     assert_eq!(
-        probe(account, "--isolate --share ."),
+        probe(
+            account,
+            "unset SOFTMETAL_CHECK_DATA_FLOW",
+            "--isolate --share ."
+        ),
         ("named works".into(), false)
     );
 }
@@ -83,7 +87,11 @@ for_each_account!(assert_isolation);
 fn isolate_option_confines_warm_guest_with_9p_share() {
     require!("landlock", Landlock::of_host() >= Landlock::TRUNCATION);
     if let Some(account) = Account::new(false, "6.1") {
-        let found = probe(&account, "--isolate --share . --warm --share-protocol 9p");
+        let found = probe(
+            &account,
+            "export SOFTMETAL_CHECK_DATA_FLOW=",
+            "--isolate --share . --warm --share-protocol 9p",
+        );
         assert_eq!(found, ("named works".into(), false));
     }
 }
