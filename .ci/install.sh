@@ -60,3 +60,13 @@ install_cargo_tool() {
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --quiet --debug --root "$tools" "$1"
   fi
 }
+
+# Our programs keep their guests in the target directory only if it has this tag, and scripts look
+# for kernels there. Cargo omits the tag if a script has created the directory first.
+tag_target_directory() {
+  local target=${CARGO_TARGET_DIR:-target}
+  mkdir -p "$target"
+  [ -e "$target/CACHEDIR.TAG" ] ||
+    printf '%s\n' 'Signature: 8a477f597d28d172789f06886806bc55' \
+      '# The files in this directory are created by cargo.' > "$target/CACHEDIR.TAG"
+}

@@ -55,7 +55,7 @@ def measure(folder, rounds, profile):
     times = defaultdict(lambda: defaultdict(list))
     # Short runs vary more, so they are repeated more often.
     for row, script, repeats in ("boot", NOTHING, 5), ("boot and work", WORK, 3):
-        write = [BOOT, "--run", script, "--write-initrd", Path(folder, "initrd")]
+        write = [BOOT, "-k", "6.12", "--run", script, "--write-initrd", Path(folder, "initrd")]
         subprocess.run(write, check=True, capture_output=True)
         for accelerator in turns(row, rounds * repeats):
             user, system = processor_time(folder, accelerator, profile)

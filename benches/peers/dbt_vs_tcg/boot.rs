@@ -101,7 +101,7 @@ impl Guest {
         let initrd = self.directory.join("initrd");
         let mut write = Command::new(&self.boot);
         write
-            .args(["--run", commands, "--write-initrd"])
+            .args(["-k", "6.12", "--run", commands, "--write-initrd"])
             .arg(&initrd);
         assert!(quiet(&mut write).status().expect("boot runs").success());
         initrd
