@@ -11,6 +11,7 @@ mod files;
 mod host_clock;
 mod huge_pages;
 mod lazy_memory;
+mod page_budget;
 mod profiler;
 mod programs;
 mod round_trip;

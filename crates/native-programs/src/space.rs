@@ -19,6 +19,7 @@ use x86_dbt::native::UserChanges;
 
 use crate::cost::CostTracker;
 use crate::files::MemoryFiles;
+use crate::page_budget::PageBudget;
 use crate::sensitive::Traps;
 use clock::ClockPatch;
 pub(crate) use fault::FaultOutcome;
@@ -45,6 +46,7 @@ pub(crate) struct AddressSpace {
     /// When the program went native.
     pub(crate) began: Instant,
     pub(crate) cost: CostTracker,
+    pub(crate) page_budget: PageBudget,
     /// Whether the program currently runs in the translator instead of its stub.
     pub(crate) is_paused: bool,
     masked: Option<MaskedPages>,
@@ -74,6 +76,7 @@ impl AddressSpace {
             entered: Instant::now(),
             began: Instant::now(),
             cost,
+            page_budget: PageBudget::default(),
             is_paused: false,
             masked,
             clock: None,

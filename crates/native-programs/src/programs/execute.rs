@@ -46,10 +46,11 @@ impl NativePrograms {
         let read = clock.map_or(0, |(scale, start)| scale.now().saturating_sub(start));
         let passed = entered.elapsed().max(Duration::from_nanos(read));
         self.counters.time += passed;
+        // With cold caches, entering and leaving the stub alone takes twice `round_trip`, so a run
+        // below this limit has done almost no work.
+        let is_short = passed < self.round_trip * 5 / 2;
         if matches!(stop, Ok(NativeStop::Instruction(_) | NativeStop::Masked)) {
-            // With cold caches, entering and leaving the stub alone takes twice `round_trip`, so a
-            // run below this limit has done almost no work.
-            self.bursts.ran_natively(passed < self.round_trip * 5 / 2);
+            self.bursts.ran_natively(is_short);
         }
         // Do this even after an error, since the program may already have run and written to
         // memory.
@@ -80,7 +81,7 @@ impl NativePrograms {
             Ok(NativeStop::Trapped) => cpu.native_mut().trap_after_step(),
             Ok(NativeStop::Instruction(_)) => return step(cpu, platform),
             Ok(NativeStop::Masked) => return self.emulate_masked_instructions(cpu, platform),
-            Ok(NativeStop::Translate) => return run_page(cpu, platform),
+            Ok(NativeStop::Translate) => return self.translate_page(cpu, platform, is_short),
             Ok(NativeStop::Segments(exit, _)) => {
                 if exit == DEBUG {
                     cpu.native_mut().trap_after_step();
@@ -111,6 +112,24 @@ impl NativePrograms {
         };
         let guest = cpu.native_mut().tsc(platform);
         space.set_clock(cpu, guest, scale, now)
+    }
+
+    /// Runs a page that cannot run natively, and also its callers while it is entered often.
+    fn translate_page(
+        &mut self,
+        cpu: &mut Cpu,
+        platform: &mut dyn NativePlatform,
+        is_short: bool,
+    ) -> Option<ExitReason> {
+        let space = self.spaces.last_mut().expect(CURRENT);
+        // With masks, a page is masked again after a number of stops, which this would delay.
+        if self.after > 0
+            && !self.can_mask
+            && let Some(budget) = space.page_budget.after_native_run(is_short)
+        {
+            return exit_for_caller(cpu.resume(platform, budget), cpu);
+        }
+        run_page(cpu, platform)
     }
 
     /// Emulates one instruction, and the masked ones that follow it.
