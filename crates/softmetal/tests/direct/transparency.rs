@@ -106,6 +106,8 @@ fn native_clock_reads_are_monotonic_and_do_not_trap() {
 const MANY_MAPPINGS: &[u8] = br#"
 #include <stdio.h>
 #include <sys/mman.h>
+// Without protection keys, a page that also has glibc's CPUID would be translated.
+__attribute__((section("own_page"), aligned(4096)))
 int main(void) {
     volatile long counted = 0;
     for (int area = 0; area < 300; area++) {
