@@ -75,6 +75,8 @@ def measure(names: list[str], resume: bool) -> Costs:
 def machine() -> dict[str, str]:
     cpu = dict(re.findall(r"(.+?)\t+: (.*)", Path("/proc/cpuinfo").read_text()))
     kind = "vCPUs" if "hypervisor" in cpu["flags"].split() else "threads"
+    if "ospke" not in cpu["flags"].split():
+        kind += ", no protection keys"
     return {
         "date": datetime.date.today().isoformat(),
         "processor": f"{cpu['model name']}, family {cpu['cpu family']}, {os.cpu_count()} {kind}",
