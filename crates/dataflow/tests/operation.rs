@@ -1,9 +1,11 @@
 //! Stops with a savepoint, and live metrics.
 
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use std::{iter, mem, thread};
 
 use chandy_lamport::savepoint::{self, SavepointError};
 use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
@@ -67,9 +69,14 @@ impl Case {
         assert_eq!(lines(std::slice::from_ref(&self.output)), expected);
     }
 
-    /// Stops an endless job with `run`, and continues from its savepoint with more tasks.
+    /// Stops an endless job with `run`, and checks its savepoint.
     fn check(&self, run: impl FnOnce(&Job) -> Ended) {
         assert_eq!(run(&self.job(u64::MAX, 2)), Ended::Stopped);
+        self.check_savepoint();
+    }
+
+    /// Checks the output of the stopped job, and continues from its savepoint with three tasks.
+    fn check_savepoint(&self) {
         let read = self.read.load(Ordering::Relaxed);
         self.assert_output(read, (read - 1 - 50) / 100 * 100);
 
@@ -141,6 +148,71 @@ fn any_process_can_ask_for_the_savepoint() {
             })
         });
     }
+}
+
+/// Forwards the connections to `leader` until `is_done` is set. On the first one, which carries the
+/// commands, the leader's bytes have the latency of a distant host.
+fn delay_commands(listener: &TcpListener, leader: SocketAddr, is_done: &AtomicBool) {
+    let forward = |mut from: TcpStream, mut to: TcpStream, latency| {
+        let mut bytes = [0; 4 << 10];
+        while let Ok(count @ 1..) = from.read(&mut bytes) {
+            thread::sleep(latency);
+            _ = to.write_all(&bytes[..count]);
+        }
+        _ = to.shutdown(Shutdown::Write);
+    };
+    let mut latency = Duration::from_millis(50);
+    thread::scope(|scope| {
+        for follower in listener.incoming() {
+            // The leader may not listen yet.
+            let attempts = iter::repeat_with(|| TcpStream::connect(leader));
+            let attempts = attempts.take_while(|_| !is_done.load(Ordering::Relaxed));
+            let Some(leader) = attempts.flatten().next() else {
+                return;
+            };
+            let (follower, latency) = (follower.unwrap(), mem::take(&mut latency));
+            let (from, to) = (leader.try_clone().unwrap(), follower.try_clone().unwrap());
+            scope.spawn(move || forward(from, to, latency));
+            scope.spawn(move || forward(follower, leader, Duration::ZERO));
+        }
+    });
+}
+
+/// The last process takes part in the final snapshot when the markers arrive. It learns of that
+/// snapshot and of the stop only after the other two have stopped their tasks.
+#[test]
+fn savepoint_succeeds_if_markers_overtake_commands() {
+    let case = Case::default();
+    let addresses = crate::processes::addresses();
+    let listener = TcpListener::bind((addresses[0].ip(), 0)).unwrap();
+    let (proxy, is_done) = (listener.local_addr().unwrap(), AtomicBool::new(false));
+    let run = |job: &Job, own| {
+        let mut addresses = addresses.clone();
+        if own == 2 {
+            addresses[0] = proxy;
+        }
+        let processes = Processes {
+            continuous: Continuous::new(),
+            addresses,
+            own,
+            run: 1,
+        };
+        let report = processes.run(job, case.storage.clone(), &case.stopper);
+        report.map(|report| report.ended)
+    };
+    let job = &case.job(u64::MAX, 3);
+    let results = thread::scope(|scope| {
+        scope.spawn(|| delay_commands(&listener, addresses[0], &is_done));
+        let runs = [0, 1, 2].map(|own| scope.spawn(move || run(job, own)));
+        let results = runs.map(thread::ScopedJoinHandle::join);
+        is_done.store(true, Ordering::Relaxed);
+        TcpStream::connect(proxy).unwrap();
+        results
+    });
+    for result in results {
+        assert_eq!(result.unwrap().unwrap(), Ended::Stopped);
+    }
+    case.check_savepoint();
 }
 
 #[test]

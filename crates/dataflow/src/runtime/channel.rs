@@ -110,6 +110,10 @@ impl<T> BoundedQueue<T> {
     }
 }
 
+pub(super) fn connection_error(error: io::Error) -> TaskError {
+    TaskError::io("communicating with another process")(error)
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Poisoning can be ignored, because a panic ends the job.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -147,7 +147,7 @@ impl Continuous {
         let share = LocalTasks {
             job: Arc::new(job.clone()),
             tasks,
-            endpoints: queues.collect(),
+            endpoints: Arc::new(queues.collect()),
         };
         let (coordinator, report) = found.into_coordinator(self.schedule(), job);
         thread::scope(|scope| {

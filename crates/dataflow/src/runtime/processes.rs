@@ -1,5 +1,10 @@
 //! Runs the continuous runtime across several processes. All processes run the same binary and job,
 //! and each executes a subset of the tasks.
+//!
+//! A stopped job's channels have no end markers, and a process may receive the command to stop long
+//! after the others. Each process therefore keeps its channels open until all have stopped their
+//! tasks, so that a closed channel always means a failure. The followers report their stop with
+//! `Close`. Once all have done so, the leader closes the control links.
 
 mod handshake;
 mod rendezvous;
@@ -17,6 +22,7 @@ use std::time::{Duration, Instant};
 use chandy_lamport::{Manifest, SnapshotId, Storage};
 
 use super::any_storage::AnyStorage;
+use super::channel::connection_error;
 use super::continuous::{Continuous, Report};
 use super::control_link::{ControlLink, FollowerMessage, LeaderMessage};
 use super::driver::Driver;
@@ -134,6 +140,8 @@ impl Processes {
         restore_outputs(&mut share.tasks)?;
         found.delete_obsolete_files(job, &mut storage, true)?;
         let (coordinator, report) = found.into_coordinator(self.continuous.schedule(), job);
+        // These and `controls` are closed after the threads below have ended.
+        let _open_channels = share.endpoints.clone();
         thread::scope(|scope| {
             let (event_sender, event_channel) = mpsc::channel();
             let mut pool = ThreadPool::start_threads(
@@ -144,7 +152,7 @@ impl Processes {
                 &event_sender,
             );
             let mut others = Vec::new();
-            for (process, control) in (1..).zip(controls) {
+            for (process, control) in (1..).zip(&mut controls) {
                 let sender = control.clone_sender().map_err(connection_error)?;
                 let (commands, command_receiver) = mpsc::channel();
                 others.push(commands);
@@ -184,6 +192,7 @@ impl Processes {
             .map_err(connection_error)?;
         restore_outputs(&mut share.tasks)?;
         let restore = started_at.elapsed();
+        let _open_channels = share.endpoints.clone();
         let ended = thread::scope(|scope| {
             let (event_sender, event_channel) = mpsc::channel();
             let pool = ThreadPool::start_threads(
@@ -217,7 +226,11 @@ impl Processes {
                 Ok(_) => Some(FollowerMessage::Close),
             };
             // A send error is ignored: the leader detects the broken connection itself.
-            _ = last.map(|last| sender.send(&last));
+            _ = last.as_ref().map(|last| sender.send(last));
+            if matches!(last, Some(FollowerMessage::Close)) {
+                // This ends when the leader closes the link, or is silent for `HEARTBEAT_TIMEOUT`.
+                commands.iter().for_each(drop);
+            }
             sender.shutdown();
             result
         })?;
@@ -245,7 +258,7 @@ impl Processes {
         Ok(LocalTasks {
             job: Arc::new(job.clone()),
             tasks,
-            endpoints,
+            endpoints: Arc::new(endpoints),
         })
     }
 }
@@ -345,7 +358,7 @@ fn forward_to_follower(
 fn forward_events(
     job: &Job,
     process: usize,
-    mut control: ControlLink,
+    control: &mut ControlLink,
     event_channel: &Sender<WorkerEvent>,
 ) {
     loop {
@@ -390,10 +403,6 @@ fn read_manifest(storage: &AnyStorage<'_>, id: SnapshotId) -> Result<Manifest, T
 fn process_lost(process: usize) -> TaskError {
     let reason = io::Error::from(io::ErrorKind::ConnectionAborted);
     TaskError::io(format!("process {process} has failed or is gone"))(reason)
-}
-
-fn connection_error(error: io::Error) -> TaskError {
-    TaskError::io("communicating with another process")(error)
 }
 
 const NO_TLS_WARNING: &str = "the processes have no TLS, so anyone who reaches their ports can \

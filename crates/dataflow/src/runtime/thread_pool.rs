@@ -13,9 +13,7 @@ use super::continuous::Continuous;
 use super::snapshot_writer::{WriterCommand, run_snapshot_writer};
 use super::stopper::Ended;
 use super::termination::MessageCounts;
-use super::worker::{
-    Command, NO_WORKER, StopProgress, TaskPlacement, Worker, WorkerEvent, WorkerStatus,
-};
+use super::worker::{Command, NO_WORKER, TaskPlacement, Worker, WorkerEvent, WorkerStatus};
 use crate::Job;
 use crate::task::Task;
 
@@ -41,7 +39,7 @@ pub(super) struct ThreadPool {
 pub(super) struct LocalTasks {
     pub(super) job: Arc<Job>,
     pub(super) tasks: Vec<(usize, Task)>,
-    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) endpoints: Arc<Vec<Endpoint>>,
 }
 
 impl ThreadPool {
@@ -64,7 +62,6 @@ impl ThreadPool {
         let workers = options.workers.clamp(1, tasks.len().max(1));
         let statuses: Arc<Vec<WorkerStatus>> =
             Arc::new((0..workers).map(|_| WorkerStatus::default()).collect());
-        let endpoints = Arc::new(endpoints);
         // Tasks with the same subtask index share a worker, so that forwarded records stay with
         // their worker.
         let mut worker_of = vec![NO_WORKER; job.tasks()];
@@ -97,7 +94,6 @@ impl ThreadPool {
                 job: job.clone(),
                 pauses: vec![None; tasks.len()],
                 stopped: vec![None; tasks.len()],
-                progress: StopProgress::NotRequested,
                 tasks,
                 endpoints: endpoints.clone(),
                 statuses: statuses.clone(),

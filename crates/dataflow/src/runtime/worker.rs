@@ -1,6 +1,5 @@
 //! A worker thread, which runs a subset of a job's tasks.
 
-use std::io;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 use chandy_lamport::SnapshotId;
 use chandy_lamport::manifest::Task as TaskId;
 
-use super::channel::Endpoint;
+use super::channel::{Endpoint, connection_error};
 use super::snapshot_writer::WriteResult;
 use super::stopper::Ended;
 use super::termination::MessageCounts;
@@ -118,16 +117,6 @@ pub(super) struct TaskPlacement {
 /// The `worker_of` value for a task that runs in another process.
 pub(super) const NO_WORKER: usize = usize::MAX;
 
-/// How far a stop with a savepoint has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum StopProgress {
-    NotRequested,
-    Draining,
-    /// The channels have no end markers, and other processes close them as soon as the snapshot is
-    /// complete. That is no error. A connection that breaks earlier makes the snapshot fail.
-    FinalSnapshot,
-}
-
 pub(super) struct Worker {
     pub(super) job: Arc<Job>,
     /// The tasks, with their indices in the job.
@@ -151,7 +140,6 @@ pub(super) struct Worker {
     pub(super) pauses: Vec<Option<Duration>>,
     /// For each task, the time at which a stop-the-world snapshot paused it.
     pub(super) stopped: Vec<Option<Instant>>,
-    pub(super) progress: StopProgress,
 }
 
 impl Worker {
@@ -259,11 +247,6 @@ impl Worker {
             self.migrate_task(task, to);
             return Ok(());
         }
-        self.progress = match (command, self.progress) {
-            (Command::SuspendSources, _) => StopProgress::Draining,
-            (Command::Initiate(_), StopProgress::Draining) => StopProgress::FinalSnapshot,
-            (_, progress) => progress,
-        };
         for slot in 0..self.tasks.len() {
             self.call_task(slot, |task, now| match command {
                 Command::Initiate(id) => task.initiate(now, id),
@@ -328,7 +311,7 @@ impl Worker {
         let mut received = 0;
         for (input, &link) in job.node(self.tasks[slot].0).inputs.iter().enumerate() {
             while self.tasks[slot].1.has_capacity(input, self.capacity) {
-                let Some(envelope) = self.check_connection(endpoints[link].pop())? else {
+                let Some(envelope) = endpoints[link].pop().map_err(connection_error)? else {
                     break;
                 };
                 received += 1;
@@ -381,17 +364,9 @@ impl Worker {
             if sent > 0 {
                 self.wake(ends.to);
             }
-            progressed |= self.check_connection(endpoints[link].flush())? || sent > 0;
+            progressed |= endpoints[link].flush().map_err(connection_error)? || sent > 0;
         }
         Ok(progressed)
-    }
-
-    fn check_connection<T: Default>(&self, result: io::Result<T>) -> Result<T, TaskError> {
-        match result {
-            Ok(value) => Ok(value),
-            Err(_) if self.progress == StopProgress::FinalSnapshot => Ok(T::default()),
-            Err(error) => Err(TaskError::io("communicating with another process")(error)),
-        }
     }
 
     /// Wakes the worker of a task that has work.
