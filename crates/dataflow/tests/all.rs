@@ -14,6 +14,7 @@ mod kafka;
 mod kafka_sink;
 mod kafka_source;
 mod kafka_topics;
+mod leader_proxy;
 mod lines;
 mod listings;
 mod micro_batch;

@@ -11,8 +11,7 @@ use dataflow::{
 };
 
 use crate::micro_batch::batches;
-use crate::process_peers::{cause, process};
-use crate::processes::addresses;
+use crate::process_peers::{cause, process, two_addresses};
 use crate::shared_storage::SharedStorage;
 
 /// Lists as many splits of one record as `count` returns.
@@ -57,7 +56,7 @@ fn job(
 
 /// Returns the result of the first of two processes.
 fn run_processes(job: impl Fn(usize) -> Job + Sync) -> Result<Report, TaskError> {
-    let (addresses, storage) = (addresses(), SharedStorage::default());
+    let (addresses, storage) = (two_addresses(), SharedStorage::default());
     let run = |own| process(&addresses, own).run(&job(own), storage.clone(), &Stopper::default());
     thread::scope(|scope| {
         scope.spawn(|| run(1));

@@ -1,22 +1,23 @@
 //! Stops with a savepoint, and live metrics.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
 use std::time::Duration;
-use std::{iter, mem, thread};
 
 use chandy_lamport::savepoint::{self, SavepointError};
 use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
 use dataflow::{
-    Continuous, Durable, Ended, Generator, Job, Local, MemoryOutput, MicroBatch, Processes,
-    Program, Replicated, Stopper, TaskError, Timing, Windows,
+    Continuous, Durable, Ended, Generator, Job, Local, MemoryOutput, MicroBatch, Program,
+    Replicated, Stopper, TaskError, Timing, Windows,
 };
 use metrics_exporter_prometheus::PrometheusBuilder;
 
+use crate::leader_proxy;
 use crate::oracle::{lines, write_debug_line};
 use crate::outputs::sorted;
+use crate::process_peers::{process, two_addresses};
 use crate::shared_storage::SharedStorage;
 
 const SAVEPOINT: &str = "upgrade";
@@ -129,14 +130,9 @@ fn any_process_can_ask_for_the_savepoint() {
             has_cycle: true,
             ..Case::default()
         };
-        let addresses = &crate::processes::addresses()[..2];
+        let addresses = &two_addresses();
         let run = |job: &Job, own| {
-            let processes = Processes {
-                continuous: Continuous::new(),
-                addresses: addresses.into(),
-                own,
-                run: 1,
-            };
+            let processes = process(addresses, own);
             let stopper = (own == asking).then(|| case.stopper.clone());
             let report = processes.run(job, case.storage.clone(), &stopper.unwrap_or_default());
             report.unwrap().ended
@@ -148,34 +144,6 @@ fn any_process_can_ask_for_the_savepoint() {
             })
         });
     }
-}
-
-/// Forwards the connections to `leader` until `is_done` is set. On the first one, which carries the
-/// commands, the leader's bytes have the latency of a distant host.
-fn delay_commands(listener: &TcpListener, leader: SocketAddr, is_done: &AtomicBool) {
-    let forward = |mut from: TcpStream, mut to: TcpStream, latency| {
-        let mut bytes = [0; 4 << 10];
-        while let Ok(count @ 1..) = from.read(&mut bytes) {
-            thread::sleep(latency);
-            _ = to.write_all(&bytes[..count]);
-        }
-        _ = to.shutdown(Shutdown::Write);
-    };
-    let mut latency = Duration::from_millis(50);
-    thread::scope(|scope| {
-        for follower in listener.incoming() {
-            // The leader may not listen yet.
-            let attempts = iter::repeat_with(|| TcpStream::connect(leader));
-            let attempts = attempts.take_while(|_| !is_done.load(Ordering::Relaxed));
-            let Some(leader) = attempts.flatten().next() else {
-                return;
-            };
-            let (follower, latency) = (follower.unwrap(), mem::take(&mut latency));
-            let (from, to) = (leader.try_clone().unwrap(), follower.try_clone().unwrap());
-            scope.spawn(move || forward(from, to, latency));
-            scope.spawn(move || forward(follower, leader, Duration::ZERO));
-        }
-    });
 }
 
 /// The last process takes part in the final snapshot when the markers arrive. It learns of that
@@ -191,18 +159,12 @@ fn savepoint_succeeds_if_markers_overtake_commands() {
         if own == 2 {
             addresses[0] = proxy;
         }
-        let processes = Processes {
-            continuous: Continuous::new(),
-            addresses,
-            own,
-            run: 1,
-        };
-        let report = processes.run(job, case.storage.clone(), &case.stopper);
+        let report = process(&addresses, own).run(job, case.storage.clone(), &case.stopper);
         report.map(|report| report.ended)
     };
     let job = &case.job(u64::MAX, 3);
     let results = thread::scope(|scope| {
-        scope.spawn(|| delay_commands(&listener, addresses[0], &is_done));
+        scope.spawn(|| leader_proxy::run(&listener, addresses[0], &is_done));
         let runs = [0, 1, 2].map(|own| scope.spawn(move || run(job, own)));
         let results = runs.map(thread::ScopedJoinHandle::join);
         is_done.store(true, Ordering::Relaxed);

@@ -12,8 +12,6 @@ use dataflow::{
 };
 use mutual_tls::Authority;
 
-use crate::processes::addresses;
-
 const NUMBERS: u64 = 1_000;
 
 /// Builds a job that counts keys in two tasks. A batch of its records spans several TLS records.
@@ -49,10 +47,14 @@ fn assert_complete(output: &MemoryOutput) {
     assert_eq!(sorted, crate::outputs::sorted(expected));
 }
 
+pub(crate) fn two_addresses() -> Vec<SocketAddr> {
+    crate::processes::addresses()[..2].into()
+}
+
 pub(crate) fn process(addresses: &[SocketAddr], own: usize) -> Processes {
     Processes {
         continuous: Continuous::new(),
-        addresses: addresses[..2].into(),
+        addresses: addresses.into(),
         own,
         run: 1,
     }
@@ -86,7 +88,7 @@ fn credentials(directory: &Path, issuer: &Authority, trusted: &Authority, host: 
 
 #[test]
 fn processes_need_valid_certificates() {
-    let (directory, addresses) = (tempfile::tempdir().unwrap(), addresses());
+    let (directory, addresses) = (tempfile::tempdir().unwrap(), two_addresses());
     let [ours, other] = ["ours", "other"].map(|name| Authority::new(name).unwrap());
     let issue = |issuer, host: &str| credentials(directory.path(), issuer, &ours, host);
     let host = addresses[0].ip().to_string();
@@ -132,13 +134,14 @@ fn processes_need_valid_certificates() {
 fn missing_credentials_are_named() {
     let (directory, job) = (tempfile::tempdir().unwrap(), job(&MemoryOutput::default()));
     let (storage, stopper) = (MemoryStorage::default(), Stopper::default());
-    let result = process(&addresses(), 0).run_with_tls(&job, storage, &stopper, directory.path());
+    let result =
+        process(&two_addresses(), 0).run_with_tls(&job, storage, &stopper, directory.path());
     assert!(cause(result).contains("ca.crt"));
 }
 
 #[test]
 fn process_of_another_run_is_told_why_it_is_refused() {
-    let addresses = addresses();
+    let addresses = two_addresses();
     let results = run_both(|own, stopper| {
         let process = Processes {
             run: own as u64,
@@ -155,7 +158,7 @@ fn process_of_another_run_is_told_why_it_is_refused() {
 /// A follower of release 0.1.1 begins with a frame that has its run, its job and its index.
 #[test]
 fn follower_with_the_earlier_handshake_is_refused() {
-    let (addresses, job) = (addresses(), job(&MemoryOutput::default()));
+    let (addresses, job) = (two_addresses(), job(&MemoryOutput::default()));
     let operators = chandy_lamport::state::stable_hash(&job.operators().collect::<Vec<_>>());
     let message = &postcard::to_stdvec(&(1u64, operators, 0u8, 1u8)).unwrap()[..];
     let (colour, mut hello) = (SnapshotId(0), Vec::new());
@@ -179,7 +182,7 @@ fn follower_with_the_earlier_handshake_is_refused() {
 /// A leader of release 0.1.1 expects a frame of up to 1 GiB, and closes the connection otherwise.
 #[test]
 fn leader_with_the_earlier_handshake_is_refused() {
-    let addresses = addresses();
+    let addresses = two_addresses();
     let listener = TcpListener::bind(addresses[0]).unwrap();
     let leader = thread::spawn(move || {
         let mut bytes = [0; 8];
@@ -221,7 +224,7 @@ fn storage_that_is_not_shared_is_refused_before_any_output() {
     for layers in [[[0, 0], [1, 1]], [[0, 0], [1, 0]], [[0, 1], [1, 1]]] {
         let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let open = |index: usize| Directory::open(directories[index].path()).unwrap();
-        let (addresses, output) = (addresses(), MemoryOutput::default());
+        let (addresses, output) = (two_addresses(), MemoryOutput::default());
         let results = run_both(|own, stopper| {
             let storage = Overlay(layers[own].map(open));
             process(&addresses, own).run(&job(&output), storage, stopper)
@@ -239,7 +242,7 @@ fn storage_that_is_not_shared_is_refused_before_any_output() {
 
 #[test]
 fn storage_in_memory_need_not_be_shared() {
-    let (addresses, output) = (addresses(), MemoryOutput::default());
+    let (addresses, output) = (two_addresses(), MemoryOutput::default());
     let results = run_both(|own, stopper| {
         process(&addresses, own).run(&job(&output), MemoryStorage::default(), stopper)
     });

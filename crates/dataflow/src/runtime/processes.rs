@@ -59,6 +59,9 @@ impl Processes {
     /// Runs this process's tasks until the job finishes or is stopped. Only the first process's
     /// report contains snapshot statistics, and they cover all processes.
     ///
+    /// When the job finishes or stops with a savepoint, this returns only after all processes have
+    /// stopped their tasks. It waits at most 30 seconds for a process that sends nothing.
+    ///
     /// The connections are neither encrypted nor authenticated, and a warning says so. With the
     /// feature `processes-tls`, use `run_with_tls` instead.
     ///
