@@ -204,8 +204,27 @@ fn data_survives_pause_reboot_hot_plug_and_migration() {
     run_seeds(0..2);
 }
 
+// A seed takes most of a minute on a busy machine, so one test of all would reach nextest's limit.
 #[test]
 #[ignore = "long test"]
-fn long_data_survives_a_hundred_orders_of_events() {
-    run_seeds(0..100);
+fn long_data_survives_orders_0_to_24() {
+    run_seeds(0..25);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_data_survives_orders_25_to_49() {
+    run_seeds(25..50);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_data_survives_orders_50_to_74() {
+    run_seeds(50..75);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_data_survives_orders_75_to_99() {
+    run_seeds(75..100);
 }
