@@ -320,8 +320,10 @@ fn lost_answers_do_not_duplicate_messages() {
     assert_eq!(contents(&topic), numbers(100));
 }
 
+type OutputPair = [Box<dyn Output>; 2];
+
 /// Returns two outputs with one `transactional.id`, and a record, for both kinds of sinks.
-fn output_pairs(topic: &Topic) -> [([Box<dyn Output>; 2], Vec<u8>); 2] {
+fn output_pairs(topic: &Topic) -> [(OutputPair, Vec<u8>); 2] {
     let mut message = Vec::new();
     sink(topic).encode(&KafkaMessage::new("a"), &mut message);
     let lines = || Box::new(KafkaOutput::new(&topic.config, &topic.name, 0)) as Box<dyn Output>;
