@@ -15,6 +15,7 @@ use dataflow::{
 
 use crate::oracle::{crashing_runtime, lines, pseudo_random, write_debug_line};
 use crate::outputs::sorted;
+use crate::processes::two_addresses;
 use crate::shared_storage::SharedStorage;
 
 /// A time and a value. The value also determines the key.
@@ -364,14 +365,14 @@ fn on_threads(count: u64) {
 fn on_processes(count: u64) {
     check_chains(count, true, |job, run| {
         let storage = SharedStorage::default();
-        let addresses = &crate::processes::addresses()[..2];
+        let addresses = two_addresses();
         let process = |own| {
             let processes = Processes {
                 continuous: Continuous {
                     workers: 1,
                     ..Continuous::new()
                 },
-                addresses: addresses.into(),
+                addresses: addresses.clone(),
                 own,
                 run,
             };

@@ -74,7 +74,9 @@ fn withhold_last_commands(leader: &TcpStream, mut follower: &TcpStream, replies:
 fn read_frame(mut leader: &TcpStream) -> (Vec<u8>, Vec<u8>) {
     let (mut bytes, mut byte) = (Vec::new(), [0]);
     loop {
-        leader.read_exact(&mut byte).expect("the stop was withheld");
+        leader
+            .read_exact(&mut byte)
+            .expect("the leader should send the stop before it closes the link");
         bytes.extend(byte);
         if let Some((Envelope::Data { message, .. }, _)) = frame::decode(&bytes, 1 << 20).unwrap() {
             return (bytes, message.to_vec());

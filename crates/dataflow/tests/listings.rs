@@ -11,7 +11,8 @@ use dataflow::{
 };
 
 use crate::micro_batch::batches;
-use crate::process_peers::{cause, process, two_addresses};
+use crate::process_peers::cause;
+use crate::processes::{process, two_addresses};
 use crate::shared_storage::SharedStorage;
 
 /// Lists as many splits of one record as `count` returns.

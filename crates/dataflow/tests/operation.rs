@@ -17,7 +17,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use crate::leader_proxy;
 use crate::oracle::{lines, write_debug_line};
 use crate::outputs::sorted;
-use crate::process_peers::{process, two_addresses};
+use crate::processes::{process, two_addresses};
 use crate::shared_storage::SharedStorage;
 
 const SAVEPOINT: &str = "upgrade";

@@ -2,15 +2,15 @@
 
 use std::error::Error;
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
 use chandy_lamport::{Directory, Envelope, KeyGroups, MemoryStorage, SnapshotId, Storage, frame};
-use dataflow::{
-    Continuous, Generator, Job, MemoryOutput, Processes, Program, Report, Stopper, TaskError,
-};
+use dataflow::{Generator, Job, MemoryOutput, Processes, Program, Report, Stopper, TaskError};
 use mutual_tls::Authority;
+
+use crate::processes::{process, two_addresses};
 
 const NUMBERS: u64 = 1_000;
 
@@ -45,19 +45,6 @@ fn assert_complete(output: &MemoryOutput) {
     let expected = (0..NUMBERS).map(|n| format!("{:?}", (n % 10, n / 10 + 1)));
     let sorted = crate::outputs::sorted(text.lines().map(str::to_owned));
     assert_eq!(sorted, crate::outputs::sorted(expected));
-}
-
-pub(crate) fn two_addresses() -> Vec<SocketAddr> {
-    crate::processes::addresses()[..2].into()
-}
-
-pub(crate) fn process(addresses: &[SocketAddr], own: usize) -> Processes {
-    Processes {
-        continuous: Continuous::new(),
-        addresses: addresses.into(),
-        own,
-        run: 1,
-    }
 }
 
 pub(crate) fn cause(result: Result<impl std::fmt::Debug, TaskError>) -> String {

@@ -82,6 +82,19 @@ pub(crate) fn addresses() -> Vec<SocketAddr> {
     addresses.map(|address| address.expect("bound")).collect()
 }
 
+pub(crate) fn two_addresses() -> Vec<SocketAddr> {
+    addresses()[..2].into()
+}
+
+pub(crate) fn process(addresses: &[SocketAddr], own: usize) -> Processes {
+    Processes {
+        continuous: Continuous::new(),
+        addresses: addresses.into(),
+        own,
+        run: 1,
+    }
+}
+
 /// Runs all processes, each with its own copy of the job. The process `victim`, if given, is
 /// stopped without notifying the others.
 fn run(

@@ -6,14 +6,15 @@ use std::{fs, io, thread};
 
 use chandy_lamport::{Directory, KeyGroups, savepoint};
 use dataflow::{
-    Continuous, Durable, FileOutput, Generator, Job, MemoryOutput, MicroBatch, Output, Processes,
-    Program, RestoreError, Stopper, Stream, TaskError, Windows,
+    Continuous, Durable, FileOutput, Generator, Job, MemoryOutput, MicroBatch, Output, Program,
+    RestoreError, Stopper, Stream, TaskError, Windows,
 };
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use crate::oracle::pseudo_random;
 use crate::outputs::sorted;
+use crate::processes::{process, two_addresses};
 
 const KEYS: u64 = 7;
 
@@ -130,14 +131,9 @@ impl Deployment {
             Runtime::Continuous => Continuous::new().run(job, storage, stopper).map(drop),
             Runtime::Durable => Durable::new(1).run(job, storage, stopper).map(drop),
             Runtime::Processes => {
-                let addresses = &crate::processes::addresses()[..2];
+                let addresses = &two_addresses();
                 let run = |own| {
-                    let processes = Processes {
-                        continuous: Continuous::new(),
-                        addresses: addresses.into(),
-                        own,
-                        run: 1,
-                    };
+                    let processes = process(addresses, own);
                     processes.run(job, self.storage(), stopper).map(drop)
                 };
                 thread::scope(|scope| {

@@ -6,11 +6,11 @@ use std::{fs, thread};
 
 use chandy_lamport::{Directory, KeyGroups, Protocol};
 use dataflow::{
-    Continuous, InputShare, Job, Lines, Local, MemoryOutput, Poll, Processes, Program, Source,
-    Stopper, TaskError,
+    InputShare, Job, Lines, Local, MemoryOutput, Poll, Program, Source, Stopper, TaskError,
 };
 
 use crate::oracle::{lines, write_debug_line};
+use crate::processes::process;
 
 /// An empty source that claims a share of a topic.
 struct Partitions(u32, u32);
@@ -69,19 +69,14 @@ fn refusal_on_processes(job: impl Fn() -> Job + Sync) -> String {
     let directory = tempfile::tempdir().unwrap();
     // Each call gives another IP address, so the processes count as two hosts.
     let addresses = [(); 2].map(|()| crate::processes::addresses()[0]);
-    let process = |own| {
-        let processes = Processes {
-            continuous: Continuous::new(),
-            addresses: addresses.into(),
-            own,
-            run: 1,
-        };
+    let run = |own| {
+        let processes = process(&addresses, own);
         let storage = Directory::open(directory.path()).unwrap();
         processes.run(&job(), storage, &Stopper::default()).err()
     };
     let error = thread::scope(|scope| {
-        scope.spawn(|| process(1));
-        process(0)
+        scope.spawn(|| run(1));
+        run(0)
     });
     error.map_or_else(String::new, |error| error.source().unwrap().to_string())
 }
