@@ -239,6 +239,8 @@ impl Translator {
                 profile: generated.profile,
                 instance,
             },
+            #[cfg(debug_assertions)]
+            relocations: 0,
         });
         let code = self.code.address(id);
         profiling::report(code, hot, block.linear());

@@ -1,4 +1,8 @@
 //! Checks in debug builds that a relocated translation equals a fresh translation.
+//!
+//! A unit is compared after its first, second, fourth, eighth relocation, and so on. Comparing it
+//! every time would translate a whole program again at each start. Relocation adds to the addresses
+//! in place, so a wrong one is still wrong at the next comparison.
 
 use super::cache::Translator;
 use crate::codegen::emit::LINK_TOTAL_BYTES;
@@ -15,8 +19,8 @@ pub(crate) struct Origin {
 }
 
 impl Cpu {
-    /// Compares each unit of a relocated page with a fresh translation.
-    pub(crate) fn check_relocated(&self, page: &MappedPage) {
+    /// Compares the units of a relocated page with fresh translations, if they are due.
+    pub(crate) fn check_relocated(&mut self, page: &MappedPage) {
         for &id in page.units().borrow().iter() {
             self.translator.check_relocated(id);
         }
@@ -24,7 +28,12 @@ impl Cpu {
 }
 
 impl Translator {
-    fn check_relocated(&self, id: UnitId) {
+    fn check_relocated(&mut self, id: UnitId) {
+        let relocations = &mut self.units[id.0 as usize].relocations;
+        *relocations += 1;
+        if !relocations.is_power_of_two() {
+            return;
+        }
         let unit = &self.units[id.0 as usize];
         let Origin { profile, instance } = unit.origin;
         // Another unit of the same block has changed the set of trapping instructions. This unit is

@@ -38,6 +38,9 @@ pub(crate) struct Unit {
     pub(crate) is_relocatable: bool,
     #[cfg(debug_assertions)]
     pub(crate) origin: Origin,
+    /// How often the unit has been relocated.
+    #[cfg(debug_assertions)]
+    pub(super) relocations: u64,
 }
 
 impl Unit {
