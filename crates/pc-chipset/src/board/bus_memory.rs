@@ -104,6 +104,7 @@ impl DmaWriteLog {
     }
 
     /// Keeps the balloon from releasing guest pages, which an assigned device may access directly.
+    #[cfg(feature = "iommu")]
     pub(crate) fn pin(&self) {
         self.lock().is_pinned = true;
     }
@@ -123,6 +124,7 @@ impl BusMemory {
     }
 
     /// Access to `physical` through the IOMMU.
+    #[cfg(feature = "iommu")]
     pub(super) fn through_iommu(translated: TranslatedRam, physical: LoggedRam) -> Self {
         Self {
             physical,

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::bus_memory::{BusMemory, DmaWriteLog, LoggedRam};
 
-pub(super) type IommuConfig = Infallible;
+/// An IOMMU's configuration. Without the feature `iommu`, this type has no values.
+pub type IommuConfig = Infallible;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Remapping {}
