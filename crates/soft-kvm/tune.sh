@@ -35,9 +35,10 @@ build() {
 
 # Boots Debian with these options of `boot`, and runs short programs and pipes.
 # -xdev avoids tracefs, whose pipes block their reader.
+# A confined VMM could not write the profile, nor start native execution.
 train() {
     SOFT_KVM=soft "$target/tuned/softmetal-kvm" "$target/release/boot" --engine kvm "$@" \
-        --timeout 1200 --run '
+        --no-sandbox --timeout 1200 --run '
         for f in $(find /sys/kernel -xdev -type f | head -n 150); do wc -c $f; done > /tmp/log 2>&1
         for round in 1 2 3 4; do cat /proc/kallsyms; done | md5sum
         sort /proc/kallsyms | bzip2 | wc -c' < /dev/null >&2
