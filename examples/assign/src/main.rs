@@ -6,9 +6,10 @@ extern crate cli_output;
 
 mod sriov;
 
+use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -296,6 +297,7 @@ struct Server {
 }
 
 impl Server {
+    /// Returns once the process listens.
     fn start(socket: &Path) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         let child = command
@@ -303,21 +305,21 @@ impl Server {
             .arg("--socket")
             .arg(socket)
             .stdin(Stdio::null())
+            .stderr(Stdio::piped())
             .spawn()
             .context("the adapter's process")?;
         let mut server = Self {
             process: child,
             socket: socket.to_owned(),
         };
-        let began = Instant::now();
-        while !socket.exists() {
-            server.check()?;
-            ensure!(
-                began.elapsed() < Duration::from_secs(10),
-                "no socket after 10 s"
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        // The socket's file exists before it takes connections, so wait for the first message,
+        // which announces the adapter or says why there is none.
+        let messages = server.process.stderr.take();
+        let mut messages = BufReader::new(messages.context("the adapter's messages")?);
+        let mut first = String::new();
+        messages.read_line(&mut first)?;
+        eprint!("{first}");
+        std::thread::spawn(move || io::copy(&mut messages, &mut io::stderr()));
         Ok(server)
     }
 

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use disk_image::{Access, DiskImage};
 use example_vhost_user::layout::{
@@ -348,7 +347,7 @@ fn qemu_boots_from_served_disk() {
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     fs::File::create(&path).unwrap().write_all(&disk).unwrap();
     let socket = folder.path().join("blk.sock");
-    let device = Command::new(env!("CARGO_BIN_EXE_vhost-user"))
+    let mut device = Command::new(env!("CARGO_BIN_EXE_vhost-user"))
         .args(["blk", "--socket"])
         .arg(&socket)
         .arg("--disk")
@@ -356,12 +355,14 @@ fn qemu_boots_from_served_disk() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let begin = Instant::now();
-    while !socket.exists() && begin.elapsed() < Duration::from_secs(20) {
-        thread::sleep(Duration::from_millis(10));
-    }
-    // The socket exists shortly before the process listens on it.
-    thread::sleep(Duration::from_millis(100));
+    // Only a connection shows that the process listens. It takes just one, which QEMU inherits.
+    let connection = loop {
+        if let Ok(connection) = UnixStream::connect(&socket) {
+            break connection;
+        }
+        assert_eq!(device.try_wait().unwrap(), None, "the device has ended");
+        thread::yield_now();
+    };
     let ended = Command::new("timeout")
         .args(["60", "qemu-system-x86_64", "-accel", "tcg", "-nodefaults"])
         .args([
@@ -375,8 +376,8 @@ fn qemu_boots_from_served_disk() {
         .args(["-object", "memory-backend-memfd,id=m,size=64M,share=on"])
         .args(["-device", "isa-debug-exit,iobase=0x501"])
         .args(["-device", "vhost-user-blk-pci,chardev=c,bootindex=0"])
-        .arg("-chardev")
-        .arg(format!("socket,id=c,path={}", socket.display()))
+        .args(["-chardev", "socket,id=c,fd=0"])
+        .stdin(OwnedFd::from(connection))
         .output()
         .unwrap();
     let said = device.wait_with_output().unwrap();

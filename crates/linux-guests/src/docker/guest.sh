@@ -105,7 +105,8 @@ start_daemon() {
             --host-gateway-ip 10.0.2.2 "$@"
     ) > /run/docker.log 2>&1 &
     echo $! > /run/daemon
-    until [ -S /run/docker.sock ]; do
+    # The file exists before the daemon listens. The flag 10000 marks a socket that listens.
+    until [ -S /run/docker.sock ] && grep -q ' 00010000 .*/docker\.sock$' /proc/net/unix; do
         kill -0 $! 2> /dev/null || fail
         sleep 0.02
     done
