@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::bus_memory::{BusMemory, DmaWriteLog, LoggedRam};
 
 /// An IOMMU's configuration. Without the feature `iommu`, this type has no values.
-pub type IommuConfig = Infallible;
+#[derive(Clone, Debug)]
+pub enum IommuConfig {}
 
 #[derive(Clone, Debug)]
 pub(crate) enum Remapping {}
@@ -21,6 +22,10 @@ pub(crate) enum UnitState {}
 pub(super) type TranslatedRam = LoggedRam;
 
 impl Remapping {
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "the signature of the real unit"
+    )]
     pub(crate) fn new(config: IommuConfig, _: DmaWriteLog) -> Self {
         match config {}
     }
