@@ -555,6 +555,21 @@ fn foreign_peers_are_rejected() {
 }
 
 #[test]
+fn a_file_with_the_name_of_the_socket_is_kept() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("0.sock");
+    std::fs::write(&file, "no socket").unwrap();
+    let mut options = Options::new(0, 2, Peers::Folder(directory.path().into()), 1);
+    options.patience = Duration::ZERO;
+    match Region::join(options).map(drop) {
+        Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
+        Err(JoinError::Connect(error)) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+        result => panic!("{result:?}"),
+    }
+    assert_eq!(std::fs::read(file).unwrap(), b"no socket");
+}
+
+#[test]
 fn region_without_pages_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options::new(0, 1, Peers::Folder(directory.path().into()), 0);

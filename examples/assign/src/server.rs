@@ -1,9 +1,10 @@
 //! Serves our network adapter on a vfio-user socket.
 
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use machine::network::Wire;
 use vfio_user_protocol::linux::{DmaCounts, Session};
 
@@ -36,6 +37,12 @@ pub fn serve(path: &Path, once: bool, wire: impl Fn() -> Result<Box<dyn Wire>>) 
 
 /// Replaces a socket that no process listens on any more, but no other kind of file.
 fn listen(path: &Path) -> Result<UnixListener> {
+    // Linux also refuses a connection to an ordinary file, so the error does not tell them apart.
+    ensure!(
+        (path.metadata().ok()).is_none_or(|old| old.file_type().is_socket()),
+        "{} exists and is not a socket: choose another path",
+        path.display()
+    );
     if UnixStream::connect(path)
         .is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     {

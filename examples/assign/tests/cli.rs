@@ -28,4 +28,6 @@ fn errors_set_exit_code() {
         &["serve", "--socket", &path("none/assign.sock")],
     );
     ends_with(2, PROGRAM, &["probe", "--socket", &path("text")]);
+    ends_with(2, PROGRAM, &["serve", "--socket", &path("text")]);
+    assert_eq!(std::fs::read(path("text")).unwrap(), b"no socket");
 }

@@ -8,6 +8,7 @@ mod compare;
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -276,6 +277,11 @@ fn driver(options: &Drive) -> Result<()> {
 
 /// Listens on `path`, and replaces the socket of a process that has ended.
 fn listen(path: &Path) -> Result<UnixListener> {
+    ensure!(
+        (path.metadata().ok()).is_none_or(|old| old.file_type().is_socket()),
+        "{} exists and is not a socket: choose another path",
+        path.display()
+    );
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error).with_context(|| format!("removing {}", path.display()));

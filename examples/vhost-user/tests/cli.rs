@@ -37,3 +37,12 @@ fn errors_set_exit_code() {
     );
     ends_with(1, PROGRAM, &["device", "--socket", socket]);
 }
+
+#[test]
+fn a_disk_is_not_replaced_by_the_socket() {
+    let disk = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&disk, [7; 512]).unwrap();
+    let path = disk.path().to_str().unwrap();
+    ends_with(1, PROGRAM, &["blk", "--socket", path, "--disk", path]);
+    assert_eq!(std::fs::read(path).unwrap(), [7; 512]);
+}

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -171,7 +172,8 @@ fn with_socket_path<T>(
 fn bind(path: &Path) -> io::Result<UnixListener> {
     let bound = UnixListener::bind(path);
     let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    if bound.as_ref().is_err_and(in_use) && UnixStream::connect(path).is_err() {
+    let is_socket = || fs::metadata(path).is_ok_and(|old| old.file_type().is_socket());
+    if bound.as_ref().is_err_and(in_use) && is_socket() && UnixStream::connect(path).is_err() {
         fs::remove_file(path)?;
         return UnixListener::bind(path);
     }
