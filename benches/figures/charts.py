@@ -1,10 +1,11 @@
 """Draws the charts of the results as SVG files."""
 
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import matplotlib.pyplot as plt  # type: ignore[import-not-found]
-from report import HEADLINES, TABLES, Costs, label
+from report import TABLES, Costs, comparisons, label
 
 # Distinct also for colour-blind readers.
 BLUE, ORANGE = "#0072b2", "#e69f00"
@@ -22,11 +23,12 @@ def ratio_axes(title: str, rows: list[str], x_label: str) -> Any:
     return axes
 
 
-def draw_headlines(costs: Costs) -> None:
-    rows = [f"{subject} / {label(peer)}" for subject, _, _, peer in HEADLINES]
+def draw_headlines(runs: list[Costs]) -> None:
+    found = comparisons(runs)
+    rows = [f"{crate} / {peer}" for crate, peer in found]
     axes = ratio_axes("Each dot is one case", rows, "our time / the peer's; lower is better")
-    for row, (_, _, table, peer) in enumerate(HEADLINES):
-        for ratio in TABLES[table].ratios(costs, peer).values():
+    for row, comparison in enumerate(found.values()):
+        for ratio in chain(*comparison.series):
             axes.plot(ratio, row, "o", color=ORANGE if ratio > 1 else BLUE, alpha=0.7)
 
 
@@ -41,15 +43,15 @@ def draw_slowdown(costs: Costs, suite: str, title: str) -> None:
     axes.figure.legend(loc="outside right upper")
 
 
-def draw(costs: Costs, directory: Path) -> None:
+def draw(runs: list[Costs], directory: Path) -> None:
     # Text stays text, and the same results give the same files.
     plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "softmetal"})
 
     def save(name: str) -> None:
         plt.savefig(directory / f"{name}.svg", metadata={"Date": None, "Creator": None})
 
-    draw_headlines(costs)
+    draw_headlines(runs)
     save("peers")
     for suite, title in ("microbenchmarks", "Translated code"), ("everyday", "Jobs in a guest"):
-        draw_slowdown(costs, suite, title)
+        draw_slowdown(runs[0], suite, title)
         save(suite)

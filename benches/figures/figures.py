@@ -11,6 +11,7 @@ import sys
 import time
 import tomllib
 from pathlib import Path
+from typing import Any
 
 from report import TABLES, Costs, headlines, markdown
 from suites import SUITES, WORK
@@ -105,16 +106,33 @@ def environment() -> dict[str, str]:
     }
 
 
+def all_runs(results: dict[str, Any]) -> list[Costs]:
+    """The main run first."""
+    return [results["costs"], *(repeat["costs"] for repeat in results.get("repeats", []))]
+
+
+def other_machines(results: dict[str, Any], suite: str) -> str:
+    """Says where a suite ran, unless the table at the top of the page does."""
+    text = ""
+    where = results.get("added", {}).get(suite, {})
+    if not where.items() <= results["environment"].items():
+        text += f"\nMeasured on {', '.join(where.values())}.\n"
+    for repeat in results.get("repeats", []):
+        if suite in repeat["costs"]:
+            text += f"\nThe ranges include a run on {', '.join(repeat['machine'].values())}.\n"
+    return text
+
+
 def generated_pages() -> dict[Path, str]:
     results = json.loads(RESULTS.read_text())
-    blocks = {
-        name: table.render(results["costs"]) if table.suite in results["costs"] else UNMEASURED
-        for name, table in TABLES.items()
-    }
+    runs = all_runs(results)
+    blocks = {}
     for name, table in TABLES.items():
-        if where := results.get("added", {}).get(table.suite):
-            blocks[name] += f"\nThis suite had a run of its own: {', '.join(where.values())}.\n"
-    blocks["headlines"] = headlines(results["costs"])
+        if table.suite in results["costs"]:
+            blocks[name] = table.render(*runs) + other_machines(results, table.suite)
+        else:
+            blocks[name] = UNMEASURED
+    blocks["headlines"] = headlines(runs)
     blocks["environment"] = markdown(["", "this run"], [*map(list, results["environment"].items())])
     pages = {
         page: GENERATED.sub(
@@ -133,7 +151,7 @@ def render() -> None:
 
     for page, text in generated_pages().items():
         page.write_text(text)
-    charts.draw(json.loads(RESULTS.read_text())["costs"], Path("benches/doc"))
+    charts.draw(all_runs(json.loads(RESULTS.read_text())), Path("benches/doc"))
 
 
 def main() -> None:
@@ -141,6 +159,7 @@ def main() -> None:
     add = parser.add_mutually_exclusive_group().add_argument
     add("--only", nargs="+", choices=SUITES, metavar="SUITE", help="only print: %(choices)s")
     add("--add", nargs="+", choices=SUITES, metavar="SUITE", help="record only these suites")
+    add("--repeat", nargs="+", choices=SUITES, metavar="SUITE", help="record a further run of them")
     add("--resume", action="store_true", help="continue a run that failed or was interrupted")
     add("--render", action="store_true", help="rewrite tables and charts from results.json")
     add("--check", action="store_true", help="fail if a table differs from results.json")
@@ -155,6 +174,16 @@ def main() -> None:
         results = json.loads(RESULTS.read_text())
         results["costs"] |= measure(options.add, resume=False)
         results.setdefault("added", {}).update(dict.fromkeys(options.add, machine()))
+        # Further runs of these suites measured the older code.
+        for repeat in results.get("repeats", []):
+            for suite in options.add:
+                repeat["costs"].pop(suite, None)
+        RESULTS.write_text(json.dumps(results, indent=1) + "\n")
+        render()
+    elif options.repeat:
+        results = json.loads(RESULTS.read_text())
+        repeat = {"machine": machine(), "costs": measure(options.repeat, resume=False)}
+        results.setdefault("repeats", []).append(repeat)
         RESULTS.write_text(json.dumps(results, indent=1) + "\n")
         render()
     elif options.render:

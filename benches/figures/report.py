@@ -1,5 +1,7 @@
 """Turns results into Markdown tables."""
 
+from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from statistics import geometric_mean
 
@@ -63,6 +65,13 @@ def peer_ratio(ratio: float) -> str:
     return f"**{number(ratio)}**" if ratio > 1 else number(ratio)
 
 
+def span(ratios: list[float], show: Callable[[float], str] = peer_ratio) -> str:
+    """One ratio, or the lowest and the highest if they differ."""
+    lowest = show(min(ratios))
+    highest = show(max(ratios))
+    return highest if lowest == highest else f"{lowest} to {highest}"
+
+
 def markdown(header: list[str], rows: list[list[str]]) -> str:
     return "".join(f"| {' | '.join(row)} |\n" for row in [header, ["---"] * len(header), *rows])
 
@@ -72,6 +81,8 @@ class Table:
     """Our cost in each case of a suite, and its ratio to that of each other engine."""
 
     suite: str
+    # The crate and the work under which the front page shows it.
+    subject: tuple[str, str]
     # Guards against a benchmark that skips a case, or changes the format of its output.
     case_count: int
     unit: str
@@ -83,10 +94,11 @@ class Table:
     omitted: dict[str, int] = field(default_factory=dict)
 
     def ratios(self, costs: Costs, other: str) -> dict[str, float]:
-        cases = costs[self.suite].items()
+        cases = costs.get(self.suite, {}).items()
         return {case: row[self.ours] / row[other] for case, row in cases if other in row}
 
-    def render(self, costs: Costs) -> str:
+    def render(self, costs: Costs, *repeats: Costs) -> str:
+        """Our cost is that of the first run, and the ratios span all runs."""
         cases = {case: row for case, row in costs[self.suite].items() if self.ours in row}
         others = self.peers + self.baselines
         ratios = {other: self.ratios(costs, other) for other in others}
@@ -97,7 +109,9 @@ class Table:
         def cell(case: str, other: str) -> str:
             if case not in ratios[other]:
                 return ""
-            return (peer_ratio if other in self.peers else number)(ratios[other][case])
+            runs = [self.ratios(run, other) for run in (costs, *repeats)]
+            show = peer_ratio if other in self.peers else number
+            return span([run[case] for run in runs if case in run], show)
 
         return markdown(
             ["case", f"ours, {self.unit}", *(f"ours / {label(other)}" for other in others)],
@@ -109,58 +123,109 @@ class Table:
 
 
 TABLES = {
-    "guest-paging": Table("guest-paging", 2, "ns", ["Unicorn", "x86_64"]),
-    "virtqueue": Table("virtqueue", 8, "ns", ["virtio-queue"], ["unsafe loop"]),
-    "e1000": Table("e1000", 3, "ns", ["QEMU"]),
-    "vtd": Table("vtd", 4, "ns", ["vm-memory"]),
-    "microbenchmarks": Table("microbenchmarks", 10, "ns", ["QEMU TCG"], ["host"]),
-    "functions": Table("functions", 12, "µs", ["Unicorn"]),
-    "unicorn": Table("unicorn", 5, "ns", ["Unicorn"]),
-    "qiling": Table("qiling", 2, "s", ["Unicorn"]),
-    "raft-log": Table("raft-log", 5, "ns", ["raft-rs"], ours="raft-log"),
-    "raft-node": Table("raft-node", 2, "µs", ["openraft", "openraft-pipelined"], ours="raft-node"),
-    "csv": Table("csv", 3, "s", ["polars", "duckdb"], ours="rdd"),
-    "csv-padded": Table("csv", 3, "s", ["polars", "duckdb"], ours="rdd-padded"),
-    "csv-memory": Table("csv", 3, "MB", ["polars MB", "duckdb MB"], ours="rdd MB"),
-    "tpch": Table("tpch", 22, "s", ["polars", "duckdb"], ours="rdd"),
-    "spark": Table("spark", 4, "s", ["spark jvm", "pyspark", "polars"], ["by hand"], ours="rdd"),
-    "streams": Table("streams", 2, "ns", ["Flink", "timely"]),
-    "nexmark": Table("nexmark", 10, "ns", ["Flink"]),
-    "boot": Table("boot", 3, "s", ["QEMU TCG"]),
-    "programs": Table("programs", 4, "s", ["QEMU TCG"], ["host"]),
-    "programs-translated": Table("programs", 4, "s", ["QEMU TCG"], ["host"], ours="translated"),
-    "soft-kvm": Table("soft-kvm", 3, "s", ["QEMU TCG"]),
-    "everyday": Table(
-        "everyday", 16, "s", ["gvisor-shared"], ["host"], omitted={"gvisor-shared": 3, "host": 1}
+    "guest-paging": Table(
+        "guest-paging", ("guest-paging", "page walks"), 2, "ns", ["Unicorn", "x86_64"]
     ),
-    "everyday-private": Table("everyday", 13, "s", ["gvisor"], ours="private"),
+    "microbenchmarks": Table(
+        "microbenchmarks", ("x86-dbt", "microbenchmarks"), 10, "ns", ["QEMU TCG"], ["host"]
+    ),
+    "functions": Table("functions", ("x86-dbt", "hooks"), 12, "µs", ["Unicorn"]),
+    "unicorn": Table("unicorn", ("x86-dbt", "C interface"), 5, "ns", ["Unicorn"]),
+    "qiling": Table("qiling", ("x86-dbt", "Qiling"), 2, "s", ["Unicorn"]),
+    "virtqueue": Table(
+        "virtqueue", ("virtqueue", "descriptor chains"), 8, "ns", ["virtio-queue"], ["unsafe loop"]
+    ),
+    "e1000": Table("e1000", ("e1000", "sending packets"), 3, "ns", ["QEMU"]),
+    "vtd": Table("vtd", ("vtd", "IOTLB hits"), 4, "ns", ["vm-memory"]),
+    "raft-log": Table(
+        "raft-log", ("raft-log", "commits in memory"), 5, "ns", ["raft-rs"], ours="raft-log"
+    ),
+    "raft-node": Table(
+        "raft-node",
+        ("raft-log", "durable writes in `raft-node`"),
+        2,
+        "µs",
+        ["openraft", "openraft-pipelined"],
+        ours="raft-node",
+    ),
+    "spark": Table(
+        "spark",
+        ("rdd", "batch jobs"),
+        4,
+        "s",
+        ["spark jvm", "pyspark", "polars"],
+        ["by hand"],
+        ours="rdd",
+    ),
+    "csv": Table("csv", ("rdd", "CSV"), 3, "s", ["polars", "duckdb"], ours="rdd"),
+    "csv-padded": Table("csv", ("rdd", "CSV"), 3, "s", ["polars", "duckdb"], ours="rdd-padded"),
+    "csv-memory": Table("csv", ("rdd", "CSV"), 3, "MB", ["polars MB", "duckdb MB"], ours="rdd MB"),
+    "tpch": Table("tpch", ("rdd", "TPC-H"), 22, "s", ["polars", "duckdb"], ours="rdd"),
+    "streams": Table("streams", ("chandy-lamport", "keyed counts"), 2, "ns", ["Flink", "timely"]),
+    "nexmark": Table("nexmark", ("chandy-lamport", "Nexmark"), 10, "ns", ["Flink"]),
+    "boot": Table("boot", ("softmetal", "boot"), 3, "s", ["QEMU TCG"]),
+    "programs": Table("programs", ("softmetal", "programs"), 4, "s", ["QEMU TCG"], ["host"]),
+    "programs-translated": Table(
+        "programs", ("softmetal", "programs"), 4, "s", ["QEMU TCG"], ["host"], ours="translated"
+    ),
+    "soft-kvm": Table("soft-kvm", ("softmetal", "`soft-kvm`"), 3, "s", ["QEMU TCG"]),
+    "everyday": Table(
+        "everyday",
+        ("softmetal", "everyday jobs"),
+        16,
+        "s",
+        ["gvisor-shared"],
+        ["host"],
+        omitted={"gvisor-shared": 3, "host": 1},
+    ),
+    "everyday-private": Table(
+        "everyday", ("softmetal", "everyday jobs"), 13, "s", ["gvisor"], ours="private"
+    ),
 }
 
-# Subject, work, table and peer.
-HEADLINES = [
-    ("guest-paging", "page walks", "guest-paging", "Unicorn"),
-    ("guest-paging", "the same; the peer checks no permissions", "guest-paging", "x86_64"),
-    ("x86-dbt", "ten microbenchmarks", "microbenchmarks", "QEMU TCG"),
-    ("virtqueue", "serving descriptor chains", "virtqueue", "virtio-queue"),
-    ("e1000", "sending packets", "e1000", "QEMU"),
-    ("vtd", "IOTLB hits", "vtd", "vm-memory"),
-    ("raft-log", "commits in memory", "raft-log", "raft-rs"),
-    ("rdd", "word count, reduce, sort, PageRank", "spark", "spark jvm"),
-    ("rdd", "group, join and sort of CSV files", "csv", "polars"),
-    ("rdd", "the 22 queries of TPC-H, on Parquet", "tpch", "duckdb"),
-    ("chandy-lamport", "keyed counts in `dataflow`, with snapshots", "streams", "Flink"),
-    ("chandy-lamport", "the same; the peer takes no snapshots", "streams", "timely"),
-    ("softmetal", "booting Linux", "boot", "QEMU TCG"),
-    ("softmetal", "everyday jobs such as git and pytest", "everyday", "gvisor-shared"),
-    ("softmetal", "the same with `--private`", "everyday-private", "gvisor"),
-    ("softmetal", "everyday jobs, network and disk", "everyday", "host"),
-]
+# The front page has one row for all configurations of a peer.
+PEER_OF_CONFIGURATION = {
+    "gvisor": "gVisor",
+    "gvisor-shared": "gVisor",
+    "openraft-pipelined": "openraft",
+    "pyspark": "Spark",
+}
 
 
-def headlines(costs: Costs) -> str:
+@dataclass
+class Comparison:
+    """Everything that was timed for one crate beside one peer."""
+
+    works: list[str] = field(default_factory=list)
+    # The ratios of all cases, for each table, configuration and run.
+    series: list[list[float]] = field(default_factory=list)
+
+
+def comparisons(runs: list[Costs]) -> dict[tuple[str, str], Comparison]:
+    """By crate and peer. Every table of times contributes, so no figure is chosen by hand."""
+    found: dict[tuple[str, str], Comparison] = defaultdict(Comparison)
+    for table in TABLES.values():
+        if table.unit == "MB":
+            continue
+        crate, work = table.subject
+        # A guest's user feels the distance to the bare host, so that baseline counts as a peer.
+        host = ["host"] if "host" in table.baselines else []
+        for peer in table.peers + host:
+            for run in runs:
+                ratios = [*table.ratios(run, peer).values()]
+                if not ratios:
+                    continue
+                comparison = found[crate, PEER_OF_CONFIGURATION.get(peer, label(peer))]
+                comparison.series.append(ratios)
+                if work not in comparison.works:
+                    comparison.works.append(work)
+    return found
+
+
+def headlines(runs: list[Costs]) -> str:
     rows = []
-    for subject, work, table, peer in HEADLINES:
-        ratios = TABLES[table].ratios(costs, peer).values()
-        summary = peer_ratio(geometric_mean(ratios)), peer_ratio(max(ratios))
-        rows.append([f"`{subject}`", work, label(peer), *summary])
-    return markdown(["crate", "work", "peer", "geometric mean", "worst case"], rows)
+    for (crate, peer), comparison in comparisons(runs).items():
+        means = span([geometric_mean(ratios) for ratios in comparison.series])
+        worst = peer_ratio(max(max(ratios) for ratios in comparison.series))
+        rows.append([f"`{crate}`", peer, ", ".join(comparison.works), means, worst])
+    return markdown(["crate", "peer", "work", "geometric mean", "worst case"], rows)

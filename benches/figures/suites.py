@@ -99,7 +99,7 @@ def parse_streams(output: str) -> Samples:
 
 
 def peer_suite(command: str, parse: Parser, *builds: str) -> Suite:
-    build = "cargo build --release --manifest-path benches/peers/Cargo.toml -F raft,servers"
+    build = "cargo build --release --manifest-path benches/peers/Cargo.toml -F raft,programs"
     build += f" --bin {command.split()[0]}"
     return Suite([build, *builds], f"benches/peers/target/release/{command}", parse)
 
@@ -177,7 +177,8 @@ SUITES = {
         parse_spark,
     ),
     "streams": peer_suite(
-        "dataflow_vs_timely 100 java -Xmx4g --add-opens=java.base/java.util=ALL-UNNAMED"
+        "dataflow_vs_timely 100 java -Xms4g -Xmx4g -XX:+UseParallelGC"
+        " --add-opens=java.base/java.util=ALL-UNNAMED"
         f" --add-opens=java.base/java.lang=ALL-UNNAMED -cp {WORK}:{FLINK_JARS}/'*' Count",
         parse_streams,
         f"javac -cp {FLINK_JARS}/'*' -d {WORK} benches/peers/flink/Count.java",

@@ -1,9 +1,9 @@
 //! Compares keyed counts with snapshots every second with timely dataflow, which has no fault
 //! tolerance: CPU seconds for the same counts over the same numbers on two threads, in turns;
 //! medians of three. The argument is the number of records in millions. It may be followed by the
-//! command of another engine, such as `flink/Count.java`: this is called with a tenth of the
-//! millions and the number of keys, and must print its CPU seconds and its duration in seconds
-//! after warming up.
+//! command of another engine, such as `flink/Count.java`: this is called once with the same
+//! millions and the number of keys, and must print its CPU seconds and its duration in seconds,
+//! without its start.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -31,15 +31,10 @@ fn main() {
     );
     for keys in [50_000, 1_000_000] {
         let (mut theirs, mut plain, mut ours) = (Vec::new(), Vec::new(), Vec::new());
-        let mut others = Vec::new();
         for _ in 0..3 {
             theirs.push(measure(|| timely_count(records, keys)));
             plain.push(measure(|| count(records, keys, false)));
             ours.push(measure(|| count(records, keys, true)));
-            others.extend(other.split_first().map(|(program, rest)| {
-                let arguments = [(millions / 10).max(1), keys].map(|number| number.to_string());
-                run(Command::new(program).args(rest).args(arguments))
-            }));
         }
         let (_, base) = medians(&theirs);
         print(&format!("{keys} keys, timely"), records, base, &theirs);
@@ -55,13 +50,14 @@ fn main() {
             base,
             &ours,
         );
-        if !others.is_empty() {
-            let base = base / 10.0;
+        if let Some((program, options)) = other.split_first() {
+            let sizes = [millions, keys].map(|number| number.to_string());
+            let times = run(Command::new(program).args(options).args(sizes));
             print(
                 &format!("{keys} keys, the other, each second"),
-                records / 10,
+                records,
                 base,
-                &others,
+                &[times],
             );
         }
     }

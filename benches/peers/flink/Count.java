@@ -12,8 +12,11 @@ import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
 import org.apache.flink.streaming.api.functions.sink.v2.DiscardingSink;
 
 /**
- * Keyed counts with a checkpoint each second, as dataflow_vs_timely.rs has them: `Count MILLIONS KEYS`. Prints the CPU seconds
- * and seconds of a second pass in a warm JVM, and how many checkpoints were completed in it.
+ * Keyed counts with a checkpoint each second, as dataflow_vs_timely.rs has them: `Count MILLIONS KEYS`.
+ * Prints the CPU seconds and the seconds for these records, and how many checkpoints completed.
+ *
+ * <p>A warm JVM counts a fifth of the records and then all of them. The difference between the two
+ * jobs, scaled to all records, leaves out the start of a job and the first use of each key.
  */
 public final class Count {
     private static final AtomicInteger COMPLETED = new AtomicInteger();
@@ -21,15 +24,27 @@ public final class Count {
     public static void main(String[] arguments) throws Exception {
         long records = Long.parseLong(arguments[0]) * 1_000_000;
         long keys = Long.parseLong(arguments[1]);
-        count(Math.max(records / 3, 1_000_000), keys);
-        System.gc();
+        long fewer = records / 5;
+        // This job only warms the JVM up.
+        count(fewer / 2, keys);
+        Cost shortJob = measure(fewer, keys);
         COMPLETED.set(0);
+        Cost longJob = measure(records, keys);
+        double scale = (double) records / (records - fewer);
+        double cpuSeconds = (longJob.cpuSeconds() - shortJob.cpuSeconds()) * scale;
+        double seconds = (longJob.seconds() - shortJob.seconds()) * scale;
+        System.out.printf("%.3f %.3f %d%n", cpuSeconds, seconds, COMPLETED.get());
+        System.exit(0);
+    }
+
+    private record Cost(double cpuSeconds, double seconds) {}
+
+    private static Cost measure(long records, long keys) throws Exception {
+        System.gc();
         long began = System.nanoTime();
         long cpu = cpuNanos();
         count(records, keys);
-        System.out.printf(
-                "%.3f %.3f %d%n", (cpuNanos() - cpu) / 1e9, (System.nanoTime() - began) / 1e9, COMPLETED.get());
-        System.exit(0);
+        return new Cost((cpuNanos() - cpu) / 1e9, (System.nanoTime() - began) / 1e9);
     }
 
     private static void count(long records, long keys) throws Exception {
