@@ -2,9 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-#[cfg(feature = "full")]
-use rustix::time::{ClockId, clock_gettime};
-
 /// Makes sure that the examples in the main README and in the crates' guide compile.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
@@ -41,12 +38,6 @@ impl Call {
             }
         }
         call
-    }
-
-    /// Whether to only show that it runs.
-    #[must_use]
-    pub fn is_test(&self) -> bool {
-        self.is_test
     }
 
     /// Returns the given number of rounds, or one with `--test`.
@@ -98,14 +89,6 @@ impl Pages {
     }
 }
 
-/// The time of a clock in seconds, for example of processor time.
-#[cfg(feature = "full")]
-#[must_use]
-pub fn time(clock: ClockId) -> f64 {
-    let time = std::time::Duration::try_from(clock_gettime(clock));
-    time.expect("a time since the beginning").as_secs_f64()
-}
-
 /// User and system time of this process: fields 14 and 15 of proc(5)'s stat, in hundredths of a
 /// second on Linux.
 #[must_use]
@@ -126,11 +109,4 @@ pub fn cpu_seconds() -> f64 {
 pub fn spread(number: u64) -> u64 {
     let number = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (number ^ (number >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 16
-}
-
-/// The percentile of the values; NaN if there are none.
-pub fn part(values: &mut [f64], part: usize) -> f64 {
-    values.sort_by(f64::total_cmp);
-    let place = (values.len() * part / 100).min(values.len().saturating_sub(1));
-    values.get(place).copied().unwrap_or(f64::NAN)
 }

@@ -29,16 +29,6 @@ pub fn median(values: &mut [f64]) -> f64 {
     values[values.len() / 2]
 }
 
-/// Like [`child_time`], with the command's output.
-pub fn child_output(command: &mut Command) -> (f64, std::process::Output) {
-    let before = children();
-    let output = command.stdin(std::process::Stdio::null()).output();
-    (
-        children() - before,
-        output.expect("the command can be started"),
-    )
-}
-
 fn children() -> f64 {
     let mut usage = MaybeUninit::<libc::rusage>::uninit();
     // SAFETY: the call fills the structure.

@@ -1,6 +1,5 @@
 """Runs a shell script in `boot`, in QEMU over soft-kvm, or in QEMU's TCG, and times its parts."""
 
-import atexit
 import os
 import subprocess
 import sys
@@ -71,32 +70,3 @@ def run(command, folder):
     with start(command, folder, subprocess.DEVNULL) as process:
         found = list(marks(process))
     return {mark: seconds for mark, seconds, _ in found if mark != "start"}, found[-1][2]
-
-
-class Shell:
-    """A guest that stays booted and runs one command at a time, so that guests can take turns."""
-
-    SCRIPT = 'echo @@ up; while read -r job; do echo @@ go; eval "$job"; echo @@ done; done'
-
-    def __init__(self, command, folder):
-        """`command` must run a script that ends with `SCRIPT`."""
-        self.process = start(command, folder, subprocess.PIPE)
-        # A guest would otherwise outlive a bench that fails.
-        atexit.register(self.process.kill)
-        self.marks = marks(self.process)
-        next(self.marks)
-
-    def send(self, line):
-        self.process.stdin.write(f"{line}\n".encode())
-        self.process.stdin.flush()
-
-    def time(self, line):
-        """The seconds that `line` takes, and the last checksum."""
-        self.send(line)
-        # The console's input is slow, and is not timed.
-        next(self.marks)
-        return next(self.marks)[1:]
-
-    def close(self):
-        self.send("break")
-        list(self.marks)

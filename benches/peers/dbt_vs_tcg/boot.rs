@@ -18,7 +18,7 @@ pub(crate) fn run(runs: f64) {
         ("without crypto self-tests", "cryptomgr.notests", &[]),
     ];
     // The cases alternate, so that a change in the host's speed affects all of them alike.
-    let round = || cases.map(|(_, extra, options)| guest.compare("true", extra, options, 1));
+    let round = || cases.map(|(_, extra, options)| guest.compare(extra, options));
     let rounds: Vec<_> = (0..(runs as usize).max(1)).map(|_| round()).collect();
     for (case, (name, ..)) in cases.iter().enumerate() {
         let [ours, tcg] = [0, 1].map(|engine| {
@@ -30,43 +30,6 @@ pub(crate) fn run(runs: f64) {
             ours / tcg
         );
     }
-}
-
-const WORKLOADS: [(&str, &str); 4] = [
-    (
-        "sha256sum",
-        "dd if=/dev/zero bs=1M count=64 2>/dev/null | sha256sum",
-    ),
-    (
-        "gzip",
-        "i=0; while [ $i -lt 64 ]; do dd if=/bin/busybox bs=1M count=1 2>/dev/null; i=$((i + 1)); done | gzip | wc -c",
-    ),
-    (
-        "awk",
-        "dd if=/dev/zero bs=1M count=64 2>/dev/null | tr '\\0' 'a' | fold -w 60 | awk '{ n += length($0) } END { print n }'",
-    ),
-    (
-        "fork",
-        "i=0; while [ $i -lt 2000 ]; do /bin/busybox true; i=$((i + 1)); done",
-    ),
-];
-
-/// What busybox does in the guest, minus the boot.
-pub(crate) fn workloads(runs: f64) {
-    let guest = Guest::new();
-    let [ours_boot, tcg_boot] = guest.compare("true", "cryptomgr.notests", &[], runs as usize);
-    let mut logarithms = 0.0;
-    for (name, commands) in WORKLOADS {
-        let [ours, tcg] = guest.compare(commands, "cryptomgr.notests", &[], runs as usize);
-        let (ours, tcg) = (ours - ours_boot, tcg - tcg_boot);
-        logarithms += (tcg / ours).ln();
-        println!(
-            "{name:<10} ours {ours:.2} s, TCG {tcg:.2} s of processor time: {:.1} times faster",
-            tcg / ours
-        );
-    }
-    let mean = (logarithms / WORKLOADS.len() as f64).exp();
-    println!("geomean {mean:.1}");
 }
 
 struct Guest {
@@ -92,41 +55,36 @@ impl Guest {
             directory,
         };
         // Downloads the packages.
-        guest.write_initrd("true");
+        guest.write_initrd();
         guest.kernel = kernel(&root.join("target/guests"));
         guest
     }
 
-    fn write_initrd(&self, commands: &str) -> PathBuf {
+    fn write_initrd(&self) -> PathBuf {
         let initrd = self.directory.join("initrd");
         let mut write = Command::new(&self.boot);
         write
-            .args(["-k", "6.12", "--run", commands, "--write-initrd"])
+            .args(["-k", "6.12", "--run", "true", "--write-initrd"])
             .arg(&initrd);
         assert!(quiet(&mut write).status().expect("boot runs").success());
         initrd
     }
 
-    /// Median times of ours and of TCG in seconds, in turns.
-    fn compare(&self, commands: &str, extra: &str, options: &[&str], runs: usize) -> [f64; 2] {
-        let initrd = self.write_initrd(commands);
+    /// The seconds of one boot of ours, then of TCG.
+    fn compare(&self, extra: &str, options: &[&str]) -> [f64; 2] {
+        let initrd = self.write_initrd();
         let line = format!("console=ttyS0 quiet panic=-1 {extra}");
-        let mut times = [Vec::new(), Vec::new()];
-        for _ in 0..runs.max(1) {
-            let mut ours = Command::new(&self.boot);
-            ours.args(options);
-            ours.args(["--engine", "dbt", "--cmdline", &line, "--kernel"]);
-            ours.arg(&self.kernel).arg("--initrd").arg(&initrd);
-            times[0].push(child_time(quiet(&mut ours), 0));
-            let mut tcg = Command::new("qemu-system-x86_64");
-            tcg.args("-accel tcg -m 512 -nographic -no-reboot -kernel".split_whitespace());
-            tcg.arg(&self.kernel)
-                .arg("-initrd")
-                .arg(&initrd)
-                .args(["-append", &line]);
-            times[1].push(child_time(quiet(&mut tcg), 0));
-        }
-        times.map(|mut times| median(&mut times))
+        let mut ours = Command::new(&self.boot);
+        ours.args(options);
+        ours.args(["--engine", "dbt", "--cmdline", &line, "--kernel"]);
+        ours.arg(&self.kernel).arg("--initrd").arg(&initrd);
+        let mut tcg = Command::new("qemu-system-x86_64");
+        tcg.args("-accel tcg -m 512 -nographic -no-reboot -kernel".split_whitespace());
+        tcg.arg(&self.kernel)
+            .arg("-initrd")
+            .arg(&initrd)
+            .args(["-append", &line]);
+        [ours, tcg].map(|mut command| child_time(quiet(&mut command), 0))
     }
 }
 

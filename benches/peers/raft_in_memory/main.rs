@@ -1,13 +1,11 @@
 //! Measures the cost of an entry for three servers in one thread and in memory, compared with
-//! raft-rs and, if its feature is enabled, openraft: CPU time, allocations, messages.
+//! raft-rs: CPU time, allocations, messages.
 //!
 //! The implementations take turns; medians of five. The driver is the same for both: it proposes
 //! commands while fewer entries are pending than the window allows, lets each server do its work,
 //! delivers every message, and sometimes drops the older half of the log, as a real server would.
 //! The argument is the number of entries in thousands.
 
-#[cfg(feature = "openraft")]
-mod open_raft;
 mod ours;
 mod raft_rs;
 
@@ -118,12 +116,6 @@ fn main() {
         let ours = print("raft-log", load, &ours);
         let theirs = print("raft-rs 0.7", load, &theirs);
         println!("{:<40} {:>7.2}x", "", ours / theirs);
-        #[cfg(feature = "openraft")]
-        println!(
-            "{:<40} {:>7.2}x",
-            "",
-            ours / print("openraft 0.10", load, &openraft(load, entries))
-        );
     }
 }
 
@@ -146,27 +138,6 @@ fn measure<C: Cluster>(load: Load, entries: u64) -> Cost {
         bytes: per(2),
         messages: per(3),
     }
-}
-
-/// openraft needs its own driver: tasks on one thread, and one client for each entry of the window.
-/// It combines pending entries, and does not count messages.
-#[cfg(feature = "openraft")]
-fn openraft(load: Load, entries: u64) -> Vec<Cost> {
-    let cluster = open_raft::Cluster::new();
-    let mut costs = Vec::new();
-    for _ in 0..5 {
-        let before = process();
-        cluster.write(entries, load.bytes, load.window);
-        let after = process();
-        let per = |counter: usize| (after[counter] - before[counter]) as f64 / entries as f64;
-        costs.push(Cost {
-            nanoseconds: per(0),
-            allocations: per(1),
-            bytes: per(2),
-            messages: f64::NAN,
-        });
-    }
-    costs
 }
 
 fn counters(cluster: &impl Cluster) -> [u64; 4] {
