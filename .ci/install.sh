@@ -6,6 +6,16 @@ python_environment=$tools/python
 # An ordinary user's PATH lacks the directory of mke2fs.
 export PATH=$PATH:/usr/sbin:$tools/bin
 
+# A new release of a tool can need a newer compiler, or change a verdict.
+declare -A tool_versions=(
+  [cargo-deny]=0.19.0
+  [cargo-fuzz]=0.13.2
+  [cargo-mutants]=27.1.0
+  [cargo-nextest]=0.9.132
+  [cargo-semver-checks]=0.51.0
+  [seaweedfs]=4.18
+)
+
 fail() {
   echo "error: $*" >&2
   exit 1
@@ -49,7 +59,8 @@ install_conda_program() {
   command -v "$1" > /dev/null && return
   echo "installing $2"
   command -v micromamba > /dev/null &&
-    micromamba create --yes --quiet --prefix "$tools/$2" --channel conda-forge "$2" &&
+    micromamba create --yes --quiet --prefix "$tools/$2" --channel conda-forge \
+      "$2=${tool_versions[$2]}" &&
     mkdir -p "$tools/bin" &&
     ln -sf "$tools/$2/bin/$1" "$tools/bin/"
 }
@@ -57,7 +68,8 @@ install_conda_program() {
 # conda-forge's build is tried first: building one of these tools takes minutes.
 install_cargo_tool() {
   if ! install_conda_program "$1" "$1"; then
-    CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --quiet --debug --root "$tools" "$1"
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --quiet --debug --root "$tools" \
+      "$1@${tool_versions[$1]}"
   fi
 }
 

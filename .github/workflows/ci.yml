@@ -13,30 +13,43 @@ permissions:
 
 jobs:
   check:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # The system tests use Debian 12's packages, and create namespaces and tap devices.
-    container: &debian
-      image: rust:1.95-bookworm
-      options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
-      - &prepare
-        run: |
-          git config --global --add safe.directory "$PWD"
-          rustup component add clippy rustfmt
-      - run: .ci/run
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/run
+
+  # The other jobs pin Rust, so that a new lint fails no change. Users have the current release.
+  stable:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/run
+        with:
+          image: rust:bookworm
+          steps: versions test first_command all_targets
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: ./.github/actions/run
+        with:
+          steps: advisories
 
   long:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-latest
-    timeout-minutes: 180
-    container: *debian
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
     strategy:
       fail-fast: false
       matrix:
         shards:
-          - slow seeds
+          - full_size
+          - slow
+          - seeds
           - libraries nested
           - toolchains tools
           - dpdk pyspark flink
@@ -58,11 +71,10 @@ jobs:
           - loom sanitizers
           - aarch64
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v5
         with:
           # `semver`, and the rolling upgrade in `slow`, build earlier commits.
           fetch-depth: 0
-      - *prepare
-      - if: matrix.shards == 's3'
-        uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run long ${{ matrix.shards }}
+      - uses: ./.github/actions/run
+        with:
+          steps: long ${{ matrix.shards }}
