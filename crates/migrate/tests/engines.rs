@@ -87,7 +87,8 @@ fn there_and_back(boot: &str, folder: &str) {
 }
 
 #[test]
-fn guest_migrates_to_kvm_and_back() {
+#[ignore = "long test"]
+fn long_guest_migrates_to_kvm_and_back() {
     if !can_migrate() {
         return;
     }

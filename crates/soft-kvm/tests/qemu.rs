@@ -3,24 +3,27 @@
 /// Generates two tests for each function: one with the installed QEMU, and one with Debian 13's.
 macro_rules! on_each_qemu {
     (system: $($test:ident),+) => {
-        $(on_each_qemu!($test, "system test", installed, debian13);)+
+        $(on_each_qemu!($test, installed: "system test", debian13: "system test");)+
+    };
+    (mixed: $($test:ident),+) => {
+        $(on_each_qemu!($test, long_installed: "long test", debian13: "system test");)+
     };
     (long: $($test:ident),+) => {
-        $(on_each_qemu!($test, "long test", long_installed, long_debian13);)+
+        $(on_each_qemu!($test, long_installed: "long test", long_debian13: "long test");)+
     };
-    ($test:ident, $tier:tt, $installed:ident, $debian13:ident) => {
+    ($test:ident, $installed:ident: $installed_tier:tt, $debian13:ident: $debian13_tier:tt) => {
         mod $test {
             use crate::qemu::QEMU;
 
             #[test]
-            #[ignore = $tier]
+            #[ignore = $installed_tier]
             fn $installed() {
                 test_support::require!(program QEMU);
                 super::$test(QEMU);
             }
 
             #[test]
-            #[ignore = $tier]
+            #[ignore = $debian13_tier]
             fn $debian13() {
                 let directory = test_support::require!("qemu-10", test_support::debian13("qemu"));
                 super::$test(directory.join(QEMU).to_str().unwrap());

@@ -90,7 +90,7 @@ fn each_vm_has_distinct_rng_seed() {
 #[ignore = "system test"]
 fn icount_run_is_deterministic() {
     // Cover delayed and immediate translation, with one vCPU and with several.
-    for processors in ["1", "2"] {
+    for processors in test_support::sized(vec!["2"], vec!["1", "2"]) {
         let run = |translate: &str| {
             let arguments = [
                 "--icount",

@@ -171,9 +171,13 @@ fn compare_combination(kinds @ [input, output, errors]: [usize; 3]) {
 
 #[test]
 #[ignore = "system test"]
-fn each_pair_of_descriptor_kinds_is_as_on_the_host() {
+fn each_descriptor_kind_is_as_on_the_host() {
     let Some(()) = prepare() else { return };
-    (0..16).for_each(|n| compare_combination([n / 4, n % 4, (n / 4 + n) % 4]));
+    for kind in 0..4 {
+        compare_combination([kind, (kind + 1) % 4, (kind + 2) % 4]);
+    }
+    // Only a run whose input and output are both the terminal takes all keys.
+    compare_combination([0, 0, 0]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use test_support::require;
+use test_support::{require, sized};
 
 use crate::common::account::{Account, for_each_account};
 use crate::common::{TempFile, kernel, run};
@@ -115,18 +115,17 @@ fn cases<T: Copy>(cases: &[T], with_all: bool) -> Vec<(T, Output)> {
 }
 
 fn signals_reach_the_command(account: &Account, with_all: bool) {
-    for (signal, output) in cases(
-        &[
-            Signal::HUP,
-            Signal::INT,
-            Signal::TERM,
-            Signal::QUIT,
-            Signal::USR1,
-            Signal::USR2,
-            Signal::ALARM,
-        ],
-        with_all,
-    ) {
+    let signals = [
+        Signal::HUP,
+        Signal::INT,
+        Signal::TERM,
+        Signal::QUIT,
+        Signal::USR1,
+        Signal::USR2,
+        Signal::ALARM,
+    ];
+    let count = sized(OUTPUTS.len(), signals.len());
+    for (signal, output) in cases(&signals[..count], with_all) {
         let (status, text) = Running::new(account, output, PATIENT, CLEANS_UP)
             .signal(signal)
             .wait();
@@ -265,7 +264,7 @@ fn ends_properly(account: &Account) {
     files_are_left_consistent(account);
 }
 
-for_each_account!(ends_properly, slow);
+for_each_account!(ends_properly);
 
 #[test]
 #[ignore = "long test"]

@@ -8,12 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use linux_guests::{Flavour, cache, debian};
+use linux_guests::{Flavour, debian};
 use tempfile::TempDir;
-use test_support::require;
+use test_support::{require, sized};
 
-use crate::common::account::link_cache;
-use crate::common::{BOOT, RunOutput, TempFile, boot, compile, run};
+use crate::common::{BOOT, RunOutput, TempFile, boot, compile, run, user_cache};
 
 const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
 const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
@@ -48,7 +47,6 @@ impl Project {
         succeed(top, "git init -q; mkdir -m 755 work");
         let drops_root = is_root && !as_root;
         if drops_root {
-            link_cache(&cache::directory().unwrap(), &top.join("softmetal/guests"));
             succeed(top, "chown -R 65534:65534 .");
         }
         Some(Self {
@@ -63,6 +61,7 @@ impl Project {
         let work = self.directory.path().join("work");
         let mut command = Command::new("setpriv");
         if self.drops_root {
+            command.env("XDG_CACHE_HOME", user_cache::shared());
             command.args(["--reuid=65534", "--regid=65534", "--groups=44,54321"]);
             let is_private = |path: &Path| path.metadata().unwrap().mode() & 1 == 0;
             if work.ancestors().skip(2).any(is_private) {
@@ -77,7 +76,7 @@ impl Project {
             .args(["bash", "-c", CALLER, "caller"])
             .args(prefix)
             .args(["sh", "-c", script]);
-        command.envs(["HOME", "XDG_CACHE_HOME"].map(|name| (name, self.directory.path())));
+        command.env("HOME", self.directory.path());
         let ended = RunOutput::from(command.current_dir(&work).output().unwrap());
         assert_eq!(ended.code, Some(0), "{ended:?}");
         (ended, take_files(&work))
@@ -140,8 +139,8 @@ fn root_gets_host_results_on_linux_6_1() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn root_gets_host_results_on_linux_6_12() {
+#[ignore = "long test"]
+fn long_root_gets_host_results_on_linux_6_12() {
     gives_the_hosts_results(true, "6.12");
 }
 
@@ -160,7 +159,7 @@ fn unprivileged_user_gets_host_results_on_linux_6_12() {
 #[test]
 #[ignore = "system test"]
 fn unprivileged_user_gets_host_results_over_9p() {
-    for kernel in ["6.1", "6.12"] {
+    for kernel in sized(vec!["6.12"], vec!["6.1", "6.12"]) {
         if let Some(project) = Project::new(false, kernel) {
             let options = ["-k", kernel, "--share-protocol=9p-mmap"];
             project.compare(&options, GUEST_ROOT, GUEST_ROOT_OUTPUT);

@@ -88,8 +88,8 @@ fn recipe(readme: &str) -> (String, Vec<&str>) {
 }
 
 #[test]
-#[ignore = "system test"]
-fn sudo_project_as_root() {
+#[ignore = "long test"]
+fn long_sudo_project_as_root() {
     SUDO.check(true);
 }
 
@@ -100,8 +100,8 @@ fn sudo_project_as_ordinary_user() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn module_project_as_root() {
+#[ignore = "long test"]
+fn long_module_project_as_root() {
     MODULE.check(true);
 }
 
@@ -112,8 +112,8 @@ fn module_project_as_ordinary_user() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn ebpf_project_as_root() {
+#[ignore = "long test"]
+fn long_ebpf_project_as_root() {
     EBPF.check(true);
 }
 

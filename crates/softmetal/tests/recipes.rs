@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use test_support::require;
+use test_support::{require, sized};
 
 use crate::common::account::{Account, for_each_account};
 use crate::common::run;
@@ -23,7 +23,7 @@ export RUSTC="${CARGO%/*}/rustc" CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$
 cat ~/target/tmp/x x; rm ~/target/tmp/x x
 "#;
 const GO: &str = r#"
-mkdir -p go/a go/b; cd go
+mkdir -p go/a go/b; cd go; export GOCACHE=~/.cache/go-build
 printf 'module m\ngo 1.19\n' > go.mod
 for p in a b; do
     printf 'package %s\nfunc F() int { return 1 }\nfunc G() int { return 2 }\n' $p > $p/m.go
@@ -49,13 +49,14 @@ const WARM: &str = "$RUN --timeout=300 --warm --";
 
 fn recipes_work(account: &Account) {
     writes_to_home_are_discarded(account);
-    require!(program "go");
     require!(program "pytest-3");
-    for (recipe, expected) in [
-        (CARGO, "target"),
-        (GO, "m/b/m.go"),
-        (PYTEST, "failures=\"1\""),
-    ] {
+    let mut recipes = vec![(CARGO, "target"), (PYTEST, "failures=\"1\"")];
+    // Go first compiles its standard library, which takes longer than all the rest.
+    if sized(false, true) {
+        require!(program "go");
+        recipes.push((GO, "m/b/m.go"));
+    }
+    for (recipe, expected) in recipes {
         let [host, guest] =
             ["env", WARM].map(|runner| account.succeed(&format!("RUNNER=\"{runner}\"{recipe}")));
         assert!(host.out.contains(expected), "{host:?}");
@@ -90,7 +91,7 @@ fn writes_to_home_are_discarded(account: &Account) {
     );
 }
 
-for_each_account!(recipes_work, slow);
+for_each_account!(recipes_work);
 
 #[test]
 fn errors_suggest_a_remedy() {
@@ -115,6 +116,7 @@ fn long_each_listed_kernel_runs_host_programs() {
     };
     // Remove the link to root's module indexes. The test user could not add indexes for other
     // kernels there.
+    let account = account.with_own_cache();
     account.succeed("rm -f ~/.cache/softmetal/guests/modules");
     let list = account.succeed("${RUN%% run *} kernels").out;
     assert!(list.contains("latest"), "{list}");

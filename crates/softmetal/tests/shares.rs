@@ -161,7 +161,7 @@ mod coherence {
         }
     }
 
-    for_each_account!(check_coherence, slow);
+    for_each_account!(check_coherence);
 }
 
 #[test]
@@ -258,7 +258,7 @@ mod agent {
         }
     }
 
-    for_each_account!(check_killed_agent_warning, slow);
+    for_each_account!(check_killed_agent_warning);
 }
 
 #[test]
@@ -336,7 +336,7 @@ fn share_tools(rounds: u32) {
 #[test]
 #[ignore = "system test"]
 fn git_sqlite_and_cargo_work_concurrently_on_host_and_two_guests() {
-    share_tools(2);
+    share_tools(test_support::sized(1, 2));
 }
 
 #[test]
@@ -398,6 +398,7 @@ fn softmetal_cache_directory_stays_read_only_inside_a_writable_share() {
     let Some(account) = Account::new(false, "6.12") else {
         return;
     };
+    let account = account.with_own_cache();
     account.succeed("mkdir -p ~/.cache/softmetal; echo kept > ~/.cache/softmetal/file");
     // Users add this tag to exclude the cache from backups. The cache must not be mistaken for a
     // build directory because of it.

@@ -86,7 +86,7 @@ fn invalid_snapshot_is_rejected() {
 #[ignore = "system test"]
 fn recorded_run_replays_identically() {
     require!(program "apt-get");
-    for cpus in ["1", "3"] {
+    for cpus in test_support::sized(vec!["3"], vec!["1", "3"]) {
         let place = TempFile::new("run", b"");
         let record = ["--net", "virtio", "--cpus", cpus, "--record", place.path()];
         let text = "head -c 20 /dev/urandom | md5sum; ping -c 1 10.0.2.2; poweroff\n";

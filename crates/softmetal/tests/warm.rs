@@ -214,6 +214,7 @@ fn result_is_independent_of_snapshot_cache_state() {
     let Some(account) = Account::new(false, "6.12") else {
         return;
     };
+    let account = account.with_own_cache();
     let cache = account.path("../.cache/softmetal/guests/private/snapshots");
     let entries = || Vec::from_iter(cache.read_dir().unwrap().map(|entry| entry.unwrap().path()));
     // Runs a script, and returns how many snapshots it created and how many it restored.

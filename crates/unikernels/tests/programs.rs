@@ -124,7 +124,8 @@ fn invalid_program_options_are_reported() {
 
 /// Python needs its standard library's files, which are not ELF dependencies.
 #[test]
-fn python_imports_standard_modules() {
+#[ignore = "long test"]
+fn long_python_imports_standard_modules() {
     require!(program "apt-get");
     let script = "import json, sqlite3; print(json.dumps([sum(range(10))]))";
     let arguments = ["program", "--package", "python3", "python3", "-c", script];
@@ -133,7 +134,8 @@ fn python_imports_standard_modules() {
 }
 
 #[test]
-fn webassembly_runs_in_its_interpreter() {
+#[ignore = "long test"]
+fn long_webassembly_runs_in_its_interpreter() {
     require!(program "apt-get");
     // (module (func (export "f") (result i32) (i32.mul (i32.const 6) (i32.const 7))))
     let module = b"\0asm\x01\0\0\0\x01\x05\x01\x60\0\x01\x7f\x03\x02\x01\0\

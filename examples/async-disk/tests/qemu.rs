@@ -201,7 +201,7 @@ fn run_seeds(seeds: Range<u64>) {
 
 #[test]
 fn data_survives_pause_reboot_hot_plug_and_migration() {
-    run_seeds(0..2);
+    run_seeds(0..test_support::sized(1, 2));
 }
 
 // A seed takes most of a minute on a busy machine, so one test of all would reach nextest's limit.

@@ -52,7 +52,7 @@ fn check_load(transport: &str, rounds: usize) {
 #[test]
 fn data_and_dirty_logs_are_intact_under_load() {
     require!(program "apt-get");
-    check_load("pci", 20);
+    check_load("pci", test_support::sized(3, 20));
 }
 
 #[test]

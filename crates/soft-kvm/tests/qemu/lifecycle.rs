@@ -11,7 +11,7 @@ const PC: &str = "-M pc -smp 2 -device virtio-balloon";
 const Q35_MEMFD: &str = "-M q35,memory-backend=ram -cpu host -smp 2 -device virtio-balloon \
     -object memory-backend-memfd,id=ram,size=256M,share=on";
 
-on_each_qemu!(system: linux_survives_each_operation);
+on_each_qemu!(mixed: linux_survives_each_operation);
 on_each_qemu!(long: linux_survives_each_operation_on_q35_with_memfd, linux_restarts_in_each_way);
 
 fn linux_survives_each_operation(qemu: &str) {

@@ -1,28 +1,22 @@
 //! A test user with a private home directory, who runs `softmetal` on one kernel.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, symlink};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use linux_guests::{Flavour, cache, debian};
+use linux_guests::{Flavour, debian};
 use tempfile::TempDir;
 use test_support::require;
 
-use super::RunOutput;
+use super::{RunOutput, user_cache};
 
-/// Defines the tests that call `$check` as root and as another user, on old and new kernels. A
-/// `slow` check runs as root only in the long tests.
+/// Defines the tests that call `$check` as root and as another user, on old and new kernels. Only
+/// the ordinary user on the latest kernel is not a long test.
 macro_rules! for_each_account {
     ($check:path) => {
-        for_each_account!($check, root_on_6_1, "system test");
-    };
-    ($check:path, slow) => {
-        for_each_account!($check, long_root_on_6_1, "long test");
-    };
-    ($check:path, $root_name:ident, $root_kind:literal) => {
-        for_each_account!($check, $root_name, true, "6.1", $root_kind);
         for_each_account!($check, user_on_latest, false, "latest", "system test");
+        for_each_account!($check, long_root_on_6_1, true, "6.1", "long test");
         for_each_account!($check, long_root_on_6_12, true, "6.12", "long test");
         for_each_account!($check, long_user_on_6_1, false, "6.1", "long test");
         for_each_account!($check, long_root_on_latest, true, "latest", "long test");
@@ -42,6 +36,8 @@ pub(crate) use for_each_account;
 pub(crate) struct Account {
     home: TempDir,
     drops_root: bool,
+    /// The value of `XDG_CACHE_HOME`. Without it, the cache is in the home directory.
+    shared_cache: Option<PathBuf>,
     kernel: &'static str,
 }
 
@@ -57,10 +53,6 @@ impl Account {
         fs::create_dir(home.path().join("project")).unwrap();
         let drops_root = is_root && !as_root;
         if drops_root {
-            link_cache(
-                &cache::directory().unwrap(),
-                &home.path().join(".cache/softmetal/guests"),
-            );
             let owned = Command::new("chown")
                 .args(["-R", "65534:65534"])
                 .arg(home.path())
@@ -70,8 +62,17 @@ impl Account {
         Some(Self {
             home,
             drops_root,
+            shared_cache: drops_root.then(user_cache::shared),
             kernel,
         })
+    }
+
+    /// Gives an ordinary user `~/.cache` without snapshots, for tests that inspect or damage it.
+    pub(crate) fn with_own_cache(mut self) -> Self {
+        if self.shared_cache.take().is_some() {
+            user_cache::fill(&self.home.path().join(".cache"));
+        }
+        self
     }
 
     /// A path relative to `~/project`.
@@ -112,6 +113,11 @@ impl Account {
             .env_clear()
             .env("PATH", "/usr/local/go/bin:/usr/sbin:/usr/bin:/sbin:/bin")
             .env("HOME", self.home.path())
+            .envs(
+                self.shared_cache
+                    .iter()
+                    .map(|cache| ("XDG_CACHE_HOME", cache)),
+            )
             .env("CARGO", env!("CARGO"))
             .env(
                 "RUN",
@@ -131,31 +137,5 @@ impl Account {
         let ended = self.run(script);
         assert_eq!(ended.code, Some(0), "{ended:?} of {script}");
         ended
-    }
-}
-
-/// Gives another user a cache with this user's packages and indexes, to save the downloads.
-pub(crate) fn link_cache(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let name = entry.file_name().into_string().unwrap();
-        if ["linux-", "busybox", "modules", "lists"]
-            .iter()
-            .any(|prefix| name.starts_with(prefix))
-        {
-            symlink(entry.path(), to.join(name)).unwrap();
-        } else if name == "suites" || name == "unstable" {
-            link_cache(&entry.path(), &to.join(name));
-        } else if name == "answers" {
-            // Ignore copy failures. If another test replaces a file meanwhile, the missing file is
-            // simply regenerated.
-            Command::new("cp")
-                .arg("-a")
-                .arg(entry.path())
-                .arg(to)
-                .status()
-                .unwrap();
-        }
     }
 }
