@@ -12,6 +12,7 @@ import sys
 import tomllib
 from collections import defaultdict
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,11 @@ def packages() -> dict[Path, Any]:
     }
 
 
+def cores() -> list[str]:
+    members = tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["default-members"]
+    return [Path(member).name for member in members]
+
+
 def source_files() -> list[Path]:
     names = output("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     return [path for path in map(Path, names.split("\0")) if path.is_file()]
@@ -115,8 +121,8 @@ def features() -> Iterator[str]:
         return {line.removesuffix(" (*)") for line in tree.splitlines()}
 
     together = builds()
-    for core in tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["default-members"]:
-        for build in sorted(builds(f"--package={Path(core).name}") - together):
+    for core in cores():
+        for build in sorted(builds(f"--package={core}") - together):
             others = [other for other in together if other.split()[:2] == build.split()[:2]]
             yield f"{core} rebuilds {others} as {build}: add the features to crates/workspace-hack"
 
@@ -161,10 +167,12 @@ def scripts() -> Iterator[str]:
 
 def tests() -> Iterator[str]:
     """No test is hidden by a feature, a missing `mod` or `test = false`, or is in two tiers."""
-    command = "cargo nextest list --cargo-profile=system --tests --message-format=json"
-    listing = output(*command.split(), *TESTED_PACKAGES)
+    command = ["cargo", "nextest", "list", "--tests", "--message-format=json"]
+    # The same two builds as in the step `system`: the cores, and all other packages.
+    others = ["--cargo-profile=ci", *TESTED_PACKAGES, *(f"--exclude={core}" for core in cores())]
+    listings = [json.loads(output(*command, *selection)) for selection in ([], others)]
     built = defaultdict(set)
-    for suite in json.loads(listing)["rust-suites"].values():
+    for suite in chain(*(listing["rust-suites"].values() for listing in listings)):
         for name, case in suite["testcases"].items():
             built[suite["package-name"]].add(name.split("::")[-1])
             if re.search("(^|::)long_", name) and not case["ignored"]:

@@ -1,9 +1,9 @@
 # shellcheck shell=bash disable=SC2034,SC2154 # It shares variables with .ci/run.
 # The slow suites. Each shard installs its own peers, so shards can run on separate machines.
 
-shards=(slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads kafka
-  parquet s3 ballista semver benches iommu peer_benches features alone platforms msrv outside
-  publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython)
+shards=(full_size slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads
+  kafka parquet s3 ballista semver benches iommu peer_benches features alone platforms msrv
+  outside publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -13,7 +13,14 @@ pyspark_tests='test(/^pyspark::/)'
 flink_tests='test(/^flink::/)'
 loom_tests='test(/^loom::/)'
 
+nextest() { run_nextest "${tested_packages[@]}" --cargo-profile system "$@"; }
 run_long_tests() { nextest --run-ignored only -E "$long_tests and ($1)"; }
+
+# The tests of the default steps, with all their seeds and variations.
+step_full_size() {
+  step_peers
+  nextest --run-ignored all -E "not $long_tests"
+}
 
 step_slow() {
   step_peers
