@@ -1,151 +1,97 @@
 //! The program that `doc/guide.md` builds and explains.
 
+use std::collections::BTreeMap;
+use std::net::TcpListener;
 use std::path::Path;
+use std::thread;
 
-use chandy_lamport::manifest::{File, Part, Task};
-use chandy_lamport::{
-    Action, Coordinator, Directory, Edge, Envelope, Event, Input, KeyGroups, Keyed, Marker,
-    Options, Output, Process, Protocol, Schedule, SnapshotId, Storage, Time, recover,
-};
+use chandy_lamport::Directory;
+use chandy_lamport::tcp::{Config, Event, Peer};
+use serde::{Deserialize, Serialize};
 
-type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 const TEXTS: [&str; 2] = ["to be or not to be", "to see or not to see"];
-const TASKS: [Task; 3] = [task(0, 0), task(0, 1), COUNTER];
-const COUNTER: Task = task(1, 0);
 
-const fn task(operator: u32, subtask: u32) -> Task {
-    Task { operator, subtask }
+#[derive(Default, Serialize, Deserialize)]
+struct State {
+    words_read: usize,
+    counts: BTreeMap<String, u64>,
 }
 
-struct Job {
-    positions: [u8; 2],
-    process: Process<&'static str>,
-    counts: Keyed<String, u64>,
-    coordinator: Coordinator,
-    storage: Directory,
+impl State {
+    fn count(&mut self, word: String) {
+        *self.counts.entry(word).or_default() += 1;
+    }
 }
 
-fn start(path: &Path) -> Result<Job> {
-    let (storage, schedule) = (Directory::open(path)?, Schedule::every(2));
-    let groups = KeyGroups::new(1).ok_or("invalid number of key groups")?;
-    let recovered = recover(&storage, &schedule)?;
-    let (mut positions, mut counts) = ([0; 2], Keyed::new(groups, 0..1));
-    for (task, part) in recovered.manifest.iter().flat_map(|it| &it.parts) {
-        if *task == COUNTER {
-            counts.restore(&storage.read(&part.state[0].name)?.ok_or("no file")?)?;
+fn send_words(peer: &mut Peer<State, String>, state: &mut State, index: usize) -> Result<()> {
+    for word in TEXTS[index].split(' ').skip(state.words_read) {
+        let owner = word.len() % TEXTS.len();
+        if owner == index {
+            state.count(word.to_owned());
         } else {
-            positions[task.subtask as usize] = part.cursor[0];
+            peer.send(owner, &word.to_owned())?;
+        }
+        state.words_read += 1;
+        if state.words_read == 4 {
+            peer.start_snapshot(state)?;
         }
     }
-    let coordinator = Coordinator::new(
-        schedule,
-        groups,
-        TASKS,
-        recovered.manifest,
-        recovered.last,
-        0,
-    );
-    let process = Process::new(Options::new(Protocol::Aligned), [Edge::Forward; 2], 0)?;
-    Ok(Job {
-        positions,
-        process,
-        counts,
-        coordinator,
-        storage,
+    Ok(())
+}
+
+fn run(config: &Config, listener: TcpListener, root: &Path, should_crash: bool) -> Result<State> {
+    let storage = Directory::open(&root.join(config.index.to_string()))?;
+    let (mut peer, restored) = Peer::connect(config, listener, storage)?;
+    // Only the run after the crash finds a snapshot.
+    assert_eq!(restored.is_some(), !should_crash);
+    let mut state = restored.unwrap_or_default();
+
+    send_words(&mut peer, &mut state, config.index)?;
+    if !should_crash {
+        peer.finish()?;
+    }
+    loop {
+        match peer.receive(&state, Some(config.timeout))? {
+            Event::Message { message, .. } => state.count(message),
+            Event::Complete(_) if should_crash => return Err("crashed".into()),
+            Event::Ended => return Ok(state),
+            Event::TimedOut => return Err("the other process is silent".into()),
+            _ => {}
+        }
+    }
+}
+
+fn run_both(root: &Path, should_crash: bool) -> Result<Vec<Result<State>>> {
+    let mut listeners = Vec::new();
+    let mut addresses = Vec::new();
+    for _ in TEXTS {
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        addresses.push(listener.local_addr()?.to_string());
+        listeners.push(listener);
+    }
+    thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for (index, listener) in listeners.into_iter().enumerate() {
+            let config = Config::new(index, &addresses);
+            threads.push(scope.spawn(move || run(&config, listener, root, should_crash)));
+        }
+        Ok(threads.into_iter().map(|it| it.join().unwrap()).collect())
     })
 }
 
-fn coordinate(job: &mut Job, now: Time, event: Event) -> Result<()> {
-    job.coordinator.step(now, event);
-    for action in job.coordinator.actions().collect::<Vec<_>>() {
-        match action {
-            Action::Initiate(id) => {
-                for (from, &task) in TASKS[..2].iter().enumerate() {
-                    let wire = Envelope::Marker {
-                        id,
-                        marker: Marker::InTurn,
-                    };
-                    job.process.step(now, Input::Arrive { from, wire })?;
-                    let cursor = vec![job.positions[from]];
-                    let part = Part {
-                        cursor,
-                        ..Part::default()
-                    };
-                    coordinate(job, now, Event::Acknowledged { task, id, part })?;
-                }
-            }
-            Action::Write { id, name, bytes } => {
-                job.storage.put(&name, &bytes)?;
-                coordinate(job, now, Event::Written(id))?;
-            }
-            Action::Delete(name) => job.storage.delete(&name)?,
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
-fn count(job: &mut Job, now: Time, from: usize) -> Result<()> {
-    job.process.step(now, Input::Next(from))?;
-    for output in job.process.outputs().collect::<Vec<_>>() {
-        match output {
-            Output::Deliver { message, .. } => {
-                job.counts.change(&message.to_owned(), || 0, |n| *n += 1);
-            }
-            Output::TakeState(id) => {
-                let (name, bytes) = (File::state_name(COUNTER, id, 0), job.counts.to_bytes());
-                job.storage.put(&name, &bytes)?;
-                let state = vec![File::of(name, id, &bytes)];
-                let part = Part {
-                    groups: 0..1,
-                    state,
-                    ..Part::default()
-                };
-                coordinate(
-                    job,
-                    now,
-                    Event::Acknowledged {
-                        task: COUNTER,
-                        id,
-                        part,
-                    },
-                )?;
-            }
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
-fn run(path: &Path, steps: Time) -> Result<Job> {
-    let mut job = start(path)?;
-    for now in 0..steps {
-        coordinate(&mut job, now, Event::Tick)?;
-        for (from, text) in TEXTS.iter().enumerate() {
-            if let Some(message) = text.split(' ').nth(job.positions[from].into()) {
-                job.positions[from] += 1;
-                let wire = Envelope::Data {
-                    colour: SnapshotId(0),
-                    message,
-                };
-                job.process.step(now, Input::Arrive { from, wire })?;
-            }
-        }
-        count(&mut job, now, usize::from(now % 2 == 1))?;
-    }
-    Ok(job)
-}
-
 fn main() -> Result<()> {
-    let directory = tempfile::tempdir()?;
-    drop(run(directory.path(), 7)?);
-    assert_eq!(start(directory.path())?.positions, [2, 2]);
+    let root = tempfile::tempdir()?;
+    let crashed = run_both(root.path(), true)?;
+    assert!(crashed.iter().all(Result::is_err));
 
-    let job = run(directory.path(), 20)?;
-    let counts =
-        ["to", "be", "or", "not", "see"].map(|word| job.counts.get(&word.to_owned()).copied());
-    assert_eq!(counts, [4, 2, 2, 2, 2].map(Some));
+    let mut counts = BTreeMap::new();
+    for state in run_both(root.path(), false)? {
+        counts.extend(state?.counts);
+    }
+    let totals = ["to", "be", "or", "not", "see"].map(|word| counts[word]);
+    assert_eq!(totals, [4, 2, 2, 2, 2]);
     Ok(())
 }
 
