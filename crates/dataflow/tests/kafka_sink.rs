@@ -217,19 +217,39 @@ fn lines_job<O: Output + 'static>(
 }
 
 #[test]
-fn line_output_refuses_records_that_are_not_one_message() {
+fn line_output_refuses_merged_and_oversized_lines() {
     let (topic, snapshots) = (Topic::new(1), snapshots());
     let run = |line| run(&lines_job(&topic, line, |output| output), &snapshots);
-    assert_fails(run(|n| n.to_string()), "not one line");
-    assert_fails(run(|n| format!("{n}\nmore\n")), "not one line");
+    assert_fails(run(|n| n.to_string()), "did not end with a newline");
+    assert_fails(run(|n| format!("{n}\nmore")), "did not end with a newline");
     assert_fails(run(|_| "x".repeat(2 << 20) + "\n"), "message.max.bytes");
-    let job = lines_job(
-        &topic,
-        |n| format!("{n}\n{}\n", n + 100),
-        KafkaOutput::allow_several_lines,
-    );
-    self::run(&job, &snapshots).unwrap();
-    assert_eq!(contents(&topic), numbers(200));
+    run(|n| format!("{n}\n")).unwrap();
+    assert_eq!(contents(&topic), numbers(100));
+}
+
+#[test]
+fn line_output_sends_each_line_of_a_record_as_a_message() {
+    #[expect(deprecated, reason = "released programs call it")]
+    let adjustments: [fn(KafkaOutput) -> KafkaOutput; 2] =
+        [|output| output, KafkaOutput::allow_several_lines];
+    for adjust in adjustments {
+        let topic = Topic::new(1);
+        let job = lines_job(&topic, |n| format!("{n}\n{}\n", n + 100), adjust);
+        run(&job, &snapshots()).unwrap();
+        assert_eq!(contents(&topic), numbers(200));
+    }
+}
+
+#[test]
+fn line_output_sends_a_last_line_without_a_newline() {
+    let topic = Topic::new(1);
+    let record = |n| match n {
+        0 => "first\n".to_owned(),
+        50 => "second\nlast".to_owned(),
+        _ => String::new(),
+    };
+    run(&lines_job(&topic, record, |output| output), &snapshots()).unwrap();
+    assert_eq!(topic.texts(), ["first", "second", "last"]);
 }
 
 /// Lets all records into the snapshot, as release 0.1.1 did.

@@ -15,8 +15,9 @@ use super::{
 use crate::{CommitPoint, Output};
 
 /// An output that sends each line from a sink to a Kafka partition as one message. Consumers that
-/// use `read_committed` see each line exactly once. Each record must be one line with its newline,
-/// or nothing. [`KafkaSink`](super::KafkaSink) writes keys, headers and binary values.
+/// use `read_committed` see each line exactly once. A record may have any number of lines, but
+/// only the last record may end without a newline. [`KafkaSink`](super::KafkaSink) writes keys,
+/// headers and binary values.
 ///
 /// Each message has two headers. `end` holds the total length of the sink's output up to the end of
 /// that line (8 bytes, little-endian), and `crc` holds the CRC-32 of that output. The last message
@@ -29,7 +30,8 @@ pub struct KafkaOutput {
     destination: Destination,
     partition: i32,
     allows_expired: bool,
-    allows_several_lines: bool,
+    /// Whether the latest record ended without a newline.
+    has_unterminated_line: bool,
     /// The producer and the end of the committed output, both initialized on first use. The [`End`]
     /// is `None` if the broker has deleted all messages.
     producer: Option<(TransactionalProducer, Option<End>)>,
@@ -94,7 +96,7 @@ impl KafkaOutput {
             destination: Destination::new(config, topic),
             partition,
             allows_expired: false,
-            allows_several_lines: false,
+            has_unterminated_line: false,
             producer: None,
         }
     }
@@ -109,13 +111,11 @@ impl KafkaOutput {
         }
     }
 
-    /// Accepts records of several lines, each of which becomes a message.
+    /// Has no effect, because records of several lines are always accepted.
+    #[deprecated(since = "0.1.3", note = "records of several lines are always accepted")]
     #[must_use]
     pub fn allow_several_lines(self) -> Self {
-        Self {
-            allows_several_lines: true,
-            ..self
-        }
+        self
     }
 
     /// Like [`KafkaSink::replace_rejected`](super::KafkaSink::replace_rejected). Release 0.1.1 did
@@ -274,13 +274,16 @@ impl Output for KafkaOutput {
     }
 
     fn check_record(&mut self, record: &[u8]) -> io::Result<()> {
-        for (number, line) in lines(record).enumerate() {
-            if !line.ends_with(b"\n") || (number > 0 && !self.allows_several_lines) {
-                let text = "it is not one line that ends with a newline, so it would not become \
-                            one message. Use KafkaSink, or KafkaOutput::allow_several_lines";
+        for line in lines(record) {
+            // The two parts would be one message or two, depending on when a snapshot is taken.
+            if self.has_unterminated_line {
+                let text = "the previous record did not end with a newline, so it could share a \
+                            message with this one. End each record with a newline, or use \
+                            KafkaSink";
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
             }
             self.destination.check(&line_message(line), HEADER_BYTES)?;
+            self.has_unterminated_line = !line.ends_with(b"\n");
         }
         Ok(())
     }
