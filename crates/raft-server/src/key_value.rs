@@ -65,7 +65,7 @@ impl Operation<'_> {
 
 /// The [`Program`] that `raft-kv` runs, which stores one value per key and logs to standard error.
 /// To use a different name or log destination, implement your own [`Program`] that calls
-/// [`KeyValue::run`]. Its clients must have the same name.
+/// [`KeyValue::run`]. It serves the clients of its own name, and those of `raft-kv`.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyValue;
 

@@ -21,7 +21,8 @@ pub trait Program: Debug + 'static {
     type Operation<'a>: Clone + Debug + Serialize + Deserialize<'a>;
 
     /// The program's name, used in messages and as the prefix of metric names. Servers refuse
-    /// clients and peers that have another name.
+    /// clients and peers that have another name, except as [`KeyValue`](crate::key_value::KeyValue)
+    /// describes.
     const NAME: &'static str;
 
     /// A description of the supported clients, for the message that is logged when a Redis client

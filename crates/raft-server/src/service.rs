@@ -1,10 +1,13 @@
 //! Announces the sender's [`Program::NAME`], in forms that earlier servers tolerate. Earlier
 //! clients and servers announce nothing, and are accepted.
 
+use std::any::TypeId;
+
 use raft_log::{Body, Message};
 use twox_hash::XxHash3_64;
 
 use crate::frame;
+use crate::key_value::{KeyValue, Operation};
 use crate::program::Program;
 use crate::protocol::{Numbered, Request};
 
@@ -19,6 +22,14 @@ pub(crate) struct ServiceId(u64);
 impl ServiceId {
     pub(crate) fn of<P: Program>() -> Self {
         Self(PREFIX << 40 | XxHash3_64::oneshot(P::NAME.as_bytes()) >> 24)
+    }
+
+    /// Whether a server of `P` serves the clients that announce this ID. A program that runs
+    /// [`KeyValue`]'s operations under another name also serves the clients of `raft-kv`.
+    pub(crate) fn is_served_by<P: Program>(self) -> bool {
+        let runs_key_value =
+            TypeId::of::<P::Operation<'static>>() == TypeId::of::<Operation<'static>>();
+        self == Self::of::<P>() || (runs_key_value && self == Self::of::<KeyValue>())
     }
 
     fn from_number(number: u64) -> Option<Self> {

@@ -8,6 +8,7 @@ use std::thread;
 
 use raft_log::Body;
 use raft_server::client::Client;
+use raft_server::key_value::{KeyValue, Operation};
 use raft_server::message::Envelope;
 use raft_server::protocol::ReadConsistency::Linearizable;
 use raft_server::protocol::{Effect, Hello, Numbered, Reply, Request};
@@ -44,6 +45,23 @@ impl<const IS_BANK: bool> Program for Service<IS_BANK> {
     }
 }
 
+/// The key-value store under another name.
+#[derive(Debug)]
+struct Settings;
+
+impl Program for Settings {
+    type Operation<'a> = Operation<'a>;
+    const NAME: &'static str = "settings";
+
+    fn fits(operation: &Operation<'_>) -> bool {
+        KeyValue::fits(operation)
+    }
+
+    fn run(operation: &Operation<'_>, values: &mut Values<'_>) -> Result<Outcome, StoreError> {
+        KeyValue::run(operation, values)
+    }
+}
+
 fn send(mut stream: &TcpStream, payload: &[u8]) {
     let length = u32::try_from(payload.len()).unwrap().to_le_bytes();
     let checksum = XxHash3_64::oneshot(payload).to_le_bytes();
@@ -74,7 +92,24 @@ fn client_of_another_service_is_refused() {
     assert_refused(stock.write(77), "this server runs bank");
     assert_refused(stock.get(b"", Linearizable), "this server runs bank");
     assert_refused(stock.admin(&Request::Snapshot), "this server runs bank");
+    let delete = Operation::Delete { key: b"" };
+    let mut key_value = cluster.client_as::<KeyValue>(1);
+    assert_refused(key_value.write(delete), "this server runs bank");
     assert_eq!(bank.get(b"", Linearizable).unwrap().unwrap(), [100]);
+}
+
+#[test]
+fn renamed_key_value_store_serves_the_clients_of_raft_kv() {
+    let cluster = Cluster::<Settings>::new("127.0.124.8", 1, 1 << 20);
+    let put = Operation::Put {
+        key: b"colour",
+        value: b"red",
+    };
+    cluster.client_as::<KeyValue>(1).write(put).unwrap();
+    let mut bank = cluster.client_as::<Bank>(1);
+    assert_refused(bank.write(77), "this server runs settings");
+    let value = cluster.client(1).get(b"colour", Linearizable).unwrap();
+    assert_eq!(value.unwrap(), b"red");
 }
 
 #[test]

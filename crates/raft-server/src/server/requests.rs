@@ -155,7 +155,7 @@ impl<P: Program> Server<P> {
             return true;
         };
         if let Some(service) = ServiceId::from_request(payload) {
-            connection.is_of_other_service |= service != ServiceId::of::<P>();
+            connection.is_of_other_service |= !service.is_served_by::<P>();
             return false;
         }
         if !connection.is_of_other_service {
