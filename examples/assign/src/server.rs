@@ -1,5 +1,6 @@
 //! Serves our network adapter on a vfio-user socket.
 
+use std::fs::Metadata;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -35,11 +36,15 @@ pub fn serve(path: &Path, once: bool, wire: impl Fn() -> Result<Box<dyn Wire>>) 
     }
 }
 
-/// Replaces a socket that no process listens on any more, but no other kind of file.
+/// Replaces a socket that no process listens on any more, or an empty file such as `mktemp` makes.
 fn listen(path: &Path) -> Result<UnixListener> {
     // Linux also refuses a connection to an ordinary file, so the error does not tell them apart.
+    let is_replaceable = |old: Metadata| {
+        let is_empty_file = old.is_file() && old.len() == 0;
+        old.file_type().is_socket() || is_empty_file
+    };
     ensure!(
-        (path.metadata().ok()).is_none_or(|old| old.file_type().is_socket()),
+        path.metadata().ok().is_none_or(is_replaceable),
         "{} exists and is not a socket: choose another path",
         path.display()
     );

@@ -1,5 +1,9 @@
 //! A device in another process, as a user would try it.
 
+use std::os::unix::net::UnixStream;
+use std::process::Command;
+use std::thread;
+
 use example_support::cli::{ends_with, succeed};
 use test_support::require;
 
@@ -30,4 +34,19 @@ fn errors_set_exit_code() {
     ends_with(2, PROGRAM, &["probe", "--socket", &path("text")]);
     ends_with(2, PROGRAM, &["serve", "--socket", &path("text")]);
     assert_eq!(std::fs::read(path("text")).unwrap(), b"no socket");
+}
+
+#[test]
+fn an_empty_file_is_replaced_by_the_socket() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut server = Command::new(PROGRAM)
+        .args(["serve", "--once", "--socket"])
+        .arg(file.path())
+        .spawn()
+        .unwrap();
+    while UnixStream::connect(file.path()).is_err() {
+        assert_eq!(server.try_wait().unwrap(), None, "the server has ended");
+        thread::yield_now();
+    }
+    assert!(server.wait().unwrap().success());
 }

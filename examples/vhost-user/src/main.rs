@@ -6,7 +6,7 @@ extern crate cli_output;
 
 mod compare;
 
-use std::fs;
+use std::fs::{self, Metadata};
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -275,10 +275,15 @@ fn driver(options: &Drive) -> Result<()> {
     Ok(())
 }
 
-/// Listens on `path`, and replaces the socket of a process that has ended.
+/// Listens on `path`. Replaces the socket of a process that has ended, or an empty file such as
+/// `mktemp` makes.
 fn listen(path: &Path) -> Result<UnixListener> {
+    let is_replaceable = |old: Metadata| {
+        let is_empty_file = old.is_file() && old.len() == 0;
+        old.file_type().is_socket() || is_empty_file
+    };
     ensure!(
-        (path.metadata().ok()).is_none_or(|old| old.file_type().is_socket()),
+        path.metadata().ok().is_none_or(is_replaceable),
         "{} exists and is not a socket: choose another path",
         path.display()
     );

@@ -46,3 +46,15 @@ fn a_disk_is_not_replaced_by_the_socket() {
     ends_with(1, PROGRAM, &["blk", "--socket", path, "--disk", path]);
     assert_eq!(std::fs::read(path).unwrap(), [7; 512]);
 }
+
+#[test]
+fn an_empty_file_is_replaced_by_the_socket() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let socket = file.path().to_str().unwrap();
+    let mut device = Command::new(PROGRAM)
+        .args(["device", "--socket", socket, "--role", "loopback"])
+        .spawn()
+        .unwrap();
+    succeed(PROGRAM, &["driver", "--socket", socket, "--packets", "100"]);
+    assert!(device.wait().unwrap().success());
+}
