@@ -97,7 +97,8 @@ impl Shares {
                 if tasks.is_empty() && self.claims.len() == self.source_tasks {
                     return Err(format!(
                         "no task would read partition {partition} of {input}. Divide it into as \
-                         many shares as the source has tasks"
+                         many shares as the source has tasks. To leave it out on purpose, wrap \
+                         the source in one that declares no input_share"
                     ));
                 }
             }

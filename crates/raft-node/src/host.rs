@@ -532,7 +532,8 @@ impl Host {
         };
         if shared.now >= *progressed_at + timeouts * shared.request_timeout {
             let cause = "a state machine or the disk does not return, so the node has stopped \
-                without it: end the process before you start the node again";
+                without it: end the process before you start the node again, and raise \
+                `request_timeout` if it is only slow";
             self.failure = Some(io::Error::new(io::ErrorKind::TimedOut, cause).into());
             self.has_abandoned_jobs = true;
         }

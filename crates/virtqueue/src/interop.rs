@@ -15,7 +15,8 @@ impl<R: Ring> DeviceQueue<R> {
     /// # Errors
     ///
     /// Fails if the queue's configuration or state is invalid, or if `make_ring` fails. A queue
-    /// that is not ready is refused like one of size 0.
+    /// that is not ready is refused like one of size 0, because its owner may have stopped it. Call
+    /// `set_ready(true)` first if it is to be served.
     pub fn from_virtio_queue(
         queue: &Queue,
         make_ring: impl FnOnce(&ActiveConfig) -> Result<R, ConfigError>,

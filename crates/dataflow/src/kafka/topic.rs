@@ -68,7 +68,9 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T> KafkaTopic<F> {
     }
 
     /// Divides the partitions among `tasks` tasks, and reads only the share of the task with index
-    /// `task`. A job is refused if its shares overlap or leave out a partition.
+    /// `task`. A job is refused if its shares overlap or leave out a partition. To read only some
+    /// partitions on purpose, wrap this source in a [`Source`] of your own that declares no
+    /// [`input_share`](Source::input_share).
     #[must_use]
     pub fn share(self, task: u32, tasks: u32) -> Self {
         Self {
