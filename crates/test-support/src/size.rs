@@ -1,4 +1,4 @@
-//! Scales the size of long-running tests, which are small during development and full-size in CI.
+//! Scales the size of long-running tests, which are small by default and full-size in CI's shards.
 
 use std::env;
 use std::ops::Div;
