@@ -166,9 +166,8 @@ impl<T: Serialize + DeserializeOwned, M: Serialize + DeserializeOwned> Peer<T, M
     ) -> Result<(Self, Option<T>), Error> {
         config.validate()?;
         let parts = Parts::open(config, storage)?;
-        let agreed = handshake::connect(config, &listener, parts.inventory()?)?;
-        // A process that connects again must wait until this one does too.
-        drop(listener);
+        // This closes the listener, so a process that connects again waits until this one does too.
+        let agreed = handshake::connect(config, listener, parts.inventory()?)?;
         let links = Links::start(config, agreed.inputs, agreed.outputs)?;
         let restored = Some(agreed.snapshot).filter(|id| *id != parts::BEGINNING);
         let (state, in_flight) = match restored {

@@ -1,13 +1,13 @@
 //! The TCP adapter, with a thread for each process.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, thread};
 
 use chandy_lamport::tcp::{Config, Error, Event, MESSAGE_MAX, Peer};
-use chandy_lamport::{Directory, Manifest, MemoryStorage, SnapshotId};
+use chandy_lamport::{Directory, Envelope, Manifest, MemoryStorage, SnapshotId, frame};
 
 type Connected = Result<(Peer<u64, String>, Option<u64>), Error>;
 
@@ -24,9 +24,10 @@ fn directories(root: &Path) -> [PathBuf; 2] {
     ["a", "b"].map(|name| root.join(name))
 }
 
-/// Connects two processes, after two strangers have connected to the first.
+/// Connects two processes, after three strangers have connected to the first.
 fn connect(paths: &[PathBuf; 2]) -> [Connected; 2] {
     let [(a, first), (b, second)] = [listen(), listen()];
+    drop(TcpStream::connect(&first).unwrap());
     let _silent = TcpStream::connect(&first).unwrap();
     let mut stranger = TcpStream::connect(&first).unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
@@ -271,4 +272,40 @@ fn messages_that_cannot_be_delivered_are_refused() {
     a.send(1, &long).unwrap();
     expect(&mut b, 0, &[message(0, &long)]);
     assert!(matches!(a.send(1, &long.repeat(2)), Err(Error::TooLong(_))));
+}
+
+/// Plays process 1 of release 0.1.2, with the incarnation 7 and an empty storage.
+#[test]
+fn handshake_and_frames_have_the_released_bytes() {
+    const HELLO: &[u8] =
+        b"\x12\0\0\0\x85\xfc\x8c\xdd\x19\x41\x3c\xb2\0\0\0\0\0\0\0\0\0\0\x01\0\x02\x07\x01\0\0\0";
+    const MARKER: &[u8] = b"\x09\0\0\0\x77\x25\x16\x82\xcb\xb5\x48\xa0\x01\x01\0\0\0\0\0\0\0";
+    const END: &[u8] = b"\x09\0\0\0\xc6\x9d\x0e\x24\x1b\xfd\x53\xee\x04\0\0\0\0\0\0\0\0";
+    let [(a, first), (b, second)] = [listen(), listen()];
+    let config = Config::new(0, [&first, &second]);
+    let process = thread::spawn(move || -> Result<(), Error> {
+        let (mut peer, _) = Peer::<u64, String>::connect(&config, a, MemoryStorage::default())?;
+        peer.start_snapshot(&0)?;
+        peer.finish()
+    });
+    let mut input = b.accept().unwrap().0;
+    let mut header = [0; 12];
+    input.read_exact(&mut header).unwrap();
+    let mut body = vec![0; header[0].into()];
+    input.read_exact(&mut body).unwrap();
+    // The other process's incarnation is random, so the frames that contain it cannot be literals.
+    let rest = body
+        .strip_prefix(b"\0\0\0\0\0\0\0\0\0\0\0\x01\x02")
+        .unwrap();
+    let incarnation = rest.strip_suffix(b"\x01\0\0\0").unwrap();
+    let message = &[b"\x01\x02", incarnation, b"\x07"].concat()[..];
+    let colour = SnapshotId(0);
+    let mut view = Vec::new();
+    frame::encode(&Envelope::Data { colour, message }, &mut view);
+    let mut output = TcpStream::connect(&first).unwrap();
+    output.write_all(&[HELLO, &view].concat()).unwrap();
+    process.join().unwrap().unwrap();
+    let mut sent = Vec::new();
+    input.read_to_end(&mut sent).unwrap();
+    assert_eq!(sent, [&view, MARKER, END].concat());
 }

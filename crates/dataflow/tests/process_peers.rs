@@ -2,7 +2,7 @@
 
 use std::error::Error;
 use std::io::{self, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
@@ -142,23 +142,84 @@ fn process_of_another_run_is_told_why_it_is_refused() {
     }
 }
 
-/// A follower of release 0.1.1 begins with a frame that has its run, its job and its index.
-#[test]
-fn follower_with_the_earlier_handshake_is_refused() {
-    let (addresses, job) = (two_addresses(), job(&MemoryOutput::default()));
+/// Connects as soon as a process listens at `address`, and sends `bytes`.
+fn send_to(address: SocketAddr, bytes: &[u8]) -> TcpStream {
+    let mut attempts = std::iter::repeat_with(|| TcpStream::connect(address));
+    let mut stream = attempts.find_map(Result::ok).unwrap();
+    stream.write_all(bytes).unwrap();
+    stream
+}
+
+#[track_caller]
+fn expect_bytes(stream: &mut TcpStream, expected: &[u8]) {
+    let mut bytes = vec![0; expected.len()];
+    stream.read_exact(&mut bytes).unwrap();
+    assert_eq!(bytes, expected);
+}
+
+/// The first frame of follower 1 in run 1, as releases 0.1.1 and 0.1.2 send it.
+fn hello(job: &Job) -> Vec<u8> {
     let operators = chandy_lamport::state::stable_hash(&job.operators().collect::<Vec<_>>());
     let message = &postcard::to_stdvec(&(1u64, operators, 0u8, 1u8)).unwrap()[..];
     let (colour, mut hello) = (SnapshotId(0), Vec::new());
     frame::encode(&Envelope::Data { colour, message }, &mut hello);
+    hello
+}
+
+/// Plays a follower of release 0.1.2.
+#[test]
+fn handshake_has_the_released_bytes() {
+    const ACCEPTED: &[u8] = b"\x0a\0\0\0\xcc\xfb\x37\x28\xfb\xfc\x9f\x4a\0\0\0\0\0\0\0\0\0\0";
+    let addresses = two_addresses();
+    let job = job(&MemoryOutput::default());
+    let hello = hello(&job);
+    let leader = process(&addresses, 0);
+    let leader =
+        thread::spawn(move || leader.run(&job, MemoryStorage::default(), &Stopper::default()));
+    let mut stream = send_to(addresses[0], b"flow/2\r\n");
+    expect_bytes(&mut stream, b"flow/2\r\n");
+    stream.write_all(&hello).unwrap();
+    expect_bytes(&mut stream, ACCEPTED);
+    drop(stream);
+    leader.join().unwrap().unwrap_err();
+}
+
+/// A leader that waited for each stranger in turn would keep the follower beyond its timeout.
+#[test]
+fn health_checks_and_other_strangers_are_ignored() {
+    let directory = tempfile::tempdir().unwrap();
+    let addresses = two_addresses();
+    let authority = Authority::new("ours").unwrap();
+    let host = addresses[0].ip().to_string();
+    let credentials = credentials(directory.path(), &authority, &authority, &host);
+    let output = MemoryOutput::default();
+    let results = run_both(|own, stopper| {
+        let mut open = Vec::new();
+        if own == 1 {
+            drop(send_to(addresses[0], b""));
+            open.extend((0..10).map(|_| send_to(addresses[0], b"")));
+            open.push(send_to(addresses[0], b"GET / HTTP/1.1\r\n\r\n"));
+            let mut stalled = send_to(addresses[0], b"flow/2s\n");
+            expect_bytes(&mut stalled, b"flow/2s\n");
+            open.push(stalled);
+        }
+        let storage = MemoryStorage::default();
+        process(&addresses, own).run_with_tls(&job(&output), storage, stopper, &credentials)
+    });
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_complete(&output);
+}
+
+/// A follower of release 0.1.1 begins with a frame that has its run, its job and its index.
+#[test]
+fn follower_with_the_earlier_handshake_is_refused() {
+    let (addresses, job) = (two_addresses(), job(&MemoryOutput::default()));
     let stopper = Stopper::default();
     let refusal = thread::scope(|scope| {
         let leader = process(&addresses, 0);
         let (job, stopper) = (&job, &stopper);
         let leader = scope.spawn(move || leader.run(job, MemoryStorage::default(), stopper));
-        let mut attempts = std::iter::repeat_with(|| TcpStream::connect(addresses[0]));
-        let mut stream = attempts.find_map(Result::ok).unwrap();
-        stream.write_all(&hello).unwrap();
-        let answer = stream.read(&mut [0]);
+        let answer = send_to(addresses[0], &hello(job)).read(&mut [0]);
         stopper.stop();
         assert!(!matches!(answer, Ok(1)), "it gets nothing to misread");
         cause(leader.join().unwrap())

@@ -3,6 +3,7 @@
 mod compat;
 mod exhaustive;
 mod invalid_messages;
+mod joining;
 mod random_messages;
 mod regions;
 mod schedules;

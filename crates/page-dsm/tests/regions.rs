@@ -534,7 +534,7 @@ fn foreign_peers_are_rejected() {
         thread::scope(|scope| {
             let joining = scope.spawn(|| {
                 let mut options = Options::new(0, 2, Peers::Folder(directory.path().into()), 1);
-                options.patience = Duration::from_secs(2);
+                options.patience = Duration::from_millis(200);
                 Region::join(options).map(drop)
             });
             let socket = directory.path().join("0.sock");

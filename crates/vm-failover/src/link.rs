@@ -6,6 +6,7 @@ use machine::devices::Section;
 use machine::vm_replay::{Ack, Progress};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tcp_mesh::frame::{self, HEADER_BYTES};
 
 use crate::checkpoint::Checkpoint;
 use crate::memory::Pages;
@@ -55,17 +56,14 @@ pub(crate) struct LogPart {
 
 /// Encodes a message and prefixes it with its length.
 pub(crate) fn encode_frame(message: &impl Serialize) -> io::Result<Vec<u8>> {
-    let mut frame = vec![0; LENGTH_PREFIX_SIZE];
-    frame = postcard::to_extend(message, frame).map_err(io::Error::other)?;
-    let length = frame.len() - LENGTH_PREFIX_SIZE;
-    if length > LENGTH_MAX {
+    let mut bytes = Vec::new();
+    frame::encode(message, &mut bytes)?;
+    if bytes.len() - HEADER_BYTES > LENGTH_MAX {
         return Err(io::Error::other(
             "the message is longer than 3 GiB: the guest is too large to send",
         ));
     }
-    let length = u32::try_from(length).map_err(io::Error::other)?;
-    frame[..LENGTH_PREFIX_SIZE].copy_from_slice(&length.to_le_bytes());
-    Ok(frame)
+    Ok(bytes)
 }
 
 pub(crate) fn send(message: &impl Serialize, mut to: impl Write) -> io::Result<()> {
@@ -74,34 +72,20 @@ pub(crate) fn send(message: &impl Serialize, mut to: impl Write) -> io::Result<(
 
 /// Reads the next message of a stream.
 pub(crate) fn read<T: DeserializeOwned>(mut from: impl Read) -> io::Result<T> {
-    let mut length = [0; LENGTH_PREFIX_SIZE];
-    from.read_exact(&mut length)?;
-    let length = u32::from_le_bytes(length) as usize;
+    let mut header = [0; HEADER_BYTES];
+    from.read_exact(&mut header)?;
+    let length = u32::from_le_bytes(header) as usize;
     if length > LENGTH_MAX {
-        return Err(invalid_data_error(
-            "a message is longer than the limit of 3 GiB",
-        ));
+        let why = "a message is longer than the limit of 3 GiB";
+        return Err(io::Error::new(ErrorKind::InvalidData, why));
     }
     // The announced length is untrusted, so grow the buffer only as bytes arrive.
-    let mut bytes = Vec::new();
-    let read = from.take(length as u64).read_to_end(&mut bytes)?;
-    if read < length {
-        return Err(ErrorKind::UnexpectedEof.into());
-    }
-    match postcard::take_from_bytes(&bytes) {
-        Ok((message, [])) => Ok(message),
-        Ok(_) => Err(invalid_data_error("a message has trailing bytes")),
-        Err(error) => Err(invalid_data_error(&format!(
-            "cannot decode a message: {error}"
-        ))),
-    }
+    let mut bytes = header.to_vec();
+    from.take(length as u64).read_to_end(&mut bytes)?;
+    let (message, _) = frame::decode(&bytes, LENGTH_MAX)?.ok_or(ErrorKind::UnexpectedEof)?;
+    Ok(message)
 }
 
-fn invalid_data_error(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, why)
-}
-
-const LENGTH_PREFIX_SIZE: usize = 4;
 /// Maximum size of a message. It fits a checkpoint of a guest that has written all its memory.
 const LENGTH_MAX: usize = 3 << 30;
 

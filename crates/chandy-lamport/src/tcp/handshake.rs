@@ -8,25 +8,25 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
-use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
+
+use tcp_mesh::{Acceptor, Inbox};
 
 use super::config::Config;
 use super::error::Error;
 use super::parts::Inventory;
-use super::wire::{Hello, Packet, Reader, invalid, write_packet};
+use super::wire::{Hello, Packet, Reader, invalid, read_frame, write_packet};
 use crate::{Channel, Envelope, SnapshotId};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a host that does not answer may delay the work for the others.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections that wait for their `Hello`.
-const UNIDENTIFIED_MAX: usize = 256;
 
 /// The connections of each channel, and where all processes continue.
 pub(super) struct Connected {
@@ -57,7 +57,7 @@ struct Handshake<'a> {
     config: &'a Config,
     inventory: Inventory,
     incarnation: u64,
-    unidentified: VecDeque<Reader>,
+    acceptor: Acceptor<TcpListener, Inbox>,
     inputs: BTreeMap<Channel, Incoming>,
     outputs: BTreeMap<Channel, Outgoing>,
     dial_errors: BTreeMap<Channel, io::Error>,
@@ -65,24 +65,22 @@ struct Handshake<'a> {
 
 pub(super) fn connect(
     config: &Config,
-    listener: &TcpListener,
+    listener: TcpListener,
     inventory: Inventory,
 ) -> Result<Connected, Error> {
     let deadline = Instant::now() + config.timeout;
-    listener.set_nonblocking(true)?;
     let mut handshake = Handshake {
         config,
         inventory,
         incarnation: RandomState::new().hash_one((config.index, std::process::id())),
-        unidentified: VecDeque::new(),
+        acceptor: Acceptor::new(listener),
         inputs: BTreeMap::new(),
         outputs: BTreeMap::new(),
         dial_errors: BTreeMap::new(),
     };
     loop {
         handshake.dial();
-        handshake.accept(listener)?;
-        handshake.identify()?;
+        handshake.accept()?;
         let Some(missing) = handshake.exchange_views() else {
             return handshake.finish();
         };
@@ -125,13 +123,7 @@ impl Handshake<'_> {
 
     fn open(&self, to: usize) -> io::Result<TcpStream> {
         let timeout = self.config.timeout;
-        let mut result = Err(ErrorKind::AddrNotAvailable.into());
-        for address in self.config.addresses[to].to_socket_addrs()? {
-            result =
-                result.or_else(|_| TcpStream::connect_timeout(&address, timeout.min(DIAL_TIMEOUT)));
-        }
-        let stream = result?;
-        stream.set_nodelay(true)?;
+        let stream = tcp_mesh::dial(&self.config.addresses[to], timeout.min(DIAL_TIMEOUT))?;
         stream.set_write_timeout(Some(timeout))?;
         let hello = Hello {
             from: self.config.index,
@@ -144,41 +136,16 @@ impl Handshake<'_> {
         Ok(stream)
     }
 
-    fn accept(&mut self, listener: &TcpListener) -> io::Result<()> {
-        for _ in 0..UNIDENTIFIED_MAX {
-            let stream = match listener.accept() {
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == ErrorKind::ConnectionAborted => continue,
-                accepted => accepted?.0,
+    /// Accepts the processes whose `Hello` has arrived. Each replaces its earlier connection.
+    fn accept(&mut self) -> Result<(), Error> {
+        while let Ok((stream, inbox, hello)) = self.acceptor.try_accept(read_hello) {
+            let channel = self.sender_of(&hello)?;
+            let input = Incoming {
+                reader: Reader { stream, inbox },
+                hello,
+                view: Vec::new(),
             };
-            stream.set_nonblocking(true)?;
-            if self.unidentified.len() == UNIDENTIFIED_MAX {
-                self.unidentified.pop_front();
-            }
-            self.unidentified.push_back(Reader::new(stream));
-        }
-        Ok(())
-    }
-
-    /// Reads the first packet of new connections. Each replaces its sender's earlier one.
-    fn identify(&mut self) -> Result<(), Error> {
-        for mut reader in core::mem::take(&mut self.unidentified) {
-            match poll_packet(&mut reader) {
-                Ok(None) => self.unidentified.push_back(reader),
-                Ok(Some(Packet::Hello(hello))) => {
-                    let (channel, view) = (self.sender_of(&hello)?, Vec::new());
-                    self.inputs.insert(
-                        channel,
-                        Incoming {
-                            reader,
-                            hello,
-                            view,
-                        },
-                    );
-                }
-                // Other programs may connect too, for example to test whether the port is open.
-                _ => {}
-            }
+            self.inputs.insert(channel, input);
         }
         Ok(())
     }
@@ -264,8 +231,18 @@ impl Incoming {
     }
 }
 
+fn read_hello(stream: &mut TcpStream, inbox: &mut Inbox) -> io::Result<Hello> {
+    match read_frame(stream, inbox)? {
+        Envelope::Data {
+            message: Packet::Hello(hello),
+            ..
+        } => Ok(hello),
+        _ => Err(invalid("it has not begun with its `Hello`")),
+    }
+}
+
 fn poll_packet(reader: &mut Reader) -> io::Result<Option<Packet>> {
-    match reader.read() {
+    match read_frame(&reader.stream, &mut reader.inbox) {
         Ok(Envelope::Data { message, .. }) => Ok(Some(message)),
         Ok(_) => Err(invalid("it has left the handshake")),
         Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(None),

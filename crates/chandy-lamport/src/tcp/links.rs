@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 
 use super::config::Config;
 use super::error::Error;
-use super::wire::{Packet, Reader, invalid, write_frame, write_packet};
+use super::wire::{Packet, Reader, invalid, read_frame, write_frame, write_packet};
 use crate::{Channel, Envelope, SnapshotId};
 
 const ARRIVALS_MAX: usize = 1_024;
@@ -125,7 +125,7 @@ fn forward(
 ) {
     let mut has_ended = false;
     loop {
-        let arrival = reader.read().and_then(to_arrival);
+        let arrival = read_frame(&reader.stream, &mut reader.inbox).and_then(to_arrival);
         let is_last = arrival.is_err();
         let arrival = match arrival {
             Err(error) if has_ended => Ok(Arrival::Closed(error)),

@@ -1,12 +1,13 @@
 //! What the connections carry: the frames of [`frame`], with a [`Packet`] in each data frame.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::net::{Shutdown, TcpStream};
 
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
+use tcp_mesh::Inbox;
 
 use super::MESSAGE_MAX;
 use super::parts::Inventory;
@@ -55,49 +56,26 @@ pub(super) fn write_frame(mut stream: &TcpStream, envelope: &Envelope<&[u8]>) ->
 /// The receiving end of a connection.
 pub(super) struct Reader {
     pub(super) stream: TcpStream,
-    buffer: Vec<u8>,
+    pub(super) inbox: Inbox,
 }
 
-impl Reader {
-    pub(super) fn new(stream: TcpStream) -> Self {
-        let buffer = Vec::new();
-        Self { stream, buffer }
-    }
-
-    /// Reads a frame. After [`ErrorKind::WouldBlock`], the next call continues it.
-    pub(super) fn read(&mut self) -> io::Result<Envelope<Packet>> {
-        Ok(match self.read_frame()? {
-            Envelope::Data { colour, message } => {
-                let message = postcard::from_bytes(&message).map_err(invalid)?;
-                if let Packet::Hello(hello) = &message {
-                    check_id(hello.inventory.last)?;
-                }
-                Envelope::Data { colour, message }
+/// Reads a frame. After [`ErrorKind::WouldBlock`], the next call continues it.
+pub(super) fn read_frame(stream: &TcpStream, inbox: &mut Inbox) -> io::Result<Envelope<Packet>> {
+    let decode = |bytes: &[u8]| frame::decode(bytes, BODY_MAX).map_err(invalid);
+    Ok(match inbox.receive(stream, decode)? {
+        Envelope::Data { colour, message } => {
+            let message = postcard::from_bytes(&message).map_err(invalid)?;
+            if let Packet::Hello(hello) = &message {
+                check_id(hello.inventory.last)?;
             }
-            Envelope::Marker { id, marker } => {
-                check_id(id.0)?;
-                Envelope::Marker { id, marker }
-            }
-            Envelope::End => Envelope::End,
-        })
-    }
-
-    fn read_frame(&mut self) -> io::Result<Envelope<Vec<u8>>> {
-        loop {
-            let decoded = frame::decode(&self.buffer, BODY_MAX).map_err(invalid)?;
-            if let Some((envelope, length)) = decoded {
-                self.buffer.drain(..length);
-                return Ok(envelope);
-            }
-            let mut chunk = [0; 4_096];
-            match self.stream.read(&mut chunk) {
-                Ok(0) => return Err(io::Error::new(ErrorKind::UnexpectedEof, "it was closed")),
-                Ok(length) => self.buffer.extend(&chunk[..length]),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
+            Envelope::Data { colour, message }
         }
-    }
+        Envelope::Marker { id, marker } => {
+            check_id(id.0)?;
+            Envelope::Marker { id, marker }
+        }
+        Envelope::End => Envelope::End,
+    })
 }
 
 /// Ensures that an ID and many after it can be in the names of files.

@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use chandy_lamport::{Envelope, Marker, SnapshotId};
 use serde_bytes::ByteBuf;
 
-use super::frame::{self, Packet};
+use super::frame::Packet;
 use super::links::{Link, Received};
 use super::pages::now;
 use super::region::RegionError;
@@ -33,7 +33,7 @@ impl Service {
             self.unread = self.unread.with(from);
         }
         while let Some(link) = &mut self.links[index] {
-            match link.inbox.next() {
+            match link.next_packet() {
                 Ok(Some(packet)) => self.handle_packet(from, packet)?,
                 Ok(None) => break,
                 Err(_) => return self.disconnect_peer(from),
@@ -193,7 +193,7 @@ impl Service {
             return Ok(());
         };
         let before = link.outbox.len();
-        frame::write(packet, &mut link.outbox).map_err(RegionError::Memory)?;
+        tcp_mesh::frame::encode(packet, &mut link.outbox).map_err(RegionError::Memory)?;
         add_to_counter(&self.shared.counters.messages, 1);
         add_to_counter(&self.shared.counters.bytes, link.outbox.len() - before);
         Ok(())

@@ -7,12 +7,12 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt;
+use tcp_mesh::{Acceptor, Inbox, frame};
 
-use super::frame::{self, Hello, Inbox};
+use super::frame::{Hello, PROTOCOL_NAME, Packet};
 use super::peer_memory::{self, PeerMemory};
 use crate::ConfigError;
 
@@ -65,7 +65,9 @@ pub enum JoinError {
 #[derive(Debug)]
 pub(super) struct Link {
     stream: Stream,
-    pub(super) inbox: Inbox,
+    inbox: Inbox,
+    /// Maximum length of a packet from the peer.
+    limit: usize,
     pub(super) outbox: Vec<u8>,
     sent: usize,
     /// The socket's buffer is full.
@@ -98,6 +100,13 @@ enum Listener {
     Tcp(TcpListener),
 }
 
+/// What has arrived of a peer's [`Hello`].
+#[derive(Default)]
+struct Greeting {
+    inbox: Inbox,
+    peer_memory: Option<PeerMemory>,
+}
+
 /// Connects to every node with a lower ID, and accepts a connection from every node with a higher
 /// ID.
 pub(super) fn connect(
@@ -109,43 +118,76 @@ pub(super) fn connect(
 ) -> Result<Vec<Option<Link>>, JoinError> {
     let deadline = Instant::now() + timeout;
     let (me, nodes) = (hello.node, hello.sequential.nodes);
-    let listener = listen(peers, me)?;
+    let is_late = || Instant::now() >= deadline;
+    let mut acceptor = Acceptor::new(listen(peers, me)?);
     let mut links: Vec<Option<Link>> = (0..nodes).map(|_| None).collect();
     for node in 0..me {
-        let stream = dial(peers, node, deadline)?;
-        let (link, other) = handshake(stream, hello, limit, deadline, memory)?;
-        if other != node {
+        let open = || {
+            let mut stream = tcp_mesh::retry(is_late, || dial(peers, node, deadline))?;
+            let mut greeting = Greeting::default();
+            stream.send_hello(hello, memory)?;
+            let other = greeting.receive(&mut stream)?;
+            Ok((Link::new(stream, greeting, limit)?, other))
+        };
+        let (link, other) = open().map_err(JoinError::Connect)?;
+        if check_options(hello, &other)? != node {
             return Err(JoinError::OtherOptions(node));
         }
         links[usize::from(node)] = Some(link);
     }
     for _ in me + 1..nodes {
-        let stream = accept(&listener, deadline).map_err(JoinError::Connect)?;
-        let (link, node) = handshake(stream, hello, limit, deadline, memory)?;
+        let mut accept = || {
+            let (mut stream, greeting, other) =
+                tcp_mesh::retry(is_late, || acceptor.try_accept(recognize_node))?;
+            // Answer before any check, so that both nodes can report a difference.
+            stream.send_hello(hello, memory)?;
+            Ok((Link::new(stream, greeting, limit)?, other?))
+        };
+        let (link, other) = accept().map_err(JoinError::Connect)?;
+        let node = check_options(hello, &other)?;
         match links.get_mut(usize::from(node)) {
             Some(slot @ None) if node > me => *slot = Some(link),
             _ => return Err(JoinError::OtherOptions(node)),
         }
     }
-    for link in links.iter().flatten() {
-        link.stream.set_nonblocking().map_err(JoinError::Connect)?;
-    }
     Ok(links)
+}
+
+/// Succeeds if the connection is from a node. The inner error is for a node of another version or
+/// build, whose `Hello` cannot be decoded.
+fn recognize_node(stream: &mut Stream, greeting: &mut Greeting) -> io::Result<io::Result<Hello>> {
+    let hello = greeting.receive(stream);
+    let body = greeting.inbox.unread().get(frame::HEADER_BYTES..);
+    let names_protocol = body.is_some_and(|body| body.starts_with(PROTOCOL_NAME));
+    match hello {
+        Ok(hello) if hello.magic.starts_with(PROTOCOL_NAME) => Ok(Ok(hello)),
+        Ok(_) => Err(io::ErrorKind::InvalidData.into()),
+        Err(error) if names_protocol && error.kind() == io::ErrorKind::InvalidData => {
+            Ok(Err(error))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Checks that both nodes use the same options, and returns the other's ID.
+fn check_options(own: &Hello, other: &Hello) -> Result<u8, JoinError> {
+    let node = other.node;
+    let same = Hello {
+        node,
+        ..own.clone()
+    };
+    if *other != same {
+        return Err(JoinError::OtherOptions(node));
+    }
+    Ok(node)
 }
 
 fn listen(peers: &Peers, me: u8) -> Result<Listener, JoinError> {
     let listener = match peers {
-        Peers::Folder(directory) => with_socket_path(directory, me, bind).and_then(|listener| {
-            listener.set_nonblocking(true)?;
-            Ok(Listener::Unix(listener))
-        }),
+        Peers::Folder(directory) => with_socket_path(directory, me, bind).map(Listener::Unix),
         Peers::Tcp(addresses) => {
             let address = addresses.get(usize::from(me));
-            let address = address.ok_or(JoinError::NoAddress(me))?;
-            TcpListener::bind(address).and_then(|listener| {
-                listener.set_nonblocking(true)?;
-                Ok(Listener::Tcp(listener))
-            })
+            TcpListener::bind(address.ok_or(JoinError::NoAddress(me))?).map(Listener::Tcp)
         }
     };
     listener.map_err(JoinError::Connect)
@@ -180,108 +222,74 @@ fn bind(path: &Path) -> io::Result<UnixListener> {
     bound
 }
 
-/// Connects to `node`, retrying until it listens or the deadline passes.
-fn dial(peers: &Peers, node: u8, deadline: Instant) -> Result<Stream, JoinError> {
-    loop {
-        let stream = match peers {
-            Peers::Folder(directory) => {
-                with_socket_path(directory, node, |path| UnixStream::connect(path))
-                    .map(Stream::Unix)
+/// Makes one attempt to connect to a node with a lower ID. Reads time out at the deadline.
+fn dial(peers: &Peers, node: u8, deadline: Instant) -> io::Result<Stream> {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    let remaining = remaining.max(Duration::from_millis(1));
+    match peers {
+        Peers::Folder(directory) => {
+            let stream = with_socket_path(directory, node, |path| UnixStream::connect(path))?;
+            stream.set_read_timeout(Some(remaining))?;
+            Ok(Stream::Unix(stream))
+        }
+        Peers::Tcp(addresses) => {
+            // `listen` has found this node's address, so those of the lower IDs exist too.
+            let stream = tcp_mesh::dial(addresses[usize::from(node)], remaining)?;
+            stream.set_read_timeout(Some(remaining))?;
+            Ok(Stream::Tcp(stream))
+        }
+    }
+}
+
+impl tcp_mesh::Listener for Listener {
+    type Stream = Stream;
+
+    fn accept_nonblocking(&self) -> io::Result<Stream> {
+        match self {
+            Self::Unix(listener) => {
+                listener.set_nonblocking(true)?;
+                let (stream, _) = listener.accept()?;
+                stream.set_nonblocking(true)?;
+                Ok(Stream::Unix(stream))
             }
-            Peers::Tcp(addresses) => {
-                let address = addresses.get(usize::from(node));
-                let address = address.ok_or(JoinError::NoAddress(node))?;
-                let remaining = deadline.saturating_duration_since(Instant::now());
-                let remaining = remaining.max(Duration::from_millis(1));
-                TcpStream::connect_timeout(address, remaining)
-                    .and_then(|stream| reject_self_connection(stream, address))
-                    .map(Stream::Tcp)
-            }
+            Self::Tcp(listener) => listener.accept_nonblocking().map(Stream::Tcp),
+        }
+    }
+}
+
+impl Greeting {
+    /// After `WouldBlock`, the next call continues the `Hello`.
+    fn receive(&mut self, stream: &mut Stream) -> io::Result<Hello> {
+        let reader = HelloReader {
+            stream,
+            peer_memory: &mut self.peer_memory,
         };
-        match stream {
-            Ok(stream) => return Ok(stream),
-            Err(error) if Instant::now() >= deadline => return Err(JoinError::Connect(error)),
-            Err(_) => thread::sleep(RETRY_INTERVAL),
-        }
+        let decode = |bytes: &[u8]| frame::decode(bytes, HELLO_BYTES_MAX);
+        self.inbox.receive(reader, decode)
     }
 }
 
-/// Rejects a socket that is connected to itself. This can happen when connecting to a local
-/// ephemeral port on which nothing listens.
-fn reject_self_connection(stream: TcpStream, address: &SocketAddr) -> io::Result<TcpStream> {
-    if stream.local_addr()? == *address {
-        return Err(io::ErrorKind::ConnectionRefused.into());
-    }
-    Ok(stream)
+/// Keeps the descriptor that comes with a `Hello`. It reads byte by byte, because epoll would not
+/// report a packet that was read together with the `Hello`.
+struct HelloReader<'a> {
+    stream: &'a mut Stream,
+    peer_memory: &'a mut Option<PeerMemory>,
 }
 
-fn accept(listener: &Listener, deadline: Instant) -> io::Result<Stream> {
-    loop {
-        let accepted = match listener {
-            Listener::Unix(listener) => listener.accept().map(|(stream, _)| Stream::Unix(stream)),
-            Listener::Tcp(listener) => listener.accept().map(|(stream, _)| Stream::Tcp(stream)),
+impl Read for HelloReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let Stream::Unix(stream) = self.stream else {
+            return self.stream.read(&mut buffer[..1]);
         };
-        match accepted {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                if Instant::now() >= deadline {
-                    return Err(io::ErrorKind::TimedOut.into());
-                }
-                thread::sleep(RETRY_INTERVAL);
-            }
-            result => return result,
+        let (count, memory) = peer_memory::receive(stream, &mut buffer[..1])?;
+        if memory.is_some() {
+            *self.peer_memory = memory;
         }
+        Ok(count)
     }
 }
 
-/// Exchanges `Hello` messages and checks that both sides use the same options. Returns the link and
-/// the peer's node ID.
-fn handshake(
-    mut stream: Stream,
-    hello: &Hello,
-    limit: usize,
-    deadline: Instant,
-    memory: BorrowedFd<'_>,
-) -> Result<(Link, u8), JoinError> {
-    let mut peer_memory = None;
-    let mut exchange = || {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        stream.set_socket_options(remaining.max(Duration::from_millis(1)))?;
-        let mut bytes = Vec::new();
-        frame::write(hello, &mut bytes)?;
-        stream.send_with_memory(&bytes, memory)?;
-        let mut inbox = Inbox::new(limit);
-        loop {
-            if let Some(other) = inbox.next::<Hello>()? {
-                return Ok((inbox, other));
-            }
-            // Read byte by byte, so as not to consume data that follows the handshake.
-            peer_memory = stream
-                .receive_with_memory(&mut inbox.spare_capacity()[..1])?
-                .or_else(|| peer_memory.take());
-            inbox.mark_filled(1);
-        }
-    };
-    let (inbox, other) = exchange().map_err(JoinError::Connect)?;
-    let node = other.node;
-    let same = Hello {
-        node,
-        ..hello.clone()
-    };
-    if other != same {
-        return Err(JoinError::OtherOptions(node));
-    }
-    let link = Link {
-        stream,
-        inbox,
-        outbox: Vec::new(),
-        sent: 0,
-        is_full: false,
-        peer_memory,
-    };
-    Ok((link, node))
-}
-
-const RETRY_INTERVAL: Duration = Duration::from_millis(2);
+const HELLO_BYTES_MAX: usize = 256;
 /// Maximum length of a unix socket's path, without the final zero.
 const SOCKET_PATH_MAX: usize = 107;
 /// The idle time after which TCP keepalive probes begin.
@@ -289,6 +297,24 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Link {
+    fn new(stream: Stream, greeting: Greeting, limit: usize) -> io::Result<Self> {
+        stream.set_socket_options()?;
+        Ok(Self {
+            stream,
+            inbox: greeting.inbox,
+            limit,
+            outbox: Vec::new(),
+            sent: 0,
+            is_full: false,
+            peer_memory: greeting.peer_memory,
+        })
+    }
+
+    /// Decodes the next packet, or returns `None` if it has not fully arrived.
+    pub(super) fn next_packet(&mut self) -> io::Result<Option<Packet>> {
+        self.inbox.take(|bytes| frame::decode(bytes, self.limit))
+    }
+
     /// Reads available data into the inbox. Set `check_eof` if epoll might not report that the peer
     /// has closed the connection.
     pub(super) fn receive(&mut self, check_eof: bool) -> Received {
@@ -304,18 +330,9 @@ impl Link {
     }
 
     fn receive_once(&mut self) -> Received {
-        let buffer = self.inbox.spare_capacity();
-        let length = buffer.len();
-        match self.stream.read(buffer) {
-            Ok(0) => Received::End,
-            Ok(count) => {
-                self.inbox.mark_filled(count);
-                if count < length {
-                    Received::All
-                } else {
-                    Received::Some
-                }
-            }
+        match self.inbox.fill(&mut self.stream) {
+            Ok(true) => Received::Some,
+            Ok(false) => Received::All,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Received::Some,
             Err(error) if is_retryable(&error) => Received::Nothing,
             Err(_) => Received::End,
@@ -358,44 +375,27 @@ fn is_retryable(error: &io::Error) -> bool {
 }
 
 impl Stream {
-    fn set_socket_options(&self, timeout: Duration) -> io::Result<()> {
+    fn set_socket_options(&self) -> io::Result<()> {
         match self {
-            Self::Unix(stream) => {
-                stream.set_nonblocking(false)?;
-                stream.set_read_timeout(Some(timeout))
-            }
+            Self::Unix(stream) => stream.set_nonblocking(true),
             Self::Tcp(stream) => {
-                stream.set_nonblocking(false)?;
-                stream.set_nodelay(true)?;
                 sockopt::set_socket_keepalive(stream, true)?;
                 sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
                 sockopt::set_tcp_keepintvl(stream, KEEPALIVE_IDLE / 2)?;
                 let millis = u32::try_from(USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
                 sockopt::set_tcp_user_timeout(stream, millis)?;
-                stream.set_read_timeout(Some(timeout))
+                stream.set_nonblocking(true)
             }
         }
     }
 
-    /// Sends `bytes`. On a Unix socket, also passes the file descriptor of this node's memory.
-    fn send_with_memory(&mut self, bytes: &[u8], memory: BorrowedFd<'_>) -> io::Result<()> {
+    /// On a Unix socket, this also passes the file descriptor of this node's memory.
+    fn send_hello(&mut self, hello: &Hello, memory: BorrowedFd<'_>) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        frame::encode(hello, &mut bytes)?;
         match self {
-            Self::Unix(stream) => peer_memory::send(stream, bytes, memory),
-            Self::Tcp(stream) => stream.write_all(bytes),
-        }
-    }
-
-    fn receive_with_memory(&mut self, byte: &mut [u8]) -> io::Result<Option<PeerMemory>> {
-        match self {
-            Self::Unix(stream) => peer_memory::receive(stream, byte),
-            Self::Tcp(stream) => stream.read_exact(byte).map(|()| None),
-        }
-    }
-
-    fn set_nonblocking(&self) -> io::Result<()> {
-        match self {
-            Self::Unix(stream) => stream.set_nonblocking(true),
-            Self::Tcp(stream) => stream.set_nonblocking(true),
+            Self::Unix(stream) => scm_rights::send(stream, &bytes, &[memory]),
+            Self::Tcp(stream) => stream.write_all(&bytes),
         }
     }
 }

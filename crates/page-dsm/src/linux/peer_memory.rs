@@ -6,7 +6,7 @@
 //! descriptor.
 
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 use rustix::fs::fcntl_get_seals;
@@ -54,20 +54,15 @@ impl PeerMemory {
     }
 }
 
-/// Sends `bytes` together with the memory's file descriptor.
-pub(super) fn send(socket: &UnixStream, bytes: &[u8], memory: BorrowedFd<'_>) -> io::Result<()> {
-    scm_rights::send(socket, bytes, &[memory])
-}
-
-/// Fills `buffer`, which must not be empty. Returns the peer's memory if its descriptor was
-/// attached to the data.
-pub(super) fn receive(socket: &UnixStream, buffer: &mut [u8]) -> io::Result<Option<PeerMemory>> {
-    let files = scm_rights::receive_exact(socket, buffer)?;
-    let files = files.ok_or(io::ErrorKind::UnexpectedEof)?;
+/// Reads some bytes. Returns their number, and the peer's memory if its descriptor was attached.
+pub(super) fn receive(
+    socket: &UnixStream,
+    buffer: &mut [u8],
+) -> io::Result<(usize, Option<PeerMemory>)> {
+    let (count, files) = scm_rights::receive(socket, buffer)?;
     // Accept the descriptor only if it is a memory-backed file, because reading any other file
     // might block forever. Querying the seals succeeds only for memory-backed files.
     let memory = files.into_iter().next_back();
-    Ok(memory
-        .filter(|file| fcntl_get_seals(file).is_ok())
-        .map(PeerMemory))
+    let memory = memory.filter(|file| fcntl_get_seals(file).is_ok());
+    Ok((count, memory.map(PeerMemory)))
 }

@@ -2,7 +2,7 @@
 //! Raft retransmits them.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{self, TryRecvError};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,6 +12,7 @@ use std::time::Duration;
 use machine::vm_replay::Ack;
 use raft_log::NodeId;
 use serde::{Deserialize, Serialize};
+use tcp_mesh::{Acceptor, Inbox, frame};
 
 use super::Host;
 use crate::event::Observer;
@@ -87,8 +88,9 @@ impl Mesh {
         };
         let observer = Arc::clone(&host.observer);
         thread::spawn(move || {
-            for stream in listener.incoming() {
-                let Ok(stream) = stream else {
+            let mut acceptor = Acceptor::new(listener);
+            loop {
+                let Ok((stream, inbox, hello)) = acceptor.try_accept(read_hello) else {
                     thread::sleep(RETRY_DELAY);
                     continue;
                 };
@@ -96,7 +98,11 @@ impl Mesh {
                 let observer = Arc::clone(&observer);
                 // Let the thread end if the connection breaks. The other host then opens a new
                 // connection.
-                thread::spawn(move || receive_from_peer(stream, &known, &*observer, &on_message));
+                thread::spawn(move || {
+                    stream.set_nonblocking(false)?;
+                    let stream = inbox.unread().chain(stream);
+                    receive_from_peer(stream, hello, &known, &*observer, &on_message)
+                });
             }
         });
         let senders = others.iter().map(|(&node, address)| {
@@ -115,18 +121,21 @@ impl Mesh {
     }
 }
 
+fn read_hello(stream: &mut TcpStream, inbox: &mut Inbox) -> io::Result<Hello> {
+    match inbox.receive(stream, |bytes| frame::decode(bytes, HELLO_BYTES_MAX))? {
+        PeerMessage::Hello(hello) => Ok(hello),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
+
 fn receive_from_peer(
-    stream: TcpStream,
+    stream: impl Read,
+    hello: Hello,
     known: &KnownPeers,
     observer: &dyn Observer,
     on_message: &impl Fn(NodeId, PeerMessage) -> bool,
 ) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
-    let PeerMessage::Hello(hello) = link::read(&mut stream)? else {
-        return Err(io::Error::other(
-            "the first message of a connection must identify the host",
-        ));
-    };
     if let Err(reason) = known.check_hello(hello) {
         observer.problem(&reason);
         // Keep the connection open and discard its messages, because the peer would reconnect at
@@ -141,8 +150,7 @@ fn receive_from_peer(
 /// Connects to a peer and sends the queued messages until the connection breaks. Returns `false`
 /// once the queue is closed, and `true` if the caller should reconnect.
 fn send_queued(local: Hello, address: &str, queue: &mpsc::Receiver<PeerMessage>) -> bool {
-    let sent = TcpStream::connect(address).and_then(|mut stream| {
-        stream.set_nodelay(true)?;
+    let sent = tcp_mesh::dial(address, DIAL_TIMEOUT).and_then(|mut stream| {
         link::send(&PeerMessage::Hello(local), &mut stream)?;
         while let Ok(message) = queue.recv() {
             link::send(&message, &mut stream)?;
@@ -165,10 +173,66 @@ fn send_queued(local: Hello, address: &str, queue: &mpsc::Receiver<PeerMessage>)
 }
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+const HELLO_BYTES_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
+    use machine::vm_replay::Pos;
+
     use super::*;
+    use crate::Event;
+    use crate::network::{Cable, Hub};
+
+    struct NullObserver;
+
+    impl Observer for NullObserver {
+        fn event(&self, _: Event) {}
+
+        fn problem(&self, _: &str) {}
+
+        fn console(&self, _: &[u8]) {}
+    }
+
+    /// The frames are those of release 0.1.2. The test sends them back, as if from another host.
+    #[test]
+    fn released_frames_are_sent_and_received_despite_strangers() {
+        const FRAMES: &[u8] = b"\x04\0\0\0\0\x01\x05\x09\x06\0\0\0\x02\xac\x02\x07\0\x0e";
+        let hello = Hello {
+            node: 1,
+            incarnation: 5,
+            machine: 9,
+        };
+        let message = PeerMessage::Ran(Ack {
+            events: 300,
+            ran_to: Pos::at(7, 14),
+        });
+        let hub = Hub::new().unwrap();
+        let cable = Cable::connect(&hub.address.to_string()).unwrap();
+        let host = Host::new(|| Err("no guest".into()), cable, NullObserver);
+        let [own, other] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let address = own.local_addr().unwrap();
+        let others = BTreeMap::from([(2, other.local_addr().unwrap().to_string())]);
+        let (sender, received) = mpsc::channel();
+        let on_message = move |from, message| sender.send((from, message)).is_ok();
+        let mesh = Mesh::new(&host, hello, own, &others, on_message);
+
+        mesh.send(2, message.clone());
+        drop(mesh);
+        let mut sent = Vec::new();
+        other.accept().unwrap().0.read_to_end(&mut sent).unwrap();
+        assert_eq!(sent, FRAMES);
+
+        drop(TcpStream::connect(address).unwrap());
+        let _open = [b"", &b"GET / HTTP/1.1\r\n\r\n"[..], FRAMES].map(|bytes| {
+            let mut stream = TcpStream::connect(address).unwrap();
+            stream.write_all(bytes).unwrap();
+            stream
+        });
+        assert_eq!(received.recv().unwrap(), (1, message));
+    }
 
     #[test]
     fn hello_from_a_restarted_peer_is_rejected() {

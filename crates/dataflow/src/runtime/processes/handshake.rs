@@ -6,7 +6,6 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpStream};
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,9 +13,10 @@ use super::HEARTBEAT_TIMEOUT;
 use crate::runtime::cipher::Cipher;
 use crate::runtime::control_link::ControlLink;
 
-/// Performs the TLS handshake, as the client of the given server or else as a server.
-pub(super) type StartTls<'a> =
-    dyn Fn(&mut TcpStream, Option<IpAddr>) -> io::Result<Cipher> + Sync + 'a;
+/// Begins a TLS handshake, as the client of the given server or else as a server.
+pub(super) type StartTls<'a> = dyn Fn(Option<IpAddr>) -> io::Result<TlsHandshake> + Sync + 'a;
+/// Performs a TLS handshake. After `WouldBlock`, the next call continues it.
+pub(super) type TlsHandshake = Box<dyn FnMut(&mut TcpStream) -> io::Result<Cipher> + Send>;
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Hello {
@@ -31,6 +31,15 @@ pub(super) enum ConnectionKind {
     Control(usize),
     /// Carries the records of the link with this index in the job.
     Records(usize),
+}
+
+/// What the process that listens expects next on a connection.
+#[derive(Default)]
+pub(super) enum Expected {
+    #[default]
+    Greeting,
+    Tls(TlsHandshake),
+    Hello(ControlLink),
 }
 
 /// What all processes of a run have in common.
@@ -49,11 +58,12 @@ impl Handshake<'_> {
         kind: ConnectionKind,
     ) -> io::Result<ControlLink> {
         // The other process may still be reading its snapshot.
-        configure(&stream, HEARTBEAT_TIMEOUT)?;
+        configure(&stream)?;
         stream.write_all(self.greeting())?;
         self.check_tls(read_greeting(&mut stream)?)?;
         let server = stream.peer_addr()?.ip();
-        let mut link = self.start_link(stream, Some(server))?;
+        let cipher = self.start_tls(Some(server))?(&mut stream)?;
+        let mut link = ControlLink::new(stream, cipher)?;
         let (run, job) = (self.run, self.job);
         link.send(&Hello { run, job, kind })?;
         let answer: Result<(), String> = link.receive()?;
@@ -61,17 +71,45 @@ impl Handshake<'_> {
         Ok(link)
     }
 
-    /// Performs the handshake as the process that listens.
+    /// Performs the handshake as the process that listens, on a stream that does not block. After
+    /// `WouldBlock`, the next call continues it.
     pub(super) fn accept(
         &self,
-        mut stream: TcpStream,
+        stream: &mut TcpStream,
+        expected: &mut Expected,
     ) -> io::Result<(ConnectionKind, ControlLink)> {
-        configure(&stream, HANDSHAKE_TIMEOUT)?;
+        loop {
+            *expected = match expected {
+                Expected::Greeting => {
+                    self.answer_greeting(stream)?;
+                    Expected::Tls(self.start_tls(None)?)
+                }
+                Expected::Tls(handshake) => {
+                    let cipher = handshake(stream)?;
+                    Expected::Hello(ControlLink::new(stream.try_clone()?, cipher)?)
+                }
+                Expected::Hello(link) => {
+                    let kind = self.answer_hello(link)?;
+                    // The peer sends nothing before the answer, so the clone misses no bytes.
+                    return Ok((kind, link.clone_sender()?));
+                }
+            };
+        }
+    }
+
+    fn answer_greeting(&self, stream: &mut TcpStream) -> io::Result<()> {
+        match stream.peek(&mut [0; GREETING_BYTES])? {
+            0 => return Err(ErrorKind::UnexpectedEof.into()),
+            1..GREETING_BYTES => return Err(ErrorKind::WouldBlock.into()),
+            _ => {}
+        }
         // Send nothing to a peer of another version, which could misread it.
-        let uses_tls = read_greeting(&mut stream)?;
+        let uses_tls = read_greeting(stream)?;
         stream.write_all(self.greeting())?;
-        self.check_tls(uses_tls)?;
-        let mut link = self.start_link(stream, None)?;
+        self.check_tls(uses_tls)
+    }
+
+    fn answer_hello(&self, link: &mut ControlLink) -> io::Result<ConnectionKind> {
         let hello: Hello = link.receive_up_to(HELLO_BYTES_MAX)?;
         let answer = if hello.run != self.run {
             Err("the processes have different run IDs. Restart all of them with one new ID")
@@ -84,8 +122,8 @@ impl Handshake<'_> {
         };
         link.send(&answer)?;
         answer.map_err(refusal)?;
-        configure(link.stream(), HEARTBEAT_TIMEOUT)?;
-        Ok((hello.kind, link))
+        configure(link.stream())?;
+        Ok(hello.kind)
     }
 
     fn greeting(&self) -> &'static [u8; 8] {
@@ -100,15 +138,18 @@ impl Handshake<'_> {
         Err(refusal(text))
     }
 
-    fn start_link(&self, mut stream: TcpStream, server: Option<IpAddr>) -> io::Result<ControlLink> {
-        let cipher = self.tls.map(|start| start(&mut stream, server));
-        ControlLink::new(stream, cipher.transpose()?.unwrap_or_default())
+    /// Without TLS, the result is a handshake that does nothing.
+    fn start_tls(&self, server: Option<IpAddr>) -> io::Result<TlsHandshake> {
+        match self.tls {
+            Some(start) => start(server),
+            None => Ok(Box::new(|_| Ok(Cipher::default()))),
+        }
     }
 }
 
 /// Returns whether the peer uses TLS.
 fn read_greeting(stream: &mut TcpStream) -> io::Result<bool> {
-    let mut greeting = [0; 8];
+    let mut greeting = [0; GREETING_BYTES];
     let observed = match stream.read_exact(&mut greeting) {
         Ok(()) if greeting == *PLAIN_GREETING => return Ok(false),
         Ok(()) if greeting == *TLS_GREETING => return Ok(true),
@@ -124,11 +165,10 @@ fn read_greeting(stream: &mut TcpStream) -> io::Result<bool> {
     )))
 }
 
-fn configure(stream: &TcpStream, silence_max: Duration) -> io::Result<()> {
+fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(silence_max))?;
-    stream.set_write_timeout(Some(silence_max))
+    stream.set_read_timeout(Some(HEARTBEAT_TIMEOUT))?;
+    stream.set_write_timeout(Some(HEARTBEAT_TIMEOUT))
 }
 
 fn refusal(reason: impl Into<String>) -> io::Error {
@@ -139,5 +179,5 @@ fn refusal(reason: impl Into<String>) -> io::Error {
 /// without a greeting read the first four bytes as a length above their limit, and refuse at once.
 const PLAIN_GREETING: &[u8; 8] = b"flow/2\r\n";
 const TLS_GREETING: &[u8; 8] = b"flow/2s\n";
+const GREETING_BYTES: usize = 8;
 const HELLO_BYTES_MAX: usize = 256;
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,17 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::net::{TcpListener, TcpStream};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::panic::resume_unwind;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chandy_lamport::state::stable_hash;
+use tcp_mesh::Acceptor;
 
-use super::handshake::{ConnectionKind, Handshake, StartTls};
-use super::{Processes, TICK, connection_error, warn};
+use super::handshake::{ConnectionKind, Expected, Handshake, StartTls};
+use super::{Processes, connection_error, warn};
 use crate::runtime::channel::Endpoint;
 use crate::runtime::connection::{Incoming, Outgoing};
 use crate::runtime::control_link::ControlLink;
@@ -23,7 +24,7 @@ pub(super) struct Rendezvous<'a> {
     pub(super) job: &'a Job,
     pub(super) stopper: &'a Stopper,
     handshake: Handshake<'a>,
-    listener: TcpListener,
+    acceptor: Mutex<Acceptor<TcpListener, Expected>>,
     /// Set if this process could not connect, and so need not wait for the others.
     has_failed: AtomicBool,
 }
@@ -36,8 +37,8 @@ impl<'a> Rendezvous<'a> {
         tls: Option<&'a StartTls<'a>>,
     ) -> Result<Self, TaskError> {
         let address = processes.addresses[processes.own];
-        let listener = TcpListener::bind(address)
-            .and_then(|listener| listener.set_nonblocking(true).map(|()| listener));
+        let listener = TcpListener::bind(address);
+        let listener = listener.map_err(TaskError::io(format!("listening at {address}")))?;
         Ok(Self {
             processes,
             job,
@@ -47,7 +48,7 @@ impl<'a> Rendezvous<'a> {
                 job: stable_hash(&job.operators().collect::<Vec<_>>()),
                 tls,
             },
-            listener: listener.map_err(TaskError::io(format!("listening at {address}")))?,
+            acceptor: Mutex::new(Acceptor::new(listener)),
             has_failed: AtomicBool::new(false),
         })
     }
@@ -128,13 +129,9 @@ impl<'a> Rendezvous<'a> {
     /// Connects to a process, and retries until it listens.
     fn dial(&self, process: usize, kind: ConnectionKind) -> Result<ControlLink, TaskError> {
         let (address, since) = (self.processes.addresses[process], Instant::now());
-        let link = loop {
-            match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
-                Ok(stream) => break self.handshake.open(stream, kind),
-                Err(error) if self.gives_up(since) => break Err(error),
-                Err(_) => thread::sleep(TICK),
-            }
-        };
+        let attempt = || tcp_mesh::dial(address, CONNECT_TIMEOUT);
+        let stream = tcp_mesh::retry(|| self.gives_up(since), attempt);
+        let link = stream.and_then(|stream| self.handshake.open(stream, kind));
         link.map_err(TaskError::io(format!(
             "connecting to process {process} at {address}"
         )))
@@ -147,33 +144,40 @@ impl<'a> Rendezvous<'a> {
         refused: &mut Option<String>,
     ) -> Result<(ConnectionKind, ControlLink), TaskError> {
         let since = Instant::now();
-        loop {
-            match self.listener.accept() {
-                Ok((stream, peer)) => match self.handshake.accept(stream) {
-                    Ok(accepted) => return Ok(accepted),
-                    Err(error) => {
-                        let reason = format!("a peer at {} was refused: {error}", peer.ip());
-                        if refused.as_ref() != Some(&reason) {
-                            warn(refused.insert(reason));
-                        }
-                    }
-                },
-                Err(_) => thread::sleep(TICK),
-            }
-            if self.gives_up(since) {
-                let cause = match refused.take() {
-                    Some(reason) => io::Error::new(ErrorKind::TimedOut, reason),
-                    None => ErrorKind::TimedOut.into(),
-                };
-                return Err(TaskError::io("waiting for the other processes")(cause));
-            }
-        }
+        let mut greet = |stream: &mut TcpStream, expected: &mut Expected| {
+            let peer = stream.peer_addr()?.ip();
+            let accepted = self.handshake.accept(stream, expected);
+            accepted.inspect_err(|error| report_refusal(peer, error, refused))
+        };
+        let mut acceptor = self.acceptor.lock().unwrap_or_else(PoisonError::into_inner);
+        let accepted = tcp_mesh::retry(|| self.gives_up(since), || acceptor.try_accept(&mut greet));
+        let (_, _, peer) = accepted.map_err(|error| {
+            let cause = match refused.take() {
+                Some(reason) => io::Error::new(ErrorKind::TimedOut, reason),
+                None => error,
+            };
+            TaskError::io("waiting for the other processes")(cause)
+        })?;
+        Ok(peer)
     }
 
     fn gives_up(&self, waits_since: Instant) -> bool {
         self.stopper.is_stopped()
             || self.has_failed.load(Ordering::Relaxed)
             || waits_since.elapsed() > CONNECT_TIMEOUT
+    }
+}
+
+/// Warns of a handshake that has failed, unless `last` already has the same reason.
+fn report_refusal(peer: IpAddr, error: &io::Error, last: &mut Option<String>) {
+    use ErrorKind::{ConnectionReset, UnexpectedEof, WouldBlock};
+    // The handshake is still in progress, or the peer has left by itself, as a health check does.
+    if matches!(error.kind(), WouldBlock | UnexpectedEof | ConnectionReset) {
+        return;
+    }
+    let reason = format!("a peer at {peer} was refused: {error}");
+    if last.as_ref() != Some(&reason) {
+        warn(last.insert(reason));
     }
 }
 

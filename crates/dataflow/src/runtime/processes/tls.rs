@@ -3,13 +3,14 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use chandy_lamport::Storage;
 use mutual_tls::Tls;
 use rustls::{ClientConnection, Connection, ServerConnection};
 
 use super::Processes;
+use super::handshake::TlsHandshake;
 use crate::runtime::any_storage::AnyStorage;
 use crate::runtime::cipher::{Cipher, Session};
 use crate::{Job, Report, Stopper, TaskError};
@@ -43,24 +44,27 @@ impl Processes {
     {
         let tls = Tls::load(["ca.crt", "tls.crt", "tls.key"].map(|name| credentials.join(name)));
         let tls = tls.map_err(TaskError::io("loading the credentials"))?;
-        let start = |stream: &mut TcpStream, server| start_session(&tls, stream, server);
+        let start = |server| start_session(&tls, server);
         self.run_erased(job, AnyStorage::new(&mut storage), stopper, Some(&start))
     }
 }
 
-fn start_session(tls: &Tls, stream: &mut TcpStream, server: Option<IpAddr>) -> io::Result<Cipher> {
+fn start_session(tls: &Tls, server: Option<IpAddr>) -> io::Result<TlsHandshake> {
     let session = match server {
         Some(ip) => ClientConnection::new(tls.client_config(), ip.into()).map(Connection::from),
         None => ServerConnection::new(tls.server_config()).map(Connection::from),
     };
-    let mut session = session.map_err(|error| tls_error(&error))?;
-    while session.is_handshaking() || session.wants_write() {
-        session.complete_io(stream).map_err(|error| {
-            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            cause.map(tls_error).unwrap_or(error)
-        })?;
-    }
-    Ok(Cipher(Some(Arc::new(Mutex::new(session)))))
+    let shared = Arc::new(Mutex::new(session.map_err(|error| tls_error(&error))?));
+    Ok(Box::new(move |stream: &mut TcpStream| {
+        let mut session = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        while session.is_handshaking() || session.wants_write() {
+            session.complete_io(stream).map_err(|error| {
+                let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+                cause.map(tls_error).unwrap_or(error)
+            })?;
+        }
+        Ok(Cipher(Some(shared.clone())))
+    }))
 }
 
 impl Session for Connection {

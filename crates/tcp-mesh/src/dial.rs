@@ -1,0 +1,46 @@
+//! Connects to a node, which may not have started yet.
+
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
+use std::thread;
+use std::time::Duration;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Repeats `attempt` until it succeeds, or until `gives_up` returns true after a failure. The error
+/// is that of the last attempt, with `TimedOut` in place of `WouldBlock`.
+pub fn retry<T>(
+    gives_up: impl Fn() -> bool,
+    mut attempt: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    loop {
+        match attempt() {
+            Err(_) if !gives_up() => thread::sleep(RETRY_INTERVAL),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                return Err(ErrorKind::TimedOut.into());
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Tries each IP address of `address` once, for at most `timeout`, which must not be zero. Returns
+/// a blocking stream with `TCP_NODELAY`.
+pub fn dial(address: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
+    let mut result = Err(ErrorKind::AddrNotAvailable.into());
+    for address in address.to_socket_addrs()? {
+        result = result.or_else(|_| connect(address, timeout));
+    }
+    result
+}
+
+fn connect(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    // If nothing listens on a local port, the kernel may choose that port as the source. The
+    // socket is then connected to itself.
+    if stream.local_addr()? == address {
+        return Err(ErrorKind::ConnectionRefused.into());
+    }
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
