@@ -196,7 +196,6 @@ SUITES = {
     ),
     "programs": peer_suite(
         "dbt_vs_tcg programs 3 gcc python gzip forks",
-        # User-mode Linux has a column before QEMU's if it is installed.
         columns(
             r"(\w+) # s # s, \S+ x # s,.* # s, \S+ x$", "host", "translated", "ours", "QEMU TCG"
         ),

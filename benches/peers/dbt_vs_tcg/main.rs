@@ -2,8 +2,7 @@
 //!
 //! `dbt_vs_tcg kernels [SECONDS [NAME]]`: ten freestanding kernels. `dbt_vs_tcg boot [RUNS]`:
 //! Debian until power-off. `dbt_vs_tcg programs [RUNS [JOB...]]`: a compiler, Python, small
-//! programs and others, also in User-mode Linux (feature `programs`). Requires gcc and
-//! qemu-system-x86_64.
+//! programs and others (feature `programs`). Requires gcc and qemu-system-x86_64.
 
 mod boot;
 mod image;

@@ -1,14 +1,11 @@
-//! Typical programs on this host, in a Debian guest with x86-dbt and with QEMU's TCG, and in
-//! User-mode Linux.
+//! Typical programs on this host, and in a Debian guest with x86-dbt and with QEMU's TCG.
 //!
-//! All use the host's own programs and the same files, and must have the same output. The
-//! environment variable `QEMU` selects another QEMU to run in addition to the installed one.
+//! All use the host's own programs and the same files, and must have the same output.
 
 mod session;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -133,15 +130,6 @@ fn engines(boot: &Path, input: &Input) -> Vec<Engine> {
         });
     }
 
-    if is_there("linux.uml") {
-        engines.push(Engine {
-            name: "User-mode Linux".to_owned(),
-            command: input.user_mode_linux(),
-        });
-    } else {
-        println!("User-mode Linux is left out: install Debian's user-mode-linux");
-    }
-
     let initrd = input.directory.join("initrd");
     let written = input
         .guest(boot)
@@ -152,27 +140,11 @@ fn engines(boot: &Path, input: &Input) -> Vec<Engine> {
         written.expect("boot runs").success(),
         "boot wrote no RAM disk"
     );
-    let further = std::env::var("QEMU").ok();
-    for program in std::iter::once("qemu-system-x86_64").chain(further.as_deref()) {
-        let command = input.qemu(program, &files.kernel, &initrd);
-        engines.push(Engine {
-            name: version(program),
-            command,
-        });
-    }
+    engines.push(Engine {
+        name: "QEMU".to_owned(),
+        command: input.qemu(&files.kernel, &initrd),
+    });
     engines
-}
-
-/// The version, as in "QEMU 7.2.19".
-fn version(qemu: &str) -> String {
-    let said = Command::new(qemu).arg("--version").output();
-    let said = String::from_utf8_lossy(&said.expect("QEMU runs").stdout).into_owned();
-    let number = said.split_whitespace().nth(3).unwrap_or("TCG");
-    format!("QEMU {number}")
-}
-
-fn is_there(program: &str) -> bool {
-    Command::new(program).arg("--version").output().is_ok()
 }
 
 /// Creates a folder with the files that the jobs read.
@@ -217,8 +189,8 @@ impl Input {
         command
     }
 
-    fn qemu(&self, program: &str, kernel: &Path, initrd: &Path) -> Command {
-        let mut command = Command::new(program);
+    fn qemu(&self, kernel: &Path, initrd: &Path) -> Command {
+        let mut command = Command::new("qemu-system-x86_64");
         command.args("-accel tcg -nographic -no-reboot -m".split_whitespace());
         command
             .args([MEMORY, "-append", COMMAND_LINE, "-kernel"])
@@ -231,30 +203,6 @@ impl Input {
             let folder = folder.display();
             command.args(["-virtfs", &format!("local,path={folder},mount_tag={tag},security_model=none,multidevs=remap{options}")]);
         }
-        command
-    }
-
-    fn user_mode_linux(&self) -> Command {
-        let init = self.directory.join("init.sh");
-        let folder = self.directory.display();
-        let script = format!(
-            "#!/bin/sh\nmount -t proc proc /proc\nmount -t devtmpfs dev /dev\n\
-             mount -t hostfs -o {folder} none /mnt\nmount -t tmpfs tmp /tmp\ncd /mnt && {}\n",
-            self.script
-        );
-        fs::write(&init, script).expect("room for a script");
-        let executable = fs::Permissions::from_mode(0o755);
-        fs::set_permissions(&init, executable).expect("a file of our own");
-        let mut command = Command::new("linux.uml");
-        command.args([
-            &format!("mem={MEMORY}M"),
-            "rootfstype=hostfs",
-            "ro",
-            "quiet",
-            "con=null",
-            "con0=null,fd:1",
-        ]);
-        command.arg(format!("init={}", init.display()));
         command
     }
 }
