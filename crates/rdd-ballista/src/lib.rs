@@ -5,16 +5,23 @@
     reason = "the library implements the deprecated interface of named jobs"
 )]
 
-mod cluster;
-mod error;
-mod lower;
-mod node;
-mod registry;
-mod rows;
-mod serve;
-mod work;
+mod command;
+mod executor;
+mod flight;
+mod gateway;
+mod grpc;
+mod host;
+mod named_jobs;
+mod plan;
+mod scheduler;
+mod tls;
+mod workers;
 
-pub use cluster::Cluster;
-pub use error::Error;
-pub use registry::Registry;
-pub use serve::{Executor, serve_executor, serve_executor_as, serve_scheduler, serve_scheduler_as};
+#[doc(hidden)]
+pub use command::run_command;
+pub use named_jobs::cluster::Cluster;
+pub use named_jobs::error::Error;
+pub use named_jobs::registry::Registry;
+pub use named_jobs::serve::{
+    Executor, serve_executor, serve_executor_as, serve_scheduler, serve_scheduler_as,
+};

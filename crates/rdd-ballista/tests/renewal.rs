@@ -1,6 +1,6 @@
 //! Credentials that are renewed while a server and its clients run.
 
-#[path = "../src/bin/rdd-ballista/grpc.rs"]
+#[path = "../src/grpc.rs"]
 mod grpc;
 
 use std::net::{TcpListener, TcpStream};
@@ -11,6 +11,7 @@ use mutual_tls::Authority;
 use rdd::cluster_protocol::{Connection, Credentials, CredentialsDirectory};
 use tempfile::TempDir;
 use tonic::service::Routes;
+use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tower::ServiceExt;
 
@@ -83,7 +84,11 @@ async fn grpc_servers_and_channels_use_renewed_files() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Server::builder().add_routes(Routes::default());
-    tokio::spawn(grpc::serve(router, listener, server.load()));
+    tokio::spawn(grpc::serve(
+        router,
+        TcpIncoming::from(listener),
+        server.load(),
+    ));
     let _silent_client = TcpStream::connect(address).unwrap();
     let endpoint = grpc::endpoint(address).unwrap();
     let open = grpc::connect(endpoint.clone(), client.load())

@@ -23,8 +23,8 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tempfile::NamedTempFile;
 
 use crate::flight::BlockFiles;
-use crate::plan::Submission;
-use crate::{locked, private_directory, random_number};
+use crate::host::{locked, private_directory, random_number};
+use crate::plan::{RunTask, Submission};
 
 #[derive(Debug)]
 pub(crate) struct Workers {
@@ -78,23 +78,8 @@ impl Read for &Worker {
 /// The silence after which the executor checks whether a worker still runs.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-impl Workers {
-    pub(crate) fn new(gateway: &str, credentials: CredentialsDirectory, files: BlockFiles) -> Self {
-        Self {
-            gateway: gateway.to_owned(),
-            credentials,
-            files,
-            sessions: Mutex::default(),
-        }
-    }
-
-    pub(crate) fn connect(&self) -> io::Result<Gateway> {
-        Gateway::connect_with(&self.gateway, &self.credentials)
-    }
-
-    /// Runs a task. A failure is reported to the driver and not to Ballista, which would abort the
-    /// whole stage.
-    pub(crate) fn run(self: &Arc<Self>, submission: Submission, partition: u64) {
+impl RunTask for Workers {
+    fn run(self: Arc<Self>, submission: Submission, partition: u64) {
         let Err(error) = self.try_run(submission, partition) else {
             return;
         };
@@ -110,6 +95,21 @@ impl Workers {
         if let Err(error) = reported {
             eprintln!("rdd-ballista: {message} (not reported: {error})");
         }
+    }
+}
+
+impl Workers {
+    pub(crate) fn new(gateway: &str, credentials: CredentialsDirectory, files: BlockFiles) -> Self {
+        Self {
+            gateway: gateway.to_owned(),
+            credentials,
+            files,
+            sessions: Mutex::default(),
+        }
+    }
+
+    fn connect(&self) -> io::Result<Gateway> {
+        Gateway::connect_with(&self.gateway, &self.credentials)
     }
 
     fn try_run(self: &Arc<Self>, submission: Submission, partition: u64) -> Result<()> {

@@ -10,7 +10,7 @@ use durable_files::NewFile;
 use mutual_tls::Authority;
 use rdd::cluster_protocol::{Credentials, CredentialsDirectory, NO_TLS_WARNING};
 
-use crate::private_directory;
+use crate::host::private_directory;
 
 /// The file name of the CA's private key, which exists only on the scheduler's host.
 const AUTHORITY_KEY: &str = "ca.key";

@@ -1,32 +1,22 @@
-//! Starts the servers of a Ballista cluster that runs programs of `rdd`.
-#![forbid(unsafe_code)]
-
-mod executor;
-mod flight;
-mod gateway;
-mod grpc;
-mod plan;
-mod scheduler;
-mod tls;
-mod workers;
+//! The command `rdd-ballista`.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
 use rdd::cluster_protocol::{ADDRESS_VARIABLE, CredentialsDirectory};
-use tokio::net::{TcpListener, TcpSocket};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
+use tonic::transport::server::TcpIncoming;
 
+use crate::host::{listen, private_directory, slots_per_executor, url_host};
 use crate::scheduler::Scheduler;
+use crate::{executor, gateway, tls};
 
 /// Run programs of rdd on Apache DataFusion Ballista.
 ///
@@ -76,7 +66,8 @@ struct ClusterArgs {
     command: Vec<OsString>,
 }
 
-fn main() -> ExitCode {
+/// The `main` of the command. It is not for other programs.
+pub fn run_command() -> ExitCode {
     run(cli_output::arguments()).unwrap_or_else(|error| {
         eprintln!("rdd-ballista: {error:#}");
         ExitCode::FAILURE
@@ -141,9 +132,16 @@ async fn cluster(
         .map(|own| (CredentialsDirectory::VARIABLE, &own.directory));
     let address = format!("ballista://{}", listener.local_addr()?);
     let scheduler_address = SocketAddr::new(args.listen.ip(), next_port(args.listen.port())?);
-    let scheduler = Scheduler::start(listen(scheduler_address)?, credentials.as_ref()).await?;
+    let scheduler_listener = listen(scheduler_address)?;
+    let scheduler = Scheduler::start(
+        scheduler_listener.local_addr()?,
+        url_host(args.listen.ip()),
+        TcpIncoming::from(scheduler_listener),
+        credentials.as_ref(),
+    )
+    .await?;
     tokio::spawn(gateway::serve(
-        listener,
+        TcpIncoming::from(listener),
         scheduler.clone(),
         directory.to_owned(),
         credentials.clone(),
@@ -180,48 +178,9 @@ async fn cluster(
     Ok(code.map_or(ExitCode::FAILURE, ExitCode::from))
 }
 
-/// Binds a listener and sets the socket options that accepted connections inherit. tonic does not
-/// set these options on a listener that is passed to it.
-fn listen(address: SocketAddr) -> Result<TcpListener> {
-    let socket = if address.is_ipv4() {
-        TcpSocket::new_v4()
-    } else {
-        TcpSocket::new_v6()
-    }?;
-    socket.set_reuseaddr(true)?;
-    socket.set_nodelay(true)?;
-    socket.set_keepalive(true)?;
-    let listener = socket.bind(address).and_then(|()| socket.listen(1024));
-    listener.with_context(|| format!("cannot listen on {address}"))
-}
-
 /// Returns a server's second port, which is `port + 1`. Returns 0, meaning any free port, if `port`
 /// is 0.
 fn next_port(port: u16) -> Result<u16> {
     let next = port.checked_add(u16::from(port > 0));
     next.context("the next port is needed too: choose one below 65535")
-}
-
-fn slots_per_executor(chosen: Option<NonZeroU16>, executors: u16) -> usize {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    chosen.map_or(processors.div_ceil(executors.into()), |slots| {
-        slots.get().into()
-    })
-}
-
-fn private_directory(parent: &Path) -> Result<tempfile::TempDir> {
-    let directory = tempfile::Builder::new()
-        .prefix("rdd-ballista-")
-        .permissions(PermissionsExt::from_mode(0o700))
-        .tempdir_in(parent);
-    directory.with_context(|| format!("cannot create a directory in {}", parent.display()))
-}
-
-/// Returns a random ID for a session or file, so that IDs do not repeat after a restart.
-fn random_number() -> u64 {
-    uuid::Uuid::new_v4().as_u64_pair().1
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

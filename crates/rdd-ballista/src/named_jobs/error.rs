@@ -21,7 +21,7 @@ pub enum Error {
         /// The job.
         name: String,
     },
-    /// A plan cannot be built, or Ballista reported that the job failed.
+    /// The scheduler cannot be reached, or has reported that the job failed.
     #[error(transparent)]
     DataFusion(#[from] DataFusionError),
     /// The object store cannot be accessed.
@@ -44,7 +44,7 @@ pub enum Error {
         /// The cause.
         source: rdd::runner::TaskError,
     },
-    /// Ballista returned rows in an unexpected format, or some partitions are missing.
+    /// The job's results do not have the expected type.
     #[error("{what}")]
     Rows {
         /// What is wrong.

@@ -20,8 +20,9 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 
+use crate::grpc;
+use crate::host::locked;
 use crate::scheduler::EXECUTOR_TIMEOUT;
-use crate::{grpc, locked};
 
 /// The maximum message size to accept. Ballista sends messages of up to 8 MiB.
 const MESSAGE_BYTES: u32 = 16 << 20;

@@ -8,9 +8,10 @@ use rdd::lineage::{RddId, ShuffleId};
 use rdd::runner::{Job, Runner};
 use rdd::{Context, JobError};
 
-use crate::error::Error;
+use super::error::Error;
 
 type Build = dyn Fn(&Context, &[u8]) -> Job + Send + Sync;
+type NameAndArguments = (String, Vec<u8>);
 
 /// The set of jobs that the driver, the scheduler and the executors share. All three programs must
 /// be built from the same source code.
@@ -21,7 +22,7 @@ type Build = dyn Fn(&Context, &[u8]) -> Job + Send + Sync;
 #[derive(Default)]
 pub struct Registry {
     builds: BTreeMap<&'static str, Box<Build>>,
-    built: Mutex<HashMap<(String, Vec<u8>), Arc<Job>>>,
+    built: Mutex<HashMap<NameAndArguments, Arc<Job>>>,
 }
 
 impl std::fmt::Debug for Registry {

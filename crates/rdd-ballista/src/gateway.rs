@@ -8,16 +8,17 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use futures::{Stream, StreamExt};
 use rdd::cluster_protocol::{Blob, ByteBuf, Connection, Credentials, Request, receive, send};
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempDir};
-use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use crate::host::{locked, private_directory, random_number};
 use crate::plan::Submission;
 use crate::scheduler::Scheduler;
-use crate::{locked, private_directory, random_number};
 
 struct Gateway {
     scheduler: Arc<Scheduler>,
@@ -42,7 +43,7 @@ impl Session {
 }
 
 pub(crate) async fn serve(
-    listener: TcpListener,
+    mut sockets: impl Stream<Item = io::Result<TcpStream>> + Unpin,
     scheduler: Arc<Scheduler>,
     directory: PathBuf,
     credentials: Option<Credentials>,
@@ -54,8 +55,8 @@ pub(crate) async fn serve(
         directory,
         sessions: Mutex::default(),
     });
-    loop {
-        let started = listener.accept().await.and_then(|(stream, _)| {
+    while let Some(accepted) = sockets.next().await {
+        let started = accepted.and_then(|stream| {
             let (gateway, socket) = (gateway.clone(), stream.into_std()?);
             socket.set_nonblocking(false)?;
             thread::Builder::new().spawn(move || {

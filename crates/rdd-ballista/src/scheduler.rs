@@ -1,5 +1,7 @@
 //! Ballista's scheduler, and the submission of a stage to it as a job.
 
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +17,9 @@ use ballista_scheduler::scheduler_process::create_scheduler;
 use ballista_scheduler::scheduler_server::SchedulerServer;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
+use futures::Stream;
 use rdd::cluster_protocol::{Credentials, Status};
-use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use crate::grpc;
@@ -37,17 +40,19 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
+    /// Serves `sockets`, which are accepted at `address`. Others know this host as `host`.
     pub(crate) async fn start(
-        listener: TcpListener,
+        address: SocketAddr,
+        host: String,
+        sockets: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
         credentials: Option<&Credentials>,
     ) -> Result<Arc<Self>> {
-        let address = listener.local_addr()?;
         let wakeups = watch::Sender::new(0);
         let on_work = wakeups.clone();
         let config = Arc::new(SchedulerConfig {
             bind_host: address.ip().to_string(),
             bind_port: address.port(),
-            external_host: crate::executor::url_host(address.ip()),
+            external_host: host,
             scheduling_policy: TaskSchedulingPolicy::PullStaged,
             on_work_available: Some(Arc::new(move |_| on_work.send_modify(|count| *count += 1))),
             executor_termination_grace_period: 0,
@@ -62,7 +67,7 @@ impl Scheduler {
         let server = create_scheduler(cluster.clone(), config).await?;
         let service = create_grpc_server(&GrpcServerConfig::default())
             .add_service(SchedulerGrpcServer::new(server.clone()));
-        tokio::spawn(grpc::serve(service, listener, credentials.cloned()));
+        tokio::spawn(grpc::serve(service, sockets, credentials.cloned()));
         // Give each task a single partition. With several partitions per task, slots would idle
         // until the slowest task is done.
         let session = SessionConfig::new_with_ballista()

@@ -1,7 +1,7 @@
 //! Starts Ballista's executor. It polls the scheduler for tasks, because the port to which
 //! Ballista 55 would push them cannot have TLS.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,13 +26,16 @@ use datafusion::execution::runtime_env::RuntimeEnv;
 use rdd::cluster_protocol::{
     CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address,
 };
+use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
+use tonic::transport::server::TcpIncoming;
 
 use crate::flight::BlockFiles;
-use crate::plan::Codec;
+use crate::grpc;
+use crate::host::{listen, slots_per_executor, url_host};
+use crate::plan::{Codec, RunTask};
 use crate::workers::Workers;
-use crate::{grpc, listen, slots_per_executor};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -60,25 +63,46 @@ pub(crate) async fn serve(
     }
     let status: Status = gateway.call(&Request::Status)?;
     let (own_ip, scheduler_ip) = gateway.addresses()?;
+    let listener = listen(SocketAddr::new(own_ip, args.port))?;
+    let own = listener.local_addr()?;
+    let slots = slots_per_executor(args.slots, 1);
+    let executor = new_executor(url_host(own_ip), own.port(), directory, slots)?;
+    let files = BlockFiles::new(own, directory, credentials);
+    let workers = Workers::new(address, gateway.credentials_directory(), files);
     let scheduler = SocketAddr::new(scheduler_ip, status.scheduler_port);
+    run(
+        executor,
+        listener,
+        Arc::new(workers),
+        gateway,
+        address,
+        scheduler,
+    )
+    .await
+}
+
+/// Passes tasks to `workers` until the scheduler ends. `gateway` is connected to `address`, and
+/// `scheduler` is the address of Ballista's scheduler.
+pub(crate) async fn run(
+    executor: Executor,
+    listener: TcpListener,
+    workers: Arc<dyn RunTask>,
+    mut gateway: Gateway,
+    address: &str,
+    scheduler: SocketAddr,
+) -> Result<()> {
+    let credentials = gateway.credentials().cloned();
     let channel = grpc::connect(grpc::endpoint(scheduler)?, credentials.clone()).await;
     let channel = channel
         .with_context(|| format!("cannot connect to the scheduler's second port, {scheduler}"))?;
-
-    let listener = listen(SocketAddr::new(own_ip, args.port))?;
-    let own = listener.local_addr()?;
-    let executor = new_executor(own, directory, slots_per_executor(args.slots, 1))?;
     let service = create_grpc_server(&GrpcServerConfig::default()).add_service(
         FlightServiceServer::new(BallistaFlightService::new(executor.work_dir.clone())),
     );
-    let flight = grpc::serve(service, listener, credentials.clone());
-    let files = BlockFiles::new(own, directory, credentials);
-    let workers = Arc::new(Workers::new(
+    let flight = grpc::serve(service, TcpIncoming::from(listener), credentials);
+    let has_tasks = watch_tasks(Gateway::connect_with(
         address,
-        gateway.credentials_directory(),
-        files,
-    ));
-    let has_tasks = watch_tasks(workers.connect()?);
+        &gateway.credentials_directory(),
+    )?);
     gateway.call::<()>(&Request::Register(executor.metadata.id.clone()))?;
     let codec: BallistaCodec = BallistaCodec::new(
         Arc::new(BallistaLogicalExtensionCodec::default()),
@@ -114,14 +138,19 @@ fn watch_tasks(mut gateway: Gateway) -> Arc<Notify> {
     receiver
 }
 
-fn new_executor(address: SocketAddr, directory: &Path, slots: usize) -> Result<Executor> {
+pub(crate) fn new_executor(
+    host: String,
+    port: u16,
+    directory: &Path,
+    slots: usize,
+) -> Result<Executor> {
     let registration = ExecutorRegistration {
         id: uuid::Uuid::new_v4().to_string(),
-        host: Some(url_host(address.ip())),
-        port: address.port().into(),
+        host: Some(host),
+        port: port.into(),
         // Reuse the Flight port as the gRPC port. The scheduler sends only cancellations to it, and
         // ignores their failure.
-        grpc_port: address.port().into(),
+        grpc_port: port.into(),
         specification: Some(
             ExecutorSpecification::default()
                 .with_vcores(slots.try_into()?)
@@ -146,11 +175,4 @@ fn new_executor(address: SocketAddr, directory: &Path, slots: usize) -> Result<E
         Arc::new(LoggingMetricsCollector::default()),
         slots,
     ))
-}
-
-pub(crate) fn url_host(ip: IpAddr) -> String {
-    match ip {
-        IpAddr::V4(ip) => ip.to_string(),
-        IpAddr::V6(ip) => format!("[{ip}]"),
-    }
 }
