@@ -54,14 +54,9 @@ macro_rules! load_guest {
 macro_rules! save_xmm {
     () => {
         concat!(
-            "movaps [r15 + {xmm}], xmm0\n movaps [r15 + {xmm} + 16], xmm1\n",
-            "movaps [r15 + {xmm} + 32], xmm2\n movaps [r15 + {xmm} + 48], xmm3\n",
-            "movaps [r15 + {xmm} + 64], xmm4\n movaps [r15 + {xmm} + 80], xmm5\n",
-            "movaps [r15 + {xmm} + 96], xmm6\n movaps [r15 + {xmm} + 112], xmm7\n",
-            "movaps [r15 + {xmm} + 128], xmm8\n movaps [r15 + {xmm} + 144], xmm9\n",
-            "movaps [r15 + {xmm} + 160], xmm10\n movaps [r15 + {xmm} + 176], xmm11\n",
-            "movaps [r15 + {xmm} + 192], xmm12\n movaps [r15 + {xmm} + 208], xmm13\n",
-            "movaps [r15 + {xmm} + 224], xmm14\n movaps [r15 + {xmm} + 240], xmm15\n",
+            ".irp i, 0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15\n",
+            "movaps [r15 + {xmm} + 16 * \\i], xmm\\i\n",
+            ".endr\n",
         )
     };
 }
@@ -96,6 +91,23 @@ macro_rules! save_guest {
     };
 }
 
+/// `naked_asm!` with the operands that `save_guest!` and `load_guest!` need.
+macro_rules! asm_with_guest_offsets {
+    ($($arguments:tt)*) => {
+        naked_asm!(
+            $($arguments)*
+            regs = const offset_of!(Header, regs),
+            spill_slots = const offset_of!(Header, spill_slots),
+            fx = const offset_of!(Header, fx),
+            xmm = const FxState::XMM0,
+            mxcsr = const FxState::MXCSR_OFFSET,
+            xmm_live = const offset_of!(Header, xmm_live),
+            host_mxcsr = const offset_of!(Header, host_mxcsr),
+            host_fcw = const offset_of!(Header, host_fcw),
+        )
+    };
+}
+
 /// Runs the translated code at `code`, using the frame at `header`, until it exits.
 ///
 /// # Safety
@@ -123,7 +135,7 @@ pub(super) unsafe extern "sysv64" fn enter(header: *mut Header, code: *const u8)
 /// guest's RIP in S0.
 #[unsafe(naked)]
 pub(super) unsafe extern "sysv64" fn exit() {
-    naked_asm!(
+    asm_with_guest_offsets!(
         save_guest!(),
         "mov [rsp + {rip}], r14",
         "mov rsp, [rsp + {host_rsp}]",
@@ -131,21 +143,13 @@ pub(super) unsafe extern "sysv64" fn exit() {
         "ret",
         rip = const offset_of!(Header, rip),
         host_rsp = const offset_of!(Header, host_rsp),
-        regs = const offset_of!(Header, regs),
-        spill_slots = const offset_of!(Header, spill_slots),
-        fx = const offset_of!(Header, fx),
-        xmm = const FxState::XMM0,
-        mxcsr = const FxState::MXCSR_OFFSET,
-        xmm_live = const offset_of!(Header, xmm_live),
-        host_mxcsr = const offset_of!(Header, host_mxcsr),
-        host_fcw = const offset_of!(Header, host_fcw),
     )
 }
 
 /// Called by translated code to interpret the instruction that [`Header::site`] identifies.
 #[unsafe(naked)]
 pub(super) unsafe extern "sysv64" fn interpret_entry() {
-    naked_asm!(
+    asm_with_guest_offsets!(
         // POP to memory computes its address after incrementing RSP.
         "pop qword ptr [rsp + {resume}]",
         save_guest!(),
@@ -170,14 +174,6 @@ pub(super) unsafe extern "sysv64" fn interpret_entry() {
         call = const offset_of!(Header, call),
         base = const offset_of!(Header, base),
         host_rsp = const offset_of!(Header, host_rsp),
-        regs = const offset_of!(Header, regs),
-        spill_slots = const offset_of!(Header, spill_slots),
-        fx = const offset_of!(Header, fx),
-        xmm = const FxState::XMM0,
-        mxcsr = const FxState::MXCSR_OFFSET,
-        xmm_live = const offset_of!(Header, xmm_live),
-        host_mxcsr = const offset_of!(Header, host_mxcsr),
-        host_fcw = const offset_of!(Header, host_fcw),
     )
 }
 
@@ -189,7 +185,7 @@ pub(super) unsafe extern "sysv64" fn interpret_entry() {
 /// S0 and clobbers S1.
 #[unsafe(naked)]
 pub(super) unsafe extern "sysv64" fn refill_entry() {
-    naked_asm!(
+    asm_with_guest_offsets!(
         "pop qword ptr [rsp + {resume}]",
         "mov [rsp + {refilled}], r15",
         "mov r15, [rsp + {xmm_live}]", "mov [rsp + {was_live}], r15",
@@ -220,14 +216,6 @@ pub(super) unsafe extern "sysv64" fn refill_entry() {
         host_rsp = const offset_of!(Header, host_rsp),
         load_xmm = const offset_of!(Header, load_xmm),
         load_x87 = const offset_of!(Header, load_x87),
-        regs = const offset_of!(Header, regs),
-        spill_slots = const offset_of!(Header, spill_slots),
-        fx = const offset_of!(Header, fx),
-        xmm = const FxState::XMM0,
-        mxcsr = const FxState::MXCSR_OFFSET,
-        xmm_live = const offset_of!(Header, xmm_live),
-        host_mxcsr = const offset_of!(Header, host_mxcsr),
-        host_fcw = const offset_of!(Header, host_fcw),
     )
 }
 
@@ -273,14 +261,9 @@ pub(super) unsafe extern "sysv64" fn load_xmm() {
         "mov r15, [rsp + {fx} + 8]",
         "stmxcsr [rsp + {host_mxcsr} + 8]",
         "ldmxcsr [r15 + {mxcsr}]",
-        "movaps xmm0, [r15 + {xmm}]", "movaps xmm1, [r15 + {xmm} + 16]",
-        "movaps xmm2, [r15 + {xmm} + 32]", "movaps xmm3, [r15 + {xmm} + 48]",
-        "movaps xmm4, [r15 + {xmm} + 64]", "movaps xmm5, [r15 + {xmm} + 80]",
-        "movaps xmm6, [r15 + {xmm} + 96]", "movaps xmm7, [r15 + {xmm} + 112]",
-        "movaps xmm8, [r15 + {xmm} + 128]", "movaps xmm9, [r15 + {xmm} + 144]",
-        "movaps xmm10, [r15 + {xmm} + 160]", "movaps xmm11, [r15 + {xmm} + 176]",
-        "movaps xmm12, [r15 + {xmm} + 192]", "movaps xmm13, [r15 + {xmm} + 208]",
-        "movaps xmm14, [r15 + {xmm} + 224]", "movaps xmm15, [r15 + {xmm} + 240]",
+        ".irp i, 0,1,2,3,4,5,6,7,8,9,10,11,12,13,14,15",
+        "movaps xmm\\i, [r15 + {xmm} + 16 * \\i]",
+        ".endr",
         "mov qword ptr [rsp + {xmm_live} + 8], 1",
         "ret",
         fx = const offset_of!(Header, fx),

@@ -293,18 +293,7 @@ pub(crate) fn store_selector<T: Width, const IS_TR: bool>(
     _: &mut dyn Platform,
     op: &Op,
 ) -> Result {
-    require_protected(cpu)?;
-    check_umip(cpu)?;
-    cpu.intercept(if IS_TR {
-        codes::READ_TR
-    } else {
-        codes::READ_LDTR
-    })?;
-    let selector = if IS_TR {
-        cpu.system.tr.selector
-    } else {
-        cpu.system.ldtr.selector
-    };
+    let selector = read_selector::<IS_TR>(cpu)?;
     cpu.set_reg(op.r0, T::from_u64(u64::from(selector)));
     Ok(())
 }
@@ -314,19 +303,20 @@ pub(crate) fn store_selector_mem<const IS_TR: bool>(
     p: &mut dyn Platform,
     op: &Op,
 ) -> Result {
+    let selector = read_selector::<IS_TR>(cpu)?;
+    cpu.write(p, op.segment, cpu.offset(op), selector)
+}
+
+fn read_selector<const IS_TR: bool>(cpu: &mut Cpu) -> Result<u16> {
     require_protected(cpu)?;
     check_umip(cpu)?;
-    cpu.intercept(if IS_TR {
-        codes::READ_TR
+    if IS_TR {
+        cpu.intercept(codes::READ_TR)?;
+        Ok(cpu.system.tr.selector)
     } else {
-        codes::READ_LDTR
-    })?;
-    let selector = if IS_TR {
-        cpu.system.tr.selector
-    } else {
-        cpu.system.ldtr.selector
-    };
-    cpu.write(p, op.segment, cpu.offset(op), selector)
+        cpu.intercept(codes::READ_LDTR)?;
+        Ok(cpu.system.ldtr.selector)
+    }
 }
 
 /// LTR.
