@@ -158,7 +158,7 @@ fn low_bytes(word: u64, count: u32) -> u64 {
 
 /// Returns the first eight bytes, padded with zeros.
 #[inline(always)]
-pub(super) fn first_word(code: &[u8]) -> u64 {
+fn first_word(code: &[u8]) -> u64 {
     match code.first_chunk() {
         Some(word) => u64::from_le_bytes(*word),
         None => code

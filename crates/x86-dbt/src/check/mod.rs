@@ -12,10 +12,8 @@
 mod code_cache;
 mod data_flow;
 mod decode;
-mod fast_path;
 mod form;
 mod graph;
-mod sequences;
 mod slots;
 mod structure;
 #[cfg(test)]

@@ -5,7 +5,7 @@ use super::code_cache::{HALF_LINK_BYTES, NOP};
 use super::decode::Decoder;
 use super::form::{Flow, Memory};
 use super::slots::Slot;
-use super::{Invariant, UncheckedUnit, Violation, fast_path, sequences};
+use super::{Invariant, UncheckedUnit, Violation};
 use crate::codegen::unit::Mode;
 
 #[derive(Default)]
@@ -49,18 +49,8 @@ impl Structure {
     ) -> Result<(), Violation> {
         let (mode, mut previous) = (unit.mode, Flow::Trap);
         while !code.is_empty() {
-            let (length, flow) = if let Some(sequence) = sequences::find(code, mode) {
-                // Only the last instruction is left to check. After a PUSH it fails as the first
-                // would, since neither is a RET.
-                let (offset, flow) = sequence.last;
-                self.starts[position..][..sequence.starts.len()].copy_from_slice(&sequence.starts);
-                (position, code) = (position + offset, &code[offset..]);
-                (sequence.length - offset, flow)
-            } else if let Some(accepted) = fast_path::accept(code, mode) {
-                accepted
-            } else {
-                check_instruction(decoder, code, mode).map_err(|violated| violated.at(position))?
-            };
+            let (length, flow) =
+                check_instruction(decoder, code, mode).map_err(|violated| violated.at(position))?;
             if ALLOWED_NEXT_FLOWS[previous as usize] >> flow as u8 & 1 == 0 {
                 return Err(Invariant::StackPointer.at(position));
             }
@@ -145,8 +135,8 @@ impl Structure {
 }
 
 /// Checks the first instruction of `code` in isolation, and returns its length and control flow.
-#[inline(never)]
-pub(super) fn check_instruction(
+#[inline(always)]
+fn check_instruction(
     decoder: &mut Decoder,
     code: &[u8],
     mode: Mode,
