@@ -44,7 +44,6 @@ mod processors;
 mod refills;
 mod regions;
 mod resumption;
-mod retranslation;
 mod rings;
 mod saved;
 mod second_tier;

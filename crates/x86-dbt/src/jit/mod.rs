@@ -90,10 +90,7 @@ impl Cpu {
     /// Runs the host code for RIP if the jump cache has it and no chaining or sampling is due.
     /// Returns whether it ran.
     pub(crate) fn run_cached(&mut self, p: &mut dyn Platform) -> bool {
-        if self.translator.pending.is_some()
-            || self.translator.hot_units.is_sample_due
-            || self.translator.steady_state.is_due(self.ticks)
-        {
+        if self.translator.pending.is_some() || self.translator.hot_units.is_sample_due {
             return false;
         }
         let code = self.cached_entry_point();
@@ -112,7 +109,6 @@ impl Cpu {
         if self.run.deadline - self.ticks < block.ops.len() as u64 {
             return None;
         }
-        self.retranslate_if_steady();
         let is_unshared = self
             .translator
             .has_pending_link(block.entry(), LinkKind::Unshared);

@@ -75,7 +75,6 @@ impl Jit {
         let translated = pages.map(|blocks| self.0.translate_page(blocks)).sum();
         if code.is_empty() {
             self.0.translator.chain_all();
-            self.0.translator.steady_state.mark_compact();
             if code.has_spaces {
                 self.0.tlb.preallocate_tables();
             }

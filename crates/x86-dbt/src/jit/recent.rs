@@ -35,6 +35,5 @@ impl Translator {
         frame.flush_return_caches(u32::MAX);
         // Make the next `chain_all` revisit every link.
         self.units_at_last_chaining = 0;
-        self.steady_state.postpone();
     }
 }

@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use super::hot_units::HotUnits;
 use super::links::Link;
-use super::steady_state::SteadyState;
 use super::unit::Unit;
 use super::{ALIAS_THRESHOLD, THRESHOLD, TranslatorCounters, profiling};
 use crate::arena::Arena;
@@ -67,7 +66,6 @@ pub(crate) struct Translator {
     /// Translated code exited from an interpreter call, so the `Cpu` already has the current state.
     pub(crate) simulated: bool,
     pub(crate) hot_units: HotUnits,
-    pub(crate) steady_state: SteadyState,
     pub(crate) stats: TranslatorCounters,
     /// Number of units that the checker has rejected.
     pub(crate) rejected: u64,
@@ -112,7 +110,6 @@ impl Translator {
             end: 0,
             simulated: false,
             hot_units: HotUnits::default(),
-            steady_state: SteadyState::default(),
             stats: TranslatorCounters::default(),
             units_by_width: [0; 3],
         })

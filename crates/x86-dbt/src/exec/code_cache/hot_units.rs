@@ -25,6 +25,8 @@ const INSTRUCTIONS_PER_MISS: u64 = 16_384;
 /// A pin is disabled when its penalty reaches this value. Each sampling interval adds 1 if the pin
 /// missed too often, and subtracts 1 otherwise.
 const PENALTY_MAX: u8 = 4;
+/// Number of instructions between the checks whether the jump caches should get huge pages.
+const HUGE_PAGE_INTERVAL: u64 = 1 << 27;
 
 pub(crate) struct HotUnits {
     /// Whether the next block to run should be recorded as a sample.
@@ -107,8 +109,11 @@ impl Cpu {
     pub(crate) fn sample(&mut self, block: &Rc<Block>, mode: Option<Mode>) -> bool {
         let hot = &mut self.translator.hot_units;
         hot.is_sample_due = false;
-        let interval =
-            (self.ticks).wrapping_sub(std::mem::replace(&mut hot.sampled_at, self.ticks));
+        let previous = std::mem::replace(&mut hot.sampled_at, self.ticks);
+        if previous / HUGE_PAGE_INTERVAL != self.ticks / HUGE_PAGE_INTERVAL {
+            self.tlb.frame.use_huge_pages_if_busy();
+        }
+        let interval = self.ticks.wrapping_sub(previous);
         for group in 0..HOT_UNITS {
             self.adapt_pins(group, interval);
         }

@@ -13,7 +13,6 @@ pub(crate) mod profiling;
 mod relocation;
 #[cfg(debug_assertions)]
 mod relocation_check;
-mod steady_state;
 pub(crate) mod unit;
 
 use std::ops::AddAssign;
@@ -56,8 +55,7 @@ pub struct TranslatorCounters {
     pub cooled: u64,
     /// Links chained.
     pub chained: u64,
-    /// Number of code cache flushes, for example because the cache was full or the guest had
-    /// reached a steady state.
+    /// Number of code cache flushes, for example because the cache was full.
     pub resets: u64,
 }
 
