@@ -9,7 +9,7 @@ use crate::memory::layout::{
     EDGE_COUNTS, Entry, FETCH_PAGES, FETCH_PAGES_MAX, FILLED_PINS, HOT_PINS, Header,
     JUMP_CACHE_BYTES, JUMP_CACHES, Jump, PIN_COUNT, PIN_GROUP, PINS, PINS_PER_KIND, Pin,
     RETURN_CACHE_BYTES, RETURN_CACHE_ENTRIES, RETURN_CACHES, ReturnCache, SHARED_CHECKS_MAX,
-    STACK_PIN_COUNT, STACK_PINS, SegmentCache, StackPin, call_cache, table,
+    SegmentCache, call_cache, table,
 };
 
 /// The part of the frame that an RSP-based operand refers to. `Header` holds a byte offset in the
@@ -30,27 +30,19 @@ pub(super) enum Slot {
     EdgeCount,
 }
 
+/// The index of a pin, which counts across all TLB banks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PinId {
-    Stack,
-    /// The pin of an access site. The index counts across all TLB banks.
-    Site(u16),
-}
+pub(super) struct PinId(pub(super) u16);
 
 impl PinId {
     pub(super) fn is_writable(self) -> bool {
-        match self {
-            Self::Stack => true,
-            Self::Site(index) => usize::from(index) / PINS_PER_KIND % 2 == 1,
-        }
+        usize::from(self.0) / PINS_PER_KIND % 2 == 1
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PinField {
     Page,
-    /// The host address of the page. A stack pin stores the addend (host minus guest address) here
-    /// instead.
     Host,
     Limit,
     WideLimit,
@@ -59,9 +51,9 @@ pub(super) enum PinField {
 impl PinField {
     fn at(offset: usize) -> Self {
         const {
-            assert!(offset_of!(Pin, host) == 8 && offset_of!(StackPin, addend) == 8);
-            assert!(offset_of!(Pin, limit) == 16 && offset_of!(StackPin, limit) == 16);
-            assert!(offset_of!(Pin, wide_limit) == 24 && offset_of!(StackPin, wide_limit) == 24);
+            assert!(offset_of!(Pin, host) == 8);
+            assert!(offset_of!(Pin, limit) == 16);
+            assert!(offset_of!(Pin, wide_limit) == 24);
         }
         [Self::Page, Self::Host, Self::Limit, Self::WideLimit][offset % size_of::<Pin>() / 8]
     }
@@ -103,11 +95,7 @@ impl Slot {
         const BANK_PINS: usize = 2 * PINS_PER_KIND * size_of::<Pin>();
         let within = |start, size| Some(offset.wrapping_sub(start)).filter(|&at| at < size);
         let (bank, returns) = (usize::from(mode.bank()), return_cache(mode));
-        let stack_pin = (bank * size_of::<StackPin>()).wrapping_add_signed(STACK_PINS.into());
-        Some(if let Some(at) = within(stack_pin, size_of::<StackPin>()) {
-            let (pin, field) = (PinId::Stack, PinField::at(at));
-            (bank < STACK_PIN_COUNT).then_some((Self::Pin { pin, field }, 8, READ))?
-        } else if within(FETCH_PAGES, FETCH_PAGES_MAX).is_some() {
+        Some(if within(FETCH_PAGES, FETCH_PAGES_MAX).is_some() {
             (Self::FetchPage, 1, READ)
         } else if let Some(at) = within(
             returns + offset_of!(ReturnCache, linear),
@@ -120,7 +108,7 @@ impl Slot {
         ) {
             (Self::ReturnCode { index: at / 8 }, 8, POP)
         } else if let Some(at) = within(PINS + bank * BANK_PINS, BANK_PINS) {
-            let pin = PinId::Site(((offset - PINS) / size_of::<Pin>()) as u16);
+            let pin = PinId(((offset - PINS) / size_of::<Pin>()) as u16);
             let field = PinField::at(at);
             (Self::Pin { pin, field }, 8, READ | WRITE)
         } else {
@@ -192,7 +180,7 @@ static HEADER: [u8; size_of::<Header>() / 8] = {
     permit!(READ; no_interrupt_pending, ignores_pause, has_fsgsbase, fast_syscalls, lstar, syscall_system_mask, syscall_status_mask);
     permit!(READ; ring_selectors[4], missed_address, xmm_live, x87_live, ymm_live, code_base);
     permit!(READ; tsc_end, tsc_rate, tsc_aux, segments[6 * size_of::<SegmentCache>() / 8]);
-    permit!(CALL; interpret, load_xmm, load_x87, load_ymm, tlb_miss_handlers[16], stack_pins[4]);
+    permit!(CALL; interpret, load_xmm, load_x87, load_ymm, tlb_miss_handlers[16]);
     permit!(CALL; hook_entries[3]);
     permit!(JUMP; exit);
     // `temporary` holds the target of an indirect call while the return address is pushed. The

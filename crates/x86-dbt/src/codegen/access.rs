@@ -10,9 +10,7 @@ use iced_x86::{Instruction, Register};
 use super::emit::*;
 use super::forms::gpr_number;
 use super::lower::Lowering;
-use super::pin::SitePinRefill;
 use super::shared_check::Operand;
-use super::stack_pin::StackPinRefill;
 use crate::memory::layout::{Entry, Header, Jump, LAST_JUMP, LAST_SET, Pin, SPAN_MAX, table};
 use crate::memory::pages::PAGE;
 
@@ -24,8 +22,6 @@ pub(super) struct Access {
     pub(super) aligned: bool,
     /// Set if later code accesses other bytes of this page without another TLB check.
     pub(super) reuses_entry: bool,
-    /// The address is RSP plus a displacement.
-    pub(super) is_on_stack: bool,
     /// The base and index registers of the address.
     pub(super) base: Register,
     pub(super) index: Register,
@@ -49,24 +45,14 @@ enum LookupTarget {
     Jump(usize),
 }
 
-/// The out-of-line slow path that refills a pin (a single-entry TLB) after a miss.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum PinRefill {
-    Site(SitePinRefill),
-    Stack(StackPinRefill),
-}
-
 impl Access {
     /// Describes a read of `span` bytes from `i`'s memory operand.
     pub(super) fn read(span: u16, i: &Instruction) -> Self {
-        let is_based = matches!(i.memory_segment(), Register::FS | Register::GS);
-        let registers = (i.memory_base(), i.memory_index());
         Self {
             span,
             write: false,
             aligned: false,
             reuses_entry: false,
-            is_on_stack: registers == (Register::RSP, Register::None) && !is_based,
             base: i.memory_base(),
             index: i.memory_index(),
             displacement: i.memory_displacement64(),
@@ -80,7 +66,6 @@ impl Access {
             write: false,
             aligned: false,
             reuses_entry: false,
-            is_on_stack: true,
             base: Register::RSP,
             index: Register::None,
             displacement: 0,
@@ -98,7 +83,6 @@ impl Access {
     /// Describes the read with which LEAVE pops the frame pointer.
     pub(super) fn leave(word: u8) -> Self {
         Self {
-            is_on_stack: false,
             base: Register::RBP,
             ..Self::pop(word)
         }

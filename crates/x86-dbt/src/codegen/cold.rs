@@ -3,12 +3,13 @@
 use core::mem::offset_of;
 
 use super::ShortVec;
-use super::access::{FirstWayMiss, PinRefill};
+use super::access::FirstWayMiss;
 use super::classify::Registers;
 use super::emit::*;
 use super::flags::Flags;
 use super::lower::{LastX87Op, Lowering};
 use super::lowered::LinkKind;
+use super::pin::PinRefill;
 use super::shared_check::Leader;
 use crate::memory::layout::Header;
 
@@ -102,10 +103,7 @@ impl Lowering<'_> {
                 x87,
             } => {
                 for refill in pin_refills {
-                    misses.push(match refill {
-                        PinRefill::Site(refill) => self.refill_pin(refill),
-                        PinRefill::Stack(refill) => self.refill_stack_pin(refill),
-                    });
+                    misses.push(self.refill_pin(refill));
                 }
                 misses.append(&mut self.misses);
                 // The last miss handler falls through to the interpreter call; the others jump to

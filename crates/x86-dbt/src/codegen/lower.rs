@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use iced_x86::{Encoder, Instruction, InstructionInfoFactory, Mnemonic, Register};
 
-use super::access::{FirstWayMiss, PinRefill};
+use super::access::FirstWayMiss;
 use super::classify::{Class, FENCE, Registers, classify, is_near};
 use super::cold::{ColdPath, LoopIteration};
 use super::emit::*;
@@ -20,7 +20,7 @@ use super::flags::Flags;
 use super::guest_code::GuestCode;
 use super::interpret::{effective_classes, interpreter_call_ends};
 use super::lowered::{Link, ListingMark, LoweredBlock};
-use super::pin::HotPins;
+use super::pin::{HotPins, PinRefill};
 use super::register_swap::explicit_registers;
 use super::shared_check::{Leader, SharedChecks};
 use super::system::System;
@@ -75,8 +75,6 @@ pub(crate) struct Lowering<'a> {
     /// instruction. `previous_slot_in_s0` is the same for the previous instruction.
     pub(super) slot_in_s0: Option<usize>,
     pub(super) previous_slot_in_s0: Option<usize>,
-    /// Bitmap of the shared-check slots whose addend is only in S0.
-    pub(super) unsaved_slots: u8,
     /// The unit branches back to its own start.
     pub(super) is_loop: bool,
     /// The encoder cannot encode the current instruction with its operands remapped.
@@ -178,7 +176,6 @@ impl<'a> Lowering<'a> {
             op: 0,
             shares,
             leader_check: None,
-            unsaved_slots: 0,
             slot_in_s0: None,
             previous_slot_in_s0: None,
             is_loop: instructions.iter().any(|i| is_branch_to(i, guest.rip)),
@@ -434,7 +431,7 @@ impl<'a> Lowering<'a> {
     ///
     /// The next access then uses S0 as its addend without reloading it, so a wrong `true` lets the
     /// guest choose a host address (invariant 8).
-    pub(super) fn preserves_s0(&self, i: &Instruction, class: Class) -> bool {
+    fn preserves_s0(&self, i: &Instruction, class: Class) -> bool {
         let spilled = || {
             explicit_registers(i)
                 .filter(|&number| is_spilled(number))

@@ -35,7 +35,6 @@ mod shared_check;
 pub(crate) mod site;
 mod split;
 mod stack;
-mod stack_pin;
 mod string;
 mod system;
 pub(crate) mod template;

@@ -203,27 +203,6 @@ impl Code {
         self.frame_sized(0, &[0xff], 2, offset);
     }
 
-    /// `opcode reg, [rsp + offset]`, 64-bit.
-    fn below_frame(&mut self, opcode: u8, reg: Reg, offset: i8) {
-        self.put(&[
-            0x48 | (reg >> 3) << 2,
-            opcode,
-            0x44 | (reg & 7) << 3,
-            0x24,
-            offset.cast_unsigned(),
-        ]);
-    }
-
-    /// `op reg, [rsp + offset]`, for the area below the frame.
-    pub(super) fn alu_below(&mut self, op: Alu, reg: Reg, offset: i8) {
-        self.below_frame((op as u8) << 3 | 3, reg, offset);
-    }
-
-    /// `mov reg, [rsp + offset]`, for the area below the frame.
-    pub(super) fn load_below(&mut self, reg: Reg, offset: i8) {
-        self.below_frame(0x8b, reg, offset);
-    }
-
     /// `mov byte [rsp + offset], value`.
     pub(super) fn store8_imm(&mut self, offset: usize, value: u8) {
         self.frame_sized(0, &[0xc6], 0, offset);

@@ -3,15 +3,14 @@
 //! and its loads do not depend on the address.
 //!
 //! A miss is expensive, so pins are only used for accesses that seldom change pages. These are
-//! strided accesses in loops, accesses to a kernel's per-CPU variables, and user stack accesses
-//! that [`stack_pin`](super::stack_pin) does not cover. Accesses in hot units also get pins, but
-//! lose them if they miss too often.
+//! strided accesses in loops, accesses to a kernel's per-CPU variables, and accesses to the user
+//! stack. Accesses in hot units also get pins, but lose them if they miss too often.
 
 use core::mem::offset_of;
 
 use iced_x86::{Mnemonic, Register};
 
-use super::access::{Access, FirstWayMiss, PinRefill};
+use super::access::{Access, FirstWayMiss};
 use super::emit::*;
 use super::forms::gpr_number;
 use super::lower::Lowering;
@@ -39,7 +38,7 @@ pub(crate) struct HotPins {
 
 /// Slow path that refills the pin of an access site.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SitePinRefill {
+pub(super) struct PinRefill {
     from: Fixup,
     resume: usize,
     pin: usize,
@@ -54,19 +53,19 @@ impl Lowering<'_> {
             .alu_frame(Alu::Sub, S0, pin + offset_of!(Pin, page));
         self.code.alu_frame(Alu::Cmp, S0, pin + access.pin_limit());
         let from = self.code.jcc(ABOVE_EQUAL);
-        self.pin_refills.push(PinRefill::Site(SitePinRefill {
+        self.pin_refills.push(PinRefill {
             from,
             resume: self.code.position(),
             pin,
             access,
-        }));
+        });
         self.code
             .alu_frame(Alu::Add, S0, pin + offset_of!(Pin, host));
     }
 
     /// Loads the page from the TLB into the pin, and jumps back to the access.
-    pub(super) fn refill_pin(&mut self, refill: SitePinRefill) -> FirstWayMiss {
-        let SitePinRefill {
+    pub(super) fn refill_pin(&mut self, refill: PinRefill) -> FirstWayMiss {
+        let PinRefill {
             from,
             resume,
             pin,

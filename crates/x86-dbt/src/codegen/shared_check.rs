@@ -13,14 +13,13 @@ use core::mem::offset_of;
 use iced_x86::{Instruction, InstructionInfoFactory, OpKind, Register};
 
 use super::PerOp;
-use super::access::{Access, FirstWayMiss, PinRefill};
-use super::classify::{Class, Registers, is_gpr};
+use super::access::{Access, FirstWayMiss};
+use super::classify::Class;
 use super::cold::ColdPath;
 use super::emit::*;
 use super::forms::gpr_number;
 use super::lower::Lowering;
 use super::lowered::LinkKind;
-use super::stack_pin::StackPinRefill;
 use super::values::{RegisterValues, SymbolicAddress};
 use crate::memory::layout::{Entry, Header, SHARED_CHECKS_MAX, SPAN_MAX};
 
@@ -72,15 +71,8 @@ struct RelativeAccess {
 /// A TLB check whose result later accesses reuse.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leader {
-    lookup: PageLookup,
+    miss: FirstWayMiss,
     range: CheckedRange,
-}
-
-/// How the first access of a shared TLB check finds its page.
-#[derive(Clone, Copy, Debug)]
-enum PageLookup {
-    Tlb(FirstWayMiss),
-    Stack(StackPinRefill),
 }
 
 impl SharedChecks {
@@ -123,8 +115,8 @@ impl SharedChecks {
 }
 
 impl Lowering<'_> {
-    /// Loads the host address into S0 if the access has a shared TLB check or uses a stack pin.
-    /// Otherwise emits nothing and returns `false`.
+    /// Loads the host address into S0 if the access has a shared TLB check. Otherwise emits
+    /// nothing and returns `false`.
     ///
     /// Clobbers S1. Also clobbers the flags, unless the access reuses an earlier check.
     pub(super) fn host_address_shared(
@@ -146,8 +138,8 @@ impl Lowering<'_> {
     /// Loads the addend (host minus guest address) into S0, and returns the base and displacement
     /// for the host operand `[base + S0 + displacement]`.
     ///
-    /// Emits nothing and returns `None` if the access uses neither a shared check nor a stack pin,
-    /// or if its base is not in a host register.
+    /// Emits nothing and returns `None` if the access has no shared check, or if its base is not in
+    /// a host register.
     pub(super) fn addend_operand(
         &mut self,
         op: usize,
@@ -167,25 +159,13 @@ impl Lowering<'_> {
             .then_some((base, displacement))
     }
 
-    /// Loads the addend (host minus guest address) into S0 if the access has a shared TLB check or
-    /// uses a stack pin. Otherwise emits nothing and returns `false`.
+    /// Loads the addend (host minus guest address) into S0 if the access has a shared TLB check.
+    /// Otherwise emits nothing and returns `false`.
     fn load_addend(&mut self, op: usize, operand: Operand, access: Access) -> bool {
-        let pin = self.stack_pin(access);
         match self.shares.get(op, operand) {
-            None => {
-                let Some(pin) = pin else {
-                    return false;
-                };
-                self.linear_address(access, 0, false);
-                self.release_flags();
-                let refill = self.check_stack_pin(pin, access);
-                self.pin_refills.push(PinRefill::Stack(refill));
-            }
+            None => return false,
             Some(ShareRole::Follower(slot)) => {
                 if self.previous_slot_in_s0 != Some(slot) {
-                    // If `needs_slot` wrongly predicted that S0 would survive, the addend was never
-                    // saved. Fall back to the interpreter in that case (invariant 8).
-                    self.is_unencodable |= self.unsaved_slots >> slot & 1 != 0;
                     self.code.load(S0, addend_slot(slot));
                 }
                 self.slot_in_s0 = Some(slot);
@@ -193,43 +173,13 @@ impl Lowering<'_> {
             Some(ShareRole::Leader(range)) => {
                 self.linear_address(access, range.below, false);
                 self.release_flags();
-                let lookup = if let Some(pin) = pin {
-                    let refill = self.check_stack_pin(pin, range.access());
-                    match self.needs_slot(op, range.slot) {
-                        true => self.code.store(S0, addend_slot(range.slot)),
-                        false => self.unsaved_slots |= 1 << range.slot,
-                    }
-                    PageLookup::Stack(refill)
-                } else {
-                    PageLookup::Tlb(self.fill_slot(range))
-                };
+                let miss = self.fill_slot(range);
                 // The slow path also returns with the guest-to-host offset in S0.
                 self.slot_in_s0 = Some(range.slot);
-                self.leader_check = Some(Leader { lookup, range });
+                self.leader_check = Some(Leader { miss, range });
             }
         }
         true
-    }
-
-    /// Returns whether the addend must be saved because S0 may be clobbered before the last
-    /// follower. Most prologues and epilogues preserve S0.
-    fn needs_slot(&self, leader: usize, slot: usize) -> bool {
-        let follower = ShareRole::Follower(slot);
-        let followers = self.shares.0.iter().filter(|entry| entry.2 == follower);
-        let last = followers.map(|entry| entry.0).max().unwrap_or(leader);
-        let keeps_addend = |op: usize| {
-            let (i, class) = (&self.guest.instructions[op], self.classes[op]);
-            let is_member = op == leader || self.shares.get(op, Operand::Stack) == Some(follower);
-            match class {
-                Class::Push | Class::Pop => {
-                    is_member && is_gpr(i, 0) && i.op0_register() != Register::RSP
-                }
-                Class::Call => is_member,
-                Class::Return => op == last,
-                _ => self.preserves_s0(i, class),
-            }
-        };
-        self.registers == Registers::X87 || !(leader..=last).all(keeps_addend)
     }
 
     /// Loads the linear address of `access` minus `below` into S0, or adds it to S0 if `add` is
@@ -301,11 +251,7 @@ impl Lowering<'_> {
     /// crosses a page boundary. On a TLB miss, the code falls through with the start of the range
     /// in `Header::missed_address`.
     pub(super) fn handle_leader_miss(&mut self, leader_check: Leader) -> Fixup {
-        let miss = match leader_check.lookup {
-            PageLookup::Tlb(miss) => miss,
-            PageLookup::Stack(refill) => self.refill_stack_pin(refill),
-        };
-        self.handle_miss(miss);
+        self.handle_miss(leader_check.miss);
         // S0 is a page offset, or all ones after a miss.
         self.code.test(S0, 8);
         self.code.jcc(GREATER_EQUAL)

@@ -120,7 +120,6 @@ impl Lowering<'_> {
             write,
             aligned: false,
             reuses_entry: true,
-            is_on_stack: false,
             base: register,
             index: Register::None,
             displacement: 0,

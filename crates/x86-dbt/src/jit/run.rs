@@ -1,7 +1,7 @@
 //! The run loop: chooses between translated code and the interpreter for each block.
 
 use super::hooks::hook_entries;
-use super::tlb_miss::{stack_pins, tlb_miss_handlers};
+use super::tlb_miss::tlb_miss_handlers;
 use crate::cpu::cpuid::Cpuid;
 use crate::cpu::exception::Origin;
 use crate::exec::Cpu;
@@ -34,7 +34,6 @@ impl Cpu {
     fn with_frame(cpuid: Cpuid, ram: Ram, frame: Frame) -> std::io::Result<Self> {
         let mut cpu = Self::interpreter(cpuid, ram, frame)?;
         cpu.tlb.frame.header().tlb_miss_handlers = tlb_miss_handlers();
-        cpu.tlb.frame.header().stack_pins = stack_pins();
         cpu.tlb.frame.header().hook_entries = hook_entries();
         Ok(cpu)
     }

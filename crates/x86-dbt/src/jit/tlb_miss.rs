@@ -5,8 +5,8 @@ use core::arch::naked_asm;
 use core::mem::offset_of;
 
 use crate::memory::layout::{
-    Entry, Header, LAST_SET, LAST_SUBPAGE, SECOND_WAY, STACK_PINS, SUBPAGES, SUBPAGES_PER_BANK,
-    StackPin, SubpageEntry, WINDOWS, WINDOWS_PER_BANK, WriteWindow, table,
+    Entry, Header, LAST_SET, LAST_SUBPAGE, SECOND_WAY, SUBPAGES, SUBPAGES_PER_BANK, SubpageEntry,
+    WINDOWS, WINDOWS_PER_BANK, WriteWindow, table,
 };
 
 const READ: usize = offset_of!(Entry, read);
@@ -173,59 +173,3 @@ unsafe extern "sysv64" fn look_up<const TAG: usize, const ACCESS: u64>() {
         unwatched_lines = const subpage(TAG) - (TAG - table((TAG - table(0)) / (table(1) - table(0)))) + offset_of!(SubpageEntry, unwatched_lines),
     )
 }
-
-/// Returns the addresses for [`Header::stack_pins`], the routines that update the cached stack
-/// page. The supervisor and user banks each have one routine for reads and one for writes.
-pub(crate) fn stack_pins() -> [usize; 4] {
-    [
-        pin_stack::<0, READ> as *const () as usize,
-        pin_stack::<0, WRITE> as *const () as usize,
-        pin_stack::<1, READ> as *const () as usize,
-        pin_stack::<1, WRITE> as *const () as usize,
-    ]
-}
-
-/// Refills the stack pin of `BANK` from the TLB entry at offset S1, and returns the addend (host
-/// minus guest address) in S0. The pin is only filled from a regular entry that permits both reads
-/// and writes.
-#[unsafe(naked)]
-unsafe extern "sysv64" fn pin_stack<const BANK: usize, const TAG: usize>() {
-    naked_asm!(
-        "cmp r15, {last}",
-        "ja 2f",
-        // The return address is on the stack, so all frame offsets include an extra 8.
-        "mov r14, [rsp + r15 + {read}]",
-        "cmp r14, [rsp + r15 + {write}]",
-        "jne 2f",
-        "mov [rsp + {page}], r14",
-        "mov qword ptr [rsp + {limit}], {limit_value}",
-        "mov qword ptr [rsp + {wide_limit}], {wide_limit_value}",
-        "mov r14, [rsp + r15 + {host}]",
-        "sub r14, [rsp + r15 + {read}]",
-        "mov [rsp + {distance}], r14",
-        "ret",
-        "2:",
-        "mov r14, [rsp + r15 + {host}]",
-        "sub r14, [rsp + r15 + {tag}]",
-        "ret",
-        last = const SECOND_WAY + LAST_SET as usize,
-        read = const table(BANK) + READ + 8,
-        write = const table(BANK) + WRITE + 8,
-        tag = const table(BANK) + TAG + 8,
-        host = const table(BANK) + offset_of!(Entry, host) + 8,
-        page = const stack_pin(BANK) + offset_of!(StackPin, page).cast_signed(),
-        distance = const stack_pin(BANK) + offset_of!(StackPin, addend).cast_signed(),
-        limit = const stack_pin(BANK) + offset_of!(StackPin, limit).cast_signed(),
-        wide_limit = const stack_pin(BANK) + offset_of!(StackPin, wide_limit).cast_signed(),
-        limit_value = const StackPin::LIMIT,
-        wide_limit_value = const StackPin::WIDE_LIMIT,
-    )
-}
-
-/// Returns the offset from RSP of the stack pin of `bank`, while a return address is on the stack.
-const fn stack_pin(bank: usize) -> isize {
-    STACK_PINS as isize + (bank * size_of::<StackPin>() + 8).cast_signed()
-}
-
-/// `pin_stack` recognizes windows, subpage and one-shot entries by offsets outside the TLB bank.
-const _: () = assert!(SUBPAGES - table(1) > SECOND_WAY + LAST_SET as usize);

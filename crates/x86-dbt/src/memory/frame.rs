@@ -124,9 +124,8 @@ impl Frame {
         self.view = view;
         self.base = self.views[view].inner().wrapping_add(SIGNAL_STACK);
         self.header().base = self.base;
-        // All views share the stack pins and the write windows, so each switch invalidates them.
+        // All views share the write windows, so each switch invalidates them.
         self.close_windows();
-        self.unpin_stacks(|_| true);
     }
 
     pub(crate) fn view(&self) -> usize {

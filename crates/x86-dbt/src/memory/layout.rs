@@ -121,12 +121,6 @@ const _: () = assert!(STATE_END <= PINS);
 pub(crate) const LAST_JUMP: i32 = 0xf_fff0;
 const _: () = assert!(LAST_JUMP as usize == JUMP_CACHE_BYTES - size_of::<Jump>());
 
-/// Offset from RSP of the supervisor and user [`StackPin`]s, in that order. They are in the red
-/// zone, below the return address that a call pushes and above the signal stack.
-pub(crate) const STACK_PINS: i8 = -128;
-pub(crate) const STACK_PIN_COUNT: usize = 2;
-const _: () = assert!(STACK_PIN_COUNT * size_of::<StackPin>() <= 128 - 8);
-
 /// The state that translated code shares with the assembly trampolines. The first 16 words are the
 /// most commonly used, because a one-byte displacement can reach them.
 #[repr(C)]
@@ -222,8 +216,6 @@ pub(crate) struct Header {
     pub(crate) refill: usize,
     /// Addresses of the TLB miss routines in `jit::tlb_miss`.
     pub(crate) tlb_miss_handlers: [usize; 16],
-    /// Addresses of the routines in `jit::tlb_miss` that refill a stack pin.
-    pub(crate) stack_pins: [usize; 4],
     /// A TLB entry that is valid for one access to the unwatched part of a watched page.
     pub(crate) one_shot_entry: Entry,
     /// Whether the XMM and the x87 registers were loaded before a TLB refill.
@@ -302,26 +294,6 @@ impl Pin {
     pub(crate) const LIMIT: u32 = 4081;
     /// Like `LIMIT`, for 32-byte accesses.
     pub(crate) const WIDE_LIMIT: u32 = 4065;
-}
-
-/// A TLB entry dedicated to the most recently used stack page, which must be readable and writable.
-/// A zeroed pin is empty.
-#[derive(Clone, Copy)]
-#[repr(C)]
-pub(crate) struct StackPin {
-    /// Linear address of the pinned page.
-    pub(crate) page: u64,
-    /// Offset from the page's linear address to its host address.
-    pub(crate) addend: u64,
-    /// A 16-byte access at any offset below this stays in the page; 0 for an empty pin.
-    pub(crate) limit: u64,
-    /// Like `limit`, for [`SPAN_MAX`] bytes.
-    pub(crate) wide_limit: u64,
-}
-
-impl StackPin {
-    pub(crate) const LIMIT: u32 = Pin::LIMIT;
-    pub(crate) const WIDE_LIMIT: u32 = 4097 - SPAN_MAX as u32;
 }
 
 /// Returns the index of the cache for indirect calls in `mode`.

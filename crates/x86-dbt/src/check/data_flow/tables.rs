@@ -12,7 +12,7 @@ use crate::check::form::{Operand, Operation, X87, XMM, YMM};
 use crate::check::graph::Instruction;
 use crate::check::slots::{Cache, PinField, PinId, Slot};
 use crate::check::values::{Check, Definition, Role, Tag, Value};
-use crate::memory::layout::{EDGES, Header, LAST_JUMP, LAST_SET, PIN_GROUP, Pin, StackPin};
+use crate::memory::layout::{EDGES, Header, LAST_JUMP, LAST_SET, PIN_GROUP, Pin};
 use crate::memory::pages::PAGE;
 
 const EDGE: usize = offset_of!(Header, edge);
@@ -42,20 +42,20 @@ impl Path<'_> {
                 pin,
                 field: PinField::Page,
             } => {
-                // The pin of an access site may span several pages, so it needs SUB. XOR yields an
-                // offset only within a single page.
-                let (probes, undoes) = match (pin, i.form.operation) {
-                    (PinId::Stack, Operation::Xor) => (true, true),
-                    (PinId::Site(_), Operation::Sub) => (true, false),
-                    (PinId::Site(_), Operation::Add) => (false, true),
-                    _ => return Ok(false),
-                };
+                // A pin may span several pages, so it needs SUB. XOR yields an offset only within a
+                // single page.
+                let operation = i.form.operation;
+                if !matches!(operation, Operation::Sub | Operation::Add) {
+                    return Ok(false);
+                }
                 Invariant::Table.require(self.state.update.is_none())?;
+                let probed = Tag::Pin(pin);
                 self.state.locations[R14] = match *self.values.definition(address) {
-                    Definition::Probe(original, tag) if undoes && tag == Tag::Pin(pin) => original,
-                    _ if probes => self
-                        .values
-                        .define(Definition::Probe(address, Tag::Pin(pin))),
+                    _ if operation == Operation::Sub => {
+                        self.values.define(Definition::Probe(address, probed))
+                    }
+                    // ADD undoes the subtraction.
+                    Definition::Probe(original, tag) if tag == probed => original,
                     _ => return Ok(false),
                 };
             }
@@ -108,7 +108,7 @@ impl Path<'_> {
                 Some(Comparison::Key(cache))
             }
             Slot::Pin { pin, field } => {
-                match (*self.values.definition(self.get(R14)), limit(pin, field)) {
+                match (*self.values.definition(self.get(R14)), limit(field)) {
                     (Definition::Probe(address, tag), Some(limit)) if tag == Tag::Pin(pin) => {
                         let (span, write) = ((PAGE + 1 - limit) as u16, pin.is_writable());
                         Some(Comparison::PinLimit(
@@ -163,13 +163,8 @@ impl Path<'_> {
                 pin,
                 field: PinField::Host,
             } => {
-                let role = if pin == PinId::Stack {
-                    Role::Addend
-                } else {
-                    Role::HostPage
-                };
                 let check = self.values.check_of(self.get(PIN_LOCATION), Role::Pin(pin));
-                check.map(|check| self.values.define_checked(role, check))
+                check.map(|check| self.values.define_checked(Role::HostPage, check))
             }
             Slot::TlbHost => Some(
                 self.values
@@ -229,10 +224,10 @@ impl Path<'_> {
             // groups.
             (
                 Slot::FilledPins { group },
-                Some(PartialUpdate::Pin(pin @ PinId::Site(index), PinField::WideLimit, check)),
+                Some(PartialUpdate::Pin(pin, PinField::WideLimit, check)),
             ) => {
                 let marks = i.form.operation == Operation::Move && i.immediate != 0;
-                Invariant::Table.require(marks && group == usize::from(index) / PIN_GROUP)?;
+                Invariant::Table.require(marks && group == usize::from(pin.0) / PIN_GROUP)?;
                 self.state.update = None;
                 self.state.locations[PIN_LOCATION] =
                     self.values.define_checked(Role::Pin(pin), check);
@@ -247,7 +242,7 @@ impl Path<'_> {
     fn fill_pin(&mut self, pin: PinId, field: PinField, value: Value) -> Result<(), Invariant> {
         let check = self.entry(R15)?;
         let is = |role| self.values.check_of(value, role) == Some(check);
-        let is_limit = value.as_constant() == limit(pin, field);
+        let is_limit = value.as_constant() == limit(field);
         let (previous, is_valid) = match field {
             // This also proves that neither scratch register holds an unfinished check against the
             // pin's old page.
@@ -265,12 +260,10 @@ impl Path<'_> {
 }
 
 /// Returns the value that a limit field has in a filled pin, or `None` if `field` is not a limit.
-fn limit(pin: PinId, field: PinField) -> Option<u64> {
-    Some(u64::from(match (pin, field) {
-        (PinId::Stack, PinField::Limit) => StackPin::LIMIT,
-        (PinId::Stack, PinField::WideLimit) => StackPin::WIDE_LIMIT,
-        (PinId::Site(_), PinField::Limit) => Pin::LIMIT,
-        (PinId::Site(_), PinField::WideLimit) => Pin::WIDE_LIMIT,
-        (_, PinField::Page | PinField::Host) => return None,
-    }))
+fn limit(field: PinField) -> Option<u64> {
+    match field {
+        PinField::Limit => Some(Pin::LIMIT.into()),
+        PinField::WideLimit => Some(Pin::WIDE_LIMIT.into()),
+        PinField::Page | PinField::Host => None,
+    }
 }

@@ -11,7 +11,7 @@ use crate::check::Invariant;
 use crate::check::form::{X87, XMM, YMM};
 use crate::check::graph::Instruction;
 use crate::check::slots::{Cache, Slot};
-use crate::check::values::{Definition, Role, Tag};
+use crate::check::values::{Definition, Tag};
 use crate::memory::layout::Header;
 
 const EXIT: usize = offset_of!(Header, exit);
@@ -94,33 +94,28 @@ impl Path<'_> {
                 self.state.vectors = 0;
                 self.state.is_interpreted = i.position >= self.unit.hot.len();
             }
-            _ => return self.call_tlb_routine(offset),
+            _ => return self.call_miss_handler(offset),
         }
         self.clobber(R14);
         self.clobber(R15);
         Ok(())
     }
 
-    /// Checks a call to a TLB miss handler or to a routine that refills a stack pin. These routines
-    /// index the TLB by R15. Each bank has separate routines for reads and writes.
-    fn call_tlb_routine(&mut self, offset: usize) -> Result<(), Invariant> {
+    /// Checks a call to a TLB miss handler, which indexes the TLB by R15. Each bank has separate
+    /// handlers for reads and writes.
+    fn call_miss_handler(&mut self, offset: usize) -> Result<(), Invariant> {
+        let probe = *self.values.definition(self.get(R14));
+        let Definition::Probe(address, Tag::FirstWay { write }) = probe else {
+            return Err(Invariant::Table);
+        };
         let bank = usize::from(self.unit.mode.bank());
-        let routine = |table: usize, write| table + 8 * (2 * bank + usize::from(write));
-        if let Definition::Probe(address, Tag::FirstWay { write }) =
-            *self.values.definition(self.get(R14))
-        {
-            // The handlers in the second half of the table are equally valid. They behave
-            // differently only on pages that are partly covered by watchpoints.
-            let first = routine(offset_of!(Header, tlb_miss_handlers), write);
-            let is_matching = offset == first || offset == first + 8 * 8;
-            Invariant::Table.require(is_matching && self.has_probed_entry())?;
-            self.set_probe(address, Tag::SecondWay { write });
-            self.clobber(MISSED_ADDRESS_LOCATION);
-            return Ok(());
-        }
-        let check = self.entry(R15)?;
-        self.state.locations[R14] = self.values.define_checked(Role::Addend, check);
-        self.clobber(R15);
-        Invariant::Table.require(offset == routine(offset_of!(Header, stack_pins), check.write))
+        let first = offset_of!(Header, tlb_miss_handlers) + 8 * (2 * bank + usize::from(write));
+        // The handlers in the second half of the table are equally valid. They behave differently
+        // only on pages that are partly covered by watchpoints.
+        let is_matching = offset == first || offset == first + 8 * 8;
+        Invariant::Table.require(is_matching && self.has_probed_entry())?;
+        self.set_probe(address, Tag::SecondWay { write });
+        self.clobber(MISSED_ADDRESS_LOCATION);
+        Ok(())
     }
 }

@@ -104,8 +104,7 @@ fn is_pin_check(code: &[Instruction]) -> bool {
     starts_with_mnemonics(code, &[M::Sub, M::Cmp, M::Jae]) && slot(&code[0]) >= PINS
 }
 
-/// Returns whether `i` accesses guest memory using the addend from a shared TLB check or a stack
-/// pin.
+/// Returns whether `i` accesses guest memory using the addend from a shared TLB check.
 fn is_shared(i: &Instruction) -> bool {
     i.memory_index() == R::R14 && i.memory_base() != R::RSP && i.mnemonic() != M::Lea
 }
@@ -213,8 +212,7 @@ const MUTATIONS: &[Mutation] = &[
     ("addend from an empty slot", GuestAccess,
         |c| c[0].op0_register() == R::R14 && slot(&c[0]) == offset_of!(Header, shares),
         |p| p.bytes(0)[4] += 7 * 8),
-    ("no branch on a pin", GuestAccess,
-        |c| starts_with_mnemonics(c, &[M::Xor, M::Cmp, M::Jae]) || is_pin_check(c), |p| p.remove(2)),
+    ("no branch on a pin", GuestAccess, is_pin_check, |p| p.remove(2)),
     ("XOR with the start of a range", GuestAccess, is_pin_check, |p| p.bytes(0)[1] = 0x33),
     ("string beyond its page", GuestAccess,
         |c| starts_with_mnemonics(c, &[M::And, M::Add, M::Cmp, M::Ja]) && has_immediate(&c[2], M::Cmp, 4096),

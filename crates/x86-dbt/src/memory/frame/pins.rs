@@ -3,8 +3,8 @@
 
 use super::Frame;
 use crate::memory::layout::{
-    Bank, FILLED_PINS, PIN_COUNT, PIN_GROUP, PINS, Pin, SETS, STACK_PIN_COUNT, STACK_PINS,
-    SUBPAGES, SUBPAGES_PER_BANK, StackPin, SubpageEntry, SubpageTable, pin_index,
+    Bank, FILLED_PINS, PIN_COUNT, PIN_GROUP, PINS, Pin, SETS, SUBPAGES, SUBPAGES_PER_BANK,
+    SubpageEntry, SubpageTable, pin_index,
 };
 use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;
@@ -22,7 +22,6 @@ impl Frame {
         if filled != [0; GROUPS] {
             self.unpin_groups(filled, |_| true);
         }
-        self.unpin_stacks(|_| true);
         self.flush_subpages();
     }
 
@@ -30,7 +29,6 @@ impl Frame {
     pub(crate) fn unpin_page(&mut self, page: u64) {
         let filled = *self.filled_pins();
         self.unpin_groups(filled, |pin| page.wrapping_sub(pin.page) < pin.limit);
-        self.unpin_stacks(|pin| pin.page == page);
         self.invalidate_subpage(page);
     }
 
@@ -79,16 +77,6 @@ impl Frame {
                 limit: pin.limit + below + above,
                 wide_limit: pin.wide_limit + below + above,
             };
-        }
-    }
-
-    pub(super) fn unpin_stacks(&mut self, predicate: impl Fn(&StackPin) -> bool) {
-        let at = self.base().wrapping_offset(STACK_PINS.into());
-        // SAFETY: the pins lie in this frame's own memory, below the header, and every bit pattern
-        // is a `StackPin`; `&mut self` guarantees exclusive access.
-        let pins = unsafe { &mut *at.cast::<[StackPin; STACK_PIN_COUNT]>() };
-        for pin in pins.iter_mut().filter(|pin| predicate(pin)) {
-            (pin.limit, pin.wide_limit) = (0, 0);
         }
     }
 

@@ -25,7 +25,7 @@ use crate::memory::pages::PAGE;
 use crate::warm_up::build_tables;
 
 const CHUNK: usize = PAGE as usize;
-/// The part of a view that a child inherits. The stack pins are in the page below the header.
+/// The part of a view that a child inherits. Return addresses are in the page below the header.
 const STATE: Range<usize> = SIGNAL_STACK - CHUNK..SIGNAL_STACK + STATE_END;
 /// The parts that all views have in common.
 const COMMON: [Range<usize>; 2] = [0..TLB_PAGE, TLB_PAGE + HUGE_PAGE..BYTES];
