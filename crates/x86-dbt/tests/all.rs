@@ -41,6 +41,7 @@ mod physical_bits;
 mod prefixes;
 mod prewalk;
 mod processors;
+mod random_nested;
 mod refills;
 mod regions;
 mod resumption;

@@ -1,38 +1,26 @@
 //! Runs random nested guests with random VMCB settings. The result must be the same for the
 //! interpreter and the translator, wherever the run is interrupted or saved.
 
-use std::cell::Cell;
-
 use iced_x86::code_asm::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::TestCaseResult;
-use x86_dbt::nested::SvmState;
-use x86_dbt::{SavedCpu, State};
+use x86_dbt::State;
 
 use super::*;
 use crate::common::CODE;
-use crate::saved::hostile::{damage, leaves, replace};
-use crate::saved::memory;
-use crate::saved::random::{self, Recorder, check_until_timeout};
+use crate::random_nested::{self, COUNT, HOST_CODE, HOST_STACK};
+use crate::saved::random;
 
-const HOST_CODE: u64 = 0x3_0000;
-const HOST_STACK: u64 = 0x3_f000;
-const COUNT: u64 = 0x3_8000;
 const NPT: u64 = 0x4_0000;
 
 #[derive(Clone, Debug)]
 struct Case {
     steps: Vec<Vec<u8>>,
-    period: u64,
     /// Exit codes that are intercepted.
     intercepts: Vec<u64>,
     /// Extra (offset, value) pairs to write to the VMCB.
     words: Vec<(u64, u64)>,
     is_nested: bool,
-    /// The tick at which the vCPU is saved and restored.
-    before: u64,
-    slice_length: u64,
 }
 
 fn case() -> impl Strategy<Value = Case> {
@@ -61,26 +49,14 @@ fn case() -> impl Strategy<Value = Case> {
         1 => anything,
         1 => few,
     ];
-    (
-        random::steps(),
-        3u64..300,
-        vec(prop_oneof![0u64..0xa8, 0x60u64..0x90], 0..12),
-        vec(word, 0..4),
-        any::<bool>(),
-        0u64..2000,
-        1u64..200,
-    )
-        .prop_map(
-            |(steps, period, intercepts, words, is_nested, before, slice_length)| Case {
-                steps,
-                period,
-                intercepts,
-                words,
-                is_nested,
-                before,
-                slice_length,
-            },
-        )
+    let intercepts = vec(prop_oneof![0u64..0xa8, 0x60u64..0x90], 0..12);
+    let fields = (random::steps(), intercepts, vec(word, 0..4), any::<bool>());
+    fields.prop_map(|(steps, intercepts, words, is_nested)| Case {
+        steps,
+        intercepts,
+        words,
+        is_nested,
+    })
 }
 
 /// Emits the host's VMRUN loop. After each exit, the host skips the exiting instruction and briefly
@@ -110,7 +86,7 @@ fn host_code(a: &mut CodeAssembler) {
 }
 
 /// Creates a host that runs the case's random program as its nested guest.
-fn host_for_case(case: &Case) -> Host {
+fn host_for_case(case: &Case) -> Guest {
     let cpuid = Cpuid::new(Vendor::Amd, Features::ALL, 1_000_000_000).with_svm();
     let guest = random::guest(&case.steps).with_cpuid(cpuid);
     let mut host = Host { guest };
@@ -145,7 +121,7 @@ fn host_for_case(case: &Case) -> Host {
     for (at, value) in &case.words {
         host.put(*at, *value);
     }
-    host
+    host.guest
 }
 
 impl Host {
@@ -176,98 +152,13 @@ impl Host {
     }
 }
 
-type FinalState = (State, Option<SvmState>, u64, Vec<u8>, Recorder);
-
-const END_TICK: u64 = 6000;
-
-/// Runs until tick [`END_TICK`], `slice_length` instructions at a time. If `saves` is true, saves
-/// and restores the vCPU at tick `case.before`.
-fn run(case: &Case, translate: Option<u32>, slice_length: u64, saves: bool) -> (FinalState, u64) {
-    let mut host = host_for_case(case);
-    let mut platform = Recorder::new(case.period);
-    host.guest.cpu.jit_mut().set_threshold(translate);
-    let to = |host: &mut Host, platform: &mut Recorder, end: u64| {
-        while host.guest.cpu.ticks() < end {
-            let budget = slice_length.min(end - host.guest.cpu.ticks());
-            if host.guest.cpu.resume(platform, budget) != ExitReason::Deadline {
-                return;
-            }
-        }
-    };
-    to(&mut host, &mut platform, case.before);
-    if saves {
-        let text = serde_json::to_string(&host.guest.cpu.save()).unwrap();
-        let saved: SavedCpu = serde_json::from_str(&text).unwrap();
-        let mut other = host_for_case(case);
-        other.guest.load(0, &memory(&host.guest));
-        other.guest.cpu.restore(&saved).unwrap();
-        assert_eq!(other.guest.cpu.save(), saved);
-        other.guest.cpu.jit_mut().set_threshold(translate);
-        host = other;
-    }
-    to(&mut host, &mut platform, END_TICK);
-    let cpu = &host.guest.cpu;
-    let exits = host.guest.read_u64(COUNT);
-    let end = (
-        cpu.state(),
-        cpu.nested().svm_state(),
-        cpu.retired(),
-        memory(&host.guest),
-        platform,
-    );
-    (end, exits)
-}
-
 #[test]
 fn nested_guest_is_engine_independent() {
-    let exits = Cell::new(0);
-    let check = |case: Case| -> TestCaseResult {
-        let (whole, count) = run(&case, None, u64::MAX, false);
-        exits.set(exits.get() + count);
-        for (label, translate, slice_length, saves) in [
-            ("pieces", None, case.slice_length, false),
-            ("translated", Some(0), u64::MAX, false),
-            ("translated later, saved", Some(3), u64::MAX, true),
-            ("saved", None, case.slice_length, true),
-        ] {
-            let (other, _) = run(&case, translate, slice_length, saves);
-            prop_assert_eq!(&other.0, &whole.0, "{}", label);
-            prop_assert_eq!(&other.1, &whole.1, "{}", label);
-            prop_assert_eq!(other.2, whole.2, "{}", label);
-            prop_assert_eq!(&other.4, &whole.4, "{}", label);
-            prop_assert!(other.3 == whole.3, "{label}: memory differs");
-        }
-        Ok(())
-    };
-    check_until_timeout(&case(), check);
-    println!("{} exits", exits.get());
+    let exits = random_nested::assert_engines_agree(case(), host_for_case);
+    println!("{exits} exits");
 }
 
 #[test]
 fn corrupt_nested_state_is_rejected_or_runs() {
-    let (rejected, ran) = (Cell::new(0), Cell::new(0));
-    let damaged = (case(), vec(damage(), 1..4), prop::option::of(0u32..3));
-    check_until_timeout(&damaged, |(case, damages, translate)| {
-        let mut host = host_for_case(&case);
-        host.guest.cpu.resume(&mut Recorder::new(100), case.before);
-        let mut saved = serde_json::to_value(host.guest.cpu.save()).unwrap();
-        for (selector, number, flips) in damages {
-            replace(selector.select(leaves(&mut saved["svm"])), number, flips);
-        }
-        let Ok(saved) = serde_json::from_value::<SavedCpu>(saved) else {
-            return Ok(());
-        };
-        host.guest.cpu.jit_mut().set_threshold(translate);
-        if host.guest.cpu.restore(&saved).is_err() {
-            rejected.set(rejected.get() + 1);
-            return Ok(());
-        }
-        prop_assert_eq!(&host.guest.cpu.save(), &saved);
-        let mut platform = Recorder::new(saved.ticks % 1000 + 50);
-        host.guest.cpu.resume(&mut platform, 1500);
-        ran.set(ran.get() + 1);
-        Ok(())
-    });
-    println!("{} refused, {} ran", rejected.get(), ran.get());
-    assert!(rejected.get() + ran.get() > 0);
+    random_nested::assert_corrupt_state_is_rejected_or_runs(case(), host_for_case, "svm");
 }

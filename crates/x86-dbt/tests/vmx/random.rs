@@ -1,22 +1,13 @@
 //! Runs random nested guests with random VMCS settings. The result must be the same for the
 //! interpreter and the translator, wherever the run is interrupted or saved.
 
-use std::cell::Cell;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::test_runner::TestCaseResult;
-use x86_dbt::nested::VmxState;
-use x86_dbt::{SavedCpu, State};
 
 use super::*;
-use crate::saved::hostile::{damage, leaves, replace};
-use crate::saved::memory;
-use crate::saved::random::{self, Recorder, check_until_timeout};
+use crate::random_nested::{self, COUNT, HOST_CODE, HOST_STACK};
+use crate::saved::random;
 
-const HOST_CODE: u64 = 0x3_0000;
-const HOST_STACK: u64 = 0x3_f000;
-const COUNT: u64 = 0x3_8000;
 /// Address of the host's exit handler. It is placed away from [`CODE`], where the random program is
 /// loaded.
 const SKIP_HANDLER: u64 = 0x3_0800;
@@ -24,7 +15,6 @@ const SKIP_HANDLER: u64 = 0x3_0800;
 #[derive(Clone, Debug)]
 struct Case {
     steps: Vec<Vec<u8>>,
-    period: u64,
     /// Controls that are set in addition to the required ones: pin-based, processor-based, and exit
     /// controls.
     controls: [u64; 3],
@@ -32,9 +22,6 @@ struct Case {
     words: Vec<(u64, u64)>,
     has_ept: bool,
     vpid: u64,
-    /// The tick at which the vCPU is saved and restored.
-    before: u64,
-    slice_length: u64,
 }
 
 fn case() -> impl Strategy<Value = Case> {
@@ -61,30 +48,16 @@ fn case() -> impl Strategy<Value = Case> {
         2 => (field, 0u32..20).prop_map(|(field, bit)| (field, 1u64 << bit)),
         1 => (0u64..0x8000, any::<u64>()),
     ];
-    (
-        (
-            random::steps(),
-            3u64..300,
-            [pin.boxed(), processor.boxed(), exit.boxed()],
-        ),
-        vec(word, 0..4),
-        any::<bool>(),
-        0u64..4,
-        0u64..2000,
-        1u64..200,
-    )
-        .prop_map(
-            |((steps, period, controls), words, has_ept, vpid, before, slice_length)| Case {
-                steps,
-                period,
-                controls,
-                words,
-                has_ept,
-                vpid,
-                before,
-                slice_length,
-            },
-        )
+    let controls = [pin.boxed(), processor.boxed(), exit.boxed()];
+    let words = vec(word, 0..4);
+    let fields = (random::steps(), controls, words, any::<bool>(), 0u64..4);
+    fields.prop_map(|(steps, controls, words, has_ept, vpid)| Case {
+        steps,
+        controls,
+        words,
+        has_ept,
+        vpid,
+    })
 }
 
 /// Emits the host code that launches the guest. VM exits continue in `exited`.
@@ -125,7 +98,7 @@ fn emit_skip_handler(a: &mut CodeAssembler) {
 }
 
 /// Creates a host that runs the case's random program as its nested guest.
-fn nested(case: &Case) -> Host {
+fn nested(case: &Case) -> Guest {
     let guest = random::guest(&case.steps).with_cpuid(cpuid());
     let inner = guest.cpu.state();
     let mut host = Host {
@@ -191,102 +164,17 @@ fn nested(case: &Case) -> Host {
     state.registers.rip = HOST_CODE;
     state.registers.gpr[4] = HOST_STACK;
     host.guest.cpu.set_state(&state);
-    host
-}
-
-type End = (State, Option<VmxState>, u64, Vec<u8>, Recorder);
-
-const END_TICK: u64 = 6000;
-
-/// Runs until tick [`END_TICK`], `slice_length` instructions at a time. If `saves` is true, saves
-/// and restores the vCPU at tick `case.before`.
-fn run(case: &Case, translate: Option<u32>, slice_length: u64, saves: bool) -> (End, u64) {
-    let mut host = nested(case);
-    let mut platform = Recorder::new(case.period);
-    host.guest.cpu.jit_mut().set_threshold(translate);
-    let to = |host: &mut Host, platform: &mut Recorder, end: u64| {
-        while host.guest.cpu.ticks() < end {
-            let budget = slice_length.min(end - host.guest.cpu.ticks());
-            if host.guest.cpu.resume(platform, budget) != ExitReason::Deadline {
-                return;
-            }
-        }
-    };
-    to(&mut host, &mut platform, case.before);
-    if saves {
-        let text = serde_json::to_string(&host.guest.cpu.save()).unwrap();
-        let saved: SavedCpu = serde_json::from_str(&text).unwrap();
-        let mut other = nested(case);
-        other.guest.load(0, &memory(&host.guest));
-        other.guest.cpu.restore(&saved).unwrap();
-        assert_eq!(other.guest.cpu.save(), saved);
-        other.guest.cpu.jit_mut().set_threshold(translate);
-        host = other;
-    }
-    to(&mut host, &mut platform, END_TICK);
-    let cpu = &host.guest.cpu;
-    let exits = host.guest.read_u64(COUNT);
-    let end = (
-        cpu.state(),
-        cpu.nested().vmx_state(),
-        cpu.retired(),
-        memory(&host.guest),
-        platform,
-    );
-    (end, exits)
+    host.guest
 }
 
 #[test]
 fn nested_guest_is_engine_independent() {
-    let exits = Cell::new(0);
-    let check = |case: Case| -> TestCaseResult {
-        let (whole, count) = run(&case, None, u64::MAX, false);
-        exits.set(exits.get() + count);
-        for (label, translate, slice_length, saves) in [
-            ("pieces", None, case.slice_length, false),
-            ("translated", Some(0), u64::MAX, false),
-            ("translated later, saved", Some(3), u64::MAX, true),
-            ("saved", None, case.slice_length, true),
-        ] {
-            let (other, _) = run(&case, translate, slice_length, saves);
-            prop_assert_eq!(&other.0, &whole.0, "{}", label);
-            prop_assert_eq!(&other.1, &whole.1, "{}", label);
-            prop_assert_eq!(other.2, whole.2, "{}", label);
-            prop_assert_eq!(&other.4, &whole.4, "{}", label);
-            prop_assert!(other.3 == whole.3, "{label}: memory differs");
-        }
-        Ok(())
-    };
-    check_until_timeout(&case(), check);
-    assert!(exits.get() > 0);
-    println!("{} exits", exits.get());
+    let exits = random_nested::assert_engines_agree(case(), nested);
+    assert!(exits > 0);
+    println!("{exits} exits");
 }
 
 #[test]
 fn corrupt_nested_state_is_rejected_or_runs() {
-    let (rejected, ran) = (Cell::new(0), Cell::new(0));
-    let damaged = (case(), vec(damage(), 1..4), prop::option::of(0u32..3));
-    check_until_timeout(&damaged, |(case, damages, translate)| {
-        let mut host = nested(&case);
-        host.guest.cpu.resume(&mut Recorder::new(100), case.before);
-        let mut saved = serde_json::to_value(host.guest.cpu.save()).unwrap();
-        for (selector, number, flips) in damages {
-            replace(selector.select(leaves(&mut saved["vmx"])), number, flips);
-        }
-        let Ok(saved) = serde_json::from_value::<SavedCpu>(saved) else {
-            return Ok(());
-        };
-        host.guest.cpu.jit_mut().set_threshold(translate);
-        if host.guest.cpu.restore(&saved).is_err() {
-            rejected.set(rejected.get() + 1);
-            return Ok(());
-        }
-        prop_assert_eq!(&host.guest.cpu.save(), &saved);
-        let mut platform = Recorder::new(saved.ticks % 1000 + 50);
-        host.guest.cpu.resume(&mut platform, 1500);
-        ran.set(ran.get() + 1);
-        Ok(())
-    });
-    println!("{} refused, {} ran", rejected.get(), ran.get());
-    assert!(rejected.get() + ran.get() > 0);
+    random_nested::assert_corrupt_state_is_rejected_or_runs(case(), nested, "vmx");
 }
