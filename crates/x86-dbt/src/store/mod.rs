@@ -1,4 +1,4 @@
-//! A persistent cache of translated code. `doc/store.md` describes the design and the file format.
+//! A persistent cache of translated code. `doc/store.md` describes its use and its limits.
 
 #[expect(unsafe_code, reason = "reads the program's own ELF headers")]
 mod build_id;
