@@ -2,35 +2,11 @@
 //! while a snapshot is being read. This test is a separate binary because it counts all
 //! allocations.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicUsize, Ordering};
-
 use chandy_lamport::{KeyGroups, KeyedTree, Trees};
-
-struct CountingAllocator;
-
-static ALLOCATED_BYTES: AtomicUsize = AtomicUsize::new(0);
-static PEAK_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: both methods pass their arguments to the system's allocator, which satisfies the
-// contract.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let before = ALLOCATED_BYTES.fetch_add(layout.size(), Ordering::Relaxed);
-        PEAK_BYTES.fetch_max(before + layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller satisfies the contract of this method.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        ALLOCATED_BYTES.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the pointer comes from `alloc` above, with this layout.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
+use test_support::HeapMeter;
 
 #[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
+static HEAP: HeapMeter = HeapMeter;
 
 const CACHE_BYTES: u64 = 1 << 20;
 /// The size of a value in bytes.
@@ -63,10 +39,7 @@ fn writes_during_pending_snapshots_use_bounded_memory() {
     increment_counters(&mut tree, changed.clone());
     let (_, increment) = tree.snapshot(Some(first));
 
-    let baseline = ALLOCATED_BYTES.load(Ordering::Relaxed);
-    PEAK_BYTES.store(baseline, Ordering::Relaxed);
-    increment_counters(&mut tree, 0..KEY_COUNT);
-    let growth = PEAK_BYTES.load(Ordering::Relaxed) - baseline;
+    let ((), growth) = HEAP.peak_growth(|| increment_counters(&mut tree, 0..KEY_COUNT));
     assert!(growth < MEMORY_LIMIT, "{growth} bytes");
 
     for (files, times, keys) in [(full, 1, before.count()), (increment, 2, changed.count())] {

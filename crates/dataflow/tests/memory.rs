@@ -1,7 +1,6 @@
 //! Checks that a job's memory does not grow with its age. This test is a separate program because
 //! it counts all allocations.
 
-use std::alloc::{GlobalAlloc, Layout, System};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -13,29 +12,10 @@ use dataflow::{
     Continuous, Durable, Generator, Job, MicroBatch, Output, Poll, Program, Replicated, Source,
     Stopper, TaskError, Windows,
 };
-
-struct CountingAllocator;
-
-static ALLOCATED_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: both methods pass their arguments to the system's allocator, which satisfies the
-// contract.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATED_BYTES.fetch_add(layout.size(), Ordering::Relaxed);
-        // SAFETY: the caller satisfies the contract of this method.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        ALLOCATED_BYTES.fetch_sub(layout.size(), Ordering::Relaxed);
-        // SAFETY: the pointer comes from `alloc` above, with this layout.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
+use test_support::HeapMeter;
 
 #[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
+static HEAP: HeapMeter = HeapMeter;
 
 /// A source that reads one batch for each snapshot, so that a job's age does not depend on timing.
 struct OneBatchPerSnapshot<S> {
@@ -113,7 +93,7 @@ fn growth(case: Case, run: impl FnOnce(&Job)) -> usize {
     let samples = least.clone();
     let sample = move |n| {
         let quarter = usize::try_from(4 * n / records).unwrap();
-        samples[quarter].fetch_min(ALLOCATED_BYTES.load(Ordering::Relaxed), Ordering::Relaxed);
+        samples[quarter].fetch_min(HEAP.bytes(), Ordering::Relaxed);
         n
     };
     let numbers = move |_| Generator::new(0, 1, records, sample.clone());

@@ -1,37 +1,15 @@
 //! Tests that the shadow paging engine does not allocate while handling events.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
 use guest_paging::shadow::{Config, Guest};
 use guest_paging::x86::{Access, AccessKind, Privilege};
 use guest_paging::{Gpa, Gva};
 
 use paging_model::arena::Random;
 use paging_model::shadow_world::{FRAMES, Mode, World};
-
-struct CountingAllocator;
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-}
-
-// SAFETY: both methods pass their arguments to the system's allocator, which fulfils the contract.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: the caller fulfils the contract of this method.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the pointer comes from `alloc` above, with this layout.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
+use test_support::AllocationCounter;
 
 #[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
+static ALLOCATIONS: AllocationCounter = AllocationCounter;
 
 #[test]
 fn events_allocate_nothing() {
@@ -40,9 +18,9 @@ fn events_allocate_nothing() {
         let mut world = World::new(Config::new(FRAMES, 24), mode);
         for _ in 0..1000 {
             world.step(&mut || Some(random.next())).unwrap().unwrap();
-            let before = ALLOCATIONS.get();
+            let before = ALLOCATIONS.count();
             events(&mut world, &mut random);
-            assert_eq!(ALLOCATIONS.get(), before);
+            assert_eq!(ALLOCATIONS.count(), before);
         }
     }
 }

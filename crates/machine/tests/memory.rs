@@ -1,46 +1,15 @@
 //! Saving and restoring must use little heap, regardless of the guest's size. This binary counts
 //! all allocations, so it must contain only one test.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-
 use machine::devices::Section;
 use machine::snapshot::SavedMachine;
 use machine::vm_snapshot::{Memory, Snapshot};
 use machine::{Machine, greeting};
+use test_support::HeapMeter;
 use vm_memory::{Bytes, GuestAddress};
 
-struct Counting;
-
-static ALLOCATED: AtomicUsize = AtomicUsize::new(0);
-static PEAK: AtomicUsize = AtomicUsize::new(0);
-
-// SAFETY: every call is forwarded to the system allocator.
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        let held = ALLOCATED.fetch_add(layout.size(), Relaxed) + layout.size();
-        PEAK.fetch_max(held, Relaxed);
-        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        ALLOCATED.fetch_sub(layout.size(), Relaxed);
-        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
-        unsafe { System.dealloc(at, layout) }
-    }
-}
-
 #[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-/// Returns the result of `work` and its peak additional heap use in bytes.
-fn measure_peak_heap<T>(work: impl FnOnce() -> T) -> (T, usize) {
-    let before = ALLOCATED.load(Relaxed);
-    PEAK.store(before, Relaxed);
-    let answer = work();
-    (answer, PEAK.load(Relaxed) - before)
-}
+static HEAP: HeapMeter = HeapMeter;
 
 const GUEST: u64 = 4 << 30;
 const ALLOWED: usize = 100 << 20;
@@ -62,7 +31,7 @@ fn snapshot_streaming_bounds_heap_use() {
 
     let mut file = tempfile::tempfile().unwrap();
     let program = Section::new(1, &"mine");
-    let (saved, most) = measure_peak_heap(|| machine.save_to(&mut file, &program).map(drop));
+    let (saved, most) = HEAP.peak_growth(|| machine.save_to(&mut file, &program).map(drop));
     saved.unwrap();
     assert!(most < ALLOWED, "{most} bytes to save it");
 
@@ -72,7 +41,7 @@ fn snapshot_streaming_bounds_heap_use() {
         .ram()
         .write_obj(7_u64, GuestAddress(0x3000_0000))
         .unwrap();
-    let (program, most) = measure_peak_heap(|| {
+    let (program, most) = HEAP.peak_growth(|| {
         let (stored, program) = SavedMachine::open(&file).unwrap();
         other.restore(&stored).unwrap();
         program

@@ -3,6 +3,7 @@
 //! Rust's test harness cannot skip a test at run time, and hides the output of passing tests. Skips
 //! are therefore written directly to standard error, and counted when the process exits.
 
+mod heap;
 mod logs;
 mod qtest;
 mod size;
@@ -15,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, Once, PoisonError};
 use std::{env, thread};
 
+pub use heap::{AllocationCounter, HeapMeter};
 pub use logs::capture_logs;
 pub use qtest::Qtest;
 pub use size::{cases, sized};

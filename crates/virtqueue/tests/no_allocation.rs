@@ -1,36 +1,15 @@
 //! Uses a counting allocator to check that processing chains does not allocate.
 
-use std::alloc::{GlobalAlloc, Layout as Block, System};
-use std::cell::Cell;
 use std::io::Write;
 
+use test_support::AllocationCounter;
 use virtqueue::iovec::IoVecs;
 use virtqueue::{AsyncQueue, Layout, RingFeatures};
 
 use crate::common::{BUFFERS, all_configs, config, device, indirect_driver, memory, segment};
 
-struct CountingAllocator;
-
-thread_local! {
-    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
-}
-
-// SAFETY: all calls are passed to the system's allocator unchanged.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, block: Block) -> *mut u8 {
-        ALLOCATIONS.with(|count| count.set(count.get() + 1));
-        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc` for `block`.
-        unsafe { System.alloc(block) }
-    }
-
-    unsafe fn dealloc(&self, at: *mut u8, block: Block) {
-        // SAFETY: `at` came from `alloc` above, and thus from the system's allocator.
-        unsafe { System.dealloc(at, block) }
-    }
-}
-
 #[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
+static ALLOCATIONS: AllocationCounter = AllocationCounter;
 
 #[test]
 fn chains_cost_no_allocation() {
@@ -45,7 +24,7 @@ fn chains_cost_no_allocation() {
         let mut driver = indirect_driver(&config, &memory);
         let (mut device, mut chain) = device(&config, &memory);
         let buffers = [segment(BUFFERS, 64); 40];
-        let before = ALLOCATIONS.with(Cell::get);
+        let before = ALLOCATIONS.count();
         for length in (1..=40).cycle().take(1_000) {
             driver.add(&buffers[..length], &[]).unwrap();
             let _ = driver.publish().unwrap();
@@ -54,7 +33,7 @@ fn chains_cost_no_allocation() {
             let _ = device.flush().unwrap();
             driver.take_used().unwrap().unwrap();
         }
-        let after = ALLOCATIONS.with(Cell::get);
+        let after = ALLOCATIONS.count();
         assert_eq!(after - before, 0, "{layout:?}");
         assert!(before > 0, "the allocator counts");
     }
@@ -81,7 +60,7 @@ fn owned_chains_and_their_views_reuse_their_storage() {
             }
             let _ = queue.flush().unwrap();
             while driver.take_used().unwrap().is_some() {}
-            ALLOCATIONS.with(Cell::get)
+            ALLOCATIONS.count()
         };
         let before = round();
         assert_eq!([(); 20].map(|()| round()), [before; 20], "{config:?}");

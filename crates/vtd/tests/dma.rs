@@ -1,7 +1,5 @@
 //! Tests dirty-page tracking, caching and draining for DMA through a shared unit.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{Receiver, channel};
@@ -9,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 
 use proptest::prelude::*;
+use test_support::AllocationCounter;
 use vtd::format::{self, LARGE_PAGE, READ, WRITE};
 use vtd::registers::*;
 use vtd::vm_memory::bitmap::{AtomicBitmap, Bitmap};
@@ -357,10 +356,10 @@ fn cached_access_neither_locks_nor_allocates() {
     let access = || vm.dma.write_slice(&[1; 1500], At(0xf00)).unwrap();
     access();
     vm.invalidate(format::invalidate_pages(DOMAIN, Iova(0x2000), 1));
-    let before = ALLOCATIONS.get();
+    let before = ALLOCATIONS.count();
     // An access that needed the unit's lock would deadlock here.
     vm.iommu.with_unit(|_, _| access());
-    assert_eq!(ALLOCATIONS.get(), before);
+    assert_eq!(ALLOCATIONS.count(), before);
 }
 
 #[test]
@@ -443,24 +442,5 @@ proptest! {
     }
 }
 
-thread_local!(static ALLOCATIONS: Cell<u64> = const { Cell::new(0) });
-
-struct CountingAllocator;
-
 #[global_allocator]
-static ALLOCATOR: CountingAllocator = CountingAllocator;
-
-// SAFETY: all calls are passed to the system's allocator unchanged.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
-        // SAFETY: the caller upholds the `GlobalAlloc::alloc` contract, which is all that `System`
-        // requires.
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: `pointer` came from the system's allocator.
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
+static ALLOCATIONS: AllocationCounter = AllocationCounter;
