@@ -12,7 +12,6 @@ mod hotplug;
 mod iommu;
 mod layout;
 mod loom;
-mod lost_wakeups;
 mod no_allocation;
 mod requests;
 mod serving;

@@ -10,17 +10,21 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::panic::{Location, catch_unwind};
+use std::panic::{Location, UnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{self, Relaxed, SeqCst};
 
 use loom::sync::atomic::{AtomicU64, fence};
 use loom::thread::{self, JoinHandle};
+use virtqueue::batch::{Batch, Immediate};
 use virtqueue::descriptor::RawDescriptor;
 use virtqueue::ring::Area;
 use virtqueue::testing::{config, segment};
-use virtqueue::{Chain, DeviceQueue, DriverQueue, Fault, IndirectTables, Pending, Ring};
+use virtqueue::{
+    AsyncQueue, Chain, DeviceQueue, DriverQueue, Fault, IndirectTables, Notify, Pending,
+    QueueServer, Ring,
+};
 
 const INDIRECT_DESC: u64 = 1 << 28;
 const EVENT_IDX: u64 = 1 << 29;
@@ -36,17 +40,28 @@ const TABLES: IndirectTables = IndirectTables {
 /// A line of the source that asks for more than `Relaxed`.
 type Site = (&'static str, u32);
 
+/// A planted bug, which the models must find.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Bug {
+    /// This line gets `Relaxed`.
+    Weakened(Site),
+    /// The fences in the files with this suffix do not order stores before loads.
+    Unfenced(&'static str),
+    /// A side sleeps although work arrived while it was enabling notifications.
+    NoRecheck,
+}
+
 // All threads of a model run on the thread of its test.
 thread_local! {
     static SITES: RefCell<BTreeSet<Site>> = RefCell::default();
-    static WEAKENED: Cell<Option<Site>> = Cell::default();
+    static BUG: Cell<Option<Bug>> = Cell::default();
 }
 
 /// Returns the ordering that the caller gets, which is `Relaxed` at the planted bug.
 #[track_caller]
 fn granted(order: Ordering) -> Ordering {
     let site = (Location::caller().file(), Location::caller().line());
-    if order == Relaxed || WEAKENED.get() == Some(site) {
+    if order == Relaxed || BUG.get() == Some(Bug::Weakened(site)) {
         return Relaxed;
     }
     SITES.with_borrow_mut(|sites| sites.insert(site));
@@ -59,7 +74,7 @@ struct Memory {
     /// The entries of the indirect tables, which start at address 0.
     tables: [loom::cell::Cell<RawDescriptor>; 8],
     /// A buffer for each request, whose address is its index.
-    buffers: [loom::cell::Cell<u32>; 4],
+    buffers: [loom::cell::Cell<u32>; 5],
 }
 
 // SAFETY: `loom` runs one thread of a model at a time, and itself reports races on the cells.
@@ -98,8 +113,10 @@ impl Ring for LoomRing {
 
     #[track_caller]
     fn fence(&self) -> Result<(), Fault> {
-        // The planted bug keeps all but the ordering of stores before loads.
-        let is_weakened = granted(SeqCst) == Relaxed;
+        // The planted bugs keep all but the ordering of stores before loads.
+        let file = Location::caller().file();
+        let is_unfenced = matches!(BUG.get(), Some(Bug::Unfenced(side)) if file.ends_with(side));
+        let is_weakened = is_unfenced || granted(SeqCst) == Relaxed;
         fence(if is_weakened {
             Ordering::AcqRel
         } else {
@@ -125,11 +142,45 @@ impl Ring for LoomRing {
     }
 }
 
+/// The API through which the device serves its queue.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Mode {
+    /// Pops and completes all available chains, then flushes once.
+    Batched,
+    /// Calls `Batch::flush_if_due` after each chain.
+    Immediate,
+    /// Like `Immediate`, but first puts each chain back, and saves and resumes the queue.
+    Resumed,
+    /// Uses `flush_without_interrupt`, and calls `needs_interrupt` while a completion is still
+    /// unflushed.
+    Deferred,
+    /// Calls `DeviceQueue::serve` with a limit of one chain.
+    Serve,
+    /// Calls `QueueServer::serve`.
+    Server,
+    /// Uses an `AsyncQueue`, saves it with chains in flight, and completes the chains newest first.
+    Async,
+}
+
+const MODES: [Mode; 7] = [
+    Mode::Batched,
+    Mode::Immediate,
+    Mode::Resumed,
+    Mode::Deferred,
+    Mode::Serve,
+    Mode::Server,
+    Mode::Async,
+];
+
 /// Request `n` holds `n + 1` in its buffer, and the device answers with the complement.
 struct Driver {
     queue: DriverQueue<LoomRing>,
+    /// The latest request that got each chain ID.
+    requests: [usize; 4],
     added: usize,
     answered: usize,
+    expects_order: bool,
+    delays_interrupts: bool,
 }
 
 impl Driver {
@@ -138,7 +189,8 @@ impl Driver {
         for _ in 0..count {
             self.queue.ring().0.buffers[self.added].set(payload(self.added));
             let buffer = [segment(self.added as u64, 4)];
-            self.queue.add(&buffer, &buffer).unwrap();
+            let id = self.queue.add(&buffer, &buffer).unwrap();
+            self.requests[usize::from(id)] = self.added;
             self.added += 1;
         }
         self.queue.publish().unwrap().is_due()
@@ -149,12 +201,20 @@ impl Driver {
         loop {
             self.queue.disable_interrupts().unwrap();
             while let Some(used) = self.queue.take_used().expect("stale data") {
-                let answer = self.queue.ring().0.buffers[self.answered].get();
-                let expected = (4, !payload(self.answered));
-                assert_eq!((used.written, answer), expected, "stale data");
+                let request = self.requests[usize::from(used.id)];
+                if self.expects_order {
+                    assert_eq!(request, self.answered, "stale data");
+                }
+                let answer = self.queue.ring().0.buffers[request].get();
+                assert_eq!((used.written, answer), (4, !payload(request)), "stale data");
                 self.answered += 1;
             }
-            if self.queue.enable_interrupts().expect("stale data") == Pending::None {
+            let pending = if self.delays_interrupts {
+                self.queue.enable_interrupts_delayed()
+            } else {
+                self.queue.enable_interrupts()
+            };
+            if may_sleep(pending.expect("stale data")) {
                 return;
             }
         }
@@ -162,42 +222,131 @@ impl Driver {
 }
 
 struct Device {
+    mode: Mode,
     queue: DeviceQueue<LoomRing>,
+    /// Takes over from `queue` in [`Mode::Async`].
+    async_queue: Option<AsyncQueue<LoomRing>>,
     chain: Chain,
     served: usize,
 }
 
 impl Device {
-    /// Answers the available requests, and returns whether to interrupt.
-    fn serve(&mut self) -> bool {
-        while let Some(head) = self.queue.pop(&mut self.chain).expect("stale data") {
-            let expected = [segment(self.served as u64, 4)];
-            assert_eq!(self.chain.readable(), expected, "stale data");
-            assert_eq!(self.chain.writable(), expected, "stale data");
-            let buffer = &self.queue.ring().0.buffers[self.served];
-            assert_eq!(buffer.replace(!payload(self.served)), payload(self.served));
-            self.queue.complete(head, 4).unwrap();
-            self.served += 1;
+    /// Answers the available requests, or only one in [`Mode::Serve`].
+    fn serve(&mut self, interrupt: &dyn Fn()) {
+        let notify = |notify: Notify| {
+            if notify.is_due() {
+                interrupt();
+            }
+        };
+        let ring = self.queue.ring().clone();
+        let handler = |chain: &Chain| answer(&ring, chain, &mut self.served);
+        match self.mode {
+            Mode::Serve => {
+                self.queue
+                    .serve(&mut self.chain, 1, handler)
+                    .expect("stale data");
+                notify(self.queue.flush().unwrap());
+            }
+            Mode::Server => {
+                let served = QueueServer::default().serve(&mut self.queue, handler);
+                notify(served.expect("stale data"));
+            }
+            Mode::Async => notify(self.serve_newest_first(&ring)),
+            _ => self.pop_and_complete(&ring, notify),
         }
-        self.queue.flush().unwrap().is_due()
+    }
+
+    fn pop_and_complete(&mut self, ring: &LoomRing, notify: impl Fn(Notify)) {
+        while let Some(mut head) = self.queue.pop(&mut self.chain).expect("stale data") {
+            if self.mode == Mode::Resumed {
+                self.queue.put_back(head);
+                self.queue = resumed(&self.queue);
+                head = self
+                    .queue
+                    .pop(&mut self.chain)
+                    .unwrap()
+                    .expect("it was put back");
+            }
+            let written = answer(ring, &self.chain, &mut self.served);
+            self.queue.complete(head, written).unwrap();
+            match self.mode {
+                Mode::Immediate | Mode::Resumed => {
+                    let mut batch = Batch::default();
+                    batch.add(0, 0);
+                    notify(batch.flush_if_due(&mut self.queue, &Immediate, 0).unwrap());
+                }
+                Mode::Deferred => {
+                    notify(self.queue.needs_interrupt().unwrap());
+                    self.queue.flush_without_interrupt().unwrap();
+                }
+                _ => {}
+            }
+        }
+        let last = match self.mode {
+            Mode::Deferred => self.queue.needs_interrupt(),
+            _ => self.queue.flush(),
+        };
+        notify(last.unwrap());
+    }
+
+    fn serve_newest_first(&mut self, ring: &LoomRing) -> Notify {
+        let take_over = || AsyncQueue::new(resumed(&self.queue));
+        let queue = self.async_queue.get_or_insert_with(take_over);
+        while queue.pop().expect("stale data").is_some() {}
+        let state = queue.state().unwrap().unwrap();
+        *queue = state.resume(|_| Ok(ring.clone()), || {}).unwrap();
+        let mut answered = Vec::new();
+        for _ in &state.in_flight {
+            let chain = queue.pop().unwrap().expect("it was in flight");
+            let written = answer(ring, &chain, &mut self.served);
+            answered.push((chain, written));
+        }
+        for (chain, written) in answered.into_iter().rev() {
+            queue.complete(chain, written).unwrap();
+        }
+        queue.flush().unwrap()
     }
 
     /// Serves requests until it may sleep.
-    fn work(&mut self, interrupt: impl Fn()) {
+    fn work(&mut self, interrupt: &dyn Fn()) {
+        // These APIs disable and enable kicks themselves.
+        if matches!(self.mode, Mode::Server | Mode::Async) {
+            return self.serve(interrupt);
+        }
         loop {
             self.queue.disable_kicks().unwrap();
-            if self.serve() {
-                interrupt();
-            }
-            if self.queue.enable_kicks().expect("stale data") == Pending::None {
+            self.serve(interrupt);
+            if may_sleep(self.queue.enable_kicks().expect("stale data")) {
                 return;
             }
         }
     }
 }
 
+/// Checks that `chain` is the request after the `served` ones, answers it, and counts it. Returns
+/// the length of the answer.
+fn answer(ring: &LoomRing, chain: &Chain, served: &mut usize) -> u32 {
+    let request = *served;
+    let expected = [segment(request as u64, 4)];
+    assert_eq!(chain.readable(), expected, "stale data");
+    assert_eq!(chain.writable(), expected, "stale data");
+    let buffer = &ring.0.buffers[request];
+    assert_eq!(buffer.replace(!payload(request)), payload(request));
+    *served += 1;
+    4
+}
+
 fn payload(request: usize) -> u32 {
     u32::try_from(request + 1).unwrap()
+}
+
+fn resumed(queue: &DeviceQueue<LoomRing>) -> DeviceQueue<LoomRing> {
+    let state = queue.state().unwrap();
+    state.resume(|_| Ok(queue.ring().clone()), || {}).unwrap()
+}
+
+fn may_sleep(pending: Pending) -> bool {
+    pending == Pending::None || BUG.get() == Some(Bug::NoRecheck)
 }
 
 /// Unoptimized queues need more stack than `loom` provides by default.
@@ -207,8 +356,9 @@ fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHa
 }
 
 /// Checks `model` on a ring of four descriptors that has already carried one request, so that the
-/// event indices are out of date and the third request wraps around.
-fn check(features: u64, preemptions: Option<usize>, model: fn(Driver, Device)) {
+/// event indices are out of date and the third request wraps around. Without indirect tables, two
+/// requests fill the ring.
+fn check(features: u64, mode: Mode, preemptions: Option<usize>, model: fn(Driver, Device)) {
     let run = move || {
         let config = config(VERSION_1 | features, 4, 0x1000);
         let ring = LoomRing(Arc::new(Memory {
@@ -219,22 +369,29 @@ fn check(features: u64, preemptions: Option<usize>, model: fn(Driver, Device)) {
         let tables = (features & INDIRECT_DESC != 0).then_some(TABLES);
         let mut driver = Driver {
             queue: DriverQueue::new(&config, ring.clone(), tables).unwrap(),
+            requests: [0; 4],
             added: 0,
             answered: 0,
+            expects_order: mode != Mode::Async || features & IN_ORDER != 0,
+            delays_interrupts: false,
         };
         let mut device = Device {
+            mode: Mode::Batched,
             queue: DeviceQueue::new(&config, ring),
+            async_queue: None,
             chain: Chain::new(&config),
             served: 0,
         };
         device.queue.disable_kicks().unwrap();
         driver.queue.disable_interrupts().unwrap();
         driver.submit(1);
-        device.serve();
+        device.serve(&|| ());
         driver.queue.take_used().unwrap().unwrap();
         driver.answered += 1;
+        device.mode = mode;
         model(driver, device);
     };
+    println!("{mode:?} with features {features:#x}");
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = preemptions;
     builder.check(move || drop(spawn(run)));
@@ -243,7 +400,7 @@ fn check(features: u64, preemptions: Option<usize>, model: fn(Driver, Device)) {
 /// The driver publishes two requests while the device goes to sleep.
 fn kick(mut driver: Driver, mut device: Device) {
     let device = spawn(move || {
-        device.work(|| ());
+        device.work(&|| ());
         device.served
     });
     let is_kicked = driver.submit(2);
@@ -253,45 +410,54 @@ fn kick(mut driver: Driver, mut device: Device) {
     );
 }
 
-/// The device answers two requests while the driver goes to sleep.
-fn interrupt(mut driver: Driver, mut device: Device) {
-    driver.submit(2);
+/// The device answers `REQUESTS` requests while the driver goes to sleep.
+fn interrupt<const REQUESTS: usize>(mut driver: Driver, mut device: Device) {
+    driver.submit(REQUESTS);
     let driver = spawn(move || {
         driver.work();
         driver.answered
     });
-    let is_interrupted = device.serve();
+    let is_interrupted = Cell::new(false);
+    while device.served <= REQUESTS {
+        device.serve(&|| is_interrupted.set(true));
+    }
     assert!(
-        driver.join().unwrap() == 3 || is_interrupted,
+        driver.join().unwrap() == 1 + REQUESTS || is_interrupted.get(),
         "a lost notification"
     );
 }
 
-/// Both sides sleep until they are notified, so a lost notification is a deadlock.
-fn conversation(mut driver: Driver, mut device: Device) {
+/// The driver sends `REQUESTS` requests one by one, with at most `WINDOW` in flight. Both sides
+/// sleep until they are notified, so a lost notification is a deadlock.
+fn conversation<const REQUESTS: usize, const WINDOW: usize>(
+    mut driver: Driver,
+    mut device: Device,
+) {
     let kicks = Arc::new(loom::sync::Notify::new());
     let interrupts = Arc::new(loom::sync::Notify::new());
     let (kicked, interrupt) = (Arc::clone(&kicks), Arc::clone(&interrupts));
     spawn(move || {
         loop {
-            device.work(|| interrupt.notify());
-            if device.served == 4 {
+            device.work(&|| interrupt.notify());
+            if device.served == 1 + REQUESTS {
                 return;
             }
             kicked.wait();
         }
     });
+    let can_submit =
+        |driver: &Driver| driver.added <= REQUESTS && driver.added - driver.answered < WINDOW;
     loop {
-        while driver.added < 4 && driver.added - driver.answered < 2 {
+        while can_submit(&driver) {
             if driver.submit(1) {
                 kicks.notify();
             }
         }
         driver.work();
-        if driver.answered == 4 {
+        if driver.answered == 1 + REQUESTS {
             return;
         }
-        if driver.added == 4 || driver.added - driver.answered == 2 {
+        if !can_submit(&driver) {
             interrupts.wait();
         }
     }
@@ -304,34 +470,79 @@ fn combinations(mask: u64) -> impl Iterator<Item = u64> {
     })
 }
 
-fn races(mask: u64) {
-    for features in combinations(mask) {
-        check(features, None, kick);
-        check(features, None, interrupt);
-    }
+/// Tries all interleavings in which one side goes to sleep.
+fn races(features: u64, mode: Mode) {
+    check(features, mode, None, kick);
+    check(features, mode, None, interrupt::<2>);
+}
+
+/// Runs `models` with `bug`, and returns their panic's message if they fail.
+fn symptom(bug: Bug, models: impl FnOnce() + UnwindSafe) -> Option<String> {
+    BUG.set(Some(bug));
+    let panic = catch_unwind(models).err()?;
+    let text = panic.downcast_ref::<&str>().map(|&text| text.to_owned());
+    Some(text.or_else(|| panic.downcast_ref().cloned()).unwrap())
 }
 
 #[test]
 fn both_layouts_keep_data_and_notifications() {
-    races(RING_PACKED);
+    for features in combinations(RING_PACKED | EVENT_IDX) {
+        races(features, Mode::Batched);
+    }
+}
+
+#[test]
+fn no_mode_loses_a_wakeup() {
+    for mode in MODES {
+        for layout in combinations(RING_PACKED) {
+            check(layout | EVENT_IDX, mode, Some(1), conversation::<2, 2>);
+        }
+    }
+}
+
+/// An interrupt is only delayed with four chains in flight, which need indirect tables to fit.
+#[test]
+fn delayed_interrupt_is_not_lost() {
+    for layout in combinations(RING_PACKED) {
+        let features = layout | EVENT_IDX | INDIRECT_DESC;
+        check(features, Mode::Server, None, |mut driver, device| {
+            driver.delays_interrupts = true;
+            interrupt::<4>(driver, device);
+        });
+    }
+}
+
+#[test]
+fn missing_fence_or_recheck_loses_a_wakeup() {
+    for features in combinations(RING_PACKED | EVENT_IDX) {
+        for bug in [
+            Bug::Unfenced("driver.rs"),
+            Bug::Unfenced("device.rs"),
+            Bug::NoRecheck,
+        ] {
+            let symptom = symptom(bug, || races(features, Mode::Batched));
+            assert_eq!(symptom.as_deref(), Some("a lost notification"), "{bug:?}");
+        }
+    }
 }
 
 #[test]
 #[ignore = "long test"]
 fn long_models_find_each_weakened_ordering() {
-    let models = || races(RING_PACKED | EVENT_IDX);
+    let models = || {
+        for features in combinations(RING_PACKED | EVENT_IDX) {
+            races(features, Mode::Batched);
+        }
+    };
     models();
     let sites = SITES.take();
     assert_eq!(sites.len(), 17, "{sites:?}");
     let mut unnecessary = Vec::new();
     for site in sites {
-        WEAKENED.set(Some(site));
-        let Err(panic) = catch_unwind(models) else {
+        let Some(message) = symptom(Bug::Weakened(site), models) else {
             unnecessary.push(Path::new(site.0).file_name().unwrap());
             continue;
         };
-        let text = panic.downcast_ref::<&str>().map(|&text| text.to_owned());
-        let message = text.or_else(|| panic.downcast_ref().cloned()).unwrap();
         let symptoms = ["stale data", "a lost notification", "Causality violation"];
         assert!(symptoms.iter().any(|text| message.contains(text)));
     }
@@ -343,9 +554,20 @@ fn long_models_find_each_weakened_ordering() {
 #[test]
 #[ignore = "long test"]
 fn long_all_features_keep_data_and_notifications() {
-    let all = RING_PACKED | EVENT_IDX | IN_ORDER | INDIRECT_DESC;
-    races(all);
-    for features in combinations(all) {
-        check(features, Some(1), conversation);
+    for features in combinations(RING_PACKED | EVENT_IDX | IN_ORDER | INDIRECT_DESC) {
+        races(features, Mode::Batched);
+        check(features, Mode::Batched, Some(1), conversation::<2, 1>);
+        check(features, Mode::Batched, Some(1), conversation::<3, 2>);
+    }
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_all_modes_keep_data_and_notifications() {
+    for mode in MODES {
+        for features in combinations(RING_PACKED | EVENT_IDX | IN_ORDER) {
+            races(features, mode);
+            check(features, mode, Some(2), conversation::<2, 2>);
+        }
     }
 }
