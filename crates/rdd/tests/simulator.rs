@@ -7,17 +7,19 @@
     clippy::cast_possible_truncation,
     reason = "seeded numbers below a small bound"
 )]
-#![expect(clippy::needless_pass_by_value, reason = "outputs are the event's")]
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+mod workers;
+
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use rdd::block::{Block, Output, digest};
+use rdd::block::Block;
 use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{FetchError, Job, Runner, TaskEnv, TaskError};
-use rdd::scheduler::{Action, AttemptId, Event, Limits, Scheduler, StageId, WorkerId};
-use rdd::{Context, JobError, Rdd, StorageLevel};
+use rdd::runner::{Job, Runner};
+use rdd::scheduler::{Action, AttemptId, Event, Failure, Limits, Scheduler};
+use rdd::{Context, JobError, Rdd};
+
+use workers::Workers;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
@@ -59,7 +61,7 @@ struct Simulator {
 impl Runner for Simulator {
     fn run(&self, job: &Job) -> Result<Vec<Block>, JobError> {
         let mut run = Run::new(job, &self.script);
-        let result = run.run();
+        let result = run.run().map_err(|failure| job.error(failure));
         *self.outcome.lock().expect("one thread") = run.outcome;
         result
     }
@@ -69,31 +71,21 @@ impl Runner for Simulator {
     fn unpersist(&self, _: RddId) {}
 }
 
-type Outputs = Vec<Vec<u8>>;
-
 struct Run<'a> {
-    job: &'a Job,
     script: &'a Script,
     scheduler: Scheduler,
+    workers: Workers<'a>,
     now: u64,
-    random: u64,
+    random: Lcg,
     /// The pending events, ordered by time and then by insertion order.
-    queue: BinaryHeap<Reverse<(u64, u64)>>,
-    queued: BTreeMap<u64, QueuedEvent>,
-    running: BTreeMap<AttemptId, (StageId, usize, WorkerId, bool)>,
-    alive: Vec<WorkerId>,
-    last_worker: u32,
-    stored: BTreeMap<(ShuffleId, usize), (WorkerId, Outputs)>,
-    results: BTreeMap<AttemptId, Outputs>,
-    committed: Vec<(usize, AttemptId)>,
-    job_result: Option<Result<(), JobError>>,
+    queue: BTreeMap<(u64, u64), QueuedEvent>,
+    insertions: u64,
     outcome: Outcome,
 }
 
-#[derive(Clone)]
 enum QueuedEvent {
     Finish(AttemptId),
-    Deliver(Event, Option<Outputs>),
+    Deliver(Event),
 }
 
 impl<'a> Run<'a> {
@@ -106,20 +98,13 @@ impl<'a> Run<'a> {
         let plan = job.plan();
         let tasks = plan.iter().map(|stage| stage.tasks as u64).sum();
         Self {
-            job,
             script,
             scheduler: Scheduler::new(plan, limits, script.seed),
+            workers: Workers::new(job, 1),
             now: 0,
-            random: script.seed,
-            queue: BinaryHeap::new(),
-            queued: BTreeMap::new(),
-            running: BTreeMap::new(),
-            alive: Vec::new(),
-            last_worker: 0,
-            stored: BTreeMap::new(),
-            results: BTreeMap::new(),
-            committed: Vec::new(),
-            job_result: None,
+            random: Lcg(script.seed),
+            queue: BTreeMap::new(),
+            insertions: 0,
             outcome: Outcome {
                 tasks,
                 ..Outcome::default()
@@ -127,91 +112,45 @@ impl<'a> Run<'a> {
         }
     }
 
-    fn run(&mut self) -> Result<Vec<Block>, JobError> {
+    fn run(&mut self) -> Result<Vec<Block>, Failure> {
         (0..3 + self.script.extra_workers).for_each(|_| self.join());
-        while self.job_result.is_none() {
-            let next = self.queue.peek().map(|Reverse((at, _))| *at);
-            match self
-                .scheduler
-                .next_deadline()
-                .filter(|deadline| next.is_none_or(|at| *deadline < at))
+        while self.workers.result.is_none() {
+            let next = self.queue.keys().next().map(|&(at, _)| at);
+            if let Some(deadline) = self.scheduler.next_deadline()
+                && next.is_none_or(|at| deadline < at)
             {
-                Some(deadline) => {
-                    self.now = self.now.max(deadline);
-                    self.handle(Event::Tick, None);
-                }
-                None => {
-                    let Reverse((at, number)) = self
-                        .queue
-                        .pop()
-                        .expect("something is under way, or the job hangs");
-                    self.now = self.now.max(at);
-                    match self.queued.remove(&number).expect("what is queued") {
-                        QueuedEvent::Finish(attempt) => self.finish(attempt),
-                        QueuedEvent::Deliver(event, outputs) => self.handle(event, outputs),
-                    }
-                }
+                self.now = self.now.max(deadline);
+                self.handle(Event::Tick);
+                continue;
+            }
+            let ((at, _), queued) = self.queue.pop_first().expect("the job does not hang");
+            self.now = self.now.max(at);
+            match queued {
+                QueuedEvent::Finish(attempt) => self.finish(attempt),
+                QueuedEvent::Deliver(event) => self.handle(event),
             }
         }
         self.outcome.launched = self.scheduler.launched();
         self.outcome.ended_at = self.now;
-        self.job_result.take().expect("over")?;
-        let partitions: Vec<usize> = self
-            .committed
-            .iter()
-            .map(|(partition, _)| *partition)
-            .collect();
-        assert_eq!(
-            partitions,
-            (0..partitions.len()).collect::<Vec<_>>(),
-            "each output is committed once"
-        );
-        Ok(self
-            .committed
-            .iter()
-            .map(|(_, attempt)| Block::Bytes(self.results[attempt][0].clone().into()))
-            .collect())
+        self.workers.result.take().expect("over")
     }
 
     fn join(&mut self) {
-        let worker = WorkerId(self.last_worker);
-        self.last_worker += 1;
-        self.alive.push(worker);
-        self.handle(
-            Event::WorkerJoined {
-                worker,
-                slots: 1,
-                memory_bytes: 0,
-            },
-            None,
-        );
-    }
-
-    fn random(&mut self, below: u64) -> u64 {
-        self.random = self
-            .random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.random >> 33) % below
+        let joined = self.workers.add();
+        self.handle(joined);
     }
 
     fn queue(&mut self, after: u64, what: QueuedEvent) {
-        let number = self
-            .queued
-            .last_key_value()
-            .map_or(0, |(number, _)| number + 1);
-        self.queued.insert(number, what);
-        self.queue.push(Reverse((self.now + after, number)));
+        self.insertions += 1;
+        self.queue.insert((self.now + after, self.insertions), what);
     }
 
     /// Runs an attempt's task at its simulated finish time, and queues the report.
     fn finish(&mut self, attempt: AttemptId) {
-        let Some((stage, partition, worker, cancelled)) = self.running.remove(&attempt) else {
+        let Some(index) = self.workers.running.iter().position(|it| it.id == attempt) else {
             return;
         };
-        if !self.alive.contains(&worker) {
-            return;
-        }
+        let attempt = self.workers.running.remove(index);
         let due: Vec<Fault> = self
             .script
             .faults
@@ -220,86 +159,47 @@ impl<'a> Run<'a> {
             .map(|(_, f)| *f)
             .collect();
         self.outcome.completions += 1;
-        let env = Env {
-            stored: &self.stored,
-            cancelled,
-        };
-        let (event, outputs) = match self.job.run_task(stage, partition, &env) {
-            Ok((outputs, _)) => {
-                let outputs: Outputs = outputs.iter().map(Output::bytes).collect();
-                let digest = Some(
-                    outputs
-                        .iter()
-                        .fold(0, |all: u64, bytes| all.rotate_left(5) ^ digest(bytes)),
-                );
-                (
-                    Event::Done {
-                        attempt,
-                        records: 10,
-                        digest,
-                    },
-                    Some(outputs),
-                )
-            }
-            Err(TaskError::Fetch(lost)) => {
-                self.outcome.allowed_retries += 1;
-                let stage = self
-                    .job
-                    .stage_of(lost.shuffle)
-                    .expect("a shuffle of this job");
-                (
-                    Event::FetchFailed {
-                        attempt,
-                        stage,
-                        partition: lost.map,
-                    },
-                    None,
-                )
-            }
-            Err(error) => (
-                Event::Failed {
-                    attempt,
-                    message: error.to_string(),
-                },
-                None,
-            ),
-        };
+        let event = self.workers.run(&attempt);
+        if matches!(event, Event::FetchFailed { .. }) {
+            self.outcome.allowed_retries += 1;
+        }
         let delay = if due.contains(&Fault::Delay) {
-            self.random(500)
+            self.random.below(500)
         } else {
             0
         };
         if due.contains(&Fault::Duplicate) {
-            let after = self.random(300);
-            self.queue(after, QueuedEvent::Deliver(event.clone(), outputs.clone()));
+            let after = self.random.below(300);
+            self.queue(after, QueuedEvent::Deliver(event.clone()));
         }
-        self.queue(delay, QueuedEvent::Deliver(event, outputs));
+        self.queue(delay, QueuedEvent::Deliver(event));
         due.into_iter().for_each(|fault| self.inject(fault));
     }
 
     fn inject(&mut self, fault: Fault) {
         match fault {
             Fault::Kill(which) => {
-                let worker = self.alive.remove(which as usize % self.alive.len());
-                let held = self.stored.len();
-                self.stored.retain(|_, (at, _)| *at != worker);
-                self.outcome.allowed_retries += (held - self.stored.len()) as u64;
+                let worker = self.workers.alive[which as usize % self.workers.alive.len()];
+                let held = self.workers.shuffles.len();
+                self.workers.lose(worker);
+                self.outcome.allowed_retries += (held - self.workers.shuffles.len()) as u64;
                 // Allow a retry of the lost worker's attempt, which is running or has finished but
                 // not yet reported.
                 self.outcome.allowed_retries += 1;
-                self.handle(Event::WorkerLost { worker }, None);
+                self.handle(Event::WorkerLost { worker });
                 self.join();
             }
             Fault::LoseBlock => {
                 if let Some(key) = self.random_block() {
-                    self.stored.remove(&key);
+                    self.workers.shuffles.remove(&key);
                     self.outcome.allowed_retries += 1;
                 }
             }
             Fault::CorruptBlock => {
                 if let Some(key) = self.random_block() {
-                    let pick = self.random(1 << 20) as usize;
-                    let blocks = &mut self.stored.get_mut(&key).expect("there").1;
+                    let pick = self.random.below(1 << 20) as usize;
+                    let (attempt, _) = self.workers.shuffles[&key];
+                    let blocks = self.workers.outputs.get_mut(&attempt).expect("finished");
                     let count = blocks.len();
                     let block = &mut blocks[pick % count];
                     let at = pick / count % block.len();
@@ -312,100 +212,41 @@ impl<'a> Run<'a> {
     }
 
     fn random_block(&mut self) -> Option<(ShuffleId, usize)> {
-        if self.stored.is_empty() {
+        let shuffles = &self.workers.shuffles;
+        if shuffles.is_empty() {
             return None;
         }
-        let nth = self.random(self.stored.len() as u64) as usize;
-        self.stored.keys().nth(nth).copied()
+        let nth = self.random.below(shuffles.len() as u64) as usize;
+        shuffles.keys().nth(nth).copied()
     }
 
-    fn handle(&mut self, event: Event, outputs: Option<Outputs>) {
+    fn handle(&mut self, event: Event) {
+        let is_done = matches!(event, Event::Done { .. });
         let mut actions = Vec::new();
         self.scheduler.handle(event, self.now, &mut actions);
         self.outcome.log.extend(actions.iter().cloned());
         for action in actions {
-            self.execute_action(action, outputs.as_ref());
-        }
-    }
-
-    fn execute_action(&mut self, action: Action, outputs: Option<&Outputs>) {
-        match action {
-            Action::Launch {
-                attempt,
-                stage,
-                partition,
-                worker,
-                backup,
-            } => {
-                self.running
-                    .insert(attempt, (stage, partition, worker, false));
-                self.outcome.backups += u64::from(backup);
-                self.outcome.allowed_retries += u64::from(backup);
-                let slow = if self.script.slow_worker == Some(worker.0) {
-                    10
-                } else {
-                    1
-                };
-                let duration = (90 + self.random(20)) * slow;
-                self.queue(duration, QueuedEvent::Finish(attempt));
-            }
-            Action::Cancel { attempt, .. } => {
-                if let Some(running) = self.running.get_mut(&attempt) {
-                    running.3 = true;
-                    // The attempt stops shortly after it is cancelled.
-                    self.queue(1, QueuedEvent::Finish(attempt));
+            match action {
+                Action::Launch {
+                    attempt,
+                    worker,
+                    backup,
+                    ..
+                } => {
+                    self.outcome.backups += u64::from(backup);
+                    self.outcome.allowed_retries += u64::from(backup);
+                    let is_slow = self.script.slow_worker == Some(worker.0);
+                    let slowdown = if is_slow { 10 } else { 1 };
+                    let duration = (90 + self.random.below(20)) * slowdown;
+                    self.queue(duration, QueuedEvent::Finish(attempt));
                 }
+                // The attempt stops shortly after it is cancelled.
+                Action::Cancel { attempt, .. } => self.queue(1, QueuedEvent::Finish(attempt)),
+                Action::Use { .. } => assert!(is_done, "only what is done is used"),
+                _ => {}
             }
-            Action::Use {
-                stage,
-                partition,
-                attempt,
-                worker,
-            } => {
-                let outputs = outputs.expect("only what is done is used").clone();
-                match self.job.shuffle(stage) {
-                    Some(shuffle) => {
-                        drop(self.stored.insert((shuffle, partition), (worker, outputs)));
-                    }
-                    None => drop(self.results.insert(attempt, outputs)),
-                }
-            }
-            Action::NotDeterministic { stage, partition } => {
-                panic!("{stage:?} {partition} is deterministic")
-            }
-            Action::Commit { partition, attempt } => self.committed.push((partition, attempt)),
-            Action::JobDone => self.job_result = Some(Ok(())),
-            Action::JobFailed(failure) => self.job_result = Some(Err(self.job.error(failure))),
+            self.workers.perform(action);
         }
-    }
-}
-
-struct Env<'a> {
-    stored: &'a BTreeMap<(ShuffleId, usize), (WorkerId, Outputs)>,
-    cancelled: bool,
-}
-
-impl TaskEnv for Env<'_> {
-    fn fetch(&self, shuffle: ShuffleId, map: usize, reduce: usize) -> Result<Block, FetchError> {
-        let stored = self.stored.get(&(shuffle, map));
-        stored
-            .map(|(_, blocks)| Block::Bytes(blocks[reduce].clone().into()))
-            .ok_or(FetchError {
-                shuffle,
-                map,
-                reduce,
-                source: None,
-            })
-    }
-
-    fn cached(&self, _: RddId, _: usize) -> Option<Block> {
-        None
-    }
-
-    fn cache(&self, _: RddId, _: usize, _: StorageLevel, _: Output) {}
-
-    fn cancelled(&self) -> bool {
-        self.cancelled
     }
 }
 

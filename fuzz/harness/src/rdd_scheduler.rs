@@ -1,6 +1,8 @@
 //! Runs jobs on simulated workers that fail. The result must equal that of plain vectors.
 
 mod cluster;
+#[path = "../../../crates/rdd/tests/simulator/workers.rs"]
+mod workers;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
