@@ -6,9 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use std::{io, mem};
 
 use arbitrary::{Result, Unstructured};
-use raft_log::wal::{Memory, Storage, StorageError};
 use raft_node::backup::Imported;
-use raft_node::disk::Disk;
 use raft_node::host::{Host, Output, Request, Response};
 use raft_node::{
     Batch, CheckpointRecords, Config, Context, GroupId, NodeId, SnapshotReader, SnapshotWriter,
@@ -17,6 +15,7 @@ use raft_node::{
 use twox_hash::XxHash3_64;
 
 use crate::damage::{damage_bytes, damaged};
+use crate::raft_node_disk::SimDisk;
 
 pub(crate) const GROUP: GroupId = 1;
 pub(crate) const SEGMENT_BYTES: u64 = 16 << 10;
@@ -25,70 +24,6 @@ const ROUND: Duration = Duration::from_millis(10);
 pub(crate) const ROUNDS_PER_TIMEOUT: u32 = 10;
 /// A host that needs more polls than this without time or packets is in an endless loop.
 const POLLS_MAX: usize = 1_000;
-
-/// A set of files with several users.
-#[derive(Clone, Default)]
-pub(crate) struct Files(Arc<Mutex<Memory>>);
-
-impl Files {
-    pub(crate) fn lock(&self) -> MutexGuard<'_, Memory> {
-        self.0.lock().expect("no panic")
-    }
-}
-
-impl Storage for Files {
-    fn list(&self) -> Result<Vec<String>, StorageError> {
-        self.lock().list()
-    }
-
-    fn len(&self, name: &str) -> Result<u64, StorageError> {
-        self.lock().len(name)
-    }
-
-    fn read(&self, name: &str, offset: u64, bytes: &mut [u8]) -> Result<(), StorageError> {
-        self.lock().read(name, offset, bytes)
-    }
-
-    fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
-        self.lock().write(name, offset, bytes)
-    }
-
-    fn sync(&mut self, name: &str) -> Result<(), StorageError> {
-        self.lock().sync(name)
-    }
-
-    fn remove(&mut self, name: &str) -> Result<(), StorageError> {
-        self.lock().remove(name)
-    }
-}
-
-/// All that survives a restart of a host.
-#[derive(Default)]
-pub(crate) struct MemoryDisk {
-    pub(crate) log: Files,
-    pub(crate) snapshots: Files,
-    engine: Mutex<Committed>,
-}
-
-impl MemoryDisk {
-    pub(crate) fn engine(&self) -> MutexGuard<'_, Committed> {
-        self.engine.lock().expect("no panic")
-    }
-}
-
-impl Disk for MemoryDisk {
-    fn log(&self) -> Box<dyn Storage + Send> {
-        Box::new(self.log.clone())
-    }
-
-    fn snapshots(&self) -> Box<dyn Storage + Send> {
-        Box::new(self.snapshots.clone())
-    }
-
-    fn free_bytes(&self) -> u64 {
-        1 << 40
-    }
-}
 
 /// How a state machine keeps its state.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,6 +37,7 @@ impl Engine {
     pub(crate) const ALL: [Self; 3] = [Self::InMemory, Self::Persists, Self::CommitsBatches];
 }
 
+/// The state that an engine keeps across restarts of its host.
 #[derive(Default)]
 pub(crate) struct Committed {
     sum: u64,
@@ -113,7 +49,13 @@ pub(crate) struct Committed {
 struct Sum {
     sum: u64,
     persists: bool,
-    disk: Arc<MemoryDisk>,
+    committed: Arc<Mutex<Committed>>,
+}
+
+impl Sum {
+    fn committed(&self) -> MutexGuard<'_, Committed> {
+        self.committed.lock().expect("no panic")
+    }
 }
 
 impl StateMachine for Sum {
@@ -146,14 +88,14 @@ impl StateMachine for Sum {
 
     fn persist(&mut self, checkpoint: &[u8]) -> io::Result<bool> {
         if self.persists {
-            let mut engine = self.disk.engine();
+            let mut engine = self.committed();
             (engine.sum, engine.checkpoint) = (self.sum, Some(checkpoint.to_vec()));
         }
         Ok(self.persists)
     }
 
     fn checkpoint(&self) -> io::Result<Option<Vec<u8>>> {
-        Ok(self.disk.engine().checkpoint.clone())
+        Ok(self.committed().checkpoint.clone())
     }
 }
 
@@ -168,14 +110,14 @@ impl StateMachine for BatchedSum {
 
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
         let records = batch.apply(|command, context| self.0.apply(command, context))?;
-        let mut engine = self.0.disk.engine();
+        let mut engine = self.0.committed();
         engine.sum = self.0.sum;
         engine.records.extend(records);
         Ok(())
     }
 
     fn checkpoint_records(&self) -> io::Result<CheckpointRecords> {
-        Ok(self.0.disk.engine().records.clone().into_iter().collect())
+        Ok(self.0.committed().records.clone().into_iter().collect())
     }
 
     fn query(&self, (): ()) -> io::Result<u64> {
@@ -198,7 +140,7 @@ impl StateMachine for BatchedSum {
         Ok(Some(Self(Sum {
             sum: 0,
             persists: false,
-            disk: Arc::default(),
+            committed: Arc::default(),
         })))
     }
 }
@@ -215,7 +157,8 @@ pub(crate) fn query() -> Request {
 pub(crate) struct Node {
     id: NodeId,
     engine: Engine,
-    pub(crate) disk: Arc<MemoryDisk>,
+    pub(crate) disk: Arc<SimDisk>,
+    pub(crate) committed: Arc<Mutex<Committed>>,
     /// `None` once the host has refused to start or to continue.
     pub(crate) host: Option<Host>,
     starts: u64,
@@ -231,6 +174,7 @@ impl Node {
             id,
             engine,
             disk: Arc::default(),
+            committed: Arc::default(),
             host: None,
             starts: 0,
             uptime: Duration::ZERO,
@@ -248,13 +192,13 @@ impl Node {
         config.digest_interval = config.election_timeout;
         (config.snapshot_bytes, config.segment_bytes) = (512, SEGMENT_BYTES);
         (self.starts, self.uptime) = (self.starts + 1, Duration::ZERO);
-        let (disk, persists) = (self.disk.clone(), self.engine == Engine::Persists);
+        let committed = self.committed.clone();
+        let persists = self.engine == Engine::Persists;
         let open = move |_| {
-            let (sum, disk) = (disk.engine().sum, disk.clone());
             Ok(Sum {
-                sum,
+                sum: committed.lock().expect("no panic").sum,
                 persists,
-                disk,
+                committed: committed.clone(),
             })
         };
         let (disk, seed) = (self.disk.clone(), self.id << 32 | self.starts);

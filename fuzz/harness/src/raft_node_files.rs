@@ -13,9 +13,10 @@ use twox_hash::XxHash3_64;
 use crate::Reached;
 use crate::damage::{damage_bytes, one_in};
 use crate::raft_node_cluster::{
-    Engine, Files, GROUP, Node, ROUNDS_PER_TIMEOUT, SEGMENT_BYTES, add, damage_encoded, frame_of,
-    query, varint,
+    Engine, GROUP, Node, ROUNDS_PER_TIMEOUT, SEGMENT_BYTES, add, damage_encoded, frame_of, query,
+    varint,
 };
+use crate::raft_node_disk::LOG;
 
 const GOALS: &[&str] = &[
     "backup refused",
@@ -88,7 +89,7 @@ fn play(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
             reached.add("damaged disk served", answer.is_some());
         }
         _ => {
-            rewrite_log(u, &node.disk.log)?;
+            rewrite_log(u, &mut node.disk.lock().areas[LOG])?;
             node.restart();
             reached.add("log refused", node.host.is_none());
             reached.add("changed log served", serve(&mut node).is_some());
@@ -163,7 +164,7 @@ fn damaged_backup(u: &mut Unstructured<'_>, node: &mut Node, repairs: bool) -> R
 }
 
 fn damage_checkpoint(u: &mut Unstructured<'_>, node: &Node, repairs: bool) -> Result<()> {
-    let engine = &mut *node.disk.engine();
+    let engine = &mut *node.committed.lock().expect("no panic");
     if let Some(checkpoint) = &mut engine.checkpoint {
         return match repairs {
             true => damage_sealed(u, checkpoint),
@@ -190,7 +191,8 @@ fn damage_checkpoint(u: &mut Unstructured<'_>, node: &Node, repairs: bool) -> Re
 }
 
 fn damage_file(u: &mut Unstructured<'_>, node: &Node) -> Result<()> {
-    let mut files = u.choose(&[&node.disk.log, &node.disk.snapshots])?.lock();
+    let areas = &mut node.disk.lock().areas;
+    let files = u.choose_iter(areas)?;
     let name = u.choose_iter(files.list().expect("a good disk"))?;
     let length = files.len(&name).expect("a listed file");
     let mut bytes = vec![0; usize::try_from(length).expect("a short file")];
@@ -212,8 +214,8 @@ fn damage_file(u: &mut Unstructured<'_>, node: &Node) -> Result<()> {
 }
 
 /// Writes the log again with one damaged commit, so that all checksums are right.
-fn rewrite_log(u: &mut Unstructured<'_>, log: &Files) -> Result<()> {
-    let opened = Wal::open(mem::take(&mut *log.lock()), SEGMENT_BYTES);
+fn rewrite_log(u: &mut Unstructured<'_>, log: &mut Memory) -> Result<()> {
+    let opened = Wal::open(mem::take(log), SEGMENT_BYTES);
     let mut state = opened.expect("an intact log").1.boot;
     // Each commit is two entries, of which the node reads the first.
     let first_copies = state.entries.iter_mut().filter(|it| it.at.index % 2 == 1);
@@ -224,7 +226,7 @@ fn rewrite_log(u: &mut Unstructured<'_>, log: &Files) -> Result<()> {
         *commit = bytes.into();
     }
     let wal = Wal::create(Memory::default(), SEGMENT_BYTES, &state);
-    *log.lock() = wal.expect("a good disk").into_storage();
+    *log = wal.expect("a good disk").into_storage();
     Ok(())
 }
 
