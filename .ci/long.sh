@@ -130,13 +130,13 @@ step_loom() { cargo test -p virtqueue -p vtd --test all -- --include-ignored loo
 
 # Runs the device cores' tests for the target $1, with small searches. The other arguments are for
 # cargo. The exhaustive tests of paging are optimized and expected panics print no backtrace,
-# because both are very slow under these tools. Two model checkers are left out, because they only
-# simulate threads and memory: `lost_wakeups` would take minutes, and loom switches its stack.
+# because both are very slow under these tools. The models for loom are left out, because it only
+# simulates threads and memory, and switches its stack.
 test_device_cores() {
   env -u SOFTMETAL_TEST_SIZE PROPTEST_CASES=12 CARGO_INCREMENTAL=0 RUST_BACKTRACE=0 \
     cargo test --locked --target "$@" --tests --no-fail-fast \
     --config=profile.dev.package.{guest-paging,paging-model}.opt-level=2 \
-    -p guest-paging -p e1000 -p virtqueue -p vtd -- --skip loom:: --skip lost_wakeups::
+    -p guest-paging -p e1000 -p virtqueue -p vtd -- --skip loom::
 }
 
 # Naming the target keeps the sanitizer $1 out of build scripts and macros.
