@@ -391,7 +391,7 @@ fn check(features: u64, mode: Mode, preemptions: Option<usize>, model: fn(Driver
         device.mode = mode;
         model(driver, device);
     };
-    println!("{mode:?} with features {features:#x}");
+    eprintln!("{mode:?} with features {features:#x}");
     let mut builder = loom::model::Builder::new();
     builder.preemption_bound = preemptions;
     builder.check(move || drop(spawn(run)));

@@ -152,6 +152,6 @@ pub(crate) fn assert_corrupt_state_is_rejected_or_runs<Case: Debug>(
         ran.set(ran.get() + 1);
         Ok(())
     });
-    println!("{} refused, {} ran", rejected.get(), ran.get());
+    eprintln!("{} refused, {} ran", rejected.get(), ran.get());
     assert!(rejected.get() + ran.get() > 0);
 }
