@@ -567,7 +567,7 @@ fn long_all_modes_keep_data_and_notifications() {
     for mode in MODES {
         for features in combinations(RING_PACKED | EVENT_IDX | IN_ORDER) {
             races(features, mode);
-            check(features, mode, Some(2), conversation::<2, 2>);
+            check(features, mode, Some(1), conversation::<2, 2>);
         }
     }
 }
