@@ -6,6 +6,8 @@
 //! and the answer is a line with the chunk's length, then the chunk. An empty chunk ends the input.
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use pc_chipset::Board;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 /// Ctrl-], which ends the VMM. At a terminal, Ctrl-C belongs to the guest.
 const QUIT_KEY: u8 = 0x1d;
@@ -97,6 +100,7 @@ pub(crate) struct Console {
     wants_input: bool,
     /// The terminal's own modes, while it is raw.
     saved_modes: Option<Termios>,
+    has_signal: Arc<AtomicBool>,
 }
 
 impl Console {
@@ -110,6 +114,7 @@ impl Console {
             requests,
             wants_input: false,
             saved_modes: None,
+            has_signal: Arc::default(),
         };
         (console, [Box::new(Line(com1)), Box::new(Line(com2))])
     }
@@ -131,6 +136,10 @@ impl Console {
 
     /// Passes input to the guest if it wants some, and waits at most `timeout` for it.
     pub(crate) fn forward_input(&mut self, board: &mut Board, timeout: Duration) -> Result<()> {
+        ensure!(
+            !self.has_signal.load(Ordering::Relaxed),
+            "stopped by a signal"
+        );
         if self.requests.try_recv().is_ok() {
             self.wants_input = true;
             if self.input == Input::Terminal && self.saved_modes.is_none() {
@@ -157,6 +166,10 @@ impl Console {
     }
 
     fn make_terminal_raw(&mut self) -> io::Result<()> {
+        // By default, these signals would end the process before it restores the modes.
+        for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
+            signal_hook::flag::register(signal, self.has_signal.clone())?;
+        }
         let mut modes = tcgetattr(io::stdin())?;
         self.saved_modes = Some(modes.clone());
         modes.make_raw();

@@ -171,6 +171,7 @@ fn load_linux(args: &Args, input: Input, ram: &GuestMemoryMmap, acpi: &[u8]) -> 
         "[ -e /sys/class/net/eth0 ] || {{ echo {NO_DRIVER}; poweroff -f; }}
          ip address add 10.0.0.1/24 dev eth0
          until grep -q up /sys/class/net/eth0/operstate; do sleep 0.1; done
+         ln -s fd/0 /dev/stdin; ln -s fd/1 /dev/stdout; ln -s fd/2 /dev/stderr
          {connect_input}
          sh -c {commands}
          status=$?

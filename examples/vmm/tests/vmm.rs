@@ -2,11 +2,12 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::thread;
 
 use example_support::cli::{run, succeed};
 use linux_images::{Flavour, debian};
+use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use test_support::require;
@@ -32,7 +33,7 @@ fn read_until(output: &mut impl Read, text: &str) {
     }
 }
 
-fn with_pipes(commands: &str) -> std::process::Child {
+fn with_pipes(commands: &str) -> Child {
     let mut command = Command::new(VMM);
     command.arg(commands).stdin(Stdio::piped());
     command.stdout(Stdio::piped()).spawn().unwrap()
@@ -52,7 +53,11 @@ fn nic_and_virtio_dma_pass_through_iommu() {
 #[test]
 fn guest_failures_set_exit_status() {
     require!(program "apt-get");
-    assert_fails(&["echo 'last words'; exit 42"], 42, "last words");
+    assert_fails(
+        &["echo 'last words' > /dev/stderr; exit 42"],
+        42,
+        "last words",
+    );
     assert_fails(&["--append", "rdinit=/missing"], 125, "the guest panicked");
     assert_fails(&["halt -f"], 125, "the guest halted forever");
     assert_fails(&["--timeout", "0"], 125, "raise --timeout");
@@ -78,7 +83,7 @@ fn piped_input_reaches_slow_reader_unchanged() {
     require!(program "apt-get");
     // Every byte value, and more than fits into the guest's pipe and serial buffers.
     let input: Vec<u8> = (0..=u8::MAX).cycle().take(150_001).collect();
-    let mut vmm = with_pipes("sleep 5; cat");
+    let mut vmm = with_pipes("sleep 5; cat /dev/stdin > /dev/stdout");
     let mut stdin = vmm.stdin.take().unwrap();
     let sent = input.clone();
     let writer = thread::spawn(move || stdin.write_all(&sent));
@@ -101,20 +106,41 @@ fn shell_answers_open_pipe_until_output_closes() {
     assert_eq!(vmm.wait().unwrap().code(), Some(141));
 }
 
-#[test]
-fn shell_at_terminal_takes_keys_and_restores_modes() {
-    require!(program "apt-get");
+/// Returns the user's side of a terminal, and a VMM whose shell has printed its prompt there.
+fn shell_at_terminal() -> (File, Child) {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let mut user = File::from(openpt(flags).unwrap());
     unlockpt(&user).unwrap();
     let terminal = ioctl_tiocgptpeer(&user, flags).unwrap();
-    let mut vmm = Command::new(VMM)
+    let vmm = Command::new(VMM)
         .arg("sh")
         .stdin(terminal.try_clone().unwrap())
         .stdout(terminal)
         .spawn()
         .unwrap();
     read_until(&mut user, "# ");
+    (user, vmm)
+}
+
+fn is_raw(terminal: &File) -> bool {
+    let modes = tcgetattr(terminal).unwrap().local_modes;
+    !modes.contains(LocalModes::ECHO | LocalModes::ICANON)
+}
+
+#[test]
+fn signal_restores_the_terminal() {
+    require!(program "apt-get");
+    let (user, mut vmm) = shell_at_terminal();
+    assert!(is_raw(&user));
+    kill_process(Pid::from_child(&vmm), Signal::TERM).unwrap();
+    assert_eq!(vmm.wait().unwrap().code(), Some(125));
+    assert!(!is_raw(&user));
+}
+
+#[test]
+fn shell_at_terminal_takes_keys_and_restores_modes() {
+    require!(program "apt-get");
+    let (mut user, mut vmm) = shell_at_terminal();
     write!(user, "sh -c 'echo $((6 * 7)) apples; exec sleep 1000'\r").unwrap();
     read_until(&mut user, "42 apples");
     // Ctrl-C ends the guest's command, and not the VMM.
@@ -122,8 +148,7 @@ fn shell_at_terminal_takes_keys_and_restores_modes() {
     read_until(&mut user, "# ");
     write!(user, "exit $(($? - 100))\r").unwrap();
     assert_eq!(vmm.wait().unwrap().code(), Some(30));
-    let modes = tcgetattr(&user).unwrap().local_modes;
-    assert!(modes.contains(LocalModes::ECHO | LocalModes::ICANON));
+    assert!(!is_raw(&user));
 }
 
 #[test]
