@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
-use std::{iter, thread};
+use std::{fs, iter, thread};
 
 use page_dsm::linux::{JoinError, Options, Peers, Region};
 
@@ -61,4 +61,54 @@ fn node_whose_greeting_has_another_layout_is_reported() {
         Err(JoinError::Connect(error)) => assert!(error.to_string().contains("cannot be read")),
         result => panic!("{result:?}"),
     });
+}
+
+/// Returns the greeting of a node with 5 pages.
+fn with_other_options(hello: &[u8]) -> Vec<u8> {
+    [&hello[..14], &[5], &hello[15..]].concat()
+}
+
+#[test]
+fn node_of_another_cluster_that_connects_is_ignored() {
+    join(&[&with_other_options(HELLOS[1])], HELLOS[1], Result::unwrap);
+}
+
+/// Starts node 1, and sends each of `answers` on one of its connections to node 0. Then replaces
+/// the file `nodes` in the snapshot directory, which is all that release 0.1.2 does there.
+fn answer(answers: &[&[u8]]) {
+    let directory = tempfile::tempdir().unwrap();
+    let [old, new] = ["nodes", "0.unfinished"].map(|name| directory.path().join(name));
+    fs::write(&old, "2\n").unwrap();
+    fs::write(&new, "2\n").unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let addresses = vec![listener.local_addr().unwrap(), ([127, 0, 0, 1], 0).into()];
+    let mut options = Options::new(1, 2, Peers::Tcp(addresses), 4);
+    options.patience = Duration::from_secs(600);
+    options.snapshots = Some(directory.path().into());
+    let node = thread::spawn(|| Region::join(options).map(drop));
+    for bytes in answers {
+        let attempts = iter::repeat_with(|| listener.accept());
+        let mut attempts = attempts.take_while(|_| !node.is_finished());
+        if let Some((mut stream, _)) = attempts.find_map(Result::ok) {
+            stream.read_exact(&mut vec![0; HELLOS[1].len()]).unwrap();
+            stream.write_all(bytes).unwrap();
+        }
+    }
+    fs::rename(new, old).unwrap();
+    match node.join().unwrap() {
+        Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
+        result => result.unwrap(),
+    }
+}
+
+#[test]
+fn snapshot_directory_may_be_shared_with_a_released_node() {
+    answer(&[HELLOS[0]]);
+}
+
+#[test]
+fn strangers_at_the_address_of_a_node_are_dialed_again() {
+    let other_cluster = with_other_options(HELLOS[0]);
+    answer(&[b"", b"HTTP/1.1 400\r\n\r\n", &other_cluster, HELLOS[0]]);
 }

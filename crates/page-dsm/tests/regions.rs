@@ -211,12 +211,9 @@ fn released_changes_are_merged() {
 fn join_rejects_mismatched_options() {
     let directory = tempfile::tempdir().unwrap();
     let join = |node, pages| {
-        Region::join(Options::new(
-            node,
-            2,
-            Peers::Folder(directory.path().into()),
-            pages,
-        ))
+        let mut options = Options::new(node, 2, Peers::Folder(directory.path().into()), pages);
+        options.patience = Duration::from_secs(2);
+        Region::join(options)
     };
     thread::scope(|scope| {
         let other = scope.spawn(|| join(1, 5).map(drop));
@@ -341,6 +338,44 @@ fn join_with_wrong_node_count_fails_and_keeps_snapshots() {
             region.leave().unwrap();
         });
     }
+}
+
+/// The directories are empty at first, and then hold snapshots of two clusters with one number.
+#[test]
+fn nodes_with_different_snapshot_directories_are_refused() {
+    let sockets = tempfile::tempdir().unwrap();
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let join = |node: u8| {
+        let mut options = Options::new(node, 2, Peers::Folder(sockets.path().into()), 4);
+        options.snapshots = Some(directories[usize::from(node)].path().into());
+        options.patience = Duration::from_millis(200);
+        Region::join(options).map(drop)
+    };
+    let assert_refused = || loop {
+        let results = thread::scope(|scope| {
+            let other = scope.spawn(|| join(1));
+            [join(0), other.join().unwrap()]
+        });
+        match results {
+            [Err(JoinError::Memory(error)), _] => return test_support::skip("userfaultfd", error),
+            // On a busy host, the nodes may miss each other within so short a time.
+            [Err(JoinError::Connect(_)), _] | [_, Err(JoinError::Connect(_))] => {}
+            [Err(JoinError::Snapshot(error)), Err(JoinError::Snapshot(_))] => {
+                return assert!(error.to_string().contains("node 1 has not written to"));
+            }
+            results => panic!("{results:?}"),
+        }
+    };
+    assert_refused();
+    for directory in &directories {
+        let options = |options: &mut Options| options.snapshots = Some(directory.path().into());
+        run_with(2, SERVICE, options, |_, region| {
+            barrier(&region, 1, 2);
+            region.snapshot().unwrap();
+            region.leave().unwrap();
+        });
+    }
+    assert_refused();
 }
 
 /// Build hosts often have paths too long for a Unix socket address.
@@ -547,7 +582,10 @@ fn foreign_peers_are_rejected() {
             }
             match joining.join().unwrap() {
                 Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
-                Err(JoinError::Connect(_)) => {}
+                Err(JoinError::Connect(error)) => {
+                    let expected = format!("node 1 at {}: ", directory.path().display());
+                    assert!(error.to_string().starts_with(&expected), "{error}");
+                }
                 result => panic!("{result:?}"),
             }
         });

@@ -18,6 +18,16 @@ pub(super) struct Hello {
     pub(super) snapshot: u64,
 }
 
+impl Hello {
+    /// Returns the greeting of `node`, if that has the same options.
+    pub(super) fn of_node(&self, node: u8) -> Self {
+        Self {
+            node,
+            ..self.clone()
+        }
+    }
+}
+
 /// Identifies this version of the protocol.
 pub(super) const MAGIC: [u8; 8] = *b"pagedsm2";
 /// The part of [`MAGIC`] that all versions share.

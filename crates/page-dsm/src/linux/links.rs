@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::net::sockopt;
@@ -47,8 +48,9 @@ pub enum JoinError {
          profile that allows it"
     )]
     Memory(#[source] io::Error),
-    /// The snapshot to restore the region from cannot be read.
-    #[error("cannot read the snapshot")]
+    /// The snapshot to restore the region from cannot be read, or the nodes do not share the
+    /// snapshot directory.
+    #[error("cannot use the snapshot directory")]
     Snapshot(#[source] io::Error),
     /// This node has no address.
     #[error("no address for node {0}")]
@@ -57,7 +59,7 @@ pub enum JoinError {
     #[error("cannot connect to all nodes")]
     Connect(#[source] io::Error),
     /// The given node was started with different options.
-    #[error("node {0} has different options than this one")]
+    #[error("node {0} has different options than this one, or another node uses its address")]
     OtherOptions(u8),
 }
 
@@ -108,7 +110,8 @@ struct Greeting {
 }
 
 /// Connects to every node with a lower ID, and accepts a connection from every node with a higher
-/// ID.
+/// ID. A node with other options may belong to another cluster, so it is reported only if the right
+/// node has not connected by the deadline.
 pub(super) fn connect(
     peers: &Peers,
     hello: &Hello,
@@ -122,35 +125,66 @@ pub(super) fn connect(
     let mut acceptor = Acceptor::new(listen(peers, me)?);
     let mut links: Vec<Option<Link>> = (0..nodes).map(|_| None).collect();
     for node in 0..me {
+        let mut refused = None;
         let open = || {
-            let mut stream = tcp_mesh::retry(is_late, || dial(peers, node, deadline))?;
+            let mut stream = dial(peers, node, deadline)?;
             let mut greeting = Greeting::default();
-            stream.send_hello(hello, memory)?;
-            let other = greeting.receive(&mut stream)?;
-            Ok((Link::new(stream, greeting, limit)?, other))
+            let sent = stream.send_hello(hello, memory);
+            match sent.and_then(|()| greeting.receive(&mut stream)) {
+                Ok(other) if other == hello.of_node(node) => Link::new(stream, greeting, limit),
+                answer => {
+                    thread::sleep(STRANGER_INTERVAL);
+                    answer?;
+                    refused = Some(node);
+                    Err(io::ErrorKind::InvalidData.into())
+                }
+            }
         };
-        let (link, other) = open().map_err(JoinError::Connect)?;
-        if check_options(hello, &other)? != node {
-            return Err(JoinError::OtherOptions(node));
-        }
+        let link = tcp_mesh::retry(is_late, open);
+        let link = link.map_err(|error| join_error(peers, node, refused, &error))?;
         links[usize::from(node)] = Some(link);
     }
-    for _ in me + 1..nodes {
-        let mut accept = || {
-            let (mut stream, greeting, other) =
-                tcp_mesh::retry(is_late, || acceptor.try_accept(recognize_node))?;
+    let mut refused = None;
+    while let Some(missing) = (me + 1..nodes).find(|&node| links[usize::from(node)].is_none()) {
+        let accept = || {
+            let (mut stream, greeting, other) = acceptor.try_accept(recognize_node)?;
             // Answer before any check, so that both nodes can report a difference.
             stream.send_hello(hello, memory)?;
-            Ok((Link::new(stream, greeting, limit)?, other?))
+            if let Ok(other) = &other {
+                let is_expected = (me + 1..nodes).contains(&other.node);
+                if !is_expected || *other != hello.of_node(other.node) {
+                    refused = Some(other.node);
+                    return Err(io::ErrorKind::InvalidData.into());
+                }
+            }
+            Ok((Link::new(stream, greeting, limit)?, other))
         };
-        let (link, other) = accept().map_err(JoinError::Connect)?;
-        let node = check_options(hello, &other)?;
-        match links.get_mut(usize::from(node)) {
-            Some(slot @ None) if node > me => *slot = Some(link),
-            _ => return Err(JoinError::OtherOptions(node)),
+        let accepted = tcp_mesh::retry(is_late, accept);
+        let (link, other) =
+            accepted.map_err(|error| join_error(peers, missing, refused, &error))?;
+        let other = other.map_err(|error| join_error(peers, missing, None, &error))?;
+        // Nothing shows which of two nodes with the same ID and options is the right one.
+        if links[usize::from(other.node)].replace(link).is_some() {
+            return Err(JoinError::OtherOptions(other.node));
         }
     }
     Ok(links)
+}
+
+/// Explains why there is no connection to `node`. `refused` is the last node with other options.
+fn join_error(peers: &Peers, node: u8, refused: Option<u8>, cause: &io::Error) -> JoinError {
+    if let Some(refused) = refused {
+        return JoinError::OtherOptions(refused);
+    }
+    let address = match peers {
+        Peers::Folder(directory) => directory.display().to_string(),
+        Peers::Tcp(addresses) => match addresses.get(usize::from(node)) {
+            Some(address) => address.to_string(),
+            None => "an unknown address".into(),
+        },
+    };
+    let text = format!("node {node} at {address}: {cause}");
+    JoinError::Connect(io::Error::new(cause.kind(), text))
 }
 
 /// Succeeds if the connection is from a node. The inner error is for a node of another version or
@@ -169,19 +203,6 @@ fn recognize_node(stream: &mut Stream, greeting: &mut Greeting) -> io::Result<io
     }
 }
 
-/// Checks that both nodes use the same options, and returns the other's ID.
-fn check_options(own: &Hello, other: &Hello) -> Result<u8, JoinError> {
-    let node = other.node;
-    let same = Hello {
-        node,
-        ..own.clone()
-    };
-    if *other != same {
-        return Err(JoinError::OtherOptions(node));
-    }
-    Ok(node)
-}
-
 fn listen(peers: &Peers, me: u8) -> Result<Listener, JoinError> {
     let listener = match peers {
         Peers::Folder(directory) => with_socket_path(directory, me, bind).map(Listener::Unix),
@@ -190,7 +211,7 @@ fn listen(peers: &Peers, me: u8) -> Result<Listener, JoinError> {
             TcpListener::bind(address.ok_or(JoinError::NoAddress(me))?).map(Listener::Tcp)
         }
     };
-    listener.map_err(JoinError::Connect)
+    listener.map_err(|error| join_error(peers, me, None, &error))
 }
 
 /// Calls `f` with the socket path of a node. A path that is too long for `sockaddr_un` is shortened
@@ -290,6 +311,8 @@ impl Read for HelloReader<'_> {
 }
 
 const HELLO_BYTES_MAX: usize = 256;
+/// The pause after something other than the expected node has answered, to avoid flooding it.
+const STRANGER_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum length of a unix socket's path, without the final zero.
 const SOCKET_PATH_MAX: usize = 107;
 /// The idle time after which TCP keepalive probes begin.

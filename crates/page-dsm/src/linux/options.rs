@@ -10,14 +10,16 @@ use super::store;
 use crate::{Config, Manager, Placement};
 
 /// Options for [`Region::join`](super::Region::join). All nodes must use the same values, except
-/// for `node`, `patience`, `records` and `on_loss`.
+/// for `node`, `peers`, `patience`, `records` and `on_loss`.
 #[derive(Debug)]
 pub struct Options {
     /// The ID of this node.
     pub node: u8,
     /// Number of nodes.
     pub nodes: u8,
-    /// The addresses of the nodes.
+    /// The addresses of the nodes. They are not compared, because a node's address may differ
+    /// between hosts. A node of another cluster therefore joins if it connects with the same other
+    /// options.
     pub peers: Peers,
     /// Number of sequentially consistent 4 KiB pages, at the start of the region.
     pub pages: u32,
@@ -39,7 +41,8 @@ pub struct Options {
     ///
     /// Pages survive `copies - 1` node failures. Nodes that have left count towards this limit.
     pub copies: u8,
-    /// The timeout for connecting to all other nodes.
+    /// The timeout for connecting to all other nodes, and then again for finding them in the
+    /// snapshot directory.
     pub patience: Duration,
     /// The snapshot directory, which all nodes must share. The region is restored from the latest
     /// complete snapshot, if there is one. [`Region::snapshot`](super::Region::snapshot) writes new

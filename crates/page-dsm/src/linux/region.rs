@@ -22,7 +22,7 @@ use super::peer_memory;
 use super::service::{Command, Service};
 use super::signals::SigbusRegistration;
 use super::statistics::{AccessEvent, Counters, Statistics};
-use super::store;
+use super::store::{self, Joining};
 use super::view::{Mapping, PAGE_SIZE};
 use crate::{NodeId, PageId, ProtocolError};
 
@@ -158,8 +158,10 @@ impl Region {
     ///
     /// # Errors
     ///
-    /// Fails if the options are invalid or differ between nodes, if userfaultfd is unavailable, or
-    /// if some node does not connect.
+    /// Fails if the options are invalid or differ between nodes, if the nodes do not share their
+    /// snapshot directory, if userfaultfd is unavailable, or if some node does not connect.
+    /// [`Options::peers`] is not compared. A difference is reported only after
+    /// [`Options::patience`], because the right node may still connect.
     pub fn join(options: Options) -> Result<Self, JoinError> {
         Self::join_with(options, Faults::default())
     }
@@ -203,16 +205,14 @@ impl Region {
             limit += pages * PAGE_SIZE;
         }
         let memory = shared.view.file();
+        let joining = snapshots.as_ref().map(|it| Joining::new(&it.directory));
         let mut links = links::connect(&options.peers, &hello, limit, options.patience, memory)?;
-        peer_memory::require_or_close_descriptors(&mut links, faults)?;
-        if let Some(Snapshots {
-            directory, node, ..
-        }) = &snapshots
-        {
-            let nodes = hello.sequential.nodes;
-            let prepared = store::resume_from(directory, hello.snapshot, *node, nodes);
-            prepared.map_err(JoinError::Snapshot)?;
+        if let Some(joining) = joining {
+            joining
+                .finish(hello.snapshot, hello.node, options.nodes, options.patience)
+                .map_err(JoinError::Snapshot)?;
         }
+        peer_memory::require_or_close_descriptors(&mut links, faults)?;
         let (commands, queue) = mpsc::channel();
         let service = Service::new(Arc::clone(&shared), &hello, links, queue, options.records)?;
         let engine = Arc::new(Engine::new(Arc::clone(&shared), service));

@@ -3,9 +3,13 @@
 //! A snapshot is complete once every node's file exists. Snapshots are incremental, so each depends
 //! on all earlier snapshots.
 
-use std::fs;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use durable_files::NewFile;
 use serde_bytes::ByteBuf;
@@ -102,10 +106,76 @@ fn nodes_with_files(directory: &Path) -> io::Result<u32> {
     Ok(nodes)
 }
 
+/// A snapshot directory, as it was before this node connected to the others.
+///
+/// The greetings do not identify the directory, so the nodes use files to check that they share it.
+/// Once connected, each node creates a probe file. It waits until it sees all probes, then replaces
+/// the file `nodes`, and deletes its probe. A replaced `nodes` therefore ends the wait too. This
+/// also admits nodes of older releases, which create no probe and replace `nodes` at once.
+pub(super) struct Joining<'a> {
+    directory: &'a Path,
+    /// The file `nodes`. It stays open, so that its replacement cannot get the same inode.
+    old_nodes: Option<File>,
+}
+
+impl<'a> Joining<'a> {
+    /// Call this before connecting, when no other node can have replaced `nodes` yet.
+    pub(super) fn new(directory: &'a Path) -> Self {
+        Self {
+            directory,
+            old_nodes: File::open(directory.join(NODES)).ok(),
+        }
+    }
+
+    /// Checks that all nodes use this directory, and prepares it for resuming from `number`.
+    pub(super) fn finish(
+        self,
+        number: u64,
+        node: u8,
+        nodes: u8,
+        timeout: Duration,
+    ) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
+        let probe = self.directory.join(probe_name(node));
+        File::create(&probe)?;
+        let shared = tcp_mesh::retry(|| Instant::now() >= deadline, || self.find_others(nodes));
+        let resumed = shared.and_then(|()| resume_from(self.directory, number, node, nodes));
+        let removed = fs::remove_file(probe);
+        resumed.and(removed)
+    }
+
+    fn find_others(&self, nodes: u8) -> io::Result<()> {
+        // NFS caches that a name does not exist, but checks its cache when a directory is opened.
+        let names = fs::read_dir(self.directory)?.map(|entry| Ok(entry?.file_name()));
+        let names: BTreeSet<_> = names.collect::<io::Result<_>>()?;
+        match (0..nodes).find(|&node| !names.contains(&probe_name(node))) {
+            Some(node) if !self.is_nodes_replaced() => Err(io::Error::other(format!(
+                "node {node} has not written to {}: give all nodes one snapshot directory, on a \
+                 file system that they share",
+                self.directory.display()
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    fn is_nodes_replaced(&self) -> bool {
+        let identity = |file: &File| {
+            let metadata = file.metadata().ok()?;
+            Some((metadata.ino(), metadata.modified().ok()))
+        };
+        let old = self.old_nodes.as_ref().and_then(identity);
+        File::open(self.directory.join(NODES)).is_ok_and(|new| identity(&new) != old)
+    }
+}
+
+fn probe_name(node: u8) -> OsString {
+    format!("{node}.joining").into()
+}
+
 /// Prepares the directory for resuming from snapshot `number`, on which all nodes have agreed.
 /// Removes this node's files of later snapshots. Those snapshots never completed, and their files
 /// must not be mixed with new files.
-pub(super) fn resume_from(directory: &Path, number: u64, node: u8, nodes: u8) -> io::Result<()> {
+fn resume_from(directory: &Path, number: u64, node: u8, nodes: u8) -> io::Result<()> {
     let count = format!("{nodes}\n");
     write_atomically(directory, node, &directory.join(NODES), count.as_bytes())?;
     let mut later = number + 1;
