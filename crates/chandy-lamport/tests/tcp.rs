@@ -237,6 +237,51 @@ fn storage_of_another_process_is_refused() {
 }
 
 #[test]
+fn failed_first_start_does_not_claim_the_storage() {
+    let root = tempfile::tempdir().unwrap();
+    let paths = directories(root.path());
+    let [(own, first), (_silent, other)] = [listen(), listen()];
+    let mut config = Config::new(0, [&first, &other, &other]);
+    config.timeout = Duration::from_millis(1);
+    Peer::<u64, String>::connect(&config, own, Directory::open(&paths[0]).unwrap()).unwrap_err();
+    fail_during_second_snapshot(&paths);
+}
+
+/// Connects as process 1 of `processes` of another job, which has the wrong address for process 0.
+fn stray(address: &str, processes: u8) -> TcpStream {
+    let message = &[0, 1, 0, processes, 7, 1, 0, 0, 0][..];
+    let colour = SnapshotId(0);
+    let mut hello = Vec::new();
+    frame::encode(&Envelope::Data { colour, message }, &mut hello);
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.write_all(&hello).unwrap();
+    stream
+}
+
+#[test]
+fn processes_of_other_jobs_do_not_end_the_start() {
+    let [(a, first), (b, second)] = [listen(), listen()];
+    let connect = |index, listener, first: &String| -> Connected {
+        let config = Config::new(index, [first, &second]);
+        Peer::connect(&config, listener, MemoryStorage::default())
+    };
+    let _early = [stray(&first, 2), stray(&first, 3)];
+    // The relay ensures that process 1 connects after these strays and before the last one.
+    let (relay, relay_address) = listen();
+    thread::scope(|scope| {
+        let other = scope.spawn(|| connect(1, b, &relay_address));
+        let mut from = relay.accept().unwrap().0;
+        let mut to = TcpStream::connect(&first).unwrap();
+        scope.spawn(move || std::io::copy(&mut from, &mut to));
+        let _late = stray(&first, 2);
+        let (mut a, _) = connect(0, a, &first).unwrap();
+        let (mut b, _) = other.join().unwrap().unwrap();
+        b.send(0, &"ours".into()).unwrap();
+        expect(&mut a, 0, &[message(1, "ours")]);
+    });
+}
+
+#[test]
 fn invalid_settings_and_absent_processes_are_reported() {
     let connect = |config: &Config, listener| -> Connected {
         Peer::connect(config, listener, MemoryStorage::default())
@@ -250,6 +295,13 @@ fn invalid_settings_and_absent_processes_are_reported() {
     config.timeout = Duration::from_millis(1);
     let error = connect(&config, own).unwrap_err();
     assert!(matches!(error, Error::Unreachable { process: 1, .. }));
+
+    // A process with other addresses is the likely reason for the timeout.
+    let (own, first) = listen();
+    let _other_size = stray(&first, 3);
+    config.addresses[0] = first;
+    let error = connect(&config, own).unwrap_err();
+    assert!(matches!(error, Error::Mismatch(_)), "{error}");
 
     // With one address twice, a process reaches itself in place of the other.
     let (own, address) = listen();

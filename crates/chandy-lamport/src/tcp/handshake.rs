@@ -5,6 +5,10 @@
 //! numbers. It is done once all have sent the same view. They then know the same inventories, and
 //! so choose the same snapshot. Until then it replaces closed connections. If it started again
 //! instead, its own restart would disturb the others, and that could repeat for ever.
+//!
+//! A process of another job may connect by mistake, and claim the index of one of ours. It never
+//! learns our incarnation, because we send that only to our own addresses. A connection therefore
+//! replaces another one only after it has sent a view with our incarnation.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
@@ -14,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use alloc::collections::BTreeMap;
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use tcp_mesh::{Acceptor, Inbox};
@@ -27,6 +32,8 @@ use crate::{Channel, Envelope, SnapshotId};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a host that does not answer may delay the work for the others.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Further candidates are closed, and so connect again.
+const CANDIDATES_MAX: usize = 256;
 
 /// The connections of each channel, and where all processes continue.
 pub(super) struct Connected {
@@ -59,6 +66,10 @@ struct Handshake<'a> {
     incarnation: u64,
     acceptor: Acceptor<TcpListener, Inbox>,
     inputs: BTreeMap<Channel, Incoming>,
+    /// Connections that have sent their `Hello`, but are not in `inputs` yet.
+    candidates: Vec<(Channel, Incoming)>,
+    /// Why the last `Hello` was refused. It may explain a timeout.
+    mismatch: Option<String>,
     outputs: BTreeMap<Channel, Outgoing>,
     dial_errors: BTreeMap<Channel, io::Error>,
 }
@@ -75,23 +86,29 @@ pub(super) fn connect(
         incarnation: RandomState::new().hash_one((config.index, std::process::id())),
         acceptor: Acceptor::new(listener),
         inputs: BTreeMap::new(),
+        candidates: Vec::new(),
+        mismatch: None,
         outputs: BTreeMap::new(),
         dial_errors: BTreeMap::new(),
     };
     loop {
         handshake.dial();
         handshake.accept()?;
+        handshake.choose_inputs();
         let Some(missing) = handshake.exchange_views() else {
             return handshake.finish();
         };
         if Instant::now() >= deadline {
-            let (process, cause) = (
-                config.process_of(missing),
-                handshake.dial_errors.remove(&missing),
-            );
+            let process = config.process_of(missing);
+            let address = config.addresses[process].clone();
+            if let Some(mismatch) = handshake.mismatch {
+                let text = format!("cannot reach process {process} at {address}, and {mismatch}");
+                return Err(Error::Mismatch(text));
+            }
+            let cause = handshake.dial_errors.remove(&missing);
             return Err(Error::Unreachable {
                 process,
-                address: config.addresses[process].clone(),
+                address,
                 source: cause.unwrap_or_else(|| ErrorKind::TimedOut.into()),
             });
         }
@@ -136,30 +153,54 @@ impl Handshake<'_> {
         Ok(stream)
     }
 
-    /// Accepts the processes whose `Hello` has arrived. Each replaces its earlier connection.
+    /// Makes candidates of the connections whose `Hello` has arrived.
     fn accept(&mut self) -> Result<(), Error> {
         while let Ok((stream, inbox, hello)) = self.acceptor.try_accept(read_hello) {
-            let channel = self.sender_of(&hello)?;
-            let input = Incoming {
-                reader: Reader { stream, inbox },
-                hello,
-                view: Vec::new(),
-            };
-            self.inputs.insert(channel, input);
+            match self.sender_of(&hello) {
+                Ok(channel) if self.candidates.len() < CANDIDATES_MAX => {
+                    let input = Incoming {
+                        reader: Reader { stream, inbox },
+                        hello,
+                        view: Vec::new(),
+                    };
+                    self.candidates.push((channel, input));
+                }
+                Ok(_) => {}
+                // This process has reached itself, so its own addresses are wrong.
+                Err(mismatch) if hello.incarnation == self.incarnation => {
+                    return Err(Error::Mismatch(mismatch));
+                }
+                Err(mismatch) => self.mismatch = Some(mismatch),
+            }
         }
         Ok(())
     }
 
-    fn sender_of(&self, hello: &Hello) -> Result<Channel, Error> {
+    /// Makes a candidate the input of its channel if there is none, or if it has heard from us.
+    fn choose_inputs(&mut self) {
+        for (channel, mut candidate) in core::mem::take(&mut self.candidates) {
+            if candidate.poll_view().is_err() {
+                continue;
+            }
+            let has_heard_from_us = candidate.view.contains(&self.incarnation);
+            if has_heard_from_us || !self.inputs.contains_key(&channel) {
+                self.inputs.insert(channel, candidate);
+            } else {
+                self.candidates.push((channel, candidate));
+            }
+        }
+    }
+
+    fn sender_of(&self, hello: &Hello) -> Result<Channel, String> {
         let (index, processes) = (self.config.index, self.config.addresses.len());
         let channel = self.config.channel_of(hello.from);
         let channel = channel.filter(|_| (hello.to, hello.processes) == (index, processes));
         channel.ok_or_else(|| {
-            Error::Mismatch(format!(
+            format!(
                 "process {} expects process {} of {} here, but this is process {index} of \
                  {processes}: give all processes the same addresses in the same order",
                 hello.from, hello.to, hello.processes
-            ))
+            )
         })
     }
 
@@ -221,11 +262,16 @@ impl Incoming {
     /// Reads the sender's next view, unless it has sent this one. Its messages may follow that.
     fn receive(&mut self, view: &[u64]) -> io::Result<()> {
         if self.view != view {
-            match poll_packet(&mut self.reader)? {
-                Some(Packet::View(theirs)) => self.view = theirs,
-                Some(_) => return Err(invalid("it has agreed on an earlier view")),
-                None => {}
-            }
+            self.poll_view()?;
+        }
+        Ok(())
+    }
+
+    fn poll_view(&mut self) -> io::Result<()> {
+        match poll_packet(&mut self.reader)? {
+            Some(Packet::View(theirs)) => self.view = theirs,
+            Some(_) => return Err(invalid("it has agreed on an earlier view")),
+            None => {}
         }
         Ok(())
     }

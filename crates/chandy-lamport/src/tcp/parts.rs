@@ -100,10 +100,12 @@ impl Parts {
     fn run_of(&self, id: SnapshotId) -> Result<u64, Error> {
         let bytes = self.storage.read(&Manifest::name(id))?.unwrap_or_default();
         let (_, notes) = Manifest::from_bytes_with_notes(&bytes).map_err(storage_error)?;
-        if let Some((run, owner)) = notes.split_first_chunk()
-            && owner == self.owner.as_bytes()
-        {
-            return Ok(u64::from_le_bytes(*run));
+        if let Some((run, owner)) = notes.split_first_chunk() {
+            // The beginning has no state, and a start with wrong settings may have written it.
+            let fits_any_process = id == BEGINNING && owner.starts_with(b"process ");
+            if fits_any_process || owner == self.owner.as_bytes() {
+                return Ok(u64::from_le_bytes(*run));
+            }
         }
         Err(Error::Mismatch(format!(
             "the storage does not belong to {}: check the index and the number of addresses",
