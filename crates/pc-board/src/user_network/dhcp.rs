@@ -1,7 +1,10 @@
 //! A DHCP server with one fixed lease. See RFC 2131, 4.1 (reply addressing) and 4.3.2 (requests).
 
 use smoltcp::socket::udp;
-use smoltcp::wire::{DhcpMessageType, DhcpPacket, DhcpRepr, IpAddress, IpEndpoint, Ipv4Address};
+use smoltcp::wire::{
+    DHCP_SERVER_PORT, DhcpMessageType, DhcpPacket, DhcpRepr, EthernetFrame, EthernetProtocol,
+    IpAddress, IpEndpoint, IpProtocol, Ipv4Address, Ipv4Packet, UdpPacket,
+};
 
 use super::addresses::UserAddresses;
 
@@ -103,4 +106,22 @@ fn dhcp_reply<'a>(
         let _ = names.push(addresses.names);
     }
     reply
+}
+
+/// UDP sends a computed checksum of 0 as 0xffff (RFC 768). Busybox's `udhcpc` compares that with its
+/// own 0, and drops the reply. Each retry has the same checksum, so the guest would get no address.
+/// Such a reply is therefore sent without a checksum, which IPv4 allows.
+pub(super) fn omit_checksum_that_udhcpc_rejects(frame: &mut [u8]) {
+    let mut frame = EthernetFrame::new_unchecked(frame);
+    if frame.ethertype() != EthernetProtocol::Ipv4 {
+        return;
+    }
+    let mut packet = Ipv4Packet::new_unchecked(frame.payload_mut());
+    if packet.next_header() == IpProtocol::Udp
+        && let Ok(mut datagram) = UdpPacket::new_checked(packet.payload_mut())
+        && datagram.src_port() == DHCP_SERVER_PORT
+        && datagram.checksum() == 0xffff
+    {
+        datagram.set_checksum(0);
+    }
 }

@@ -291,6 +291,7 @@ impl TxToken for TransmitToken<'_> {
     fn consume<R, F: FnOnce(&mut [u8]) -> R>(self, length: usize, f: F) -> R {
         let mut frame = vec![0; length];
         let result = f(&mut frame);
+        dhcp::omit_checksum_that_udhcpc_rejects(&mut frame);
         self.0.push_back(frame);
         result
     }

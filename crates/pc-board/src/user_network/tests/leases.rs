@@ -59,6 +59,29 @@ fn dhcp_offers_and_acknowledges_the_address() {
     }
 }
 
+#[test]
+fn reply_whose_sum_is_zero_has_no_checksum() {
+    let checksum_of_reply = |transaction_id| {
+        let request = encode_dhcp_request(&DhcpRepr {
+            transaction_id,
+            ..dhcp(DhcpMessageType::Request)
+        });
+        let to = Ipv4Address::BROADCAST;
+        let mut network = UserNetwork::new();
+        network.send(
+            &datagram(Ipv4Address::UNSPECIFIED, to, [68, 67], &request),
+            1,
+        );
+        let mut frames = VecDeque::new();
+        network.advance(1, &mut frames);
+        UdpPacket::new_checked(&frames[0][34..]).unwrap().checksum()
+    };
+    let checksum = checksum_of_reply(0);
+    assert_ne!(checksum, 0);
+    // The reply repeats the ID, and data that includes its own checksum has the checksum 0.
+    assert_eq!(checksum_of_reply(checksum.into()), 0);
+}
+
 /// Sends `request` from a guest that already has an address. Returns the reply's message type, the
 /// address that it assigns, and whether it was broadcast.
 fn asked_by_guest(request: &DhcpRepr<'_>) -> Option<(DhcpMessageType, Ipv4Address, bool)> {
