@@ -70,6 +70,16 @@ fn lost_update_is_found_and_replayed() {
 }
 
 #[test]
+#[ignore = "system test"]
+fn power_off_under_every_schedule_is_no_race() {
+    require!(program "apt-get");
+    let dir = tempfile::tempdir().unwrap();
+    let ended = races(&dir, &["--races=5m", "--run", "sleep 1; poweroff -f"]);
+    let reason = "the guest powered off, also under the default schedule";
+    assert!(ended.errors.contains(reason), "{ended:?}");
+}
+
+#[test]
 fn invalid_race_search_options_are_rejected_with_reason() {
     let dir = tempfile::tempdir().unwrap();
     let none = races(&dir, &["--races"]);

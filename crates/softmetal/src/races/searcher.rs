@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::complain;
-use machine::Machine;
+use machine::{Machine, Outcome, Stop};
 use race_finder::{Fault, Kernel, Location, Program, Report, Reproducer, ScheduleOutcome, Search};
 
 use super::pairs::Pair;
@@ -161,7 +161,9 @@ impl Searcher<'_> {
                 + "\n  not saved: a second run did not repeat it";
             return Ok((machine, Some(text)));
         };
-        if let (Fault::Program { what }, true) = (&found.finding.fault, shrunk.is_usual) {
+        if let Some(what) = program_failure(&found.finding.fault)
+            && shrunk.is_usual
+        {
             // The program also fails under the default schedule. Tolerate this a few times, because
             // the race may have happened before the checkpoint.
             self.default_failures += 1;
@@ -188,6 +190,17 @@ impl Searcher<'_> {
         let run = crate::invocation::command_line_for("run");
         text += &format!("\n  again: {run} --replay {kept} --gdb 1234{files}");
         Ok((machine, Some(text)))
+    }
+}
+
+/// Describes `fault` if the program caused it, and not the kernel. The guest powers off after the
+/// program has failed, and a checkpoint may lie between the report of that failure and the end.
+fn program_failure(fault: &Fault) -> Option<&str> {
+    let power_off = format!("{:?}", Stop::Outcome(Outcome::PowerOff));
+    match fault {
+        Fault::Program { what } => Some(what),
+        Fault::Kernel { what } if what.contains(&power_off) => Some("the guest powered off"),
+        _ => None,
     }
 }
 
