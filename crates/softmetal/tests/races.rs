@@ -70,8 +70,8 @@ fn lost_update_is_found_and_replayed() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn power_off_under_every_schedule_is_no_race() {
+#[ignore = "long test"]
+fn long_power_off_under_every_schedule_is_no_race() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let ended = races(&dir, &["--races=5m", "--run", "sleep 1; poweroff -f"]);
