@@ -1,6 +1,6 @@
 //! Connects to a node, which may not have started yet.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::thread;
 use std::time::Duration;
@@ -35,10 +35,14 @@ pub fn dial(address: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStr
 }
 
 fn connect(address: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
     // If nothing listens on a local port, the kernel may choose that port as the source. The
     // socket is then connected to itself.
     if stream.local_addr()? == address {
+        // An orderly close would block the port for a minute in TIME_WAIT, and the node that owns
+        // it could not start. A socket that is closed with unread data is reset instead.
+        stream.write_all(&[0])?;
+        stream.peek(&mut [0])?;
         return Err(ErrorKind::ConnectionRefused.into());
     }
     stream.set_nodelay(true)?;
