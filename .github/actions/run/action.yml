@@ -12,21 +12,9 @@ inputs:
 runs:
   using: composite
   steps:
-    # GitHub guarantees 14 GB. The builds alone need more, and the shard `slow` another 20 GB.
-    - name: Remove SDKs to free the disk
+    - name: Free the disk, and use Debian's kernel settings
       shell: bash
-      run: |
-        sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /usr/share/swift \
-          /opt/hostedtoolcache/CodeQL
-        df -h .
-
-    # A container has the runner's kernel, in which Ubuntu sets these differently from Debian 12.
-    # Tests reach the limit of mappings, and create namespaces and trace as an ordinary user.
-    - name: Use Debian's kernel settings
-      shell: bash
-      run: |
-        sudo sysctl -w vm.max_map_count=65530 kernel.yama.ptrace_scope=0 \
-          kernel.apparmor_restrict_unprivileged_userns=0
+      run: .ci/prepare-runner
 
     # With micromamba, .ci/run installs built tools instead of compiling them.
     - uses: mamba-org/setup-micromamba@v2
