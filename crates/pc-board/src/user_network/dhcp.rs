@@ -108,8 +108,8 @@ fn dhcp_reply<'a>(
     reply
 }
 
-/// UDP sends a computed checksum of 0 as 0xffff (RFC 768). Busybox's `udhcpc` compares that with its
-/// own 0, and drops the reply. Each retry has the same checksum, so the guest would get no address.
+/// UDP sends a computed checksum of 0 as 0xffff (RFC 768). Busybox's `udhcpc` compares that with
+/// its own 0, and drops the reply. Each retry has the same checksum, so the guest gets no address.
 /// Such a reply is therefore sent without a checksum, which IPv4 allows.
 pub(super) fn omit_checksum_that_udhcpc_rejects(frame: &mut [u8]) {
     let mut frame = EthernetFrame::new_unchecked(frame);

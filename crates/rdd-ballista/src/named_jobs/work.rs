@@ -104,7 +104,7 @@ impl Work {
         Ok(ByteBuf::new())
     }
 
-    /// The folder of this job's partitions in the store. It depends on the job's name and arguments.
+    /// The folder of this job's partitions in the store. It depends on the name and the arguments.
     fn folder(&self) -> String {
         let fingerprint = self.fingerprint.to_le_bytes();
         let asked = [

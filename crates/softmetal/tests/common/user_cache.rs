@@ -17,7 +17,7 @@ pub(crate) fn shared() -> PathBuf {
     directory
 }
 
-/// Links root's packages, indexes and apt's answers into the cache `directory`, to save the downloads.
+/// Links root's packages, indexes and apt's answers into `directory`, to save the downloads.
 pub(crate) fn fill(directory: &Path) {
     create_directory(directory);
     create_directory(&directory.join("softmetal"));
