@@ -4,8 +4,8 @@ use std::io::{self, ErrorKind, Read};
 
 const INITIAL_BYTES: usize = 64 << 10;
 
-/// The bytes that have arrived on a connection. It grows only as bytes arrive, whatever length a
-/// frame claims.
+/// The bytes that have arrived on a connection. The buffer grows with the bytes received, and
+/// not with the length that a frame's header claims.
 ///
 /// The methods take a function `decode`, such as [`frame::decode`](crate::frame::decode). It
 /// returns the first message in the bytes and its length, or `None` if the message is incomplete.

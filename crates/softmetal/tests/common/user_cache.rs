@@ -10,7 +10,7 @@ use linux_guests::cache;
 const NOBODY: Option<u32> = Some(65534);
 const LINKED_PREFIXES: [&str; 4] = ["linux-", "busybox", "modules", "lists"];
 
-/// The cache that all tests share, so that each kernel is unpacked and booted only once.
+/// The cache that all tests share, so that they reuse unpacked kernels and snapshots.
 pub(crate) fn shared() -> PathBuf {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("ordinary-user-cache");
     fill(&directory);
