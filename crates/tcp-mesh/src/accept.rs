@@ -4,8 +4,11 @@ use std::io;
 use std::io::ErrorKind::{ConnectionAborted, ConnectionReset, WouldBlock};
 use std::net::{TcpListener, TcpStream};
 
-/// Maximum number of connections whose greeting is incomplete.
-const WAITING_MAX: usize = 256;
+/// Maximum number of connections whose greeting is incomplete. It leaves a process half of its
+/// descriptors under the lowest common limit, which is 256 on macOS.
+const WAITING_MAX: usize = 128;
+/// A lack of descriptors does not lower that maximum below this.
+const WAITING_MIN: usize = 16;
 /// Maximum number of new connections in one call. It lets the caller check its deadline during a
 /// flood, and gives a greeting several calls to arrive before its connection is the oldest.
 const NEW_MAX: usize = 32;
@@ -40,13 +43,18 @@ pub struct Acceptor<L: Listener, Progress> {
     listener: L,
     /// The oldest connection is first.
     waiting: Vec<(L::Stream, Progress)>,
+    /// It is lowered if the process runs out of descriptors.
+    waiting_max: usize,
 }
 
 impl<L: Listener, Progress: Default> Acceptor<L, Progress> {
     /// Creates an acceptor. Dropping it closes the listener and the connections that wait.
     pub fn new(listener: L) -> Self {
-        let waiting = Vec::new();
-        Self { listener, waiting }
+        Self {
+            listener,
+            waiting: Vec::new(),
+            waiting_max: WAITING_MAX,
+        }
     }
 
     /// Calls `greet` for each connection, and returns the oldest one for which it succeeds. Its
@@ -85,17 +93,19 @@ impl<L: Listener, Progress: Default> Acceptor<L, Progress> {
     /// Adds a new connection at the end of `waiting`.
     fn admit(&mut self) -> io::Result<()> {
         let accepted = self.listener.accept_nonblocking();
-        let needs_room = match &accepted {
-            Ok(_) => self.waiting.len() == WAITING_MAX,
+        let kept = match accepted.as_ref().map_err(io::Error::kind) {
+            Ok(_) => self.waiting_max - 1,
+            Err(WouldBlock | ConnectionAborted | ConnectionReset) => self.waiting_max,
             // Other errors mean a lack of descriptors or memory, which silent connections may hold.
-            Err(error) => !matches!(
-                error.kind(),
-                WouldBlock | ConnectionAborted | ConnectionReset
-            ),
+            // The node needs some for its own files and connections too.
+            Err(_) => {
+                let half = self.waiting.len() / 2;
+                self.waiting_max = half.max(WAITING_MIN);
+                half
+            }
         };
-        if needs_room && !self.waiting.is_empty() {
-            self.waiting.remove(0);
-        }
+        let excess = self.waiting.len().saturating_sub(kept);
+        self.waiting.drain(..excess);
         self.waiting.push((accepted?, Progress::default()));
         Ok(())
     }

@@ -3,19 +3,24 @@
 use std::io::{self, ErrorKind, Write};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-const RETRY_INTERVAL: Duration = Duration::from_millis(1);
+const PAUSE_MIN: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// Repeats `attempt` until it succeeds, or until `gives_up` returns true after a failure. The error
 /// is that of the last attempt, with `TimedOut` in place of `WouldBlock`.
+///
+/// The pauses grow with the time waited, so that a long wait does not flood another program.
 pub fn retry<T>(
     gives_up: impl Fn() -> bool,
     mut attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
+    let start = Instant::now();
     loop {
+        let pause = (start.elapsed() / 16).clamp(PAUSE_MIN, PAUSE_MAX);
         match attempt() {
-            Err(_) if !gives_up() => thread::sleep(RETRY_INTERVAL),
+            Err(_) if !gives_up() => thread::sleep(pause),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 return Err(ErrorKind::TimedOut.into());
             }

@@ -3,10 +3,11 @@
 use std::cell::Cell;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use seeded_rng::splitmix64;
-use tcp_mesh::{Acceptor, Inbox, dial, frame, retry};
+use tcp_mesh::{Acceptor, Inbox, Listener, dial, frame, retry};
 
 /// A timeout that only a hanging test reaches.
 const NEVER: Duration = Duration::from_secs(600);
@@ -100,13 +101,46 @@ fn oldest_of_too_many_silent_strangers_is_closed() {
     let (listener, address) = listen();
     let mut acceptor = Acceptor::new(listener);
     let mut strangers = Vec::new();
-    for _ in 0..257 {
+    for _ in 0..129 {
         strangers.push(connect(address, b""));
         assert!(acceptor.try_accept(greet).is_err());
     }
     let _peer = connect(address, &greeting(1));
     assert_eq!(next_peer(&mut acceptor), 1);
     assert_eq!(strangers[0].read(&mut [0]).unwrap(), 0);
+}
+
+/// Endless silent connections to a process with few descriptors. Each clone of `open` is one.
+struct Flood {
+    open: Rc<()>,
+    limit: usize,
+}
+
+impl Listener for Flood {
+    type Stream = Rc<()>;
+
+    fn accept_nonblocking(&self) -> io::Result<Rc<()>> {
+        if Rc::strong_count(&self.open) == self.limit {
+            return Err(io::Error::other("too many open files"));
+        }
+        Ok(Rc::clone(&self.open))
+    }
+}
+
+#[test]
+fn silent_strangers_leave_half_of_the_descriptors() {
+    for limit in [64, 128, 256] {
+        let descriptors = Rc::new(());
+        let open = Rc::clone(&descriptors);
+        let mut acceptor = Acceptor::new(Flood { open, limit });
+        for call in 0..20 {
+            let silent = |_: &mut _, (): &mut ()| Err::<(), _>(ErrorKind::WouldBlock.into());
+            acceptor.try_accept(silent).unwrap_err();
+            let connections = Rc::strong_count(&descriptors) - 2;
+            // The first calls find the limit.
+            assert!(call < 4 || connections <= limit / 2, "{connections}");
+        }
+    }
 }
 
 #[test]
