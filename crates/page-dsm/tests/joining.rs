@@ -1,7 +1,7 @@
 //! Tests the start of a node, against a script that plays the other node.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::Duration;
 use std::{fs, iter, thread};
 
@@ -111,4 +111,47 @@ fn snapshot_directory_may_be_shared_with_a_released_node() {
 fn strangers_at_the_address_of_a_node_are_dialed_again() {
     let other_cluster = with_other_options(HELLOS[0]);
     answer(&[b"", b"HTTP/1.1 400\r\n\r\n", &other_cluster, HELLOS[0]]);
+}
+
+/// Node 1 of 4 sees a node restart that it has dialed, and one that it has accepted.
+#[test]
+fn nodes_may_restart_while_another_is_missing() {
+    let hello = |node| {
+        [
+            &HELLOS[0][..12],
+            &[node, 4],
+            &HELLOS[0][14..22],
+            &[4],
+            &HELLOS[0][23..],
+        ]
+        .concat()
+    };
+    let alone = Options::new(0, 1, Peers::Tcp(vec![([127, 0, 0, 1], 0).into()]), 4);
+    if let Err(JoinError::Memory(error)) = Region::join(alone) {
+        return test_support::skip("userfaultfd", error);
+    }
+    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let addresses = listeners.each_ref().map(|it| it.local_addr().unwrap());
+    let [first, own] = listeners;
+    drop(own);
+    let mut options = Options::new(1, 4, Peers::Tcp(addresses.into()), 4);
+    options.patience = Duration::from_secs(600);
+    let node = thread::spawn(|| Region::join(options));
+    let greet = |node| {
+        let mut stream = match node {
+            0 => first.accept().unwrap().0,
+            _ => TcpStream::connect(addresses[1]).unwrap(),
+        };
+        stream.write_all(&hello(node)).unwrap();
+        let mut answer = vec![0; HELLOS[1].len()];
+        stream.read_exact(&mut answer).unwrap();
+        assert_eq!(answer, hello(1));
+        stream
+    };
+    let _restarted = [0, 2].map(|node| {
+        greet(node).shutdown(Shutdown::Both).unwrap();
+        greet(node)
+    });
+    let _last = greet(3);
+    assert_eq!(node.join().unwrap().unwrap().lost_nodes(), 0);
 }

@@ -340,6 +340,21 @@ fn join_with_wrong_node_count_fails_and_keeps_snapshots() {
     }
 }
 
+#[test]
+fn snapshot_directory_of_a_running_cluster_is_refused() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let snapshots = |options: &mut Options| options.snapshots = Some(directories[0].path().into());
+    run_with(2, SERVICE, snapshots, |node, region| {
+        let mut options = Options::new(node, 2, Peers::Folder(directories[1].path().into()), 4);
+        snapshots(&mut options);
+        match Region::join(options) {
+            Err(JoinError::Snapshot(error)) => assert!(error.to_string().contains("is in use")),
+            other => panic!("{other:?}"),
+        }
+        region.leave().unwrap();
+    });
+}
+
 /// The directories are empty at first, and then hold snapshots of two clusters with one number.
 #[test]
 fn nodes_with_different_snapshot_directories_are_refused() {
@@ -366,6 +381,9 @@ fn nodes_with_different_snapshot_directories_are_refused() {
             results => panic!("{results:?}"),
         }
     };
+    assert_refused();
+    // A crash during an earlier join may have left this file.
+    std::fs::write(directories[0].path().join("1.joining"), "").unwrap();
     assert_refused();
     for directory in &directories {
         let options = |options: &mut Options| options.snapshots = Some(directory.path().into());

@@ -1,5 +1,6 @@
 //! The full mesh of connections between nodes.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -7,10 +8,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::net::sockopt;
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv, sockopt};
 use tcp_mesh::{Acceptor, Inbox, frame};
 
 use super::frame::{Hello, PROTOCOL_NAME, Packet};
@@ -48,8 +49,8 @@ pub enum JoinError {
          profile that allows it"
     )]
     Memory(#[source] io::Error),
-    /// The snapshot to restore the region from cannot be read, or the nodes do not share the
-    /// snapshot directory.
+    /// The snapshot to restore the region from cannot be read, the nodes do not share the snapshot
+    /// directory, or another cluster uses it.
     #[error("cannot use the snapshot directory")]
     Snapshot(#[source] io::Error),
     /// This node has no address.
@@ -109,9 +110,24 @@ struct Greeting {
     peer_memory: Option<PeerMemory>,
 }
 
+/// The connections of a node that is joining.
+struct Mesh<'a> {
+    peers: &'a Peers,
+    hello: &'a Hello,
+    limit: usize,
+    memory: BorrowedFd<'a>,
+    deadline: Instant,
+    acceptor: Acceptor<Listener, Greeting>,
+    links: Vec<Option<Link>>,
+    /// The nodes that have not connected, or whose connection has ended since.
+    missing: BTreeSet<u8>,
+    /// The last node with other options.
+    refused: Option<u8>,
+}
+
 /// Connects to every node with a lower ID, and accepts a connection from every node with a higher
 /// ID. A node with other options may belong to another cluster, so it is reported only if the right
-/// node has not connected by the deadline.
+/// node has not connected by the deadline. A node that restarts meanwhile is connected again.
 pub(super) fn connect(
     peers: &Peers,
     hello: &Hello,
@@ -120,55 +136,102 @@ pub(super) fn connect(
     memory: BorrowedFd<'_>,
 ) -> Result<Vec<Option<Link>>, JoinError> {
     let deadline = Instant::now() + timeout;
-    let (me, nodes) = (hello.node, hello.sequential.nodes);
-    let is_late = || Instant::now() >= deadline;
-    let mut acceptor = Acceptor::new(listen(peers, me)?);
-    let mut links: Vec<Option<Link>> = (0..nodes).map(|_| None).collect();
-    for node in 0..me {
-        let mut refused = None;
-        let open = || {
-            let mut stream = dial(peers, node, deadline)?;
-            let mut greeting = Greeting::default();
-            let sent = stream.send_hello(hello, memory);
-            match sent.and_then(|()| greeting.receive(&mut stream)) {
-                Ok(other) if other == hello.of_node(node) => Link::new(stream, greeting, limit),
-                answer => {
-                    thread::sleep(STRANGER_INTERVAL);
-                    answer?;
-                    refused = Some(node);
-                    Err(io::ErrorKind::InvalidData.into())
-                }
+    let nodes = 0..hello.sequential.nodes;
+    let mut mesh = Mesh {
+        peers,
+        hello,
+        limit,
+        memory,
+        deadline,
+        acceptor: Acceptor::new(listen(peers, hello.node)?),
+        links: nodes.clone().map(|_| None).collect(),
+        missing: nodes.filter(|&node| node != hello.node).collect(),
+        refused: None,
+    };
+    match tcp_mesh::retry(|| Instant::now() >= deadline, || mesh.connect_missing()) {
+        Ok(result) => result?,
+        // A node that has connected and has not come back may have joined and then failed. The
+        // protocol handles that like any later failure.
+        Err(error) => {
+            let is_absent = |node: &&u8| mesh.links[usize::from(**node)].is_none();
+            if let Some(&node) = mesh.missing.iter().find(is_absent) {
+                return Err(join_error(peers, node, mesh.refused, &error));
             }
-        };
-        let link = tcp_mesh::retry(is_late, open);
-        let link = link.map_err(|error| join_error(peers, node, refused, &error))?;
-        links[usize::from(node)] = Some(link);
-    }
-    let mut refused = None;
-    while let Some(missing) = (me + 1..nodes).find(|&node| links[usize::from(node)].is_none()) {
-        let accept = || {
-            let (mut stream, greeting, other) = acceptor.try_accept(recognize_node)?;
-            // Answer before any check, so that both nodes can report a difference.
-            stream.send_hello(hello, memory)?;
-            if let Ok(other) = &other {
-                let is_expected = (me + 1..nodes).contains(&other.node);
-                if !is_expected || *other != hello.of_node(other.node) {
-                    refused = Some(other.node);
-                    return Err(io::ErrorKind::InvalidData.into());
-                }
-            }
-            Ok((Link::new(stream, greeting, limit)?, other))
-        };
-        let accepted = tcp_mesh::retry(is_late, accept);
-        let (link, other) =
-            accepted.map_err(|error| join_error(peers, missing, refused, &error))?;
-        let other = other.map_err(|error| join_error(peers, missing, None, &error))?;
-        // Nothing shows which of two nodes with the same ID and options is the right one.
-        if links[usize::from(other.node)].replace(link).is_some() {
-            return Err(JoinError::OtherOptions(other.node));
         }
     }
-    Ok(links)
+    Ok(mesh.links)
+}
+
+impl Mesh<'_> {
+    /// Tries each missing node once. The outer error is that of the first node that has never
+    /// connected, and is worth another attempt.
+    fn connect_missing(&mut self) -> io::Result<Result<(), JoinError>> {
+        let mut cause = None;
+        for node in self.missing.clone() {
+            let result = if node < self.hello.node {
+                self.open(node).map(Ok)
+            } else {
+                self.accept(node)
+            };
+            match result {
+                Ok(Err(error)) => return Ok(Err(error)),
+                Err(error) if self.links[usize::from(node)].is_none() => {
+                    _ = cause.get_or_insert(error)
+                }
+                _ => {}
+            }
+        }
+        if self.missing.is_empty() {
+            return Ok(Ok(()));
+        }
+        for (node, link) in (0..).zip(&self.links) {
+            if link.as_ref().is_some_and(Link::is_closed) {
+                self.missing.insert(node);
+            }
+        }
+        Err(cause.unwrap_or_else(|| io::ErrorKind::TimedOut.into()))
+    }
+
+    fn open(&mut self, node: u8) -> io::Result<()> {
+        let mut stream = dial(self.peers, node, self.deadline)?;
+        stream.send_hello(self.hello, self.memory)?;
+        let mut greeting = Greeting::default();
+        if greeting.receive(&mut stream)? != self.hello.of_node(node) {
+            self.refused = Some(node);
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        self.add(node, stream, greeting)
+    }
+
+    /// Accepts one node, which need not be `awaited`. The inner error ends the join.
+    fn accept(&mut self, awaited: u8) -> io::Result<Result<(), JoinError>> {
+        let (mut stream, greeting, other) = self.acceptor.try_accept(recognize_node)?;
+        // Answer before any check, so that both nodes can report a difference.
+        stream.send_hello(self.hello, self.memory)?;
+        let other = match other {
+            Ok(other) => other,
+            Err(error) => return Ok(Err(join_error(self.peers, awaited, None, &error))),
+        };
+        let is_expected = (self.hello.node + 1..self.hello.sequential.nodes).contains(&other.node);
+        if !is_expected || other != self.hello.of_node(other.node) {
+            self.refused = Some(other.node);
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        // Nothing shows which of two running nodes with the same ID and options is the right one.
+        let earlier = self.links[usize::from(other.node)].as_ref();
+        if earlier.is_some_and(|link| !link.is_closed()) {
+            let cause = io::Error::other("two nodes have this ID: stop the one of another cluster");
+            return Ok(Err(join_error(self.peers, other.node, None, &cause)));
+        }
+        self.add(other.node, stream, greeting).map(Ok)
+    }
+
+    fn add(&mut self, node: u8, stream: Stream, greeting: Greeting) -> io::Result<()> {
+        self.links[usize::from(node)] = Some(Link::new(stream, greeting, self.limit)?);
+        self.missing.remove(&node);
+        self.refused.take_if(|refused| *refused == node);
+        Ok(())
+    }
 }
 
 /// Explains why there is no connection to `node`. `refused` is the last node with other options.
@@ -311,8 +374,6 @@ impl Read for HelloReader<'_> {
 }
 
 const HELLO_BYTES_MAX: usize = 256;
-/// The pause after something other than the expected node has answered, to avoid flooding it.
-const STRANGER_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum length of a unix socket's path, without the final zero.
 const SOCKET_PATH_MAX: usize = 107;
 /// The idle time after which TCP keepalive probes begin.
@@ -331,6 +392,11 @@ impl Link {
             is_full: false,
             peer_memory: greeting.peer_memory,
         })
+    }
+
+    fn is_closed(&self) -> bool {
+        let peeked = recv(self, &mut [0], RecvFlags::PEEK);
+        !matches!(peeked, Ok((_, 1..)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
     /// Decodes the next packet, or returns `None` if it has not fully arrived.

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::frame::{Hello, MAGIC};
 use super::links::{JoinError, Peers};
-use super::store;
 use crate::{Config, Manager, Placement};
 
 /// Options for [`Region::join`](super::Region::join). All nodes must use the same values, except
@@ -18,8 +17,7 @@ pub struct Options {
     /// Number of nodes.
     pub nodes: u8,
     /// The addresses of the nodes. They are not compared, because a node's address may differ
-    /// between hosts. A node of another cluster therefore joins if it connects with the same other
-    /// options.
+    /// between hosts.
     pub peers: Peers,
     /// Number of sequentially consistent 4 KiB pages, at the start of the region.
     pub pages: u32,
@@ -127,6 +125,7 @@ impl Options {
         }
     }
 
+    /// Returns the greeting of a node without a snapshot.
     pub(super) fn hello(&self) -> Result<Hello, JoinError> {
         let (pages, parts) = (self.pages, self.parts);
         let invalid = JoinError::Parts { pages, parts };
@@ -140,16 +139,13 @@ impl Options {
         sequential.copies = self.copies;
         let mut release = Config::new(self.nodes, self.release_pages * u32::from(parts));
         release.manager = Manager::Fixed(self.release_spread);
-        let snapshots = self.snapshots.as_ref();
-        let last = snapshots.map(|directory| store::latest_complete(directory, self.nodes));
-        let snapshot = last.transpose().map_err(JoinError::Snapshot)?.unwrap_or(0);
         Ok(Hello {
             magic: MAGIC,
             node: self.node,
             sequential,
             release,
             parts,
-            snapshot,
+            snapshot: 0,
         })
     }
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use chandy_lamport::SnapshotId;
+use durable_files::FileLock;
 use rustix::io::Errno;
 
 use super::engine::Engine;
@@ -113,6 +114,7 @@ struct Snapshots {
     directory: PathBuf,
     node: u8,
     last: AtomicU64,
+    _lock: Option<FileLock>,
 }
 
 /// A distributed shared memory region. `region[i]` is the same [`AtomicU64`] in every process.
@@ -159,9 +161,9 @@ impl Region {
     /// # Errors
     ///
     /// Fails if the options are invalid or differ between nodes, if the nodes do not share their
-    /// snapshot directory, if userfaultfd is unavailable, or if some node does not connect.
-    /// [`Options::peers`] is not compared. A difference is reported only after
-    /// [`Options::patience`], because the right node may still connect.
+    /// snapshot directory or another cluster uses it, if userfaultfd is unavailable, or if some
+    /// node does not connect. A difference is reported only after [`Options::patience`], because
+    /// the right node may still connect.
     pub fn join(options: Options) -> Result<Self, JoinError> {
         Self::join_with(options, Faults::default())
     }
@@ -173,8 +175,15 @@ impl Region {
     ///
     /// Returns the same errors as [`join`](Self::join).
     pub fn join_with(options: Options, faults: Faults) -> Result<Self, JoinError> {
-        let hello = options.hello()?;
+        let mut hello = options.hello()?;
         hello.sequential.check(NodeId(options.node))?;
+        let mut lock = None;
+        if let Some(directory) = &options.snapshots {
+            let locked = store::lock(directory, options.node, options.patience);
+            lock = locked.map_err(JoinError::Snapshot)?;
+            let latest = store::latest_complete(directory, options.nodes);
+            hello.snapshot = latest.map_err(JoinError::Snapshot)?;
+        }
         let pages = usize::try_from(options.pages + options.release_pages).unwrap_or(usize::MAX);
         let uses_sigbus = faults != Faults::Service;
         let view =
@@ -193,6 +202,7 @@ impl Region {
             directory,
             node: options.node,
             last: AtomicU64::new(hello.snapshot),
+            _lock: lock,
         });
         if let Some(Snapshots { directory, .. }) = &snapshots {
             load_snapshot(directory, &hello, &shared.view).map_err(JoinError::Snapshot)?;
@@ -205,7 +215,9 @@ impl Region {
             limit += pages * PAGE_SIZE;
         }
         let memory = shared.view.file();
-        let joining = snapshots.as_ref().map(|it| Joining::new(&it.directory));
+        let joining = snapshots
+            .as_ref()
+            .map(|it| Joining::new(&it.directory, options.nodes));
         let mut links = links::connect(&options.peers, &hello, limit, options.patience, memory)?;
         if let Some(joining) = joining {
             joining
@@ -293,6 +305,7 @@ impl Region {
             directory,
             node,
             last,
+            ..
         } = self.snapshots.as_ref().ok_or(RegionError::NoSnapshot)?;
         let number = last.fetch_add(1, SeqCst) + 1;
         let (done, wait) = mpsc::channel();

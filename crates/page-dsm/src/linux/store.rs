@@ -11,7 +11,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use durable_files::NewFile;
+use durable_files::{FileLock, NewFile};
+use rustix::io::Errno;
 use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
@@ -20,6 +21,30 @@ use crate::protocol::{SavedPage, assemble};
 const MAGIC: &[u8] = b"page-dsm snapshot 1\n";
 /// The name of the file that records how many nodes wrote the snapshots.
 const NODES: &str = "nodes";
+/// How long a killed node may keep its lock, while the kernel frees its memory.
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Locks this node's files against the node with the same ID in another cluster. Returns `None` if
+/// the file system has no locks.
+pub(super) fn lock(directory: &Path, node: u8, timeout: Duration) -> io::Result<Option<FileLock>> {
+    // Another node may create the directory just before it joins.
+    let start = Instant::now();
+    tcp_mesh::retry(|| start.elapsed() >= timeout, || fs::metadata(directory))?;
+    let path = directory.join(format!("{node}.lock"));
+    let start = Instant::now();
+    let is_late = || start.elapsed() >= LOCK_TIMEOUT;
+    tcp_mesh::retry(is_late, || match FileLock::try_acquire(&path) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(io::Error::other(format!(
+            "{} is in use by another node {node}: stop its cluster, or use another directory",
+            directory.display()
+        ))),
+        Err(error) => match Errno::from_io_error(&error) {
+            Some(Errno::NOLCK | Errno::NOSYS | Errno::OPNOTSUPP) => Ok(None),
+            _ => Err(error),
+        },
+        Ok(lock) => Ok(Some(lock)),
+    })
+}
 
 /// Writes one node's part. Returns its size in bytes.
 pub(super) fn save(
@@ -119,8 +144,14 @@ pub(super) struct Joining<'a> {
 }
 
 impl<'a> Joining<'a> {
-    /// Call this before connecting, when no other node can have replaced `nodes` yet.
-    pub(super) fn new(directory: &'a Path) -> Self {
+    /// Call this before connecting, when no other node can have replaced `nodes` or created
+    /// its probe yet.
+    pub(super) fn new(directory: &'a Path, nodes: u8) -> Self {
+        // A probe that a crash has left would admit a node of another cluster. Usually there is
+        // none, and `finish` reports a directory that cannot be written.
+        for node in 0..nodes {
+            _ = fs::remove_file(directory.join(probe_name(node)));
+        }
         Self {
             directory,
             old_nodes: File::open(directory.join(NODES)).ok(),
