@@ -5,6 +5,7 @@ mod backup;
 mod backup_connection;
 mod consensus;
 mod gate;
+mod join_requests;
 mod member;
 mod mesh;
 mod meter;
@@ -12,10 +13,9 @@ mod primary;
 
 use std::error::Error;
 use std::fmt;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
-use std::thread;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -28,6 +28,7 @@ use crate::guest::{Guest, Loaded};
 use crate::network::Cable;
 use backup::BackupHost;
 use gate::OutputGate;
+use join_requests::JoinRequests;
 use member::Member;
 use primary::PrimaryHost;
 
@@ -201,23 +202,11 @@ impl Host {
     }
 
     /// Accepts connections from hosts that want to join.
-    fn listen(&self, address: &str) -> Result<mpsc::Receiver<TcpStream>> {
+    fn listen(&self, address: &str) -> Result<JoinRequests> {
         let context = || format!("cannot listen at {address}");
         let listener = TcpListener::bind(address).with_context(context)?;
         self.report(Event::Listens(listener.local_addr()?.to_string()));
-        let (sender, join_requests) = mpsc::channel();
-        thread::spawn(move || {
-            for stream in listener.incoming() {
-                let Ok(stream) = stream else {
-                    thread::sleep(Duration::from_millis(10));
-                    continue;
-                };
-                if sender.send(stream).is_err() {
-                    return;
-                }
-            }
-        });
-        Ok(join_requests)
+        Ok(JoinRequests::new(listener))
     }
 }
 
@@ -237,4 +226,15 @@ fn millis(time: Duration) -> u64 {
 
 fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// An observer for tests.
+#[cfg(test)]
+struct NullObserver;
+
+#[cfg(test)]
+impl Observer for NullObserver {
+    fn event(&self, _: Event) {}
+    fn problem(&self, _: &str) {}
+    fn console(&self, _: &[u8]) {}
 }

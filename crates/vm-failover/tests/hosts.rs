@@ -1,6 +1,10 @@
 //! Tests hosts and their network through the public API.
 
+use std::io::Read;
+use std::net::TcpStream;
 use std::path::PathBuf;
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use machine::boot::StartState;
@@ -8,10 +12,13 @@ use machine::kernel;
 use vm_failover::network::{Cable, Hub};
 use vm_failover::{Event, Faults, Host, Loaded, Observer, Pair};
 
-struct NullObserver;
+/// Forwards the events, if anyone receives them.
+struct Events(mpsc::Sender<Event>);
 
-impl Observer for NullObserver {
-    fn event(&self, _: Event) {}
+impl Observer for Events {
+    fn event(&self, event: Event) {
+        _ = self.0.send(event);
+    }
 
     fn problem(&self, _: &str) {}
 
@@ -49,19 +56,50 @@ fn hub_forwards_frames() {
     assert_eq!(to.received_bytes(), 7);
 }
 
+fn load() -> Result<Loaded, Box<dyn std::error::Error + Send + Sync>> {
+    Ok(Loaded {
+        ram: kernel::allocate_ram(16 << 20)?,
+        start: StartState::reset(),
+        processors: 1,
+    })
+}
+
+/// The primary would give up the silent connection after a minute, and then serve the next one.
+#[test]
+fn backup_overtakes_silent_connections() {
+    let hub = Hub::new().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let start = |name: &str, join| {
+        let (sender, events) = mpsc::channel();
+        let host = Host::new(load, connect(&hub), Events(sender));
+        let name = name.to_owned();
+        let pair = Pair {
+            name,
+            join,
+            ..pair_config(directory.path().into())
+        };
+        thread::spawn(move || host.run_pair(&pair).unwrap());
+        events
+    };
+    let primary = start("a", None);
+    let Ok(Event::Listens(address)) = primary.recv() else {
+        panic!("the primary does not listen");
+    };
+    drop(TcpStream::connect(&address).unwrap());
+    let mut silent = [(); 3].map(|()| TcpStream::connect(&address).unwrap());
+    // It may be a backup of release 0.1.2, so it is served.
+    silent[0].read_exact(&mut [0]).unwrap();
+    let _backup = start("b", Some(address));
+    let events = primary
+        .iter()
+        .take_while(|it| !matches!(it, Event::Copied { .. }));
+    assert_eq!(events.filter(|it| *it == Event::Joins).count(), 2);
+}
+
 #[test]
 fn missing_arbiter_directory_fails_startup() {
-    let load = || {
-        let ram = kernel::allocate_ram(16 << 20)?;
-        let (start, processors) = (StartState::reset(), 1);
-        Ok(Loaded {
-            ram,
-            start,
-            processors,
-        })
-    };
     let hub = Hub::new().unwrap();
-    let host = Host::new(load, connect(&hub), NullObserver);
+    let host = Host::new(load, connect(&hub), Events(mpsc::channel().0));
     let directory = tempfile::tempdir().unwrap();
     let missing = directory.path().join("missing");
     let error = host
@@ -74,7 +112,11 @@ fn missing_arbiter_directory_fails_startup() {
 #[test]
 fn guest_load_error_is_returned() {
     let hub = Hub::new().unwrap();
-    let host = Host::new(|| Err("no kernel".into()), connect(&hub), NullObserver);
+    let host = Host::new(
+        || Err("no kernel".into()),
+        connect(&hub),
+        Events(mpsc::channel().0),
+    );
     let error = host.run_pair(&pair_config(PathBuf::new())).unwrap_err();
     assert_eq!(error.to_string(), "no kernel");
 }

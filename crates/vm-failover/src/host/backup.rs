@@ -65,6 +65,8 @@ impl BackupHost {
             .with_context(|| format!("cannot connect to the host at {other}"))?;
         stream.set_nodelay(true)?;
         let ack_stream = stream.try_clone()?;
+        // This heartbeat tells the primary that the connection is from a backup.
+        link::send(&Message::Ack(Ack::default()), &ack_stream)?;
         let mut stream = BufReader::new(stream);
         let first = link::read(&mut stream);
         let first = first.context("the other host did not send its guest")?;

@@ -287,16 +287,8 @@ mod tests {
     use std::net::UdpSocket;
 
     use super::*;
-    use crate::event::{Event, Observer};
+    use crate::host::NullObserver;
     use crate::network::Cable;
-
-    struct NullObserver;
-
-    impl Observer for NullObserver {
-        fn event(&self, _: Event) {}
-        fn problem(&self, _: &str) {}
-        fn console(&self, _: &[u8]) {}
-    }
 
     #[test]
     fn primary_is_throttled_until_backup_catches_up() {

@@ -183,18 +183,8 @@ mod tests {
     use machine::vm_replay::Pos;
 
     use super::*;
-    use crate::Event;
+    use crate::host::NullObserver;
     use crate::network::{Cable, Hub};
-
-    struct NullObserver;
-
-    impl Observer for NullObserver {
-        fn event(&self, _: Event) {}
-
-        fn problem(&self, _: &str) {}
-
-        fn console(&self, _: &[u8]) {}
-    }
 
     /// The frames are those of release 0.1.2. The test sends them back, as if from another host.
     #[test]
