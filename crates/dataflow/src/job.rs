@@ -426,6 +426,28 @@ impl Job {
         self.tasks.iter().map(of).collect()
     }
 
+    /// Describes, in one line each, what all processes must agree on besides [`Self::operators`].
+    /// Other releases compare the lines, so keep their text and order, and add new ones at the end.
+    #[cfg(feature = "processes")]
+    pub(crate) fn shared_settings(&self, processes: usize) -> Vec<String> {
+        let pauses = self.tasks.iter().any(|node| node.ports.pauses_at_end);
+        let last = self.assign_processes(processes).into_iter().max();
+        let mut lines = vec![
+            format!("{} key groups", self.groups.count()),
+            format!("tasks in {} processes", last.map_or(0, |last| last + 1)),
+            format!("pause_at_end set to {pauses}"),
+        ];
+        for (vertex, inputs) in self.vertices.iter().zip(self.upstream()) {
+            let name = &vertex.name;
+            let state = vertex.state.as_deref().unwrap_or("none");
+            lines.push(format!(
+                "{name:?} with the inputs {inputs:?} and the state {state:?}"
+            ));
+        }
+        lines.push(format!("{} channels", self.links.len()));
+        lines
+    }
+
     /// Returns the shares of the source tasks that have been created in this process.
     #[cfg(feature = "processes")]
     pub(crate) fn claims(&self) -> crate::shares::Claims {

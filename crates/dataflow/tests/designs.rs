@@ -12,9 +12,7 @@ use dataflow::{
 use rdd::executor::Faults;
 use rdd::{Context, ThreadOptions, Threads};
 
-fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
-    bytes.extend(format!("{record:?}\n").into_bytes());
-}
+use crate::oracle::{lines, write_debug_line};
 
 const NUMBERS: u64 = 3_000;
 
@@ -65,13 +63,6 @@ fn expected_lines() -> Vec<String> {
     lines
 }
 
-fn lines(output: &MemoryOutput) -> Vec<String> {
-    let text = String::from_utf8(output.bytes()).expect("text");
-    let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
-    lines.sort();
-    lines
-}
-
 fn batches(context: Context) -> MicroBatch {
     MicroBatch {
         context,
@@ -99,7 +90,7 @@ fn micro_batches_survive_worker_loss() {
         .unwrap();
     assert_eq!(report.ended, Ended::Finished);
     assert_eq!(threads.counters().workers_lost, 1);
-    assert_eq!(lines(&output), expected_lines());
+    assert_eq!(lines(&[output]), expected_lines());
 }
 
 #[test]
@@ -118,7 +109,7 @@ fn micro_batches_survive_driver_loss() {
         };
         assert_eq!((report.ended, report.restored.is_some()), (ended, run > 0));
     }
-    assert_eq!(lines(&output), expected_lines());
+    assert_eq!(lines(&[output]), expected_lines());
 }
 
 /// Runs the job with `threads` threads per replica, and returns its output. The replica `lost`, if
@@ -148,7 +139,7 @@ fn run_replicated(threads: usize, lost: Option<usize>) -> Vec<u8> {
 fn replicas_agree_and_survive_single_loss() {
     let reference = MemoryOutput::default();
     Replicated::new().run(&job(&reference), &[]).unwrap();
-    assert_eq!(lines(&reference), expected_lines());
+    assert_eq!(lines(std::slice::from_ref(&reference)), expected_lines());
     // The job has five tasks, so this covers both fewer and more threads than tasks.
     for threads in [1, 2, 3, 8] {
         for lost in [None, Some(0), Some(1)] {
@@ -188,7 +179,7 @@ fn thread_panic_fails_only_its_replica() {
     let job = program.job();
     let report = Replicated::new().run_on_threads(3, &job, &[]).unwrap();
     assert_eq!((report.ended, report.lost), (Ended::Finished, 1));
-    let mut numbers: Vec<u64> = lines(&output)
+    let mut numbers: Vec<u64> = lines(&[output])
         .iter()
         .map(|line| line.parse().unwrap())
         .collect();
@@ -314,7 +305,7 @@ fn replicated_job_is_correct_with_unlimited_run_ahead() {
         ..Replicated::new()
     };
     assert_eq!(replicated.run(&job(&output), &[]).unwrap().lost, 0);
-    assert_eq!(lines(&output), expected_lines());
+    assert_eq!(lines(&[output]), expected_lines());
 }
 
 /// A storage whose first `put` fails after it has written the file.
@@ -359,7 +350,7 @@ fn failed_snapshot_leaves_no_files() {
     let output = MemoryOutput::default();
     let report = Continuous::new().run(&job(&output), storage, &Stopper::default());
     assert_eq!(report.unwrap().failed, 1);
-    assert_eq!(lines(&output), expected_lines());
+    assert_eq!(lines(&[output]), expected_lines());
     let names = directory.names().unwrap();
     assert!(
         !names.iter().any(|name| name.ends_with("-1.0")),

@@ -10,6 +10,8 @@ use dataflow::{
     Windows,
 };
 
+use crate::oracle::write_debug_line;
+
 /// A source that emits scripted `(split, timestamps)` batches. It then stays idle for a while, and
 /// finally fails.
 #[derive(Clone)]
@@ -97,12 +99,7 @@ fn windows(times: Stream<u64>, output: &MemoryOutput) {
             |sum, _| *sum += 1,
         )
         .map(|one| one.map(|(_, start, count)| (start, count)))
-        .sink(
-            move |_| output.clone(),
-            |record, bytes| {
-                bytes.extend(format!("{record:?}\n").into_bytes());
-            },
-        );
+        .sink(move |_| output.clone(), write_debug_line);
 }
 
 /// Runs until a source fails, and returns the output so far.

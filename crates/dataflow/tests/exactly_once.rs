@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
-use dataflow::{Generator, Job, Local, LocalOutcome, MemoryOutput, Program, Windows};
+use chandy_lamport::{MemoryStorage, Protocol};
+use dataflow::{Generator, Job, Local, LocalOutcome, MemoryOutput, Windows};
+
+use crate::oracle::{count_by_key, expected_collatz, lines, program, write_debug_line};
 
 const PROTOCOLS: [Protocol; 4] = [
     Protocol::AlignedCyclic,
@@ -12,22 +14,6 @@ const PROTOCOLS: [Protocol; 4] = [
     Protocol::AlignedWithTimeout { timeout: 10 },
     Protocol::StopTheWorld,
 ];
-
-fn groups() -> KeyGroups {
-    KeyGroups::new(16).expect("allowed")
-}
-
-fn lines(outputs: &[MemoryOutput]) -> Vec<String> {
-    let bytes: Vec<u8> = outputs.iter().flat_map(MemoryOutput::bytes).collect();
-    let text = String::from_utf8(bytes).expect("text");
-    let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
-    lines.sort();
-    lines
-}
-
-fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
-    bytes.extend(format!("{record:?}\n").into_bytes());
-}
 
 fn word_id(n: u64) -> u64 {
     n * n % 17
@@ -37,24 +23,15 @@ fn word_id(n: u64) -> u64 {
 /// output.
 fn count(outputs: &[MemoryOutput; 2]) -> Job {
     let outputs = outputs.clone();
-    let program = Program::new(groups());
-    program
+    let program = program();
+    let keyed = program
         .source("numbers", 2, 3, |task| {
             Generator::new(task.into(), 2, 200, |n| n)
         })
         .flat_map(|n, words: &mut Vec<u64>| words.extend([word_id(n), word_id(n + 1)]))
         .filter(|word| *word != 4)
-        .key_by(|word| *word)
-        .stateful(
-            "count",
-            2,
-            || 0u64,
-            |word, count, _, out| {
-                *count += 1;
-                out.push((*word, *count));
-            },
-        )
-        .sink(move |task| outputs[task as usize].clone(), write_debug_line);
+        .key_by(|word| *word);
+    count_by_key(keyed, 2).sink(move |task| outputs[task as usize].clone(), write_debug_line);
     program.job()
 }
 
@@ -82,9 +59,10 @@ fn crashing_runtime(protocol: Protocol, seed: u64) -> Local {
 
 #[test]
 fn counts_are_exact_despite_crashes() {
+    let seeds = test_support::sized(8, 60);
     for protocol in PROTOCOLS {
         let mut total = LocalOutcome::default();
-        for seed in 0..60 {
+        for seed in 0..seeds {
             let outputs = [MemoryOutput::default(), MemoryOutput::default()];
             let outcome = crashing_runtime(protocol, seed)
                 .run(&count(&outputs))
@@ -98,7 +76,7 @@ fn counts_are_exact_despite_crashes() {
             total.crashes += outcome.crashes;
         }
         println!("{protocol:?}: {total:?}");
-        assert!(total.crashes > 60, "it crashed: {total:?}");
+        assert!(u64::from(total.crashes) > seeds, "it crashed: {total:?}");
     }
 }
 
@@ -117,10 +95,10 @@ fn each_window_is_emitted_exactly_once_despite_crashes() {
         .collect();
     expected.sort();
     for protocol in PROTOCOLS {
-        for seed in 0..40 {
+        for seed in 0..test_support::sized(4, 40) {
             let outputs = [MemoryOutput::default(), MemoryOutput::default()];
             let sinks = outputs.clone();
-            let program = Program::new(groups());
+            let program = program();
             program
                 .source("numbers", 2, 4, |task| {
                     Generator::new(task.into(), 2, 300, |n| n)
@@ -160,10 +138,10 @@ fn late_records_are_emitted_once() {
     expected.extend(closed.map(|window| format!("{:?}", Ok::<_, u64>(window))));
     expected.sort();
     for protocol in PROTOCOLS {
-        for seed in 0..20 {
+        for seed in 0..test_support::sized(3, 20) {
             let outputs = [MemoryOutput::default(), MemoryOutput::default()];
             let sinks = outputs.clone();
-            let program = Program::new(groups());
+            let program = program();
             program
                 .source("numbers", 1, 4, |_| Generator::new(0, 1, 300, |n| n))
                 .event_time(move |n| time(*n), 0)
@@ -189,7 +167,7 @@ fn late_records_are_emitted_once() {
 /// the step count.
 fn collatz(outputs: &[MemoryOutput; 2]) -> Job {
     let outputs = outputs.clone();
-    let program = Program::new(groups());
+    let program = program();
     program
         .source("numbers", 1, 5, |_| {
             Generator::new(1, 1, 60, |n| (n, n, 0u32))
@@ -213,24 +191,6 @@ fn collatz(outputs: &[MemoryOutput; 2]) -> Job {
     program.job()
 }
 
-fn expected_collatz() -> Vec<String> {
-    let steps = |n: u64| {
-        let next = |at: &u64| {
-            (*at != 1).then(|| {
-                if at.is_multiple_of(2) {
-                    at / 2
-                } else {
-                    3 * at + 1
-                }
-            })
-        };
-        std::iter::successors(Some(n), next).count() - 1
-    };
-    let mut lines: Vec<_> = (1..60).map(|n| format!("{:?}", (n, steps(n)))).collect();
-    lines.sort();
-    lines
-}
-
 #[test]
 fn cycles_are_exactly_once_despite_crashes() {
     for protocol in PROTOCOLS {
@@ -241,7 +201,7 @@ fn cycles_are_exactly_once_despite_crashes() {
                 .unwrap();
             assert_eq!(
                 lines(&outputs),
-                expected_collatz(),
+                expected_collatz(60),
                 "{protocol:?}, seed {seed}"
             );
             assert!(outcome.completed > 1);
@@ -253,7 +213,7 @@ fn cycles_are_exactly_once_despite_crashes() {
 fn two_phase_aggregation_combines_hot_keys_before_the_shuffle() {
     let output = MemoryOutput::default();
     let sink = output.clone();
-    let program = Program::new(groups());
+    let program = program();
     program
         .source("skewed", 2, 50, |task| {
             Generator::new(
@@ -292,19 +252,11 @@ fn two_phase_aggregation_combines_hot_keys_before_the_shuffle() {
 fn keyed_state_survives_rescaling() {
     let job = |tasks: u32, end: u64, output: &MemoryOutput| {
         let output = output.clone();
-        let program = Program::new(groups());
-        program
+        let program = program();
+        let keyed = program
             .source("numbers", 1, 3, move |_| Generator::new(0, 1, end, |n| n))
-            .key_by(|n| n % 11)
-            .stateful(
-                "count",
-                tasks,
-                || 0u64,
-                |key, count, _, out| {
-                    *count += 1;
-                    out.push((*key, *count));
-                },
-            )
+            .key_by(|n| n % 11);
+        count_by_key(keyed, tasks)
             .rebalance("write", 1)
             .sink(move |_| output.clone(), write_debug_line);
         program.job()
@@ -355,7 +307,7 @@ fn a_cycle_whose_back_edges_are_not_logged_loses_records() {
             ..crashing_runtime(Protocol::AlignedCyclic, seed)
         };
         local.run(&collatz(&outputs)).unwrap();
-        lines(&outputs) != expected_collatz()
+        lines(&outputs) != expected_collatz(60)
     });
     assert!(wrong);
 }

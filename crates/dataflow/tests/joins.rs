@@ -3,17 +3,13 @@
 
 use std::time::Duration;
 
-use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
+use chandy_lamport::{MemoryStorage, Protocol};
 use dataflow::{
     Continuous, Generator, Job, Joined, Local, MemoryOutput, MicroBatch, Program, Replicated,
     Stopper, Stream,
 };
 
-use crate::oracle::{crashing_runtime, lines, pseudo_random, write_debug_line};
-
-fn program() -> Program {
-    Program::new(KeyGroups::new(16).expect("allowed"))
-}
+use crate::oracle::{crashing_runtime, lines, program, pseudo_random, write_debug_line};
 
 type Event = (u64, u64, u64);
 
@@ -131,7 +127,7 @@ fn late_record_is_not_joined() {
 
 #[test]
 fn union_merges_and_fork_duplicates_records() {
-    for seed in 0..30 {
+    for seed in 0..test_support::sized(4, 30) {
         let outputs = [(); 4].map(|()| MemoryOutput::default());
         let (sinks, program) = (outputs.clone(), program());
         let numbers = |name, tasks: u32, from| {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{io, thread};
 
-use chandy_lamport::{Directory, KeyGroups, MemoryStorage, savepoint};
+use chandy_lamport::{Directory, MemoryStorage, savepoint};
 use dataflow::rdkafka::consumer::Consumer;
 use dataflow::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use dataflow::rdkafka::{Offset, TopicPartitionList};
@@ -20,11 +20,8 @@ use tempfile::TempDir;
 use test_support::require;
 
 use crate::kafka_topics::{TIMEOUT, Topic, number, text};
+use crate::oracle::program;
 use crate::outputs::read_until;
-
-fn program() -> Program {
-    Program::new(KeyGroups::new(16).unwrap())
-}
 
 /// An output that passes each committed line to the test.
 struct Sent(Sender<String>);

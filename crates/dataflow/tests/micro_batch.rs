@@ -16,6 +16,7 @@ use dataflow::{
 use rdd::executor::Faults;
 use rdd::{Context, ThreadOptions, Threads};
 
+use crate::oracle::count_by_key;
 use crate::outputs::sorted;
 
 /// A storage whose clones share their files. It counts the bytes of the thread that created it,
@@ -83,23 +84,13 @@ fn counts<S: Source<Item = u64> + 'static>(
 ) -> Job {
     let output = output.clone();
     let program = Program::new(KeyGroups::new(16).unwrap());
-    program
+    let keyed = program
         .source("numbers", 2, 50, source)
-        .key_by(move |n| n % keys)
-        .stateful(
-            "count",
-            tasks,
-            || 0u64,
-            |key, count, _, out| {
-                *count += 1;
-                out.push((*key, *count));
-            },
-        )
-        .rebalance("write", 1)
-        .sink(
-            move |_| output.clone(),
-            |(key, count), bytes| bytes.extend(format!("{key:5} {count:5}\n").bytes()),
-        );
+        .key_by(move |n| n % keys);
+    count_by_key(keyed, tasks).rebalance("write", 1).sink(
+        move |_| output.clone(),
+        |(key, count), bytes| bytes.extend(format!("{key:5} {count:5}\n").bytes()),
+    );
     program.job()
 }
 

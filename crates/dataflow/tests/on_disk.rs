@@ -7,6 +7,8 @@ use dataflow::{
     Replicated, Stopper, Windows,
 };
 
+use crate::oracle::{count_by_key, lines, write_debug_line};
+
 const NUMBERS: u64 = 2_000;
 
 fn disk(directory: &tempfile::TempDir) -> Backend {
@@ -47,23 +49,12 @@ fn job(backend: &Backend, end: u64, output: &MemoryOutput) -> Job {
     program.job()
 }
 
-fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
-    bytes.extend(format!("{record:?}\n").into_bytes());
-}
-
-fn lines(output: &MemoryOutput) -> Vec<String> {
-    let text = String::from_utf8(output.bytes()).expect("text");
-    let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
-    lines.sort_unstable();
-    lines
-}
-
 /// Returns the output of the same job with state in memory, without crashes.
 fn expected_lines(end: u64) -> Vec<String> {
     let output = MemoryOutput::default();
     let run = Local::new(Protocol::AlignedCyclic, 1).run(&job(&Backend::Memory, end, &output));
     run.expect("runs");
-    lines(&output)
+    lines(&[output])
 }
 
 #[test]
@@ -74,7 +65,7 @@ fn all_runtimes_keep_state_on_disk() {
     let check = |name, run: &dyn Fn(&Job)| {
         let output = MemoryOutput::default();
         run(&job(&backend, NUMBERS, &output));
-        assert!(lines(&output) == expected, "{name}");
+        assert!(lines(&[output]) == expected, "{name}");
     };
     let local = Local {
         crash_one_in: 500,
@@ -127,18 +118,10 @@ fn snapshots_are_portable_between_state_backends() {
     for (tasks, (end, backend)) in (1..).zip(runs) {
         let sink = output.clone();
         let program = Program::new(KeyGroups::new(16).expect("allowed")).with_state(backend);
-        program
+        let keyed = program
             .source("numbers", 1, 16, move |_| Generator::new(0, 1, end, |n| n))
-            .key_by(|n| n % 37)
-            .stateful(
-                "count",
-                tasks,
-                || 0u64,
-                |key, count, _, out| {
-                    *count += 1;
-                    out.push((*key, *count));
-                },
-            )
+            .key_by(|n| n % 37);
+        count_by_key(keyed, tasks)
             .rebalance("write", 1)
             .sink(move |_| sink.clone(), write_debug_line);
         let run = Local::new(Protocol::AlignedCyclic, 1).run_on(&program.job(), &mut storage);
@@ -148,5 +131,5 @@ fn snapshots_are_portable_between_state_backends() {
         .map(|n| format!("{:?}", (n % 37, n / 37 + 1)))
         .collect();
     expected.sort_unstable();
-    assert_eq!(lines(&output), expected);
+    assert_eq!(lines(&[output]), expected);
 }

@@ -4,20 +4,28 @@ use std::error::Error;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::{fs, thread};
+use std::{fs, slice, thread};
 
 use chandy_lamport::{Directory, Envelope, KeyGroups, MemoryStorage, SnapshotId, Storage, frame};
-use dataflow::{Generator, Job, MemoryOutput, Processes, Program, Report, Stopper, TaskError};
+use dataflow::{
+    Generator, Job, MemoryOutput, Processes, Program, Report, Stopper, TaskError, Windows,
+};
 use mutual_tls::Authority;
 
+use crate::oracle::{lines, write_debug_line};
 use crate::processes::{process, two_addresses};
+use crate::shared_storage::SharedStorage;
 
 const NUMBERS: u64 = 1_000;
 
 /// Builds a job that counts keys in two tasks. A batch of its records spans several TLS records.
 fn job(output: &MemoryOutput) -> Job {
+    job_with_groups(output, 16)
+}
+
+fn job_with_groups(output: &MemoryOutput, groups: u32) -> Job {
     let output = output.clone();
-    let program = Program::new(KeyGroups::new(16).unwrap());
+    let program = Program::new(KeyGroups::new(groups).unwrap());
     program
         .source("numbers", 2, 200, |task| {
             Generator::new(task.into(), 2, NUMBERS, |n| (n / 2 % 10, "x".repeat(1_000)))
@@ -33,18 +41,16 @@ fn job(output: &MemoryOutput) -> Job {
             },
         )
         .rebalance("write", 1)
-        .sink(
-            move |_| output.clone(),
-            |pair, bytes| bytes.extend(format!("{pair:?}\n").bytes()),
-        );
+        .sink(move |_| output.clone(), write_debug_line);
     program.job()
 }
 
 fn assert_complete(output: &MemoryOutput) {
-    let text = String::from_utf8(output.bytes()).unwrap();
     let expected = (0..NUMBERS).map(|n| format!("{:?}", (n % 10, n / 10 + 1)));
-    let sorted = crate::outputs::sorted(text.lines().map(str::to_owned));
-    assert_eq!(sorted, crate::outputs::sorted(expected));
+    assert_eq!(
+        lines(slice::from_ref(output)),
+        crate::outputs::sorted(expected)
+    );
 }
 
 pub(crate) fn cause(result: Result<impl std::fmt::Debug, TaskError>) -> String {
@@ -232,15 +238,73 @@ fn follower_with_the_earlier_handshake_is_refused() {
 fn leader_with_the_earlier_handshake_is_refused() {
     let addresses = two_addresses();
     let listener = TcpListener::bind(addresses[0]).unwrap();
+    let stopper = Stopper::default();
+    let follower = stopper.clone();
     let leader = thread::spawn(move || {
         let mut bytes = [0; 8];
         listener.accept().unwrap().0.read_exact(&mut bytes).unwrap();
+        // The follower would try again until its timeout.
+        follower.stop();
         frame::decode(&bytes, 1 << 30).is_err()
     });
     let job = job(&MemoryOutput::default());
-    let result = process(&addresses, 1).run(&job, MemoryStorage::default(), &Stopper::default());
+    let result = process(&addresses, 1).run(&job, MemoryStorage::default(), &stopper);
     assert!(leader.join().unwrap());
     assert!(cause(result).contains("another version of dataflow"));
+}
+
+#[test]
+fn strangers_at_the_address_of_the_leader_are_dialed_again() {
+    let (addresses, output) = (two_addresses(), MemoryOutput::default());
+    let results = run_both(|own, stopper| {
+        if own == 0 {
+            let listener = TcpListener::bind(addresses[0]).unwrap();
+            for answer in ["", "HTTP/1.1 400\r\n\r\n"] {
+                let (mut stream, _) = listener.accept().unwrap();
+                stream.write_all(answer.as_bytes()).unwrap();
+            }
+        }
+        process(&addresses, own).run(&job(&output), MemoryStorage::default(), stopper)
+    });
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_complete(&output);
+}
+
+#[test]
+fn different_settings_are_refused_before_any_output() {
+    let output = MemoryOutput::default();
+    let windows = |size| {
+        let program = Program::new(KeyGroups::new(16).unwrap());
+        let output = output.clone();
+        program
+            .source("numbers", 2, 1, |task| {
+                Generator::new(task.into(), 2, 9, |n| n)
+            })
+            .event_time(|n| *n, 0)
+            .key_by(|n| *n)
+            .window("sum", 2, Windows::tumbling(size), |n| *n, || (), |(), _| {})
+            .rebalance("write", 1)
+            .sink(move |_| output.clone(), write_debug_line);
+        program.job()
+    };
+    for (jobs, expected) in [
+        (
+            [job(&output), job_with_groups(&output, 32)],
+            "it has 32 key groups, but another process has 16 key groups",
+        ),
+        ([job(&output), job(&output).pause_at_end()], "pause_at_end"),
+        ([windows(2), windows(3)], "it has \"sum\" with"),
+    ] {
+        let (addresses, storage) = (two_addresses(), SharedStorage::default());
+        let results = run_both(|own, stopper| {
+            process(&addresses, own).run(&jobs[own], storage.clone(), stopper)
+        });
+        for cause in results.map(cause) {
+            assert!(cause.contains(expected), "{cause}");
+        }
+        assert_eq!(output.bytes(), b"");
+        assert!(storage.names().unwrap().is_empty());
+    }
 }
 
 /// Writes to its first directory, and reads from both, as an overlay file system does.

@@ -12,6 +12,8 @@ use dataflow::{
     Backend, Continuous, Ended, Generator, Job, Processes, Program, Report, Stopper, TaskError,
 };
 
+use crate::oracle::{collatz_steps, count_by_key, expected_collatz, write_debug_line};
+
 const NUMBERS: u64 = 200_000;
 /// The number of processes, which is also the number of sink tasks.
 const PROCESSES: usize = 3;
@@ -22,24 +24,12 @@ const COLLATZ: u64 = 4_000;
 fn sums(outputs: &Outputs, backend: Backend) -> Job {
     let outputs = outputs.clone();
     let program = Program::new(KeyGroups::new(64).expect("allowed")).with_state(backend);
-    program
+    let keyed = program
         .source("numbers", 2, 64, |task| {
             Generator::new(task.into(), 2, NUMBERS, |n| n)
         })
-        .key_by(|n| n % 101)
-        .stateful(
-            "count",
-            3,
-            || 0u64,
-            |key, count, _, out| {
-                *count += 1;
-                out.push((*key, *count));
-            },
-        )
-        .sink(
-            move |task| outputs.open(task),
-            |record: &(u64, u64), bytes| bytes.extend(format!("{record:?}\n").into_bytes()),
-        );
+        .key_by(|n| n % 101);
+    count_by_key(keyed, 3).sink(move |task| outputs.open(task), write_debug_line);
     program.job()
 }
 
@@ -48,25 +38,10 @@ fn sums(outputs: &Outputs, backend: Backend) -> Job {
 fn collatz(outputs: &Outputs) -> Job {
     let outputs = outputs.clone();
     let program = Program::new(KeyGroups::new(64).expect("allowed"));
-    program
-        .source("numbers", 2, 64, |task| {
-            Generator::new(1 + u64::from(task), 2, COLLATZ, |n| (n, n, 0u64))
-        })
-        .key_by(|(_, at, _)| *at)
-        .iterate(
-            "step",
-            3,
-            || (),
-            |_, (), (n, at, steps), again, done| match (at, at % 2) {
-                (1, _) => done.push((n, steps)),
-                (_, 0) => again.push((n, at / 2, steps + 1)),
-                _ => again.push((n, 3 * at + 1, steps + 1)),
-            },
-        )
-        .sink(
-            move |task| outputs.open(task),
-            |record: &(u64, u64), bytes| bytes.extend(format!("{record:?}\n").into_bytes()),
-        );
+    let numbers = program.source("numbers", 2, 64, |task| {
+        Generator::new(1 + u64::from(task), 2, COLLATZ, |n| (n, n, 0u64))
+    });
+    collatz_steps(numbers, 3).sink(move |task| outputs.open(task), write_debug_line);
     program.job()
 }
 
@@ -173,7 +148,8 @@ fn expected_sums() -> Vec<String> {
 #[test]
 fn output_is_exactly_once_after_any_process_loss() {
     let expected = expected_sums();
-    for protocol in [Protocol::Aligned, Protocol::Unaligned] {
+    let protocols = [Protocol::Unaligned, Protocol::Aligned];
+    for protocol in protocols.into_iter().take(test_support::sized(1, 2)) {
         let sums = |outputs: &_| sums(outputs, Backend::default());
         let lines = lines_despite_losses(sums, protocol);
         assert!(lines == expected, "{protocol:?}: {} lines", lines.len());
@@ -198,19 +174,7 @@ fn long_processes_keep_state_on_disk() {
 #[test]
 #[ignore = "long test"]
 fn long_cycles_across_processes_terminate_without_loss() {
-    let steps = |n: u64| {
-        let (mut at, mut steps) = (n, 0u64);
-        while at != 1 {
-            at = if at.is_multiple_of(2) {
-                at / 2
-            } else {
-                3 * at + 1
-            };
-            steps += 1;
-        }
-        steps
-    };
-    let expected = sorted((1..COLLATZ).map(|n| format!("{:?}", (n, steps(n)))));
+    let expected = expected_collatz(COLLATZ);
     for protocol in [
         Protocol::AlignedCyclic,
         Protocol::Unaligned,

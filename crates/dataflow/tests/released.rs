@@ -12,6 +12,8 @@ use dataflow::{
     Windows,
 };
 
+use crate::oracle::lines;
+
 const DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/df08319");
 const NUMBERS: u64 = 300;
 
@@ -36,14 +38,6 @@ fn load_old_snapshot() -> (MemoryStorage, [MemoryOutput; 2]) {
         output
     };
     (storage, [written(0), written(1)])
-}
-
-fn lines(outputs: &[MemoryOutput; 2]) -> Vec<String> {
-    let texts = outputs.iter().map(MemoryOutput::bytes);
-    let text = String::from_utf8(texts.collect::<Vec<_>>().concat()).expect("text");
-    let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
-    lines.sort();
-    lines
 }
 
 #[test]

@@ -123,7 +123,7 @@ fn joins_sessions_and_windows_survive_rescaling() {
     let pairs = expected[0].iter().filter(|one| one.contains("Both"));
     assert!(pairs.count() > 50 && expected[1].len() > 10 && expected[2].len() > 20);
     assert_eq!(expected[3].len() as u64, EVENTS);
-    for seed in 0..5 {
+    for seed in 0..test_support::sized(1, 5) {
         let outputs = [(); 4].map(|()| MemoryOutput::default());
         let mut storage = MemoryStorage::default();
         let mut attempts = 0;

@@ -13,6 +13,8 @@ use dataflow::{
 };
 use tempfile::TempDir;
 
+use crate::oracle::write_debug_line;
+
 struct Fixture(TempDir);
 
 impl Fixture {
@@ -46,10 +48,6 @@ impl Fixture {
             .map(|path| (path.clone(), fs::read(path).expect("a file")))
             .collect()
     }
-}
-
-fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
-    bytes.extend(format!("{record:?}\n").into_bytes());
 }
 
 fn number_source(program: &Program, end: u64) -> Stream<u64> {

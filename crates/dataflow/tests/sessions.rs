@@ -2,16 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use chandy_lamport::{KeyGroups, MemoryStorage, Protocol};
-use dataflow::{Generator, Job, Local, MemoryOutput, Program};
+use chandy_lamport::{MemoryStorage, Protocol};
+use dataflow::{Generator, Job, Local, MemoryOutput};
 
-use crate::oracle::{crashing_runtime, lines, pseudo_random, write_debug_line};
+use crate::oracle::{crashing_runtime, lines, program, pseudo_random, write_debug_line};
 
 const GAP: u64 = 7;
-
-fn program() -> Program {
-    Program::new(KeyGroups::new(16).expect("allowed"))
-}
 
 /// Returns a `(key, time)` event that is up to 20 time units out of order.
 fn visit(seed: u64, n: u64) -> (u64, u64) {
@@ -61,7 +57,7 @@ fn expected_sessions(visits: impl Iterator<Item = (u64, u64)>) -> Vec<String> {
 
 #[test]
 fn sessions_match_sorted_model_despite_crashes() {
-    for seed in 0..60 {
+    for seed in 0..test_support::sized(8, 60) {
         let output = MemoryOutput::default();
         let job = sessions(&output, 2, 120, seed);
         crashing_runtime(seed).run(&job).unwrap();
@@ -115,7 +111,7 @@ fn sessions_do_not_depend_on_event_arrival_order() {
 /// Each record appears exactly once, either in a session or as a late record.
 #[test]
 fn late_record_is_emitted_separately() {
-    for seed in 0..20 {
+    for seed in 0..test_support::sized(4, 20) {
         let (in_time, late) = (MemoryOutput::default(), MemoryOutput::default());
         let (sink, side, program) = (in_time.clone(), late.clone(), program());
         let all = program
@@ -155,7 +151,7 @@ fn state_of_idle_key_expires_after_its_ttl() {
     const TTL: u64 = 9;
     // Returns the `(key, timestamp)` event number `n`. Events arrive in timestamp order.
     let event = |seed: u64, n: u64| (pseudo_random(seed, n) % 5, n);
-    for seed in 0..40 {
+    for seed in 0..test_support::sized(8, 40) {
         let output = MemoryOutput::default();
         let (sink, program) = (output.clone(), program());
         program
@@ -226,7 +222,7 @@ fn expired_state_is_freed() {
 /// sources end.
 #[test]
 fn timers_fire_in_order() {
-    for seed in 0..30 {
+    for seed in 0..test_support::sized(4, 30) {
         let output = MemoryOutput::default();
         let (sink, program) = (output.clone(), program());
         program

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
-use chandy_lamport::{Directory, KeyGroups, MemoryStorage, Protocol};
+use chandy_lamport::{Directory, MemoryStorage, Protocol};
 use dataflow::lines::DirectoryLines;
 use dataflow::{
     Continuous, Durable, Ended, Generator, Job, Local, MemoryOutput, MicroBatch, Poll, Program,
@@ -17,12 +17,8 @@ use dataflow::{
 };
 use tempfile::TempDir;
 
-use crate::oracle::{crashing_runtime, lines, write_debug_line};
+use crate::oracle::{crashing_runtime, lines, program, write_debug_line};
 use crate::outputs::sorted;
-
-fn program() -> Program {
-    Program::new(KeyGroups::new(16).expect("allowed"))
-}
 
 fn write(directory: &Path, name: &str, times: impl Iterator<Item = u64>) {
     let text: String = times.map(|time| format!("{time}\n")).collect();

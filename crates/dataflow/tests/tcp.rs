@@ -7,18 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use chandy_lamport::{Directory, KeyGroups};
+use chandy_lamport::Directory;
 use dataflow::{
-    Continuous, Ended, FileOutput, Generator, Job, Output, Program, Source, Stopper, TcpLines,
-    TcpOutput,
+    Continuous, Ended, FileOutput, Generator, Job, Output, Source, Stopper, TcpLines, TcpOutput,
 };
 use tempfile::TempDir;
 
-const NUMBERS: u64 = 200_000;
+use crate::oracle::program;
 
-fn program() -> Program {
-    Program::new(KeyGroups::new(16).expect("allowed"))
-}
+const NUMBERS: u64 = 200_000;
 
 fn write_display_line<T: std::fmt::Display>(record: &T, bytes: &mut Vec<u8>) {
     bytes.extend(format!("{record}\n").into_bytes());

@@ -11,6 +11,8 @@ use dataflow::{
     TaskError,
 };
 
+use crate::oracle::{collatz_steps, expected_collatz, write_debug_line};
+
 const PROTOCOLS: [Protocol; 4] = [
     Protocol::AlignedCyclic,
     Protocol::Unaligned,
@@ -18,10 +20,6 @@ const PROTOCOLS: [Protocol; 4] = [
     Protocol::StopTheWorld,
 ];
 const NUMBERS: u64 = 30_000;
-
-fn write_debug_line<T: std::fmt::Debug>(record: &T, bytes: &mut Vec<u8>) {
-    bytes.extend(format!("{record:?}\n").into_bytes());
-}
 
 fn program() -> Program {
     Program::new(KeyGroups::new(64).expect("allowed"))
@@ -223,40 +221,24 @@ fn lines_of_a_file_are_counted_by_several_tasks() {
 
 #[test]
 fn cyclic_job_finishes_once_all_records_have_left_the_loop() {
+    let end = test_support::sized(200, 2_000);
     let directory = tempfile::tempdir().unwrap();
     let output = directory.path().join("collatz");
     let sink = output.clone();
     let program = program();
-    program
-        .source("numbers", 1, 16, |_| {
-            Generator::new(1, 1, 2_000, |n| (n, n, 0u64))
-        })
-        .key_by(|(_, at, _)| *at)
-        .iterate(
-            "step",
-            2,
-            || (),
-            |_, (), (n, at, steps), again, done| match (at, at % 2) {
-                (1, _) => done.push((n, steps)),
-                (_, 0) => again.push((n, at / 2, steps + 1)),
-                _ => again.push((n, 3 * at + 1, steps + 1)),
-            },
-        )
+    let numbers = program.source("numbers", 1, 16, move |_| {
+        Generator::new(1, 1, end, |n| (n, n, 0u64))
+    });
+    collatz_steps(numbers, 2)
         .rebalance("write", 1)
         .sink(move |_| FileOutput::new(&sink), write_debug_line);
     let job = program.job();
     for protocol in PROTOCOLS {
-        run_with_stops(&job, &fast_snapshots(protocol), &output, 8_000);
+        run_with_stops(&job, &fast_snapshots(protocol), &output, 4 * end);
         let text = fs::read_to_string(&output).unwrap();
-        let mut lines: Vec<_> = text.lines().collect();
-        lines.sort_unstable();
-        lines.dedup();
-        assert_eq!(
-            (lines.len(), text.lines().count()),
-            (1_999, 1_999),
-            "{protocol:?}"
-        );
-        assert!(lines.contains(&"(27, 111)"));
+        let lines = crate::outputs::sorted(text.lines().map(str::to_owned));
+        assert_eq!(lines, expected_collatz(end), "{protocol:?}");
+        assert!(lines.contains(&"(27, 111)".into()));
         fs::remove_file(&output).unwrap();
     }
 }

@@ -64,7 +64,8 @@ fn run_with_kills(runs: [(u32, i64); 3]) -> bool {
 
 #[test]
 fn each_record_is_published_once_after_a_kill_at_any_step() {
-    for [before, after] in [[2, 2], [3, 1], [1, 3]] {
+    let tasks = [[3, 1], [2, 2], [1, 3]];
+    for [before, after] in tasks.into_iter().take(test_support::sized(1, 3)) {
         // The second kill interrupts the recovery from the first.
         let run =
             |step: &i64| run_with_kills([(before, *step), (after, step % 7), (after, i64::MAX)]);

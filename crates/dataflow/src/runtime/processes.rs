@@ -68,7 +68,7 @@ impl Processes {
     /// # Errors
     ///
     /// Fails if a task or the storage fails in any process, if the processes do not share their
-    /// storage, or if a process dies or does not connect.
+    /// storage or have different jobs, or if a process dies or does not connect.
     ///
     /// # Panics
     ///
@@ -112,7 +112,8 @@ impl Processes {
         let _lock = storage.lock_for_job().map_err(recovery::storage_error)?;
         let mut found = self.continuous.recover(job, &storage)?;
         let mut controls = rendezvous.accept_followers()?;
-        storage_probe::check_as_leader(&mut storage, &mut controls)?;
+        let settings = job.shared_settings(self.addresses.len());
+        storage_probe::check_as_leader(&mut storage, &mut controls, &settings)?;
         for (process, control) in (1..).zip(&mut controls) {
             let listings = job.listers.digests(process)?;
             let id = found.manifest().map(|manifest| manifest.id);
@@ -177,7 +178,8 @@ impl Processes {
     ) -> Result<Report, TaskError> {
         let started_at = Instant::now();
         let mut control = rendezvous.dial_leader()?;
-        storage_probe::check_as_follower(&mut storage, &mut control)?;
+        let settings = rendezvous.job.shared_settings(self.addresses.len());
+        storage_probe::check_as_follower(&mut storage, &mut control, &settings)?;
         let (id, listings): (Option<u64>, Digests) = control.receive().map_err(connection_error)?;
         let manifest = id.map(|id| read_manifest(&storage, SnapshotId(id)));
         let manifest = manifest.transpose()?;

@@ -51,16 +51,23 @@ pub(super) struct Handshake<'a> {
 }
 
 impl Handshake<'_> {
-    /// Performs the handshake as the process that has connected.
+    /// Begins the handshake as the process that has connected, and returns whether the peer uses
+    /// TLS. After an error, the peer may be any program.
+    pub(super) fn greet(&self, stream: &mut TcpStream) -> io::Result<bool> {
+        // The other process may still be reading its snapshot.
+        configure(stream)?;
+        stream.write_all(self.greeting())?;
+        read_greeting(stream)
+    }
+
+    /// Completes the handshake that [`Self::greet`] has begun.
     pub(super) fn open(
         &self,
         mut stream: TcpStream,
+        peer_uses_tls: bool,
         kind: ConnectionKind,
     ) -> io::Result<ControlLink> {
-        // The other process may still be reading its snapshot.
-        configure(&stream)?;
-        stream.write_all(self.greeting())?;
-        self.check_tls(read_greeting(&mut stream)?)?;
+        self.check_tls(peer_uses_tls)?;
         let server = stream.peer_addr()?.ip();
         let cipher = self.start_tls(Some(server))?(&mut stream)?;
         let mut link = ControlLink::new(stream, cipher)?;

@@ -126,12 +126,22 @@ impl<'a> Rendezvous<'a> {
         Ok(accepted)
     }
 
-    /// Connects to a process, and retries until it listens.
+    /// Connects to a process, and retries until it answers. Another program may have its port for a
+    /// while, as a port forwarder does that is started first.
     fn dial(&self, process: usize, kind: ConnectionKind) -> Result<ControlLink, TaskError> {
         let (address, since) = (self.processes.addresses[process], Instant::now());
-        let attempt = || tcp_mesh::dial(address, CONNECT_TIMEOUT);
-        let stream = tcp_mesh::retry(|| self.gives_up(since), attempt);
-        let link = stream.and_then(|stream| self.handshake.open(stream, kind));
+        let mut stranger = None;
+        let attempt = || {
+            let mut stream = tcp_mesh::dial(address, CONNECT_TIMEOUT)?;
+            let greeted = self.handshake.greet(&mut stream);
+            let uses_tls = greeted.map_err(|error| stranger.insert(error).kind())?;
+            Ok((stream, uses_tls))
+        };
+        let link = match tcp_mesh::retry(|| self.gives_up(since), attempt) {
+            Ok((stream, uses_tls)) => self.handshake.open(stream, uses_tls, kind),
+            // A process of another version may have ended since, but its answer explains more.
+            Err(error) => Err(stranger.unwrap_or(error)),
+        };
         link.map_err(TaskError::io(format!(
             "connecting to process {process} at {address}"
         )))
