@@ -14,6 +14,12 @@ fn groups() -> KeyGroups {
     KeyGroups::new(16).expect("allowed")
 }
 
+fn open_trees() -> (tempfile::TempDir, Trees) {
+    let directory = tempfile::tempdir().unwrap();
+    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    (directory, trees)
+}
+
 fn contents(tree: &KeyedTree<u16, u32>) -> Model {
     tree.iter().collect::<Result<_, _>>().expect("a disk")
 }
@@ -78,9 +84,8 @@ fn check_against_model(trees: &Trees, changes: Vec<Change>) -> Result<(), TestCa
 
 #[test]
 fn snapshots_capture_point_in_time_state() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
-    let config = ProptestConfig::with_cases(12);
+    let (_directory, trees) = open_trees();
+    let config = ProptestConfig::with_cases(test_support::sized(3, 12));
     let run = TestRunner::new(config).run(&vec(change_strategy(), 0..400), |all| {
         check_against_model(&trees, all)
     });
@@ -111,17 +116,17 @@ fn increment_is_small_and_readable_without_its_tree() {
 /// the tree.
 #[test]
 fn increment_is_isolated_from_later_changes() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     let mut model = BTreeMap::new();
+    let (keys, width) = test_support::sized((600, 5_000), (3_000, 1_000));
     let mut write = |tree: &mut KeyedTree<u32, String>, round: u32, every: u32| {
-        for key in (0..3_000).filter(|key| (key + round).is_multiple_of(every)) {
+        for key in (0..keys).filter(|key| (key + round).is_multiple_of(every)) {
             if (key / every).is_multiple_of(4) {
                 tree.remove(&key).unwrap();
                 model.remove(&key);
             } else {
-                let text = format!("{round}, {key:01000}");
+                let text = format!("{round}, {key:0width$}");
                 tree.change(&key, String::new, |value| value.clone_from(&text))
                     .unwrap();
                 model.insert(key, text);
@@ -152,22 +157,22 @@ fn increment_is_isolated_from_later_changes() {
 /// Large sorted files take the bulk-ingestion path.
 #[test]
 fn tree_loads_large_files_from_both_backends() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     let mut table = Keyed::new(groups(), 0..16);
-    let text = |key: u32, round: u32| format!("{key}, {round}, {:300}", "");
+    let (keys, width) = test_support::sized((1_200u32, 3_200), (12_000, 300));
+    let text = |key: u32, round: u32| format!("{key}, {round}, {:width$}", "");
     let mut expected = BTreeMap::new();
     let (mut tree_files, mut table_files, mut since) = (Vec::new(), Vec::new(), [None; 2]);
     for round in 0..3 {
         // The first round writes every key. Later rounds write every third key.
-        for key in (0..12_000u32).filter(|key| round == 0 || key % 3 == round) {
+        for key in (0..keys).filter(|key| round == 0 || key % 3 == round) {
             tree.change(&key, String::new, |value| *value = text(key, round))
                 .unwrap();
             table.change(&key, String::new, |value| *value = text(key, round));
             expected.insert(key, text(key, round));
         }
-        for key in (0..12_000).filter(|key| round > 0 && key % 7 == round) {
+        for key in (0..keys).filter(|key| round > 0 && key % 7 == round) {
             assert!(tree.remove(&key).unwrap().is_some());
             assert!(table.remove(&key).is_some());
             expected.remove(&key);
@@ -211,8 +216,9 @@ fn snapshot_files_keep_directory_alive() {
     let trees = Trees::open(directory.path(), 1 << 20).unwrap();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     // Write more than the memtable holds.
-    for key in 0..8_000u32 {
-        tree.change(&key, String::new, |value| *value = format!("{key:01000}"))
+    let (keys, width) = test_support::sized((800u16, 10_000), (8_000, 1_000));
+    for key in 0..u32::from(keys) {
+        tree.change(&key, String::new, |value| *value = format!("{key:0width$}"))
             .unwrap();
     }
     let (_, files) = tree.snapshot(None);
@@ -226,7 +232,7 @@ fn snapshot_files_keep_directory_alive() {
         let (key, value) = entry.unwrap();
         assert_eq!(value.parse(), Ok(key));
     });
-    assert_eq!(values.count(), 8_000);
+    assert_eq!(values.count(), usize::from(keys));
 }
 
 #[test]
@@ -255,8 +261,7 @@ fn foreign_files_in_directory_are_kept() {
 
 #[test]
 fn oversized_key_is_rejected() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut tree = KeyedTree::new(&trees, groups(), 0..16).unwrap();
     let long = "k".repeat(70_000);
     assert!(matches!(
@@ -307,8 +312,7 @@ fn change_log_limit_scales_with_cache_size() {
 
 #[test]
 fn load_preserves_pending_snapshot_and_rejects_wrong_types() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut tree = KeyedTree::<u16, u32>::new(&trees, groups(), 0..16).unwrap();
     let mut table = Keyed::<u16, u32>::new(groups(), 0..16);
     let (base, _) = tree.snapshot(None);
@@ -334,8 +338,7 @@ fn load_preserves_pending_snapshot_and_rejects_wrong_types() {
 
 #[test]
 fn increment_without_its_change_log_is_refused() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut recovered = KeyedTree::<u8, u8>::new(&trees, groups(), 0..16).unwrap();
     recovered.snapshot(Some(0)).1.next().unwrap().unwrap_err();
     // The log holds 2 MiB, so 40 of these keys overflow it.
@@ -359,8 +362,7 @@ fn increment_without_its_change_log_is_refused() {
 
 #[test]
 fn increment_includes_keys_loaded_after_its_base() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut source = Keyed::<u16, u32>::new(groups(), 0..16);
     (0..3).for_each(|key| source.insert(key, 10));
     source.remove(&0);
@@ -378,8 +380,7 @@ fn increment_includes_keys_loaded_after_its_base() {
 
 #[test]
 fn refused_epoch_is_no_base() {
-    let directory = tempfile::tempdir().unwrap();
-    let trees = Trees::open(directory.path(), 1 << 20).unwrap();
+    let (_directory, trees) = open_trees();
     let mut tree = KeyedTree::<u8, u8>::new(&trees, groups(), 0..16).unwrap();
     for (since, is_valid) in [
         (Some(0), false),
