@@ -176,7 +176,7 @@ impl Mesh<'_> {
             match result {
                 Ok(Err(error)) => return Ok(Err(error)),
                 Err(error) if self.links[usize::from(node)].is_none() => {
-                    _ = cause.get_or_insert(error)
+                    cause.get_or_insert(error);
                 }
                 _ => {}
             }
