@@ -76,7 +76,7 @@ fn counts_are_exact_despite_crashes() {
             total.crashes += outcome.crashes;
         }
         println!("{protocol:?}: {total:?}");
-        assert!(u64::from(total.crashes) > seeds, "it crashed: {total:?}");
+        assert!(total.crashes > seeds, "it crashed: {total:?}");
     }
 }
 

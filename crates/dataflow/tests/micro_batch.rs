@@ -8,15 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
-use chandy_lamport::{KeyGroups, MemoryStorage, Storage, savepoint};
+use chandy_lamport::{MemoryStorage, Storage, savepoint};
 use dataflow::{
-    Continuous, Ended, Generator, Job, MemoryOutput, MicroBatch, Poll, Program, Source, Stopper,
-    TaskError,
+    Continuous, Ended, Generator, Job, MemoryOutput, MicroBatch, Poll, Source, Stopper, TaskError,
 };
 use rdd::executor::Faults;
 use rdd::{Context, ThreadOptions, Threads};
 
-use crate::oracle::count_by_key;
+use crate::oracle::{count_by_key, program};
 use crate::outputs::sorted;
 
 /// A storage whose clones share their files. It counts the bytes of the thread that created it,
@@ -83,7 +82,7 @@ fn counts<S: Source<Item = u64> + 'static>(
     output: &MemoryOutput,
 ) -> Job {
     let output = output.clone();
-    let program = Program::new(KeyGroups::new(16).unwrap());
+    let program = program();
     let keyed = program
         .source("numbers", 2, 50, source)
         .key_by(move |n| n % keys);

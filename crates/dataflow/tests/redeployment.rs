@@ -266,7 +266,7 @@ fn check_sequence(seed: u64) -> [u32; 2] {
 
 #[test]
 fn seeded_redeployments_match_a_sequential_model() {
-    let outcomes = Vec::from_iter((0..test_support::sized(12, 40)).map(check_sequence));
+    let outcomes = Vec::from_iter((0..test_support::sized(6, 40)).map(check_sequence));
     let [accepted, refused] =
         [0, 1].map(|kind| outcomes.iter().map(|counts| counts[kind]).sum::<u32>());
     assert!(

@@ -58,7 +58,7 @@ fn hub_forwards_frames() {
 
 fn load() -> Result<Loaded, Box<dyn std::error::Error + Send + Sync>> {
     Ok(Loaded {
-        ram: kernel::allocate_ram(16 << 20)?,
+        ram: kernel::allocate_ram(2 << 20)?,
         start: StartState::reset(),
         processors: 1,
     })
