@@ -180,13 +180,16 @@ fn handshake_has_the_released_bytes() {
     let job = job(&MemoryOutput::default());
     let hello = hello(&job);
     let leader = process(&addresses, 0);
-    let leader =
-        thread::spawn(move || leader.run(&job, MemoryStorage::default(), &Stopper::default()));
+    let stopper = Stopper::default();
+    let stop = stopper.clone();
+    let leader = thread::spawn(move || leader.run(&job, MemoryStorage::default(), &stop));
     let mut stream = send_to(addresses[0], b"flow/2\r\n");
     expect_bytes(&mut stream, b"flow/2\r\n");
     stream.write_all(&hello).unwrap();
     expect_bytes(&mut stream, ACCEPTED);
     drop(stream);
+    // The leader may be dialing the follower already, and would do so until its timeout.
+    stopper.stop();
     leader.join().unwrap().unwrap_err();
 }
 
