@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use linux_guests::cache;
+use linux_guests::{cache, new_file};
 
 const NOBODY: Option<u32> = Some(65534);
 const LINKED_PREFIXES: [&str; 4] = ["linux-", "busybox", "modules", "lists"];
@@ -17,7 +17,7 @@ pub(crate) fn shared() -> PathBuf {
     directory
 }
 
-/// Links root's packages, indexes and apt's answers into `directory`, to save the downloads.
+/// Gives `directory` root's packages, indexes and apt's answers, to save the downloads.
 pub(crate) fn fill(directory: &Path) {
     create_directory(directory);
     create_directory(&directory.join("softmetal"));
@@ -41,7 +41,9 @@ fn link_packages(from: &Path, to: &Path) {
         let is_package = LINKED_PREFIXES
             .iter()
             .any(|prefix| name.starts_with(prefix));
-        if is_package || are_answers {
+        if are_answers {
+            copy_answer(&entry.path(), &to.join(name));
+        } else if is_package {
             // An earlier test, or the user's own run, may have created the entry.
             if let Err(error) = symlink(entry.path(), to.join(&name)) {
                 assert_eq!(error.kind(), ErrorKind::AlreadyExists, "{name}: {error}");
@@ -50,4 +52,18 @@ fn link_packages(from: &Path, to: &Path) {
             link_packages(&entry.path(), &to.join(name));
         }
     }
+}
+
+/// Copies instead of linking, because the user must be able to replace an outdated answer.
+/// Otherwise each run would ask apt again.
+fn copy_answer(from: &Path, to: &Path) {
+    if to.exists() {
+        return;
+    }
+    // Another test's run may have renamed its temporary file since it was listed.
+    let Ok(answer) = fs::read(from) else {
+        return;
+    };
+    new_file::write(to, &answer).unwrap();
+    lchown(to, NOBODY, NOBODY).unwrap();
 }
