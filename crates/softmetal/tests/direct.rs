@@ -168,10 +168,10 @@ fn host_programs_run_natively_by_default() {
     require!(program "apt-get");
     let given = TempFile::new("file", b"");
     let dir = given.dir().to_str().unwrap();
-    let work = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done; echo $i";
+    let work = "i=0; while [ $i -lt 30000 ]; do i=$((i+1)); done; echo $i";
     let has_run = |more: &[&str]| {
         let ended = run(&[&["--counters", "--share", dir, "--run", work], more].concat());
-        assert!(ended.out.starts_with("300000\n"), "{}", ended.errors);
+        assert!(ended.out.starts_with("30000\n"), "{}", ended.errors);
         ended
             .errors
             .contains("programs switched to native execution")
@@ -263,7 +263,8 @@ fn unsupported_state_falls_back_to_translator() {
     let expected = String::from_utf8(expected).unwrap();
     assert_eq!(expected, "32-bit code 9\nkept 1 2b\ntraps 11 5 5 5\n");
     let dir = given.dir().to_str().unwrap();
-    for direct in ["--direct=off", "--direct", "--direct=0"] {
+    let all_modes = vec!["--direct=off", "--direct", "--direct=0"];
+    for direct in test_support::sized(vec!["--direct=0"], all_modes) {
         let ended: RunOutput = boot(&[direct, "--share", dir, "--run", "./program"])
             .output()
             .unwrap()

@@ -326,23 +326,13 @@ mod uncached_9p {
     for_each_account!(check_9p_warnings);
 }
 
-fn share_tools(rounds: u32) {
-    require!(program "git");
-    if let Some(account) = Account::new(rustix::process::geteuid().is_root(), "6.1") {
-        run_host_guest_check(&account, &format!("tools {rounds} $CARGO"));
-    }
-}
-
-#[test]
-#[ignore = "system test"]
-fn git_sqlite_and_cargo_work_concurrently_on_host_and_two_guests() {
-    share_tools(test_support::sized(1, 2));
-}
-
 #[test]
 #[ignore = "long test"]
 fn long_git_sqlite_and_cargo_work_concurrently_on_host_and_two_guests() {
-    share_tools(100);
+    require!(program "git");
+    if let Some(account) = Account::new(rustix::process::geteuid().is_root(), "6.1") {
+        run_host_guest_check(&account, "tools 100 $CARGO");
+    }
 }
 
 #[test]

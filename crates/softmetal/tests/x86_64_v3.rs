@@ -53,7 +53,7 @@ fn v3_program_matches_host() {
     let expected = String::from_utf8(expected).unwrap();
     assert!(expected.starts_with("sums "), "{expected}");
     let dir = format!("{}:ro", given.dir().display());
-    for count in ["1", "2"] {
+    for count in test_support::sized(vec!["2"], vec!["1", "2"]) {
         let ended = run(&[
             "--x86-64-v3",
             "--cpus",

@@ -331,7 +331,8 @@ fn oversized_value_is_rejected_without_disconnect() {
 }
 
 #[test]
-fn nginx_serves_from_a_container() {
+#[ignore = "long test"]
+fn long_nginx_serves_from_a_container() {
     require!("apt-get", linux_guests::debian::has_apt());
     let container = web::forms().unwrap().container;
     let guest = Guest::start(container, Duration::from_secs(120)).unwrap();
