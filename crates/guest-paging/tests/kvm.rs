@@ -24,7 +24,7 @@ fn compare(maxphyaddr: Option<u8>, seed: u64) -> Option<MatchCounts> {
     let guest = Guest::new(&memory, maxphyaddr)?;
     let pinned = PinnedMemory::new(&memory).unwrap();
     let mut matched = MatchCounts::default();
-    for _ in 0..ARENAS {
+    for _ in 0..arenas() {
         let image = arena::image(&mut random, arena::entry_64);
         let mut registers = arena::registers(&mut random, 1 << 5, 1 << 10);
         registers.cr4 &= 1 << 5 | 1 << 7;
@@ -89,7 +89,10 @@ fn translate(guest: &Guest, gva: u64) -> Option<u64> {
 }
 
 /// Number of random memory images to test.
-const ARENAS: u32 = 400;
+fn arenas() -> u32 {
+    test_support::sized(100, 400)
+}
+
 const ADDRESSES: u32 = 50;
 
 #[test]
@@ -97,8 +100,9 @@ fn kvm_matches_four_level_walk_with_native_maxphyaddr() {
     let Some(matched) = compare(None, 0x6b76_6d01) else {
         return;
     };
+    let least = 5 * arenas();
     assert!(
-        matched.mapped > 2000 && matched.refused > 2000,
+        matched.mapped > least && matched.refused > least,
         "{matched:?}"
     );
 }
@@ -108,8 +112,9 @@ fn kvm_matches_four_level_walk_with_maxphyaddr40() {
     let Some(matched) = compare(Some(40), 0x6b76_6d02) else {
         return;
     };
+    let least = 5 * arenas();
     assert!(
-        matched.mapped > 2000 && matched.refused > 2000,
+        matched.mapped > least && matched.refused > least,
         "{matched:?}"
     );
 }

@@ -7,6 +7,7 @@ use x86_dbt::ExitReason;
 const FAR_ADDRESS: u64 = 0x4_0000;
 
 #[test]
+#[ignore = "system test"]
 fn cold_code_is_not_cached_or_write_protected() {
     assert_cold_code_is_dropped(140_000);
 }

@@ -258,7 +258,7 @@ fn children_create_one_store_at_the_same_time() {
     let directory = tempfile::tempdir().unwrap();
     TranslationStore::open(directory.path().join("parent")).unwrap();
     let open_all = || {
-        for n in 0..50 {
+        for n in 0..test_support::sized(10, 50) {
             TranslationStore::open(directory.path().join(n.to_string())).unwrap();
         }
     };

@@ -197,7 +197,7 @@ fn program(at: u64, steps: &[Step]) -> Vec<u8> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::sized(16, 64)))]
 
     /// The reference vCPUs use the interpreter and discard all cached code before each time slice.
     #[test]

@@ -80,8 +80,11 @@ fn run(guest: &mut Guest, threshold: Option<u32>) -> (State, u64, [u64; 9]) {
 
 #[test]
 fn state_changes_inside_a_unit_match_the_interpreter() {
-    for first in STATE_CHANGING_CODE {
-        for second in STATE_CHANGING_CODE {
+    // A sample of the pairs still has each piece of code in both positions.
+    let stride = test_support::sized(5, 1);
+    for (number, first) in STATE_CHANGING_CODE.iter().enumerate() {
+        let seconds = STATE_CHANGING_CODE.iter().skip(number % stride);
+        for second in seconds.step_by(stride) {
             let body = [STATE_DEPENDENT_CODE, first, second, STATE_DEPENDENT_CODE].concat();
             let expected = run(&mut looping_guest(&body), None);
             for threshold in [0, 4] {

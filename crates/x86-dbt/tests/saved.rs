@@ -477,7 +477,7 @@ fn count_walks(pages: &[u8], translate: Option<u32>) -> u64 {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(test_support::sized(16, 64)))]
 
     /// A guest can observe the TLB's contents through accessed bits, so the interpreter and the
     /// translator must keep the same entries.

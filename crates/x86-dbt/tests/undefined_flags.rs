@@ -102,7 +102,9 @@ fn flags_after(first: Emit, translate: Option<u32>) -> Vec<u64> {
 
 #[test]
 fn undefined_flags_read_as_zero() {
-    for (number, (first, _)) in ALL.into_iter().enumerate() {
+    // Each round tests all instructions, after one of them.
+    let stride = test_support::sized(5, 1);
+    for (number, (first, _)) in ALL.into_iter().enumerate().step_by(stride) {
         let interpreted = flags_after(first, None);
         assert_eq!(interpreted, flags_after(first, Some(0)), "after {number}");
         for (second, flags) in interpreted.chunks(10).enumerate() {

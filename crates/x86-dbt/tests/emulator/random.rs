@@ -148,7 +148,7 @@ fn trace(
 
 #[test]
 fn hooks_do_not_depend_on_translation_limits_stops_or_snapshots() {
-    for seed in 0..test_support::sized(32, 96) {
+    for seed in 0..test_support::sized(8, 96) {
         for mode in MODES {
             let code = program(mode, seed);
             let expected = trace(mode, &code, seed, None, None);
