@@ -248,9 +248,10 @@ fn engines_match_brute_force_on_nondeterministic_model() {
 fn exhausted_budget_gives_unknown() {
     use linearizability::Reason;
     // Write one value twice, which disables the shortcut for unique values.
-    let values = (0..12u8).chain([0]);
+    let count = test_support::sized(8u8, 12);
+    let values = (0..count).chain([0]);
     let writes = values.map(|value| (Input::Write(value), Output::Written));
-    let reads = (0..12u8).map(|value| (Input::Read, Output::Value(Some(100 + value))));
+    let reads = (0..count).map(|value| (Input::Read, Output::Value(Some(100 + value))));
     let operation = |(input, output)| Operation {
         process: 0,
         input,

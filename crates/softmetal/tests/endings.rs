@@ -202,10 +202,9 @@ fn files_are_left_consistent(account: &Account) {
     fs::write(account.path("Makefile"), rule).unwrap();
     // The first case checks that the signal also reaches `timeout`, which moves to its own process
     // group.
-    for (options, script) in [
-        (PATIENT, "exec timeout 1000 make"),
-        (&format!("{PATIENT} -k 6.1"), "make"),
-    ] {
+    let on_6_1 = format!("{PATIENT} -k 6.1");
+    let builds = [(PATIENT, "exec timeout 1000 make"), (&on_6_1, "make")];
+    for (options, script) in &builds[..sized(1, 2)] {
         let (_, text) = Running::new(account, Output::Pipe, options, script)
             .signal(Signal::TERM)
             .wait();

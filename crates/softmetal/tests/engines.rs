@@ -111,8 +111,8 @@ fn on_kvm(arguments: &[&str]) -> Command {
 }
 
 #[test]
-#[ignore = "system test"]
-fn iommu_remaps_dma_and_interrupts_on_kvm() {
+#[ignore = "long test"]
+fn long_iommu_remaps_dma_and_interrupts_on_kvm() {
     require!(program "apt-get");
     let script = "ping -c 2 10.0.2.2 && head -c 4096 /dev/hwrng | wc -c && ! dmesg | grep 'DMAR.*fault' \
                   && grep DMA /sys/class/net/eth0/device/iommu_group/type \

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use linux_guests::{Flavour, debian};
 use tempfile::TempDir;
-use test_support::{require, sized};
+use test_support::require;
 
 use crate::common::{BOOT, RunOutput, TempFile, boot, compile, run, user_cache};
 
@@ -133,8 +133,8 @@ fn gives_the_hosts_results(as_root: bool, kernel: &str) {
 }
 
 #[test]
-#[ignore = "system test"]
-fn root_gets_host_results_on_linux_6_1() {
+#[ignore = "long test"]
+fn long_root_gets_host_results_on_linux_6_1() {
     gives_the_hosts_results(true, "6.1");
 }
 
@@ -157,9 +157,9 @@ fn unprivileged_user_gets_host_results_on_linux_6_12() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn unprivileged_user_gets_host_results_over_9p() {
-    for kernel in sized(vec!["6.12"], vec!["6.1", "6.12"]) {
+#[ignore = "long test"]
+fn long_unprivileged_user_gets_host_results_over_9p() {
+    for kernel in ["6.1", "6.12"] {
         if let Some(project) = Project::new(false, kernel) {
             let options = ["-k", kernel, "--share-protocol=9p-mmap"];
             project.compare(&options, GUEST_ROOT, GUEST_ROOT_OUTPUT);

@@ -106,8 +106,8 @@ fn long_module_project_as_root() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn module_project_as_ordinary_user() {
+#[ignore = "long test"]
+fn long_module_project_as_ordinary_user() {
     MODULE.check(false);
 }
 

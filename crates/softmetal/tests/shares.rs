@@ -72,8 +72,8 @@ fn host_and_guest_agree(kernel: &str) {
 }
 
 #[test]
-#[ignore = "system test"]
-fn shared_files_are_coherent_with_host_on_linux_6_1() {
+#[ignore = "long test"]
+fn long_shared_files_are_coherent_with_host_on_linux_6_1() {
     host_and_guest_agree("6.1");
 }
 
@@ -151,7 +151,7 @@ mod coherence {
     fn check_coherence(account: &Account) {
         if let Some(errors) = run_host_guest_check(
             account,
-            &format!("coherence {}", test_support::sized(3, 10)),
+            &format!("coherence {}", test_support::sized(1, 10)),
         ) {
             assert!(
                 errors.contains("changed the same page of \"data\""),
@@ -193,8 +193,9 @@ fn with_own_mounts(account: &Account, script: &str) -> Option<RunOutput> {
 }
 
 fn check_submounts(as_root: bool, kernel: &'static str) {
+    let script = format!("python3 sides.py submounts {}", test_support::sized(0, 1));
     if let Some(account) = Account::new(as_root, kernel)
-        && let Some(ended) = with_own_mounts(&account, "python3 sides.py submounts")
+        && let Some(ended) = with_own_mounts(&account, &script)
     {
         assert!(
             ended.errors.contains("cannot see that \"late\""),
@@ -393,7 +394,7 @@ fn softmetal_cache_directory_stays_read_only_inside_a_writable_share() {
     // Users add this tag to exclude the cache from backups. The cache must not be mistaken for a
     // build directory because of it.
     account.succeed("touch ~/.cache/softmetal/CACHEDIR.TAG");
-    for protocol in ["virtio-fs", "9p"] {
+    for protocol in test_support::sized(vec!["virtio-fs"], vec!["virtio-fs", "9p"]) {
         let ended = account.succeed(&format!(
             "$RUN --share ~ --share-protocol {protocol} -- sh -c 'cd ~/.cache; touch other
             echo lost > softmetal/file; ln softmetal/file link; mv ../.cache ../moved

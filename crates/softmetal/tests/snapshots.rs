@@ -149,34 +149,17 @@ const EMPTY: u64 = 80;
 fn recording_interrupted_by_a_signal_can_be_replayed() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("run").to_str().unwrap().to_owned();
+    let assert_replays = |message: &str| {
+        let again = run(&["--replay", &file]);
+        assert_eq!((again.code, &*again.out), (Some(0), "h"), "{again:?}");
+        assert!(again.errors.contains(message), "{again:?}");
+    };
     record_until(&file, Signal::TERM, |_| true);
-    let again = run(&["--replay", &file]);
-    assert_eq!(
-        (again.code, &*again.out),
-        (Some(0), "h"),
-        "{}",
-        again.errors
-    );
-    assert!(
-        again.errors.contains("to the same final state"),
-        "{}",
-        again.errors
-    );
+    assert_replays("to the same final state");
 
     // After SIGKILL, the recording still replays. At most its last second is lost.
     record_until(&file, Signal::KILL, |length| length > EMPTY);
-    let again = run(&["--replay", &file]);
-    assert_eq!(
-        (again.code, &*again.out),
-        (Some(0), "h"),
-        "{}",
-        again.errors
-    );
-    assert!(
-        again.errors.contains("the recording was cut off there"),
-        "{}",
-        again.errors
-    );
+    assert_replays("the recording was cut off there");
 
     // Replaying must fail with a corrupt log, and with a log that has no events.
     let log = format!("{file}.log");

@@ -256,8 +256,8 @@ fn result_is_independent_of_snapshot_cache_state() {
 }
 
 #[test]
-#[ignore = "system test"]
-fn warm_run_reuses_snapshot() {
+#[ignore = "long test"]
+fn long_warm_run_reuses_snapshot() {
     require!(program "apt-get");
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let run_in = |dir: &tempfile::TempDir, code: u8| -> RunOutput {

@@ -120,7 +120,7 @@ fn ext4_is_whole_after_any_loss_of_power() {
         disk: Some(BYTES as u64),
         ..Default::default()
     };
-    let states = states(60);
+    let states = states(test_support::sized(15, 60));
     let seconds = if states > 1000 { 5 } else { 1 };
     let (before, steps) = record_disk_operations(&software, seconds);
     let mut disk = disk_after(BYTES, &before);

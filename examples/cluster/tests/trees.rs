@@ -24,7 +24,7 @@ fn trees_and_snapshots_keep_acknowledged_writes() {
     }
     require!("apt-get", linux_guests::debian::has_apt());
     require!(program "debugfs");
-    let states = states(16);
+    let states = states(test_support::sized(6, 16));
     let seconds = if states > 1000 { 5 } else { 2 };
     let (before, steps) = record_disk_operations(&this_program(), seconds);
     let mut disk = disk_after(BYTES, &before);

@@ -4,11 +4,12 @@ use example_support::cli::{ends_with, succeed, succeeds_unread};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pagerank");
 
-/// The sum of the ranks of a graph with 100,000 links, regardless of how they are computed.
+/// The sum of the ranks of a generated graph, regardless of how they are computed.
 fn sum(arguments: &[&str]) -> String {
+    let edges = test_support::sized("10000", "100000");
     let printed = succeed(
         PROGRAM,
-        &[&["--edges", "100000", "--iterations", "4"], arguments].concat(),
+        &[&["--edges", edges, "--iterations", "4"], arguments].concat(),
     );
     let sum = printed.split_once("sum ").map(|(_, after)| after);
     let sum = sum.and_then(|after| after.split_whitespace().next());

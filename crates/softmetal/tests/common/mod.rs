@@ -1,5 +1,4 @@
 //! Helpers that run `boot`, and build small guests.
-#![allow(dead_code, reason = "each test file uses its part")]
 
 pub(crate) mod account;
 pub(crate) mod user_cache;

@@ -546,8 +546,8 @@ def listings(rounds: str) -> None:
     side.end()
 
 
-def submounts() -> None:
-    """Needs a mount namespace of its own."""
+def submounts(rounds: str) -> None:
+    """Needs a mount namespace of its own. Each round repeats tests of coherence in a submount."""
     sh("""for point in build/volume 'build/volume/in ner'; do
             mkdir -p "$point"; mount -t tmpfs none "$point"; echo data > "$point/kept"
         done; mkdir build/volume/ro late""")
@@ -564,9 +564,10 @@ def submounts() -> None:
     os.chdir("build/volume/in ner")
     at_once(sides, f"os.chdir({os.getcwd()!r})")
     directory_locks(sides)
-    locks_protect_data(sides)
     locks_cover_pages_that_were_read(host, first)
-    sequences(sides, 1)
+    for _ in range(int(rounds)):
+        locks_protect_data(sides)
+    sequences(sides, int(rounds))
     for side in sides:
         side.end()
 

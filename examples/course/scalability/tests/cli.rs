@@ -11,6 +11,8 @@ fn isoefficiency_matches_formula() {
     let printed = succeed(
         PROGRAM,
         &[
+            "--workers",
+            test_support::sized("64", "256"),
             "--thread-numbers",
             "1000",
             "--jobs",
