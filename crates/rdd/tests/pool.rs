@@ -124,7 +124,7 @@ fn worker_loss_reruns_only_its_tasks() {
 
 #[test]
 fn many_jobs_keep_all_slots_busy() {
-    let jobs: Vec<_> = (0..2_000_u64)
+    let jobs: Vec<_> = (0..test_support::sized(400, 2_000_u64))
         .map(|job| JobSpec {
             at: job,
             stages: [usize::try_from(job * 7 % 5).unwrap() + 1, 1],
