@@ -1,13 +1,22 @@
 //! The interface between a task and its chain of operators. It is the same for all runtimes.
 
+pub(crate) mod backend;
+#[cfg(feature = "fjall")]
+pub(crate) mod disk;
+pub(crate) mod message;
+pub(crate) mod metrics;
+pub(crate) mod ports;
+pub(crate) mod push;
+pub(crate) mod shares;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
 use chandy_lamport::{Channel, SnapshotId};
 
-use crate::message::Message;
-use crate::split::Split;
+use crate::body::message::Message;
+use crate::time::split::Split;
 use crate::{Backend, TaskError, Time};
 
 /// The chain of operators that one task executes.

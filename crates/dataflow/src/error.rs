@@ -1,5 +1,7 @@
 //! Errors of tasks.
 
+pub(crate) mod restore_error;
+
 use std::io;
 
 /// The failure of a task, which ends the run. The next run resumes from the last snapshot.

@@ -3,85 +3,53 @@
 #![warn(clippy::missing_errors_doc)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod backend;
 mod body;
-mod chain;
 mod compat;
-mod cycle_time;
-#[cfg(feature = "fjall")]
-mod disk;
+mod connectors;
 mod error;
-mod event_time;
-#[cfg(feature = "files")]
-mod files;
 mod job;
-mod join;
-#[cfg(feature = "kafka")]
-mod kafka;
-mod keyed;
-mod keyed_stream;
-#[cfg(feature = "files")]
-pub mod lines;
-mod listing_check;
-mod local;
-mod message;
-mod metadata;
-mod metrics;
 pub mod operator;
-mod output_history;
-mod output_state;
-mod persist;
+mod operators;
 mod program;
-mod push;
-mod recovery;
-mod restore_error;
-#[cfg(feature = "files")]
-mod rolling_files;
-mod router;
-#[cfg(any(feature = "threads", feature = "micro-batch"))]
+mod restore;
 mod runtime;
-mod sessions;
-mod shares;
-mod sink;
-pub mod skew;
-mod source;
-mod split;
-mod split_source;
-mod state_assignment;
-mod stream;
-mod stream_time;
 pub mod task;
-#[cfg(feature = "tcp")]
-mod tcp;
-mod timers;
-mod timing;
-mod transactional;
-mod watermarks;
-mod window;
+mod time;
 
-pub use backend::Backend;
 pub use body::Poll;
+pub use body::backend::Backend;
+pub use body::message::Record;
+pub use body::shares::InputShare;
 pub use compat::root::*;
-pub use error::TaskError;
 #[cfg(feature = "files")]
-pub use files::FileOutput;
-pub use job::Job;
-pub use join::Joined;
+pub use connectors::files::FileOutput;
 #[cfg(feature = "kafka")]
-pub use kafka::{
+pub use connectors::kafka::{
     KafkaMessage, KafkaOutput, KafkaPartition, KafkaSink, KafkaSource, KafkaStart, KafkaTopic,
 };
-pub use keyed_stream::KeyedStream;
 #[cfg(feature = "files")]
-pub use lines::{Lines, PipedLines};
-pub use local::{Local, LocalOutcome};
-pub use message::Record;
+pub use connectors::lines;
+#[cfg(feature = "files")]
+pub use connectors::lines::{Lines, PipedLines};
+#[cfg(feature = "files")]
+pub use connectors::rolling_files::RollingFiles;
+pub use connectors::sink::{CommitPoint, MemoryOutput, Output, Sink};
+pub use connectors::source::{Generator, Source};
+pub use connectors::split_source::SplitSource;
+#[cfg(feature = "tcp")]
+pub use connectors::tcp::{TcpByteLines, TcpLines, TcpOutput};
+pub use error::TaskError;
+pub use error::restore_error::RestoreError;
+pub use job::Job;
+pub use operators::join::Joined;
+pub use operators::skew;
+pub use operators::timers::Context;
+pub use operators::window::Windows;
 pub use program::Program;
+pub use program::keyed_stream::KeyedStream;
+pub use program::stream::Stream;
 #[cfg(feature = "kafka")]
 pub use rdkafka;
-pub use restore_error::RestoreError;
-#[cfg(feature = "files")]
-pub use rolling_files::RollingFiles;
 #[cfg(feature = "processes")]
 pub use runtime::Processes;
 #[cfg(feature = "micro-batch")]
@@ -90,17 +58,6 @@ pub use runtime::{BatchReport, MicroBatch};
 pub use runtime::{Continuous, Durable, DurableReport, Replicated, ReplicatedReport, Report};
 #[cfg(any(feature = "threads", feature = "micro-batch"))]
 pub use runtime::{Ended, Stopper};
-pub use shares::InputShare;
-pub use sink::{CommitPoint, MemoryOutput, Output, Sink};
-pub use source::{Generator, Source};
-pub use split_source::SplitSource;
-pub use stream::Stream;
-#[cfg(feature = "tcp")]
-pub use tcp::{TcpByteLines, TcpLines, TcpOutput};
-pub use timers::Context;
-pub use timing::{Timing, TimingCounters};
-pub use window::Windows;
-
-/// A timestamp or duration. The program chooses the unit of event time, and the runtime chooses the
-/// unit of processing time.
-pub type Time = u64;
+pub use runtime::{Local, LocalOutcome};
+pub use time::Time;
+pub use time::timing::{Timing, TimingCounters};

@@ -2,10 +2,10 @@
 //!
 //! Programs that use [`Stream`](crate::Stream) and the provided runtimes do not need this module.
 
+pub use crate::body::message::{Batch, Message};
+pub use crate::body::ports::Ports;
+pub use crate::body::push::Push;
 pub use crate::body::{
     Body, CapturedState, Emitter, KeyedState, ReadStateFile, RestoredState, StateFiles,
     StateSnapshot, TaskInfo,
 };
-pub use crate::job::Ports;
-pub use crate::message::{Batch, Message};
-pub use crate::push::Push;

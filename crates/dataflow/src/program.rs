@@ -1,5 +1,8 @@
 //! The builder of a job's graph.
 
+pub(crate) mod keyed_stream;
+pub(crate) mod stream;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,14 +10,14 @@ use std::sync::Arc;
 
 use chandy_lamport::KeyGroups;
 
+use crate::body::metrics::Metered;
+use crate::connectors::listing_check::{Lister, Listers};
+use crate::connectors::source::{Source, SourceBody};
+use crate::connectors::split_source::SplitBody;
 use crate::job::{Job, Vertex};
-use crate::listing_check::{Lister, Listers};
-use crate::metrics::Metered;
-use crate::source::{Source, SourceBody};
-use crate::split_source::SplitBody;
-use crate::stream::{ChainBuilder, OpenVertex};
-use crate::stream_time::StreamTime;
-use crate::timing::Clock;
+use crate::operators::stream_time::StreamTime;
+use crate::program::stream::{ChainBuilder, OpenVertex};
+use crate::time::timing::Clock;
 use crate::{Backend, Record, SplitSource, Stream};
 
 /// The builder of a streaming job.

@@ -1,4 +1,4 @@
-//! The multi-threaded runtimes. The single-threaded test runtime is [`Local`](crate::Local).
+//! The runtimes, which drive the tasks of a job.
 
 #[cfg(feature = "threads")]
 mod any_storage;
@@ -22,6 +22,7 @@ mod durable;
 mod durable_savepoint;
 #[cfg(feature = "threads")]
 mod durable_task;
+mod local;
 #[cfg(feature = "micro-batch")]
 mod micro_batch;
 #[cfg(feature = "processes")]
@@ -32,11 +33,13 @@ mod replica;
 mod replicated;
 #[cfg(feature = "threads")]
 mod restore;
+#[cfg(any(feature = "threads", feature = "micro-batch"))]
 mod snapshot_metrics;
 #[cfg(feature = "threads")]
 mod snapshot_writer;
 #[cfg(feature = "threads")]
 mod steps;
+#[cfg(any(feature = "threads", feature = "micro-batch"))]
 mod stopper;
 #[cfg(feature = "threads")]
 mod termination;
@@ -49,12 +52,14 @@ mod worker;
 pub use continuous::{Continuous, Report};
 #[cfg(feature = "threads")]
 pub use durable::{Durable, DurableReport};
+pub use local::{Local, LocalOutcome};
 #[cfg(feature = "micro-batch")]
 pub use micro_batch::{BatchReport, MicroBatch};
 #[cfg(feature = "processes")]
 pub use processes::Processes;
 #[cfg(feature = "threads")]
 pub use replicated::{Replicated, ReplicatedReport};
+#[cfg(any(feature = "threads", feature = "micro-batch"))]
 pub use stopper::{Ended, Stopper};
 
 #[cfg(any(feature = "processes", feature = "micro-batch"))]

@@ -4,6 +4,8 @@
 //! clocks of its own. [`create_tasks`] builds the tasks of a job, and a [`Persister`] stores their
 //! snapshots.
 
+pub(crate) mod persist;
+
 use std::collections::{BTreeMap, VecDeque};
 
 use chandy_lamport::manifest::Task as TaskId;
@@ -11,12 +13,12 @@ use chandy_lamport::{
     Channel, ChannelEnd, Envelope, Input, Options, Output, Process, SnapshotId, Time,
 };
 
+use crate::body::message::Message;
 use crate::body::{Body, Emitter, Poll, RestoredState, StateSnapshot};
-use crate::message::Message;
-use crate::transactional::RESTORED;
+use crate::connectors::transactional::RESTORED;
 use crate::{Job, TaskError};
 
-pub use crate::persist::{PersistError, Persister, create_tasks};
+pub use crate::task::persist::{PersistError, Persister, create_tasks};
 
 /// A running task.
 pub struct Task {

@@ -10,7 +10,7 @@ use chandy_lamport::Envelope;
 #[cfg(feature = "processes")]
 use super::connection::{Incoming, Outgoing};
 use crate::TaskError;
-use crate::message::Message;
+use crate::body::message::Message;
 
 /// The part of a channel that lives in this process.
 #[derive(Debug)]

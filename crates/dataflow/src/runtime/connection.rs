@@ -9,8 +9,8 @@ use chandy_lamport::frame::{self, FrameError};
 use super::cipher::Cipher;
 use super::control_link::ControlLink;
 use crate::TaskError;
+use crate::body::message::Message;
 use crate::job::Decode;
-use crate::message::Message;
 
 /// The sending end of a TCP channel. Sending never blocks.
 #[derive(Debug)]

@@ -15,10 +15,10 @@ use super::driver::Driver;
 use super::restore::{restore_outputs, restore_tasks};
 use super::stopper::{Ended, Stopper};
 use super::thread_pool::{LocalTasks, ThreadPool};
-use crate::metadata::JobMetadata;
-use crate::persist::initial_tasks;
-use crate::recovery;
+use crate::restore::metadata::JobMetadata;
+use crate::restore::recovery;
 use crate::task::Task;
+use crate::task::persist::initial_tasks;
 use crate::{Job, TaskError};
 
 /// The production runtime: runs a job on threads of this process, with periodic snapshots.

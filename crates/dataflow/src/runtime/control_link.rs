@@ -15,9 +15,9 @@ use super::stopper::Ended;
 use super::termination::MessageCounts;
 use super::worker::{Command, WorkerEvent};
 use crate::TaskError;
-use crate::listing_check::Digests;
-use crate::message::{from_bytes, to_bytes};
-use crate::shares::Claims;
+use crate::body::message::{from_bytes, to_bytes};
+use crate::body::shares::Claims;
+use crate::connectors::listing_check::Digests;
 
 /// A message from the leader (process 0) to a follower.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -13,8 +13,9 @@ use super::durable_savepoint::write_savepoint;
 use super::durable_task::{DurableTask, Link};
 use super::steps;
 use super::stopper::{Ended, Stopper};
-use crate::restore_error::RestoreError;
-use crate::{Job, TaskError, Time, recovery};
+use crate::error::restore_error::RestoreError;
+use crate::restore::recovery;
+use crate::{Job, TaskError, Time};
 
 /// A runtime with stateless workers. Every state change is persisted before its results are passed
 /// downstream.

@@ -9,8 +9,8 @@ use super::any_storage::AnyStorage;
 use super::durable::lock;
 use super::durable_task::DurableTask;
 use super::stopper::{create_savepoint, savepoint_error};
-use crate::metadata::JobMetadata;
-use crate::persist::{PersistError, Persister};
+use crate::restore::metadata::JobMetadata;
+use crate::task::persist::{PersistError, Persister};
 use crate::{Job, TaskError};
 
 /// Writes the state of `tasks`, whose channels must be empty, as the savepoint `name`.

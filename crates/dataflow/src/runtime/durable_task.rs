@@ -12,13 +12,13 @@ use super::any_storage::AnyStorage;
 use super::durable::lock;
 use super::snapshot_metrics::SnapshotMetrics;
 use super::steps::{Step, name};
+use crate::body::message::Message;
 use crate::body::{Body, Emitter, Poll, ReadStateFile, RestoredState, split_position};
-use crate::message::Message;
-use crate::metadata::JobMetadata;
-use crate::recovery::storage_error;
+use crate::connectors::transactional::RESTORED;
+use crate::restore::metadata::JobMetadata;
+use crate::restore::recovery::storage_error;
 use crate::task::Capture;
-use crate::transactional::RESTORED;
-use crate::watermarks::adapt_watermarks;
+use crate::time::watermarks::adapt_watermarks;
 use crate::{Job, TaskError, Time};
 
 /// A channel that retains each message until the receiver has persisted the step that consumed it.

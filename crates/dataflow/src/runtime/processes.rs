@@ -32,8 +32,9 @@ use super::stopper::{Ended, Stopper};
 use super::thread_pool::{LocalTasks, ThreadPool};
 use super::warn;
 use super::worker::{Command, WorkerEvent};
-use crate::listing_check::{CHECK_INTERVAL, Digests};
-use crate::{Job, TaskError, recovery};
+use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
+use crate::restore::recovery;
+use crate::{Job, TaskError};
 use handshake::StartTls;
 use rendezvous::Rendezvous;
 

@@ -16,7 +16,7 @@ use chandy_lamport::{Envelope, Options, Protocol};
 use super::Replicated;
 use super::channel::BoundedQueue;
 use super::stopper::{Ended, Stopper, savepoint_error};
-use crate::message::Message;
+use crate::body::message::Message;
 use crate::task::{AgreedBatch, Task};
 use crate::{Job, TaskError};
 

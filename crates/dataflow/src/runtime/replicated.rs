@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::replica::{Replica, Replicas};
 use super::stopper::{Ended, Stopper};
-use crate::split_source::replicas_refused;
+use crate::connectors::split_source::replicas_refused;
 use crate::{Job, TaskError};
 
 /// A runtime that runs several replicas of a job, each on one or more threads.

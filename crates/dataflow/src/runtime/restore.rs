@@ -8,9 +8,9 @@ use std::thread;
 use chandy_lamport::recovery::plan;
 use chandy_lamport::{Manifest, Options, Schedule, Storage};
 
-use crate::persist::restore;
-use crate::recovery::adapt_snapshot;
+use crate::restore::recovery::adapt_snapshot;
 use crate::task::Task;
+use crate::task::persist::restore;
 use crate::{Job, TaskError};
 
 /// Restores the tasks in `local_tasks`, and returns each with its index. Only one thread at a time

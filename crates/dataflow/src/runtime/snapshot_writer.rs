@@ -7,8 +7,8 @@ use chandy_lamport::{Event, SnapshotId, Storage};
 use super::any_storage::AnyStorage;
 use super::stopper::create_savepoint;
 use super::worker::WorkerEvent;
-use crate::persist::Persister;
 use crate::task::Capture;
+use crate::task::persist::Persister;
 
 /// A command for the snapshot writer thread.
 #[derive(Debug)]

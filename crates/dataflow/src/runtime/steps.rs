@@ -8,11 +8,11 @@ use chandy_lamport::{Manifest, SnapshotId, Storage};
 use serde::{Deserialize, Serialize};
 
 use super::any_storage::AnyStorage;
-use crate::message::{from_bytes, to_bytes};
-use crate::metadata::JobMetadata;
-use crate::recovery::storage_error;
-use crate::restore_error::RestoreError;
-use crate::state_assignment::check_parameters;
+use crate::body::message::{from_bytes, to_bytes};
+use crate::error::restore_error::RestoreError;
+use crate::restore::metadata::JobMetadata;
+use crate::restore::recovery::storage_error;
+use crate::restore::state_assignment::check_parameters;
 use crate::{Job, TaskError};
 
 /// One step of a task.

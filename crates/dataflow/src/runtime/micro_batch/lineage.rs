@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::retry::is_outage;
 use super::task::{Messages, SharedStorage, Task, TaskInput, TaskState};
-use crate::listing_check::Digests;
-use crate::metadata::JobMetadata;
+use crate::connectors::listing_check::Digests;
+use crate::restore::metadata::JobMetadata;
 use crate::{Job, TaskError};
 
 /// What the driver sends to the workers for one batch.

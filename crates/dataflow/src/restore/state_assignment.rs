@@ -1,0 +1,261 @@
+//! Matches snapshot state to operators by name, so that operators keep their state when the program
+//! changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use chandy_lamport::Manifest;
+use chandy_lamport::manifest::{Part, Task as TaskId};
+
+use crate::connectors::split_source::combine_task_cursors;
+use crate::error::restore_error::RestoreError;
+use crate::job::{Operator, OperatorName, operator_index};
+use crate::restore::metadata::JobMetadata;
+use crate::time::watermarks::min_watermark;
+use crate::{Job, TaskError};
+
+/// Returns the name of the sink in `job` that takes over the outputs of a snapshot's operator.
+/// Falls back to the name in the snapshot.
+pub(crate) fn successor_sink_name(
+    job: &Job,
+    notes: &JobMetadata,
+    operator: u32,
+) -> Option<OperatorName> {
+    let current = job.descriptors();
+    let before = if notes.operators.is_empty() {
+        current
+    } else {
+        &notes.operators
+    };
+    let old = before.get(operator_index(operator))?;
+    let writer = find_operator(current, |new| new.is_sink && new.has_same_name(old))
+        .or_else(|| find_only_sink(current, before, old));
+    writer.map_or(old, |writer| &current[writer]).sink_name()
+}
+
+/// Fails if a parameter that determines the meaning of keyed state has changed since the snapshot.
+pub(crate) fn check_parameters(job: &Job, notes: &JobMetadata) -> Result<(), RestoreError> {
+    for (new, parameters) in job.descriptors().iter().zip(job.parameters()) {
+        let old = find_operator(&notes.operators, |old| old.has_same_name(new));
+        let stored = old.and_then(|old| notes.parameters.get(old)?.as_deref());
+        RestoreError::compare_parameters(&new.name, stored, parameters.as_deref())?;
+    }
+    Ok(())
+}
+
+/// Adapts a snapshot to `job` by assigning each part to the operator that inherits it.
+///
+/// # Errors
+///
+/// Fails if some state has no matching operator, or cannot be redistributed among the job's tasks.
+pub(crate) fn adapt_manifest(
+    job: &Job,
+    manifest: &Manifest,
+    notes: &JobMetadata,
+) -> Result<Manifest, TaskError> {
+    let current = job.descriptors();
+    let (mut adapted, same) = if notes.operators.is_empty() {
+        check_kinds(current, manifest)?;
+        (manifest.clone(), true)
+    } else if notes.operators == current {
+        (manifest.clone(), true)
+    } else {
+        check_names(job, &notes.operators)?;
+        (remap_operators(job, &notes.operators, manifest)?, false)
+    };
+    check_parameters(job, notes)?;
+    check_sources(job, &adapted)?;
+    let in_flight = |(_, part): &(TaskId, Part)| !part.channels.is_empty();
+    let has_same_tasks = same && adapted.parts.iter().map(|(of, _)| *of).eq(job.ids());
+    // In-flight records are stored by channel index, which is valid only in an identical graph.
+    if !has_same_tasks && adapted.parts.iter().any(in_flight) {
+        return Err(RestoreError::UnderWay.into());
+    }
+    // If the snapshot does not list the inputs, assume that any change to the job reordered them.
+    if !has_same_tasks || !notes.inputs.is_empty() {
+        remap_watermarks(job, notes, &mut adapted)?;
+    }
+    share_task_cursors(job, &mut adapted);
+    Ok(adapted)
+}
+
+/// Gives each task of a source that lists splits the cursors of all tasks of the source that it
+/// replaces, because the splits are now assigned differently.
+fn share_task_cursors(job: &Job, manifest: &mut Manifest) {
+    let current = job.descriptors();
+    for ((operator, tasks), descriptor) in job.parallelism().into_iter().zip(current) {
+        let own = manifest
+            .parts
+            .iter()
+            .filter(|(task, _)| task.operator == operator);
+        let mut positions = own
+            .map(|(_, part)| &part.cursor[..])
+            .filter(|at| !at.is_empty())
+            .peekable();
+        if !descriptor.lists_splits(current) || positions.peek().is_none() {
+            continue;
+        }
+        let cursor = combine_task_cursors(positions);
+        let mut parts = BTreeMap::from_iter(manifest.parts.drain(..));
+        parts.retain(|task, _| task.operator != operator || task.subtask < tasks);
+        for subtask in 0..tasks {
+            let part = parts.entry(TaskId { operator, subtask }).or_default();
+            (part.groups, part.cursor) = (job.key_groups().range(subtask, tasks), cursor.clone());
+        }
+        manifest.parts.extend(parts);
+    }
+}
+
+/// Resets all input watermarks of an operator to their minimum if its inputs have changed.
+///
+/// Watermarks are stored by input index. Without this reset, a slow input could inherit the
+/// watermark of a fast input, and its records would be dropped as late.
+fn remap_watermarks(
+    job: &Job,
+    stored: &JobMetadata,
+    manifest: &mut Manifest,
+) -> Result<(), TaskError> {
+    let current = JobMetadata::from_job(job);
+    for (task, part) in &mut manifest.parts {
+        let operator = current
+            .operators
+            .get(operator_index(task.operator))
+            .ok_or(TaskError::Snapshot)?;
+        let name = operator.full_name();
+        if operator.is_source(&current.operators) || stored.senders(&name) == current.senders(&name)
+        {
+            continue;
+        }
+        if !part.channels.is_empty() {
+            return Err(RestoreError::UnderWay.into());
+        }
+        let slowest = min_watermark(&part.cursor)?.to_le_bytes();
+        part.cursor = slowest.repeat(part.cursor.len() / slowest.len());
+    }
+    Ok(())
+}
+
+/// Checks a snapshot that has no operator names. Operators are then matched by position, so each
+/// must be of the same kind as before.
+fn check_kinds(current: &[Operator], manifest: &Manifest) -> Result<(), RestoreError> {
+    let mut missing: BTreeSet<_> = (0..current.len()).collect();
+    for (task, part) in &manifest.parts {
+        let index = operator_index(task.operator);
+        let operator = current.get(index).ok_or(RestoreError::Unnamed)?;
+        let is_stateful = operator.is_stateful || part.state.is_empty();
+        if !is_stateful || operator.is_sink == part.transactions.is_empty() {
+            return Err(RestoreError::Unnamed);
+        }
+        missing.remove(&index);
+    }
+    let all = missing.is_empty();
+    all.then_some(()).ok_or(RestoreError::Unnamed)
+}
+
+/// Checks that the number of operators with each name is unchanged, because operators that share a
+/// name are matched by their order.
+fn check_names(job: &Job, before: &[Operator]) -> Result<(), RestoreError> {
+    let current = job.descriptors();
+    for Operator { name, .. } in current
+        .iter()
+        .filter(|current| !job.discards_state_of(&current.name))
+    {
+        let count = |all: &[Operator]| all.iter().filter(|other| other.name == *name).count();
+        let (job, snapshot) = (count(current), count(before));
+        if snapshot > 0 && job != snapshot {
+            let name = name.clone();
+            return Err(RestoreError::Ambiguous {
+                name,
+                job,
+                snapshot,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Renumbers the parts of `manifest` for `job`, by matching the operators in `before` to the job's
+/// operators by name.
+fn remap_operators(
+    job: &Job,
+    before: &[Operator],
+    manifest: &Manifest,
+) -> Result<Manifest, TaskError> {
+    let current = job.descriptors();
+    let mut parts: BTreeMap<TaskId, Part> = BTreeMap::new();
+    for (task, part) in &manifest.parts {
+        let old = before
+            .get(operator_index(task.operator))
+            .ok_or(TaskError::Snapshot)?;
+        let mut part = part.clone();
+        let same = find_operator(current, |new| {
+            new.has_same_name(old) && new.is_source(current) == old.is_source(before)
+        });
+        let (is_stateful, is_discarded) =
+            (!part.state.is_empty(), job.discards_state_of(&old.name));
+        let has_state = is_stateful
+            || !part.channels.is_empty()
+            || (old.is_source(before) && !part.cursor.is_empty());
+        if same.is_none() && has_state && !is_discarded {
+            return Err(RestoreError::Operator(old.name.clone()).into());
+        }
+        if is_stateful && same.is_some_and(|same| !current[same].is_stateful) {
+            if !is_discarded {
+                return Err(RestoreError::Stateless(old.name.clone()).into());
+            }
+            part.state.clear();
+        }
+        let at = |operator: usize| TaskId {
+            operator: u32::try_from(operator).unwrap_or(u32::MAX),
+            subtask: task.subtask,
+        };
+        parts.extend(same.map(|same| (at(same), part)));
+    }
+    Ok(Manifest {
+        parts: parts.into_iter().collect(),
+        ..*manifest
+    })
+}
+
+/// Checks that the parallelism of each source is unchanged. A cursor belongs to a single task, so
+/// sources cannot be rescaled. Those that list splits store no cursor for their tasks.
+fn check_sources(job: &Job, manifest: &Manifest) -> Result<(), RestoreError> {
+    let current = job.descriptors();
+    for ((operator, (name, tasks)), descriptor) in (0..).zip(job.operators()).zip(current) {
+        let parts = manifest.parts.iter();
+        let own = parts.filter(|(task, part)| task.operator == operator && !part.cursor.is_empty());
+        if let Some(snapshot) = own.map(|(task, _)| task.subtask.saturating_add(1)).max()
+            && descriptor.is_source(current)
+            && !descriptor.is_stateful
+            && snapshot != tasks
+        {
+            return Err(RestoreError::SourceTasks {
+                name: name.into(),
+                job: tasks,
+                snapshot,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Finds the sink that inherits the output of the renamed operator `old`. The match is unambiguous
+/// only if the same source feeds exactly one sink in both the snapshot and the job.
+fn find_only_sink(current: &[Operator], before: &[Operator], old: &Operator) -> Option<usize> {
+    let writers = |all: &[Operator]| {
+        let mut writers = Vec::new();
+        for (index, operator) in all.iter().enumerate() {
+            if operator.is_sink && operator.has_same_source(all, old, before) {
+                writers.push(index);
+            }
+        }
+        writers
+    };
+    match (&writers(current)[..], &writers(before)[..]) {
+        ([writer], [_]) => Some(*writer),
+        _ => None,
+    }
+}
+
+fn find_operator(all: &[Operator], predicate: impl Fn(&Operator) -> bool) -> Option<usize> {
+    all.iter().position(predicate)
+}
