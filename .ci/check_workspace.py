@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Checks the rules of this workspace that no cargo command checks.
 
-usage: check_workspace.py deprecations|edges|features|scripts|tests|thin...
+usage: check_workspace.py deprecations|edges|features|layers|scripts|tests|thin...
 """
 
+import graphlib
 import json
 import os
 import re
@@ -18,6 +19,7 @@ from typing import Any
 
 TESTED_PACKAGES = ["--workspace", "--exclude=benches", "--exclude=fuzz"]
 VMM_CRATES_MAX = 18
+LAYERED_CRATES = ["dataflow"]
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
     "cli-output",
@@ -127,6 +129,42 @@ def features() -> Iterator[str]:
             yield f"{core} rebuilds {others} as {build}: add the features to crates/workspace-hack"
 
 
+def layers() -> Iterator[str]:
+    """The top-level modules of some crates import in one direction."""
+    for crate in LAYERED_CRATES:
+        source = Path("crates", crate, "src")
+        # An import from the crate's root counts for the module that defines the item.
+        homes = {
+            name: module
+            for module, path in re.findall(r"pub use (\w+)([^;]+);", code_of(source / "lib.rs"))
+            for name in re.findall(r"(\w+)(?=[,}]|$)", path)
+        }
+        imports = defaultdict(set)
+        for file in source.rglob("*.rs"):
+            module = file.relative_to(source).parts[0].removesuffix(".rs")
+            if file.name != "tests.rs":
+                imports[module] |= {homes.get(name, name) for name in root_names(code_of(file))}
+                imports[module].discard(module)
+        try:
+            graphlib.TopologicalSorter(imports).prepare()
+        except graphlib.CycleError as error:
+            cycle = " imports ".join(reversed(error.args[1]))
+            yield f"in {crate}, {cycle}: move what they share into the lowest of them"
+
+
+def code_of(file: Path) -> str:
+    """A Rust file without its comments and unit tests."""
+    code = file.read_text().split("\nmod tests {")[0]
+    return re.sub(r"^ *//.*", "", code, flags=re.MULTILINE)
+
+
+def root_names(code: str) -> list[str]:
+    """The first name of each path that starts at the crate's root."""
+    groups = re.findall(r"crate::\{([^;]+);", code)
+    grouped = [name for group in groups for name in re.findall(r"(?:^|,)\s*(\w+)", group)]
+    return re.findall(r"crate::(\w+)", code) + grouped
+
+
 def thin() -> Iterator[str]:
     """The example VMM compiles few of our crates, and `kvm-host` compiles no C."""
 
@@ -192,7 +230,7 @@ def tests() -> Iterator[str]:
 
 def main() -> None:
     os.chdir(Path(__file__).resolve().parents[1])
-    functions = (deprecations, edges, features, scripts, tests, thin)
+    functions = (deprecations, edges, features, layers, scripts, tests, thin)
     checks = {check.__name__: check for check in functions}
     if not sys.argv[1:] or not checks.keys() >= set(sys.argv[1:]):
         sys.exit(__doc__)
