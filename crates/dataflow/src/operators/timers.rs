@@ -1,6 +1,6 @@
 //! Keyed state with event-time timers. Sessions, joins and expiring state are built on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hash;
 
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use crate::{Record, TaskError, Time};
 pub struct Context<'a, U> {
     results: &'a mut Vec<U>,
     watermark: Time,
-    timers: &'a mut Vec<Time>,
+    timers: &'a mut Timers,
     /// The timer changes in order. The flag is `true` if the timer was set, and `false` if it was
     /// deleted.
     changes: &'a mut Vec<(Time, bool)>,
@@ -47,23 +47,17 @@ impl<U> Context<'_, U> {
     /// thus after all records with earlier timestamps. If the watermark has already passed `time`,
     /// the timer fires when the watermark next advances. Setting the same time twice has no effect.
     pub fn set_timer(&mut self, time: Time) {
-        if !self.timers.iter().any(|other| has_deadline(*other, time)) {
+        if self.timers.position(time).is_none() {
             let at_end = self.watermark == Time::MAX && time < DEFERRED_FLAG;
             let timer = if at_end { time + DEFERRED_FLAG } else { time };
-            let index = self.timers.partition_point(|other| *other < timer);
-            self.timers.insert(index, timer);
+            self.timers.insert(timer);
             self.changes.push((time, true));
         }
     }
 
     /// Deletes the timer for `time`.
     pub fn delete_timer(&mut self, time: Time) {
-        if let Some(index) = self
-            .timers
-            .iter()
-            .position(|other| has_deadline(*other, time))
-        {
-            self.timers.remove(index);
+        if self.timers.remove(time) {
             self.changes.push((time, false));
         }
     }
@@ -72,8 +66,8 @@ impl<U> Context<'_, U> {
     pub(crate) fn ensure_timer_by(&mut self, time: Time) {
         if self
             .timers
-            .iter()
-            .all(|other| timer_deadline(*other) > time)
+            .earliest()
+            .is_none_or(|earliest| earliest > time)
         {
             self.set_timer(time);
         }
@@ -89,10 +83,49 @@ impl<U> Context<'_, U> {
 /// The state of a key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct TimedState<V> {
-    /// The key's timers, sorted. Timers that were set after the end of input carry
-    /// [`DEFERRED_FLAG`].
-    timers: Vec<Time>,
+    timers: Timers,
     value: V,
+}
+
+/// The timers of a key, sorted. Those that were set after the end of input carry [`DEFERRED_FLAG`],
+/// and so follow the others.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+struct Timers(VecDeque<Time>);
+
+impl Timers {
+    /// Returns the index of the timer for `time`, whether or not it is deferred.
+    fn position(&self, time: Time) -> Option<usize> {
+        [time, time | DEFERRED_FLAG]
+            .into_iter()
+            .filter(|timer| timer_deadline(*timer) == time)
+            .find_map(|timer| self.0.binary_search(&timer).ok())
+    }
+
+    fn insert(&mut self, timer: Time) {
+        let index = self.0.partition_point(|other| *other < timer);
+        self.0.insert(index, timer);
+    }
+
+    /// Returns whether there was a timer for `time`.
+    fn remove(&mut self, time: Time) -> bool {
+        let index = self.position(time);
+        index.and_then(|index| self.0.remove(index)).is_some()
+    }
+
+    fn earliest(&self) -> Option<Time> {
+        let first_deferred = self.0.partition_point(|timer| *timer < DEFERRED_FLAG);
+        let candidates = [self.0.front(), self.0.get(first_deferred)];
+        let timers = candidates.into_iter().flatten();
+        timers.map(|timer| timer_deadline(*timer)).min()
+    }
+
+    fn activate_deferred(&mut self) {
+        for timer in &mut self.0 {
+            *timer = timer_deadline(*timer);
+        }
+        self.0.make_contiguous().sort_unstable();
+    }
 }
 
 /// A flag in a stored timer that was set after the end of input. Such a timer is deferred until
@@ -106,10 +139,6 @@ fn timer_deadline(timer: Time) -> Time {
     } else {
         timer & !DEFERRED_FLAG
     }
-}
-
-fn has_deadline(timer: Time, time: Time) -> bool {
-    timer_deadline(timer) == time
 }
 
 /// Maps each time to the keys that have a timer at that time. It is rebuilt from the keyed state on
@@ -183,7 +212,7 @@ where
     ) -> Result<(), TaskError> {
         let (watermark, changes) = (self.watermark, &mut self.changes);
         let begin = || TimedState {
-            timers: Vec::new(),
+            timers: Timers::default(),
             value: init(),
         };
         let clear = self.keyed_state.table.update(key, begin, |state| {
@@ -200,6 +229,7 @@ where
                 changes.extend(
                     state
                         .timers
+                        .0
                         .drain(..)
                         .map(|timer| (timer_deadline(timer), false)),
                 );
@@ -234,11 +264,7 @@ where
             self.keyed_state
                 .table
                 .update(&key, missing_state, |state| {
-                    state
-                        .timers
-                        .iter_mut()
-                        .for_each(|timer| *timer = timer_deadline(*timer));
-                    state.timers.sort_unstable();
+                    state.timers.activate_deferred()
                 })?;
             self.due.entry(time).or_default().insert(key);
         }
@@ -268,7 +294,7 @@ where
             let (init, on_timer) = (&self.init, &mut self.on_timer);
             self.keys
                 .run_callback(&key, init, &mut results, |value, context| {
-                    context.timers.retain(|other| !has_deadline(*other, time));
+                    context.timers.remove(time);
                     on_timer(&key, value, time, context);
                 })?;
         }
@@ -328,7 +354,7 @@ where
         } = &mut self.keys;
         keyed_state.restore(from)?;
         keyed_state.table.for_each(|key, state| {
-            for timer in &state.timers {
+            for timer in &state.timers.0 {
                 let time = timer_deadline(*timer);
                 if *timer == time {
                     due.entry(time).or_default().insert(key.clone());
@@ -342,4 +368,35 @@ where
     }
 
     delegate_to_next!(keyed: keys.keyed_state);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The model is a map from each time to whether its timer is deferred.
+    #[test]
+    fn timers_match_a_map() {
+        let times = [0, 1, 2, 3, Time::MAX];
+        for mut digits in 0..3usize.pow(5) {
+            let mut timers = Timers::default();
+            let mut model = BTreeMap::new();
+            for time in times {
+                if let Some(is_deferred) = [None, Some(false), Some(true)][digits % 3] {
+                    let flag = if is_deferred { DEFERRED_FLAG } else { 0 };
+                    timers.insert(time | flag);
+                    model.insert(time, is_deferred);
+                }
+                digits /= 3;
+            }
+            let mut activated = timers.clone();
+            activated.activate_deferred();
+            assert!(activated.0.iter().eq(model.keys()));
+            for time in times {
+                assert_eq!(timers.earliest(), model.keys().next().copied());
+                assert_eq!(timers.remove(time), model.remove(&time).is_some());
+            }
+            assert!(timers.0.is_empty());
+        }
+    }
 }
