@@ -45,8 +45,8 @@ pub enum JoinError {
     },
     /// The region could not be mapped or registered with userfaultfd.
     #[error(
-        "userfaultfd is not available: it takes Linux 6.6 or later, and in a container a seccomp \
-         profile that allows it"
+        "the memory exceeds a limit, or userfaultfd is not available: it takes Linux 6.6 or later, \
+         and in a container a seccomp profile that allows it"
     )]
     Memory(#[source] io::Error),
     /// The snapshot to restore the region from cannot be read, the nodes do not share the snapshot

@@ -169,20 +169,24 @@ impl<'a> Joining<'a> {
         let deadline = Instant::now() + timeout;
         let probe = self.directory.join(probe_name(node));
         File::create(&probe)?;
-        let shared = tcp_mesh::retry(|| Instant::now() >= deadline, || self.find_others(nodes));
+        let shared = tcp_mesh::retry(
+            || Instant::now() >= deadline,
+            || self.find_others(node, nodes),
+        );
         let resumed = shared.and_then(|()| resume_from(self.directory, number, node, nodes));
         let removed = fs::remove_file(probe);
         resumed.and(removed)
     }
 
-    fn find_others(&self, nodes: u8) -> io::Result<()> {
+    fn find_others(&self, own: u8, nodes: u8) -> io::Result<()> {
         // NFS caches that a name does not exist, but checks its cache when a directory is opened.
         let names = fs::read_dir(self.directory)?.map(|entry| Ok(entry?.file_name()));
         let names: BTreeSet<_> = names.collect::<io::Result<_>>()?;
-        match (0..nodes).find(|&node| !names.contains(&probe_name(node))) {
+        let mut others = (0..nodes).filter(|&node| node != own);
+        match others.find(|&node| !names.contains(&probe_name(node))) {
             Some(node) if !self.is_nodes_replaced() => Err(io::Error::other(format!(
-                "node {node} has not written to {}: give all nodes one snapshot directory, on a \
-                 file system that they share",
+                "node {node} has not written to {}, so it has failed, belongs to another cluster, \
+                 or has another directory: read its error, and let all nodes share this directory",
                 self.directory.display()
             ))),
             _ => Ok(()),
