@@ -111,7 +111,13 @@ impl<T> BoundedQueue<T> {
 }
 
 pub(super) fn connection_error(error: io::Error) -> TaskError {
-    TaskError::io("communicating with another process")(error)
+    let cause = match error.kind() {
+        io::ErrorKind::UnexpectedEof => {
+            io::Error::new(error.kind(), "it has closed the connection. Read its error")
+        }
+        _ => error,
+    };
+    TaskError::io("communicating with another process")(cause)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

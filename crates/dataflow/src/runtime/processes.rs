@@ -69,7 +69,7 @@ impl Processes {
     /// # Errors
     ///
     /// Fails if a task or the storage fails in any process, if the processes do not share their
-    /// storage or have different jobs, or if a process dies or does not connect.
+    /// storage or have different graphs, or if a process dies or does not connect.
     ///
     /// # Panics
     ///

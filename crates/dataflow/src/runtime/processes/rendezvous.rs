@@ -58,11 +58,13 @@ impl<'a> Rendezvous<'a> {
         let others = 1..self.processes.addresses.len();
         let mut controls: Vec<_> = others.map(|_| None).collect();
         let mut refused = None;
-        while controls.iter().any(Option::is_none) {
-            if let (ConnectionKind::Control(process), control) = self.accept_peer(&mut refused)?
-                && let Some(free) = process.checked_sub(1).and_then(|at| controls.get_mut(at))
+        while let Some(missing) = controls.iter().position(Option::is_none) {
+            let peer = self.accept_peer(missing + 1, &mut refused)?;
+            if let (ConnectionKind::Control(process), control) = peer
+                && let Some(place) = process.checked_sub(1).and_then(|at| controls.get_mut(at))
+                && place.replace(control).is_some()
             {
-                *free = Some(control);
+                warn(&format!("process {process} has restarted, or runs twice"));
             }
         }
         Ok(controls.into_iter().flatten().collect())
@@ -115,8 +117,9 @@ impl<'a> Rendezvous<'a> {
             .filter(|&at| process_of[links[at].to] == own && process_of[links[at].from] != own)
             .collect();
         let (mut accepted, mut refused) = (Vec::new(), None);
-        while !missing.is_empty() {
-            if let (ConnectionKind::Records(number), control) = self.accept_peer(&mut refused)?
+        while let Some(&first) = missing.first() {
+            let peer = self.accept_peer(process_of[links[first].from], &mut refused)?;
+            if let (ConnectionKind::Records(number), control) = peer
                 && missing.remove(&number)
             {
                 let incoming = Incoming::new(control, links[number].decode);
@@ -149,8 +152,10 @@ impl<'a> Rendezvous<'a> {
 
     /// Accepts the next connection from a process of this run. Anyone may connect, so a refused
     /// peer does not end the run. `refused` keeps the reason, which explains a later timeout.
+    /// That error also names the process `awaited`.
     fn accept_peer(
         &self,
+        awaited: usize,
         refused: &mut Option<String>,
     ) -> Result<(ConnectionKind, ControlLink), TaskError> {
         let since = Instant::now();
@@ -166,7 +171,9 @@ impl<'a> Rendezvous<'a> {
                 Some(reason) => io::Error::new(ErrorKind::TimedOut, reason),
                 None => error,
             };
-            TaskError::io("waiting for the other processes")(cause)
+            let address = self.processes.addresses[self.processes.own];
+            let what = format!("waiting for process {awaited} to connect to {address}");
+            TaskError::io(what)(cause)
         })?;
         Ok(peer)
     }
