@@ -16,7 +16,7 @@ use pc_chipset::Board;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+use signal_hook::consts::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 /// Ctrl-], which ends the VMM. At a terminal, Ctrl-C belongs to the guest.
 const QUIT_KEY: u8 = 0x1d;
@@ -101,6 +101,8 @@ pub(crate) struct Console {
     /// The terminal's own modes, while it is raw.
     saved_modes: Option<Termios>,
     has_signal: Arc<AtomicBool>,
+    /// Whether the process was stopped and continued. The user's shell then has reset the modes.
+    has_continued: Arc<AtomicBool>,
 }
 
 impl Console {
@@ -115,6 +117,7 @@ impl Console {
             wants_input: false,
             saved_modes: None,
             has_signal: Arc::default(),
+            has_continued: Arc::default(),
         };
         (console, [Box::new(Line(com1)), Box::new(Line(com2))])
     }
@@ -147,6 +150,9 @@ impl Console {
                     .context("cannot take over the terminal")?;
             }
         }
+        if self.has_continued.swap(false, Ordering::Relaxed) {
+            set_raw_modes().context("cannot take over the terminal again")?;
+        }
         if !self.wants_input {
             return Ok(());
         }
@@ -170,11 +176,16 @@ impl Console {
         for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
             signal_hook::flag::register(signal, self.has_signal.clone())?;
         }
-        let mut modes = tcgetattr(io::stdin())?;
-        self.saved_modes = Some(modes.clone());
-        modes.make_raw();
-        Ok(tcsetattr(io::stdin(), OptionalActions::Drain, &modes)?)
+        signal_hook::flag::register(SIGCONT, self.has_continued.clone())?;
+        self.saved_modes = Some(tcgetattr(io::stdin())?);
+        set_raw_modes()
     }
+}
+
+fn set_raw_modes() -> io::Result<()> {
+    let mut modes = tcgetattr(io::stdin())?;
+    modes.make_raw();
+    Ok(tcsetattr(io::stdin(), OptionalActions::Drain, &modes)?)
 }
 
 impl Drop for Console {

@@ -9,7 +9,7 @@ use example_support::cli::{run, succeed};
 use linux_images::{Flavour, debian};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
-use rustix::termios::{LocalModes, tcgetattr};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use test_support::require;
 
 const VMM: &str = env!("CARGO_BIN_EXE_vmm");
@@ -130,7 +130,14 @@ fn is_raw(terminal: &File) -> bool {
 #[test]
 fn signal_restores_the_terminal() {
     require!(program "apt-get");
-    let (user, mut vmm) = shell_at_terminal();
+    let (mut user, mut vmm) = shell_at_terminal();
+    // A shell sets its own modes while a job is stopped.
+    let mut modes = tcgetattr(&user).unwrap();
+    modes.local_modes |= LocalModes::ECHO | LocalModes::ICANON;
+    tcsetattr(&user, OptionalActions::Now, &modes).unwrap();
+    kill_process(Pid::from_child(&vmm), Signal::CONT).unwrap();
+    writeln!(user, "echo $((6 * 7)) apples").unwrap();
+    read_until(&mut user, "42 apples");
     assert!(is_raw(&user));
     kill_process(Pid::from_child(&vmm), Signal::TERM).unwrap();
     assert_eq!(vmm.wait().unwrap().code(), Some(125));
