@@ -179,36 +179,11 @@ impl Shadowed<'_> {
 
     /// An access that may not be in the TLB.
     pub(crate) fn missed(&mut self, gva: Gva, access: Access) -> AccessOutcome {
-        for _ in 0..3 {
-            let walked = self.tlb.translate(
-                &*self.tables,
-                &self.processor,
-                self.tag(),
-                gva,
-                access,
-                &mut (),
-            );
-            if let Ok(translation) = walked {
-                return AccessOutcome::At(translation.gpa.0);
-            }
-            let guest = Guest {
-                memory: &self.pinned,
-                map: &self.map,
-                context: &self.guest,
-            };
-            let resolution = self.shadow.fault(guest, gva, access);
-            self.monitor_references += 4;
-            self.obey();
-            match resolution {
-                Resolution::Filled => {}
-                Resolution::Emulate {
-                    cause: Cause::GuestTable,
-                    ..
-                } => return AccessOutcome::Emulate,
-                _ => return AccessOutcome::Elsewhere,
-            }
+        match self.translate(gva, access) {
+            Ok(Translated::At(hpa)) => AccessOutcome::At(hpa.0),
+            Ok(Translated::Emulate) => AccessOutcome::Emulate,
+            Ok(Translated::PageFault) | Err(_) => AccessOutcome::Elsewhere,
         }
-        AccessOutcome::Elsewhere
     }
 
     /// Checks the invariants of the shadow after synchronizing it with the guest's tables.
