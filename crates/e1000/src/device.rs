@@ -100,6 +100,14 @@ impl E1000 {
     pub const VENDOR: u16 = 0x8086;
     /// PCI device id.
     pub const DEVICE: u16 = 0x100e;
+    /// PCI revision id.
+    pub const REVISION: u8 = 2;
+    /// PCI class, subclass and programming interface of an Ethernet controller.
+    pub const CLASS: [u8; 3] = [0x02, 0x00, 0x00];
+    /// PCI subsystem vendor id.
+    pub const SUBSYSTEM_VENDOR: u16 = Self::VENDOR;
+    /// PCI subsystem id, which is also in the EEPROM.
+    pub const SUBSYSTEM: u16 = 0x100e;
     /// Length of BAR 0 (memory) in bytes.
     pub const MEMORY_LENGTH: u64 = 0x2_0000;
     /// Length of BAR 1 (I/O ports) in bytes.

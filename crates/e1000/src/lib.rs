@@ -48,3 +48,7 @@ struct Guide;
 #[cfg(doctest)]
 #[doc = include_str!("../doc/reference.md")]
 struct Reference;
+
+#[cfg(all(doctest, target_os = "linux"))]
+#[doc = include_str!("../doc/tap.md")]
+struct Tap;

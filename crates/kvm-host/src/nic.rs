@@ -43,7 +43,10 @@ impl E1000Function {
         let mut config = ConfigSpace::new(Header {
             vendor: E1000::VENDOR,
             device: E1000::DEVICE,
-            class: [0x02, 0, 0],
+            revision: E1000::REVISION,
+            class: E1000::CLASS,
+            subsystem_vendor: E1000::SUBSYSTEM_VENDOR,
+            subsystem: E1000::SUBSYSTEM,
             ..Header::default()
         });
         let prefetchable = false;

@@ -1,25 +1,47 @@
 //! Attaches an existing device model. `e1000` has no bus, clock or network: the VMM passes in
 //! register accesses, time and frames, and reads back frames and the interrupt level.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
-use e1000::{Compat, E1000, E1000Config};
+use e1000::{Backend, Busy, Compat, E1000, E1000Config};
 use pc_chipset::{BusMemory, Claimed, Claims, Context, Device, PciFunction, Place};
 use pci_config::{BarKind, ConfigSpace, Header, InterruptPin, MsiMessage};
 
 const GUEST_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 1];
 const PEER_MAC: [u8; 6] = [0x52, 0x54, 0, 0, 0, 2];
+/// Without a limit, a guest that sends but never receives could use up the host's memory.
+const WAITING_FRAMES_MAX: usize = 64;
 
 pub(crate) struct Nic {
     model: E1000,
     memory: Arc<BusMemory>,
+    network: Reflector,
 }
 
 impl Nic {
     pub(crate) fn new(memory: Arc<BusMemory>) -> Self {
         let (mac, compat) = (GUEST_MAC, Compat::Datasheet);
         let model = E1000::new(E1000Config { mac, compat });
-        Self { model, memory }
+        let network = Reflector::default();
+        Self {
+            model,
+            memory,
+            network,
+        }
+    }
+
+    /// Does the NIC's DMA. A frame that the network has no room for stays in the guest's ring, and
+    /// one that the guest has no buffer for stays in the network, until a later poll.
+    fn poll(&mut self, board: &Context<'_>) {
+        if !board.is_bus_master() {
+            return;
+        }
+        // The loop ends, because the vCPU is not running and so cannot add frames or buffers.
+        while self.model.poll(&*self.memory, &mut self.network).timeout == Some(Duration::ZERO) {
+            self.model.advance(board.now());
+        }
     }
 }
 
@@ -29,7 +51,10 @@ impl Claimed for Nic {
         let mut space = ConfigSpace::new(Header {
             vendor: E1000::VENDOR,
             device: E1000::DEVICE,
-            class: [0x02, 0x00, 0x00], // Ethernet controller
+            revision: E1000::REVISION,
+            class: E1000::CLASS,
+            subsystem_vendor: E1000::SUBSYSTEM_VENDOR,
+            subsystem: E1000::SUBSYSTEM,
             ..Header::default()
         });
         let prefetchable = false;
@@ -60,16 +85,8 @@ impl Device for Nic {
             Place::Window { bar: 1, offset } => self.model.io_write(offset, data),
             _ => {}
         }
-        // A write only queues work. The DMA happens here, if the driver has enabled bus mastering.
-        if self.model.has_work() && board.is_bus_master() {
-            let mut replies = Vec::new();
-            let mut transmit = |frame: &[u8]| replies.extend(reflect(frame));
-            self.model.process(&*self.memory, &mut transmit);
-            for frame in replies {
-                // If the receive ring is full, the frame is dropped, as on a real network.
-                self.model.receive(&*self.memory, &frame);
-            }
-        }
+        // A write only queues work, or provides buffers for the frames that wait.
+        self.poll(board);
     }
 
     /// The NIC delays interrupts to batch them. The board calls `advance` when a delay ends.
@@ -93,8 +110,30 @@ impl PciFunction for Nic {
     }
 }
 
-/// The network backend, in place of a TAP interface. It swaps a frame's IP addresses, so the guest
-/// reaches itself under any neighbour's address. Checksums are sums, which a swap leaves valid.
+/// The network backend, in place of a TAP interface. It holds the frames for the guest.
+#[derive(Default)]
+struct Reflector(VecDeque<Vec<u8>>);
+
+impl Backend for Reflector {
+    fn send(&mut self, frame: &[u8]) -> Result<(), Busy> {
+        if self.0.len() == WAITING_FRAMES_MAX {
+            return Err(Busy);
+        }
+        self.0.extend(reflect(frame));
+        Ok(())
+    }
+
+    fn peek(&mut self) -> Option<&[u8]> {
+        self.0.front().map(Vec::as_slice)
+    }
+
+    fn pop(&mut self) {
+        self.0.pop_front();
+    }
+}
+
+/// Swaps a frame's IP addresses, so the guest reaches itself under any neighbour's address.
+/// Checksums are sums, which a swap leaves valid.
 fn reflect(frame: &[u8]) -> Option<Vec<u8>> {
     let mut reply = [&GUEST_MAC, &PEER_MAC, frame.get(12..)?].concat();
     let (source, destination) = match frame.get(12..14)? {
