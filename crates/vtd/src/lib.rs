@@ -56,3 +56,7 @@ pub use vm_memory;
 #[cfg(doctest)]
 #[doc = include_str!("../doc/guide.md")]
 struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../doc/recipes.md")]
+struct Recipes;
