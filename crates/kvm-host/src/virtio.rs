@@ -12,6 +12,7 @@ mod ring;
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::task::{Wake, Waker};
+use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues};
@@ -62,8 +63,13 @@ struct State<T, D, B> {
 
 type Locked<'h, T, D, B> = MutexGuard<'h, State<T, D, B>>;
 
-/// The eventfd on which the I/O thread waits.
-struct PollEvent(EventFd);
+/// Wakes the threads that wait for the device's requests or for the driver.
+struct PollEvent {
+    /// The I/O thread waits on this.
+    eventfd: EventFd,
+    /// The threads in `Hosted::drain`.
+    draining: Mutex<Vec<Thread>>,
+}
 
 impl Wake for PollEvent {
     fn wake(self: Arc<Self>) {
@@ -72,7 +78,8 @@ impl Wake for PollEvent {
 
     fn wake_by_ref(self: &Arc<Self>) {
         // This fails only if the count is at its maximum, and so already signalled.
-        let _ = self.0.write(1);
+        let _ = self.eventfd.write(1);
+        lock(&self.draining).iter().for_each(Thread::unpark);
     }
 }
 
@@ -87,9 +94,10 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
         T::Memory: Send + Sync + 'static,
     {
         let eventfd = eventfd.try_clone();
-        let event = Arc::new(PollEvent(
-            eventfd.map_err(kvm_error_for_step("duplicate an eventfd"))?,
-        ));
+        let event = Arc::new(PollEvent {
+            eventfd: eventfd.map_err(kvm_error_for_step("duplicate an eventfd"))?,
+            draining: Mutex::default(),
+        });
         device.set_waker(Waker::from(Arc::clone(&event)));
         let (memory, backlog) = (Arc::new(memory), Backlog::default());
         let proxy = Proxy::new(device, backend, backlog.clone());
@@ -114,7 +122,7 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
     fn poll(&self) -> Option<Duration> {
         // Clear the event first, so that a later signal causes another poll. This fails only if it
         // was not signalled.
-        let _ = self.event.0.read();
+        let _ = self.event.eventfd.read();
         let mut locked = lock(&self.state);
         let state = &mut *locked;
         // This starts a queue that the driver has enabled while its reset was pending.
@@ -139,6 +147,32 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
         }
         let now = nanoseconds_since(self.start);
         Some(Duration::from_nanos(deadline?.saturating_sub(now)))
+    }
+
+    /// Waits until no request accesses memory, or until the registers no longer need that.
+    fn drain(&self, is_needed: impl Fn(&T) -> bool) {
+        let this = thread::current();
+        lock(&self.event.draining).push(this.clone());
+        while is_needed(&lock(&self.state).registers) && !self.try_drain() {
+            thread::park();
+        }
+        lock(&self.event.draining).retain(|other| other.id() != this.id());
+        // The driver does not kick for the chains that have been put back.
+        self.event.wake_by_ref();
+    }
+
+    /// Asks the device for its chains. Returns whether it has returned those that access memory.
+    fn try_drain(&self) -> bool {
+        let mut borrowed = self.borrow(lock(&self.state));
+        for index in 0..borrowed.count() {
+            borrowed.drain(index);
+        }
+        let is_drained = borrowed.parts().0.resetting_queues() == 0;
+        if is_drained {
+            // A request may have been returned since its queue was drained.
+            (0..borrowed.count()).for_each(|index| borrowed.drain(index));
+        }
+        is_drained
     }
 
     fn with<U>(&self, work: impl FnOnce(&mut D, &mut B) -> U) -> U {
@@ -228,6 +262,26 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
 
     fn parts_mut(&mut self) -> &mut (D, B) {
         self.parts.as_mut().expect("the device is borrowed")
+    }
+
+    fn drain(&mut self, index: u16) {
+        let hosted = self.hosted;
+        let mut state = self.apply_deferred();
+        // DMA may go on until the write that ends it has returned.
+        let transport = state.registers.transport();
+        let is_blocked = transport.is_dma_blocked();
+        transport.set_dma_blocked(false);
+        let queue = transport.take_queue(index);
+        transport.set_dma_blocked(is_blocked);
+        drop(state);
+        let Some(mut queue) = queue else {
+            return;
+        };
+        let (device, backend) = self.parts_mut();
+        let drained = device.drain(index, &mut queue, &PinningMemory(&*hosted.memory), backend);
+        hosted.access(|registers, _| {
+            (registers.transport()).return_queue(index, queue, drained.ok())
+        });
     }
 
     /// Passes the deferred operations to the device. Returns the lock, with none left.

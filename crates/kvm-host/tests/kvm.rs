@@ -250,8 +250,10 @@ fn start_driver_with(
         set(0x0c, accepted >> (32 * half), 4);
     }
     set(0x14, 0xb, 1);
+    // The rings of many queues must fit into the memory that the IOMMU maps.
+    let stride = base.min(0x8_0000 / queues);
     let enable = |queue| {
-        let config = testing::config(accepted, QUEUE_SIZE, (queue + 1) * base);
+        let config = testing::config(accepted, QUEUE_SIZE, base + queue * stride);
         set(0x16, queue, 2);
         set(0x18, QUEUE_SIZE.into(), 2);
         set(0x20, config.config().descriptors, 8);

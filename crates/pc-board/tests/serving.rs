@@ -31,6 +31,7 @@ const NOTIFY: u64 = 0x3000;
 struct TestDevice {
     has_more: bool,
     requests: Option<Sender<Request<BusMemory>>>,
+    stops: Option<Sender<()>>,
 }
 
 impl VirtioDevice for TestDevice {
@@ -78,6 +79,12 @@ impl ServeAsync<BusMemory> for TestDevice {
     fn notify(&mut self, _: u16, queue: &RequestQueue<BusMemory>) {
         while let (Some(requests), Some(request)) = (&self.requests, queue.pop()) {
             requests.send(request).unwrap();
+        }
+    }
+
+    fn stop_queue(&mut self, _: u16) {
+        if let Some(stops) = &self.stops {
+            let _ = stops.send(());
         }
     }
 }
@@ -175,4 +182,31 @@ fn asynchronous_device_completes_later_and_delays_its_reset() {
     assert_ne!(guest.status(), 0);
     drop(first);
     assert_eq!(guest.status(), 0);
+}
+
+#[test]
+fn end_of_bus_mastering_waits_for_an_asynchronous_request() {
+    let ram = allocate_ram(1 << 20).unwrap();
+    let (requests, popped) = mpsc::channel();
+    let (stops, stopping) = mpsc::channel();
+    let mut guest = Guest::start(&ram, |socket| {
+        let device = TestDevice {
+            requests: Some(requests),
+            stops: Some(stops),
+            ..TestDevice::default()
+        };
+        let server = AsyncServer::new(device, &*socket.memory(&ram));
+        Backed::over("test", server, ()).with_poll_interval(100_000)
+    });
+    guest.send(1);
+    let request = popped.try_recv().unwrap();
+    std::thread::spawn(move || {
+        stopping.recv().unwrap();
+        request.complete(4);
+    });
+    guest
+        .board
+        .port_write(0xcf8, &0x8000_3004_u32.to_le_bytes());
+    guest.board.port_write(0xcfc, &[2]);
+    assert_eq!(guest.driver.take_used().unwrap().unwrap().written, 4);
 }

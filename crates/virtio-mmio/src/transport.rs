@@ -40,7 +40,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioMmio<R, F> {
     ///
     /// # Panics
     ///
-    /// Panics unless the device has between 1 and [`Identity::MAX_QUEUES`] queues.
+    /// Panics unless the device has between 1 and [`Identity::QUEUE_LIMIT`] queues.
     #[must_use]
     pub fn new(identity: Identity, make_ring: F) -> Self {
         Self {

@@ -2,7 +2,7 @@
 
 use virtio_mmio::{InvalidState, VirtioMmio, VirtioMmioState, WriteOutcome};
 use virtqueue::features::{ACCESS_PLATFORM, RING_RESET, VERSION_1};
-use virtqueue::{HostRing, Notify, Serve, transport};
+use virtqueue::{HostRing, Identity, Notify, Serve, testing, transport};
 
 use crate::driver::*;
 
@@ -143,7 +143,7 @@ fn restored_device_serves_a_missed_kick_and_repeats_its_interrupt() {
     machine.serve();
     assert_eq!(interrupt(machine), (true, true));
     driver.take_used().unwrap().unwrap();
-    let buffer = virtqueue::testing::segment(0x8000, 8);
+    let buffer = testing::segment(0x8000, 8);
     driver.add(&[], &[buffer]).unwrap();
     let _ = driver.publish().unwrap();
     let text = serde_json::to_string(&machine.mmio().0.state().unwrap()).unwrap();
@@ -222,5 +222,22 @@ fn every_state_after_random_accesses_can_be_restored() {
         }
         let state = machine.mmio().0.state().unwrap();
         twin.mmio().0.restore(&state).unwrap();
+    }
+}
+
+#[test]
+fn last_of_1024_queues_exists() {
+    let memory = testing::memory(0x1000);
+    let identity = Identity {
+        device_type: 2,
+        class: [1, 0, 0],
+        queues: 1024,
+        queue_size: 256,
+        config_length: 60,
+    };
+    let mut mmio = VirtioMmio::new(identity, |config| HostRing::new(config, &memory));
+    for (queue, exists) in [(63, true), (1023, true), (1024, false)] {
+        mmio.transport_mut().queue_select = queue;
+        assert_eq!(mmio.transport_mut().settings().is_some(), exists);
     }
 }

@@ -123,9 +123,7 @@ impl<C: Cable> Serve<C> for VirtioNet {
         let first = cable.waiting().front();
         let receive = first.map(|frame| self.receive_queue_for(frame));
         let queues = transmit.chain(receive);
-        queues.fold(0, |all, queue| {
-            all | 1_u64.checked_shl(queue.into()).unwrap_or(0)
-        })
+        queues.fold(0, |all, queue| all | Identity::queue_bit(queue))
     }
 }
 

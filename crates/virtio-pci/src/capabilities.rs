@@ -6,7 +6,8 @@ use virtqueue::features::RING_RESET;
 use virtqueue::{ActiveConfig, ConfigError, Identity, Ring, VirtioDevice};
 
 use crate::transport::{
-    COMMON, DEVICE, ISR, NOTIFY, NOTIFY_MULTIPLIER, PENDING, SriovRole, TABLE, VirtioPci, WINDOW,
+    COMMON, DEVICE, ISR, NOTIFY, NOTIFY_MULTIPLIER, PENDING, SriovRole, VirtioPci, bar_length,
+    table_range,
 };
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
@@ -34,7 +35,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
             SriovRole::Virtual => ConfigSpace::virtual_function(header),
             _ => {
                 let mut space = ConfigSpace::new(header);
-                space.add_bar(0, MEMORY, WINDOW).expect("32 KiB");
+                let added = space.add_bar(0, MEMORY, bar_length(identity));
+                added.expect("a power of two");
                 space
             }
         };
@@ -83,7 +85,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
             add_integrated_express(&mut space).expect("room for PCI Express");
         }
         let msix = messages.then(|| {
-            let table = u32::try_from(TABLE).expect("inside the window");
+            let table = u32::try_from(table_range(identity).start).expect("inside the window");
             let pending = u32::try_from(PENDING).expect("inside the window");
             MsixTable::add(&mut space, identity.queues + 1, 0, table, pending)
                 .expect("room for a capability")
@@ -134,7 +136,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         let fits = window & 0xff == 0
             && matches!(length, 1 | 2 | 4)
             && offset.is_multiple_of(length)
-            && u64::from(offset) < WINDOW;
+            && u64::from(offset) < bar_length(self.transport.identity());
         fits.then_some((offset.into(), usize::try_from(length).ok()?))
     }
 }

@@ -5,7 +5,7 @@ use pci_config::{PhysicalFunction, SriovConfig};
 use virtqueue::{Identity, Ring, VirtioDevice};
 
 use crate::capabilities::MEMORY;
-use crate::transport::{MakeRing, SriovRole, VirtioPci, WINDOW};
+use crate::transport::{MakeRing, SriovRole, VirtioPci, bar_length};
 
 /// `VIRTIO_F_SR_IOV`.
 const SR_IOV: u64 = 1 << 37;
@@ -41,7 +41,14 @@ impl<R: Ring> VirtioPci<R> {
             first_offset: 1,
             stride: 1,
             device: Self::device_id(&identity),
-            bars: [Some((MEMORY, WINDOW)), None, None, None, None, None],
+            bars: [
+                Some((MEMORY, bar_length(&identity))),
+                None,
+                None,
+                None,
+                None,
+                None,
+            ],
             template: Self::function(&identity, SriovRole::Virtual, true, 0).0,
         };
         let function = PhysicalFunction::new(space, config);

@@ -3,13 +3,13 @@
 use pci_config::{MsixError, MsixState};
 use virtqueue::state::{RestoreError, Undrained};
 use virtqueue::transport::{self, QueueSettings, TransportState};
-use virtqueue::{ActiveConfig, ConfigError, Identity, QueueState, Ring};
+use virtqueue::{ActiveConfig, ConfigError, QueueState, Ring};
 
 use crate::transport::VirtioPci;
 
 /// The bit among the saved kicks that no queue uses, and that stands for blocked DMA. A field of
 /// its own would change the stored format.
-const DMA_BLOCKED: u64 = 1 << Identity::MAX_QUEUES;
+const DMA_BLOCKED: u64 = 1 << 63;
 
 /// Saved registers and queues; untrusted until [`VirtioPci::restore`] accepts them. Counters are
 /// not saved, and configuration space has its own state.

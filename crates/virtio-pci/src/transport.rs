@@ -1,6 +1,7 @@
 //! The registers in the function's MMIO BAR, its queues and its interrupts.
 
 use std::fmt;
+use std::ops::Range;
 
 use pci_config::{ConfigSpace, MsiMessage, MsixTable};
 use virtqueue::features::{ACCESS_PLATFORM, RING_RESET};
@@ -163,10 +164,11 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     ) {
         data.fill(0);
         self.transport.poll_resets(device);
+        let table = table_range(self.transport.identity());
         match offset {
-            TABLE..PENDING => {
+            _ if table.contains(&offset) => {
                 if let Some(msix) = &self.msix {
-                    msix.read_table(offset - TABLE, data);
+                    msix.read_table(offset - table.start, data);
                 }
             }
             PENDING..WINDOW => {
@@ -203,11 +205,12 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         let length = data.len().min(8);
         bytes[..length].copy_from_slice(&data[..length]);
         let value = u64::from_le_bytes(bytes);
+        let table = table_range(self.transport.identity());
         match offset {
             NOTIFY..TABLE => self.kick(offset - NOTIFY),
-            TABLE..PENDING => {
+            _ if table.contains(&offset) => {
                 if let Some(msix) = &mut self.msix {
-                    msix.write_table(offset - TABLE, data);
+                    msix.write_table(offset - table.start, data);
                 }
             }
             DEVICE..NOTIFY => {
@@ -242,7 +245,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         }
     }
 
-    /// Queues that were kicked, as one bit each.
+    /// Queues that were kicked, as a [bitmask](Identity::queue_bit).
     #[must_use]
     pub fn kicked(&self) -> u64 {
         self.transport.kicked()
@@ -275,6 +278,12 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
     /// the level of INTA#.
     pub fn interrupt(&mut self, space: &ConfigSpace, send: &mut dyn FnMut(MsiMessage)) -> bool {
         self.follow_bus_master(space);
+        if let Some(msix) = self.msix.as_mut().filter(|msix| msix.is_enabled(space)) {
+            while let Some(queue) = self.transport.take_notified_queue() {
+                let vector = self.queue_vectors[usize::from(queue)];
+                self.counters.interrupts += raise(msix, space, vector, send);
+            }
+        }
         let (queues, is_config_due) = self.transport.take_notifications();
         let was_clear = self.isr == 0;
         // 4.1.4.5.1: unlike the queues' bit, this one is also set with MSI-X.
@@ -283,14 +292,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> VirtioPci<R, F> {
         }
         match &mut self.msix {
             Some(msix) if msix.is_enabled(space) => {
-                let vectors = self.queue_vectors.iter().enumerate();
-                let vectors = vectors.map(|(index, &vector)| (queues >> index & 1 != 0, vector));
-                for (is_due, vector) in vectors.chain([(is_config_due, self.config_vector)]) {
-                    if is_due && vector != NO_VECTOR {
-                        let message = msix.raise(space, vector);
-                        self.counters.interrupts += u64::from(message.is_some());
-                        message.map(&mut *send);
-                    }
+                if is_config_due {
+                    self.counters.interrupts += raise(msix, space, self.config_vector, send);
                 }
                 while let Some(message) = msix.next_unmasked(space) {
                     self.counters.interrupts += 1;
@@ -318,14 +321,43 @@ impl<R, F> fmt::Debug for VirtioPci<R, F> {
     }
 }
 
+/// Raises an MSI-X vector, and returns the number of messages that were sent.
+fn raise(
+    msix: &mut MsixTable,
+    space: &ConfigSpace,
+    vector: u16,
+    send: &mut dyn FnMut(MsiMessage),
+) -> u64 {
+    if vector == NO_VECTOR {
+        return 0;
+    }
+    msix.raise(space, vector).map(send).is_some().into()
+}
+
+/// Returns the part of the BAR for the MSI-X table, which has a vector for each queue and one more.
+/// A table that exceeds its page follows the other structures, so that smaller devices keep the
+/// layout that their saved states rely on.
+pub(crate) fn table_range(identity: &Identity) -> Range<u64> {
+    let table_bytes = TABLE_ENTRY_BYTES * (u64::from(identity.queues) + 1);
+    match table_bytes <= PENDING - TABLE {
+        true => TABLE..PENDING,
+        false => WINDOW..2 * WINDOW,
+    }
+}
+
+pub(crate) fn bar_length(identity: &Identity) -> u64 {
+    table_range(identity).end.max(WINDOW)
+}
+
 // Offsets of the structures in the MMIO BAR.
 pub(crate) const COMMON: u64 = 0x0000;
 pub(crate) const ISR: u64 = 0x1000;
 pub(crate) const DEVICE: u64 = 0x2000;
 pub(crate) const NOTIFY: u64 = 0x3000;
-pub(crate) const TABLE: u64 = 0x4000;
+const TABLE: u64 = 0x4000;
 pub(crate) const PENDING: u64 = 0x5000;
-pub(crate) const WINDOW: u64 = 0x8000;
+const WINDOW: u64 = 0x8000;
+const TABLE_ENTRY_BYTES: u64 = 16;
 /// Distance between the kick addresses of two queues in bytes.
 pub(crate) const NOTIFY_MULTIPLIER: u32 = 4;
 /// `VIRTIO_MSI_NO_VECTOR`.

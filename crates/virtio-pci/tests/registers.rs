@@ -2,6 +2,7 @@
 
 mod bus_master;
 mod conformance;
+mod many_queues;
 
 use std::sync::Arc;
 

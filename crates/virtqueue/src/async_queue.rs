@@ -1,4 +1,5 @@
 //! A queue whose chains are completed later, in any order and on any thread.
+#![expect(deprecated, reason = "this module implements the deprecated items")]
 
 use std::fmt;
 use std::sync::atomic::{Ordering, fence};
@@ -22,6 +23,10 @@ pub use crate::in_flight::{CompleteError, OwnedChain};
 /// `AsyncQueue::default()` creates a disabled queue, which yields no chains and sends no
 /// interrupts. The transport calls [`enable`](Self::enable) and [`reset`](Self::reset) at the
 /// driver's request.
+#[deprecated(
+    since = "0.1.3",
+    note = "implement `ServeAsync`, and wrap the device in an `AsyncServer`"
+)]
 pub struct AsyncQueue<R> {
     running: Option<RunningQueue<R>>,
     /// Chains that an earlier reset cancelled but that workers may still hold. Later resets must
@@ -38,6 +43,10 @@ pub(crate) struct RunningQueue<R> {
 /// of cancelled chains.
 #[must_use = "the driver may reuse its buffers as soon as it sees the reset as complete"]
 #[derive(Debug, Default)]
+#[deprecated(
+    since = "0.1.3",
+    note = "implement `ServeAsync`, and wrap the device in an `AsyncServer`"
+)]
 pub struct QueueReset {
     chains: Vec<Weak<SharedChain>>,
 }

@@ -21,8 +21,9 @@ pub trait ServeAsync<M: RequestMemory>: VirtioDevice {
     fn notify(&mut self, index: u16, queue: &RequestQueue<M>);
 
     /// Tells the device that the transport waits for all requests of a queue, because the queue is
-    /// being stopped, saved or reset. The device must return the requests that it would otherwise
-    /// hold indefinitely, such as receive buffers. This may be called repeatedly.
+    /// being stopped, saved or reset, or loses its access to memory. The device must return the
+    /// requests that it would otherwise hold indefinitely, such as receive buffers. This may be
+    /// called repeatedly.
     fn stop_queue(&mut self, _index: u16) {}
 
     /// Returns whether the configuration has changed since the last call, so that the driver must
@@ -47,12 +48,12 @@ impl<D: ServeAsync<M>, M: RequestMemory + Clone> AsyncServer<D, M> {
     ///
     /// # Panics
     ///
-    /// Panics if the device has more than [`Identity::MAX_QUEUES`] queues.
+    /// Panics if the device has more than [`Identity::QUEUE_LIMIT`] queues.
     pub fn new(device: D, memory: &M) -> Self {
-        let count = device.identity().queues;
-        assert!(count <= Identity::MAX_QUEUES, "{count} queues are too many");
+        let identity = device.identity();
+        identity.assert_within_limit();
         let queue = |_| RequestQueue::new(memory.clone(), Waker::noop().clone());
-        let queues = (0..count).map(queue).collect();
+        let queues = (0..identity.queues).map(queue).collect();
         Self { device, queues }
     }
 }
@@ -70,8 +71,10 @@ impl<D, M> AsyncServer<D, M> {
 
     /// Returns a bitmask of the queues that satisfy `condition`.
     fn mask(&self, condition: impl Fn(&RequestQueue<M>) -> bool) -> u64 {
-        let queues = self.queues.iter().rev();
-        queues.fold(0, |mask, queue| mask << 1 | u64::from(condition(queue)))
+        let queues = (0..)
+            .zip(&self.queues)
+            .filter(|(_, queue)| condition(queue));
+        queues.fold(0, |mask, (index, _)| mask | Identity::queue_bit(index))
     }
 }
 
@@ -117,7 +120,7 @@ impl<D: ServeAsync<M>, M: RequestMemory> VirtioDevice for AsyncServer<D, M> {
     }
 
     fn resetting_queues(&self) -> u64 {
-        self.mask(RequestQueue::has_cancelled_requests) | self.device.resetting_queues()
+        self.mask(RequestQueue::is_draining) | self.device.resetting_queues()
     }
 }
 
@@ -168,17 +171,7 @@ impl<D: ServeAsync<M>, M: RequestMemory> Serve for AsyncServer<D, M> {
         requests.attach(queue);
         requests.stop();
         self.device.stop_queue(index);
-        // If the device holds nothing now, `publish` finds all that it has completed.
-        let is_idle = requests.in_flight() == 0;
-        requests.put_back_available(queue);
-        match requests.publish(queue) {
-            // The driver learns of the failure later, so that the transport keeps waiting.
-            Err(_) if !is_idle => Ok(Notify::Idle),
-            published => {
-                queue.is_abandoned |= is_idle && queue.error().is_some() && queue.outstanding() > 0;
-                published
-            }
-        }
+        requests.drain(queue)
     }
 
     fn set_waker(&mut self, waker: Waker) {

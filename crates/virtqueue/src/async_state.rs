@@ -1,4 +1,5 @@
 //! Saving and restoring a queue with chains in flight.
+#![expect(deprecated, reason = "this module implements the deprecated items")]
 
 use crate::async_queue::RunningQueue;
 use crate::in_flight::ChainRecord;
@@ -13,6 +14,7 @@ use crate::{ActiveConfig, AsyncQueue, ConfigError, Layout, QueueState, Ring, Seg
 /// drained queue can be converted into this type.
 ///
 /// ```
+/// # #![expect(deprecated)]
 /// use virtqueue::{AsyncQueue, HostRing, features, testing};
 ///
 /// let memory = testing::memory(0x1_0000);
@@ -33,6 +35,10 @@ use crate::{ActiveConfig, AsyncQueue, ConfigError, Layout, QueueState, Ring, Seg
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
+#[deprecated(
+    since = "0.1.3",
+    note = "implement `ServeAsync`, and wrap the device in an `AsyncServer`"
+)]
 pub struct AsyncQueueState {
     /// The state of the underlying queue. The in-flight chains account for the gap between its
     /// `next_used` and `next_avail`.

@@ -21,8 +21,8 @@ use crate::{Fault, Ring};
 /// protocol violation by the driver marks the queue as broken, and later calls return the same
 /// error. To recover, reset the device and create a new queue.
 ///
-/// Wrap the queue in an [`AsyncQueue`](crate::AsyncQueue) if chains are completed on other threads
-/// or can be in flight during a snapshot or reset.
+/// This is the layer below [`QueueServer`](crate::QueueServer) and [`Request`](crate::Request). A
+/// device uses it directly only if neither fits, as when one packet spans several chains.
 ///
 /// ```
 /// use virtqueue::{Chain, Pending, testing};

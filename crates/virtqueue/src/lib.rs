@@ -2,6 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::missing_errors_doc)]
 
+#[doc(hidden)]
 pub mod async_queue;
 mod async_server;
 mod async_state;
@@ -26,6 +27,7 @@ mod packed_device;
 mod packed_driver;
 mod packed_event;
 mod queue_set;
+pub mod recovery;
 mod request;
 mod request_memory;
 pub mod ring;
@@ -41,7 +43,8 @@ mod virtio_device;
 #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
 pub mod vring;
 
-#[doc(inline)]
+#[doc(hidden)]
+#[expect(deprecated, reason = "a released path")]
 pub use async_queue::AsyncQueue;
 pub use async_server::{AsyncServer, ServeAsync};
 pub use chain::{Chain, ChainError, Segment};

@@ -221,12 +221,32 @@ impl<M> RequestQueue<M> {
         self.lock().is_stopped = true;
     }
 
-    /// Returns the chains that the device has not popped to the ring.
-    pub(crate) fn put_back_available<R: Ring>(&self, queue: &mut DeviceQueue<R>) {
-        let state = &mut *self.lock();
+    /// Stops the queue, returns the chains that the device has not popped to the ring, and
+    /// publishes those that it has completed. Whoever withdraws the queue's memory repeats this
+    /// after each wake-up, while the queue [is draining](Self::is_draining).
+    pub(crate) fn drain<R: Ring>(&self, queue: &mut DeviceQueue<R>) -> Result<Notify, QueueError> {
+        let mut state = self.lock();
+        state.is_stopped = true;
         while let Some(chain) = state.available.pop_back() {
             state.chains.put_back(queue, chain);
         }
+        // If the device holds nothing now, `publish` finds all that it has completed.
+        let is_idle = state.held + state.cancelled == 0;
+        drop(state);
+        match self.publish(queue) {
+            // The driver learns of the failure later, so that the transport keeps waiting.
+            Err(_) if !is_idle => Ok(Notify::Idle),
+            published => {
+                queue.is_abandoned |= is_idle && queue.error().is_some() && queue.outstanding() > 0;
+                published
+            }
+        }
+    }
+
+    /// Returns whether requests from before a reset or a stop may still access guest memory.
+    pub(crate) fn is_draining(&self) -> bool {
+        let state = self.lock();
+        state.cancelled > 0 || state.is_stopped && state.held > 0
     }
 
     /// Forgets all chains, and cancels the requests that the device holds.
@@ -237,10 +257,6 @@ impl<M> RequestQueue<M> {
         state.completed.clear();
         state.cancelled += mem::take(&mut state.held);
         (state.abandoned, state.is_publish_due) = (None, false);
-    }
-
-    pub(crate) fn has_cancelled_requests(&self) -> bool {
-        self.lock().cancelled > 0
     }
 }
 

@@ -3,7 +3,7 @@
 //! A transport implements [`Queues`] over its device, and calls [`serve_queues`] after a kick,
 //! after an event of the device's backend, and at the device's deadline.
 
-use crate::{DeviceQueue, Notify, Pending, QueueError, Ring};
+use crate::{DeviceQueue, Identity, Notify, Pending, QueueError, Ring};
 
 /// The maximum number of passes over the queues in one call. A device may want a queue that has no
 /// buffers, and a driver may add requests forever, so the work must be bounded.
@@ -25,9 +25,9 @@ pub trait Queues {
     fn serve(&mut self, index: u16, now: u64) -> bool;
 }
 
-/// Serves the queues in the bitmask `kicked`, and then those that the device wants, because a
-/// request on one queue can produce a response on another. If the device's deadline is still due
-/// after that, every queue is served once.
+/// Serves the queues in the [bitmask](Identity::queue_bit) `kicked`, and then those that the device
+/// wants, because a request on one queue can produce a response on another. If the device's
+/// deadline is still due after that, every queue is served once.
 ///
 /// [`Pending::More`] means that the transport must call this again without waiting for an event,
 /// because the driver does not kick for requests that are already in a ring.
@@ -73,7 +73,7 @@ pub fn observe<R: Ring>(
 
 fn serve_each(queues: &mut (impl Queues + ?Sized), due: u64, now: u64) -> bool {
     let mut has_progressed = false;
-    for index in (0..queues.count().min(64)).filter(|index| due >> index & 1 != 0) {
+    for index in (0..queues.count()).filter(|&index| due & Identity::queue_bit(index) != 0) {
         has_progressed |= queues.serve(index, now);
     }
     has_progressed

@@ -4,13 +4,13 @@ use crate::device::{DeviceQueue, DeviceSide};
 use crate::packed_event::Position;
 use crate::{ActiveConfig, Config, ConfigError, Layout, Ring};
 
+#[expect(deprecated, reason = "released paths")]
 pub use crate::async_state::{AsyncQueueState, AsyncRestoreError, SavedChain};
 
 /// Saved state of a device queue with no chains in flight. It is treated as untrusted input, and
 /// [`restore`](Self::restore) validates it.
 ///
-/// The rings themselves are part of guest memory. Counters are not saved. For a queue with chains
-/// in flight, see [`AsyncQueueState`].
+/// The rings themselves are part of guest memory. Counters are not saved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct QueueState {
@@ -192,11 +192,11 @@ impl QueueState {
 }
 
 impl Position {
-    fn encode(self) -> u16 {
+    pub(crate) fn encode(self) -> u16 {
         self.slot() | u16::from(self.wrap()) << 15
     }
 
-    fn decode(position: u16) -> Self {
+    pub(crate) fn decode(position: u16) -> Self {
         Self::new(position & 0x7fff, position & 0x8000 != 0)
     }
 }

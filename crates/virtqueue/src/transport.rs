@@ -4,6 +4,7 @@
 //! The crates `virtio-pci` and `virtio-mmio` map their registers to a [`Transport`]. A VMM uses it
 //! to find the kicked queues, to pass them to the device, and to report the results.
 
+mod queue_bits;
 mod queues;
 mod reset;
 mod state;
@@ -14,6 +15,7 @@ pub use state::{InvalidState, SavedQueue, TransportState, Unsaved};
 
 use crate::features::{ACCESS_PLATFORM, RING_RESET};
 use crate::{ActiveConfig, ConfigError, Identity, QueueSet, Ring, VirtioDevice};
+use queue_bits::QueueBits;
 
 /// The status bit with which the driver acknowledges the device (2.1).
 const ACKNOWLEDGE: u8 = 1 << 0;
@@ -31,8 +33,8 @@ const TRANSPORT_FEATURES: u64 = ACCESS_PLATFORM | 1 << 37 | 1 << 39 | RING_RESET
 /// The registers that every transport has, and the queues of one device. The device itself is
 /// passed to each call that needs it.
 ///
-/// `F` creates a queue's ring in the memory that the device accesses. A bitmask has one bit for
-/// each queue.
+/// `F` creates a queue's ring in the memory that the device accesses. A bitmask of queues consists
+/// of their [bits](Identity::queue_bit).
 pub struct Transport<R, F> {
     /// The queue to which the queue registers refer.
     pub queue_select: u16,
@@ -48,20 +50,21 @@ pub struct Transport<R, F> {
     running: QueueSet<R>,
     queues: Vec<Queue>,
     /// The queues that [`take_queue`](Self::take_queue) has removed from `running`.
-    taken: u64,
+    taken: QueueBits,
     /// The queues whose reset is not confirmed yet, including those of a device reset.
-    resetting: u64,
+    resetting: QueueBits,
     is_device_resetting: bool,
     generation: u8,
     /// The device configuration to which `generation` applies.
     configuration: Vec<u8>,
     /// Whether the driver has read a value that differs from `configuration`.
     has_read_change: bool,
-    /// Notifications that were not delivered yet. The configuration's bit follows the queues'.
-    due: u64,
-    kicked: u64,
+    /// The queues whose notification was not delivered yet.
+    due: QueueBits,
+    is_configuration_due: bool,
+    kicked: QueueBits,
     /// The queues that count as kicked because they were restored. This is not saved.
-    restored: u64,
+    restored: QueueBits,
     /// Whether the bus keeps the device from accessing memory. The bus's transport saves this.
     is_dma_blocked: bool,
 }
@@ -103,13 +106,11 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     ///
     /// # Panics
     ///
-    /// Panics unless the device has between 1 and [`Identity::MAX_QUEUES`] queues.
+    /// Panics unless the device has between 1 and [`Identity::QUEUE_LIMIT`] queues.
     pub fn new(mut identity: Identity, make_ring: F) -> Self {
         let count = identity.queues;
-        assert!(
-            (1..=Identity::MAX_QUEUES).contains(&count),
-            "{count} queues"
-        );
+        assert!(count > 0, "a device has at least one queue");
+        identity.assert_within_limit();
         // The size is presented before the layout is known, and a split queue needs a power of two.
         identity.queue_size = identity.queue_size.checked_ilog2().map_or(0, |n| 1 << n);
         Self {
@@ -123,15 +124,16 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             status: 0,
             running: QueueSet::new(count),
             queues: vec![Queue::new(identity.queue_size); count.into()],
-            taken: 0,
-            resetting: 0,
+            taken: QueueBits::default(),
+            resetting: QueueBits::default(),
             is_device_resetting: false,
             generation: 0,
             configuration: Vec::new(),
             has_read_change: false,
-            due: 0,
-            kicked: 0,
-            restored: 0,
+            due: QueueBits::default(),
+            is_configuration_due: false,
+            kicked: QueueBits::default(),
+            restored: QueueBits::default(),
             is_dma_blocked: false,
         }
     }
@@ -246,15 +248,21 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// Notifies the driver that the device configuration has changed.
     pub fn configuration_changed(&mut self) {
         if self.status & DRIVER_OK != 0 {
-            self.due |= 1 << self.identity.queues;
+            self.is_configuration_due = true;
         }
     }
 
     /// Returns and clears the notifications for the driver: a bitmask of queues, and whether the
     /// configuration has changed.
     pub fn take_notifications(&mut self) -> (u64, bool) {
-        let due = std::mem::take(&mut self.due);
-        (due & self.all_queues(), due & !self.all_queues() != 0)
+        let queues = std::mem::take(&mut self.due).mask();
+        (queues, std::mem::take(&mut self.is_configuration_due))
+    }
+
+    /// Returns the lowest queue that has a notification for the driver, and clears it. Unlike a
+    /// bitmask, this tells all queues apart, for a transport with an interrupt for each.
+    pub fn take_notified_queue(&mut self) -> Option<u16> {
+        self.due.pop_first()
     }
 
     fn offered(&self, device: &(impl VirtioDevice + ?Sized)) -> u64 {
@@ -280,18 +288,6 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         if self.status & NEEDS_RESET == 0 {
             self.status |= NEEDS_RESET;
             self.configuration_changed();
-        }
-    }
-
-    fn all_queues(&self) -> u64 {
-        (1 << self.identity.queues) - 1
-    }
-
-    /// Returns the bit of queue `index`, or 0 if there is no such queue.
-    fn bit(&self, index: u16) -> u64 {
-        match index < self.identity.queues {
-            true => 1 << index,
-            false => 0,
         }
     }
 }

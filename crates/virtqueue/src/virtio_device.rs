@@ -46,9 +46,9 @@ pub trait VirtioDevice {
     /// device that holds no chain between calls can keep the empty default.
     fn reset_queue(&mut self, _index: u16) {}
 
-    /// Returns a bitmask of the queues whose requests from before a reset may still access guest
-    /// memory. The transport confirms the reset to the driver only when their bits are clear. Wake
-    /// the transport's [waker](Serve::set_waker) when a bit clears.
+    /// Returns a [bitmask](Identity::queue_bit) of the queues whose requests from before a reset or
+    /// a [drain](Serve::drain) may still access guest memory. The transport confirms that event
+    /// only when their bits are clear. Wake the [waker](Serve::set_waker) when a bit clears.
     fn resetting_queues(&self) -> u64 {
         0
     }
@@ -61,7 +61,7 @@ pub struct Identity {
     pub device_type: u16,
     /// PCI class, subclass and interface.
     pub class: [u8; 3],
-    /// Number of queues, up to [`MAX_QUEUES`](Self::MAX_QUEUES).
+    /// Number of queues, up to [`QUEUE_LIMIT`](Self::QUEUE_LIMIT).
     pub queues: u16,
     /// Size of each queue, unless the driver selects a smaller one.
     pub queue_size: u16,
@@ -70,8 +70,26 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Maximum number of queues for a device over PCI.
+    /// The maximum number of queues of a device.
+    pub const QUEUE_LIMIT: u16 = 1024;
+
+    /// The number of queues that have a [bit](Self::queue_bit) of their own.
+    #[deprecated(since = "0.1.3", note = "a device may have up to `QUEUE_LIMIT` queues")]
     pub const MAX_QUEUES: u16 = 63;
+
+    /// Returns the bit of queue `index` in a bitmask of queues. The queues from 63 on share the
+    /// highest bit, so a transport serves all of them when that bit is set.
+    #[must_use]
+    pub fn queue_bit(index: u16) -> u64 {
+        1 << index.min(63)
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_within_limit(&self) {
+        let count = self.queues;
+        let limit = Self::QUEUE_LIMIT;
+        assert!(count <= limit, "{count} queues exceed the limit of {limit}");
+    }
 }
 
 /// A device that processes its queues over any transport.
@@ -99,8 +117,8 @@ pub trait Serve<B: ?Sized = ()>: VirtioDevice {
         now: u64,
     ) -> Result<Notify, QueueError>;
 
-    /// Returns a bitmask of the queues that need processing even without a kick, for example
-    /// because the backend has received data.
+    /// Returns a [bitmask](Identity::queue_bit) of the queues that need processing even without a
+    /// kick, for example because the backend has received data.
     fn wants(&self, _backend: &B) -> u64 {
         0
     }
@@ -123,8 +141,9 @@ pub trait Serve<B: ?Sized = ()>: VirtioDevice {
         self.write_config(offset, data);
     }
 
-    /// Returns the chains that the device holds, because queue `index` is about to be stopped or
-    /// saved. The device completes or puts back what it can, and pops nothing.
+    /// Returns the chains that the device holds, because queue `index` is about to be stopped,
+    /// disabled or saved, or to lose its access to memory. The device completes or puts back what
+    /// it can, and pops nothing.
     ///
     /// The transport calls this again after each wake-up, until no chain is
     /// [outstanding](DeviceQueue::outstanding). A later [`serve`](Self::serve) resumes the queue.

@@ -3,22 +3,25 @@
 //! The crate's `doc/vhost-user-backend.md` shows how to replace `VringRwLock` with it.
 
 mod dirty_log;
+mod framework;
 mod life_cycle;
 mod missing_memory;
 
 use std::fs::File;
 use std::io::Write;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLockReadGuard, RwLockWriteGuard, Weak,
 };
 use std::task::{Wake, Waker};
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use vhost_user_backend::{VringRwLock, VringState, VringStateGuard, VringStateMutGuard, VringT};
 use virtio_queue::Error as VirtioQueueError;
 use vm_memory::{GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap};
 
+use crate::recovery::RecoveryError;
 use crate::state::RestoreError;
 use crate::{Layout, QueueError, RequestQueue, RingFeatures};
 use life_cycle::LifeCycle;
@@ -35,47 +38,65 @@ pub type Memory<B = ()> = GuestMemoryAtomic<GuestMemoryMmap<B>>;
 pub type Request<B = ()> = crate::Request<Memory<B>>;
 
 type Map<B> = Arc<GuestMemoryMmap<B>>;
+type Locked<'s, B> = MutexGuard<'s, LifeCycle<B>>;
 
 /// How often a stop that waits for requests is reported.
 const STOP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the disabling of a ring waits for the device to return one more request.
+///
+/// A device may hold requests until the backend's `stop_vring`. QEMU and Cloud Hypervisor disable
+/// a ring before they stop it, so an unlimited wait would keep that call from ever happening.
+const DISABLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A vring for `VhostUserBackend::Vring`. `B` is the backend's bitmap: `()` or [`DirtyLog`].
 ///
 /// The ring follows the framework's life cycle:
 ///
 /// - It yields requests only while it is started and enabled.
-/// - `GET_VRING_BASE` is answered once the device has returned all requests. A device that holds
-///   requests indefinitely, such as receive buffers, must return them in the backend's
-///   `stop_vring`, which must not itself wait for requests.
+/// - When the front end disables, stops or resets it, the ring waits for the device's requests. A
+///   device that holds some indefinitely returns them when [told to](Self::is_stopping).
+/// - After a crash of the daemon, it yields the requests that the driver has not got back.
 /// - A new memory table takes effect at once, while requests in flight keep their mappings.
 /// - A request outside the memory table waits up to two seconds for the front end to add a region.
 /// - A driver's error stops the ring, and is signalled through the error eventfd.
 ///
 /// Take requests with [`pop`](Self::pop). The `virtio_queue::Queue` behind `get_ref` and `get_mut`
-/// holds only the settings, so `add_used` always fails.
+/// does not know where the ring is, so every use of it fails, as does `add_used`.
 pub struct Vring<B: VringBitmap = ()>(Arc<Shared<B>>);
 
 struct Shared<B: VringBitmap> {
     /// The framework reads the kick eventfd and the ring's flags from this type, which has no
     /// public constructor.
     settings: VringRwLock<Memory<B>>,
+    memory: Memory<B>,
     requests: RequestQueue<Memory<B>>,
     life_cycle: Mutex<LifeCycle<B>>,
     missing_memory: Arc<MissingMemory<B>>,
-    /// Signalled when a request is returned while the ring is not ready.
+    /// Signalled when a request is returned while the ring is not active.
     returned: Condvar,
+    /// Whether the backend has ever called `pop`.
+    is_ported: AtomicBool,
 }
 
 /// Why a [`Vring`] has stopped yielding requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum VringError {
-    /// The front end's settings are invalid, or its base does not match the used index.
+    /// The front end's settings are invalid.
     #[error("the vring cannot be started")]
     Start(#[from] RestoreError),
     /// The driver violated the queue protocol, or the device dropped a request.
-    #[error("the vring is broken")]
+    #[error("the vring is broken until the front end restarts it")]
     Queue(#[from] QueueError),
+    /// The position at which the previous daemon has left a packed ring is unknown.
+    #[error("the vring cannot be resumed")]
+    Recovery(#[from] RecoveryError),
+    /// The backend has called `get_mut`, but never [`Vring::pop`]. The first pop ends the error.
+    #[error(
+        "the backend uses the virtio-queue behind Vring::get_mut, which yields no requests: take \
+         them with Vring::pop, and return them with Request::complete"
+    )]
+    IncompletePort,
 }
 
 impl<B: VringBitmap> Vring<B> {
@@ -83,6 +104,11 @@ impl<B: VringBitmap> Vring<B> {
     /// enables the next kick.
     #[must_use]
     pub fn pop(&self) -> Option<Request<B>> {
+        if !self.0.is_ported.load(Ordering::Relaxed) {
+            let mut life_cycle = self.0.lock();
+            self.0.is_ported.store(true, Ordering::Relaxed);
+            (life_cycle.error).take_if(|error| *error == VringError::IncompletePort);
+        }
         self.0.pop_available().or_else(|| {
             let has_requests = self.0.lock().fill();
             has_requests.then(|| self.0.pop_available())?
@@ -105,10 +131,19 @@ impl<B: VringBitmap> Vring<B> {
         });
     }
 
+    /// Returns whether the front end has disabled or stopped the ring. The device must then return
+    /// the requests that it would otherwise hold indefinitely, such as receive buffers. The
+    /// backend's `handle_event` is called for that purpose when the ring is disabled.
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        !self.0.lock().is_active()
+    }
+
     /// Cancels the requests in flight, and forgets the ring until the front end sets it up again.
     ///
     /// Call this in `reset_device` if the backend offers the protocol feature `RESET_DEVICE`, since
-    /// the framework then only disables the ring. Finish all I/O on the buffers before returning.
+    /// the framework then only disables the ring. If the device still holds requests at that
+    /// point, finish their I/O before returning.
     pub fn reset(&self) {
         self.0.lock().forget_ring();
     }
@@ -127,7 +162,7 @@ impl<B: VringBitmap> Vring<B> {
 }
 
 impl<B: VringBitmap> Shared<B> {
-    fn lock(&self) -> MutexGuard<'_, LifeCycle<B>> {
+    fn lock(&self) -> Locked<'_, B> {
         let life_cycle = self.life_cycle.lock();
         life_cycle.unwrap_or_else(PoisonError::into_inner)
     }
@@ -143,13 +178,49 @@ impl<B: VringBitmap> Shared<B> {
         Some(request)
     }
 
-    /// Changes whether the ring is ready or enabled.
-    fn set_flag(&self, set: impl FnOnce(&mut LifeCycle<B>)) {
-        let mut life_cycle = self.lock();
-        set(&mut life_cycle);
-        if !(life_cycle.is_ready && life_cycle.is_enabled) {
-            self.requests.stop();
+    /// Waits until the device has returned its requests, and publishes them. The second result is
+    /// `false` if the device has returned none for `timeout`. The ring must not be active.
+    fn drain<'s>(&self, mut life_cycle: Locked<'s, B>, timeout: Duration) -> (Locked<'s, B>, bool) {
+        while !life_cycle.drain() {
+            let waited = self.returned.wait_timeout(life_cycle, timeout);
+            let result;
+            (life_cycle, result) = waited.unwrap_or_else(PoisonError::into_inner);
+            if result.timed_out() {
+                let is_drained = life_cycle.drain();
+                return (life_cycle, is_drained);
+            }
         }
+        (life_cycle, true)
+    }
+
+    fn enable(&self, mut life_cycle: Locked<'_, B>) {
+        if !mem::replace(&mut life_cycle.is_enabled, true) {
+            life_cycle.publish();
+            // The drain has put requests back into the ring, for which the driver does not kick.
+            self.missing_memory.kick();
+        }
+    }
+
+    fn disable(&self) -> Locked<'_, B> {
+        let mut life_cycle = self.lock();
+        if !mem::replace(&mut life_cycle.is_enabled, false) {
+            return life_cycle;
+        }
+        self.requests.stop();
+        if self.requests.is_draining() {
+            // The framework still handles kicks, so the device can see that the ring is stopping.
+            self.missing_memory.kick();
+        }
+        let (life_cycle, is_drained) = self.drain(life_cycle, DISABLE_TIMEOUT);
+        if !is_drained {
+            log::warn!(
+                "a vring is disabled while its device holds {} requests, which may still access \
+                 guest memory: return them when Vring::is_stopping, and offer DEVICE_STATE so \
+                 that a migration waits for slow ones",
+                self.requests.in_flight()
+            );
+        }
+        life_cycle
     }
 }
 
@@ -160,8 +231,11 @@ impl<B: VringBitmap> Wake for Publisher<B> {
     fn wake(self: Arc<Self>) {
         if let Some(shared) = self.0.upgrade() {
             let mut life_cycle = shared.lock();
-            life_cycle.publish();
-            if !life_cycle.is_ready {
+            // The front end may have copied the memory of a ring that is not active, so only a
+            // message that it is still waiting for may publish there.
+            if life_cycle.is_active() {
+                life_cycle.publish();
+            } else {
                 shared.returned.notify_all();
             }
         }
@@ -195,22 +269,26 @@ impl<'a, B: VringBitmap> VringStateMutGuard<'a, Memory<B>> for Vring<B> {
 impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     fn new(memory: Memory<B>, max_queue_size: u16) -> Result<Self, VirtioQueueError> {
         let settings = VringRwLock::new(memory.clone(), max_queue_size)?;
+        framework::hide_ring(&mut settings.get_mut())?;
+        framework::count_new_ring();
         Ok(Self(Arc::new_cyclic(|shared| {
             let publisher = Waker::from(Arc::new(Publisher(shared.clone())));
             let requests = RequestQueue::new(memory.clone(), publisher);
             let missing_memory = MissingMemory::new(memory.clone());
             let life_cycle = LifeCycle::new(
-                memory,
+                memory.clone(),
                 requests.clone(),
                 Arc::clone(&missing_memory),
                 max_queue_size,
             );
             Shared {
                 settings,
+                memory,
                 life_cycle: Mutex::new(life_cycle),
                 missing_memory,
                 requests,
                 returned: Condvar::new(),
+                is_ported: AtomicBool::new(false),
             }
         })))
     }
@@ -220,6 +298,12 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn get_mut(&self) -> RwLockWriteGuard<'_, VringState<Memory<B>>> {
+        // The framework never calls this, so the caller is a handler for `virtio-queue`.
+        let mut life_cycle = self.0.lock();
+        if !self.0.is_ported.load(Ordering::Relaxed) {
+            life_cycle.fail(VringError::IncompletePort);
+        }
+        drop(life_cycle);
         self.0.settings.get_mut()
     }
 
@@ -251,12 +335,16 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn set_enabled(&self, enabled: bool) {
-        self.0.set_flag(|ring| ring.is_enabled = enabled);
+        if enabled {
+            self.0.enable(self.0.lock());
+        } else {
+            drop(self.0.disable());
+        }
         self.0.settings.set_enabled(enabled);
     }
 
     fn set_queue_info(&self, table: u64, avail: u64, used: u64) -> Result<(), VirtioQueueError> {
-        self.0.settings.set_queue_info(table, avail, used)?;
+        framework::check_addresses(&mut self.0.settings.get_mut(), [table, avail, used])?;
         self.0.lock().set_addresses([table, avail, used]);
         Ok(())
     }
@@ -265,23 +353,30 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     /// has returned its requests.
     fn queue_next_avail(&self) -> u16 {
         let mut life_cycle = self.0.lock();
-        while !life_cycle.is_ready && self.in_flight() > 0 {
-            let waited = (self.0.returned).wait_timeout(life_cycle, STOP_WARNING_INTERVAL);
-            let timeout;
-            (life_cycle, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            if timeout.timed_out() {
-                let count = self.in_flight();
-                log::warn!("a vring cannot stop until the device has returned {count} requests");
+        while !life_cycle.is_ready {
+            let is_drained;
+            (life_cycle, is_drained) = self.0.drain(life_cycle, STOP_WARNING_INTERVAL);
+            if is_drained {
+                let base = life_cycle.next_avail();
+                life_cycle.set_base(base);
+                break;
             }
-        }
-        if !life_cycle.is_ready {
-            life_cycle.finish();
+            let count = self.in_flight();
+            log::warn!("a vring cannot stop until the device has returned {count} requests");
         }
         life_cycle.next_avail()
     }
 
     fn set_queue_next_avail(&self, base: u16) {
-        self.0.lock().set_base(base);
+        // A front end that reconnects to the same daemon has not stopped the ring.
+        let was_enabled = self.0.lock().is_enabled;
+        let mut life_cycle = self.0.disable();
+        life_cycle.set_base(base);
+        if was_enabled {
+            self.0.enable(life_cycle);
+        } else {
+            drop(life_cycle);
+        }
         self.0.settings.set_queue_next_avail(base);
     }
 
@@ -292,7 +387,8 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn queue_used_idx(&self) -> Result<u16, VirtioQueueError> {
-        self.0.settings.queue_used_idx()
+        let area = self.0.lock().device_area();
+        framework::used_index(&self.0.memory, area.ok_or(VirtioQueueError::QueueNotReady)?)
     }
 
     fn set_queue_size(&self, size: u16) {
@@ -309,7 +405,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn set_queue_ready(&self, ready: bool) {
-        self.0.set_flag(|ring| ring.is_ready = ready);
+        self.0.lock().set_ready(ready);
         self.0.settings.set_queue_ready(ready);
     }
 
@@ -320,6 +416,8 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
             self.0.settings.set_queue_ready(false);
         }
         self.0.missing_memory.set_kick(duplicate(file.as_ref()));
+        // The driver does not kick again for requests that are already in the ring.
+        self.0.missing_memory.kick();
         self.0.settings.set_kick(file);
     }
 
@@ -344,6 +442,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
 
 impl<B: VringBitmap> Clone for Vring<B> {
     fn clone(&self) -> Self {
+        framework::end_counting();
         Self(Arc::clone(&self.0))
     }
 }

@@ -13,6 +13,7 @@ mod iommu;
 mod layout;
 mod loom;
 mod no_allocation;
+mod recovery;
 mod requests;
 mod serving;
 mod serving_loop;

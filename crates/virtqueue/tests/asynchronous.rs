@@ -1,5 +1,6 @@
 //! Tests of `AsyncQueue`, covering out-of-order completion, worker threads, resets, and snapshots
 //! with chains in flight.
+#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};

@@ -1,4 +1,5 @@
 //! Tests of queues behind an IOMMU, using `IommuMemory` from `vm-memory`.
+#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};

@@ -7,6 +7,7 @@
 //!
 //! `HostRing` and `GuestRing` are not covered, nor are the types that use a mutex. `loom` does not
 //! try executions in which a load reads a store that is issued later (load buffering).
+#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;

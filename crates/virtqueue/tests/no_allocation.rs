@@ -1,4 +1,5 @@
 //! Uses a counting allocator to check that processing chains does not allocate.
+#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::io::Write;
 

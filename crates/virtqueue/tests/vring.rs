@@ -13,7 +13,9 @@ use vhost::vhost_user::{
 };
 use vhost::{VhostBackend, VhostUserDirtyLogRegion, VhostUserMemoryRegionInfo, VringConfigData};
 use vhost_user_backend::{VhostUserBackendMut, VhostUserDaemon, VringT};
+use virtio_queue::{Queue, QueueT};
 use virtqueue::features::{EVENT_IDX, IN_ORDER, INDIRECT_DESC, RING_PACKED, VERSION_1};
+use virtqueue::recovery::RecoveryError;
 use virtqueue::testing::{self, segment};
 use virtqueue::vm_memory::{Bytes, FileOffset, GuestAddress, GuestAddressSpace, GuestMemoryMmap};
 use virtqueue::vring::{DirtyLog, Memory, Request, Vring, VringError};
@@ -23,6 +25,7 @@ use vmm_sys_util::event::{self, EventConsumer, EventFlag, EventNotifier};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 
 mod missing_memory;
+mod withdrawal;
 
 const REGION_BYTES: u64 = 0x1_0000;
 const PROTOCOL_FEATURES: VhostUserProtocolFeatures =
@@ -414,10 +417,11 @@ fn running_ring_takes_a_new_kick_eventfd() {
     let request = session.request(0x8000);
     let kick = EventFd::new(0).unwrap();
     session.front_end.set_vring_kick(0, &kick).unwrap();
-    // The framework handles a ring once whenever it starts to wait for its kicks.
-    session.events.recv().unwrap();
-    kick.write(1).unwrap();
-    session.events.recv().unwrap();
+    // Setting up a ring causes a few events, so only more than those prove that kicks arrive.
+    for _ in 0..10 {
+        kick.write(1).unwrap();
+        session.events.recv().unwrap();
+    }
     request.complete(1);
     assert_eq!(session.used_lengths(), [1]);
 }
@@ -431,13 +435,59 @@ fn errors_are_signalled_and_end_with_a_restart() {
         assert_eq!(session.error.read().unwrap(), 1);
         // The base is past a chain that the driver has not got back.
         let base = session.stop_ring();
+        assert_eq!(base, start + 1);
         session.start_ring(base);
-        assert!(session.vring.pop().is_none());
-        assert!(matches!(session.vring.error(), Some(VringError::Start(_))));
-        assert_eq!(session.error.read().unwrap(), 1);
-        session.stop_ring();
-        session.start_ring(start);
         session.vring.pop().unwrap().complete(1);
         assert_eq!(session.used_lengths(), [1]);
     }
+}
+
+#[test]
+fn packed_ring_that_has_lost_a_chain_among_completed_ones_is_refused() {
+    let mut session = Session::start(RING_PACKED);
+    let lost = session.request(0x8000);
+    session.request(0x8000).complete(1);
+    drop(lost);
+    assert_eq!(session.error.read().unwrap(), 1);
+    let base = session.stop_ring();
+    session.start_ring(base);
+    assert!(session.vring.pop().is_none());
+    assert_eq!(
+        session.vring.error(),
+        Some(RecoveryError::PackedInFlight.into())
+    );
+    assert_eq!(session.error.read().unwrap(), 1);
+
+    session.stop_ring();
+    session.driver = new_driver(&session.memory, RING_PACKED, 0x1000);
+    session.start_ring(0x8000);
+    session.request(0x8000).complete(2);
+    assert_eq!(session.used_lengths(), [2]);
+}
+
+#[test]
+fn handler_for_virtio_queue_gets_no_request_and_is_told_the_remedy() {
+    let mut session = Session::start(EVENT_IDX);
+    session.add(0x8000);
+    let memory = Arc::clone(&session.memory);
+    let mut state = session.vring.get_mut();
+    assert!(
+        state
+            .get_queue_mut()
+            .pop_descriptor_chain(&*memory)
+            .is_none()
+    );
+    assert!(state.add_used(0, 0).is_err() && state.enable_notification().is_err());
+    let mut copy = Queue::try_from(state.get_queue().state()).unwrap();
+    assert!(copy.pop_descriptor_chain(&*memory).is_none());
+    drop(state);
+    let error = session.vring.error().unwrap();
+    assert!(error.to_string().contains("Vring::pop"), "{error}");
+    assert_eq!(session.error.read().unwrap(), 1);
+
+    // A complete port may still read the settings there.
+    session.vring.pop().unwrap().complete(1);
+    assert_eq!(session.vring.get_mut().get_queue().size(), 8);
+    assert_eq!(session.vring.error(), None);
+    assert_eq!(session.used_lengths(), [1]);
 }

@@ -69,7 +69,7 @@ impl<D: Serve<B>, B> VirtioMmioDevice<D, B> {
             }
         })?;
         let doorbell = IoEventAddress::Mmio(address.0.saturating_add(QUEUE_NOTIFY));
-        vm.register_ioevent(&hosted.event.0, &doorbell, NoDatamatch)
+        vm.register_ioevent(&hosted.event.eventfd, &doorbell, NoDatamatch)
             .map_err(kvm_error_for_step("register an ioeventfd"))?;
         Ok(Self {
             hosted,
@@ -85,12 +85,17 @@ impl<D: Serve<B>, B> VirtioMmioDevice<D, B> {
 
     /// As [`VirtioFunction::eventfd`](crate::VirtioFunction::eventfd).
     pub fn eventfd(&self) -> &EventFd {
-        &self.hosted.event.0
+        &self.hosted.event.eventfd
     }
 
     /// As [`VirtioFunction::poll`](crate::VirtioFunction::poll).
     pub fn poll(&self) -> Option<Duration> {
         self.hosted.poll()
+    }
+
+    /// As [`VirtioFunction::drain`](crate::VirtioFunction::drain).
+    pub fn drain(&self) {
+        self.hosted.drain(Registers::allows_dma);
     }
 
     /// As [`VirtioFunction::with`](crate::VirtioFunction::with).
@@ -137,7 +142,8 @@ impl<D: Serve<B>, B> DeviceMmio for VirtioMmioDevice<D, B> {
 impl<D, B> Drop for VirtioMmioDevice<D, B> {
     fn drop(&mut self) {
         // This fails only if the ioeventfd is not registered.
-        let _ = (self.vm).unregister_ioevent(&self.hosted.event.0, &self.doorbell, NoDatamatch);
+        let _ =
+            (self.vm).unregister_ioevent(&self.hosted.event.eventfd, &self.doorbell, NoDatamatch);
     }
 }
 

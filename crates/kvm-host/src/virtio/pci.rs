@@ -99,6 +99,12 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
         self.hosted.poll()
     }
 
+    /// Waits until an asynchronous device has returned its requests. To pause a VM, stop the vCPUs
+    /// and the I/O thread, and then call this. The device accesses no memory until the next poll.
+    pub fn drain(&self) {
+        self.hosted.drain(Registers::allows_dma);
+    }
+
     /// Calls `work` with the device and backend, as soon as no other thread uses them. If that
     /// gives the device work, call [`poll`](Self::poll) afterwards.
     pub fn with<T>(&self, work: impl FnOnce(&mut D, &mut B) -> T) -> T {
@@ -146,7 +152,7 @@ impl<D: Serve<B> + Send, B: Send> PciDevice for VirtioFunction<D, B> {
         });
         // The guest may reuse the buffers as soon as this write returns, as it does for kexec.
         if has_ended_dma {
-            self.hosted.with(|_, _| ());
+            self.hosted.drain(|registers| !registers.allows_dma());
         }
     }
 

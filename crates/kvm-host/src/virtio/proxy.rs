@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use virtio_pci::virtqueue::{Serve, VirtioDevice};
+use virtio_pci::virtqueue::{Identity, Serve, VirtioDevice};
 
 use super::ring::Backlog;
 
@@ -118,7 +118,7 @@ impl<D: Serve<B>, B> Proxy<D, B> {
         match operation {
             // Which bytes are plain may depend on the negotiated features.
             Operation::Reset => (self.resetting, self.plain_config) = (u64::MAX, 0..0),
-            Operation::ResetQueue(index) => self.resetting |= 1 << index,
+            Operation::ResetQueue(index) => self.resetting |= Identity::queue_bit(*index),
             Operation::Configure(offset, data) => {
                 let offset = usize::try_from(*offset).unwrap_or(usize::MAX);
                 for (byte, value) in self.config.iter_mut().skip(offset).zip(data) {

@@ -14,7 +14,9 @@ use kvm_host::{
 use kvm_ioctls::VmFd;
 use virtio_blk::{BlkConfig, BlkFeatures, VirtioBlk};
 use virtio_pci::virtqueue::testing::{self, segment};
-use virtio_pci::virtqueue::{ActiveConfig, AsyncServer, DriverQueue, HostRing, features};
+use virtio_pci::virtqueue::{
+    ActiveConfig, AsyncServer, DriverQueue, HostRing, VirtioDevice, features,
+};
 use virtio_rng::{RngFeatures, VirtioRng};
 use vm_device::bus::{MmioAddress, PioAddress};
 use vm_device::{DeviceMmio, DevicePio};
@@ -295,6 +297,69 @@ fn asynchronous_device_wakes_its_thread_and_delays_resets() {
         assert_eq!(read(&function, register, length), 0);
         function.poll();
         assert!(driver.take_used().unwrap().is_none());
+    }
+}
+
+#[test]
+fn end_of_bus_mastering_and_a_pause_wait_for_an_asynchronous_request() {
+    for is_pause in [false, true] {
+        let guest = Guest::new();
+        let (sender, requests) = channel();
+        let server = |memory: &_| AsyncServer::new(TestDevice(sender), memory);
+        let function = VirtioFunction::with_dma_memory(&guest.irqchip, 5, server, ()).unwrap();
+        let mut driver = guest.start(&function, 0, 0x1_0000);
+        offer_buffer(&mut driver, 0x3_0000);
+        function.poll();
+        let request = requests.try_recv().unwrap();
+        thread::scope(|scope| {
+            let waiter = scope.spawn(|| {
+                match is_pause {
+                    true => function.drain(),
+                    false => function.write_config(4, &[2]),
+                }
+                guest
+                    .ram
+                    .write_slice(b"mine", GuestAddress(0x3_0000))
+                    .unwrap();
+            });
+            while !waiter.is_finished()
+                && function.with(|device, ()| device.resetting_queues()) == 0
+            {
+                thread::yield_now();
+            }
+            std::io::Write::write_all(&mut request.writer(), b"disk").unwrap();
+            request.complete(4);
+        });
+        let found: [u8; 4] = guest.ram.read_obj(GuestAddress(0x3_0000)).unwrap();
+        assert_eq!(&found, b"mine");
+        assert_eq!(driver.take_used().unwrap().unwrap().written, 4);
+
+        function.write_config(4, &[6]);
+        offer_buffer(&mut driver, 0x3_1000);
+        function.poll();
+        requests.try_recv().unwrap().complete(0);
+    }
+}
+
+#[test]
+fn disk_serves_each_of_256_queues() {
+    let guest = Guest::new();
+    let mut config = BlkConfig::new(1024);
+    config.queues = 256;
+    let backend = SlowDisk {
+        gate: Gate::pair().0,
+        operations: Vec::new(),
+    };
+    let disk = VirtioFunction::new(&guest.irqchip, 5, VirtioBlk::new(config), backend).unwrap();
+    let accepted = BlkFeatures::MQ.0 | BlkFeatures::FLUSH.0;
+    let configs = start_driver_with(&disk, 256, accepted, 0x1_0000);
+    let mut drivers: Vec<_> = configs.iter().map(|config| guest.driver(config)).collect();
+    for driver in &mut drivers {
+        guest.send(driver, WRITE, 0xa_0000);
+    }
+    disk.poll();
+    for driver in &mut drivers {
+        assert_eq!(driver.take_used().unwrap().unwrap().written, 1);
     }
 }
 

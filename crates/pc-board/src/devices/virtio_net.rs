@@ -7,7 +7,7 @@ use pci_config::{ConfigSpace, InterruptPin, MsiMessage};
 use serde::{Deserialize, Serialize};
 use virtio_net::{Cable, NetFeatures, NetState, PairsState, VirtioNet};
 use virtio_pci::VirtioPciState;
-use virtio_pci::virtqueue::Serve;
+use virtio_pci::virtqueue::{Identity, Serve};
 
 use super::network::SriovRole;
 
@@ -161,7 +161,7 @@ impl VirtioPci {
     fn driver_queues(&self) -> u64 {
         let transmit = (0..self.net.active_pairs()).map(|pair| 2 * pair + 1);
         let queues = transmit.chain([self.net.control_queue()]);
-        queues.fold(0, |queues, queue| queues | 1 << queue)
+        queues.fold(0, |queues, queue| queues | Identity::queue_bit(queue))
     }
 
     /// Serves the transmit queues and the control queue.
@@ -183,9 +183,10 @@ impl VirtioPci {
                 continue;
             }
             let (waiting, net) = (cable.waiting().len(), &mut self.net);
-            self.transport.serve(1 << queue, |index, queue, memory| {
-                net.serve(index, queue, memory, cable, now)
-            });
+            self.transport
+                .serve(Identity::queue_bit(queue), |index, queue, memory| {
+                    net.serve(index, queue, memory, cable, now)
+                });
             if cable.waiting().len() == waiting {
                 break;
             }

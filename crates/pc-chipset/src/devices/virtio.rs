@@ -6,6 +6,7 @@ mod transport;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use pci_config::MsiMessage;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,9 @@ use crate::memory::Ram;
 use crate::section::{Section, StateError};
 
 pub use transport::VirtioTransport;
+
+/// How often a waiting vCPU looks at a device's requests. The board has no waker.
+const DRAIN_INTERVAL: Duration = Duration::from_micros(100);
 
 /// A virtio device that a [`VirtioSlot`] puts on the board.
 pub trait VirtioFunction: VirtioDevice + 'static {
@@ -44,7 +48,23 @@ pub trait VirtioFunction: VirtioDevice + 'static {
         now: u64,
     ) -> Result<Notify, QueueError>;
 
-    /// A bitmask of the queues that need processing even without a kick.
+    /// As [`Serve::drain`](virtio_pci::virtqueue::Serve::drain), when the guest turns bus mastering
+    /// off. Only a device whose requests access memory on other threads needs this. The vCPU then
+    /// waits until [`resetting_queues`](VirtioDevice::resetting_queues) is clear.
+    ///
+    /// # Errors
+    ///
+    /// As [`serve`](Self::serve).
+    fn drain_queue(
+        &mut self,
+        _index: u16,
+        _queue: &mut DeviceQueue<BusRing>,
+        _memory: &BusMemory,
+    ) -> Result<Notify, QueueError> {
+        Ok(Notify::Idle)
+    }
+
+    /// A [bitmask](Identity::queue_bit) of the queues that need processing even without a kick.
     fn wants(&self) -> u64 {
         0
     }
@@ -114,6 +134,8 @@ pub struct VirtioSlot<D> {
     next_poll_ns: Option<u64>,
     /// Whether the queues were processed since the board last collected interrupts.
     is_served: bool,
+    /// How often the guest had turned bus mastering off at its last write to configuration space.
+    bus_master_clears: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -139,6 +161,7 @@ impl<D: VirtioFunction> VirtioSlot<D> {
             device,
             transport,
             is_served: false,
+            bus_master_clears: 0,
         }
     }
 
@@ -158,6 +181,21 @@ impl<D: VirtioFunction> VirtioSlot<D> {
     #[must_use]
     pub fn counters(&self) -> &virtio_pci::VirtioPciCounters {
         self.transport.registers.counters()
+    }
+
+    /// Waits until none of the device's requests accesses memory any more.
+    fn drain(&mut self) {
+        let device = &mut self.device;
+        let mut drain = |device: &mut D| {
+            (self.transport).serve(u64::MAX, |index, queue, memory| {
+                device.drain_queue(index, queue, memory)
+            });
+        };
+        drain(device);
+        while device.resetting_queues() != 0 {
+            std::thread::sleep(DRAIN_INTERVAL);
+            drain(device);
+        }
     }
 
     /// Processes the queues that were kicked or for which the device has pending work.
@@ -198,7 +236,7 @@ impl<D: VirtioFunction> Queues for SlotQueues<'_, D> {
 
     fn serve(&mut self, index: u16, now: u64) -> bool {
         let (device, mut has_progressed) = (&mut self.0.device, false);
-        self.0.transport.serve(1 << index, |index, queue, memory| {
+        self.0.transport.serve_queue(index, |queue, memory| {
             let served;
             (served, has_progressed) =
                 observe(queue, |queue| device.serve(index, queue, memory, now));
@@ -277,6 +315,12 @@ impl<D: VirtioFunction> PciFunction for VirtioSlot<D> {
 
     fn after_config_write(&mut self, register: u16, _: &[u8], board: &mut Context<'_>) {
         if let Some(space) = board.function() {
+            // The guest may reuse its buffers once it has turned bus mastering off. The transport
+            // learns of that in `write_window`, and lends the queues until then.
+            if !space.is_bus_master() && space.bus_master_clears() != self.bus_master_clears {
+                self.drain();
+            }
+            self.bus_master_clears = space.bus_master_clears();
             self.transport
                 .registers
                 .write_window(register, space, &mut self.device);

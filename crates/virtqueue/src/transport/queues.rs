@@ -1,6 +1,6 @@
 //! Configuring, starting and serving the queues.
 
-use super::{DRIVER_OK, FEATURES_OK, NEEDS_RESET, QueueSettings, Transport};
+use super::{DRIVER_OK, FEATURES_OK, NEEDS_RESET, QueueBits, QueueSettings, Transport};
 use crate::{
     ActiveConfig, Config, ConfigError, DeviceQueue, Layout, Notify, Ring, RingFeatures,
     VirtioDevice,
@@ -38,13 +38,13 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// Records the driver's kick for queue `index`. Returns `false`, without effect, if there is no
     /// such running queue.
     pub fn kick(&mut self, index: u16) -> bool {
-        let is_taken = self.taken & !self.resetting & self.bit(index) != 0;
+        let is_taken = self.runs_elsewhere(index);
         match self.running.running(index.into()) {
             Some(queue) => queue.count_kick(),
             None if is_taken => {}
             None => return false,
         }
-        self.kicked |= self.bit(index);
+        self.kicked.insert(index);
         true
     }
 
@@ -63,7 +63,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     pub fn kicked(&self) -> u64 {
         match self.is_dma_blocked {
             true => 0,
-            false => self.kicked | self.restored,
+            false => self.kicked.mask() | self.restored.mask(),
         }
     }
 
@@ -72,13 +72,13 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         if self.is_dma_blocked {
             return 0;
         }
-        std::mem::take(&mut self.kicked) | std::mem::take(&mut self.restored)
+        std::mem::take(&mut self.kicked).mask() | std::mem::take(&mut self.restored).mask()
     }
 
     /// Drops the kicks that [`restore`](Self::restore) has added. A VMM without ioeventfds may call
     /// this, so that a restored VM continues exactly as the original would have.
     pub fn clear_restored_kicks(&mut self) {
-        self.restored = 0;
+        self.restored = QueueBits::default();
     }
 
     /// Returns a running queue, to pass it to the device, unless DMA is blocked. Then call
@@ -115,8 +115,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             }
             *reported = queue.counters().interrupts.sent;
         }
-        if is_due {
-            self.due |= self.bit(index);
+        if is_due && index < self.identity.queues {
+            self.due.insert(index);
         }
         if served.is_none() || is_abandoned {
             self.fail();
@@ -131,7 +131,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             return None;
         }
         let queue = self.running.take(index)?;
-        self.taken |= self.bit(index);
+        self.taken.insert(index);
         Some(queue)
     }
 
@@ -142,13 +142,17 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     ///
     /// Panics if queue `index` was not taken.
     pub fn return_queue(&mut self, index: u16, queue: DeviceQueue<R>, served: Option<Notify>) {
-        let bit = self.bit(index);
-        assert!(self.taken & bit != 0, "queue {index} was not taken");
-        self.taken &= !bit;
-        if self.resetting & bit == 0 {
+        assert!(self.taken.contains(index), "queue {index} was not taken");
+        self.taken.remove(index);
+        if !self.resetting.contains(index) {
             self.running.resume(index, queue);
             self.after(index, served);
         }
+    }
+
+    /// Returns whether queue `index` is taken, and has not been reset since.
+    pub(super) fn runs_elsewhere(&self, index: u16) -> bool {
+        self.taken.contains(index) && !self.resetting.contains(index)
     }
 
     /// Starts each enabled queue that may run and does not yet.
@@ -160,7 +164,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         }
         for index in 0..self.identity.queues {
             let queue = &mut self.queues[usize::from(index)];
-            let is_in_use = (self.taken | self.resetting) >> index & 1 != 0;
+            let is_in_use = self.taken.contains(index) || self.resetting.contains(index);
             let [descriptors, driver, device] = queue.settings.addresses;
             let config = Config {
                 layout: Layout::from_features(self.driver_features),

@@ -5,7 +5,7 @@
 
 use super::{Queue, Transport};
 use crate::features::RING_RESET;
-use crate::{ActiveConfig, ConfigError, DeviceQueue, Ring, VirtioDevice};
+use crate::{ActiveConfig, ConfigError, DeviceQueue, Identity, Ring, VirtioDevice};
 
 impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// Begins a reset of the device.
@@ -18,7 +18,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         self.queue_select = 0;
         self.driver_features = 0;
         self.status = 0;
-        self.due = 0;
+        self.is_configuration_due = false;
         self.is_dma_blocked = false;
         self.is_device_resetting = true;
         self.poll_resets(device);
@@ -28,7 +28,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// queue or [`RING_RESET`] was not negotiated.
     pub fn reset_queue(&mut self, device: &mut (impl VirtioDevice + ?Sized)) -> bool {
         let index = self.queue_select;
-        if self.negotiated() & RING_RESET == 0 || self.bit(index) == 0 {
+        if self.negotiated() & RING_RESET == 0 || index >= self.identity.queues {
             return false;
         }
         self.disable_queue(device);
@@ -44,8 +44,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             return;
         };
         queue.is_enabled = false;
-        let is_taken = self.taken & !self.resetting & self.bit(index) != 0;
-        if is_taken || self.running.get(index).is_some() {
+        if self.runs_elsewhere(index) || self.running.get(index).is_some() {
             self.stop(index);
             match device.can_reset_queues() {
                 true => device.reset_queue(index),
@@ -57,7 +56,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
 
     /// Returns whether a reset of only the selected queue is pending.
     pub fn is_queue_resetting(&self) -> bool {
-        !self.is_device_resetting && self.resetting & self.bit(self.queue_select) != 0
+        !self.is_device_resetting && self.resetting.contains(self.queue_select)
     }
 
     /// Confirms the resets that have finished, and returns whether one is still pending.
@@ -65,30 +64,35 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     /// A transport calls this at each register access. A VMM calls it after the device's
     /// [waker](crate::Serve::set_waker) was woken, if it waits for a reset or wants to save.
     pub fn poll_resets(&mut self, device: &(impl VirtioDevice + ?Sized)) -> bool {
-        if self.resetting == 0 {
+        if self.resetting.is_empty() {
             return false;
         }
-        let finished = self.resetting & !(device.resetting_queues() | self.taken);
-        self.resetting &= !finished;
-        self.is_device_resetting &= self.resetting != 0;
-        if finished != 0 {
+        let busy = device.resetting_queues();
+        let earlier = self.resetting;
+        for index in 0..self.identity.queues {
+            if busy & Identity::queue_bit(index) == 0 && !self.taken.contains(index) {
+                self.resetting.remove(index);
+            }
+        }
+        let is_pending = !self.resetting.is_empty();
+        self.is_device_resetting &= is_pending;
+        if self.resetting != earlier {
             // The driver may have enabled a queue again without waiting.
             self.start_queues(device);
         }
-        self.resetting != 0
+        is_pending
     }
 
     fn stop(&mut self, index: u16) {
-        let bit = self.bit(index);
         let outstanding = self.running.get(index).map(DeviceQueue::outstanding);
-        if self.resetting & bit == 0 {
+        if !self.resetting.contains(index) {
             self.queues[usize::from(index)].cancelled = outstanding.unwrap_or(0);
         }
         self.running.reset_queue(index);
-        self.resetting |= bit;
-        self.due &= !bit;
-        self.kicked &= !bit;
-        self.restored &= !bit;
+        self.resetting.insert(index);
+        self.due.remove(index);
+        self.kicked.remove(index);
+        self.restored.remove(index);
     }
 
     fn restore_defaults(&mut self, index: u16) {

@@ -1,11 +1,17 @@
 //! Saving and restoring a transport.
 
-use super::{FEATURES_OK, Queue, QueueSettings, Transport};
+use super::{FEATURES_OK, Queue, QueueBits, QueueSettings, Transport};
 use crate::features::RING_RESET;
 use crate::state::{RestoreError, Undrained};
 use crate::{ActiveConfig, ConfigError, DeviceQueue, QueueSet, QueueState, Ring};
 
+/// The number of bits for queues in a saved bitmask. The stored formats use the remaining bit.
+const SAVED_BITS: u16 = 63;
+
 /// The saved state of a [`Transport`]. It is untrusted until [`Transport::restore`] accepts it.
+///
+/// In its bitmasks, the queues from 62 on share bit 62. A restore may therefore add a kick or an
+/// interrupt for these queues, which virtio permits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct TransportState {
@@ -91,10 +97,10 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
                 .running
                 .get(index)
                 .is_some_and(|queue| queue.is_abandoned);
-            let running = match (self.resetting >> index & 1, self.taken >> index & 1) {
-                (0, 0) if is_abandoned => Ok(None),
-                (0, 0) => self.running.get(index).map(DeviceQueue::state).transpose(),
-                (0, _) => Err(Undrained { count: 1 }),
+            let running = match (self.resetting.contains(index), self.taken.contains(index)) {
+                (false, false) if is_abandoned => Ok(None),
+                (false, false) => self.running.get(index).map(DeviceQueue::state).transpose(),
+                (false, true) => Err(Undrained { count: 1 }),
                 _ => Err(Undrained {
                     count: queue.cancelled.max(1),
                 }),
@@ -109,6 +115,7 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             })
         };
         let queues: Result<_, _> = (0..).zip(&self.queues).map(save).collect();
+        let configuration_bit = u64::from(self.is_configuration_due) << self.saved_bits();
         Ok(TransportState {
             selected: (
                 self.queue_select,
@@ -118,8 +125,8 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
             features: self.driver_features,
             status: self.status,
             configuration: (self.generation, self.configuration.clone()),
-            notifications: self.due,
-            kicked: self.kicked,
+            notifications: self.save_mask(&self.due) | configuration_bit,
+            kicked: self.save_mask(&self.kicked),
             queues: queues?,
         })
     }
@@ -136,25 +143,30 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
     ///
     /// Panics if a queue is [taken](Self::take_queue).
     pub fn restore(&mut self, state: &TransportState) -> Result<(), InvalidState> {
-        assert_eq!(self.taken, 0, "all queues are returned before a restore");
+        assert!(
+            self.taken.is_empty(),
+            "all queues are returned before a restore"
+        );
         let (given, own) = (state.queues.len(), self.queues.len());
         if given != own {
             return Err(InvalidState::Queues { given, own });
         }
-        if state.notifications >> own > 1 || state.kicked >> own != 0 {
+        let bits = self.saved_bits();
+        if state.notifications >> bits > 1 || state.kicked >> bits != 0 {
             return Err(InvalidState::Pending);
         }
         if state.status & FEATURES_OK != 0 && state.features & RING_RESET & !self.own_features != 0
         {
             return Err(InvalidState::QueueReset);
         }
-        let (mut running, mut kicked) = (QueueSet::new(self.identity.queues), 0);
+        let mut running = QueueSet::new(self.identity.queues);
+        let mut kicked = QueueBits::default();
         for (queue, saved) in (0..).zip(&state.queues) {
             if let Some(saved) = &saved.running {
                 let restored = saved.restore(&self.make_ring);
                 let restored = restored.map_err(|source| InvalidState::Queue { queue, source })?;
                 running.resume(queue, restored);
-                kicked |= 1 << queue;
+                kicked.insert(queue);
             }
         }
         (self.running, self.restored) = (running, kicked);
@@ -170,9 +182,33 @@ impl<R: Ring, F: Fn(&ActiveConfig) -> Result<R, ConfigError>> Transport<R, F> {
         (self.device_feature_select, self.driver_feature_select) = (device, driver);
         (self.driver_features, self.status) = (state.features, state.status);
         (self.generation, self.configuration) = state.configuration.clone();
-        (self.due, self.kicked) = (state.notifications, state.kicked);
-        (self.resetting, self.is_device_resetting) = (0, false);
+        self.due = self.restore_mask(state.notifications);
+        self.is_configuration_due = state.notifications >> bits != 0;
+        self.kicked = self.restore_mask(state.kicked);
+        self.resetting = QueueBits::default();
+        self.is_device_resetting = false;
         (self.has_read_change, self.is_dma_blocked) = (false, false);
         Ok(())
     }
+
+    fn saved_bits(&self) -> u16 {
+        self.identity.queues.min(SAVED_BITS)
+    }
+
+    fn save_mask(&self, set: &QueueBits) -> u64 {
+        let members = (0..self.identity.queues).filter(|&index| set.contains(index));
+        members.fold(0, |mask, index| mask | saved_bit(index))
+    }
+
+    fn restore_mask(&self, mask: u64) -> QueueBits {
+        let mut set = QueueBits::default();
+        for index in (0..self.identity.queues).filter(|&index| mask & saved_bit(index) != 0) {
+            set.insert(index);
+        }
+        set
+    }
+}
+
+fn saved_bit(index: u16) -> u64 {
+    1 << index.min(SAVED_BITS - 1)
 }

@@ -1,27 +1,26 @@
 //! The state of a vring, from its set-up by the front end until it is stopped.
 
+use std::error::Error;
 use std::fs::File;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend};
 
 use super::dirty_log::{add_placeholder, remove_placeholder};
 use super::missing_memory::MissingMemory;
 use super::{Map, Memory, VringBitmap, VringError, signal};
+use crate::recovery::RecoverableRing;
 use crate::request_memory::mark_dirty;
 use crate::ring::Area;
-use crate::split::USED_IDX;
 use crate::state::RestoreError;
 use crate::{
-    ActiveConfig, Config, ConfigError, DeviceQueue, HostRing, Layout, QueueState, RequestQueue,
-    Ring, RingFeatures, Segment,
+    ActiveConfig, Config, ConfigError, DeviceQueue, HostRing, Layout, Notify, QueueError,
+    QueueState, RequestQueue, RingFeatures, Segment,
 };
 
-/// The first slot of a packed ring, with a wrap counter of 1.
-const PACKED_START: u16 = 0x8000;
+type Queue<B> = DeviceQueue<RecoverableRing<HostRing<Map<B>>>>;
 
-/// The front end's settings and the running queue, which holds the only copy of the position.
+/// The front end's settings and the running queue.
 pub(super) struct LifeCycle<B: VringBitmap> {
     memory: Memory<B>,
     /// The most recent memory map whose regions have been connected to the dirty log.
@@ -30,13 +29,14 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     missing_memory: Arc<MissingMemory<B>>,
     config: Config,
     has_addresses: bool,
-    /// The position of the next chain while the queue is not running.
+    /// The position that the front end has sent, or at which the queue has stopped.
     base: u16,
-    /// The base and the used position of a packed ring that has stopped with lost chains.
-    lost_chains: Option<(u16, u16)>,
+    /// Whether the front end has set the ring up again while the device held requests. The ring
+    /// will yield them again, so it must not start until the device has dropped them.
+    has_orphans: bool,
     pub(super) is_ready: bool,
     pub(super) is_enabled: bool,
-    running: Option<DeviceQueue<HostRing<Map<B>>>>,
+    running: Option<Queue<B>>,
     call: Option<File>,
     /// Whether an interrupt was due while there was no eventfd for it.
     is_call_due: bool,
@@ -72,7 +72,7 @@ impl<B: VringBitmap> LifeCycle<B> {
             config,
             has_addresses: false,
             base: 0,
-            lost_chains: None,
+            has_orphans: false,
             is_ready: false,
             is_enabled: false,
             running: None,
@@ -101,13 +101,15 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 
     pub(super) fn set_base(&mut self, base: u16) {
+        self.has_orphans |= self.running.is_some() && self.requests.in_flight() > 0;
         self.reset();
         self.base = base;
     }
 
     /// Cancels all requests, and forgets the ring after the driver has reset the device.
     pub(super) fn forget_ring(&mut self) {
-        self.set_base(0);
+        self.reset();
+        self.base = 0;
         self.has_addresses = false;
     }
 
@@ -119,21 +121,45 @@ impl<B: VringBitmap> LifeCycle<B> {
         }
     }
 
+    pub(super) fn set_ready(&mut self, is_ready: bool) {
+        self.is_ready = is_ready;
+        if !is_ready {
+            self.requests.stop();
+        }
+    }
+
+    /// Returns whether the front end lets the device take requests.
+    pub(super) fn is_active(&self) -> bool {
+        self.is_ready && self.is_enabled
+    }
+
+    /// Returns the address of the device area, once the front end has sent it.
+    pub(super) fn device_area(&self) -> Option<u64> {
+        self.has_addresses.then_some(self.config.device)
+    }
+
     /// Starts the queue if necessary, and makes its chains available. Returns whether any may be.
     pub(super) fn fill(&mut self) -> bool {
-        if !(self.is_ready && self.is_enabled && self.has_addresses) || self.error.is_some() {
+        if !self.is_active() || !self.has_addresses || self.error.is_some() {
+            return false;
+        }
+        self.has_orphans = self.has_orphans && self.requests.is_draining();
+        if self.has_orphans {
             return false;
         }
         self.follow_memory_map();
         if self.running.is_none() {
             match self.start() {
-                Ok(queue) => {
+                Ok((queue, notify)) => {
                     self.running = Some(queue);
                     self.missing_memory.note_progress();
+                    // A previous daemon may have been killed between a store and its log entry.
+                    self.mark_ring_dirty();
+                    self.report(Ok(notify));
                 }
                 Err(_)
                     if self.is_ring_missing() && self.missing_memory.schedule_retry(&self.map) => {}
-                Err(error) => self.fail(error.into()),
+                Err(error) => self.fail(error),
             }
         }
         let Some(queue) = &mut self.running else {
@@ -154,32 +180,42 @@ impl<B: VringBitmap> LifeCycle<B> {
 
     /// Returns the completed requests to the driver, and interrupts it if it has asked for that.
     pub(super) fn publish(&mut self) {
+        if self.has_orphans && !self.requests.is_draining() {
+            self.missing_memory.kick();
+        }
         self.follow_memory_map();
+        if let Some(queue) = &mut self.running {
+            let published = self.requests.publish(queue);
+            self.report(published);
+        }
+    }
+
+    /// Does one step of a drain. Returns whether the device held no request before it, so that
+    /// nothing is left to publish.
+    pub(super) fn drain(&mut self) -> bool {
+        self.requests.stop();
+        let is_drained = !self.requests.is_draining();
+        self.follow_memory_map();
+        if let Some(queue) = &mut self.running {
+            let published = self.requests.drain(queue);
+            self.report(published);
+        }
+        is_drained
+    }
+
+    /// Passes the result of a publication on to the driver and the front end.
+    fn report(&mut self, published: Result<Notify, QueueError>) {
         let Some(queue) = &mut self.running else {
             return;
         };
-        let published = self.requests.publish(queue);
-        let error = published.err().or_else(|| queue.error());
-        if published.is_ok_and(|notify| notify.is_due()) {
+        let fault = queue.record_position().err().map(QueueError::from);
+        let error = published.err().or_else(|| queue.error()).or(fault);
+        if published.is_ok_and(Notify::is_due) {
             self.interrupt();
         }
         if let Some(error) = error {
             self.fail(error.into());
         }
-    }
-
-    /// Ends the running queue, of which the device must hold no request, and keeps its position.
-    pub(super) fn finish(&mut self) {
-        self.publish();
-        if let Some(queue) = &mut self.running {
-            self.requests.put_back_available(queue);
-            let state = queue.state_with_chains_in_flight();
-            // A driver that resets the device starts at the first slot, and must not be refused.
-            let is_lost = queue.outstanding() > 0 && state.next_avail != PACKED_START;
-            self.lost_chains = is_lost.then_some((state.next_avail, state.next_used));
-        }
-        let base = self.next_avail();
-        self.set_base(base);
     }
 
     pub(super) fn set_call(&mut self, call: Option<File>) {
@@ -189,26 +225,17 @@ impl<B: VringBitmap> LifeCycle<B> {
         }
     }
 
-    fn start(&self) -> Result<DeviceQueue<HostRing<Map<B>>>, RestoreError> {
-        let config = self.config.activate()?;
-        let ring = self.ring(&config)?;
-        // A packed ring has no index in memory, so only this daemon's own losses are known.
-        let next_used = match self.config.layout {
-            Layout::Split => ring
-                .load_u16(Area::Device, USED_IDX, Ordering::Acquire)
-                .ok(),
-            Layout::Packed => (self.lost_chains)
-                .filter(|&(base, _)| base == self.base)
-                .map(|(_, used)| used),
-        };
-        let state = QueueState {
+    fn start(&self) -> Result<(Queue<B>, Notify), VringError> {
+        let requested = QueueState {
             config: self.config,
             next_avail: self.base,
-            next_used: next_used.unwrap_or(self.base),
+            next_used: self.base,
             signalled: None,
             kicks_enabled: true,
         };
-        state.restore(|_| Ok(ring))
+        let config = requested.activate()?;
+        let ring = self.ring(&config).map_err(RestoreError::from)?;
+        Ok(DeviceQueue::recover(&config, ring, self.base)?)
     }
 
     fn ring(&self, config: &ActiveConfig) -> Result<HostRing<Map<B>>, ConfigError> {
@@ -233,9 +260,16 @@ impl<B: VringBitmap> LifeCycle<B> {
         // A front end that splits or merges regions removes them before it adds them again. The
         // earlier mapping stays in use until then.
         if let (Ok(ring), Some(queue)) = (self.ring(&config), &mut self.running) {
-            queue.set_ring(ring);
+            queue.set_ring(RecoverableRing::new(&config, ring));
         }
         // The most recent stores may have marked only the bitmaps of the earlier map.
+        self.mark_ring_dirty();
+    }
+
+    fn mark_ring_dirty(&self) {
+        let Some(config) = self.running.as_ref().map(DeviceQueue::config) else {
+            return;
+        };
         let written = [Area::Descriptors, Area::Device].map(|area| Segment {
             address: GuestAddress(config.address(area)),
             length: u32::try_from(config.length(area)).unwrap_or(u32::MAX),
@@ -257,11 +291,13 @@ impl<B: VringBitmap> LifeCycle<B> {
         }
     }
 
-    fn fail(&mut self, error: VringError) {
+    pub(super) fn fail(&mut self, error: VringError) {
         if self.error.is_some() {
             return;
         }
-        log::error!("a vring is stopped until the front end restarts it: {error:?}");
+        let causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
+        let causes: Vec<_> = causes.map(ToString::to_string).collect();
+        log::error!("{}", causes.join(": "));
         self.error = Some(error);
         if let Some(Err(error)) = self.error_eventfd.as_ref().map(signal) {
             log::error!("cannot report the error to the front end: {error}");

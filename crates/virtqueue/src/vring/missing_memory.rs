@@ -37,6 +37,14 @@ struct State<B: VringBitmap> {
     timed_out: Weak<GuestMemoryMmap<B>>,
 }
 
+impl<B: VringBitmap> State<B> {
+    fn kick(&self) {
+        if let Some(Err(error)) = self.kick.as_ref().map(signal) {
+            log::warn!("cannot resume a vring before the driver's next kick: {error}");
+        }
+    }
+}
+
 impl<B: VringBitmap> MissingMemory<B> {
     pub(super) fn new(memory: Memory<B>) -> Arc<Self> {
         Arc::new(Self {
@@ -54,6 +62,11 @@ impl<B: VringBitmap> MissingMemory<B> {
     pub(super) fn set_kick(&self, kick: Option<File>) {
         self.lock().kick = kick;
         self.note_progress();
+    }
+
+    /// Makes the framework call the backend for this ring, as soon as the ring is enabled.
+    pub(super) fn kick(&self) {
+        self.lock().kick();
     }
 
     /// Gives the next missing address a timeout of its own.
@@ -97,7 +110,8 @@ impl<B: VringBitmap> MissingMemory<B> {
 
     fn watch(&self) {
         let mut state = loop {
-            thread::sleep(POLL_INTERVAL);
+            // Unlike `sleep`, this needs only `futex`, which every daemon's seccomp filter allows.
+            thread::park_timeout(POLL_INTERVAL);
             let (state, current) = (self.lock(), self.memory.memory());
             let is_current = |map: &Weak<_>| std::ptr::eq(map.as_ptr(), &*current);
             if !state.watched.as_ref().is_some_and(is_current) || Instant::now() >= state.deadline {
@@ -105,9 +119,7 @@ impl<B: VringBitmap> MissingMemory<B> {
             }
         };
         state.watched = None;
-        if let Some(Err(error)) = state.kick.as_ref().map(signal) {
-            log::error!("cannot resume a vring before the driver's next kick: {error}");
-        }
+        state.kick();
     }
 
     fn lock(&self) -> MutexGuard<'_, State<B>> {

@@ -77,6 +77,9 @@ impl<V, B> Backed<V, B> {
 
     /// Makes the board check for the device's work at this interval of board time. The board has no
     /// thread that could be woken, so an `AsyncServer` needs this to publish its completions.
+    ///
+    /// A vCPU that turns bus mastering off waits for the requests of such a device, so another
+    /// thread or `stop_queue` must return them.
     #[must_use]
     pub fn with_poll_interval(mut self, nanoseconds: u64) -> Self {
         self.poll_interval_ns = Some(nanoseconds.max(1));
@@ -148,6 +151,20 @@ impl<V: Serve<B> + 'static, B: Backend<V>> VirtioFunction for Backed<V, B> {
     ) -> Result<Notify, QueueError> {
         self.device
             .serve(index, queue, memory, &mut self.behind, now)
+    }
+
+    fn drain_queue(
+        &mut self,
+        index: u16,
+        queue: &mut DeviceQueue<BusRing>,
+        memory: &BusMemory,
+    ) -> Result<Notify, QueueError> {
+        // Other devices access memory only while they are served, and recordings depend on which
+        // chains they hold.
+        if self.poll_interval_ns.is_none() {
+            return Ok(Notify::Idle);
+        }
+        self.device.drain(index, queue, memory, &mut self.behind)
     }
 
     fn wants(&self) -> u64 {

@@ -74,21 +74,28 @@ impl VirtioTransport {
         Ok(())
     }
 
-    /// Calls `device` for each enabled queue in the bitmask `asked`, and records the interrupts
-    /// due.
+    /// Calls `device` for each enabled queue in the [bitmask](Identity::queue_bit) `asked`, and
+    /// records the interrupts due.
     pub fn serve(
         &mut self,
-        mut asked: u64,
+        asked: u64,
         mut device: impl FnMut(u16, &mut DeviceQueue<BusRing>, &BusMemory) -> Result<Notify, QueueError>,
     ) {
-        while asked != 0 {
-            let index = u16::try_from(asked.trailing_zeros()).unwrap_or(0);
-            asked &= asked - 1;
-            if let Some(queue) = self.registers.queue(index) {
-                self.memory.before_ring_writes(queue.config().config());
-                let served = device(index, queue, &self.memory);
-                self.registers.after(index, served.ok());
-            }
+        let count = self.registers.transport_mut().identity().queues;
+        for index in (0..count).filter(|&index| asked & Identity::queue_bit(index) != 0) {
+            self.serve_queue(index, |queue, memory| device(index, queue, memory));
+        }
+    }
+
+    pub(super) fn serve_queue(
+        &mut self,
+        index: u16,
+        device: impl FnOnce(&mut DeviceQueue<BusRing>, &BusMemory) -> Result<Notify, QueueError>,
+    ) {
+        if let Some(queue) = self.registers.queue(index) {
+            self.memory.before_ring_writes(queue.config().config());
+            let served = device(queue, &self.memory);
+            self.registers.after(index, served.ok());
         }
     }
 }
