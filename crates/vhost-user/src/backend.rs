@@ -216,7 +216,10 @@ impl<F> Backend<F> {
     /// If `rings` is 0 or above 256.
     #[must_use]
     pub fn new(rings: usize, features: u64) -> Self {
-        assert!((1..=256).contains(&rings), "a message can name each ring");
+        assert!(
+            (1..=256).contains(&rings),
+            "vhost-user can name 1 to 256 rings, but the device has {rings}"
+        );
         Self {
             offered: features | VHOST_USER_F_PROTOCOL_FEATURES,
             features: 0,

@@ -15,14 +15,16 @@ use vhost_user::linux::served::Served;
 use vhost_user::linux::socket::Socket;
 use vhost_user::{Region, Reply, Request};
 use virtio_net::{Cable, NetFeatures, VirtioNet};
-use virtqueue::features::VERSION_1;
+use virtqueue::features::{RING_PACKED, VERSION_1};
 use virtqueue::testing::{self, segment};
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryAtomic};
 use virtqueue::{
     AsyncServer, DriverQueue, HostRing, Identity, RequestQueue, ServeAsync, VirtioDevice,
 };
 
-const MEMORY_BYTES: u64 = 1 << 20;
+mod withdrawal;
+
+const MEMORY_BYTES: u64 = 2 << 20;
 
 struct FrontEnd {
     socket: Socket,
@@ -38,9 +40,19 @@ struct Ring {
 
 impl FrontEnd {
     fn connect(features: u64, serve: impl FnOnce(Socket) + Send + 'static) -> Self {
+        let (memory, file) = shared(MEMORY_BYTES).unwrap();
+        Self::connect_with(memory, file, features, serve)
+    }
+
+    fn connect_with(
+        memory: Arc<Memory>,
+        file: File,
+        features: u64,
+        serve: impl FnOnce(Socket) + Send + 'static,
+    ) -> Self {
         let (ours, theirs) = UnixStream::pair().unwrap();
         thread::spawn(|| serve(Socket::new(theirs)));
-        let (mut socket, (memory, file)) = (Socket::new(ours), shared(MEMORY_BYTES).unwrap());
+        let mut socket = Socket::new(ours);
         negotiate(&mut socket, features, 0).unwrap();
         let mut front_end = Self {
             socket,
@@ -64,7 +76,11 @@ impl FrontEnd {
     }
 
     fn start(&mut self, index: u8) -> Ring {
-        let config = testing::config(0, 8, 0x1000 * (1 + u64::from(index)));
+        self.start_with(index, 0)
+    }
+
+    fn start_with(&mut self, index: u8, features: u64) -> Ring {
+        let config = testing::config(features, 8, 0x1000 * (1 + u64::from(index)));
         let ring = HostRing::new(&config, Arc::clone(&self.memory)).unwrap();
         let driver = DriverQueue::new(&config, ring, None).unwrap();
         let [kick, call] = [(); 2].map(|()| eventfd(0, EventfdFlags::CLOEXEC).unwrap());
@@ -163,7 +179,7 @@ struct Forwarder {
 
 impl VirtioDevice for Forwarder {
     fn offered(&self) -> u64 {
-        VERSION_1
+        VERSION_1 | RING_PACKED
     }
 
     fn negotiate(&mut self, _: u64) -> bool {
@@ -180,7 +196,7 @@ impl ServeAsync<Handle> for Forwarder {
         Identity {
             device_type: 4,
             class: [0xff, 0, 0],
-            queues: 1,
+            queues: 256,
             queue_size: 8,
             config_length: 0,
         }

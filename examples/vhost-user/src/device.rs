@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use rustix::io::{read, write};
 use vhost_user::RingSetup;
-use virtqueue::{Chain, DeviceQueue, HostRing, Notify, Pending};
+use virtqueue::{Chain, DeviceQueue, HostRing, Notify, Pending, QueueState};
 
 use crate::frames::{HEADER, PACKET, packet};
 use crate::layout::{base, queue_state};
@@ -102,9 +102,7 @@ impl Device {
         kick: Option<OwnedFd>,
         enabled: bool,
     ) -> Result<()> {
-        let state = queue_state(setup);
-        let queue = state.restore(|config| HostRing::new(config, Arc::clone(memory)));
-        let queue = queue.with_context(|| format!("ring {ring}"))?;
+        let queue = resume(setup, memory).with_context(|| format!("ring {ring}"))?;
         self.rings[ring] = Some(Ring {
             chain: Chain::new(queue.config()),
             queue,
@@ -360,3 +358,17 @@ const SEND: usize = 1;
 const BATCH: u16 = 64;
 /// Maximum number of bytes that are read from a packet; no packet here is longer.
 const BUFFER: usize = 2048;
+
+/// Starts a queue where the previous back end has stopped. This device completes its chains in
+/// order, so it needs no record of them, and a packet costs no more than on a plain ring.
+fn resume(setup: &RingSetup, memory: &Arc<Memory>) -> Result<DeviceQueue<HostRing<Arc<Memory>>>> {
+    let make_ring = |config: &_| HostRing::new(config, Arc::clone(memory));
+    let requested = queue_state(setup);
+    let config = requested.activate()?;
+    let (queue, _) = DeviceQueue::recover(&config, make_ring(&config)?, requested.next_avail)?;
+    let state = QueueState {
+        signalled: None,
+        ..queue.state()?
+    };
+    Ok(state.restore(make_ring)?)
+}

@@ -3,6 +3,7 @@
 use std::io;
 
 use virtqueue::QueueError;
+use virtqueue::recovery::RecoveryError;
 use virtqueue::state::{RestoreError, Undrained};
 use vm_memory::mmap::FromRangesError;
 
@@ -68,4 +69,12 @@ pub enum ConnectionError {
     /// The device still has requests of a ring that must stop.
     #[error("a ring cannot stop")]
     Undrained(#[from] Undrained),
+    /// The position at which the previous back end has left a ring is unknown.
+    #[error("ring {ring} cannot be resumed")]
+    Recovery {
+        /// The vring index.
+        ring: usize,
+        /// Why the position is unknown.
+        source: RecoveryError,
+    },
 }

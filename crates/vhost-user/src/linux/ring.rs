@@ -10,8 +10,8 @@ pub fn ring_features(features: u64) -> RingFeatures {
     RingFeatures::from_features(features)
 }
 
-/// Restores a queue at the position that the front end sends. There is only one position, because
-/// no chain is in flight.
+/// Describes a queue at the position that the front end sends. After a reconnection that position
+/// is only a guess, so start the queue with [`recover`](virtqueue::DeviceQueue::recover).
 #[must_use]
 pub fn queue_state(setup: &RingSetup) -> QueueState {
     let base = u16::try_from(setup.base & 0xffff).unwrap_or(0);

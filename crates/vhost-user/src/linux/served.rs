@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{read, retry_on_intr};
+use virtqueue::recovery::RecoverableRing;
 use virtqueue::serving::serve_queues;
-use virtqueue::{HostRing, Pending, Serve};
+use virtqueue::{DeviceQueue, HostRing, Identity, Pending, Serve};
 use vm_memory::{GuestAddressSpace, GuestMemoryAtomic};
 
 use super::ConnectionError;
@@ -52,8 +53,12 @@ pub struct Served<V, B> {
 enum Waiting {
     /// This ring is being stopped.
     Stop(usize),
+    /// This ring is being disabled. The reply follows, if the front end expects one.
+    Disable(usize, Option<Vec<u8>>),
     /// The device is being reset. This is the reply, if the front end expects one.
     Reset(Option<Vec<u8>>),
+    /// The front end has gone. It may give the rings to another session once this one has ended.
+    Disconnect,
 }
 
 /// Counters of the notifications.
@@ -67,6 +72,10 @@ pub struct Notifications {
 
 impl<V: Serve<B>, B> Served<V, B> {
     /// Creates a device for the front end that is connected to `socket`.
+    ///
+    /// # Panics
+    ///
+    /// If the device has no queue, or more than the protocol's 256.
     #[must_use]
     pub fn new(socket: Socket, device: V, behind: B) -> Self {
         Self::with_memory(socket, |_| device, behind)
@@ -115,7 +124,7 @@ impl<V: Serve<B>, B> Served<V, B> {
     }
 
     /// Serves the device's pending work or, if there is none, waits for an event and handles it.
-    /// Returns `false` once the front end has disconnected.
+    /// Returns `false` once the front end has disconnected, and no request accesses its memory.
     ///
     /// The call also returns when one of `sources` is readable, such as a TAP device or an
     /// `io_uring`. That includes the time in which a stop or a reset waits for the device.
@@ -126,7 +135,11 @@ impl<V: Serve<B>, B> Served<V, B> {
     pub fn poll(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
         let waker = self.waker()?;
         // This session holds one reference to the waker, and this call another.
-        self.reply_when_done(Arc::strong_count(&waker) > 2 || !sources.is_empty())?;
+        let can_wait = Arc::strong_count(&waker) > 2 || !sources.is_empty();
+        if matches!(self.waiting, Some(Waiting::Disconnect)) {
+            return self.wait_after_disconnect(&waker, sources, can_wait);
+        }
+        self.reply_when_done(can_wait)?;
         let timeout = match self.serve()? {
             true => Some(Duration::ZERO),
             false => (self.device.next_deadline())
@@ -158,16 +171,42 @@ impl<V: Serve<B>, B> Served<V, B> {
             self.take_kick(index)?;
         }
         if has_message && self.waiting.is_some() {
-            return Ok(false);
+            return self.disconnect();
         }
         if has_message {
             // The message may stop a ring that has just been kicked.
             self.serve()?;
             let Some(message) = self.socket.message()? else {
-                return Ok(false);
+                return self.disconnect();
             };
             self.handle(message)?;
         }
+        Ok(true)
+    }
+
+    /// Drains all rings. Returns whether the session must go on, because requests are in flight.
+    fn disconnect(&mut self) -> Result<bool> {
+        self.waiting = Some(Waiting::Disconnect);
+        let mut is_busy = false;
+        for ring in 0..self.rings.len() {
+            is_busy |= !self.quiesce(ring)?;
+        }
+        Ok(is_busy)
+    }
+
+    fn wait_after_disconnect(
+        &mut self,
+        waker: &EventFdWaker,
+        sources: &[BorrowedFd<'_>],
+        can_wait: bool,
+    ) -> Result<bool> {
+        waker.clear();
+        if !self.disconnect()? || !can_wait {
+            return Ok(false);
+        }
+        let mut fds = vec![PollFd::new(waker, PollFlags::IN)];
+        fds.extend(sources.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));
+        retry_on_intr(|| poll(&mut fds, None)).map_err(io::Error::from)?;
         Ok(true)
     }
 
@@ -192,6 +231,14 @@ impl<V: Serve<B>, B> Served<V, B> {
                 let stopped = self.take_ring(ring)?.map(|(base, _)| base);
                 let base = stopped.unwrap_or_else(|| self.session.base(ring));
                 Some(self.session.stopped(ring, base))
+            }
+            Some(Waiting::Disable(ring, reply)) => {
+                let ring = *ring;
+                let reply = reply.clone();
+                if !self.quiesce(ring)? && can_wait {
+                    return Ok(());
+                }
+                reply
             }
             Some(Waiting::Reset(reply)) if self.device.resetting_queues() == 0 || !can_wait => {
                 reply.take()
@@ -242,10 +289,20 @@ impl<V: Serve<B>, B> Served<V, B> {
         let memory = self.memory.memory();
         let notify = (self.device).drain(index, queue, &*memory, &mut self.behind)?;
         let is_drained = queue.outstanding() == 0;
-        if notify.is_due() {
-            self.rings[ring].interrupt(&mut self.passed)?;
-        }
+        self.rings[ring].report(notify, &mut self.passed)?;
         Ok(is_drained)
+    }
+
+    /// Drains a ring, and returns whether its requests have stopped accessing memory. The device
+    /// may keep chains that it uses only while it is served.
+    fn quiesce(&mut self, ring: usize) -> Result<bool> {
+        self.drain(ring)?;
+        let index = u16::try_from(ring).expect("a device has at most 256 rings");
+        if self.device.resetting_queues() & Identity::queue_bit(index) != 0 {
+            return Ok(false);
+        }
+        // A request may have been returned since the first call.
+        self.drain(ring).map(|_| true)
     }
 
     /// Ends a drained ring. Returns its position and its eventfd if it was running.
@@ -268,7 +325,7 @@ impl<V: Serve<B>, B> Served<V, B> {
                 .handle(received.request, received.needs_reply, received.descriptors)?;
         self.apply(effect)?;
         match (&mut self.waiting, answer.message(true)) {
-            (Some(Waiting::Reset(reply)), answer) => *reply = answer,
+            (Some(Waiting::Reset(reply) | Waiting::Disable(_, reply)), answer) => *reply = answer,
             (None, Some(mut answer)) => {
                 offer(header.code, &mut answer);
                 self.socket.send(&answer, &[])?;
@@ -307,7 +364,11 @@ impl<V: Serve<B>, B> Served<V, B> {
             }
             Effect::Stop { ring } => self.waiting = Some(Waiting::Stop(ring)),
             Effect::Call { ring, call } => self.rings[ring].set_call(call, &mut self.passed)?,
-            Effect::Enable { ring, .. } => self.rings[ring].is_kicked = true,
+            Effect::Enable {
+                ring,
+                enabled: true,
+            } => self.rings[ring].is_kicked = true,
+            Effect::Enable { ring, .. } => self.waiting = Some(Waiting::Disable(ring, None)),
             Effect::Reset => {
                 self.device.reset();
                 self.features = None;
@@ -329,11 +390,19 @@ impl<V: Serve<B>, B> Served<V, B> {
             return Err(ConnectionError::Features { features });
         }
         let memory = self.memory.memory().into_inner();
-        let queue = queue_state(setup).restore(|config| HostRing::new(config, memory));
-        let queue = queue.map_err(|source| ConnectionError::Ring { ring, source })?;
+        let invalid = |source| ConnectionError::Ring { ring, source };
+        let requested = queue_state(setup);
+        let config = requested.activate().map_err(invalid)?;
+        let areas = HostRing::new(&config, memory).map_err(|error| invalid(error.into()))?;
+        let (queue, notify) = DeviceQueue::recover(&config, areas, requested.next_avail)
+            .map_err(|source| ConnectionError::Recovery { ring, source })?;
         self.rings[ring].running = Some(Running { queue, kick });
         self.rings[ring].is_kicked = true;
-        Ok(())
+        // Only another back end can have lost an interrupt.
+        if std::mem::replace(&mut self.rings[ring].has_run, true) {
+            return Ok(());
+        }
+        self.rings[ring].report(notify, &mut self.passed)
     }
 
     /// Moves the running rings to a new memory map. Chains may stay in flight, unless the ring's
@@ -348,10 +417,11 @@ impl<V: Serve<B>, B> Served<V, B> {
             let setup = self.session.ring(ring)?;
             if queue_state(&setup).config == *queue.config().config() {
                 let moved = HostRing::new(queue.config(), Arc::clone(memory));
-                queue.set_ring(moved.map_err(|source| ConnectionError::Ring {
+                let moved = moved.map_err(|source| ConnectionError::Ring {
                     ring,
                     source: source.into(),
-                })?);
+                })?;
+                queue.set_ring(RecoverableRing::new(queue.config(), moved));
                 continue;
             }
             self.drain(ring)?;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::{io, mem};
 
 use rustix::io::write;
+use virtqueue::recovery::RecoverableRing;
 use virtqueue::serving::{Queues, observe};
-use virtqueue::{DeviceQueue, HostRing, Serve};
+use virtqueue::{DeviceQueue, HostRing, Identity, Notify, QueueError, Serve};
 
 use super::{ConnectionError, Memory, Notifications, Result, Served};
 
@@ -16,6 +17,8 @@ pub(super) struct Ring {
     pub(super) running: Option<Running>,
     /// Whether the ring may have requests that the device has not seen.
     pub(super) is_kicked: bool,
+    /// Whether this session has started the ring before.
+    pub(super) has_run: bool,
     call: Option<OwnedFd>,
     /// Whether an interrupt was due while there was no eventfd for it.
     is_call_due: bool,
@@ -23,12 +26,23 @@ pub(super) struct Ring {
 
 #[derive(Debug)]
 pub(super) struct Running {
-    pub(super) queue: DeviceQueue<HostRing<Arc<Memory>>>,
+    pub(super) queue: DeviceQueue<RecoverableRing<HostRing<Arc<Memory>>>>,
     pub(super) kick: OwnedFd,
 }
 
 impl Ring {
-    pub(super) fn interrupt(&mut self, passed: &mut Notifications) -> Result<()> {
+    /// Records the position for the next back end, and interrupts the driver if `notify` says so.
+    pub(super) fn report(&mut self, notify: Notify, passed: &mut Notifications) -> Result<()> {
+        if let Some(running) = &mut self.running {
+            running.queue.record_position().map_err(QueueError::from)?;
+        }
+        if notify.is_due() {
+            self.interrupt(passed)?;
+        }
+        Ok(())
+    }
+
+    fn interrupt(&mut self, passed: &mut Notifications) -> Result<()> {
         self.is_call_due = self.call.is_none();
         if let Some(call) = &self.call {
             write(call, &1_u64.to_ne_bytes()).map_err(io::Error::from)?;
@@ -64,14 +78,15 @@ pub(super) struct ServedQueues<'s, V, B> {
 }
 
 impl<V: Serve<B>, B> ServedQueues<'_, V, B> {
-    /// Returns the bitmask of the kicked rings. Rings that it has no bit for are served at once.
+    /// Returns the bitmask of the kicked rings. Those that would share a bit are served at once.
     pub(super) fn take_kicked(&mut self, now: u64) -> u64 {
         let mut kicked = 0;
         for index in 0..self.count() {
             if mem::take(&mut self.served.rings[usize::from(index)].is_kicked) {
-                match 1_u64.checked_shl(index.into()) {
-                    Some(bit) => kicked |= bit,
-                    None => _ = self.serve(index, now),
+                let bit = Identity::queue_bit(index);
+                match bit == Identity::queue_bit(u16::MAX) {
+                    true => _ = self.serve(index, now),
+                    false => kicked |= bit,
                 }
             }
         }
@@ -110,8 +125,7 @@ impl<V: Serve<B>, B> Queues for ServedQueues<'_, V, B> {
             device.serve(index, queue, self.memory, behind, now)
         });
         self.error = match served {
-            Ok(notify) if notify.is_due() => ring.interrupt(passed).err(),
-            Ok(_) => None,
+            Ok(notify) => ring.report(notify, passed).err(),
             Err(error) => Some(error.into()),
         };
         self.has_progressed |= has_progressed;
