@@ -8,6 +8,7 @@ use std::{fs::File, io, mem::ManuallyDrop, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
+use vhost::vhost_user::message::{VhostTransferStateDirection, VhostTransferStatePhase};
 use vhost::vhost_user::{VhostUserProtocolFeatures, VhostUserVirtioFeatures};
 use vhost_user_backend::{VhostUserBackendMut, VhostUserDaemon};
 use virtqueue::features::{EVENT_IDX, IN_ORDER, INDIRECT_DESC, RING_PACKED, VERSION_1};
@@ -50,7 +51,7 @@ fn main() -> Result<()> {
     let mut daemon = ManuallyDrop::new(daemon.map_err(|error| anyhow!("{error}"))?);
     daemon.get_epoll_handlers()[0].register_listener(uring, EventSet::IN, COMPLETION_EVENT)?;
     let served = daemon.serve(socket);
-    // Keeping the lock prevents new requests, so another daemon can continue at the used index.
+    // Keeping the lock prevents new requests, so the ring is idle for the next daemon.
     let mut disk = ManuallyDrop::new(disk.lock().map_err(|error| anyhow!("{error}"))?);
     while !disk.in_flight.is_empty() {
         disk.submit_and_complete(1)?;
@@ -58,7 +59,7 @@ fn main() -> Result<()> {
     served.map_err(|error| anyhow!("{name}: {error}"))
 }
 
-// Pausing, rebooting, hot-plugging and migrating need no code here: `Vring` follows them.
+// Pauses, reboots, hot-plug and restarts of the daemon need no code here: `Vring` follows them.
 impl VhostUserBackendMut for Disk {
     type Bitmap = DirtyLog;
     type Vring = Vring<DirtyLog>;
@@ -78,7 +79,24 @@ impl VhostUserBackendMut for Disk {
     }
 
     fn protocol_features(&self) -> VhostUserProtocolFeatures {
-        VhostUserProtocolFeatures::CONFIG | VhostUserProtocolFeatures::LOG_SHMFD
+        // Cloud Hypervisor stops the ring before a snapshot or a migration only with DEVICE_STATE.
+        let migration =
+            VhostUserProtocolFeatures::LOG_SHMFD | VhostUserProtocolFeatures::DEVICE_STATE;
+        VhostUserProtocolFeatures::CONFIG | migration
+    }
+
+    /// The disk has no state outside its image and its ring, so it only closes the channel.
+    fn set_device_state_fd(
+        &mut self,
+        _: VhostTransferStateDirection,
+        _: VhostTransferStatePhase,
+        _: File,
+    ) -> io::Result<Option<File>> {
+        Ok(None)
+    }
+
+    fn check_device_state(&self) -> io::Result<()> {
+        Ok(())
     }
 
     fn acked_features(&mut self, features: u64) {

@@ -8,6 +8,7 @@ mod front_end;
 mod pattern;
 mod qemu;
 mod requests;
+mod scripted;
 mod vm;
 
 const DISK: &str = env!("CARGO_BIN_EXE_async-disk");

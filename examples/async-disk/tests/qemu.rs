@@ -1,5 +1,5 @@
 //! Debian's Linux under QEMU verifies the disk while the VM is paused, rebooted, given more memory
-//! and migrated, in an order that depends on a seed.
+//! and migrated, and while its daemon is killed and restarted, in an order that depends on a seed.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -31,6 +31,10 @@ enum Event {
     Reboot,
     HotPlug,
     Migration,
+    /// The daemon is killed under load.
+    Kill,
+    /// The daemon is replaced while the VM is paused.
+    Restart,
 }
 
 /// What the guest's workers have reported.
@@ -113,6 +117,8 @@ fn run(mut settings: Settings, seed: u64) {
         Event::HotPlug,
         Event::Migration,
         Event::Migration,
+        Event::Kill,
+        Event::Restart,
     ];
     events.sort_by_cached_key(|_| splitmix64(&mut state));
     settings.ring = RINGS[usize::try_from((seed + seed / 4) % 4).unwrap()];
@@ -149,6 +155,13 @@ fn run(mut settings: Settings, seed: u64) {
             Event::Reboot => {
                 vm.execute("system_reset", &json!({}));
                 boots += 1;
+            }
+            // A packed ring with requests in flight cannot be recovered.
+            Event::Kill if settings.ring.starts_with("packed=off") => vm.replace_daemon(),
+            Event::Kill | Event::Restart => {
+                vm.execute("stop", &json!({}));
+                vm.replace_daemon();
+                vm.execute("cont", &json!({}));
             }
             Event::HotPlug => vm.plug_dimm(),
             Event::Migration => {
@@ -200,7 +213,7 @@ fn run_seeds(seeds: Range<u64>) {
 }
 
 #[test]
-fn data_survives_pause_reboot_hot_plug_and_migration() {
+fn data_survives_pause_reboot_hot_plug_migration_and_kill() {
     run_seeds(0..test_support::sized(1, 2));
 }
 

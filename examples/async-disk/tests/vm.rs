@@ -41,6 +41,7 @@ pub(crate) struct Vm {
     pub(crate) settings: Settings,
     qemu: Process,
     daemon: Process,
+    max_delay_ms: u32,
     qmp: BufReader<UnixStream>,
     events: Vec<Value>,
     console: Receiver<String>,
@@ -52,11 +53,7 @@ impl Vm {
     pub(crate) fn start(settings: Settings, max_delay_ms: u32, is_incoming: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let [disk, qmp] = ["disk", "qmp"].map(|name| directory.path().join(name));
-        let mut daemon = Command::new(DISK);
-        daemon
-            .args([&disk, &settings.image])
-            .env("RUST_LOG", "warn");
-        let daemon = start_listener(daemon.arg(format!("--max-delay={max_delay_ms}")), &disk);
+        let daemon = start_daemon(&disk, &settings.image, max_delay_ms);
 
         let mut qemu = Command::new(&settings.qemu);
         let options = format!(
@@ -72,7 +69,7 @@ impl Vm {
             .args([Path::new("-initrd"), &settings.initramfs])
             .args([
                 "-chardev",
-                &format!("socket,id=disk,path={}", disk.display()),
+                &format!("socket,id=disk,path={},reconnect=1", disk.display()),
             ])
             .args([
                 "-qmp",
@@ -108,6 +105,7 @@ impl Vm {
             settings,
             qemu,
             daemon,
+            max_delay_ms,
             qmp,
             events,
             console,
@@ -143,6 +141,14 @@ impl Vm {
             }
             self.events.push(message);
         }
+    }
+
+    /// Kills the daemon, and starts another, to which QEMU connects within a second.
+    pub(crate) fn replace_daemon(&mut self) {
+        self.daemon.0.kill().unwrap();
+        self.daemon.0.wait().unwrap();
+        let socket = self.directory.path().join("disk");
+        self.daemon = start_daemon(&socket, &self.settings.image, self.max_delay_ms);
     }
 
     pub(crate) fn plug_dimm(&mut self) {
@@ -195,4 +201,10 @@ impl Vm {
         self.qmp.read_line(&mut line).expect("QEMU answers");
         serde_json::from_str(&line).expect("QEMU is running")
     }
+}
+
+fn start_daemon(socket: &Path, image: &Path, max_delay_ms: u32) -> Process {
+    let mut daemon = Command::new(DISK);
+    daemon.args([socket, image]).env("RUST_LOG", "warn");
+    start_listener(daemon.arg(format!("--max-delay={max_delay_ms}")), socket)
 }
