@@ -1,11 +1,12 @@
-//! A VMM on KVM with a thread for each vCPU and for each device. An e1000 and a virtio disk are
-//! behind an IOMMU, which also remaps their interrupts.
+//! A VMM on KVM with a thread for each vCPU and for each device. An e1000, a virtio disk and an
+//! entropy source are behind an IOMMU, which also remaps their interrupts.
 //!
 //! This file builds the VM, and pauses and resumes it.
 #![forbid(unsafe_code)]
 
 mod dirty_log;
 mod disk;
+mod entropy;
 mod io_thread;
 mod legacy;
 mod reflector;
@@ -32,6 +33,7 @@ use vtd::dmar::Dmar;
 use vtd::{Capabilities, SourceId, Unit};
 
 use crate::disk::{Disk, Transport};
+use crate::entropy::EntropyFunction;
 use crate::io_thread::IoThread;
 use crate::legacy::LegacyDevices;
 use crate::reflector::Reflector;
@@ -90,6 +92,7 @@ struct Vm {
     legacy: Arc<LegacyDevices>,
     nic: Arc<E1000Function>,
     disk: Disk,
+    entropy: Arc<EntropyFunction>,
     flushes: Arc<FlushGate>,
     deadline: Option<Instant>,
 }
@@ -99,6 +102,7 @@ struct Running {
     vcpus: VcpuThreads,
     nic: IoThread<Reflector>,
     disk: IoThread<()>,
+    entropy: IoThread<Arc<EntropyFunction>>,
 }
 
 /// What the threads of a paused VM hand back.
@@ -176,6 +180,7 @@ impl Vm {
             Transport::Pci => Disk::on_pci(image, &irqchip, &pci)?,
             Transport::Mmio => Disk::on_mmio(image, &irqchip, vm, &ram, &mut bus)?,
         };
+        let entropy = entropy::on_pci(&irqchip, &pci)?;
         let page = |address| MmioRange::new(MmioAddress(address), 0x1000);
         bus.register_mmio(page(IOAPIC)?, Arc::new(irqchip.clone()))?;
         bus.register_mmio(page(IOMMU)?, Arc::new(irqchip.iommu().clone()))?;
@@ -193,6 +198,7 @@ impl Vm {
             legacy,
             nic,
             disk,
+            entropy,
             flushes,
             deadline,
         })
@@ -204,8 +210,17 @@ impl Vm {
             Ok(adapter.poll(network).timeout)
         })?;
         let disk = IoThread::start("disk", self.disk.eventfd(), (), move |()| device.poll())?;
+        let function = self.entropy.clone();
+        let entropy = IoThread::start("entropy", self.entropy.eventfd(), function, |function| {
+            Ok(function.poll())
+        })?;
         let vcpus = VcpuThreads::start(vcpus, &self.bus, &self.irqchip)?;
-        Ok(Running { vcpus, nic, disk })
+        Ok(Running {
+            vcpus,
+            nic,
+            disk,
+            entropy,
+        })
     }
 
     /// Fails if the guest or a thread ends first.
@@ -235,7 +250,10 @@ impl Vm {
 
 impl Running {
     fn has_ended(&self) -> bool {
-        self.vcpus.has_ended() || self.nic.has_ended() || self.disk.has_ended()
+        self.vcpus.has_ended()
+            || self.nic.has_ended()
+            || self.disk.has_ended()
+            || self.entropy.has_ended()
     }
 
     /// Afterwards nothing writes guest memory. The vCPUs stop first, because one may be waiting
@@ -243,6 +261,8 @@ impl Running {
     fn pause(self) -> Result<Paused> {
         let vcpus = self.vcpus.stop()?;
         self.disk.stop()?;
+        // An asynchronous device still has requests when its I/O thread has stopped.
+        self.entropy.stop()?.drain();
         Ok((vcpus, self.nic.stop()?))
     }
 }

@@ -19,7 +19,9 @@ fn boot(transport: &str, script: &str, check: &str) -> (String, Vec<u8>) {
         "transport=virtio-{transport} sh -c {}; stty cs8; poweroff -f",
         quoted(script)
     );
-    let modules = ["e1000", &format!("virtio_{transport}"), "virtio_blk"];
+    // The disk's transport comes first, so that the disk is `virtio0`.
+    let driver = format!("virtio_{transport}");
+    let modules = ["e1000", &driver, "virtio_blk", "virtio_pci", "virtio-rng"];
     let initramfs = RamDisk::new(&busybox, Addressing::Manual)
         .with_network(&files.modules(&modules).unwrap())
         .with_commands(Some(&script))

@@ -19,6 +19,10 @@ expected=$(read_disk 0 | md5sum)
 (read -r _ < /dev/ttyS0 && touch /stop) &
 (until [ -e /stop ]; do [ "$(read_disk 0 | md5sum)" = "$expected" ] || exit 1; done) &
 reader=$!
+# The asynchronous device has requests in flight during the pauses. Random bytes do not compress.
+grep virtio_rng /sys/class/misc/hw_random/rng_current
+(until [ -e /stop ]; do [ "$(head -c 2048 /dev/hwrng | gzip | wc -c)" -gt 2048 ] || exit 1; done) &
+entropy=$!
 
 round=0
 until [ -e /stop ] && [ $round -ge 2 ]; do
@@ -33,6 +37,7 @@ until [ -e /stop ] && [ $round -ge 2 ]; do
   [ "$(read_disk 64 | md5sum)" = "$expected" ]
 done
 wait $reader
+wait $entropy
 
 # Taking a vCPU offline moves the queue's interrupt, whose affinity the kernel manages.
 echo 0 > /sys/devices/system/cpu/cpu1/online
