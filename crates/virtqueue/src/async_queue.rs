@@ -1,4 +1,4 @@
-//! A queue whose chains are completed later, in any order and on any thread.
+//! Deprecated: use [`ServeAsync`](crate::ServeAsync), whose requests also keep their memory.
 #![expect(deprecated, reason = "this module implements the deprecated items")]
 
 use std::fmt;

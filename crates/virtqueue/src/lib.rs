@@ -2,7 +2,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::missing_errors_doc)]
 
-#[doc(hidden)]
 pub mod async_queue;
 mod async_server;
 mod async_state;
