@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
@@ -53,7 +53,8 @@ impl Vm {
     pub(crate) fn start(settings: Settings, max_delay_ms: u32, is_incoming: bool) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let [disk, qmp] = ["disk", "qmp"].map(|name| directory.path().join(name));
-        let daemon = start_daemon(&disk, &settings.image, max_delay_ms);
+        let mut daemon = daemon_command(&disk, &settings.image, max_delay_ms);
+        let daemon = start_listener(&mut daemon, &disk);
 
         let mut qemu = Command::new(&settings.qemu);
         let options = format!(
@@ -130,25 +131,47 @@ impl Vm {
         self.console.try_iter().collect()
     }
 
-    pub(crate) fn execute(&mut self, command: &str, arguments: &Value) {
+    pub(crate) fn execute(&mut self, command: &str, arguments: &Value) -> Value {
         let request = json!({ "execute": command, "arguments": arguments });
         let line = format!("{request}\n");
         self.qmp.get_mut().write_all(line.as_bytes()).unwrap();
         loop {
             let message = self.receive();
             if message.get("event").is_none() {
-                return assert!(message.get("return").is_some(), "{command}: {message}");
+                assert!(message.get("return").is_some(), "{command}: {message}");
+                return message["return"].clone();
             }
             self.events.push(message);
         }
     }
 
-    /// Kills the daemon, and starts another, to which QEMU connects within a second.
+    /// Kills the daemon, starts another, and returns once QEMU has connected to that. QEMU 7.2
+    /// loses the disk if the VM is resumed before it has noticed the first one's end.
     pub(crate) fn replace_daemon(&mut self) {
         self.daemon.0.kill().unwrap();
         self.daemon.0.wait().unwrap();
+        self.wait_for_connection(false);
         let socket = self.directory.path().join("disk");
-        self.daemon = start_daemon(&socket, &self.settings.image, self.max_delay_ms);
+        // QEMU may connect at once, after which the daemon no longer listens.
+        let mut command = daemon_command(&socket, &self.settings.image, self.max_delay_ms);
+        self.daemon = Process(command.spawn().unwrap());
+        self.wait_for_connection(true);
+    }
+
+    /// QEMU has no event for this.
+    fn wait_for_connection(&mut self, is_connected: bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let devices = self.execute("query-chardev", &json!({}));
+            let mut devices = devices.as_array().unwrap().iter();
+            let disk = devices.find(|device| device["label"] == "disk").unwrap();
+            let name = disk["filename"].as_str().unwrap();
+            if name.starts_with("disconnected") != is_connected {
+                return;
+            }
+            assert!(Instant::now() < deadline, "the disk's socket stays {name}");
+            thread::sleep(Duration::from_millis(20));
+        }
     }
 
     pub(crate) fn plug_dimm(&mut self) {
@@ -203,8 +226,9 @@ impl Vm {
     }
 }
 
-fn start_daemon(socket: &Path, image: &Path, max_delay_ms: u32) -> Process {
+fn daemon_command(socket: &Path, image: &Path, max_delay_ms: u32) -> Command {
     let mut daemon = Command::new(DISK);
     daemon.args([socket, image]).env("RUST_LOG", "warn");
-    start_listener(daemon.arg(format!("--max-delay={max_delay_ms}")), socket)
+    daemon.arg(format!("--max-delay={max_delay_ms}"));
+    daemon
 }

@@ -58,7 +58,7 @@ impl Machine {
     fn interrupted_queues(&mut self) -> Vec<u16> {
         let mut queues = Vec::new();
         self.transport.interrupt(&self.function, &mut |message| {
-            queues.push(message.data.try_into().unwrap())
+            queues.push(message.data.try_into().unwrap());
         });
         queues
     }
