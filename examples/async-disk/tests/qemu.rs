@@ -16,6 +16,7 @@ use crate::pattern::{self, EXTENTS, WORDS, WORKERS};
 use crate::vm::{Settings, Vm};
 
 const LOAD: &str = env!("CARGO_BIN_EXE_disk-load");
+const QEMU_7: &str = "qemu-system-x86_64";
 const RINGS: [&str; 4] = [
     "packed=off",
     "packed=on",
@@ -33,7 +34,7 @@ enum Event {
     Migration,
     /// The daemon is killed under load.
     Kill,
-    /// The daemon is replaced while the VM is paused.
+    /// The daemon is replaced while the VM is paused, where QEMU supports that.
     Restart,
 }
 
@@ -122,6 +123,9 @@ fn run(mut settings: Settings, seed: u64) {
     ];
     events.sort_by_cached_key(|_| splitmix64(&mut state));
     settings.ring = RINGS[usize::try_from((seed + seed / 4) % 4).unwrap()];
+    let is_split = settings.ring.starts_with("packed=off");
+    // QEMU 7.2 hangs when it resumes a VM whose daemon was replaced during the pause.
+    let can_reconnect_in_pause = settings.qemu != Path::new(QEMU_7);
     // Each migration changes the speed of the disk, so that every run has a slow and a fast one.
     let mut is_slow = splitmix64(&mut state).is_multiple_of(2);
     eprintln!(
@@ -157,12 +161,14 @@ fn run(mut settings: Settings, seed: u64) {
                 boots += 1;
             }
             // A packed ring with requests in flight cannot be recovered.
-            Event::Kill if settings.ring.starts_with("packed=off") => vm.replace_daemon(),
-            Event::Kill | Event::Restart => {
+            Event::Kill if is_split => vm.replace_daemon(),
+            Event::Kill | Event::Restart if can_reconnect_in_pause => {
                 vm.execute("stop", &json!({}));
                 vm.replace_daemon();
                 vm.execute("cont", &json!({}));
             }
+            Event::Restart if is_split => vm.replace_daemon(),
+            Event::Kill | Event::Restart => {}
             Event::HotPlug => vm.plug_dimm(),
             Event::Migration => {
                 is_slow = !is_slow;
@@ -205,7 +211,7 @@ fn run_seeds(seeds: Range<u64>) {
     let mut settings = prepare_guest(directory.path());
     for seed in seeds {
         settings.qemu = match seed % 2 {
-            0 => "qemu-system-x86_64".into(),
+            0 => QEMU_7.into(),
             _ => qemu_10.clone(),
         };
         run(settings.clone(), seed);

@@ -145,8 +145,7 @@ impl Vm {
         }
     }
 
-    /// Kills the daemon, starts another, and returns once QEMU has connected to that. QEMU 7.2
-    /// loses the disk if the VM is resumed before it has noticed the first one's end.
+    /// Kills the daemon, starts another, and returns once QEMU has connected to that.
     pub(crate) fn replace_daemon(&mut self) {
         self.daemon.0.kill().unwrap();
         self.daemon.0.wait().unwrap();
