@@ -3,7 +3,8 @@
 
 shards=(full_size slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads
   kafka parquet s3 ballista semver benches iommu peer_benches features alone platforms msrv
-  outside publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython)
+  outside publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython
+  porcupine)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -83,6 +84,16 @@ step_cpython() {
     install_packages python3 libpython3.11-testsuite
   cargo build --profile system -p softmetal --bin softmetal
   .ci/cpython.py "${CARGO_TARGET_DIR:-target}/system/softmetal"
+}
+
+# Porcupine judges what the clients of raft-node's processes see during rolling upgrades.
+step_porcupine() {
+  local histories
+  histories=$(realpath -m "${CARGO_TARGET_DIR:-target}/tmp/rolling-upgrade")
+  install_programs go:golang-go
+  rm -f "$histories"/*.history
+  run_long_tests 'package(raft-node) and test(/^rolling_upgrade::/)'
+  (cd crates/raft-node/tests/porcupine && go run . "$histories"/*.history)
 }
 
 step_dpdk() {

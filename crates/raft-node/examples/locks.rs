@@ -4,32 +4,38 @@
 use std::collections::BTreeMap;
 use std::io::{self, Error};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use raft_node::{
-    Batch, CheckpointRecords, Client, Config, DataDir, Node, SnapshotReader, SnapshotWriter,
-    StateMachine, Tcp,
+    Batch, CheckpointRecords, Client, Config, Context, DataDir, Node, SnapshotReader,
+    SnapshotWriter, StateMachine, Tcp,
 };
-use redb::{Database, Durability, ReadableTable, Table, TableDefinition};
+use redb::{Database, Durability, ReadableTable, ReadableTableMetadata, Table, TableDefinition};
 use serde::{Deserialize, Serialize};
 
-/// A fencing token, and the second at which it expires.
-type Lock = (u64, u64);
+/// A fencing token, and the group's elapsed time in nanoseconds at which it expires.
+type Lock = (u64, u128);
+
+const LEASE_MAX: Duration = Duration::from_secs(365 * 86_400);
+/// redb reuses the pages of earlier transactions only after a durable commit.
+const UNSYNCED_BATCHES_MAX: u32 = 64;
+/// Expired locks are deleted once in this many commands.
+const SWEEP_INTERVAL: u64 = 4_096;
 
 const LOCKS: TableDefinition<&str, Lock> = TableDefinition::new("locks");
 const CHECKPOINT: TableDefinition<u16, &[u8]> = TableDefinition::new("checkpoint");
 
+/// Takes a lock. With a lease of zero, it only deletes the expired locks.
 #[derive(Serialize, Deserialize)]
 struct Acquire {
     name: String,
     lease: Duration,
 }
 
-#[derive(Clone)]
 struct Locks {
-    database: Arc<Database>,
+    database: Database,
     path: PathBuf,
+    unsynced_batches: u32,
 }
 
 type Tables<'a> = (Table<'a, &'static str, Lock>, Table<'a, u16, &'static [u8]>);
@@ -42,10 +48,11 @@ impl Locks {
             drop(Database::create(&new).map_err(Error::other)?);
             new.persist(path)?;
         }
-        let database = Arc::new(Database::open(path).map_err(Error::other)?);
+        let database = Database::open(path).map_err(Error::other)?;
         let locks = Self {
             database,
             path: path.to_owned(),
+            unsynced_batches: 0,
         };
         locks.write(Durability::None, |_| Ok(()))?;
         Ok(locks)
@@ -76,36 +83,68 @@ impl Locks {
     }
 }
 
+/// Returns the fencing token, unless the lock is held.
+fn try_lock(
+    locks: &mut Table<'_, &'static str, Lock>,
+    command: &Acquire,
+    context: &Context,
+) -> io::Result<Option<u64>> {
+    if command.lease > LEASE_MAX {
+        return Err(raft_node::reject("a lease may last a year at most"));
+    }
+    let is_held = |(_, expiry): Lock| expiry > context.elapsed.as_nanos();
+    if command.lease.is_zero() || context.index.is_multiple_of(SWEEP_INTERVAL) {
+        locks
+            .retain(|_, lock| is_held(lock))
+            .map_err(Error::other)?;
+    }
+    let stored = locks.get(&*command.name).map_err(Error::other)?;
+    if stored.map(|it| it.value()).is_some_and(is_held) || command.lease.is_zero() {
+        return Ok(None);
+    }
+    let lock = (context.index, (context.elapsed + command.lease).as_nanos());
+    locks.insert(&*command.name, lock).map_err(Error::other)?;
+    Ok(Some(context.index))
+}
+
 impl StateMachine for Locks {
     type Command = Acquire;
     type Reply = Option<u64>;
     type Query = String;
     type Answer = Option<Lock>;
+    const TICK: Option<Duration> = Some(Duration::from_millis(500));
 
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
-        let durability = match batch.needs_sync() {
-            true => Durability::Immediate,
-            false => Durability::None,
+        let (durability, unsynced_batches) = match batch.needs_sync() {
+            true => (Durability::Immediate, 0),
+            false => (Durability::None, self.unsynced_batches + 1),
         };
+        self.unsynced_batches = unsynced_batches;
+        let mut should_shrink = false;
         self.write(durability, |(mut locks, mut checkpoint)| {
             let records = batch.apply(|command, context| {
-                let now = context.time.duration_since(UNIX_EPOCH).unwrap_or_default();
-                let held = locks
-                    .get(&*command.name)
-                    .map_err(Error::other)?
-                    .map(|it| it.value());
-                if held.is_some_and(|(_, expiry)| expiry >= now.as_secs()) {
-                    return Ok(None);
-                }
-                let lock = (context.index, now.saturating_add(command.lease).as_secs());
-                locks.insert(&*command.name, lock).map_err(Error::other)?;
-                Ok(Some(context.index))
+                let length = locks.len().map_err(Error::other)?;
+                let token = try_lock(&mut locks, &command, context)?;
+                should_shrink |= locks.len().map_err(Error::other)? < length / 2;
+                Ok(token)
             })?;
             for (key, value) in records {
                 checkpoint.insert(key, &*value).map_err(Error::other)?;
             }
             Ok(())
-        })
+        })?;
+        if should_shrink {
+            self.database.compact().map_err(Error::other)?;
+        }
+        Ok(())
+    }
+
+    fn wants_sync(&self) -> bool {
+        self.unsynced_batches >= UNSYNCED_BATCHES_MAX
+    }
+
+    fn frees_space(command: &Acquire) -> bool {
+        command.lease.is_zero()
     }
 
     fn checkpoint_records(&self) -> io::Result<CheckpointRecords> {
@@ -118,6 +157,12 @@ impl StateMachine for Locks {
     fn query(&self, name: String) -> io::Result<Option<Lock>> {
         let lock = self.read(LOCKS)?.get(&*name).map_err(Error::other)?;
         Ok(lock.map(|lock| lock.value()))
+    }
+
+    fn query_at(&self, name: String, context: &Context) -> io::Result<Option<Lock>> {
+        Ok(self
+            .query(name)?
+            .filter(|(_, expiry)| *expiry > context.elapsed.as_nanos()))
     }
 
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
@@ -156,7 +201,6 @@ impl StateMachine for Locks {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (root, mut nodes, mut members) = (tempfile::tempdir()?, Vec::new(), BTreeMap::new());
-    let mut engines = Vec::new();
     for id in 1..=4 {
         let (transport, path) = (
             Tcp::bind("127.0.0.1:0", None)?,
@@ -167,10 +211,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             Config::new("locks", id, &members[&id]),
             DataDir::open(&path)?,
         );
-        // The service has one group, and keeps its own handle to that group's database.
-        let engine = Locks::open(&path.join("locks.redb"))?;
-        engines.push(engine.clone());
-        nodes.push(Node::start(config, disk, transport, move |_| Ok(engine.clone())).await?);
+        // The service has one group. The node opens its database again after a failure.
+        let open = move |_group| Locks::open(&path.join("locks.redb"));
+        // At each later start, a node would call `Node::reopen`.
+        nodes.push(match id {
+            1 => Node::bootstrap(config, disk, transport, open).await?,
+            _ => Node::join(config, disk, transport, open).await?,
+        });
     }
     let client = Client::<Locks>::new("locks", members.values(), None);
     let spare = members.split_off(&4);
@@ -183,8 +230,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     group.move_member(1, 4, &spare[&4]).await?;
     let second = nodes[3].group(1).propose(&acquire).await?;
     println!("second attempt, on the node that replaced the leader: {second:?}");
-    let read = async { engines[1].query(acquire.name.clone()) };
-    let held = nodes[1].group(1).read_locally(read).await??;
+    let read = move |locks: &Locks| locks.query(acquire.name.clone());
+    let held = nodes[1].group(1).read_engine(read).await??;
     println!("a follower's own database says: {held:?}");
     assert_eq!((second, held.map(|(token, _)| token)), (None, first));
     Ok(())
@@ -193,4 +240,29 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 #[test]
 fn lock_survives_replica_move() {
     main().unwrap();
+}
+
+#[tokio::test]
+async fn file_stays_small_and_a_wrong_lease_fails_only_its_command() {
+    use std::os::unix::fs::MetadataExt;
+
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("locks.redb");
+    let transport = Tcp::bind("127.0.0.1:0", None).unwrap();
+    let members = BTreeMap::from([(1, transport.local_addr().to_string())]);
+    let config = Config::new("locks", 1, &members[&1]);
+    let (disk, file) = (DataDir::open(&root).unwrap(), path.clone());
+    let node = Node::bootstrap(config, disk, transport, move |_| Locks::open(&file));
+    let node = node.await.unwrap();
+    let group = node.create_group(1, &members).await.unwrap();
+    let take = async |name: String, lease| group.propose(&Acquire { name, lease }).await;
+    let refusal = take(String::new(), Duration::MAX).await.unwrap_err();
+    assert_eq!(refusal.to_string(), "a lease may last a year at most");
+    for count in 0..400 {
+        take((count % 10).to_string(), Duration::from_micros(1))
+            .await
+            .unwrap();
+    }
+    // Without syncs, each command would leave 24 KiB behind.
+    assert!(std::fs::metadata(path).unwrap().blocks() * 512 < 5 << 20);
 }

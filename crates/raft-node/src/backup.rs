@@ -20,7 +20,7 @@ use crate::activity::Activity;
 use crate::disk::{Disk, Storage};
 use crate::error::prefix_error_with;
 use crate::replica::{
-    CLOCK_TERMS_FROM, Execute, Replica, Save, SnapshotStore, Task, manifest_snapshot_file,
+    CLOCK_TERMS_FROM, Execute, Failure, Replica, Save, SnapshotStore, Task, manifest_snapshot_file,
 };
 use crate::{GroupId, NodeError, StateMachine, frame, shared_log};
 
@@ -72,6 +72,15 @@ pub struct Imported {
     pub(crate) last: Position,
     pub(crate) data: Arc<[u8]>,
     pub(crate) checksum: u64,
+}
+
+impl Imported {
+    /// Removes the copy from `store`.
+    pub(crate) fn discard(&self, store: &SnapshotStore) {
+        if let Some(file) = manifest_snapshot_file(&self.data) {
+            let _already_removed = store.files().remove(&file.name());
+        }
+    }
 }
 
 /// Copies a backup to the snapshots of `group`, under the random `file_id`.
@@ -133,8 +142,8 @@ pub fn import(
 ///
 /// This applies the replica's whole log, committed or not, and returns the term and index of its
 /// last entry. If several nodes survive, use the backup with the highest term and index, because
-/// the others may lack acknowledged writes. `open` must return the replica's state machine. Do not
-/// start this node again.
+/// the others may lack acknowledged writes. `open` must return the replica's state machine. No node
+/// starts with this disk afterwards, but you can recover its other groups.
 ///
 /// # Errors
 ///
@@ -157,6 +166,8 @@ pub fn recover<M: StateMachine>(
         )
         .into());
     }
+    // The engine is about to apply commands that its group may never commit.
+    shared_log::retire(&disk)?;
     let (store, last) = (
         SnapshotStore {
             disk: Arc::new(disk),
@@ -168,8 +179,8 @@ pub fn recover<M: StateMachine>(
     let mut replica = Replica::new(
         Arc::new(open),
         store.clone(),
-        log.meta.replica_id,
-        log.meta.verified,
+        &log.meta,
+        false,
         Activity::default(),
     );
     let results = replica.execute(Task {
@@ -185,8 +196,10 @@ pub fn recover<M: StateMachine>(
         }),
         ..Task::default()
     });
-    if let Some(failure) = results.failure {
-        return Err(io::Error::other(failure).into());
+    match results.failure {
+        Some(Failure::Foreign) => return Err(NodeError::ForeignEngine(group)),
+        Some(failure) => return Err(io::Error::other(failure).into()),
+        None => {}
     }
     let saved = results
         .save

@@ -20,8 +20,9 @@ pub struct Config {
     pub cluster: String,
     /// The address at which the others reach this node. It may change at each start.
     pub address: String,
-    /// Peer addresses to try in addition to the stored addresses. They are needed only if all nodes
-    /// have changed their addresses at once.
+    /// Peer addresses to try in addition to the stored addresses. They are needed if all nodes have
+    /// changed their addresses at once. An empty node also asks these peers whether they know it,
+    /// before it founds a cluster.
     pub peers: BTreeMap<NodeId, String>,
     /// The time without messages after which a peer counts as down, and the groups that it leads
     /// elect new leaders. Default: 1 s. Five heartbeats are sent in this time.

@@ -21,8 +21,9 @@ pub enum Error {
     /// The request is invalid, or the members' version does not support it yet.
     #[error("{0}")]
     Refused(String),
-    /// The request was executed, but has no result: a query or a backup has failed, a reply cannot
-    /// be encoded or decoded, or a later change of membership has ended this one.
+    /// The request was executed, but has no result: the state machine has [rejected](reject) the
+    /// command, a query or a backup has failed, a reply cannot be encoded or decoded, or a later
+    /// change of membership has ended this one.
     #[error("{0}")]
     Failed(String),
     /// The node has no replica of this group.
@@ -54,6 +55,25 @@ impl Error {
     }
 }
 
+/// Returns an error with which `apply` ends one command, while the replica keeps serving. The
+/// caller gets [`Error::Failed`] with the first 4 KiB of `cause`.
+///
+/// Every replica must reject the same commands, so never use this for a failure of the storage. The
+/// node undoes nothing that the command has changed.
+pub fn reject(cause: impl Into<String>) -> io::Error {
+    let mut cause = cause.into();
+    let end = (0..=REJECTION_BYTES_MAX).rfind(|end| cause.is_char_boundary(*end));
+    cause.truncate(end.unwrap_or(0));
+    io::Error::new(io::ErrorKind::InvalidInput, Rejection(cause))
+}
+
+/// The cause is kept for retries and sent in one frame, but may quote a long command.
+const REJECTION_BYTES_MAX: usize = 4 << 10;
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Rejection(pub(crate) String);
+
 const REPLACE: &str =
     "start a node with a new ID and an empty data directory, and use `move_member`";
 
@@ -78,8 +98,16 @@ pub enum NodeError {
          cloned or restored from a copy: {REPLACE}"
     )]
     Superseded(NodeId),
+    /// The storage engine of this group has a state that the node's log does not account for. The
+    /// node has not changed the engine.
+    #[error(
+        "the storage engine of group {0} was not written with this log, so a volume is missing or \
+         swapped: mount the log and the engine that belong together, or move the engine's files \
+         away if the other members or a backup have the state"
+    )]
+    ForeignEngine(GroupId),
     /// The log was written in the format of a later release.
-    #[error("the log is not in format RAFTMUX 1: upgrade this program")]
+    #[error("the log is not in format RAFTMUX 1 or 2: upgrade this program")]
     Format,
     /// The log's disk has failed. All acknowledged writes are durable.
     #[error("cannot use the log: {0}")]

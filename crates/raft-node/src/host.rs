@@ -30,9 +30,11 @@ use rustc_hash::FxHashMap;
 use crate::activity::Activity;
 use crate::config::capped_micros;
 use crate::disk::{Disk, list_group_files};
+pub use crate::identity::Start;
+use crate::identity::{ClusterId, IdSource};
 use crate::release::{Release, count_variants};
 use crate::replica::{Execute, Open, Replica, SnapshotStore, validate_command};
-use crate::shared_log::{Change, GroupMeta, SharedLog};
+use crate::shared_log::{Change, GroupLog, GroupMeta, SharedLog};
 use crate::{Config, Error, GroupId, Leadership, NodeError, NodeId, StateMachine, Status};
 use download_windows::DownloadWindows;
 use group::{EntryBuilder, Group, Origin, SAVE_TIMEOUTS, STUCK_TIMEOUTS};
@@ -40,13 +42,14 @@ use job::Finished;
 pub use job::{Done, Job, JobKind};
 use log_writer::LogWriter;
 use message::Message;
-use metrics::NodeMetrics;
-use peers::{LinkEvent, Peers};
+use metrics::{NodeMetrics, PeerGauges};
+use peers::{LinkEvent, Peers, Phase};
 pub use request::{Request, Response};
 use snapshot_slots::SnapshotSlots;
 
 /// The interval, in microseconds, at which the peers' progress counters are persisted.
 const PROGRESS_INTERVAL: Time = 10_000_000;
+const TICK_MIN: Time = 10_000;
 
 /// An action that the owner of a [`Host`] must perform.
 #[derive(Debug)]
@@ -77,13 +80,26 @@ type NewReplica = Box<dyn Fn(SnapshotStore, &GroupMeta, Activity) -> Box<dyn Exe
 /// Checks that the state machine can decode a command.
 type Validate = fn(&[u8]) -> Result<(), Error>;
 
+/// The application's state machine, without its type.
+struct Application {
+    release: Release,
+    tick_interval: Option<Time>,
+    new_replica: NewReplica,
+    validate: Validate,
+}
+
 /// The state that all groups of a node share.
 struct Shared {
     config: Config,
+    /// `None` if the program does not know whether the node has run before.
+    start: Option<Start>,
+    tick_interval: Option<Time>,
     release: Release,
     election_timeout: Time,
     request_timeout: Time,
     now: Time,
+    /// Like `now`, but without the times for which the process was paused.
+    running_time: Time,
     unix_millis: u64,
     rng: u64,
     disk: Arc<dyn Disk>,
@@ -109,7 +125,12 @@ struct Shared {
     /// The number of groups that had input during the last heartbeat interval.
     active_groups: u64,
     have_members_changed: bool,
+    /// Set while the node passes on its leaderships, before it stops.
+    handover_ends_at: Option<Time>,
+    /// The groups that wait for a successor.
+    handovers: BTreeSet<GroupId>,
     is_stopping: bool,
+    failure: Option<NodeError>,
     /// The error from saving a group's state during shutdown, if any.
     stop_error: Option<String>,
     running_jobs: usize,
@@ -119,6 +140,15 @@ struct Shared {
 impl Shared {
     fn random(&mut self) -> u64 {
         seeded_rng::splitmix64(&mut self.rng)
+    }
+
+    fn cluster_id_or_new(&mut self, source: IdSource) -> ClusterId {
+        self.peers.cluster_id().unwrap_or_else(|| {
+            let random = self.random();
+            let id = ClusterId { source, random };
+            self.peers.set_cluster_id(id);
+            id
+        })
     }
 
     fn heartbeat_interval(&self) -> Time {
@@ -172,6 +202,7 @@ pub struct Host {
     timers: BinaryHeap<Reverse<(Time, GroupId)>>,
     /// The members of all groups.
     members: BTreeSet<NodeId>,
+    unreachable_peers: PeerGauges,
     heartbeat_at: Time,
     store_progress_at: Time,
     /// Whether the disk was low on space and whether it was full, at the previous poll.
@@ -180,12 +211,13 @@ pub struct Host {
     stop_progress: (u64, Time),
     /// Whether a shutdown has given up waiting for jobs that hang.
     pub(crate) has_abandoned_jobs: bool,
-    failure: Option<NodeError>,
 }
 
 impl Host {
     /// Recovers a node from `disk`, or creates it. `seed` must be random at each start. `open`
     /// creates the state machine of each group. The node's time starts at zero.
+    ///
+    /// Prefer [`open_as`](Self::open_as), which does not take a lost disk for a new node.
     ///
     /// # Errors
     ///
@@ -196,35 +228,73 @@ impl Host {
         seed: u64,
         open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
     ) -> Result<Self, NodeError> {
+        Self::open_with(None, config, disk, seed, open)
+    }
+
+    /// Like [`open`](Self::open), for a program that knows whether the node has run before.
+    ///
+    /// # Errors
+    ///
+    /// Also if the disk contradicts `start`.
+    pub fn open_as<M: StateMachine>(
+        start: Start,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        Self::open_with(Some(start), config, disk, seed, open)
+    }
+
+    pub(crate) fn open_with<M: StateMachine>(
+        start: Option<Start>,
+        config: Config,
+        disk: Arc<dyn Disk>,
+        seed: u64,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
         let open: Open<M> = Arc::new(open);
-        let release = Release {
-            version: M::VERSION,
-            variants: count_variants::<M::Command>(),
+        let needs_proof = start.is_some();
+        let application = Application {
+            release: Release {
+                version: M::VERSION,
+                variants: count_variants::<M::Command>(),
+            },
+            tick_interval: M::TICK.map(capped_micros),
+            new_replica: Box::new(move |store, meta, activity| {
+                Box::new(Replica::new(
+                    open.clone(),
+                    store,
+                    meta,
+                    needs_proof,
+                    activity,
+                ))
+            }),
+            validate: |bytes| validate_command::<M>(bytes).map(drop),
         };
-        let new_replica: NewReplica = Box::new(move |store, meta, activity| {
-            Box::new(Replica::new(
-                open.clone(),
-                store,
-                meta.replica_id,
-                meta.verified,
-                activity,
-            ))
-        });
-        let validate = |bytes: &[u8]| validate_command::<M>(bytes).map(drop);
-        Self::recover(config, disk, seed, release, new_replica, validate)
+        Self::recover(start, config, disk, seed, application)
     }
 
     fn recover(
+        start: Option<Start>,
         config: Config,
         disk: Arc<dyn Disk>,
         mut rng: u64,
-        release: Release,
-        new_replica: NewReplica,
-        validate: Validate,
+        application: Application,
     ) -> Result<Self, NodeError> {
+        let Application {
+            release,
+            tick_interval,
+            new_replica,
+            validate,
+        } = application;
         config.validate()?;
+        if tick_interval.is_some_and(|it| it < TICK_MIN) {
+            let rule = "`StateMachine::TICK` must be at least 10 ms";
+            return Err(NodeError::Config(rule.to_owned()));
+        }
         let [dir_id, incarnation] = [(); 2].map(|()| seeded_rng::splitmix64(&mut rng));
-        let log = SharedLog::open(&*disk, &config, dir_id)?;
+        let log = SharedLog::open(&*disk, &config, start, dir_id)?;
         let contents = &log.contents;
         if contents.is_damaged {
             log::warn!(
@@ -237,14 +307,25 @@ impl Host {
             .iter()
             .map(|(id, log)| (*id, log.meta, log.boot.clone()))
             .collect();
+        let phase_of = |log: &GroupLog| match log.has_taken_part() {
+            true => Phase::Member,
+            false if log.last().index > 0 => Phase::Restored,
+            false => Phase::Empty,
+        };
+        let phase = contents.groups.values().map(phase_of).max();
         let mut host = Self {
+            unreachable_peers: PeerGauges::unreachable(config.id),
             shared: Shared {
+                start,
+                tick_interval,
                 peers: Peers::new(
                     &config,
                     contents.node.clone(),
                     contents.progress,
                     release,
                     incarnation,
+                    phase.unwrap_or(Phase::Empty),
+                    start.is_some(),
                 ),
                 log: LogWriter::new(log),
                 is_log_stuck: false,
@@ -259,6 +340,7 @@ impl Host {
                 request_timeout: capped_micros(config.request_timeout),
                 config,
                 now: 0,
+                running_time: 0,
                 unix_millis: 0,
                 rng,
                 free_bytes: disk.free_bytes(),
@@ -270,7 +352,10 @@ impl Host {
                 group_count: 0,
                 active_groups: 0,
                 have_members_changed: true,
+                handover_ends_at: None,
+                handovers: BTreeSet::new(),
                 is_stopping: false,
+                failure: None,
                 stop_error: None,
                 running_jobs: 0,
                 outputs: Vec::new(),
@@ -286,7 +371,6 @@ impl Host {
             disk_state: [false; 2],
             stop_progress: (0, 0),
             has_abandoned_jobs: false,
-            failure: None,
         };
         for (id, meta, boot) in stored {
             match meta.is_destroyed {
@@ -299,10 +383,14 @@ impl Host {
         Ok(host)
     }
 
-    /// Sets the current time. `now` is the time since the node started, and `wall_clock` timestamps
-    /// commands.
+    /// Sets the current time. `now` is the time since the node started, by a monotonic clock, and
+    /// `wall_clock` timestamps commands. Read the clock after the inputs that follow have arrived,
+    /// or a lease would begin before it was requested.
     pub fn set_time(&mut self, now: Duration, wall_clock: SystemTime) {
-        self.shared.now = self.shared.now.max(capped_micros(now));
+        let step = capped_micros(now).saturating_sub(self.shared.now);
+        self.shared.now += step;
+        // A running node gets here for each heartbeat. After a longer gap it has not been leading.
+        self.shared.running_time += step.min(self.shared.election_timeout);
         let unix_micros = wall_clock
             .duration_since(UNIX_EPOCH)
             .map_or(0, capped_micros);
@@ -357,7 +445,7 @@ impl Host {
             ..
         } = &mut self.shared;
         if !*is_stopping && let Err(error) = peers.receive(*now, packet, outputs) {
-            self.failure = Some(error);
+            self.shared.failure = Some(error);
         }
         self.handle_link_events();
     }
@@ -394,7 +482,7 @@ impl Host {
     ///
     /// If the node cannot continue. Drop the host; its open requests have unknown outcomes.
     pub fn poll(&mut self, outputs: &mut Vec<Output>) -> Result<(), NodeError> {
-        self.failure.take().map_or(Ok(()), Err)?;
+        self.shared.failure.take().map_or(Ok(()), Err)?;
         let now = self.shared.now;
         if now >= self.heartbeat_at {
             self.tick();
@@ -414,11 +502,12 @@ impl Host {
                 self.get_and_mark_dirty(id);
             }
         }
-        self.step_waiting_groups();
-        let mut dirty = mem::take(&mut self.dirty);
-        self.handle_with_prefetch(dirty.drain(..), |id| Some(*id), Self::step);
-        self.dirty = dirty;
-        self.step_waiting_groups();
+        self.step_groups();
+        let is_over = |ends_at: &mut Time| now >= *ends_at || self.shared.handovers.is_empty();
+        if self.shared.handover_ends_at.take_if(is_over).is_some() {
+            self.disconnect();
+            self.step_groups();
+        }
 
         let shared = &mut self.shared;
         // Persist a peer's identity no later than any vote for that peer or entry from it.
@@ -439,6 +528,7 @@ impl Host {
         let timers = [
             self.timers.peek().map(|timer| timer.0.0),
             self.shared.log.deadline,
+            self.shared.handover_ends_at,
         ];
         Duration::from_micros(
             timers
@@ -476,10 +566,23 @@ impl Host {
         self.groups.get(&id).and_then(|group| group.loads())
     }
 
-    /// Ends all requests, and saves each group's state, so that the node does not have to replay
-    /// commands after an upgrade. Keep polling until [`is_stopped`](Self::is_stopped) returns
-    /// `true`, or polling fails because a job makes no progress.
+    /// Passes on each leadership, for at most an election timeout. Then ends all requests, and
+    /// saves each group's state, so that the node does not have to replay commands after an
+    /// upgrade. Keep polling until [`is_stopped`](Self::is_stopped) returns `true`, or polling
+    /// fails because a job makes no progress.
     pub fn stop(&mut self) {
+        let shared = &mut self.shared;
+        if !shared.is_stopping && shared.handover_ends_at.is_none() {
+            shared.handover_ends_at = Some(shared.now + shared.election_timeout);
+            self.mark_dirty_where(|_, _| true);
+        }
+    }
+
+    fn disconnect(&mut self) {
+        // The last messages of Raft, such as a vote for the successor, must precede the farewell.
+        self.shared
+            .peers
+            .flush(self.shared.now, &mut self.shared.outputs);
         self.stop_progress.1 = self.shared.now;
         (self.shared.is_stopping, self.store_progress_at) = (true, 0);
         self.shared.peers.disconnect();
@@ -503,6 +606,7 @@ impl Host {
                 .collect();
         }
         shared.peers.tick(shared.now, &self.members);
+        shared.peers.has_quorum = self.groups.values().any(|group| group.has_quorum(shared));
         shared.download_windows.remove_unused();
         let busy_since = shared.log.busy_since();
         let is_log_stuck = busy_since.is_some_and(|at| shared.now >= at + shared.request_timeout);
@@ -534,7 +638,7 @@ impl Host {
             let cause = "a state machine or the disk does not return, so the node has stopped \
                 without it: end the process before you start the node again, and raise \
                 `request_timeout` if it is only slow";
-            self.failure = Some(io::Error::new(io::ErrorKind::TimedOut, cause).into());
+            self.shared.failure = Some(io::Error::new(io::ErrorKind::TimedOut, cause).into());
             self.has_abandoned_jobs = true;
         }
     }
@@ -543,13 +647,24 @@ impl Host {
         let (shared, metrics) = (&self.shared, &self.shared.metrics);
         metrics.log_bytes.set(shared.log_bytes as f64);
         metrics.disk_free_bytes.set(shared.free_bytes as f64);
+        let is_down = |id: &NodeId| (*id, u64::from(!shared.peers.is_up(*id)));
+        let peers = self.members.iter().filter(|id| **id != shared.config.id);
+        self.unreachable_peers.set(&peers.map(is_down).collect());
         self.shared.active_groups = self.unmeasured.len() as u64;
         for id in self.unmeasured.drain(..) {
             if let Some(group) = self.groups.get_mut(&id) {
                 group.is_measured = true;
-                group.update_metrics();
+                group.update_metrics(&self.shared);
             }
         }
+    }
+
+    fn step_groups(&mut self) {
+        self.step_waiting_groups();
+        let mut dirty = mem::take(&mut self.dirty);
+        self.handle_with_prefetch(dirty.drain(..), |id| Some(*id), Self::step);
+        self.dirty = dirty;
+        self.step_waiting_groups();
     }
 
     /// Continues the groups that wait for a slot to write a snapshot, or for a download window.
@@ -683,6 +798,15 @@ impl Host {
                 _ => self.receive_without_replica(from, id, origin, message),
             },
         }
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        // The recorder outlives the node, and would go on reporting it as healthy.
+        self.shared.metrics.running.set(0);
+        self.unreachable_peers.set(&BTreeMap::new());
+        self.groups.values_mut().for_each(|it| it.clear_metrics());
     }
 }
 

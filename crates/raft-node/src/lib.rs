@@ -17,6 +17,7 @@ pub mod engines {}
 mod error;
 pub mod frame;
 pub mod host;
+mod identity;
 #[cfg(feature = "tokio")]
 mod node;
 pub mod release;
@@ -32,12 +33,14 @@ pub mod tls;
 
 pub use config::Config;
 pub use disk::DataDir;
-pub use error::{Error, NodeError};
+pub use error::{Error, NodeError, reject};
 #[cfg(feature = "tokio")]
 pub use node::{Group, Inbox, Node, Transport};
 pub use raft_log::{self, NodeId};
 pub use snapshot::{SnapshotReader, SnapshotWriter};
-pub use state_machine::{Batch, CheckpointRecords, Context, QueryFn, SaveFn, StateMachine};
+pub use state_machine::{
+    Batch, CheckpointRecords, Context, QueryAtFn, QueryFn, SaveFn, StateMachine,
+};
 pub use status::{Follower, Health, Leadership, Status};
 #[cfg(feature = "tokio")]
 pub use tcp::{Client, Tcp};

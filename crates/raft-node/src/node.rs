@@ -19,9 +19,9 @@ use tokio::sync::{oneshot, watch};
 
 use crate::disk::Disk;
 use crate::error::prefix_error_with;
-use crate::host::Host;
 use crate::host::request::{Operation, Proposal};
-use crate::replica::validate_command;
+use crate::host::{Host, Start};
+use crate::replica::{SnapshotStore, validate_command};
 use crate::tls::random;
 use crate::{Config, Error, GroupId, NodeError, NodeId, StateMachine, backup};
 pub(crate) use event_loop::Responder;
@@ -45,7 +45,42 @@ pub struct Node<M> {
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Recovers the node and all its groups from `disk`, or creates a node without groups.
+    /// Starts the first node of a new cluster. Then call [`create_group`](Self::create_group) or
+    /// [`restore_group`](Self::restore_group), which gives the cluster its random ID. The group
+    /// begins once its other members and all of [`Config::peers`] have [joined](Self::join).
+    ///
+    /// Call this only on an operator's request, and never because the directory is empty.
+    ///
+    /// # Errors
+    ///
+    /// As [`reopen`](Self::reopen), but if the directory already belongs to a cluster instead of if
+    /// it is empty. The node [stops](Self::stopped) if it finds that another cluster knows it.
+    pub async fn bootstrap(
+        config: Config,
+        disk: impl Disk,
+        transport: impl Transport,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        Self::start_as(Start::Bootstrap, config, disk, transport, open).await
+    }
+
+    /// Starts a node that waits until a group adds it, and then belongs to that group's cluster.
+    /// Until then it creates no groups. If the node has run before, this reopens it.
+    ///
+    /// # Errors
+    ///
+    /// As [`reopen`](Self::reopen), except that the directory may be empty.
+    pub async fn join(
+        config: Config,
+        disk: impl Disk,
+        transport: impl Transport,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        Self::start_as(Start::Join, config, disk, transport, open).await
+    }
+
+    /// Recovers a node that has run before, with all its groups. This waits for their engines to
+    /// open, for about a [request timeout](Config::request_timeout) at most.
     ///
     /// `open` creates the state machine of a group. It is called on a worker thread at each
     /// startup, when the node joins the group, and after the state machine has failed. Each group
@@ -53,8 +88,65 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     ///
+    /// If the directory has no log, an engine was [not written with it](NodeError::ForeignEngine),
+    /// the settings are invalid, or the disk or the transport cannot be used.
+    pub async fn reopen(
+        config: Config,
+        disk: impl Disk,
+        transport: impl Transport,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        Self::start_as(Start::Reopen, config, disk, transport, open).await
+    }
+
+    /// Reopens the node if `disk` has a log, and otherwise creates one that may join or found a
+    /// cluster.
+    ///
+    /// Prefer [`bootstrap`](Self::bootstrap), [`join`](Self::join) and [`reopen`](Self::reopen). A
+    /// node that has lost its disk looks new to this call. If it then creates a group while no
+    /// former peer answers, it founds a second cluster.
+    ///
+    /// # Errors
+    ///
     /// If the settings are invalid, or the disk or the transport cannot be used.
     pub async fn start(
+        config: Config,
+        disk: impl Disk,
+        transport: impl Transport,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        Self::spawn(None, config, disk, transport, open).await
+    }
+
+    async fn start_as(
+        start: Start,
+        config: Config,
+        disk: impl Disk,
+        transport: impl Transport,
+        open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
+    ) -> Result<Self, NodeError> {
+        let node = Self::spawn(Some(start), config, disk, transport, open).await?;
+        for id in node.groups().await.unwrap_or_default() {
+            let group = node.group(id);
+            let opened = group.submit_operation(Operation::AwaitEngine);
+            // A slow engine must not keep the program from serving the other groups.
+            if matches!(opened.await, Err(Error::Unavailable(_))) {
+                break;
+            }
+        }
+        if node.groups().await.is_ok() {
+            return Ok(node);
+        }
+        let Err(error) = node.stopped().await else {
+            unreachable!("only the owner of a node can shut it down");
+        };
+        // This releases the other reference to the error.
+        drop(node);
+        Err(Arc::try_unwrap(error).unwrap_or_else(|error| io::Error::other(error).into()))
+    }
+
+    async fn spawn(
+        start: Option<Start>,
         config: Config,
         disk: impl Disk,
         transport: impl Transport,
@@ -75,7 +167,7 @@ impl<M: StateMachine> Node<M> {
         let run = move || {
             let (disk, transport): (Arc<dyn Disk>, _) = (Arc::new(disk), Box::new(transport));
             let start = move || {
-                let host = Host::open(config.clone(), disk.clone(), random()?, open)?;
+                let host = Host::open_with(start, config.clone(), disk.clone(), random()?, open)?;
                 let runtime = Executor::new(shared)?;
                 let event_loop = runtime
                     .block_on(async { EventLoop::new(config, host, disk, transport, inbox) })?;
@@ -106,12 +198,14 @@ impl<M: StateMachine> Node<M> {
     /// join by themselves, and answer [`Error::NoGroup`] until then. Requests wait for the first
     /// election.
     ///
-    /// Any member may repeat this call with the same node IDs, for example at every startup.
+    /// Any member may repeat this call with the same node IDs. After [`start`](Self::start), a
+    /// node's first group waits up to ten election timeouts for silent members and
+    /// [peers](Config::peers), or one if it has neither, because they may know the node.
     ///
     /// # Errors
     ///
     /// [`Error::Refused`] if the group exists with other members, was deleted, or has removed
-    /// this node.
+    /// this node, or if the node is waiting to [join](Self::join) a cluster.
     pub async fn create_group(
         &self,
         id: GroupId,
@@ -141,10 +235,15 @@ impl<M: StateMachine> Node<M> {
             .call(|it| (it.disk.clone(), it.config.reserve_bytes))
             .await?;
         let imported = self.handle.run_in_background(move || {
+            let store = SnapshotStore {
+                disk: disk.clone(),
+                group: id,
+                reserve_bytes,
+            };
             let import = |mut file| backup::import(disk, id, random()?, reserve_bytes, &mut file);
-            File::open(&path)
-                .and_then(import)
-                .map_err(prefix_error_with(path.display()))
+            let imported = File::open(&path).and_then(import);
+            let imported = Some(imported.map_err(prefix_error_with(path.display()))?);
+            Ok(ImportGuard { imported, store })
         });
         let group = self
             .create(id, members.clone(), Some(imported.await?))
@@ -157,11 +256,12 @@ impl<M: StateMachine> Node<M> {
         &self,
         id: GroupId,
         members: BTreeMap<NodeId, String>,
-        backup: Option<backup::Imported>,
+        backup: Option<ImportGuard>,
     ) -> Result<Group<M>, Error> {
         let create = |responder| {
             Input::Call(Box::new(move |it| {
                 let token = it.register_responder(responder);
+                let backup = backup.and_then(|mut guard| guard.imported.take());
                 it.host.create_group(token, id, &members, backup);
             }))
         };
@@ -182,7 +282,8 @@ impl<M: StateMachine> Node<M> {
         self.handle.call(|it| it.host.groups()).await
     }
 
-    /// Ends all requests, saves each group's state, and releases the disk and the transport.
+    /// Passes each leadership on to another voter, ends all requests, saves each group's state, and
+    /// releases the disk and the transport.
     ///
     /// # Errors
     ///
@@ -208,6 +309,20 @@ impl<M: StateMachine> Node<M> {
             .ok()
             .and_then(|result| result.clone());
         result.unwrap_or_else(|| Err(Arc::new(io::Error::other("the node has panicked").into())))
+    }
+}
+
+/// Removes the copy of a backup that never reaches the host, because the call was cancelled.
+struct ImportGuard {
+    imported: Option<backup::Imported>,
+    store: SnapshotStore,
+}
+
+impl Drop for ImportGuard {
+    fn drop(&mut self) {
+        if let Some(imported) = &self.imported {
+            imported.discard(&self.store);
+        }
     }
 }
 

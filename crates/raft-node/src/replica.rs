@@ -6,9 +6,11 @@ mod digest;
 mod entry;
 mod file;
 mod load;
+mod ownership;
 mod save;
 mod sessions;
 
+use std::any::Any;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -19,18 +21,22 @@ use schema_codec::MessageCodec;
 use crate::activity::Activity;
 use crate::codec::EncodedResult;
 use crate::driver::Digest;
-use crate::{Batch, Error, GroupId, StateMachine, codec};
+use crate::shared_log::GroupMeta;
+use crate::{Batch, Context, Error, GroupId, StateMachine, codec};
 use applied::{Applied, EntryBatch, Proposals};
 pub(crate) use applied::{CLOCK_TERMS_FROM, Replicated};
 pub(crate) use entry::{Commands, EntryKind};
 pub(crate) use file::{SnapshotStore, manifest_snapshot_file};
+use ownership::Ownership;
 pub(crate) use save::{Save, Saved};
 pub(crate) use sessions::CommandId;
 
 /// Creates the state machine of a group.
 pub(crate) type Open<M> = Arc<dyn Fn(GroupId) -> io::Result<M> + Send + Sync>;
 /// Answers an encoded query beside the running commands.
-pub(crate) type Reader = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, Error> + Send + Sync>;
+pub(crate) type Reader = Arc<dyn Fn(&[u8], &Context) -> Result<Vec<u8>, Error> + Send + Sync>;
+/// The application's own code, which reads the state machine.
+pub(crate) type Visitor = Arc<dyn Fn(&dyn Any) + Send + Sync>;
 /// The keys of the requests in one entry, in order.
 pub(crate) type Keys = smallvec::SmallVec<[u64; 2]>;
 /// The key and query of a read. A read without a query only waits for its index.
@@ -52,6 +58,7 @@ pub(crate) struct Task {
     /// Whether to hash an idle state again, to check that it still matches its last digest.
     pub(crate) recheck: bool,
     pub(crate) reads: Vec<Read>,
+    pub(crate) visits: Vec<(u64, Visitor)>,
     pub(crate) save: Option<Save>,
 }
 
@@ -65,6 +72,8 @@ pub(crate) struct Results {
     pub(crate) reads: Vec<Read>,
     pub(crate) digests: Vec<Digest>,
     pub(crate) has_checked: bool,
+    /// Whether the state machine is known to keep its state in its own files.
+    pub(crate) is_database: bool,
     /// The size of the state, if a digest has measured it.
     pub(crate) state_bytes: Option<u64>,
     pub(crate) has_freed_space: bool,
@@ -83,6 +92,13 @@ pub(crate) enum Failure {
     )]
     Damaged,
     #[error(
+        "the storage engine has lost commands that it was told to sync: its state is fetched from \
+         the leader; without one, restore a backup"
+    )]
+    Behind,
+    #[error("the storage engine was not written with this log")]
+    Foreign,
+    #[error(
         "a later version has written the storage engine's state: upgrade this node, unless a \
          leader of this version replaces the state"
     )]
@@ -93,7 +109,7 @@ pub(crate) enum Failure {
     Outdated(String),
     #[error(
         "`apply` has failed at command {0}: {1}. If every replica fails there, make `apply` reply \
-         instead, and restart"
+         or `reject` the command instead, and restart"
     )]
     Apply(u64, io::Error),
     #[error("the state machine has failed: {0}")]
@@ -111,6 +127,7 @@ pub(crate) struct Replica<M: StateMachine> {
     store: SnapshotStore,
     /// A digest that was recorded before the restart, and that the replayed state must match.
     expected: Option<Digest>,
+    ownership: Ownership,
     /// This field precedes `machine`, so that it is dropped first.
     reader: Option<Reader>,
     /// The state machine, or `None` before the first task and after a failure.
@@ -126,17 +143,22 @@ impl<M: StateMachine> Replica<M> {
     pub(crate) fn new(
         open: Open<M>,
         store: SnapshotStore,
-        replica_id: u64,
-        expected: Option<Digest>,
+        meta: &GroupMeta,
+        needs_proof: bool,
         activity: Activity,
     ) -> Self {
         Self {
             open,
             store,
-            expected,
+            expected: meta.verified,
+            ownership: Ownership {
+                predecessor: meta.predecessor,
+                has_used_engine: meta.verified.is_some(),
+                needs_proof,
+            },
             reader: None,
             machine: None,
-            applied: Applied::new(replica_id, activity),
+            applied: Applied::new(meta.replica_id, activity),
             answers: MessageCodec::default(),
             persists: None,
             has_unpersisted_changes: false,
@@ -156,15 +178,18 @@ impl<M: StateMachine> Replica<M> {
             Some(machine) => machine,
         };
         self.apply(&mut machine, &task.entries, task.proposals, results)?;
+        results.is_database = self.applied.takes_batches || self.persists == Some(true);
         if task.recheck && self.applied.digest.is_some() && !results.has_checked {
             results.has_checked = true;
             self.checked_digest(&machine)?;
         }
         // An engine with `persist` shows its writes to other readers only once it has committed.
+        let has_other_readers =
+            self.reader.is_some() || task.reads.iter().any(|(_, query)| query.is_none());
         if self.has_unpersisted_changes
             && self.persists != Some(false)
             && !self.applied.takes_batches
-            && (self.reader.is_some() || task.reads.iter().any(|(_, query)| query.is_none()))
+            && (has_other_readers || machine.wants_sync())
         {
             let digest = self.checked_digest(&machine)?;
             self.persist(&mut machine, digest)?;
@@ -173,6 +198,7 @@ impl<M: StateMachine> Replica<M> {
             Some(_) => results.reads = task.reads,
             None => self.answer(&machine, task.reads, results),
         }
+        self.visit(&machine, task.visits, results);
         let index = self.applied.state.applied.index;
         if let Some(save) = task.save.filter(|save| save.index == index) {
             machine = self.save(machine, save, results)?;
@@ -188,9 +214,11 @@ impl<M: StateMachine> Replica<M> {
     fn begin_service(&mut self, machine: &mut M) -> Result<(), Failure> {
         self.has_unpersisted_changes = true;
         self.commit_checkpoint(machine, false)?;
-        self.reader = machine.concurrent_reader()?.map(|answer| {
-            let read =
-                move |query: &[u8]| answer_query::<M>(&answer, query, &mut MessageCodec::default());
+        self.reader = machine.concurrent_reader_at()?.map(|answer| {
+            let read = move |query: &[u8], context: &Context| {
+                let answers = &mut MessageCodec::default();
+                answer_query::<M>(|it| answer(it, context), query, answers)
+            };
             Arc::new(read) as Reader
         });
         Ok(())
@@ -242,6 +270,7 @@ impl<M: StateMachine> Replica<M> {
             results,
             outcome: None,
         };
+        let needs_sync = needs_sync || machine.wants_sync();
         let returned = machine.apply_batch(Batch::new(&mut batch, needs_sync));
         match (batch.outcome, returned) {
             (Some(Err(failure)), _) => Err(failure),
@@ -254,11 +283,24 @@ impl<M: StateMachine> Replica<M> {
     fn answer(&mut self, machine: &M, reads: Vec<Read>, results: &mut Results) {
         for (key, query) in reads {
             self.applied.activity.step();
+            let ask = |query| machine.query_at(query, &self.applied.state.context());
             let answer = query.map_or_else(
                 || Ok(Vec::new()),
-                |query| answer_query::<M>(|it| machine.query(it), &query, &mut self.answers),
+                |query| answer_query::<M>(ask, &query, &mut self.answers),
             );
             results.responses.push((key, answer.map(Into::into)));
+        }
+    }
+
+    fn visit(&self, machine: &M, visits: Vec<(u64, Visitor)>, results: &mut Results) {
+        for (key, visitor) in visits {
+            self.applied.activity.step();
+            let result = catch_panic(|| {
+                visitor(machine);
+                Ok(EncodedResult::default())
+            });
+            let fail = |panic: io::Error| Error::Failed(format!("the read has failed: {panic}"));
+            results.responses.push((key, result.map_err(fail)));
         }
     }
 }
@@ -277,12 +319,7 @@ impl<M: StateMachine> Execute for Replica<M> {
 
     fn destroy(&mut self) -> io::Result<()> {
         self.reader = None;
-        catch_panic(|| {
-            self.machine
-                .take()
-                .map_or_else(|| (self.open)(self.store.group), Ok)?
-                .destroy()
-        })
+        catch_panic(|| self.destroy_machine())
     }
 }
 

@@ -1,5 +1,5 @@
 //! Stores the logs of all groups in one write-ahead log, so that they share each sync. The format
-//! is `RAFTMUX`, version 1.
+//! is `RAFTMUX`, version 1 or 2.
 //!
 //! A commit consists of two entries of a [`Wal`], which can distinguish torn writes from
 //! corruption. Both entries list the commit's [`Record`]s, and only the first contains the groups'
@@ -20,14 +20,17 @@ use raft_log::{Entry, Payload, PersistentState, Position, Snapshot, Write};
 use rustc_hash::FxHashMap;
 
 use crate::disk::{Disk, Prefixed};
+use crate::identity::Start;
 use crate::{Config, GroupId, NodeError};
-use records::{Commit, MAGIC, Record};
+use records::{Commit, MAGIC_1, MAGIC_2, Record};
 pub(crate) use records::{GroupLog, GroupMeta, NodeMeta, PeerMeta, Removal};
 pub(crate) use recovery::read;
 
 /// The name of a marker file among the snapshots. It is created with the log, so that a lost log is
 /// not mistaken for a new one.
 const MARKER: &str = "has-log";
+/// The name of the marker file that [`retire`] creates among the snapshots.
+const RETIRED: &str = "recovered";
 /// The minimum size that each commit is assumed to take in a segment. Small commits fill the
 /// segment's file of redundant headers before they fill the segment itself.
 const COMMIT_BYTES_MIN: u64 = 1280;
@@ -57,6 +60,17 @@ pub(crate) struct Contents {
     next: LogPosition,
 }
 
+/// Keeps a node from ever starting with this disk again.
+pub(crate) fn retire(disk: &dyn Disk) -> Result<(), NodeError> {
+    create_marker(disk, RETIRED)
+}
+
+fn create_marker(disk: &dyn Disk, name: &str) -> Result<(), NodeError> {
+    let mut snapshots = disk.snapshots();
+    snapshots.write(name, 0, b"\n")?;
+    Ok(snapshots.sync(name)?)
+}
+
 pub(crate) struct SharedLog {
     wal: Wal<Prefixed>,
     pub(crate) contents: Contents,
@@ -75,11 +89,26 @@ impl SharedLog {
     pub(crate) fn open(
         disk: &dyn Disk,
         config: &Config,
+        start: Option<Start>,
         new_dir_id: u64,
     ) -> Result<Self, NodeError> {
-        let (mut snapshots, segment_bytes) = (disk.snapshots(), config.segment_bytes);
-        let has_marker = snapshots.list()?.iter().any(|name| name == MARKER);
+        let segment_bytes = config.segment_bytes;
+        let names = disk.snapshots().list()?;
+        let has_marker = names.iter().any(|name| name == MARKER);
+        let refuse = |cause: &str| Err(NodeError::Config(cause.to_owned()));
+        if names.iter().any(|name| name == RETIRED) {
+            return refuse(
+                "a backup was recovered from this data directory, which has applied uncommitted \
+                 commands: restore that backup, and start this node with an empty directory",
+            );
+        }
         let (wal, mut contents) = match Wal::open(Prefixed::for_log(disk), segment_bytes) {
+            Err(WalError::Empty) if !has_marker && start == Some(Start::Reopen) => {
+                return refuse(
+                    "the data directory has no log: mount this node's volume, or if it is lost, \
+                     let a node with a new ID join the cluster and replace this one",
+                );
+            }
             Err(WalError::Empty) if !has_marker => {
                 let mut boot = PersistentState::joining();
                 boot.hard_state.term = 1;
@@ -106,6 +135,13 @@ impl SharedLog {
             )));
         }
         node.starts += 1;
+        let is_member = contents.groups.values().any(GroupLog::has_taken_part);
+        if is_member && start == Some(Start::Bootstrap) {
+            return refuse(
+                "the data directory already belongs to a cluster, which is bootstrapped only \
+                 once: reopen the node instead",
+            );
+        }
         let mut log = Self {
             wal,
             images_by_age: contents
@@ -131,8 +167,7 @@ impl SharedLog {
         log.add_image(None);
         log.write()?;
         if !has_marker {
-            snapshots.write(MARKER, 0, b"\n")?;
-            snapshots.sync(MARKER)?;
+            create_marker(disk, MARKER)?;
         }
         Ok(log)
     }
@@ -243,9 +278,9 @@ impl SharedLog {
         }
         self.images_by_age.insert((place, owner));
         let Some(group) = owner else {
-            return self
-                .records
-                .push(Record::Node(Box::new(self.contents.node.clone())));
+            let node = &self.contents.node;
+            self.records.push(Record::Node(Box::new(node.clone())));
+            return self.records.extend(node.cluster_id.map(Record::ClusterId));
         };
         let log = &self.contents.groups[&group];
         self.records
@@ -267,7 +302,10 @@ impl SharedLog {
             .first()
             .map_or(number, |((oldest, _), _)| *oldest);
         let records = std::mem::take(&mut self.records);
-        let mut bytes = MAGIC.to_vec();
+        let mut bytes = match self.contents.node.cluster_id {
+            Some(_) => MAGIC_2.to_vec(),
+            None => MAGIC_1.to_vec(),
+        };
         crate::codec::append(
             &Commit {
                 first_needed,

@@ -3,7 +3,7 @@
 mod batch;
 
 use std::io;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,6 +18,10 @@ pub type SaveFn = Box<dyn FnOnce(&mut SnapshotWriter<'_>) -> io::Result<()> + Se
 /// A function that answers queries on any thread; see [`StateMachine::concurrent_reader`].
 pub type QueryFn<Query, Answer> = Box<dyn Fn(Query) -> io::Result<Answer> + Send + Sync>;
 
+/// A [`QueryFn`] that also gets a context; see [`StateMachine::concurrent_reader_at`].
+pub type QueryAtFn<Query, Answer> =
+    Box<dyn Fn(Query, &Context) -> io::Result<Answer> + Send + Sync>;
+
 /// The state of one group, in memory or in a storage engine of your choice.
 ///
 /// Its methods run on worker threads, one at a time, and may block. A state in memory implements
@@ -28,7 +32,8 @@ pub type QueryFn<Query, Answer> = Box<dyn Fn(Query) -> io::Result<Answer> + Send
 /// # Errors
 ///
 /// An error or a panic takes this replica out of service until a rebuild succeeds. Return errors
-/// only for failures of the storage, and put all others into the reply.
+/// only for failures of the storage. Put all others into the reply, or wrap them with
+/// [`reject`](crate::reject).
 pub trait StateMachine: Send + 'static {
     /// A request that changes the state.
     type Command: Serialize + DeserializeOwned;
@@ -42,6 +47,13 @@ pub trait StateMachine: Send + 'static {
     /// The version of the replicated behaviour. Raise it when `apply`, the commands or the saved
     /// types change, and keep the old behaviour while [`Context::version`] is lower.
     const VERSION: u32 = 0;
+
+    /// How often the leader records [`Context::elapsed`] while no commands arrive. Each tick is an
+    /// entry in the log.
+    ///
+    /// Set this if the state has leases. Without ticks, queries see the time of the last command,
+    /// and a new leader continues from that time. Leases then last longer than they should.
+    const TICK: Option<Duration> = None;
 
     /// Applies a committed command. The result may depend only on the state and the arguments,
     /// not on clocks, random numbers or the order of a `HashMap`.
@@ -76,8 +88,21 @@ pub trait StateMachine: Send + 'static {
         Ok(Vec::new())
     }
 
+    /// Whether the engine should make its state durable, although the node's log does not need that
+    /// yet. The next batch then [needs a sync](Batch::needs_sync), or the node calls
+    /// [`persist`](Self::persist). Use this if the engine reclaims space only when it syncs.
+    fn wants_sync(&self) -> bool {
+        false
+    }
+
     /// Answers a query. An error or a panic fails only this query.
     fn query(&self, query: Self::Query) -> io::Result<Self::Answer>;
+
+    /// Answers a query that depends on the time. The node calls this method, and by default it
+    /// calls [`query`](Self::query).
+    fn query_at(&self, query: Self::Query, _context: &Context) -> io::Result<Self::Answer> {
+        self.query(query)
+    }
 
     /// Returns a function that answers queries in place of [`query`](Self::query), on several
     /// threads and while commands are being applied. It must see each batch that has been applied,
@@ -87,6 +112,15 @@ pub trait StateMachine: Send + 'static {
     /// destroys the state machine, and asks for a new one afterwards.
     fn concurrent_reader(&self) -> io::Result<Option<QueryFn<Self::Query, Self::Answer>>> {
         Ok(None)
+    }
+
+    /// Like [`concurrent_reader`](Self::concurrent_reader), which it calls by default, but in place
+    /// of [`query_at`](Self::query_at). The state may be later than the context.
+    fn concurrent_reader_at(&self) -> io::Result<Option<QueryAtFn<Self::Query, Self::Answer>>> {
+        let Some(answer) = self.concurrent_reader()? else {
+            return Ok(None);
+        };
+        Ok(Some(Box::new(move |query, _| answer(query))))
     }
 
     /// Writes the whole state.
@@ -170,7 +204,8 @@ pub trait StateMachine: Send + 'static {
     }
 }
 
-/// The replicated context of a command, which is the same on all replicas.
+/// The replicated context of a command, which is the same on all replicas. A query gets the latest
+/// values that its replica has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Context {
@@ -178,18 +213,28 @@ pub struct Context {
     /// one log entry, so it can be used as a fencing token.
     pub index: u64,
     /// The leader's wall clock when it accepted the command, in whole milliseconds. It never
-    /// decreases.
+    /// decreases, but can jump or stand still if a clock is wrong. Use it for timestamps, and
+    /// [`elapsed`](Self::elapsed) for leases.
     pub time: SystemTime,
+    /// How long the group has had a leader, by the monotonic clock of each. It never decreases, and
+    /// advances by no more than the real time between the acceptance of two commands.
+    ///
+    /// It stays zero until all members run a release of raft-node later than 0.1.2.
+    pub elapsed: Duration,
+    /// The term of the leader that accepted the command.
+    pub term: u64,
     /// The highest [`StateMachine::VERSION`] that all members have run.
     pub version: u32,
 }
 
 impl Context {
-    /// A context for the unit tests of a state machine.
+    /// A context for the unit tests of a state machine. Its other fields are zero.
     pub fn new(index: u64, time: SystemTime, version: u32) -> Self {
         Self {
             index,
             time,
+            elapsed: Duration::ZERO,
+            term: 0,
             version,
         }
     }

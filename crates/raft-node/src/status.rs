@@ -9,7 +9,7 @@ use crate::NodeId;
 
 /// A group's leader, as one node sees it. A deposed leader may not know of its successor yet, so
 /// pass `term` to other systems as a fencing token.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Leadership {
     /// The current term.
@@ -54,7 +54,7 @@ impl fmt::Display for Health {
 }
 
 /// What the leader knows of another member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Follower {
     /// The member's health. `None` if it is unreachable, has not reported yet, or runs raft-node
@@ -67,7 +67,7 @@ pub struct Follower {
 }
 
 /// The state of one replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
     /// The term and its leader.
@@ -94,4 +94,14 @@ pub struct Status {
     pub health: Health,
     /// On the leader, the other members. Otherwise empty.
     pub followers: BTreeMap<NodeId, Follower>,
+    /// The node that has this replica.
+    pub node: NodeId,
+    /// The random ID of the node's cluster. `None` until the first group of the node has begun, and
+    /// while each of its groups has a member that runs raft-node 0.1.2 or earlier.
+    pub cluster_id: Option<u64>,
+    /// The members' addresses, as far as this node knows them.
+    pub addresses: BTreeMap<NodeId, String>,
+    /// On the leader, why it accepts only commands that
+    /// [free space](crate::StateMachine::frees_space).
+    pub write_refusal: Option<String>,
 }

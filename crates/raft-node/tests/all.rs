@@ -5,6 +5,7 @@ mod engines;
 mod groups;
 mod health;
 mod members;
+mod operator;
 mod random_faults;
 mod resources;
 mod rolling_upgrade;

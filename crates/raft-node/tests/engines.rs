@@ -126,6 +126,15 @@ fn direct_read_after_read_index_is_fresh() {
 }
 
 #[test]
+fn idle_engine_is_not_hashed_before_a_read() {
+    let mut sim = with_batches(3);
+    sim.swap(1, 7);
+    sim.run_for(60 * SECOND);
+    let saves = sim.engine(1).saves;
+    assert_eq!((sim.read(1, 1), sim.engine(1).saves), (Ok((7, 1)), saves));
+}
+
+#[test]
 fn slow_query_delays_neither_commands_nor_other_queries() {
     let mut sim = with_batches(3);
     sim.swap(1, 7);

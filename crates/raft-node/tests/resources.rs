@@ -14,6 +14,8 @@ fn delete_command_succeeds_on_a_full_disk_and_frees_space() {
         matches!(&error, Some(Error::Unavailable(cause)) if cause.contains("delete data")),
         "{error:?}"
     );
+    let refuses = |id| sim.status(id, 1).unwrap().write_refusal.is_some();
+    assert!((1..=3).any(refuses));
     sim.call(2, 1, propose(&Command::DeleteAll)).unwrap();
     sim.call(2, 1, put_request(0, 1_000)).unwrap();
     sim.run_for(SECOND);

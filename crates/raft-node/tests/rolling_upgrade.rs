@@ -1,4 +1,4 @@
-//! Processes of release 0.1.1 and of the current crate form one cluster, under concurrent clients.
+//! Processes of an earlier release and of the current crate form one cluster, under concurrent clients.
 
 mod clients;
 mod programs;
@@ -158,7 +158,11 @@ impl Drop for Cluster {
 #[ignore = "long test"]
 fn long_rolling_upgrade_is_linearizable_and_loses_nothing() {
     require!("git-history", programs::find_history());
-    programs::build();
+    programs::RELEASED.into_iter().for_each(upgrade_from);
+}
+
+fn upgrade_from(commit: &str) {
+    programs::build(commit);
     let mut cluster = Cluster::new();
     (1..=3).for_each(|node| cluster.start(node, Old));
     cluster.ask_groups(1, "create", &cluster.addresses[..3].join(" "));
@@ -195,7 +199,20 @@ fn long_rolling_upgrade_is_linearizable_and_loses_nothing() {
     cluster.elect(6);
     cluster.restart(&clients, 4, Stop::Shutdown, New);
 
-    let writes = clients.finish();
+    // The cluster now has an ID, which its nodes read again.
+    cluster.restart(&clients, 7, Stop::Kill, New);
+    for node in [4, 6, 7] {
+        let logs = cluster
+            .logs
+            .iter()
+            .map(|it| fs::read_to_string(it).unwrap());
+        assert!(
+            logs.collect::<String>()
+                .contains(&format!("node {node}: the cluster's ID is"))
+        );
+    }
+
+    let writes = clients.finish(&programs::build_directory().join(format!("{commit}.history")));
     for node in [4, 6, 7] {
         assert_eq!(cluster.ask_groups(node, "local-count", ""), writes);
     }

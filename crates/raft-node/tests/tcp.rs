@@ -249,3 +249,20 @@ async fn file_backed_group_can_be_restored_and_moved_over_a_custom_transport() {
     assert_error(second.groups().await, "stopped");
     assert_eq!(start(2, "b").await.group(2).query(&none).await, Ok(2));
 }
+
+#[tokio::test]
+async fn client_changes_members_and_sees_the_status_and_a_member_lends_its_engine() {
+    let root = tempfile::tempdir().unwrap();
+    let (nodes, members) = cluster(root.path(), 2, None).await;
+    let client = Client::<Counter>::new("test", members.values().rev(), None);
+    assert_eq!(client.propose(1, &String::new()).await, Ok(1));
+    client.add_learner(1, 2, &members[&2]).await.unwrap();
+    let status = client.status(1).await.unwrap();
+    assert_eq!((status.node, status.learners), (1, [2].into()));
+    assert_eq!(status.addresses, members);
+
+    let group = nodes[1].group(1);
+    assert_eq!(group.read_engine(Counter::get).await.unwrap().unwrap(), 1);
+    assert_error(group.read_engine::<()>(|_| panic!("a bug")).await, "a bug");
+    assert_eq!(group.query(&String::new()).await, Ok(1));
+}

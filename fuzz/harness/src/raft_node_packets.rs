@@ -147,7 +147,8 @@ fn operate(u: &mut Unstructured<'_>, cluster: &mut Cluster) -> Result<()> {
 
 fn fragment(packet: &[u8]) -> Option<Fragment> {
     let fragment = frame::decode::<Fragment>(&packet[frame::HEADER_BYTES..]);
-    fragment.ok().filter(|it| it.2 == FRAGMENT)
+    // A fragment with the number 0 holds a heartbeat.
+    fragment.ok().filter(|it| it.2 == FRAGMENT && it.1[3] != 0)
 }
 
 /// Keeps the numbers of the link, so that the receiver passes the messages on to the group.

@@ -2,6 +2,9 @@
 
 mod apply;
 mod archive;
+mod clock;
+mod founding;
+mod handover;
 mod health;
 mod members;
 mod proposals;
@@ -26,6 +29,7 @@ use super::Shared;
 use super::job::GroupJob;
 use super::message::{GroupMessage, Message};
 use super::metrics::GroupMetrics;
+use super::peers::Phase;
 use super::request::Operation;
 use crate::activity::Activity;
 use crate::backup::INDEX_GAP;
@@ -35,6 +39,8 @@ use crate::shared_log::{Change, GroupMeta, Removal};
 use crate::{Error, GroupId, Leadership, NodeId};
 use apply::Applier;
 pub(super) use archive::Segment;
+use clock::Clock;
+use founding::Founding;
 use health::Reports;
 pub(super) use health::{SAVE_TIMEOUTS, STUCK_TIMEOUTS};
 pub(super) use proposals::EntryBuilder;
@@ -72,6 +78,11 @@ pub(super) struct Group {
     /// Present only while snapshots or compacted entries are being sent or received.
     transfers: Option<Box<Transfers>>,
     reports: Reports,
+    founding: Founding,
+    /// The clock of the latest term in which this replica has led.
+    clock: Option<Clock>,
+    /// The voter to which this replica hands over, because its node is about to stop.
+    successor: Option<NodeId>,
     metrics: Box<GroupMetrics>,
     /// The number of writes that are not durable yet.
     unstored: usize,
@@ -113,6 +124,9 @@ impl Group {
             snapshots: Snapshots::new(files, &boot.snapshot),
             transfers: None,
             reports: Reports::default(),
+            founding: Founding::new(shared.now),
+            clock: None,
+            successor: None,
             metrics: Box::new(GroupMetrics::new(shared.config.id, id)),
             unstored: 0,
             log_bytes: 0,
@@ -136,6 +150,7 @@ impl Group {
     /// Performs all of the group's pending work. Returns the time of the next step, unless the
     /// group is idle.
     pub(super) fn step(&mut self, shared: &mut Shared) -> Option<Time> {
+        shared.handovers.remove(&self.id);
         self.delete_if_failed(shared);
         self.delete_if_duplicate(shared);
         if self.meta.removal.is_some() {
@@ -144,6 +159,7 @@ impl Group {
         }
         let review_at = self.resolve_candidate_snapshot(shared);
         let mut digest_at = None;
+        let mut tick_at = None;
         if shared.is_stopping {
             self.fail_requests(
                 shared,
@@ -153,6 +169,10 @@ impl Group {
             self.tick(shared);
             self.check_health(shared);
             digest_at = self.propose_maintenance(shared);
+            tick_at = self.propose_tick(shared);
+        }
+        if shared.handover_ends_at.is_some() && self.hand_over(shared) {
+            shared.handovers.insert(self.id);
         }
         self.process_requests_and_events(shared);
         self.notify_removed(shared);
@@ -167,6 +187,8 @@ impl Group {
             self.driver.next_deadline(),
             self.requests.sweep_at,
             digest_at,
+            tick_at,
+            self.next_founding_check(shared),
             review_at,
             cleanup_at,
             transfer_at,
@@ -284,6 +306,7 @@ impl Group {
 
     fn receive_raft(&mut self, shared: &mut Shared, from: NodeId, message: raft_log::Message) {
         self.conflict.take_if(|node| *node == from);
+        shared.peers.share_group_with(from);
         let is_from_leader = match &message.body {
             _ if self.applier.is_draining => return,
             // Drop entries with commands while space is short; the leader resends them. A new
@@ -299,6 +322,9 @@ impl Group {
             Body::RequestVote {
                 transfer: false, ..
             } if self.trusted_leader().is_some() => return,
+            Body::RequestVote { .. } if self.is_awaiting_engine() => {
+                return self.founding.hold_request(from, message);
+            }
             body => matches!(body, Body::Append { .. } | Body::Heartbeat { .. }),
         };
         let term = message.term;
@@ -326,6 +352,10 @@ impl Group {
                 .get_or_insert_with(|| PersistentState::joining().snapshot);
             write.hard_state.get_or_insert_with(|| raft.hard_state());
             (write.discard_log, self.is_repairing) = (true, false);
+        }
+        let has_voted = write.hard_state.is_some_and(|it| it.voted_for.is_some());
+        if has_voted || !write.entries.is_empty() {
+            shared.peers.phase = Phase::Member;
         }
         for entry in &write.entries {
             self.log_bytes += entry.size();
@@ -397,6 +427,9 @@ impl Group {
         match job {
             GroupJob::Executed(replica, last, results) => {
                 self.finish_batch(shared, replica, last, results);
+                if self.applier.has_tried_engine && self.meta.removal.is_none() {
+                    self.answer_held_request(shared);
+                }
             }
             GroupJob::Answered(key, result) => self.finish_query(shared, key, result),
             GroupJob::Saved(saved, segment) => self.finish_snapshot(shared, saved, segment),
@@ -404,7 +437,7 @@ impl Group {
             GroupJob::Cleaned => self.snapshots.is_cleaning = false,
             GroupJob::Destroyed(_, Ok(())) => {
                 self.meta.is_destroyed = true;
-                self.metrics.clear();
+                self.clear_metrics();
                 self.store_meta(shared);
             }
             GroupJob::Destroyed(replica, Err(error)) => {

@@ -11,11 +11,12 @@ use twox_hash::XxHash3_64;
 use super::group::Group;
 use super::job::{Finished, JobKind};
 use super::message::{GroupMessage, Message};
+use super::peers::Phase;
 use super::{Host, Output};
 use crate::backup::{INDEX_GAP, Imported};
 use crate::config::ADDRESS_MAX;
-use crate::disk::Storage;
-use crate::replica::{CLOCK_TERMS_FROM, manifest_snapshot_file};
+use crate::identity::{IdSource, Start};
+use crate::replica::CLOCK_TERMS_FROM;
 use crate::shared_log::{GroupMeta, Removal};
 use crate::{Error, GroupId, NodeId, codec};
 
@@ -31,11 +32,11 @@ impl Host {
     ) {
         let created = self.try_create(id, members, backup.as_ref());
         if created != Ok(true)
-            && let Some(file) = backup.and_then(|backup| manifest_snapshot_file(&backup.data))
+            && let Some(backup) = backup
         {
             let store = self.shared.snapshot_store(id);
             self.shared.spawn(JobKind::Transfer, Some(id), move || {
-                let _already_removed = store.files().remove(&file.name());
+                backup.discard(&store);
                 Finished::Nothing
             });
         }
@@ -101,6 +102,14 @@ impl Host {
                     .to_owned(),
             );
         }
+        let is_first = self.shared.peers.phase != Phase::Member;
+        if is_first && matches!(self.shared.start, Some(Start::Join | Start::Reopen)) {
+            return Err(
+                "this node belongs to no cluster yet: call `add_member` on a member, or bootstrap \
+                 a new cluster"
+                    .to_owned(),
+            );
+        }
         membership.validate().map_err(|error| error.to_string())?;
         let mut boot = PersistentState::bootstrap(membership);
         if let Some(Imported { last, data, .. }) = backup {
@@ -113,6 +122,13 @@ impl Host {
                 return Err("this node's clock is behind the backup: set it".to_owned());
             }
             (boot.applied, boot.hard_state.term) = (last.index, last.term.max(now));
+        }
+        if self.shared.start == Some(Start::Bootstrap) {
+            self.shared.cluster_id_or_new(IdSource::Bootstrap);
+        }
+        if is_first && backup.is_some() {
+            self.shared.cluster_id_or_new(IdSource::Restore);
+            self.shared.peers.phase = Phase::Restored;
         }
         self.add_replica(id, origin, &boot).campaign_soon();
         Ok(true)
@@ -142,12 +158,12 @@ impl Host {
         let meta = GroupMeta {
             origin,
             replica_id,
+            predecessor: self.tombstones.remove(&id).map(|(meta, _)| meta.replica_id),
             has_diverged: false,
             verified: None,
             removal: None,
             is_destroyed: false,
         };
-        self.tombstones.remove(&id);
         self.start_group(id, meta, boot)
             .expect("a log without entries is consistent");
         let (group, shared) = self.get_and_mark_dirty(id).expect("it was just added");

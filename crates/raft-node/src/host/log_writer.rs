@@ -93,7 +93,7 @@ impl Host {
     ) {
         let is_durable = match result {
             Ok(is_durable) => is_durable,
-            Err(error) => return self.failure = Some(error.into()),
+            Err(error) => return self.shared.failure = Some(error.into()),
         };
         let shared = &mut self.shared;
         let sync_time = seconds(shared.now - shared.log.started_at);

@@ -15,7 +15,7 @@ use crate::driver::HealthMessage;
 use crate::{Error, GroupId, Health, NodeId};
 
 /// The version of the protocol that this node speaks. A peer that has announced none speaks 1.
-pub(super) const PROTOCOL: u64 = 2;
+pub(super) const PROTOCOL: u64 = 3;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Message {

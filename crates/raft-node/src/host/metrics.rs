@@ -9,7 +9,9 @@ use metrics::{
 };
 use raft_log::Time;
 
-use crate::{GroupId, Health, NodeId};
+use super::Response;
+use super::request::Operation;
+use crate::{Error, GroupId, Health, NodeId};
 
 pub(super) fn seconds(micros: Time) -> f64 {
     micros as f64 / 1e6
@@ -43,6 +45,10 @@ metrics!(NodeMetrics {
     transfer_sent_bytes_total: Counter = counter describe_counter "Bytes of snapshots sent",
     transfer_received_bytes_total: Counter = counter describe_counter "Bytes of snapshots received",
     archive_sent_entries_total: Counter = counter describe_counter "Entries sent from the disk",
+    requests_total: Counter = counter describe_counter "Requests that have ended",
+    failed_requests_total: Counter = counter describe_counter "Requests that have had an error",
+    refused_writes_total: Counter = counter describe_counter "Commands that were not accepted",
+    running: Gauge = gauge describe_gauge "1 until the node stops",
     log_bytes: Gauge = gauge describe_gauge "Size of the entries that no snapshot covers",
     disk_free_bytes: Gauge = gauge describe_gauge "Free space of the log's disk",
 });
@@ -50,6 +56,10 @@ metrics!(NodeMetrics {
 metrics!(ReplicaMetrics {
     is_leader: Gauge = gauge describe_gauge "1 if this replica leads its group",
     has_leader: Gauge = gauge describe_gauge "1 if this replica knows a leader",
+    term: Gauge = gauge describe_gauge "The replica's term",
+    voters: Gauge = gauge describe_gauge "Members that vote",
+    unreachable_voters: Gauge = gauge describe_gauge "Voters that this node cannot reach",
+    refuses_writes: Gauge = gauge describe_gauge "1 if this leader lacks the space for commands",
     commit_lag: Gauge = gauge describe_gauge "Entries that are stored but not committed",
     apply_lag: Gauge = gauge describe_gauge "Entries that are committed but not applied",
 });
@@ -61,15 +71,67 @@ impl NodeMetrics {
             "raft_node_follower_lag",
             "The leader's entries that a follower lacks"
         );
-        Self::with_labels(&[("node", node.to_string())])
+        describe_gauge!(
+            "raft_node_peer_unreachable",
+            "1 if this node cannot reach a member of its groups"
+        );
+        let metrics = Self::with_labels(&[("node", node.to_string())]);
+        metrics.running.set(1);
+        metrics
+    }
+
+    pub(super) fn count_request(&self, operation: &Operation, result: &Result<Response, Error>) {
+        self.requests_total.increment(1);
+        if let Err(error) = result {
+            self.failed_requests_total.increment(1);
+            if matches!(operation, Operation::Propose(_)) && error.is_definite() {
+                self.refused_writes_total.increment(1);
+            }
+        }
+    }
+}
+
+/// A gauge for each of some other nodes.
+pub(super) struct PeerGauges {
+    name: &'static str,
+    labels: Vec<(&'static str, String)>,
+    /// The label that names the other node.
+    key: &'static str,
+    gauges: BTreeMap<NodeId, Gauge>,
+}
+
+impl PeerGauges {
+    fn new(name: &'static str, labels: &[(&'static str, String)], key: &'static str) -> Self {
+        Self {
+            name,
+            labels: labels.to_vec(),
+            key,
+            gauges: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn unreachable(node: NodeId) -> Self {
+        let labels = [("node", node.to_string())];
+        Self::new("raft_node_peer_unreachable", &labels, "peer")
+    }
+
+    /// Sets the gauges of these nodes, and those of all former ones to 0.
+    pub(super) fn set(&mut self, values: &BTreeMap<NodeId, u64>) {
+        for (_, gauge) in self.gauges.iter().filter(|it| !values.contains_key(it.0)) {
+            gauge.set(0);
+        }
+        for (node, value) in values {
+            let new = || gauge_with(self.name, &self.labels, self.key, node);
+            let gauge = self.gauges.entry(*node).or_insert_with(new);
+            gauge.set(*value as f64);
+        }
     }
 }
 
 pub(super) struct GroupMetrics {
     pub(super) replica: ReplicaMetrics,
-    labels: [(&'static str, String); 2],
     health: [Gauge; 4],
-    follower_lags: BTreeMap<NodeId, Gauge>,
+    pub(super) follower_lags: PeerGauges,
 }
 
 impl GroupMetrics {
@@ -78,8 +140,7 @@ impl GroupMetrics {
         Self {
             replica: ReplicaMetrics::with_labels(&labels),
             health: Health::ALL.map(|it| gauge_with("raft_node_health", &labels, "health", &it)),
-            labels,
-            follower_lags: BTreeMap::new(),
+            follower_lags: PeerGauges::new("raft_node_follower_lag", &labels, "follower"),
         }
     }
 
@@ -89,30 +150,23 @@ impl GroupMetrics {
         }
     }
 
-    /// Sets the lag of these followers, and that of all former ones to 0.
-    pub(super) fn set_follower_lags(&mut self, lags: &BTreeMap<NodeId, u64>) {
-        for (_, gauge) in self
-            .follower_lags
-            .iter()
-            .filter(|it| !lags.contains_key(it.0))
-        {
-            gauge.set(0);
-        }
-        for (node, lag) in lags {
-            let new = || gauge_with("raft_node_follower_lag", &self.labels, "follower", node);
-            let gauge = self.follower_lags.entry(*node).or_insert_with(new);
-            gauge.set(*lag as f64);
-        }
-    }
-
     /// Sets all gauges to 0, because the `metrics` crate cannot remove them.
     pub(super) fn clear(&mut self) {
         let it = &self.replica;
-        for gauge in [&it.is_leader, &it.has_leader, &it.commit_lag, &it.apply_lag] {
+        for gauge in [
+            &it.is_leader,
+            &it.has_leader,
+            &it.term,
+            &it.voters,
+            &it.unreachable_voters,
+            &it.refuses_writes,
+            &it.commit_lag,
+            &it.apply_lag,
+        ] {
             gauge.set(0);
         }
         self.set_health(None);
-        self.set_follower_lags(&BTreeMap::new());
+        self.follower_lags.set(&BTreeMap::new());
     }
 }
 

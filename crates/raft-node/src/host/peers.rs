@@ -6,23 +6,26 @@
 //! Long messages are split, and each packet counts as a heartbeat. A slow link therefore stays up
 //! as long as it makes progress.
 
+mod admission;
+mod packet;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
 use raft_log::Time;
-use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::Output;
 use super::message::{Message, PROTOCOL};
 use crate::config::ADDRESS_MAX;
+use crate::identity::ClusterId;
 use crate::release::Release;
 use crate::shared_log::{NodeMeta, PeerMeta};
 use crate::{Config, NodeError, NodeId, codec, frame};
+pub(super) use admission::Phase;
+use packet::{Body, Hello, PACKET_FORMAT, Packet, Standing, has_standing, new_incarnation};
 
-/// The version of `Packet`. That of the messages in it is negotiated.
-const PACKET_FORMAT: u8 = 1;
 const FRAGMENT_BYTES: usize = 32 << 10;
 /// The size limit for a batch of messages. The last message of a batch may exceed it.
 const BATCH_BYTES: usize = 256 << 10;
@@ -34,54 +37,21 @@ const WARNING_INTERVAL: Time = 60_000_000;
 /// microseconds.
 const CLOCK_SKEW_MAX: u64 = 5_000_000;
 
-#[derive(Serialize, Deserialize)]
-struct Packet<'a> {
-    format: u8,
-    from: NodeId,
-    /// A nonzero random ID that the sender chooses each time it starts.
-    incarnation: u64,
-    /// Echoes the receiver's incarnation ID if the sender is receiving packets from it. Otherwise
-    /// 0.
-    echo: u64,
-    sequence: u64,
-    received: u64,
-    progress: u64,
-    #[serde(borrow)]
-    body: Body<'a>,
-}
-
-#[derive(Serialize, Deserialize)]
-enum Body<'a> {
-    /// A heartbeat. If `refused` is set, the sender rejects that incarnation of the receiver, which
-    /// must then stop.
-    Heartbeat {
-        to: NodeId,
-        hello: Hello,
-        refused: Option<u64>,
-    },
-    /// A part of a batch of messages.
-    Fragment {
-        offset: usize,
-        is_last: bool,
-        #[serde(with = "serde_bytes")]
-        bytes: &'a [u8],
-    },
-}
-
-#[derive(Clone, Serialize, Deserialize)]
-struct Hello {
-    cluster: u64,
-    dir_id: u64,
-    starts: u64,
-    progress_at_start: u64,
-    address: String,
-    unix_micros: u64,
-    release: Release,
-}
+/// This node's ID, incarnation and progress.
+type Sender = (NodeId, u64, u64);
 
 #[derive(Default)]
 struct Peer {
     meta: PeerMeta,
+    /// Whether the link to the directory in `meta` has ever been up. Until then, the directory may
+    /// be a stranger's, so it is not stored and another one may take its place.
+    is_known: bool,
+    cluster_id: Option<ClusterId>,
+    /// Whether the peer has sent a message of Raft to one of this node's replicas.
+    shares_group: bool,
+    is_member: bool,
+    /// Whether `Config::peers` names it.
+    is_configured: bool,
     /// The peer's known addresses. The first is in use, and they are rotated while the peer is
     /// down.
     addresses: VecDeque<Arc<str>>,
@@ -125,6 +95,12 @@ pub(super) struct Peers {
     node: NodeMeta,
     hello: Hello,
     incarnation: u64,
+    pub(super) phase: Phase,
+    /// Whether the program has said how the node starts. Other programs may rely on separately
+    /// founded nodes becoming one cluster.
+    is_strict: bool,
+    /// Whether a group of this node can reach a quorum.
+    pub(super) has_quorum: bool,
     timeout: Time,
     /// The durable value of `Contents::progress`.
     pub(super) progress: u64,
@@ -146,13 +122,16 @@ impl Peers {
         mut node: NodeMeta,
         progress: u64,
         release: Release,
-        incarnation: u64,
+        random: u64,
+        phase: Phase,
+        is_strict: bool,
     ) -> Self {
         let peers = mem::take(&mut node.peers).into_iter().map(|(id, meta)| {
             (
                 id,
                 Peer {
                     addresses: [meta.address.1.as_str().into()].into(),
+                    is_known: meta.starts > 0,
                     meta,
                     ..Peer::default()
                 },
@@ -169,7 +148,10 @@ impl Peers {
                 release,
             },
             node,
-            incarnation: incarnation | 1,
+            incarnation: new_incarnation(random),
+            phase,
+            is_strict,
+            has_quorum: false,
             timeout: crate::config::capped_micros(config.election_timeout),
             progress,
             peers: peers.collect(),
@@ -180,19 +162,28 @@ impl Peers {
             forget_warnings_at: 0,
             clock: None,
         };
-        config
-            .peers
-            .iter()
-            .for_each(|(id, address)| this.suggest_address(0, *id, address));
+        for (id, address) in &config.peers {
+            this.suggest_address(0, *id, address);
+            this.peers
+                .entry(*id)
+                .and_modify(|it| it.is_configured = true);
+        }
         this
     }
 
     pub(super) fn take_meta(&mut self) -> NodeMeta {
         (self.has_changed, self.has_progressed) = (false, false);
+        let stored = |peer: &Peer| match peer.is_known {
+            true => peer.meta.clone(),
+            false => PeerMeta {
+                address: peer.meta.address.clone(),
+                ..PeerMeta::default()
+            },
+        };
         let peers = self
             .peers
             .iter()
-            .map(|(id, peer)| (*id, peer.meta.clone()))
+            .map(|(id, it)| (*id, stored(it)))
             .collect();
         NodeMeta {
             peers,
@@ -202,6 +193,14 @@ impl Peers {
 
     pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.peers.keys().copied()
+    }
+
+    /// The address that a node has advertised, or else the one that the application has supplied.
+    pub(super) fn address(&self, id: NodeId) -> Option<&str> {
+        match id == self.node.id {
+            true => Some(&self.hello.address),
+            false => Some(&self.peers.get(&id)?.meta.address.1),
+        }
     }
 
     /// Whether a peer is reachable. This node itself always counts as up.
@@ -326,10 +325,20 @@ impl Peers {
         self.clock = clocks.get(clocks.len() / 2).copied();
     }
 
+    fn check_clock(&mut self, now: Time) {
+        let of_peers = self.clock.map(|clock| clock.saturating_add(now));
+        if of_peers.is_some_and(|it| it.abs_diff(self.hello.unix_micros) > CLOCK_SKEW_MAX) {
+            let cause = "the wall clocks of this node and its peers differ by more than 5 s, so \
+                `Context::time` may be wrong: set them";
+            self.warn(cause.to_owned());
+        }
+    }
+
     /// Marks silent peers as down, rotates the addresses of unreachable peers, and schedules
     /// heartbeats. Called once per heartbeat interval.
     pub(super) fn tick(&mut self, now: Time, members: &BTreeSet<NodeId>) {
         self.update_clock();
+        self.check_clock(now);
         if now >= self.forget_warnings_at {
             (self.warnings, self.forget_warnings_at) = (BTreeSet::new(), now + WARNING_INTERVAL);
         }
@@ -344,8 +353,11 @@ impl Peers {
                 peer.rotate_at = now + self.timeout;
                 peer.addresses.rotate_left(1);
             }
+            peer.is_member = members.contains(id);
+            // A new node learns from the answers whether a cluster knows it with another directory.
+            let is_asked = peer.is_configured && self.phase != Phase::Member;
             peer.needs_heartbeat |=
-                members.contains(id) || now < peer.wanted_until.max(peer.heard_until);
+                peer.is_member || is_asked || now < peer.wanted_until.max(peer.heard_until);
         }
     }
 
@@ -358,6 +370,7 @@ impl Peers {
 
     pub(super) fn flush(&mut self, now: Time, outputs: &mut Vec<Output>) {
         let sender = (self.node.id, self.incarnation, self.progress);
+        let standing = self.standing();
         for (id, peer) in &mut self.peers {
             if mem::take(&mut peer.needs_heartbeat) {
                 let body = Body::Heartbeat {
@@ -365,7 +378,8 @@ impl Peers {
                     hello: self.hello.clone(),
                     refused: None,
                 };
-                outputs.push(peer.build_packet(now, sender, body));
+                let heartbeat = peer.next_packet(now, sender, body);
+                peer.send_heartbeat(now, &heartbeat, standing, outputs);
             }
             for batch in mem::take(&mut peer.outbound) {
                 for (offset, bytes) in (0..)
@@ -373,15 +387,13 @@ impl Peers {
                     .zip(batch.chunks(FRAGMENT_BYTES))
                 {
                     let is_last = offset + bytes.len() == batch.len();
-                    outputs.push(peer.build_packet(
-                        now,
-                        sender,
-                        Body::Fragment {
-                            offset,
-                            is_last,
-                            bytes,
-                        },
-                    ));
+                    let body = Body::Fragment {
+                        offset,
+                        is_last,
+                        bytes,
+                    };
+                    let packet = peer.next_packet(now, sender, body).encode();
+                    outputs.push(peer.output(packet));
                 }
                 if batch.len() > FRAGMENT_BYTES {
                     peer.last_split = peer.sent;
@@ -399,120 +411,17 @@ impl Peers {
         bytes: &[u8],
         outputs: &mut Vec<Output>,
     ) -> Result<(), NodeError> {
-        let packet = frame::first(bytes)
-            .ok()
-            .flatten()
-            .and_then(|(payload, _)| frame::decode(payload).ok());
-        let Some(packet) = packet.filter(|packet: &Packet<'_>| packet.format == PACKET_FORMAT)
-        else {
+        let Some((packet, standing)) = Packet::decode(bytes) else {
             self.warn("dropped a packet that is corrupt or has another protocol".to_owned());
             return Ok(());
         };
-        let from = packet.from;
-        if let Body::Heartbeat { to, hello, refused } = &packet.body {
-            if hello.cluster != self.hello.cluster || *to != self.node.id || from == *to {
-                let address = hello.address.escape_debug();
-                self.warn(format!(
-                    "refused node {from} at {address}, which expects node {to} of its cluster \
-                     here: check names and addresses"
-                ));
-                return Ok(());
-            }
-            if !self.admit_incarnation(from, packet.incarnation, hello) {
-                if refused.is_none() {
-                    outputs.push(self.refuse_incarnation(
-                        now,
-                        from,
-                        packet.incarnation,
-                        &hello.address,
-                    ));
-                }
-                return Ok(());
-            }
-            if let Some(refused) = refused {
-                return (*refused != self.incarnation)
-                    .then_some(())
-                    .ok_or(NodeError::Superseded(from));
-            }
+        if self.admit(now, &packet, standing, outputs)? {
+            self.receive_in_order(now, &packet);
         }
-        self.receive_in_order(now, &packet);
         if self.clock.is_none() {
             self.update_clock();
         }
         Ok(())
-    }
-
-    /// Decides whether to accept a peer that has restarted. Raft requires that a node never forgets
-    /// a vote or an entry (Raft paper, figure 2). The new incarnation must therefore have the same
-    /// data directory, with all the writes that the previous incarnation reported.
-    fn admit_incarnation(&mut self, from: NodeId, incarnation: u64, hello: &Hello) -> bool {
-        let known = self
-            .peers
-            .get(&from)
-            .map(|peer| &peer.meta)
-            .filter(|meta| meta.starts > 0);
-        if known.is_some_and(|known| {
-            let is_later = (hello.progress_at_start, hello.starts) > (known.progress, known.starts);
-            known.incarnation != incarnation && (known.dir_id != hello.dir_id || !is_later)
-        }) {
-            return false;
-        }
-        let is_new = known.is_none_or(|known| known.incarnation != incarnation);
-        if is_new
-            && self
-                .peers
-                .get_mut(&from)
-                .is_some_and(|peer| mem::take(&mut peer.is_up))
-        {
-            self.events.push_back(LinkEvent::Down(from));
-        }
-        self.learn_address(from, (hello.starts, hello.address.clone()));
-        if let Some(peer) = self.peers.get_mut(&from) {
-            peer.release = Some(hello.release);
-            // Add the peer's advertised address again, because other addresses may have displaced
-            // it from the list.
-            if hello.address.len() <= ADDRESS_MAX {
-                peer.add_address(&hello.address, false);
-            }
-            if is_new {
-                peer.previous_incarnation = peer.meta.incarnation;
-                (peer.meta.dir_id, peer.meta.starts) = (hello.dir_id, hello.starts);
-                (peer.meta.incarnation, peer.meta.progress) =
-                    (incarnation, hello.progress_at_start);
-                (peer.received, peer.heard_until, self.has_changed) = (0, 0, true);
-                peer.outbound.clear();
-                peer.protocol = 0;
-            }
-        }
-        true
-    }
-
-    fn refuse_incarnation(
-        &mut self,
-        now: Time,
-        to: NodeId,
-        incarnation: u64,
-        address: &str,
-    ) -> Output {
-        // A late packet from before a restart is no sign of a wrong directory. If that process is
-        // still running beside a clone, the refusal stops it with its own message.
-        if (self.peers.get(&to)).is_none_or(|peer| peer.previous_incarnation != incarnation) {
-            self.warn(format!(
-                "refused node {to} at {}: its data directory was wiped, cloned or restored from a \
-                 copy",
-                address.escape_debug()
-            ));
-        }
-        let body = Body::Heartbeat {
-            to,
-            hello: self.hello.clone(),
-            refused: Some(incarnation),
-        };
-        let mut refused = Peer {
-            addresses: [address.into()].into(),
-            ..Peer::default()
-        };
-        refused.build_packet(now, (self.node.id, self.incarnation, self.progress), body)
     }
 
     fn receive_in_order(&mut self, now: Time, packet: &Packet<'_>) {
@@ -536,6 +445,7 @@ impl Peers {
         if !peer.is_up {
             return self.events.extend(was_up.then_some(LinkEvent::Down(from)));
         }
+        self.has_changed |= !mem::replace(&mut peer.is_known, true);
         if has_gap || !was_up {
             peer.inbound.clear();
             peer.push(&Message::Reset);
@@ -591,33 +501,54 @@ impl Peer {
         }
     }
 
-    fn build_packet(
+    /// Returns the next packet to this peer.
+    fn next_packet<'a>(
         &mut self,
         now: Time,
-        (from, incarnation, progress): (NodeId, u64, u64),
-        body: Body<'_>,
-    ) -> Output {
+        (from, incarnation, progress): Sender,
+        body: Body<'a>,
+    ) -> Packet<'a> {
         self.sent += 1;
         let echo = if self.is_up || now < self.heard_until {
             self.meta.incarnation
         } else {
             0
         };
-        let (sequence, received, mut packet) = (self.sent, self.received, Vec::with_capacity(256));
-        let contents = Packet {
+        Packet {
             format: PACKET_FORMAT,
             from,
             incarnation,
             echo,
-            sequence,
-            received,
+            sequence: self.sent,
+            received: self.received,
             progress,
             body,
-        };
-        frame::push(&contents, &mut packet).expect("fragments and addresses are short");
+        }
+    }
+
+    fn output(&self, packet: Vec<u8>) -> Output {
         Output::Send {
             address: self.addresses[0].clone(),
             packet,
+        }
+    }
+
+    /// Sends a heartbeat in the form that the peer reads. A silent peer gets both forms, because it
+    /// may have started with another release.
+    fn send_heartbeat(
+        &self,
+        now: Time,
+        heartbeat: &Packet<'_>,
+        standing: Standing,
+        outputs: &mut Vec<Output>,
+    ) {
+        let is_silent = now >= self.heard_until;
+        let reads_standing = has_standing(self.meta.incarnation);
+        if reads_standing || is_silent {
+            outputs.push(self.output(heartbeat.encode_with(standing)));
+        }
+        if !reads_standing || is_silent {
+            outputs.push(self.output(heartbeat.encode()));
         }
     }
 }

@@ -1,14 +1,17 @@
 //! Requests to a group, and their responses.
 
+use std::fmt;
+
+use raft_log::Index;
 use schema_codec::MessageCodec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::PinnedSnapshot;
 use crate::release::Release;
-use crate::replica::CommandId;
 #[cfg(feature = "tokio")]
 use crate::replica::validate_command;
+use crate::replica::{CommandId, Visitor};
 use crate::{Error, NodeId, StateMachine, codec};
 
 /// A request to a group. Each kind of request is documented at the corresponding method of `Group`.
@@ -29,12 +32,34 @@ pub(crate) enum Operation {
     Digest,
     Release(Release),
     Delete,
+    /// Since version 3. Returns the leader's `Status`, or else that of the replica that was asked.
+    Status,
     // The following operations never leave the node.
     /// Like `ReadIndex`, but the application does not read its engine afterwards.
     Barrier,
     /// Waits until the replica has loaded its state, or has failed to.
     AwaitLoad,
     TrustLocalState,
+    /// Waits until the replica has opened its engine, or has failed to.
+    AwaitEngine,
+    Identity,
+    Tick,
+    #[serde(skip)]
+    #[cfg_attr(not(feature = "tokio"), expect(dead_code))]
+    Visit(Visit),
+}
+
+/// Runs the application's code on the local state machine, once that has applied `index`.
+#[derive(Clone)]
+pub(crate) struct Visit {
+    pub(crate) index: Index,
+    pub(crate) visitor: Visitor,
+}
+
+impl fmt::Debug for Visit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Visit").field(&self.index).finish()
+    }
 }
 
 /// These constructors mirror those of [`Request`], but use this thread's cached codecs.

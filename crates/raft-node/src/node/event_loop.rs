@@ -265,15 +265,16 @@ impl EventLoop {
                 _ = receiver.recv_many(&mut inputs, INPUTS_MAX) => {}
                 () = &mut timer => {}
             }
-            let now = Instant::now();
-            self.host.set_time(now - started, SystemTime::now());
-            let done = self.workers.iter_mut().flat_map(Workers::take_done);
-            self.host.finish_all(done);
             self.handle.commands.take(&mut commands);
             if !commands.is_empty() {
                 // A command must not overtake an input that was sent before it.
                 inputs.extend((0..receiver.len()).map_while(|_| receiver.try_recv().ok()));
             }
+            // No command may get a time before its arrival.
+            let now = Instant::now();
+            self.host.set_time(now - started, SystemTime::now());
+            let done = self.workers.iter_mut().flat_map(Workers::take_done);
+            self.host.finish_all(done);
             for (group, request, responder) in commands.drain(..) {
                 self.hold_command(now, group, request, responder);
             }

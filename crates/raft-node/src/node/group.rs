@@ -1,13 +1,16 @@
 //! The application's handle to a group.
 
+use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::mpsc;
 
 use tokio::sync::watch;
 
 use super::event_loop::{Handle, Input};
-use crate::host::request::Operation;
+use crate::host::request::{Operation, Visit};
 use crate::host::{Request, Response};
 use crate::{Error, GroupId, Leadership, NodeId, StateMachine, Status};
 
@@ -71,14 +74,38 @@ impl<M: StateMachine> Group<M> {
     /// the call, and its engine has committed them.
     ///
     /// The node may begin to [clear](StateMachine::clear) and reload the state right afterwards. To
-    /// read the engine yourself, use [`read_locally`](Self::read_locally), which detects that.
+    /// read the engine yourself, use [`read_engine`](Self::read_engine).
     pub async fn read_index(&self) -> Result<(), Error> {
         self.submit(Request::read_index()).await.map(drop)
     }
 
-    /// A linearizable read of the local engine: awaits `read` after a
+    /// A linearizable read of the local state machine. `read` runs on a worker thread between two
+    /// batches, so commands wait for it. It runs again if the replica fails meanwhile.
+    ///
+    /// The program needs no handle of its own to the engine, which would keep the node from
+    /// reopening it after a failure. For the same reason, do not keep what `read` returns for long
+    /// if it is such a handle, for example a read transaction.
+    pub async fn read_engine<T: Send + 'static>(
+        &self,
+        read: impl Fn(&M) -> T + Send + Sync + 'static,
+    ) -> Result<T, Error> {
+        let (sender, values) = mpsc::channel();
+        let visitor = Arc::new(move |machine: &dyn Any| {
+            let machine = machine.downcast_ref().expect("a node has one type of them");
+            let _caller_has_gone = sender.send(read(machine));
+        });
+        let index = self.submit(Request(Operation::Barrier)).await?.index;
+        self.submit_operation(Operation::Visit(Visit { index, visitor }))
+            .await?;
+        let value = values.try_iter().last();
+        Ok(value.expect("a visit succeeds only after its function has returned"))
+    }
+
+    /// A linearizable read through a handle of your own: awaits `read` after a
     /// [`read_index`](Self::read_index), and fails with [`Error::Unavailable`] if the state was
     /// replaced meanwhile. `read` must see one batch, for example by using a read transaction.
+    ///
+    /// Prefer [`read_engine`](Self::read_engine) if the engine can be opened only once at a time.
     pub async fn read_locally<T>(&self, read: impl Future<Output = T>) -> Result<T, Error> {
         let id = self.id;
         let loads = || self.handle.call(move |it| it.host.loads(id));

@@ -73,7 +73,7 @@ impl Inbox {
                 Ok(Operation::Propose(Proposal { id, ..own }))
             }
             Operation::Query(ref query) if query.len() <= VALUE_MAX => Ok(operation),
-            Operation::CommitIndex => Ok(operation),
+            Operation::CommitIndex | Operation::Status | Operation::Change(_) => Ok(operation),
             _ => Err(Error::Refused("not a request of a client".to_owned())),
         }
     }

@@ -14,6 +14,8 @@ use super::sessions::Sessions;
 use super::{Commands, EntryKind, Failure, Keys, Results, catch_panic};
 use crate::activity::Activity;
 use crate::codec::EncodedResult;
+use crate::error::Rejection;
+use crate::identity::GroupIdentity;
 use crate::release::Release;
 use crate::state_machine::{ApplyFn, BatchSource};
 use crate::{CheckpointRecords, Context, Error, StateMachine, codec};
@@ -35,7 +37,15 @@ pub(crate) struct Replicated {
     /// `Context::index` of the last command.
     pub(crate) command_index: u64,
     pub(super) unix_millis: u64,
+    /// Only the later formats of checkpoints store this field and the next.
+    #[serde(skip)]
+    pub(crate) identity: Option<GroupIdentity>,
+    #[serde(skip)]
+    pub(crate) elapsed_micros: u64,
 }
+
+/// The reply to a command, or the cause for which the state machine has rejected it.
+pub(super) type Outcome<M> = Result<<M as StateMachine>::Reply, String>;
 
 impl Replicated {
     fn next_context(&mut self) -> Context {
@@ -45,11 +55,22 @@ impl Replicated {
             false => index,
         };
         self.command_index = lowest.max(self.command_index + 1);
-        Context::new(
-            self.command_index,
-            UNIX_EPOCH + Duration::from_millis(self.unix_millis),
-            self.agreed.unwrap_or_default().version,
-        )
+        self.context()
+    }
+
+    pub(crate) fn context(&self) -> Context {
+        Context {
+            index: self.command_index,
+            time: UNIX_EPOCH + Duration::from_millis(self.unix_millis),
+            elapsed: Duration::from_micros(self.elapsed_micros),
+            term: self.applied.term,
+            version: self.agreed.unwrap_or_default().version,
+        }
+    }
+
+    fn advance_time(&mut self, unix_millis: u64, elapsed_micros: u64) {
+        self.unix_millis = self.unix_millis.max(unix_millis);
+        self.elapsed_micros = self.elapsed_micros.max(elapsed_micros);
     }
 }
 
@@ -57,7 +78,7 @@ impl Replicated {
 pub(super) struct Applied<M: StateMachine> {
     pub(super) replica_id: u64,
     pub(super) state: Replicated,
-    pub(super) sessions: Sessions<M::Reply>,
+    pub(super) sessions: Sessions<Outcome<M>>,
     pub(super) replies: MessageCodec<M::Reply>,
     /// The latest digest, or `None` if a command has been applied since it was taken.
     pub(super) digest: Option<u64>,
@@ -101,10 +122,18 @@ impl<M: StateMachine> Applied<M> {
             postcard::take_from_bytes(bytes).map_err(|_| outdated("unknown kind".to_owned()))?;
         match kind {
             EntryKind::Commands { unix_millis } => {
-                (state.unix_millis, state.last_command) =
-                    (state.unix_millis.max(unix_millis), index);
+                state.advance_time(unix_millis, 0);
                 return self.apply_commands(apply, rest, waiting, results);
             }
+            EntryKind::TimedCommands {
+                unix_millis,
+                elapsed_micros,
+            } => {
+                state.advance_time(unix_millis, elapsed_micros);
+                return self.apply_commands(apply, rest, waiting, results);
+            }
+            EntryKind::Tick { elapsed_micros } => state.advance_time(0, elapsed_micros),
+            EntryKind::Identity(identity) => state.identity = Some(identity),
             EntryKind::Release(release) if release.version > M::VERSION => {
                 return Err(outdated(format!(
                     "the group has version {}",
@@ -134,6 +163,7 @@ impl<M: StateMachine> Applied<M> {
             (&mut self.state, Commands::default(), waiting.iter());
         let index = state.applied.index;
         let outdated = |cause: String| Failure::Outdated(format!("entry {index}: {cause}"));
+        state.last_command = index;
         self.digest = None;
         results.responses.reserve(waiting.len());
         while !entry.is_empty() {
@@ -147,14 +177,18 @@ impl<M: StateMachine> Applied<M> {
                     let command = codec::decode(bytes).map_err(outdated)?;
                     results.has_freed_space |= M::frees_space(&command);
                     let context = state.next_context();
-                    catch_panic(|| apply(command, &context))
-                        .map_err(|error| Failure::Apply(context.index, error))
+                    match catch_panic(|| apply(command, &context)).map_err(io::Error::downcast) {
+                        Ok(reply) => Ok(Ok(reply)),
+                        Err(Ok(Rejection(cause))) => Ok(Err(cause)),
+                        Err(Err(error)) => Err(Failure::Apply(context.index, error)),
+                    }
                 })?;
             if let Some(key) = waiting.next() {
-                let response = match reply.map(|reply| codec::encode(&mut self.replies, reply)) {
-                    Some(reply) => reply.map_err(|cause| {
+                let response = match reply {
+                    Some(Ok(reply)) => codec::encode(&mut self.replies, reply).map_err(|cause| {
                         Error::Failed(format!("the command was applied, but {cause}"))
                     }),
+                    Some(Err(cause)) => Err(Error::Failed(cause.clone())),
                     None => Err(Error::Unknown("the session has expired".to_owned())),
                 };
                 results.responses.push((*key, response.map(Into::into)));

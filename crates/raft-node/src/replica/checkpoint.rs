@@ -1,7 +1,7 @@
 //! The two stored forms of a replica's position and sessions.
 //!
 //! A checkpoint (`RAFTCKP`) is one value, which starts each snapshot and is passed to
-//! `StateMachine::persist`. An engine that commits each batch stores records instead (`RAFTREC` 1):
+//! `StateMachine::persist`. An engine that commits each batch stores records instead (`RAFTREC`):
 //! a header, and the sessions in 256 buckets, of which a batch rewrites only those that it changes.
 
 use std::collections::BTreeMap;
@@ -13,9 +13,10 @@ use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
-use super::applied::{Applied, Replicated};
+use super::applied::{Applied, Outcome, Replicated};
 use super::digest::StateDigest;
 use super::sessions::Sessions;
+use crate::identity::GroupIdentity;
 use crate::state_machine::{ApplyFn, BatchSource};
 use crate::{CheckpointRecords, StateMachine, codec, frame};
 
@@ -23,7 +24,13 @@ const CHECKPOINT_1: &[u8] = b"RAFTCKP\x01";
 /// Version 2 differs only in how its digest treats flattened maps. Other states keep version 1,
 /// which earlier releases can load.
 const CHECKPOINT_2: &[u8] = b"RAFTCKP\x02";
-const HEADER: &[u8] = b"RAFTREC\x01";
+/// Version 3 is version 2 with an [`Extension`]. A group uses it once it has an identity.
+const CHECKPOINT_3: &[u8] = b"RAFTCKP\x03";
+const HEADER_1: &[u8] = b"RAFTREC\x01";
+/// Version 2 is version 1 with an [`Extension`].
+const HEADER_2: &[u8] = b"RAFTREC\x02";
+/// Precedes the cause of a rejection among the stored replies. No encoded reply starts like this.
+const REJECTION: &[u8] = b"RAFTREJ\x01";
 /// The lower keys are those of the buckets.
 const HEADER_KEY: u16 = 256;
 
@@ -41,6 +48,46 @@ type Header = (
     u64,
 );
 
+/// The group's identity, and its elapsed time in microseconds.
+type Extension = (GroupIdentity, u64);
+
+/// What an engine has stored about its state.
+pub(super) enum EngineCheckpoint {
+    /// The engine is empty, keeps no checkpoint, or was being cleared.
+    Missing,
+    Damaged {
+        /// The number in the place of the replica's ID.
+        replica_id: Option<u64>,
+        /// Whether the checksum over that number is right.
+        is_id_intact: bool,
+    },
+    Intact(Box<Checkpoint>),
+}
+
+impl EngineCheckpoint {
+    pub(super) fn read(machine: &impl StateMachine) -> io::Result<Self> {
+        let records = machine.checkpoint_records()?;
+        let (head, checkpoint) = if records.is_empty() {
+            let bytes = machine.checkpoint()?.unwrap_or_default();
+            let checkpoint = Checkpoint::decode(&bytes);
+            (bytes, checkpoint)
+        } else {
+            let header = records.iter().find(|(key, _)| *key == HEADER_KEY);
+            let bytes = header.map(|(_, bytes)| bytes.clone()).unwrap_or_default();
+            (bytes, Checkpoint::from_records(records))
+        };
+        Ok(match checkpoint {
+            Some(checkpoint) => Self::Intact(Box::new(checkpoint)),
+            None if head.is_empty() => Self::Missing,
+            None => Self::Damaged {
+                replica_id: (head.get(HEADER_1.len()..))
+                    .and_then(|rest| postcard::from_bytes(rest).ok()),
+                is_id_intact: strip_checksum(&head).is_some(),
+            },
+        })
+    }
+}
+
 pub(super) struct Checkpoint {
     pub(super) replica_id: u64,
     pub(super) version: u32,
@@ -54,10 +101,14 @@ pub(super) struct Checkpoint {
 
 impl Checkpoint {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let first: Option<Stored> = unseal(CHECKPOINT_1, bytes);
-        let has_unsorted_digest = first.is_some();
-        let (replica_id, version, digest, state, sessions) =
-            first.or_else(|| unseal(CHECKPOINT_2, bytes))?;
+        let has_unsorted_digest = bytes.starts_with(CHECKPOINT_1);
+        let plain = match has_unsorted_digest {
+            true => CHECKPOINT_1,
+            false => CHECKPOINT_2,
+        };
+        let (stored, extension): (Stored, _) = unseal_either(plain, CHECKPOINT_3, bytes)?;
+        let (replica_id, version, digest, mut state, sessions) = stored;
+        state.extend(extension);
         Some(Self {
             replica_id,
             version,
@@ -71,8 +122,10 @@ impl Checkpoint {
     /// Returns `None` unless all records are from the same batch.
     pub(super) fn from_records(records: CheckpointRecords) -> Option<Self> {
         let records = BTreeMap::from_iter(records);
-        let header: Header = unseal(HEADER, records.get(&HEADER_KEY)?)?;
-        let (replica_id, version, digest, state, evicted, buckets, _) = header;
+        let header = records.get(&HEADER_KEY)?;
+        let (header, extension): (Header, _) = unseal_either(HEADER_1, HEADER_2, header)?;
+        let (replica_id, version, digest, mut state, evicted, buckets, _) = header;
+        state.extend(extension);
         let mut sessions = Sessions::default();
         sessions.evicted = evicted;
         for (bucket, hash) in buckets {
@@ -98,12 +151,38 @@ impl Checkpoint {
     pub(super) fn matches(&self, found: StateDigest) -> bool {
         self.digest == Some(found.hash) || self.has_unsorted_digest && found.has_flattened_map
     }
+
+    /// Whether this state has all the commands of `other`.
+    pub(super) fn covers(&self, other: &Self) -> bool {
+        let has_same_identity =
+            self.state.identity.is_some() && self.state.identity == other.state.identity;
+        let has_same_history = has_same_identity || self.replica_id == other.replica_id;
+        has_same_history && self.state.applied.index >= other.state.applied.index
+    }
+}
+
+impl Replicated {
+    fn extension(&self) -> Option<Extension> {
+        Some((self.identity?, self.elapsed_micros))
+    }
+
+    fn extend(&mut self, extension: Option<Extension>) {
+        if let Some((identity, elapsed_micros)) = extension {
+            self.identity = Some(identity);
+            self.elapsed_micros = elapsed_micros;
+        }
+    }
 }
 
 impl<M: StateMachine> Applied<M> {
     /// Continues from `checkpoint`, or from the start. `digest` is that of the state machine.
     pub(super) fn reset(&mut self, checkpoint: Option<&Checkpoint>, digest: Option<StateDigest>) {
-        let decode = |bytes: &ByteBuf| codec::decode(bytes).ok();
+        let decode = |bytes: &ByteBuf| -> Option<Outcome<M>> {
+            match bytes.strip_prefix(REJECTION) {
+                Some(cause) => Some(Err(String::from_utf8_lossy(cause).into_owned())),
+                None => codec::decode(bytes).ok().map(Ok),
+            }
+        };
         let sessions = checkpoint.map(|it| it.sessions.map_replies(0..=u8::MAX, decode));
         self.sessions = sessions.unwrap_or_default();
         self.state = checkpoint.map(|it| it.state).unwrap_or_default();
@@ -120,9 +199,10 @@ impl<M: StateMachine> Applied<M> {
             self.state,
             sessions,
         );
-        match digest.has_flattened_map {
-            true => seal(CHECKPOINT_2, &stored),
-            false => seal(CHECKPOINT_1, &stored),
+        match self.state.extension() {
+            Some(extension) => seal(CHECKPOINT_3, &(stored, extension)),
+            None if digest.has_flattened_map => seal(CHECKPOINT_2, &stored),
+            None => seal(CHECKPOINT_1, &stored),
         }
     }
 
@@ -153,13 +233,20 @@ impl<M: StateMachine> Applied<M> {
             &self.buckets,
             self.batches,
         );
-        records.push((HEADER_KEY, seal(HEADER, &header)));
+        let header = match state.extension() {
+            Some(extension) => seal(HEADER_2, &(header, extension)),
+            None => seal(HEADER_1, &header),
+        };
+        records.push((HEADER_KEY, header));
         records
     }
 
     fn encode_replies(&mut self, buckets: RangeInclusive<u8>) -> Sessions<ByteBuf> {
-        self.sessions.map_replies(buckets, |reply| {
-            let bytes = codec::encode(&mut self.replies, reply);
+        self.sessions.map_replies(buckets, |outcome| {
+            let bytes = match outcome {
+                Ok(reply) => codec::encode(&mut self.replies, reply),
+                Err(cause) => Ok([REJECTION, cause.as_bytes()].concat()),
+            };
             bytes.ok().map(ByteBuf::from)
         })
     }
@@ -186,8 +273,21 @@ fn seal(magic: &[u8], value: &impl Serialize) -> Vec<u8> {
     bytes
 }
 
-fn unseal<T: DeserializeOwned>(magic: &[u8], bytes: &[u8]) -> Option<T> {
+fn strip_checksum(bytes: &[u8]) -> Option<&[u8]> {
     let (bytes, checksum) = bytes.split_last_chunk()?;
-    let is_intact = XxHash3_64::oneshot(bytes).to_le_bytes() == *checksum;
-    frame::decode(bytes.strip_prefix(magic).filter(|_| is_intact)?).ok()
+    (XxHash3_64::oneshot(bytes).to_le_bytes() == *checksum).then_some(bytes)
+}
+
+/// Decodes a value in the format `plain`, or with its extension in the format `extended`.
+fn unseal_either<T: DeserializeOwned>(
+    plain: &[u8],
+    extended: &[u8],
+    bytes: &[u8],
+) -> Option<(T, Option<Extension>)> {
+    let bytes = strip_checksum(bytes)?;
+    if let Some(bytes) = bytes.strip_prefix(plain) {
+        return Some((frame::decode(bytes).ok()?, None));
+    }
+    let (value, extension) = frame::decode(bytes.strip_prefix(extended)?).ok()?;
+    Some((value, Some(extension)))
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
 use super::sessions::CommandId;
+use crate::identity::GroupIdentity;
 use crate::release::Release;
 use crate::{codec, frame};
 
@@ -20,10 +21,20 @@ pub(crate) enum EntryKind {
     Digest,
     /// This entry deletes the group.
     Delete,
+    /// All members know this kind and the following ones. From here on, checkpoints carry the
+    /// identity and the elapsed time.
+    Identity(GroupIdentity),
+    /// Like `Commands`, with the group's elapsed time.
+    TimedCommands {
+        unix_millis: u64,
+        elapsed_micros: u64,
+    },
+    /// Only the elapsed time has changed.
+    Tick { elapsed_micros: u64 },
 }
 
 impl EntryKind {
-    /// Whether `entry` is of this kind, which must not be `Commands`.
+    /// Whether `entry` is of this kind, which must have no commands.
     pub(crate) fn is_kind_of(&self, entry: &Entry) -> bool {
         matches!(&entry.payload, Payload::Command(bytes)
             if frame::decode(bytes).is_ok_and(|kind: Self| kind == *self))

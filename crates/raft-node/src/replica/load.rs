@@ -2,10 +2,10 @@
 
 use std::io::{self, BufReader};
 
+use raft_log::Snapshot;
 use raft_log::snapshot_files::{FileReader, SnapshotFile};
-use raft_log::{Index, Snapshot};
 
-use super::checkpoint::{Checkpoint, Invalidation};
+use super::checkpoint::{Checkpoint, EngineCheckpoint, Invalidation};
 use super::digest::StateDigest;
 use super::file::CountedReader;
 use super::{Failure, Replica, SnapshotStore, catch_panic, manifest_snapshot_file};
@@ -16,8 +16,11 @@ use crate::{Batch, SnapshotReader, StateMachine};
 /// What an engine's own checkpoint is worth.
 enum EngineState {
     Resumed,
+    /// The engine has no state of this replica that reaches the snapshot.
+    Behind,
     Unusable,
     LaterVersion,
+    Foreign,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -25,32 +28,63 @@ impl<M: StateMachine> Replica<M> {
     /// reached `snapshot`, and is restored from `snapshot` otherwise.
     pub(super) fn open_machine(&mut self, snapshot: Option<&Snapshot>) -> Result<M, Failure> {
         let mut machine = (self.open)(self.store.group)?;
-        let index = snapshot.map_or(0, |it| it.last().index);
-        let has_copy = snapshot.is_none_or(|it| index == 0 || !it.data().is_empty());
-        match catch_panic(|| self.resume(&machine, index)) {
+        let has_copy = snapshot.is_none_or(|it| it.last().index == 0 || !it.data().is_empty());
+        match catch_panic(|| self.resume(&machine, snapshot)) {
             Ok(EngineState::Resumed) => self.begin_service(&mut machine)?,
+            Ok(EngineState::Foreign) => return Err(Failure::Foreign),
+            Ok(EngineState::Behind) if !has_copy => return Err(Failure::Behind),
             Ok(EngineState::LaterVersion) if !has_copy => return Err(Failure::Downgraded),
-            // An error is no evidence of damage, and the engine has the only copy of the state.
-            Err(error) if !has_copy => return Err(Failure::Unreadable(error)),
+            // An error is no evidence of damage, and the engine may have the only copy of a state.
+            Err(error) if !has_copy || self.ownership.needs_proof => {
+                return Err(Failure::Unreadable(error));
+            }
             _ => self.restore(&mut machine, snapshot)?,
         }
+        self.ownership.has_used_engine = true;
         Ok(machine)
     }
 
-    fn resume(&mut self, machine: &M, index: Index) -> io::Result<EngineState> {
-        let records = machine.checkpoint_records()?;
-        let checkpoint = match records.is_empty() {
-            true => machine
-                .checkpoint()?
-                .as_deref()
-                .and_then(Checkpoint::decode),
-            false => Checkpoint::from_records(records),
+    /// Destroys the state machine of a removed replica, unless its engine has somebody else's data.
+    pub(super) fn destroy_machine(&mut self) -> io::Result<()> {
+        let mut machine = match self.machine.take() {
+            Some(machine) => machine,
+            None => {
+                let machine = (self.open)(self.store.group)?;
+                let is_own = match catch_panic::<_, io::Error>(|| EngineCheckpoint::read(&machine))
+                {
+                    Ok(found) => self.may_overwrite(&found, None),
+                    Err(_) => !self.ownership.needs_proof,
+                };
+                if !is_own {
+                    log::warn!(
+                        "group {}: the storage engine may not belong to the removed replica, and \
+                         is kept: remove its files yourself",
+                        self.store.group
+                    );
+                    return Ok(());
+                }
+                machine
+            }
         };
-        let Some(checkpoint) = checkpoint.filter(|it| {
-            it.replica_id == self.applied.replica_id && it.state.applied.index >= index
-        }) else {
-            return Ok(EngineState::Unusable);
+        // `destroy` may keep the records, which a later replica would take for a stranger's. It
+        // must run even on a disk that is too full for this batch.
+        let _only_a_precaution = catch_panic(|| invalidate(&mut machine));
+        machine.destroy()
+    }
+
+    fn resume(&mut self, machine: &M, snapshot: Option<&Snapshot>) -> io::Result<EngineState> {
+        let found = EngineCheckpoint::read(machine)?;
+        if !self.may_overwrite(&found, snapshot) {
+            return Ok(EngineState::Foreign);
+        }
+        let checkpoint = match found {
+            EngineCheckpoint::Missing => return Ok(EngineState::Behind),
+            EngineCheckpoint::Intact(it) if it.replica_id == self.applied.replica_id => it,
+            _ => return Ok(EngineState::Unusable),
         };
+        if checkpoint.state.applied.index < snapshot.map_or(0, |it| it.last().index) {
+            return Ok(EngineState::Behind);
+        }
         if checkpoint.version > M::VERSION {
             return Ok(EngineState::LaterVersion);
         }
@@ -101,11 +135,24 @@ impl<M: StateMachine> Replica<M> {
 }
 
 fn clear(machine: &mut impl StateMachine) -> io::Result<()> {
+    invalidate(machine)?;
+    machine.clear()
+}
+
+fn invalidate(machine: &mut impl StateMachine) -> io::Result<()> {
     // An engine whose records cannot be read may still be repaired by `clear`.
     if catch_panic(|| machine.checkpoint_records()).is_ok_and(|records| !records.is_empty()) {
         machine.apply_batch(Batch::new(&mut Invalidation, true))?;
     }
-    machine.clear()
+    Ok(())
+}
+
+/// Returns the checkpoint with which a snapshot file starts, if that can be read.
+pub(super) fn read_checkpoint(store: &SnapshotStore, file: SnapshotFile) -> Option<Checkpoint> {
+    let files = store.files();
+    let mut input = BufReader::new(FileReader::new(&files, file));
+    let (_, bytes) = SnapshotReader::new(&mut input).read_pair().ok()??;
+    Checkpoint::decode(&bytes)
 }
 
 /// Loads a snapshot file, and checks the result against the file's digest.

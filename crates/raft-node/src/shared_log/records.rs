@@ -7,9 +7,13 @@ use raft_log::{Entry, HardState, Index, Membership, PersistentState, Position, S
 use serde::{Deserialize, Serialize};
 
 use crate::driver::Digest;
+use crate::identity::ClusterId;
 use crate::{GroupId, NodeId};
 
-pub(super) const MAGIC: &[u8] = b"RAFTMUX\x01";
+pub(super) const MAGIC_1: &[u8] = b"RAFTMUX\x01";
+/// Version 2 adds `Record::ClusterId`. A node without an ID keeps version 1, so that it can return
+/// to an earlier release.
+pub(super) const MAGIC_2: &[u8] = b"RAFTMUX\x02";
 
 /// The header of a commit, which is written twice. The first copy is followed by the entries of
 /// each `Record::Append`.
@@ -34,6 +38,8 @@ pub(super) enum Record {
         first: Index,
         last: Position,
     },
+    /// Follows each `Node` record of a node that has an ID.
+    ClusterId(ClusterId),
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -43,6 +49,8 @@ pub(crate) struct NodeMeta {
     pub(crate) dir_id: u64,
     pub(crate) starts: u64,
     pub(crate) peers: BTreeMap<NodeId, PeerMeta>,
+    #[serde(skip)]
+    pub(crate) cluster_id: Option<ClusterId>,
 }
 
 /// The persistent record of a peer. Its numbers are 0 until the first contact.
@@ -63,6 +71,10 @@ pub(crate) struct GroupMeta {
     pub(crate) origin: u32,
     /// A random ID that distinguishes this replica's checkpoints from those of an earlier replica.
     pub(crate) replica_id: u64,
+    /// The ID of the removed replica that this one follows. An earlier release may have left its
+    /// checkpoint in the engine.
+    #[serde(skip)]
+    pub(crate) predecessor: Option<u64>,
     pub(crate) has_diverged: bool,
     /// The latest state digest that a quorum agreed on. Replaying the log must reproduce this
     /// digest.
@@ -147,6 +159,14 @@ impl GroupLog {
     /// An upper bound for the size of an image with its entries.
     pub(super) fn bytes(&self) -> u64 {
         self.entry_bytes + self.image_bytes
+    }
+
+    /// Whether the replica has voted or stored an entry.
+    pub(crate) fn has_taken_part(&self) -> bool {
+        self.boot.hard_state.voted_for.is_some()
+            || !self.boot.entries.is_empty()
+            || self.meta.verified.is_some()
+            || self.meta.removal.is_some()
     }
 
     pub(crate) fn last(&self) -> Position {

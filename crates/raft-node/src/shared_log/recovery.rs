@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raft_log::wal::Recovery;
 use raft_log::{Entry, Index, Payload};
 
-use super::records::{Commit, GroupLog, MAGIC, Record};
+use super::records::{Commit, GroupLog, MAGIC_1, MAGIC_2, Record};
 use super::{COMMIT_BYTES_MIN, Contents};
 use crate::NodeError;
 use crate::disk::{Disk, Prefixed};
@@ -42,7 +42,9 @@ pub(super) fn replay(Recovery { boot, segments, .. }: Recovery) -> Result<Conten
             .flatten()
             .next()
             .ok_or(NodeError::LogDamaged)?;
-        let bytes = bytes.strip_prefix(MAGIC).ok_or(NodeError::Format)?;
+        let mut magics = [MAGIC_1, MAGIC_2].into_iter();
+        let bytes = magics.find_map(|magic| bytes.strip_prefix(magic));
+        let bytes = bytes.ok_or(NodeError::Format)?;
         postcard::take_from_bytes(bytes).map_err(|_| NodeError::Format)
     };
 
@@ -91,6 +93,7 @@ impl Contents {
                 self.node = *node;
                 self.images.insert(None, self.next);
             }
+            Record::ClusterId(id) => self.node.cluster_id = Some(id),
             Record::Image(group, image) => {
                 self.groups.insert(group, GroupLog::from_image(*image));
                 self.images.insert(Some(group), self.next);

@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep};
 
 use super::listener::Answer;
 use super::stream::{Connection, Role, encode, write_frames};
-use crate::host::Response;
 use crate::host::request::Operation;
+use crate::host::{Request, Response};
 use crate::replica::CommandId;
 use crate::tls::{Tls, random};
-use crate::{Error, GroupId, StateMachine};
+use crate::{Error, GroupId, NodeId, StateMachine, Status};
 
 /// The maximum age of a cached commit index. An older index could predate the eviction of a
 /// session.
@@ -129,6 +129,77 @@ impl<M: StateMachine> Client<M> {
             .await?
             .value()
     }
+
+    /// Returns the status of the group's leader. If the member that is asked knows no leader, it
+    /// answers with its own status.
+    ///
+    /// # Errors
+    ///
+    /// As [`query`](Self::query). A node of raft-node 0.1.2 refuses this request, and those that
+    /// change members.
+    pub async fn status(&self, group: GroupId) -> Result<Status, Error> {
+        let response = self.inner.request(group, &Operation::Status, self.timeout);
+        response.await?.value()
+    }
+
+    /// Like [`Group::add_member`](crate::Group::add_member).
+    ///
+    /// # Errors
+    ///
+    /// As [`propose`](Self::propose). Each change of members may be repeated.
+    pub async fn add_member(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        address: &str,
+    ) -> Result<(), Error> {
+        self.change(group, Request::add_member(node, address)).await
+    }
+
+    /// Like [`Group::add_learner`](crate::Group::add_learner).
+    ///
+    /// # Errors
+    ///
+    /// As [`add_member`](Self::add_member).
+    pub async fn add_learner(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        address: &str,
+    ) -> Result<(), Error> {
+        self.change(group, Request::add_learner(node, address))
+            .await
+    }
+
+    /// Like [`Group::remove_member`](crate::Group::remove_member).
+    ///
+    /// # Errors
+    ///
+    /// As [`add_member`](Self::add_member).
+    pub async fn remove_member(&self, group: GroupId, node: NodeId) -> Result<(), Error> {
+        self.change(group, Request::remove_member(node)).await
+    }
+
+    /// Like [`Group::move_member`](crate::Group::move_member).
+    ///
+    /// # Errors
+    ///
+    /// As [`add_member`](Self::add_member).
+    pub async fn move_member(
+        &self,
+        group: GroupId,
+        from: NodeId,
+        to: NodeId,
+        address: &str,
+    ) -> Result<(), Error> {
+        self.change(group, Request::move_member(from, to, address))
+            .await
+    }
+
+    async fn change(&self, group: GroupId, Request(change): Request) -> Result<(), Error> {
+        let response = self.inner.request(group, &change, self.timeout);
+        response.await.map(drop)
+    }
 }
 
 impl Inner {
@@ -204,8 +275,11 @@ impl Inner {
                 let known = state.groups.entry(group).or_default();
                 let error = match result {
                     Ok(response) => {
-                        (state.node, known.node, known.committed) =
-                            (node, Some(node), Some((response.index, started)));
+                        (state.node, known.node) = (node, Some(node));
+                        // The other responses may come from a replica that lags far behind.
+                        if !matches!(operation, Operation::Status | Operation::Change(_)) {
+                            known.committed = Some((response.index, started));
+                        }
                         return Ok(response);
                     }
                     Err(Error::Unknown(cause)) => {

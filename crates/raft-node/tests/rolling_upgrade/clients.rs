@@ -1,9 +1,12 @@
 //! Concurrent clients of both releases, and the check of their history.
 
+use std::fmt::Write;
+use std::fs;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
+use std::time::Instant;
 
 use linearizability::{Budget, Model, Outcome, Recorder, check};
 
@@ -47,12 +50,14 @@ pub(super) struct Clients {
     history: History,
     /// Each client reports its rounds, and stops when its receiver is dropped.
     rounds: Vec<Receiver<()>>,
-    threads: Vec<JoinHandle<()>>,
+    /// Each returns its operations as lines for Porcupine.
+    threads: Vec<JoinHandle<String>>,
 }
 
 impl Clients {
     pub(super) fn start(addresses: &[String], logs: &Path) -> Self {
         let (history, mut rounds, mut threads) = (History::default(), Vec::new(), Vec::new());
+        let started = Instant::now();
         for (id, release) in (0..).zip([Release::Old, Release::New].repeat(2)) {
             let mut arguments: Vec<_> = addresses.iter().map(String::as_str).collect();
             // The clients prefer different nodes.
@@ -63,9 +68,11 @@ impl Clients {
             let (history, (sender, receiver)) = (history.clone(), mpsc::channel());
             rounds.push(receiver);
             threads.push(thread::spawn(move || {
+                let mut lines = String::new();
                 while sender.send(()).is_ok() {
-                    run_round(id, &mut process, &history);
+                    lines += &run_round(id, &mut process, &history, started);
                 }
+                lines
             }));
         }
         Self {
@@ -86,9 +93,11 @@ impl Clients {
     }
 
     /// Stops the clients, checks their history, and returns the number of writes to each group.
-    pub(super) fn finish(self) -> [u64; 2] {
+    /// Leaves the history in `file`, for Porcupine.
+    pub(super) fn finish(self, file: &Path) -> [u64; 2] {
         drop(self.rounds);
-        self.threads.into_iter().for_each(|it| it.join().unwrap());
+        let lines = self.threads.into_iter().map(|it| it.join().unwrap());
+        fs::write(file, lines.collect::<String>()).unwrap();
         let recorder = Arc::into_inner(self.history).unwrap();
         let history = recorder.into_inner().unwrap().finish();
         match check(&Counters, &history, Budget::default()) {
@@ -105,13 +114,23 @@ impl Clients {
     }
 }
 
-fn run_round(id: u64, process: &mut Process, history: &History) {
+fn run_round(id: u64, process: &mut Process, history: &History, started: Instant) -> String {
+    let mut lines = String::new();
     for (verb, increments) in [("increment", true), ("read", false)] {
         for group in GROUPS {
             let request = Request { group, increments };
             history.lock().unwrap().invoke(id, request).unwrap();
+            let call = started.elapsed().as_nanos();
             let count = process.ask(&format!("{verb} {group}"));
+            let end = started.elapsed().as_nanos();
+            writeln!(
+                lines,
+                "{group} {} {count} {call} {end}",
+                u8::from(increments)
+            )
+            .unwrap();
             history.lock().unwrap().respond(id, count).unwrap();
         }
     }
+    lines
 }

@@ -5,16 +5,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// The commit of release 0.1.1.
-const RELEASED: &str = "1c9822df";
-/// The files that raft-node needs at that commit.
-const RELEASED_PATHS: [&str; 5] = [
-    "Cargo.toml",
-    "crates/raft-log",
-    "crates/raft-node",
-    "crates/schema-codec",
-    "crates/seeded-rng",
-];
+/// The commits of the releases 0.1.1 and 0.1.2.
+pub(super) const RELEASED: [&str; 2] = ["1c9822df", "4f91dac4"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
@@ -27,7 +19,7 @@ fn repository() -> &'static Path {
     package.ancestors().nth(2).unwrap()
 }
 
-fn build_directory() -> PathBuf {
+pub(super) fn build_directory() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("rolling-upgrade")
 }
 
@@ -42,16 +34,17 @@ fn run(command: &mut Command) -> Result<(), String> {
 pub(super) fn find_history() -> Result<(), String> {
     run(Command::new("git")
         .current_dir(repository())
-        .args(["cat-file", "-e", RELEASED]))
+        .args(["cat-file", "-e", RELEASED[0]]))
 }
 
-pub(super) fn build() {
+/// Makes `commit` the old release.
+pub(super) fn build(commit: &str) {
     let directory = build_directory();
-    let (released, archive) = (directory.join("released"), directory.join("released.tar"));
+    let (released, archive) = (directory.join(commit), directory.join("released.tar"));
     fs::create_dir_all(&released).unwrap();
     let mut git = Command::new("git");
     git.current_dir(repository()).args(["archive", "--output"]);
-    run(git.arg(&archive).arg(RELEASED).args(RELEASED_PATHS)).unwrap();
+    run(git.arg(&archive).args([commit, "Cargo.toml", "crates"])).unwrap();
     let mut tar = Command::new("tar");
     run(tar.current_dir(&released).arg("-xf").arg(archive)).unwrap();
     build_against("new", repository());

@@ -1,4 +1,4 @@
-//! A counter service that compiles against raft-node 0.1.1 and against the current crate.
+//! A counter service that compiles against raft-node 0.1.1, 0.1.2 and the current crate.
 //!
 //! It runs as `node ID ADDRESS DIRECTORY` or as `client ADDRESS...`. It answers each line of its
 //! standard input with a line that is `ok NUMBER` or `error CAUSE`, and logs to standard error.

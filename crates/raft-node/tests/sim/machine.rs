@@ -56,6 +56,7 @@ pub(crate) struct Engine {
     pub(crate) swapped: BTreeMap<u64, Account>,
     pub(crate) last_token: u64,
     pub(crate) loads: u64,
+    pub(crate) saves: u64,
     pub(crate) queries: u64,
     /// How long a query takes, and how long those of the running job have taken.
     pub(crate) query_time: u64,
@@ -152,6 +153,7 @@ impl<const VERSION: u32> StateMachine for Machine<VERSION> {
     }
 
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
+        self.engine.lock().unwrap().saves += 1;
         output.write(&self.account())?;
         self.state
             .blobs

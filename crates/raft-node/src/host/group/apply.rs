@@ -5,13 +5,14 @@ use std::mem;
 use raft_log::{Entry, Index, Membership, PersistentState, Time};
 
 use super::{Group, Origin, new_driver};
+use crate::NodeError;
 use crate::activity::Activity;
 use crate::config::capped_micros;
 use crate::host::job::{GroupJob, JobKind};
 use crate::host::metrics::seconds;
 use crate::host::request::Operation;
 use crate::host::{Response, Shared};
-use crate::replica::{Execute, Failure, Replicated, Results, Task};
+use crate::replica::{Execute, Failure, Replicated, Results, Task, Visitor};
 use crate::shared_log::Removal;
 
 /// The minimum interval between digests, as a multiple of the time that one digest takes.
@@ -38,6 +39,11 @@ pub(super) struct Applier {
     /// The time until which a follower batches entries before applying them, unless a read waits
     /// for them.
     collect_until: Time,
+    /// The application's reads of the state machine that the next batch runs.
+    pub(super) visits: Vec<(u64, Visitor)>,
+    /// Whether the first batch has ended without finding somebody else's data in the engine.
+    pub(super) has_tried_engine: bool,
+    is_database: bool,
     pub(super) is_saving: bool,
     /// Whether the running batch replaces the state.
     pub(super) is_loading: bool,
@@ -77,9 +83,10 @@ impl Applier {
         capped_micros(shared.config.digest_interval).max(before.min(last) * INTERVAL_PER_DIGEST)
     }
 
-    /// Whether an idle state must be hashed again before it is read.
+    /// Whether an idle state must be hashed again before it is read. A database may be far too
+    /// large for a query to wait for that.
     pub(super) fn is_recheck_due(&self, shared: &Shared) -> bool {
-        shared.now >= self.checked_at + self.digest_interval(shared)
+        !self.is_database && shared.now >= self.checked_at + self.digest_interval(shared)
     }
 
     pub(super) fn next_progress_check(&self) -> Option<Time> {
@@ -138,7 +145,10 @@ impl Group {
             }
         }
         let snapshot_at = self.next_snapshot_time(shared);
-        let work_at = self.driver.has_work().then(|| self.work_deadline(shared));
+        let work_at = match self.applier.visits.is_empty() {
+            true => self.driver.has_work().then(|| self.work_deadline(shared)),
+            false => Some(0),
+        };
         let due_at = snapshot_at.into_iter().chain(work_at).min()?;
         if shared.now < due_at {
             return Some(due_at);
@@ -180,6 +190,7 @@ impl Group {
             entries: work.entries,
             proposals: work.proposals,
             reads: work.reads,
+            visits: mem::take(&mut applier.visits),
             save,
         };
         let mut replica = applier.replica.take()?;
@@ -232,6 +243,12 @@ impl Group {
         if self.meta.removal.is_some() {
             return;
         }
+        let is_foreign = matches!(results.failure, Some(Failure::Foreign));
+        if is_foreign {
+            shared.failure = Some(NodeError::ForeignEngine(self.id));
+        }
+        self.applier.has_tried_engine = !is_foreign;
+        self.applier.is_database |= results.is_database;
         if results.has_checked {
             self.applier.digest_times = [
                 self.applier.digest_times[1],
@@ -255,7 +272,10 @@ impl Group {
             self.fail(shared, failure.to_string());
             let is_lost = match failure {
                 Failure::Unreadable(_) => self.applier.failures >= UNREADABLE_ATTEMPTS,
-                failure => matches!(failure, Failure::Damaged | Failure::Downgraded),
+                failure => matches!(
+                    failure,
+                    Failure::Damaged | Failure::Behind | Failure::Downgraded
+                ),
             };
             if is_lost {
                 self.begin_repair();
@@ -324,6 +344,7 @@ impl Group {
         applier.retry_at = Some(shared.now + (shared.election_timeout << applier.failures));
         (applier.failure, applier.failures) =
             (Some(cause), BACKOFF_STEPS.min(applier.failures + 1));
+        applier.visits.clear();
         self.driver.set_failed(true);
         self.requests.retry_running_requests();
     }
@@ -371,6 +392,11 @@ impl Group {
     /// is due.
     pub(super) fn propose_maintenance(&mut self, shared: &mut Shared) -> Option<Time> {
         if self.requests.has_internal || !self.is_ready_leader() {
+            return None;
+        }
+        // The identity comes first, so that a version which needs the elapsed time always has it.
+        if self.lacks_identity(shared) {
+            self.submit(shared, Origin::Internal, Operation::Identity);
             return None;
         }
         let state = self.applier.state;

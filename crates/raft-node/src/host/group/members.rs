@@ -160,10 +160,19 @@ impl Group {
             return cause.flatten().map(Attempt::Wait);
         }
         let Some(release) = shared.peers.release(node) else {
+            let remedy = match shared.peers.is_known(node) {
+                true => "start it with the directory that it had, or else under a new ID",
+                false => "let it join with this ID, this cluster name and an empty directory",
+            };
             return Some(Attempt::Wait(format!(
-                "node {node} does not answer at {address}: start it with this ID and cluster name"
+                "node {node} does not answer at {address}: {remedy}"
             )));
         };
+        if self.applier.state.identity.is_some() && shared.peers.is_outdated(node) {
+            return Some(refuse(format!(
+                "node {node} runs an earlier raft-node than all members: upgrade it"
+            )));
+        }
         if release.version < shared.release.version
             || !release.covers(self.applier.state.agreed.unwrap_or_default())
         {

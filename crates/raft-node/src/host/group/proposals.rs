@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use super::Group;
 use super::requests::{Attempt, Pending};
-use crate::host::Shared;
 use crate::host::request::{Operation, Proposal};
+use crate::host::{Response, Shared};
 use crate::release::Support;
 use crate::replica::{CLOCK_TERMS_FROM, Commands, EntryKind, Keys};
 use crate::{Error, NodeId, codec};
@@ -53,16 +53,13 @@ impl Group {
                 if let Some(obstacle) = self.reason_to_reject(shared, proposal) {
                     return obstacle;
                 }
-                let builder = &mut shared.entries;
+                let builder = &shared.entries;
                 if builder.keys.is_empty() || builder.bytes.len() + bytes.len() > ENTRY_BYTES {
-                    builder.finish_entry();
-                    codec::append(
-                        &EntryKind::Commands {
-                            unix_millis: shared.unix_millis,
-                        },
-                        &mut builder.bytes,
-                    );
+                    let header = self.commands_header(shared);
+                    shared.entries.finish_entry();
+                    codec::append(&header, &mut shared.entries.bytes);
                 }
+                let builder = &mut shared.entries;
                 builder.commands.write(*id, bytes, &mut builder.bytes);
                 builder.keys.push(key);
                 None
@@ -70,6 +67,15 @@ impl Group {
             Operation::Release(release) => Some(EntryKind::Release(*release)),
             Operation::Digest => Some(EntryKind::Digest),
             Operation::Delete => Some(EntryKind::Delete),
+            // A member of an earlier release may have been added while this request waited.
+            Operation::Identity if !self.lacks_identity(shared) => {
+                return Attempt::Done(Ok(Response::default()));
+            }
+            Operation::Identity => Some(EntryKind::Identity(self.identity(shared))),
+            Operation::Tick => match self.stamp(shared) {
+                Some(elapsed_micros) => Some(EntryKind::Tick { elapsed_micros }),
+                None => return Attempt::Done(Ok(Response::default())),
+            },
             _ => return Attempt::Wait("too many reads are waiting".to_owned()),
         };
         if let Some(kind) = kind {
@@ -80,6 +86,17 @@ impl Group {
         }
         request.attempts += 1;
         Attempt::Running
+    }
+
+    fn commands_header(&mut self, shared: &Shared) -> EntryKind {
+        let unix_millis = shared.unix_millis;
+        match self.stamp(shared) {
+            Some(elapsed_micros) => EntryKind::TimedCommands {
+                unix_millis,
+                elapsed_micros,
+            },
+            None => EntryKind::Commands { unix_millis },
+        }
     }
 
     /// Returns the reason why the leader cannot accept a command, if there is one.
@@ -114,20 +131,26 @@ impl Group {
         {
             return Some(Attempt::Wait(cause));
         }
-        if let Some(node) = self
-            .driver
-            .full_server()
-            .filter(|_| !proposal.frees_space || shared.is_disk_full())
-        {
-            return Some(Attempt::Wait(format!(
-                "the disk of node {node} is nearly full: delete data"
-            )));
+        let is_exempt = proposal.frees_space && !shared.is_disk_full();
+        let refusal = self.write_refusal(shared).filter(|_| !is_exempt);
+        refusal.map(Attempt::Wait)
+    }
+
+    /// Returns why this replica, as the leader, lacks the space for commands that free none.
+    pub(super) fn write_refusal(&self, shared: &Shared) -> Option<String> {
+        if !self.driver.is_leader() {
+            return None;
         }
-        (self.is_log_full(shared) && !proposal.frees_space).then(|| {
+        if let Some(node) = self.driver.full_server() {
+            return Some(format!(
+                "the disk of node {node} is nearly full: delete data"
+            ));
+        }
+        self.is_log_full(shared).then(|| {
             let cause = self
                 .snapshot_blocked_reason()
                 .unwrap_or("writes arrive faster than snapshots are stored");
-            Attempt::Wait(format!("the log is full: {cause}"))
+            format!("the log is full: {cause}")
         })
     }
 

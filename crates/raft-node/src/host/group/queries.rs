@@ -69,7 +69,8 @@ impl Group {
                     (self.queries.running, self.queries.active_at) =
                         (self.queries.running + 1, shared.now);
                     let reader = reader.clone();
-                    let answer = move || GroupJob::Answered(key, reader(&query));
+                    let context = self.applier.state.context();
+                    let answer = move || GroupJob::Answered(key, reader(&query, &context));
                     shared.spawn_for(JobKind::StateMachine, self.id, answer);
                 }
                 Some(_) => {}

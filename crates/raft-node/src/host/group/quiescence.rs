@@ -54,7 +54,7 @@ impl Group {
             .filter(|leader| self.quiescence.trusted == Some((*leader, raft.term())))
     }
 
-    fn has_quorum(&self, shared: &Shared) -> bool {
+    pub(in crate::host) fn has_quorum(&self, shared: &Shared) -> bool {
         self.driver
             .raft()
             .log()
@@ -102,6 +102,10 @@ impl Group {
         let now = shared.now;
         if now >= self.quiescence.send_commits_at {
             self.send_held_commits(shared);
+        }
+        if let Some(at) = self.next_founding_check(shared) {
+            self.quiescence.tick_after = at;
+            return self.warn_of_awaited_nodes(shared);
         }
         self.quiescence.wants_campaign &= self.driver.raft().leader().is_none();
         if self.quiescence.wants_campaign

@@ -132,7 +132,7 @@ struct Conditions {
     agreed: Option<Release>,
     snapshot: Index,
     reports: u64,
-    flags: [bool; 7],
+    flags: [bool; 8],
 }
 
 pub(super) struct Requests {
@@ -214,11 +214,11 @@ impl Requests {
 
     /// Whether the request's result would be wrong if the state were.
     pub(super) fn depends_on_state(&self, key: u64) -> bool {
-        use Operation::{Barrier, Propose, Query, QueryStale, ReadIndex};
+        use Operation::{Barrier, Propose, Query, QueryStale, ReadIndex, Visit};
         let operation = self.pending.get(&key).map(|it| &it.operation);
         matches!(
             operation,
-            Some(Propose(_) | Query(_) | QueryStale(_) | ReadIndex | Barrier)
+            Some(Propose(_) | Query(_) | QueryStale(_) | ReadIndex | Barrier | Visit(_))
         )
     }
 
@@ -265,6 +265,7 @@ impl Group {
         if let Operation::Change(change) = &operation {
             self.end_opposite_changes(shared, change);
         }
+        let begins_at = self.requests_begin_at(shared);
         let requests = &mut self.requests;
         if requests.pending.len() >= REQUESTS_MAX && origin != Origin::Internal {
             let error = Error::Unavailable(format!(
@@ -281,14 +282,16 @@ impl Group {
         let timeout = match origin {
             Origin::Local {
                 is_remote: true, ..
-            } => shared.request_timeout.min(2 * shared.election_timeout),
+            } if !matches!(operation, Operation::Change(_)) => {
+                shared.request_timeout.min(2 * shared.election_timeout)
+            }
             _ => shared.request_timeout,
         };
         let request = Pending {
             origin,
             operation,
             state: State::Queued,
-            deadline: shared.now + timeout,
+            deadline: begins_at + timeout,
             attempts: 0,
             has_failed_locally: false,
             stuck_until: None,
@@ -314,6 +317,9 @@ impl Group {
         };
         if request.attempts > 0 && request.operation.is_write() {
             result = result.map_err(Error::into_unknown);
+        }
+        if matches!(request.origin, Origin::Local { .. }) {
+            shared.metrics.count_request(&request.operation, &result);
         }
         if self.requests.pending.is_empty() {
             (self.requests.sweep_at, self.requests.conditions) = (None, None);
@@ -427,6 +433,7 @@ impl Group {
             flags: [
                 self.is_tied(),
                 self.applier.is_loading,
+                self.applier.has_tried_engine,
                 self.is_ready_leader(),
                 self.has_current_commit_index(),
                 self.driver.is_verified(),
@@ -562,6 +569,18 @@ impl Group {
             }
             Operation::TrustLocalState => return self.trust_local_state(shared, request),
             Operation::AwaitLoad => return self.await_load(shared, request),
+            Operation::AwaitEngine if self.applier.has_tried_engine => {
+                return Attempt::Done(Ok(Response::default()));
+            }
+            Operation::Status => return self.attempt_status(shared, request.origin),
+            Operation::Visit(visit)
+                if is_serving && !is_tied && self.applier.state.applied.index >= visit.index =>
+            {
+                self.applier.visits.push((key, visit.visitor.clone()));
+            }
+            Operation::AwaitEngine | Operation::Visit(_) => {
+                return Attempt::Wait(self.describe_wait(shared));
+            }
             Operation::Propose(_)
             | Operation::Query(_)
             | Operation::ReadIndex
@@ -605,8 +624,10 @@ impl Group {
                 return self.wait(shared, request);
             }
             // Do not forward a release record. Only the leader that received the members' release
-            // announcements may propose it.
-            Operation::Release(_) if !self.driver.is_leader() => {
+            // announcements may propose it. The same holds for an identity, and for the time.
+            Operation::Release(_) | Operation::Identity | Operation::Tick
+                if !self.driver.is_leader() =>
+            {
                 return Attempt::Done(Ok(Response::default()));
             }
             _ if !self.driver.is_leader() => return Attempt::Forward,
@@ -704,6 +725,7 @@ impl Group {
         match (self.outage(), self.driver.raft().leader()) {
             (Some(outage), ..) => format!("node {}: {outage}", shared.config.id),
             (_, Some(_)) => "this replica has not caught up with the group yet".to_owned(),
+            _ if self.is_awaiting_nodes(shared) => self.describe_awaited_nodes(shared),
             _ if down.is_empty() => "the group has no leader".to_owned(),
             _ => format!("the group has no leader, and the nodes {down:?} are unreachable"),
         }

@@ -5,9 +5,10 @@ use std::{fmt, mem};
 
 use raft_log::Index;
 
-use super::Group;
-use crate::host::{Output, Shared};
-use crate::{Follower, Leadership, NodeId, Status};
+use super::requests::Attempt;
+use super::{Group, Origin};
+use crate::host::{Output, Response, Shared};
+use crate::{Error, Follower, Leadership, NodeId, Status, codec};
 
 impl Group {
     pub(super) fn log_event(&self, shared: &Shared, event: fmt::Arguments<'_>) {
@@ -62,18 +63,45 @@ impl Group {
             .collect()
     }
 
-    pub(in crate::host) fn update_metrics(&mut self) {
+    pub(in crate::host) fn update_metrics(&mut self, shared: &Shared) {
         let (raft, metrics) = (self.driver.raft(), &self.metrics.replica);
         let commit_lag = raft.log().last().index.saturating_sub(raft.commit());
         let applied = self.applier.state.applied.index.max(self.snapshot_index());
         metrics.is_leader.set(u8::from(self.driver.is_leader()));
         metrics.has_leader.set(u8::from(raft.leader().is_some()));
+        let members = raft.log().membership();
+        let voters = members.voters.union(&members.outgoing);
+        let unreachable = voters.clone().filter(|node| !shared.peers.is_up(**node));
+        metrics.voters.set(voters.count() as f64);
+        metrics.unreachable_voters.set(unreachable.count() as f64);
+        metrics.term.set(raft.term() as f64);
+        let refuses_writes = self.write_refusal(shared).is_some();
+        metrics.refuses_writes.set(u8::from(refuses_writes));
         metrics.commit_lag.set(commit_lag as f64);
         metrics
             .apply_lag
             .set(raft.commit().saturating_sub(applied) as f64);
         self.metrics.set_health(Some(self.health()));
-        self.metrics.set_follower_lags(&self.follower_lags());
+        let lags = self.follower_lags();
+        self.metrics.follower_lags.set(&lags);
+    }
+
+    pub(in crate::host) fn clear_metrics(&mut self) {
+        self.metrics.clear();
+    }
+
+    /// Answers a client's question for the status. The leader knows most, so it is asked if it can
+    /// be.
+    pub(super) fn attempt_status(&self, shared: &Shared, origin: Origin) -> Attempt {
+        let leader = self.driver.raft().leader();
+        let can_ask = |node| shared.peers.is_up(node) && shared.peers.protocol(node) >= 3;
+        let is_forwarded = matches!(origin, Origin::Peer(..));
+        if !self.driver.is_leader() && !is_forwarded && leader.is_some_and(can_ask) {
+            return Attempt::Forward;
+        }
+        let status = self.status(shared);
+        let bytes = codec::with_cached(|it| codec::encode(it, &status)).map_err(Error::Failed);
+        Attempt::Done(bytes.map(|bytes| Response::new(status.applied, bytes.into())))
     }
 
     pub(in crate::host) fn status(&self, shared: &Shared) -> Status {
@@ -92,7 +120,12 @@ impl Group {
                 },
             )
         });
+        let address = |node| Some((node, shared.peers.address(node)?.to_owned()));
         Status {
+            node: shared.config.id,
+            cluster_id: shared.peers.cluster_id().map(|id| id.random),
+            addresses: self.members().into_iter().filter_map(address).collect(),
+            write_refusal: self.write_refusal(shared),
             leadership: self.leadership,
             voters: &members.voters | &members.outgoing,
             learners: &members.learners - &members.outgoing,
