@@ -10,11 +10,14 @@ pub enum Mistake {
     /// The replicas differ or fail, although they had the same commands, batches and clocks.
     #[error(
         "the state machine fails or is not deterministic: look for iteration over a `HashMap` or \
-         `HashSet`, random numbers, `Instant`, and errors that belong into the reply"
+         `HashSet`, random numbers, and errors that belong into the reply"
     )]
     Nondeterminism,
-    /// The replicas differ if their wall clocks do.
-    #[error("the state depends on the wall clock: use `Context::time`")]
+    /// The replicas differ if their wall clocks or their monotonic clocks do.
+    #[error(
+        "the state depends on a clock of its node: use `Context::time` in place of `SystemTime`, \
+         and `Context::elapsed` in place of `Instant`"
+    )]
     Clock,
     /// The replicas differ if they form different batches.
     #[error(

@@ -1,4 +1,4 @@
-//! A real directory that can crash, and a wall clock that can be set, for unmodified engines.
+//! A real directory that can crash, and clocks that can be set, for unmodified engines.
 
 mod libc_hooks;
 
@@ -11,6 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tempfile::TempDir;
+
+/// How far a simulated monotonic clock starts behind the real one.
+const MONOTONIC_LAG_SECONDS: i64 = 1 << 31;
 
 /// All sandboxes, because an engine may sync on threads of its own.
 static SANDBOXES: Mutex<Vec<Weak<Sandbox>>> = Mutex::new(Vec::new());
@@ -34,6 +37,9 @@ pub(crate) struct Sandbox {
 #[derive(Debug, Default)]
 struct State {
     unix_seconds: i64,
+    /// How far the monotonic clock jumps with each job, if it is simulated.
+    seconds_per_job: Option<i64>,
+    jobs: i64,
     /// The contents of each inode at its last sync. The open file keeps the number from being
     /// reused.
     synced: BTreeMap<u64, (File, Vec<u8>)>,
@@ -70,10 +76,24 @@ impl Sandbox {
 
     /// Calls `run` with this sandbox's clock, and counts its writes.
     pub(crate) fn enter<T>(self: &Arc<Self>, run: impl FnOnce() -> T) -> T {
+        lock(&self.state).jobs += 1;
         CURRENT.set(Some(self.clone()));
         let result = run();
         CURRENT.set(None);
         result
+    }
+
+    /// Makes the monotonic clock jump by `seconds` with each job.
+    pub(crate) fn speed_up_monotonic_clock(&self, seconds: i64) {
+        lock(&self.state).seconds_per_job = Some(seconds);
+    }
+
+    /// The seconds to add to the real monotonic clock. They are never positive, because the kernel
+    /// would then let a wait with a deadline last that much longer.
+    fn monotonic_offset(&self) -> i64 {
+        let state = lock(&self.state);
+        let offset = |seconds: i64| (seconds * state.jobs - MONOTONIC_LAG_SECONDS).min(0);
+        state.seconds_per_job.map_or(0, offset)
     }
 
     /// Lets the process die before the write after the next `writes`. Its job still runs to the

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raft_node::{
     Batch, CheckpointRecords, Context, QueryFn, SnapshotReader, SnapshotWriter, StateMachine,
@@ -17,6 +17,7 @@ enum Bug {
     None,
     UnorderedIteration,
     WallClock,
+    LeaseOnInstant,
     RollbackOfBatch,
     ReaderLags,
     LoadForgetsField,
@@ -24,6 +25,7 @@ enum Bug {
     ClearKeepsRows,
     CheckpointInOwnTransaction,
     NoSync,
+    BuffersInsteadOfSync,
     FeeChangedAtOnce,
 }
 
@@ -40,6 +42,7 @@ struct Shop<const VERSION: u32> {
     bug: Bug,
     directory: PathBuf,
     tables: Tables,
+    opened_at: Instant,
 }
 
 /// Returns the committed tables, or those of `age` commits before.
@@ -65,10 +68,14 @@ impl<const VERSION: u32> Shop<VERSION> {
             bug,
             directory,
             tables,
+            opened_at: Instant::now(),
         })
     }
 
     fn commit(&self, needs_sync: bool) -> io::Result<()> {
+        if self.bug == Bug::BuffersInsteadOfSync {
+            return Ok(());
+        }
         let mut file = File::options()
             .create(true)
             .append(true)
@@ -85,6 +92,9 @@ impl<const VERSION: u32> Shop<VERSION> {
         let (bug, tables) = (self.bug, &mut self.tables);
         if tables.orders.contains_key(&order) && bug == Bug::RollbackOfBatch {
             return *tables = before_batch.clone();
+        }
+        if bug == Bug::LeaseOnInstant && self.opened_at.elapsed() > Duration::from_secs(3_600) {
+            tables.orders.clear();
         }
         let oldest = match bug {
             Bug::UnorderedIteration => HashSet::<&u64>::from_iter(tables.orders.keys())
@@ -142,6 +152,9 @@ impl<const VERSION: u32> StateMachine for Shop<VERSION> {
     }
 
     fn concurrent_reader(&self) -> io::Result<Option<QueryFn<(), Self::Answer>>> {
+        if self.bug == Bug::BuffersInsteadOfSync {
+            return Ok(None);
+        }
         let (directory, age) = (
             self.directory.clone(),
             usize::from(self.bug == Bug::ReaderLags),
@@ -220,6 +233,16 @@ fn unordered_iteration_is_named() {
 #[test]
 fn wall_clock_is_named_even_if_only_the_day_is_used() {
     assert_named(Bug::WallClock, Mistake::Clock);
+}
+
+#[test]
+fn lease_on_instant_is_named() {
+    assert_named(Bug::LeaseOnInstant, Mistake::Clock);
+}
+
+#[test]
+fn missing_sync_is_named_also_if_a_kill_reveals_it() {
+    assert_named(Bug::BuffersInsteadOfSync, Mistake::UnsyncedCheckpoint);
 }
 
 #[test]

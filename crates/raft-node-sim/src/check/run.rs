@@ -16,6 +16,8 @@ pub(super) const NODES: NodeId = 4;
 const UNIX_SECONDS: u32 = 1_900_000_000;
 /// How far apart the engines' clocks are, if they differ: a little over a year.
 const SKEW_SECONDS: i64 = 33_333_337;
+/// How far the monotonic clock of each node jumps with a job, if those clocks differ.
+const SECONDS_PER_JOB: [i64; 3] = [0, 60, 86_400];
 const QUERIES: usize = 8;
 
 pub(super) type Step<T = ()> = Result<T, String>;
@@ -68,6 +70,11 @@ impl<'a> Run<'a> {
             // A member that lags must load a snapshot.
             (node.config.archive_bytes, node.config.segment_bytes) = (0, 64 << 10);
         }
+        if suspected == Mistake::Clock {
+            for (node, seconds) in cluster.nodes.values().zip(SECONDS_PER_JOB) {
+                node.application.sandbox.speed_up_monotonic_clock(seconds);
+            }
+        }
         Self {
             check,
             cluster,
@@ -109,6 +116,10 @@ impl<'a> Run<'a> {
             let status = self.cluster.status(id, self.group);
             if let Some(status) = status.filter(|it| it.health == Health::Failed) {
                 let cause = status.outage.unwrap_or_default();
+                // An engine that buffers its writes loses them in a kill, too.
+                if cause.contains("told to sync") && self.suspected == Mistake::TornCheckpoint {
+                    self.suspected = Mistake::UnsyncedCheckpoint;
+                }
                 // The rest of the message is advice for operators.
                 let cause = match cause.contains("differ") && !cause.contains("saved one") {
                     true => "its digest differs from that of other replicas".to_owned(),

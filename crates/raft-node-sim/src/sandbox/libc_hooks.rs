@@ -7,6 +7,13 @@ use libc::{c_int, c_long, c_void, clockid_t, off_t, size_t, ssize_t, time_t, tim
 
 use super::{Sandbox, lock};
 
+const MONOTONIC_CLOCKS: [clockid_t; 4] = [
+    libc::CLOCK_MONOTONIC,
+    libc::CLOCK_MONOTONIC_COARSE,
+    libc::CLOCK_MONOTONIC_RAW,
+    libc::CLOCK_BOOTTIME,
+];
+
 fn link_of(fd: c_int) -> PathBuf {
     format!("/proc/self/fd/{fd}").into()
 }
@@ -80,7 +87,15 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_i
     let is_wall_clock = matches!(clock, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
     let Some(sandbox) = Sandbox::current().filter(|_| is_wall_clock) else {
         // SAFETY: The caller passes a writable `timespec`.
-        return status(unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) });
+        let result = status(unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) });
+        if result == 0
+            && MONOTONIC_CLOCKS.contains(&clock)
+            && let Some(sandbox) = Sandbox::current()
+        {
+            // SAFETY: The system call has just initialized it.
+            unsafe { (*time).tv_sec += sandbox.monotonic_offset() };
+        }
+        return result;
     };
     // The fraction differs between sandboxes too, for engines that use only that.
     let tv_sec = lock(&sandbox.state).unix_seconds;
