@@ -6,12 +6,19 @@ use example_support::demo::Demo;
 pub(crate) fn run() -> Result<()> {
     let mut demo = Demo::new()?;
     let addresses = demo.addresses(3)?;
-    let start = |demo: &mut Demo, name: &str| {
+    let start = |demo: &mut Demo, name: &str, how: &str| {
         let id = name.trim_start_matches("node ");
-        demo.start(name, &format!("node --id {id} --data {id} {addresses}"))
+        demo.start(
+            name,
+            &format!("node --id {id} --data {id} --start {how} {addresses}"),
+        )
     };
-    for name in ["node 1", "node 2", "node 3"] {
-        start(&mut demo, name)?;
+    for (name, how) in [
+        ("node 1", "bootstrap"),
+        ("node 2", "join"),
+        ("node 3", "join"),
+    ] {
+        start(&mut demo, name, how)?;
     }
     let leader = demo
         .wait_for(|event| event.text.starts_with("leads"))?
@@ -24,7 +31,7 @@ pub(crate) fn run() -> Result<()> {
     demo.wait_for_exit("client")?;
 
     // The old leader replays its log, and gets the command that it has missed from the new one.
-    start(&mut demo, &leader)?;
+    start(&mut demo, &leader, "reopen")?;
     demo.wait_for(|event| event.source == leader && event.text == "applies 4")?;
     demo.start("client", &format!("client --first 5 --last 5 {addresses}"))?;
     demo.wait_for_exit("client")?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use clap::{Parser, Subcommand};
+use clap::{Parser, Subcommand, ValueEnum};
 use example_support::demo::event;
 use raft_node::{Client, Config, DataDir, GroupId, Node, NodeId, Tcp};
 
@@ -28,13 +28,17 @@ struct Args {
 enum Role {
     /// Run one node until it is killed.
     Node {
-        /// This node's position among the addresses, from 1.
+        /// This node's ID among the addresses.
         #[arg(long)]
         id: NodeId,
         /// The directory for this node's log.
         #[arg(long)]
         data: PathBuf,
-        /// The HOST:PORT of each node, in the same order on all hosts.
+        /// How the node starts. Without this, an empty directory is taken for a new cluster, also
+        /// if it is empty by mistake.
+        #[arg(long)]
+        start: Option<Start>,
+        /// The [ID=]HOST:PORT of each node. An ID defaults to the position, from 1.
         #[arg(required = true)]
         addresses: Vec<String>,
     },
@@ -50,7 +54,31 @@ enum Role {
         #[arg(required = true)]
         addresses: Vec<String>,
     },
+    /// Replace a member, for example one that has lost its disk, by a node that waits to join.
+    Replace {
+        /// The ID of the member.
+        #[arg(long)]
+        old: NodeId,
+        /// The ID of the new node among the addresses.
+        #[arg(long)]
+        new: NodeId,
+        /// The [ID=]HOST:PORT of each node.
+        #[arg(required = true)]
+        addresses: Vec<String>,
+    },
 }
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+enum Start {
+    /// Found a cluster of all the addresses. Do this once, on one node.
+    Bootstrap,
+    /// Wait until a cluster adds this node.
+    Join,
+    /// Continue a node that has run before.
+    Reopen,
+}
+
+type Addresses = BTreeMap<NodeId, String>;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
@@ -58,37 +86,62 @@ async fn main() -> Result<()> {
         Some(Role::Node {
             id,
             data,
+            start,
             addresses,
-        }) => node(id, &data, addresses).await,
+        }) => node(id, &data, start, by_id(&addresses)?).await,
         Some(Role::Client {
             first,
             last,
             addresses,
-        }) => client(first, last, addresses).await,
+        }) => client(first, last, by_id(&addresses)?).await,
+        Some(Role::Replace {
+            old,
+            new,
+            addresses,
+        }) => replace(old, new, by_id(&addresses)?).await,
         None => demo::run(),
     }
 }
 
-async fn node(id: NodeId, data: &Path, addresses: Vec<String>) -> Result<()> {
-    let members: BTreeMap<NodeId, String> = (1..).zip(addresses).collect();
+fn by_id(addresses: &[String]) -> Result<Addresses> {
+    let parse = |(position, text): (NodeId, &String)| match text.split_once('=') {
+        Some((id, address)) => Ok((
+            id.parse().context("an ID must be a number")?,
+            address.into(),
+        )),
+        None => Ok((position, text.clone())),
+    };
+    let nodes: Addresses = (1..).zip(addresses).map(parse).collect::<Result<_>>()?;
+    ensure!(nodes.len() == addresses.len(), "two nodes have the same ID");
+    Ok(nodes)
+}
+
+async fn node(id: NodeId, data: &Path, start: Option<Start>, members: Addresses) -> Result<()> {
     let address = members
         .get(&id)
-        .context("--id must be between 1 and the number of addresses")?;
+        .context("--id must be the ID or the position of an address")?;
     let mut config = Config::new(CLUSTER, id, address);
     // The default of 1 s suits slower networks.
     config.election_timeout = Duration::from_millis(300);
 
     // A restarted node finds its log in the directory, and applies it to an empty list.
     let (disk, transport) = (DataDir::open(data)?, Tcp::bind(address, None)?);
-    let node = Node::start(config, disk, transport, move |_| Ok(List::new(id))).await?;
+    let open = move |_| Ok(List::new(id));
+    let node = match start {
+        Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
+        Some(Start::Join) => Node::join(config, disk, transport, open).await?,
+        Some(Start::Reopen) => Node::reopen(config, disk, transport, open).await?,
+        None => Node::start(config, disk, transport, open).await?,
+    };
     let name = format!("node {id}");
     event(&name, format!("listens on {address}"));
 
-    // Each member may repeat this call at each start.
-    let group = node.create_group(GROUP, &members).await?;
+    if matches!(start, Some(Start::Bootstrap) | None) {
+        node.create_group(GROUP, &members).await?;
+    }
 
     // The node works on threads of its own. This loop only reports elections.
-    let mut leadership = group.leadership().await?;
+    let mut leadership = node.group(GROUP).leadership().await?;
     loop {
         let now = *leadership.borrow_and_update();
         if now.leader == Some(id) {
@@ -100,8 +153,16 @@ async fn node(id: NodeId, data: &Path, addresses: Vec<String>) -> Result<()> {
     }
 }
 
-async fn client(first: u32, last: u32, addresses: Vec<String>) -> Result<()> {
-    let client = Client::<List>::new(CLUSTER, addresses, None);
+async fn replace(old: NodeId, new: NodeId, addresses: Addresses) -> Result<()> {
+    let address = addresses
+        .get(&new)
+        .context("--new must be the ID of an address")?;
+    let client = Client::<List>::new(CLUSTER, addresses.values(), None);
+    Ok(client.move_member(GROUP, old, new, address).await?)
+}
+
+async fn client(first: u32, last: u32, addresses: Addresses) -> Result<()> {
+    let client = Client::<List>::new(CLUSTER, addresses.values(), None);
     for number in first..=last {
         // If a node fails, the client repeats the command at another. It is still applied once.
         let length = client.propose(GROUP, &number).await?;

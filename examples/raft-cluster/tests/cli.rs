@@ -45,4 +45,15 @@ fn separate_nodes_survive_a_kill_and_a_wrong_list_fails_the_check() {
     drop(first);
     client("--first 3 --last 3", 0, "reads [1, 2, 3]");
     client("--first 3 --last 4", 1, "the list is [1, 2, 3, 3, 4], but");
+
+    let new = format!("4={}", ports.reserve().unwrap());
+    let run = |role: &str| {
+        Running::start(
+            PROGRAM,
+            directory.path(),
+            &format!("{role} {addresses} {new}"),
+        )
+    };
+    let _fourth = run("node --id 4 --data 4 --start join");
+    assert_eq!(run("replace --old 1 --new 4").finish().0, Some(0));
 }

@@ -1,27 +1,45 @@
 //! SQLite as a state machine of `raft-node`. Each batch of commands is one transaction.
 
+mod digest;
+mod functions;
+mod guard;
 mod sql;
+mod value;
 
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
 use raft_node::{
-    Batch, CheckpointRecords, QueryFn, SaveFn, SnapshotReader, SnapshotWriter, StateMachine,
+    Batch, CheckpointRecords, Context, QueryFn, SaveFn, SnapshotReader, SnapshotWriter,
+    StateMachine,
 };
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
-use twox_hash::XxHash3_64;
 
+use guard::Rules;
 pub use sql::{Outcome, Sql};
 use sql::{connect, db_error, run};
 
+/// With `auto_vacuum`, the file shrinks when rows are deleted.
+const FILE_SETTINGS: &str = "PRAGMA auto_vacuum = FULL";
+/// Without spills and temporary files, only the commit can find the disk full.
+const WRITER_SETTINGS: &str =
+    "PRAGMA journal_mode = WAL; PRAGMA cache_spill = OFF; PRAGMA temp_store = MEMORY";
 const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS raft_checkpoint (key INTEGER PRIMARY KEY, value)";
+/// Shrinks the files, unless that would have to wait for a reader.
+const SHRINK: &str =
+    "PRAGMA busy_timeout = 0; PRAGMA wal_checkpoint(TRUNCATE); PRAGMA busy_timeout = 5000";
 
 /// One replica's database, in a directory of its own.
 #[derive(Debug)]
 pub struct Database {
     directory: PathBuf,
     writer: Connection,
+    clock: functions::Clock,
+    /// The version whose functions the writer has.
+    version: Option<u32>,
 }
 
 impl Database {
@@ -31,46 +49,52 @@ impl Database {
     ///
     /// If the directory or the file cannot be used.
     pub fn open(directory: &Path) -> io::Result<Self> {
-        let writer = connect(directory, &format!("PRAGMA journal_mode = WAL; {SCHEMA}"))?;
-        let directory = directory.to_owned();
-        Ok(Self { directory, writer })
+        // An existing file is not changed, because it may turn out to be another node's.
+        let is_new = !directory.join("db.sqlite").try_exists()?;
+        let of_file = if is_new { FILE_SETTINGS } else { "" };
+        Ok(Self {
+            writer: connect(
+                directory,
+                &format!("{of_file}; {WRITER_SETTINGS}; {SCHEMA}"),
+            )?,
+            directory: directory.to_owned(),
+            clock: Arc::new(Mutex::new(UNIX_EPOCH)),
+            version: None,
+        })
     }
 
     /// Runs a command as a part of the open transaction, or not at all.
-    fn execute(&mut self, command: &Sql, earlier: &[Sql]) -> rusqlite::Result<Outcome> {
+    fn execute(
+        &mut self,
+        command: &Sql,
+        context: &Context,
+        earlier: &[(Sql, Context)],
+    ) -> rusqlite::Result<Outcome> {
         self.writer.execute_batch("SAVEPOINT one")?;
-        let outcome = run(&mut self.writer, command)?;
+        let outcome = self.run_command(command, context)?;
         if !self.writer.is_autocommit() {
             let undo = outcome.as_ref().map_or("ROLLBACK TO one;", |_| "");
             self.writer.execute_batch(&format!("{undo} RELEASE one"))?;
         } else {
             // `INSERT OR ROLLBACK` and the like undo the whole transaction, so repeat the batch.
             self.writer.execute_batch("BEGIN IMMEDIATE")?;
-            for command in earlier {
-                let _as_before = run(&mut self.writer, command)?;
+            for (command, context) in earlier {
+                let _as_before = self.run_command(command, context)?;
             }
         }
         Ok(outcome)
     }
 
-    /// Hashes all rows, in whichever order SQLite returns them.
-    fn hash_tables(&self) -> rusqlite::Result<u64> {
-        let mut tables = self.writer.prepare(
-            "SELECT format('SELECT * FROM \"%w\"', name) FROM sqlite_schema
-             WHERE type = 'table' AND name != 'raft_checkpoint'
-             UNION ALL SELECT 'SELECT sql FROM sqlite_schema'",
-        )?;
-        let mut sum = 0u64;
-        for select in tables.query_map([], |row| row.get::<_, String>(0))? {
-            let select = select?;
-            let mut statement = self.writer.prepare(&select)?;
-            let mut rows = statement.query([])?;
-            while let Some(row) = rows.next()? {
-                let text = format!("{select} {}", sql::literals(row).join(","));
-                sum = sum.wrapping_add(XxHash3_64::oneshot(text.as_bytes()));
-            }
+    fn run_command(&mut self, command: &Sql, context: &Context) -> rusqlite::Result<Outcome> {
+        if self.version.replace(context.version) != Some(context.version) {
+            functions::install(&self.writer, context.version, &self.clock)?;
         }
-        Ok(sum)
+        *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = context.time;
+        let rules = match context.version {
+            0 => Rules::CommandOfVersion0,
+            _ => Rules::Command,
+        };
+        run(&mut self.writer, rules, command)
     }
 
     /// Opens a read transaction, which later commits do not change.
@@ -91,23 +115,39 @@ impl StateMachine for Database {
     type Reply = Outcome;
     type Query = Sql;
     type Answer = Outcome;
+    /// Version 1 has typed parameters, times, and some pragmas.
+    const VERSION: u32 = 1;
+
+    // Version 0 decodes the same commands, so writes continue during an upgrade.
+    fn required_version(_: &Sql) -> u32 {
+        0
+    }
+
+    fn frees_space(command: &Sql) -> bool {
+        command.only_deletes()
+    }
 
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
         // Raft's log has the commands, so most transactions need no sync of their own.
-        let level = if batch.needs_sync() { "FULL" } else { "NORMAL" };
+        let needs_sync = batch.needs_sync();
+        let level = if needs_sync { "FULL" } else { "NORMAL" };
         let begin = format!("PRAGMA synchronous = {level}; BEGIN IMMEDIATE");
         self.writer.execute_batch(&begin).map_err(db_error)?;
         let mut earlier = Vec::new();
-        let records = batch.apply(|command, _| {
-            let outcome = self.execute(&command, &earlier).map_err(db_error)?;
-            earlier.extend(outcome.is_ok().then_some(command));
+        let records = batch.apply(|command, context| {
+            let outcome = self
+                .execute(&command, context, &earlier)
+                .map_err(db_error)?;
+            earlier.extend(outcome.is_ok().then_some((command, *context)));
             Ok(outcome)
         })?;
         for record in records {
             let store = "REPLACE INTO raft_checkpoint VALUES (?, ?)";
             self.writer.execute(store, record).map_err(db_error)?;
         }
-        self.writer.execute_batch("COMMIT").map_err(db_error)
+        let shrink = if needs_sync { SHRINK } else { "" };
+        let commit = format!("COMMIT; {shrink}");
+        self.writer.execute_batch(&commit).map_err(db_error)
     }
 
     fn checkpoint_records(&self) -> io::Result<CheckpointRecords> {
@@ -127,7 +167,7 @@ impl StateMachine for Database {
 
     // Equal rows can be stored in different pages, so the files cannot be compared.
     fn digest(&self) -> io::Result<Option<u64>> {
-        self.hash_tables().map(Some).map_err(db_error)
+        digest::of(&self.writer).map(Some).map_err(db_error)
     }
 
     fn save(&self, output: &mut SnapshotWriter<'_>) -> io::Result<()> {
@@ -148,8 +188,12 @@ impl StateMachine for Database {
 
     fn clear(&mut self) -> io::Result<()> {
         let empty = Connection::open_in_memory().map_err(db_error)?;
-        empty.execute_batch(SCHEMA).map_err(db_error)?;
-        copy(&empty, &mut self.writer)
+        let setup = format!("{FILE_SETTINGS}; {SCHEMA}");
+        empty.execute_batch(&setup).map_err(db_error)?;
+        copy(&empty, &mut self.writer)?;
+        // A replay may begin at version 0, and a connection cannot get SQLite's functions back.
+        *self = Self::open(&self.directory)?;
+        Ok(())
     }
 
     fn open_scratch(&self) -> io::Result<Option<Self>> {
@@ -165,7 +209,7 @@ impl StateMachine for Database {
 /// Runs a query in a read transaction, on a connection of its own.
 fn read(directory: &Path, query: &Sql) -> io::Result<Outcome> {
     let mut reader = connect(directory, "PRAGMA query_only = ON; BEGIN")?;
-    run(&mut reader, query).map_err(db_error)
+    run(&mut reader, Rules::Query, query).map_err(db_error)
 }
 
 /// Replaces all pages of `to`, in one transaction.

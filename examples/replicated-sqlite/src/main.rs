@@ -1,17 +1,15 @@
 //! A replicated SQLite database: its servers and its client.
 
+mod server;
+
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::time::Duration;
 
-use anyhow::{Context, Error, Result};
+use anyhow::{Context, Error, Result, ensure};
 use clap::{Parser, Subcommand};
-use metrics_exporter_prometheus::PrometheusBuilder;
-use raft_node::{Client, Config, DataDir, Node, NodeId, Tcp};
+use raft_node::{Client, NodeId, Status};
 use replicated_sqlite::{Database, Sql};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
 
 const CLUSTER: &str = "replicated-sqlite";
 const GROUP: u64 = 1;
@@ -19,7 +17,7 @@ const GROUP: u64 = 1;
 /// Replicate an SQLite database.
 #[derive(Parser)]
 struct Args {
-    /// The HOST:PORT of each node, separated by commas, in the same order everywhere.
+    /// The [ID=]HOST:PORT of each node, separated by commas. An ID defaults to the position, from 1.
     #[arg(long, required = true, value_delimiter = ',')]
     nodes: Vec<String>,
     #[command(subcommand)]
@@ -28,37 +26,47 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Role {
-    /// Run one node until it is killed.
-    Serve(Server),
+    /// Run one node until it gets SIGTERM or SIGINT.
+    Serve(server::Options),
     /// Run statements as one transaction, exactly once.
     Execute(Sql),
     /// Run statements that only read.
     Query(Sql),
-}
-
-#[derive(clap::Args)]
-struct Server {
-    /// This node's position in --nodes, from 1.
-    id: NodeId,
-    /// The directory for its log and its database.
-    data: PathBuf,
-    /// Serve metrics for Prometheus at this HOST:PORT.
-    #[arg(long)]
-    metrics: Option<String>,
-    /// Compact the log whenever it has grown by this many bytes.
-    #[arg(long, default_value_t = 16 << 20)]
-    snapshot_bytes: u64,
+    /// Show the cluster's ID, its leader and its members.
+    Status,
+    /// Add a node of --nodes that is waiting to join.
+    Add { id: NodeId },
+    /// Remove a member, which then deletes its database.
+    Remove { id: NodeId },
+    /// Replace a member by a node of --nodes that is waiting to join.
+    Replace { old: NodeId, new: NodeId },
+    /// Let the node that runs on this host in the directory DATA write a backup.
+    Backup { data: PathBuf, file: PathBuf },
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let Args { nodes, role } = cli_output::arguments();
+    if matches!(role, Role::Serve(_)) && std::env::var_os("RUST_LOG").is_none() {
+        // SAFETY: The program has started no other thread yet.
+        unsafe { std::env::set_var("RUST_LOG", "warn") };
+    }
     env_log::init();
-    let client = Client::<Database>::new(CLUSTER, &nodes, None);
+    let addresses = nodes.iter().filter_map(|it| it.rsplit('=').next());
+    let client = Client::<Database>::new(CLUSTER, addresses, None);
+    let nodes = parse_nodes(&nodes)?;
+    let address = |id| nodes.get(&id).context("ID is not in --nodes");
     let outcome = match role {
-        Role::Serve(server) => return serve(server, (1..).zip(nodes).collect()).await,
         Role::Execute(sql) => client.propose(GROUP, &sql).await?,
         Role::Query(sql) => client.query(GROUP, &sql).await?,
+        Role::Serve(options) => return server::serve(options, nodes).await,
+        Role::Status => return Ok(print_status(&client.status(GROUP).await?)?),
+        Role::Add { id } => return Ok(client.add_member(GROUP, id, address(id)?).await?),
+        Role::Remove { id } => return Ok(client.remove_member(GROUP, id).await?),
+        Role::Replace { old, new } => {
+            return Ok(client.move_member(GROUP, old, new, address(new)?).await?);
+        }
+        Role::Backup { data, file } => return server::request_backup(&data, &file).await,
     };
     for row in outcome.map_err(Error::msg)? {
         writeln!(io::stdout(), "{}", row.join(", "))?;
@@ -66,39 +74,40 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn serve(server: Server, members: BTreeMap<NodeId, String>) -> Result<()> {
-    // The recorder must be installed before the node starts.
-    if let Some(address) = server.metrics {
-        serve_metrics(TcpListener::bind(&address).await.context(address)?)?;
+fn parse_nodes(nodes: &[String]) -> Result<BTreeMap<NodeId, String>> {
+    let mut addresses = BTreeMap::new();
+    for (position, node) in (1..).zip(nodes) {
+        let (id, address) = match node.split_once('=') {
+            Some((id, address)) => (id.parse().context("an ID must be a number")?, address),
+            None => (position, node.as_str()),
+        };
+        let is_new = addresses.insert(id, address.to_owned()).is_none();
+        ensure!(is_new, "--nodes has the ID {id} twice");
     }
-    let address = members.get(&server.id).context("ID is not in --nodes")?;
-    let mut config = Config::new(CLUSTER, server.id, address);
-    config.snapshot_bytes = server.snapshot_bytes;
-    let (disk, transport) = (DataDir::open(&server.data)?, Tcp::bind(address, None)?);
-    let open = move |group| Database::open(&server.data.join(format!("group-{group}")));
-    let node = Node::start(config, disk, transport, open).await?;
-    node.create_group(GROUP, &members).await?;
-    Ok(node.stopped().await?)
+    Ok(addresses)
 }
 
-/// Answers every HTTP request with the node's metrics.
-fn serve_metrics(listener: TcpListener) -> Result<()> {
-    let metrics = PrometheusBuilder::new().install_recorder()?;
-    let pause = Duration::from_secs(5);
-    tokio::spawn(async move {
-        loop {
-            let accepted = tokio::time::timeout(pause, listener.accept()).await;
-            // Rendering also drains the histograms, so it is done without a request as well.
-            let page = metrics.render();
-            let Ok(Ok((mut socket, _))) = accepted else {
-                continue;
-            };
-            tokio::spawn(tokio::time::timeout(pause, async move {
-                let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n\r\n";
-                let _request = socket.read(&mut [0; 4096]).await?;
-                socket.write_all([head, &page].concat().as_bytes()).await
-            }));
-        }
-    });
+fn print_status(status: &Status) -> io::Result<()> {
+    let mut output = io::stdout();
+    if let Some(id) = status.cluster_id {
+        writeln!(output, "cluster {id:016x}, term {}", status.leadership.term)?;
+    }
+    for (id, address) in &status.addresses {
+        let role = match status.voters.contains(id) {
+            _ if status.leadership.leader == Some(*id) => "leader",
+            true => "voter",
+            false => "learner",
+        };
+        let outage = match status.followers.get(id) {
+            _ if status.unreachable.contains(id) => Some("unreachable"),
+            _ if *id == status.node => status.outage.as_deref().or(status.write_refusal.as_deref()),
+            follower => follower.and_then(|it| it.outage.as_deref()),
+        };
+        writeln!(
+            output,
+            "node {id} at {address}: {role}, {}",
+            outage.unwrap_or("up")
+        )?;
+    }
     Ok(())
 }

@@ -4,15 +4,14 @@ use std::io;
 use std::path::Path;
 
 use rusqlite::fallible_iterator::FallibleIterator;
-use rusqlite::functions::{Context, FunctionFlags};
-use rusqlite::hooks::{AuthAction as Action, AuthContext, Authorization};
-use rusqlite::types::ValueRef;
-use rusqlite::{Connection, Error, ErrorCode as Code, Row};
+use rusqlite::hooks::{Action, AuthContext, Authorization};
+use rusqlite::types::Value;
+use rusqlite::{Connection, Error, ErrorCode as Code, Statement};
 use serde::{Deserialize, Serialize};
 
-/// These functions depend on the clock, on chance, or on the connection's past.
-const VOLATILE: &str = "random randomblob date time datetime julianday unixepoch strftime timediff \
-    current_date current_time current_timestamp changes total_changes last_insert_rowid";
+use crate::guard::{Guard, Rules};
+use crate::value;
+
 /// A statement ends after this many steps of SQLite, because an endless one would stop the group.
 const STEPS_MAX: i32 = 100_000_000;
 const RESULT_BYTES_MAX: usize = 4 << 20;
@@ -22,8 +21,20 @@ const RESULT_BYTES_MAX: usize = 4 << 20;
 pub struct Sql {
     /// The statements, separated by semicolons.
     pub text: String,
-    /// The values of `?1`, `?2` and so on.
+    /// The values of `?1`, `?2` and so on, or of each `?` in turn: `7`, `0.5`, `NULL`, `X'0A'` or
+    /// `'7'`. Anything else is text.
+    #[arg(allow_negative_numbers = true)]
     pub parameters: Vec<String>,
+}
+
+impl Sql {
+    /// Whether all statements start with `DELETE` or `DROP`. A comment, or a semicolon in a string,
+    /// makes this false.
+    pub(crate) fn only_deletes(&self) -> bool {
+        let statements = self.text.split(';');
+        let mut verbs = statements.filter_map(|it| it.split_whitespace().next());
+        verbs.all(|it| it.eq_ignore_ascii_case("DELETE") || it.eq_ignore_ascii_case("DROP"))
+    }
 }
 
 /// The rows of all statements, with each value as a literal of SQL, or the reason for the failure.
@@ -37,82 +48,113 @@ pub(crate) fn db_error(error: Error) -> io::Error {
 pub(crate) fn connect(directory: &Path, setup: &str) -> io::Result<Connection> {
     std::fs::create_dir_all(directory)?;
     let db = Connection::open(directory.join("db.sqlite")).map_err(db_error)?;
-    for name in VOLATILE.split(' ') {
-        let cause = format!("{name} would differ between replicas: pass its value as a parameter");
-        let refuse = move |_: &mut Context<'_>| {
-            Err::<bool, _>(Error::UserFunctionError(cause.clone().into()))
-        };
-        db.create_scalar_function(name, -1, FunctionFlags::SQLITE_UTF8, refuse)
-            .map_err(db_error)?;
-    }
     // A deferred foreign key would fail the whole batch at its commit.
     let setup = format!("PRAGMA foreign_keys = OFF; {setup}");
     db.execute_batch(&setup).map_err(db_error)?;
     Ok(db)
 }
 
-/// Allows only what stays within the database file and the open transaction.
-fn authorize(context: AuthContext<'_>) -> Authorization {
-    let table = match context.action {
-        Action::Read { table_name, .. }
-        | Action::Insert { table_name }
-        | Action::Update { table_name, .. }
-        | Action::Delete { table_name }
-        | Action::CreateIndex { table_name, .. }
-        | Action::CreateTrigger { table_name, .. }
-        | Action::AlterTable { table_name, .. } => table_name,
-        Action::Pragma { .. }
-        | Action::Transaction { .. }
-        | Action::Savepoint { .. }
-        | Action::Attach { .. }
-        | Action::CreateVtable { .. } => return Authorization::Deny,
-        _ if context.database_name == Some("temp") => return Authorization::Deny,
-        _ => "",
-    };
-    match table {
-        "raft_checkpoint" | "dbstat" => Authorization::Deny,
-        _ => Authorization::Allow,
+/// Returns an error only if this replica's storage has failed. Other failures are the outcome.
+pub(crate) fn run(db: &mut Connection, rules: Rules, sql: &Sql) -> rusqlite::Result<Outcome> {
+    let guard = Guard::default();
+    let of_actions = guard.clone();
+    db.authorizer(Some(move |it: AuthContext<'_>| {
+        of_actions.authorize(rules, &it)
+    }))?;
+    let of_rows = guard.clone();
+    let check_row = move |_: Action, _: &str, _: &str, rowid| of_rows.check_rowid(rowid);
+    db.update_hook((rules == Rules::Command).then_some(check_row))?;
+    db.progress_handler(STEPS_MAX, Some(|| true))?;
+    let outcome = run_statements(db, rules, &guard, sql);
+    db.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
+    db.update_hook(None::<fn(Action, &str, &str, i64)>)?;
+    db.progress_handler(0, None::<fn() -> bool>)?;
+    let seen = guard.seen();
+    if seen.has_changed_schema && rules != Rules::Query {
+        // Plans depend on the cached schema and statistics, which must be those that a restarted
+        // replica would read.
+        db.execute_batch("PRAGMA writable_schema = RESET")?;
+    }
+    match (outcome, seen.refusal) {
+        (Err(error), _) if rules != Rules::Query && !is_caused_by_statement(&error) => Err(error),
+        (_, Some(reason)) => Ok(Err(format!("not authorized: {reason}"))),
+        (Err(error), _) if error.sqlite_error_code() == Some(Code::OperationInterrupted) => Ok(
+            Err("a statement has exceeded 100 million steps: split it".to_owned()),
+        ),
+        (outcome, None) => Ok(outcome.unwrap_or_else(|error| Err(error.to_string()))),
     }
 }
 
-/// Returns an error only if this replica's storage has failed. Other failures are the outcome.
-pub(crate) fn run(db: &mut Connection, sql: &Sql) -> rusqlite::Result<Outcome> {
-    db.authorizer(Some(authorize))?;
-    db.progress_handler(STEPS_MAX, Some(|| true))?;
-    let outcome = run_statements(db, sql);
-    db.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
-    db.progress_handler(0, None::<fn() -> bool>)?;
-    outcome.or_else(|error| match error.sqlite_error_code() {
-        Some(Code::SystemIoFailure | Code::DiskFull | Code::OutOfMemory | Code::CannotOpen)
-        | Some(Code::DatabaseCorrupt | Code::NotADatabase | Code::DatabaseBusy) => Err(error),
-        _ => Ok(Err(error.to_string())),
+/// Whether each replica gets this error. The writer touches no file before it commits, so "full"
+/// means here that `AUTOINCREMENT` has run out of numbers.
+fn is_caused_by_statement(error: &Error) -> bool {
+    error.sqlite_error_code().is_none_or(|code| {
+        matches!(
+            code,
+            Code::Unknown
+                | Code::ConstraintViolation
+                | Code::TypeMismatch
+                | Code::TooBig
+                | Code::ParameterOutOfRange
+                | Code::AuthorizationForStatementDenied
+                | Code::OperationInterrupted
+                | Code::OperationAborted
+                | Code::DatabaseLocked
+                | Code::DiskFull
+        )
     })
 }
 
-fn run_statements(db: &Connection, sql: &Sql) -> rusqlite::Result<Outcome> {
-    let (mut statements, mut result, mut bytes) = (rusqlite::Batch::new(db, &sql.text), vec![], 0);
+fn run_statements(
+    db: &Connection,
+    rules: Rules,
+    guard: &Guard,
+    sql: &Sql,
+) -> rusqlite::Result<Outcome> {
+    if sql.text.contains('\0') && rules != Rules::CommandOfVersion0 {
+        return Ok(Err(
+            "SQLite would stop at the zero byte: use char(0)".to_owned()
+        ));
+    }
+    let mut statements = rusqlite::Batch::new(db, &sql.text);
+    let mut result = Vec::new();
+    let mut bytes = 0;
+    let mut used_parameters = 0;
     while let Some(mut statement) = statements.next()? {
-        let parameters = sql.parameters.iter().take(statement.parameter_count());
+        if statement.is_explain() != 0 && rules == Rules::Command {
+            return Ok(Err(
+                "EXPLAIN differs between replicas: send it as a query".to_owned()
+            ));
+        }
+        let parameters = parameters(&statement, rules, sql, &mut used_parameters);
         let mut rows = statement.query(rusqlite::params_from_iter(parameters))?;
-        while let Some(row) = rows.next()?.map(literals) {
+        while let Some(row) = rows.next()? {
+            let values = (0..).map_while(|column| row.get_ref(column).ok());
+            let row = Vec::from_iter(values.map(value::literal));
             bytes += row.iter().map(|value| value.len() + 4).sum::<usize>();
             if bytes > RESULT_BYTES_MAX {
                 return Ok(Err("the result exceeds 4 MiB: use LIMIT".to_owned()));
             }
             result.push(row);
         }
+        guard.seen().is_dropping = false;
     }
     Ok(Ok(result))
 }
 
-pub(crate) fn literals(row: &Row<'_>) -> Vec<String> {
-    let values = (0..).map_while(|column| row.get_ref(column).ok());
-    let literals = values.map(|value| match value {
-        ValueRef::Null => "NULL".to_owned(),
-        ValueRef::Integer(number) => number.to_string(),
-        ValueRef::Real(number) => format!("{number:?}"),
-        ValueRef::Text(text) => format!("'{}'", String::from_utf8_lossy(text).replace('\'', "''")),
-        ValueRef::Blob(bytes) => format!("X'{bytes:02X?}'").replace(['[', ']', ',', ' '], ""),
-    });
-    literals.collect()
+/// Returns a statement's parameters. Those without a number follow the `used` ones.
+fn parameters(statement: &Statement<'_>, rules: Rules, sql: &Sql, used: &mut usize) -> Vec<Value> {
+    let count = statement.parameter_count();
+    let all = sql.parameters.iter();
+    if rules == Rules::CommandOfVersion0 {
+        return all.take(count).cloned().map(Value::Text).collect();
+    }
+    let mut names = (1..=count).filter_map(|index| statement.parameter_name(index));
+    let has_numbers = names.any(|name| name.starts_with('?'));
+    let first = if has_numbers { 0 } else { *used };
+    *used = (first + count).max(*used);
+    all.skip(first)
+        .take(count)
+        .map(|it| value::parse(it))
+        .collect()
 }

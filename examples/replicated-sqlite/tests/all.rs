@@ -2,5 +2,7 @@
 
 mod cluster;
 mod faults;
+mod life_cycle;
+mod plain_sqlite;
 mod simulation;
 mod statements;

@@ -121,6 +121,13 @@ async fn operate(rounds: u64) {
             0 => {
                 cluster.kill(leader);
                 await_writes(&mut writes).await;
+                let peer = leader + 1;
+                let survivor = (leader + 1) % 3;
+                let node = survivor + 1;
+                let name = format!(r#"raft_node_peer_unreachable{{node="{node}",peer="{peer}""#);
+                while cluster.metric(survivor, &name) != Some(1.0) {
+                    await_writes(&mut writes).await;
+                }
                 cluster.restart(leader);
             }
             // To the others, a paused leader looks like a partition. It wakes up with old requests.

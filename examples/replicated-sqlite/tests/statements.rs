@@ -25,7 +25,7 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
         ),
         (
             "execute",
-            "INSERT INTO t (a) VALUES (1)",
+            "INSERT INTO t VALUES (date('now'), 1)",
             "differ between replicas",
         ),
         (
@@ -38,6 +38,22 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
         ("execute", "DROP TABLE raft_checkpoint", "not authorized"),
         ("execute", "ATTACH 'other' AS other", "not authorized"),
         ("execute", "INSERT INTO t VALUES (?, ?)", "parameters"),
+        (
+            "execute",
+            "SELECT rootpage FROM sqlite_schema",
+            "page numbers",
+        ),
+        (
+            "execute",
+            "SELECT sqlite_version()",
+            "differ between replicas",
+        ),
+        ("execute", "PRAGMA page_count", "only one replica"),
+        (
+            "execute",
+            "INSERT INTO t (rowid) VALUES (9223372036854775807)",
+            "at random",
+        ),
         ("query", "DELETE FROM t", "readonly"),
         (
             "query",
@@ -56,4 +72,15 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
         succeeds(&["query", "SELECT *, 1.0, NULL FROM t"]),
         "'it''s', X'0AFF', 1.0, NULL\n"
     );
+    let typed = "SELECT ?, ?, ?; SELECT ?, ?, ?, ?; SELECT ?2";
+    assert_eq!(
+        succeeds(&[
+            "execute", typed, "-1", "0.50", "NULL", "X'0a'", "'7'", "007", "Ada"
+        ]),
+        "-1, 0.5, NULL\nX'0A', '7', '007', 'Ada'\n0.5\n"
+    );
+    let stamped = "INSERT INTO t (a) VALUES (1) RETURNING b > '2020'";
+    assert_eq!(succeeds(&["execute", stamped]), "1\n");
+    let any = "SELECT date('now') > '2020' FROM t ORDER BY random() LIMIT 1";
+    assert_eq!(succeeds(&["query", any]), "1\n");
 }

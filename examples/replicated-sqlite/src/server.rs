@@ -1,0 +1,148 @@
+//! One node, with its metrics and the socket on which it takes requests for backups.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::Write;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{self, Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use anyhow::{Context, Result, ensure};
+use metrics_exporter_prometheus::PrometheusBuilder;
+use raft_node::{Config, DataDir, Group, Node, NodeId, Tcp};
+use replicated_sqlite::Database;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::{CLUSTER, GROUP};
+
+const BACKUP_SOCKET: &str = "backup.sock";
+const DONE: &str = "done";
+
+#[derive(clap::Args)]
+pub(crate) struct Options {
+    /// This node's ID in --nodes.
+    id: NodeId,
+    /// The directory for its log and its database.
+    data: PathBuf,
+    /// How the node starts. Without this, an empty directory is taken for a new cluster of --nodes,
+    /// also if it is empty by mistake.
+    #[arg(long)]
+    start: Option<Start>,
+    /// With `--start bootstrap`, begin with the database in this backup.
+    #[arg(long)]
+    restore: Option<PathBuf>,
+    /// Serve metrics for Prometheus at this HOST:PORT.
+    #[arg(long)]
+    metrics: Option<String>,
+    /// Compact the log whenever it has grown by this many bytes.
+    #[arg(long, default_value_t = 16 << 20)]
+    snapshot_bytes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
+enum Start {
+    /// Found a cluster of --nodes. Do this once, on one node.
+    Bootstrap,
+    /// Wait until a cluster adds this node.
+    Join,
+    /// Continue a node that has run before.
+    Reopen,
+}
+
+pub(crate) async fn serve(options: Options, nodes: BTreeMap<NodeId, String>) -> Result<()> {
+    let is_founder = options.start == Some(Start::Bootstrap);
+    ensure!(
+        is_founder || options.restore.is_none(),
+        "--restore needs --start bootstrap"
+    );
+    // The recorder must be installed before the node starts.
+    if let Some(address) = options.metrics {
+        serve_metrics(TcpListener::bind(&address).await.context(address)?)?;
+    }
+    let address = nodes.get(&options.id).context("ID is not in --nodes")?;
+    let mut config = Config::new(CLUSTER, options.id, address);
+    config.snapshot_bytes = options.snapshot_bytes;
+    config.peers = nodes.clone();
+    let (disk, transport) = (DataDir::open(&options.data)?, Tcp::bind(address, None)?);
+    let data = options.data.clone();
+    let open = move |group| Database::open(&data.join(format!("group-{group}")));
+    let node = match options.start {
+        Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
+        Some(Start::Join) => Node::join(config, disk, transport, open).await?,
+        Some(Start::Reopen) => Node::reopen(config, disk, transport, open).await?,
+        None => Node::start(config, disk, transport, open).await?,
+    };
+    if let Some(backup) = options.restore {
+        node.restore_group(GROUP, &nodes, backup).await?;
+    } else if is_founder || options.start.is_none() && node.groups().await?.is_empty() {
+        node.create_group(GROUP, &nodes).await?;
+    }
+    if let Err(error) = serve_backups(&options.data, node.group(GROUP)) {
+        writeln!(io::stderr(), "this node cannot write backups: {error}")?;
+    }
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        result = node.stopped() => return Ok(result?),
+        _ = terminate.recv() => {}
+        _ = tokio::signal::ctrl_c() => {}
+    }
+    Ok(node.shutdown().await?)
+}
+
+/// Reads a path from each connection, writes a backup there, and answers with the result.
+fn serve_backups(data: &Path, group: Group<Database>) -> io::Result<()> {
+    let _left_by_the_last_run = fs::remove_file(data.join(BACKUP_SOCKET));
+    let listener = UnixListener::bind(data.join(BACKUP_SOCKET))?;
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let group = group.clone();
+            tokio::spawn(async move {
+                let mut path = Vec::new();
+                (&mut socket).take(4_096).read_to_end(&mut path).await?;
+                let result = group.backup(OsStr::from_bytes(&path)).await;
+                let answer = result.map_or_else(|error| error.to_string(), |()| DONE.to_owned());
+                socket.write_all(answer.as_bytes()).await
+            });
+        }
+    });
+    Ok(())
+}
+
+pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
+    let socket = UnixStream::connect(data.join(BACKUP_SOCKET)).await;
+    let mut socket = socket.with_context(|| format!("no node runs in {}", data.display()))?;
+    socket
+        .write_all(path::absolute(file)?.as_os_str().as_bytes())
+        .await?;
+    socket.shutdown().await?;
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer).await?;
+    ensure!(!answer.is_empty(), "the node has stopped during the backup");
+    ensure!(answer == DONE, "the backup has failed: {answer}");
+    Ok(())
+}
+
+/// Answers every HTTP request with the node's metrics.
+fn serve_metrics(listener: TcpListener) -> Result<()> {
+    let metrics = PrometheusBuilder::new().install_recorder()?;
+    let pause = Duration::from_secs(5);
+    tokio::spawn(async move {
+        loop {
+            let accepted = tokio::time::timeout(pause, listener.accept()).await;
+            // Rendering also drains the histograms, so it is done without a request as well.
+            let page = metrics.render();
+            let Ok(Ok((mut socket, _))) = accepted else {
+                continue;
+            };
+            tokio::spawn(tokio::time::timeout(pause, async move {
+                let head = "HTTP/1.0 200 OK\r\nContent-Type: text/plain; version=0.0.4\r\n\r\n";
+                let _request = socket.read(&mut [0; 4096]).await?;
+                socket.write_all([head, &page].concat().as_bytes()).await
+            }));
+        }
+    });
+    Ok(())
+}

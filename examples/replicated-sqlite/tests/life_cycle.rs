@@ -1,0 +1,51 @@
+//! An operator founds, scales, repairs, backs up and restores a cluster with the program's commands.
+
+use std::fs;
+
+use example_support::demo::Ports;
+use example_support::demo_tests::Running;
+
+const PROGRAM: &str = env!("CARGO_BIN_EXE_replicated-sqlite");
+
+#[test]
+fn cluster_scales_refuses_a_lost_log_replaces_a_node_and_is_restored() {
+    let (root, mut ports) = (tempfile::tempdir().unwrap(), Ports::default());
+    let nodes = [1, 2, 3, 4].map(|id| format!("{id}={}", ports.reserve().unwrap()));
+    let start = |count: usize, role: &str| {
+        let arguments = format!("--nodes {} {role}", nodes[..count].join(","));
+        Running::start(PROGRAM, root.path(), &arguments)
+    };
+    let expect = |count, role: &str, code, text: &str| {
+        let (ended, printed) = start(count, role).finish();
+        assert!(
+            ended == Some(code) && printed.contains(text),
+            "{role}: {printed}"
+        );
+    };
+    let first = start(1, "serve 1 1 --start bootstrap");
+    expect(1, "execute PRAGMA/**/user_version=7", 0, "");
+    let [second, third, fourth] =
+        [2, 3, 4].map(|id| start(4, &format!("serve {id} {id} --start join")));
+    expect(4, "add 2", 0, "");
+    expect(4, "add 3", 0, "");
+
+    drop(first);
+    expect(1, "serve 1 1 --start bootstrap", 1, "only once");
+    for name in ["1/log", "1/snapshots"] {
+        fs::remove_dir_all(root.path().join(name)).unwrap();
+    }
+    expect(4, "serve 1 1 --start reopen", 1, "has no log");
+    expect(4, "replace 1 4", 0, "");
+    expect(4, "status", 0, "node 4 at");
+    expect(4, "backup 4 backup", 0, "");
+
+    drop([second, third, fourth]);
+    expect(
+        1,
+        "serve 1 1 --start bootstrap",
+        1,
+        "was not written with this log",
+    );
+    let _restored = start(1, "serve 1 new --start bootstrap --restore backup");
+    expect(1, "query PRAGMA/**/user_version", 0, "7");
+}
