@@ -267,7 +267,13 @@ fn incomplete_clear_is_named() {
 }
 
 #[test]
-fn checkpoint_in_its_own_transaction_is_named_and_its_seed_repeats_it() {
+fn checkpoint_in_its_own_transaction_is_named() {
+    assert_named(Bug::CheckpointInOwnTransaction, Mistake::TornCheckpoint);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_seed_of_a_failure_repeats_it() {
     let bug = Bug::CheckpointInOwnTransaction;
     let failure = assert_named(bug, Mistake::TornCheckpoint);
     assert_eq!(
@@ -277,8 +283,13 @@ fn checkpoint_in_its_own_transaction_is_named_and_its_seed_repeats_it() {
 }
 
 #[test]
-fn unsynced_checkpoint_is_named_unless_power_failures_are_left_out() {
+fn unsynced_checkpoint_is_named() {
     assert_named(Bug::NoSync, Mistake::UnsyncedCheckpoint);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_unsynced_checkpoint_passes_if_power_failures_are_left_out() {
     check(Bug::NoSync)
         .seeds(0..=0)
         .without_power_failures()

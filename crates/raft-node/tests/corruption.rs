@@ -10,7 +10,7 @@ use crate::sim::{self, LOG, MS, SECOND, SNAPSHOTS, Sim, Steps, assert_error, put
 #[test]
 fn damage_to_any_file_is_repaired_or_refused() {
     let mut refused = 0;
-    for seed in 0..test_support::cases(1_000) {
+    for seed in 0..test_support::sized(20, 1_000) {
         let mut sim = sim::with_group(seed, 3, |node| {
             node.config.snapshot_bytes = 600;
             sim::engine(node).is_durable = seed % 2 == 0;

@@ -21,7 +21,7 @@ fn write_to_all(sim: &mut Sim, node: u64, groups: u64) {
 fn groups_share_syncs_packets_and_heartbeats() {
     let (mut sim, groups) = (
         sim::with_group(0, 3, |node| node.config.segment_bytes = 64 << 10),
-        1_000,
+        test_support::sized(200, 1_000),
     );
     let members = sim.addresses(&[1, 2, 3]);
     for group in 2..=groups {

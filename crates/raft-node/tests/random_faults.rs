@@ -282,7 +282,7 @@ fn simulate(seed: u64) -> (usize, u64) {
 #[test]
 fn histories_are_linearizable_under_all_faults() {
     let seeds = std::env::var("SIM_SEEDS").map_or_else(
-        |_| 0..test_support::cases(100),
+        |_| 0..test_support::sized(2, 100),
         |range| {
             let (first, end) = range.split_once("..").unwrap();
             first.parse().unwrap()..end.parse().unwrap()
@@ -298,6 +298,7 @@ fn histories_are_linearizable_under_all_faults() {
 }
 
 #[test]
-fn same_seed_gives_the_same_run() {
+#[ignore = "long test"]
+fn long_same_seed_gives_the_same_run() {
     assert_eq!(simulate(1), simulate(1));
 }

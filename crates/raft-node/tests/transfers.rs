@@ -23,7 +23,7 @@ fn write_until(sim: &mut Sim, token: u64, bytes: usize) -> u64 {
 
 #[test]
 fn writes_and_compactions_continue_while_a_distant_learner_fetches_the_state() {
-    for takes_batches in [false, true] {
+    for &takes_batches in test_support::sized(&[true][..], &[false, true]) {
         let mut sim = sim::with_group(0, 4, |node| {
             node.config.log_bytes = 100_000;
             sim::engine(node).takes_batches = takes_batches;

@@ -113,7 +113,17 @@ fn disconnecting_drops_a_backup_and_it_cannot_be_resumed() {
 
 #[test]
 fn damaged_backup_is_refused_or_intact() {
-    let cluster = Cluster::new("127.0.98.4", 1, 1 << 20);
+    damage_each_file("127.0.98.4", 2);
+}
+
+#[test]
+#[ignore = "long test"]
+fn long_damaged_backup_is_refused_or_intact() {
+    damage_each_file("127.0.98.204", 6);
+}
+
+fn damage_each_file(host: &'static str, places: usize) {
+    let cluster = Cluster::new(host, 1, 1 << 20);
     let (mut client, dir) = (cluster.client(1), cluster.data(9));
     put(&mut client, b"a", &[7; 200]);
     client.backup(&dir).unwrap();
@@ -125,7 +135,7 @@ fn damaged_backup_is_refused_or_intact() {
         let path = file.unwrap().path();
         let intact = fs::read(&path).unwrap();
         let used = intact.iter().rposition(|byte| *byte != 0).unwrap_or(0);
-        for offset in (0..used).step_by(used / 6 + 1) {
+        for offset in (0..used).step_by(used / places + 1) {
             let mut flipped = intact.clone();
             flipped[offset] ^= 4;
             for damaged in [&flipped[..], &intact[..offset]] {
