@@ -1,10 +1,11 @@
 //! An operator loses and swaps volumes, revives old processes, repeats first starts and sets clocks
-//! wrongly. No acknowledged write may be erased, no second cluster may answer, and no lease may have
-//! two holders.
+//! wrongly. No acknowledged write may be erased, no second cluster may answer, and no lease may
+//! have two holders.
 
 mod service;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use raft_node::host::{Host, Request, Response, Start};
@@ -254,14 +255,14 @@ impl Site {
     }
 
     fn revive(&mut self, id: NodeId, volumes: Volumes) {
+        let running = |site: &Self| MEMBERS.map(|id| site.sim.nodes[&id].is_running());
+        let before = running(self);
         self.mount(SPARE, volumes);
         self.sim.node(SPARE).config.id = id;
         self.start(SPARE, Start::Reopen);
         self.serve(3 * SECOND);
         self.sim.kill(SPARE);
-        for id in MEMBERS {
-            assert!(self.sim.nodes[&id].is_running(), "{}", self.sim.describe());
-        }
+        assert_eq!(running(self), before, "{}", self.sim.describe());
     }
 
     fn revive_copy(&mut self) {
@@ -289,9 +290,17 @@ impl Site {
             .for_each(|id| self.mount(id, Volumes::default()));
         self.sim.run_for(SECOND);
         let disk = Arc::new(self.sim.node(1).disk.clone());
-        self.found(Some(
-            backup::import(disk, 1, 99, 0, &mut &bytes[..]).unwrap(),
-        ));
+        let imported = backup::import(disk, 1, 99, 0, &mut &bytes[..]).unwrap();
+        if self.founders == [1] {
+            // The restored node knows no other node yet.
+            self.start(1, Start::Bootstrap);
+            self.create(1, Some(imported));
+            self.serve(2 * SECOND);
+            self.revive(survivor, old.clone());
+            self.found(None);
+        } else {
+            self.found(Some(imported));
+        }
         let ids = MEMBERS.map(|id| self.sim.status(id, 1).unwrap().cluster_id);
         assert!(ids[0].is_some() && ids[0] != old_id && ids == [ids[0]; 3]);
         self.revive(survivor, old);
@@ -332,21 +341,25 @@ fn simulate(seed: u64) {
     assert!(site.acknowledged.len() >= 5 && !site.leases.is_empty());
 }
 
-fn assert_seeds_pass(count: u64) {
+fn assert_seeds_pass(seeds: Range<u64>) {
     let fails = |seed: &u64| std::panic::catch_unwind(|| simulate(*seed)).is_err();
-    let failed = Vec::from_iter((0..count).filter(fails));
+    let failed = Vec::from_iter(seeds.filter(fails));
     assert!(failed.is_empty(), "failing seeds: {failed:?}");
 }
 
 #[test]
 fn no_mistake_erases_a_write_founds_a_cluster_or_shortens_a_lease() {
-    assert_seeds_pass(test_support::sized(14, 1_000));
+    assert_seeds_pass(0..test_support::sized(14, 1_000));
 }
 
 #[test]
 #[ignore = "long test"]
 fn long_no_mistake_does_harm_in_10000_seeds() {
-    assert_seeds_pass(10_000);
+    std::thread::scope(|scope| {
+        for first in (0..10_000).step_by(1_000) {
+            scope.spawn(move || assert_seeds_pass(first..first + 1_000));
+        }
+    });
 }
 
 #[test]

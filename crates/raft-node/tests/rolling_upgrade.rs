@@ -1,4 +1,4 @@
-//! Processes of an earlier release and of the current crate form one cluster, under concurrent clients.
+//! Processes of an earlier release and of the current crate form one cluster, under load.
 
 mod clients;
 mod programs;

@@ -17,7 +17,7 @@ const GROUP: u64 = 1;
 /// Replicate an SQLite database.
 #[derive(Parser)]
 struct Args {
-    /// The [ID=]HOST:PORT of each node, separated by commas. An ID defaults to the position, from 1.
+    /// The [ID=]HOST:PORT of each node, separated by commas. IDs default to positions, from 1.
     #[arg(long, required = true, value_delimiter = ',')]
     nodes: Vec<String>,
     #[command(subcommand)]

@@ -1,4 +1,4 @@
-//! An operator founds, scales, repairs, backs up and restores a cluster with the program's commands.
+//! An operator founds, scales, repairs, backs up and restores a cluster.
 
 use std::fs;
 

@@ -21,7 +21,7 @@ const STATEMENTS: &[&str] = &[
     "CREATE INDEX i$n ON $t (a, b)",
     "CREATE INDEX i$n ON $t (unixepoch(a)) WHERE b IS NOT NULL",
     "CREATE TRIGGER g$n AFTER INSERT ON $t BEGIN UPDATE $t SET b = new.a WHERE k = $n; END",
-    "CREATE TRIGGER g$n BEFORE DELETE ON $t WHEN old.k = $n BEGIN SELECT RAISE(ROLLBACK, 'no'); END",
+    "CREATE TRIGGER g$n BEFORE DELETE ON $t WHEN old.k = $n BEGIN SELECT RAISE(ROLLBACK, ''); END",
     "ALTER TABLE $t ADD COLUMN c$n AS (json_extract(a, '$.kind'))",
     "ALTER TABLE $t ADD COLUMN c$n DEFAULT $n CHECK (c$n > 2)",
     "ALTER TABLE $t DROP COLUMN c$n",
