@@ -133,7 +133,7 @@ fn compare(seed: u64) -> [u64; 3] {
         let response = cluster.responses.remove(&token).unwrap().expect(&text);
         match response.value::<Outcome>().unwrap() {
             Err(cause) if text.contains("random()") && cause.contains("would differ") => {
-                counts[2] += 1
+                counts[2] += 1;
             }
             Err(cause) => {
                 let expected = run_plainly(&plain, &text).expect_err(&text).to_string();
