@@ -59,6 +59,7 @@ jobs:
           - tpch
           - unicorn
           - cpython
+          - porcupine
           - fuzz_sanitized
           - s3
           - ballista
