@@ -139,7 +139,7 @@ def layers() -> Iterator[str]:
             for module, path in re.findall(r"pub use (\w+)([^;]+);", code_of(source / "lib.rs"))
             for name in re.findall(r"(\w+)(?=[,}]|$)", path)
         }
-        imports = defaultdict(set)
+        imports: dict[str, set[str]] = defaultdict(set)
         for file in source.rglob("*.rs"):
             module = file.relative_to(source).parts[0].removesuffix(".rs")
             if file.name != "tests.rs":

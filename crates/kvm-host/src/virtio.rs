@@ -280,7 +280,8 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
         let (device, backend) = self.parts_mut();
         let drained = device.drain(index, &mut queue, &PinningMemory(&*hosted.memory), backend);
         hosted.access(|registers, _| {
-            (registers.transport()).return_queue(index, queue, drained.ok())
+            let transport = registers.transport();
+            transport.return_queue(index, queue, drained.ok());
         });
     }
 

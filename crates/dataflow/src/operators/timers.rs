@@ -264,7 +264,7 @@ where
             self.keyed_state
                 .table
                 .update(&key, missing_state, |state| {
-                    state.timers.activate_deferred()
+                    state.timers.activate_deferred();
                 })?;
             self.due.entry(time).or_default().insert(key);
         }
