@@ -4,8 +4,11 @@
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
+use std::sync::Once;
 
 use anyhow::{Context, Result};
+
+use crate::event::Observer;
 
 /// One host's handle to the directory that both hosts share.
 #[derive(Debug)]
@@ -15,33 +18,29 @@ pub(crate) struct Arbiter {
     host_id: String,
     /// Fault injection: every test-and-set succeeds.
     is_disabled: bool,
+    first_failure: Once,
 }
 
 impl Arbiter {
     pub(crate) fn new(directory: PathBuf, name: &str) -> Result<Self> {
         let number = getrandom::u64().context("the host provides no random numbers")?;
         let host_id = format!("{name}-{number:016x}");
-        // Check write access now: finding out during a failover would lose the guest.
-        let probe = directory.join(&host_id);
-        fs::write(&probe, "")
-            .and_then(|()| fs::remove_file(&probe))
-            .with_context(|| {
-                format!("cannot write to the arbiter folder {}", directory.display())
-            })?;
+        // This also checks write access: finding out during a failover would lose the guest.
+        fs::write(directory.join(&host_id), &host_id).with_context(|| {
+            format!("cannot write to the arbiter folder {}", directory.display())
+        })?;
         Ok(Self {
             directory,
             host_id,
             is_disabled: false,
+            first_failure: Once::new(),
         })
     }
 
     /// Disables arbitration, so that tests can provoke split brain.
-    pub(crate) fn without_arbitration(self) -> Self {
-        let is_disabled = true;
-        Self {
-            is_disabled,
-            ..self
-        }
+    pub(crate) fn without_arbitration(mut self) -> Self {
+        self.is_disabled = true;
+        self
     }
 
     /// Writes a marker file for `epoch`, so that the other host can check that both hosts use the
@@ -56,23 +55,27 @@ impl Arbiter {
         fs::remove_file(self.directory.join(format!("mark-{epoch}"))).is_ok()
     }
 
+    /// Returns whether this host continues the guest, or `None` if it must ask again.
+    pub(crate) fn ask(&self, epoch: u64, observer: &dyn Observer) -> Option<bool> {
+        let report = |error| {
+            let directory = self.directory();
+            let message = format!("the guest waits for {directory} to be restored: {error}");
+            self.first_failure.call_once(|| observer.problem(&message));
+        };
+        self.test_and_set(epoch).map_err(report).ok()
+    }
+
     /// Tries to claim the guest for the pair `epoch`. Returns `true` if this host wins. Repeated
     /// calls return the same answer.
     ///
-    /// The claim is written to a private file and then published with a hard link, which is atomic
-    /// even on network file systems.
-    pub(crate) fn test_and_set(&self, epoch: u64) -> io::Result<bool> {
+    /// The claim is a hard link to the file that [`new`](Self::new) wrote. That is atomic even on
+    /// network file systems, and fails in the empty directory that a lost mount leaves behind.
+    fn test_and_set(&self, epoch: u64) -> io::Result<bool> {
         if self.is_disabled {
             return Ok(true);
         }
         let winner_file = self.directory.join(format!("pair-{epoch}"));
-        let claim_file = self
-            .directory
-            .join(format!("pair-{epoch}-{}", self.host_id));
-        fs::write(&claim_file, &self.host_id)?;
-        let linked = fs::hard_link(&claim_file, &winner_file);
-        fs::remove_file(&claim_file)?;
-        match linked {
+        match fs::hard_link(self.directory.join(&self.host_id), &winner_file) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 // Check whether this host created the existing file itself, in an earlier attempt.
@@ -85,6 +88,12 @@ impl Arbiter {
     /// Returns the directory's path for use in messages.
     pub(crate) fn directory(&self) -> std::path::Display<'_> {
         self.directory.display()
+    }
+}
+
+impl Drop for Arbiter {
+    fn drop(&mut self) {
+        _ = fs::remove_file(self.directory.join(&self.host_id));
     }
 }
 
@@ -106,6 +115,7 @@ mod tests {
         assert!(a.test_and_set(1).unwrap());
         assert!(b.test_and_set(2).unwrap());
         assert!(!a.test_and_set(2).unwrap());
+        drop((a, b));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2);
     }
 
@@ -128,7 +138,9 @@ mod tests {
         assert!(Arbiter::new(missing.clone(), "a").is_err());
         fs::create_dir(&missing).unwrap();
         let [a, _] = hosts(&missing);
-        fs::remove_dir(&missing).unwrap();
+        fs::remove_dir_all(&missing).unwrap();
+        assert!(a.test_and_set(1).is_err());
+        fs::create_dir(&missing).unwrap();
         assert!(a.test_and_set(1).is_err());
     }
 }

@@ -60,6 +60,7 @@ pub struct Pair {
     pub name: String,
     /// A directory that both hosts share, for example on the storage that holds the guest's disks.
     /// When the hosts lose contact, the first host to create a file there keeps running the guest.
+    /// Do not empty it while they run: a host whose own file is gone can no longer win.
     pub arbiter: PathBuf,
     /// The primary's address, to join it as backup. With `None`, this host boots the guest.
     pub join: Option<String>,

@@ -257,13 +257,13 @@ impl BackupHost {
 
     fn query_arbiter(&self) {
         let Some(epoch) = self.epoch else { return };
-        match self.arbiter.test_and_set(epoch) {
-            Ok(won) => {
+        match self.arbiter.ask(epoch, &*self.host.observer) {
+            Some(won) => {
                 self.host.report(Event::Decided { won });
                 self.link.backup().decided(won);
             }
             // Retry: taking over without the arbiter could cause split brain.
-            Err(_) => thread::sleep(RETRY_DELAY),
+            None => thread::sleep(RETRY_DELAY),
         }
     }
 

@@ -191,7 +191,7 @@ impl PrimaryHost {
 
     fn query_arbiter(&mut self) -> ControlFlow<()> {
         // If the arbiter is unreachable, retry later. Output stays blocked in the meantime.
-        let Ok(won) = self.arbiter.test_and_set(self.epoch) else {
+        let Some(won) = self.arbiter.ask(self.epoch, &*self.host.observer) else {
             self.arbiter_failed_at = Some(Instant::now());
             return ControlFlow::Continue(());
         };
