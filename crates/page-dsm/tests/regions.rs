@@ -294,6 +294,33 @@ fn node_can_leave_immediately_after_its_snapshot() {
     }
 }
 
+#[test]
+fn no_snapshot_builds_on_a_missing_one() {
+    let directory = tempfile::tempdir().unwrap();
+    let snapshots = |options: &mut Options| options.snapshots = Some(directory.path().into());
+    let obstacle = directory.path().join("2-1.pages");
+    run_with(2, SERVICE, snapshots, |node, region| {
+        for number in 1..=3 {
+            match (node, number) {
+                (1, 2) => std::fs::create_dir(&obstacle).unwrap(),
+                (1, 3) => std::fs::remove_dir(&obstacle).unwrap(),
+                _ => {}
+            }
+            barrier(&region, 1, 2);
+            assert_eq!(region.snapshot().is_ok(), node == 0 || number == 1);
+        }
+        barrier(&region, 2, 2);
+        region.leave().unwrap();
+    });
+    let mut options = Options::new(0, 2, Peers::Folder(directory.path().into()), 8);
+    snapshots(&mut options);
+    match Region::join(options) {
+        Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
+        Err(JoinError::Snapshot(error)) => assert!(error.to_string().contains("2-1.pages is")),
+        other => panic!("{other:?}"),
+    }
+}
+
 /// Starting with the wrong node count must not delete existing snapshots.
 #[test]
 fn join_with_wrong_node_count_fails_and_keeps_snapshots() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 
 use chandy_lamport::SnapshotId;
@@ -114,6 +114,8 @@ struct Snapshots {
     directory: PathBuf,
     node: u8,
     last: AtomicU64,
+    /// The first snapshot whose file this node has failed to write.
+    failed: OnceLock<u64>,
     _lock: Option<FileLock>,
 }
 
@@ -202,6 +204,7 @@ impl Region {
             directory,
             node: options.node,
             last: AtomicU64::new(hello.snapshot),
+            failed: OnceLock::new(),
             _lock: lock,
         });
         if let Some(Snapshots { directory, .. }) = &snapshots {
@@ -299,12 +302,13 @@ impl Region {
     ///
     /// # Errors
     ///
-    /// Fails if a node is lost, or the file cannot be written.
+    /// Fails if a node is lost, or if this file or an earlier one could not be written.
     pub fn snapshot(&self) -> Result<u64, RegionError> {
         let Snapshots {
             directory,
             node,
             last,
+            failed,
             ..
         } = self.snapshots.as_ref().ok_or(RegionError::NoSnapshot)?;
         let number = last.fetch_add(1, SeqCst) + 1;
@@ -315,7 +319,16 @@ impl Region {
         sent.map_err(|_| RegionError::Ended)?;
         self.wake_service_thread()?;
         let pages = wait.recv().map_err(|_| RegionError::NoSnapshot)?;
-        store::save(directory, number, *node, &pages).map_err(RegionError::Write)
+        // Checked only now, because the other nodes wait for this node's markers.
+        if let Some(failed) = failed.get() {
+            return Err(RegionError::Write(io::Error::other(format!(
+                "it builds on snapshot {failed}, which was not written: restart all nodes"
+            ))));
+        }
+        let saved = store::save(directory, number, *node, &pages);
+        saved
+            .inspect_err(|_| _ = failed.set(number))
+            .map_err(RegionError::Write)
     }
 
     /// Returns this node's counts of faults, messages and transferred pages.

@@ -29,7 +29,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) fn lock(directory: &Path, node: u8, timeout: Duration) -> io::Result<Option<FileLock>> {
     // Another node may create the directory just before it joins.
     let start = Instant::now();
-    tcp_mesh::retry(|| start.elapsed() >= timeout, || fs::metadata(directory))?;
+    tcp_mesh::retry(|| start.elapsed() >= timeout, || fs::metadata(directory)).map_err(
+        |error| io::Error::new(error.kind(), format!("{}: {error}", directory.display())),
+    )?;
     let path = directory.join(format!("{node}.lock"));
     let start = Instant::now();
     let is_late = || start.elapsed() >= LOCK_TIMEOUT;
@@ -72,13 +74,16 @@ fn write_atomically(directory: &Path, node: u8, path: &Path, bytes: &[u8]) -> io
 ///
 /// # Errors
 ///
-/// Fails if the directory cannot be read. Also fails if its snapshots were written by a different
-/// number of nodes, because pages would then be missing.
+/// Fails if the directory cannot be read. Also fails if pages would be missing: the snapshots were
+/// written by a different number of nodes, or one of them builds on an incomplete one.
 pub(super) fn latest_complete(directory: &Path, nodes: u8) -> io::Result<u64> {
+    let parts = parts(directory)?;
+    let nodes_with_files = parts.iter().map(|&(_, node)| u32::from(node) + 1).max();
+    let nodes_with_files = nodes_with_files.unwrap_or(0);
     let stored_nodes = match fs::read_to_string(directory.join(NODES)) {
         // Older releases did not sync this file, so a power failure may have left it empty or
         // zeroed.
-        Ok(text) if text.trim_matches(['\0', '\n']).is_empty() => nodes_with_files(directory)?,
+        Ok(text) if text.trim_matches(['\0', '\n']).is_empty() => nodes_with_files,
         Ok(text) => text.trim().parse().map_err(|_| {
             let path = directory.join(NODES);
             io::Error::other(format!(
@@ -87,10 +92,10 @@ pub(super) fn latest_complete(directory: &Path, nodes: u8) -> io::Result<u64> {
             ))
         })?,
         // Older releases did not write this file, so infer the node count from the snapshot files.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => nodes_with_files(directory)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => nodes_with_files,
         Err(error) => return Err(error),
     };
-    if stored_nodes != u32::from(nodes) && nodes_with_files(directory)? > 0 {
+    if stored_nodes != u32::from(nodes) && nodes_with_files > 0 {
         let directory = directory.display();
         return Err(io::Error::other(format!(
             "{directory} has snapshots of {stored_nodes} nodes, and this memory has {nodes}: \
@@ -98,37 +103,32 @@ pub(super) fn latest_complete(directory: &Path, nodes: u8) -> io::Result<u64> {
         )));
     }
     let mut last = 0;
-    while is_complete(directory, last + 1, nodes)? {
-        last += 1;
-    }
-    Ok(last)
-}
-
-fn is_complete(directory: &Path, number: u64, nodes: u8) -> io::Result<bool> {
-    for node in 0..nodes {
-        if !path(directory, number, node).try_exists()? {
-            return Ok(false);
+    let missing = loop {
+        match (0..nodes).find(|&node| !parts.contains(&(last + 1, node))) {
+            Some(node) => break path(directory, last + 1, node),
+            None => last += 1,
         }
+    };
+    // A crash leaves only the newest snapshot incomplete, since a barrier precedes the next one.
+    match parts.last() {
+        Some((newest, _)) if *newest > last + 1 => Err(io::Error::other(format!(
+            "{} is missing, and snapshot {newest} builds on it: restore the file, or delete the \
+             files whose names begin with a number above {last} to go back to that snapshot",
+            missing.display()
+        ))),
+        _ => Ok(last),
     }
-    Ok(true)
 }
 
-/// Returns the number of nodes that have written to the directory, derived from the highest node
-/// number.
-fn nodes_with_files(directory: &Path) -> io::Result<u32> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        entries => entries?,
+/// Returns the snapshot number and the node of each file.
+fn parts(directory: &Path) -> io::Result<BTreeSet<(u64, u8)>> {
+    let parse = |name: OsString| {
+        let (number, node) = name.to_str()?.strip_suffix(".pages")?.split_once('-')?;
+        Some((number.parse().ok()?, node.parse().ok()?))
     };
-    let mut nodes = 0;
-    for entry in entries {
-        let name = entry?.file_name();
-        let name = name.to_str().and_then(|name| name.strip_suffix(".pages"));
-        let node = name.and_then(|name| name.split_once('-'));
-        let node = node.and_then(|(_, node)| node.parse::<u8>().ok());
-        nodes = nodes.max(node.map_or(0, |node| u32::from(node) + 1));
-    }
-    Ok(nodes)
+    let entries = fs::read_dir(directory)?;
+    let parts = entries.map(|entry| Ok(parse(entry?.file_name())));
+    parts.filter_map(Result::transpose).collect()
 }
 
 /// A snapshot directory, as it was before this node connected to the others.
@@ -208,17 +208,15 @@ fn probe_name(node: u8) -> OsString {
 }
 
 /// Prepares the directory for resuming from snapshot `number`, on which all nodes have agreed.
-/// Removes this node's files of later snapshots. Those snapshots never completed, and their files
-/// must not be mixed with new files.
+/// Removes this node's file of the next snapshot, which never completed and must not be mixed with
+/// new files.
 fn resume_from(directory: &Path, number: u64, node: u8, nodes: u8) -> io::Result<()> {
     let count = format!("{nodes}\n");
     write_atomically(directory, node, &directory.join(NODES), count.as_bytes())?;
-    let mut later = number + 1;
-    while path(directory, later, node).try_exists()? {
-        fs::remove_file(path(directory, later, node))?;
-        later += 1;
+    match fs::remove_file(path(directory, number + 1, node)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
     }
-    Ok(())
 }
 
 /// Loads all pages of snapshot `number`, in no particular order.
