@@ -22,13 +22,12 @@ use signal_hook::consts::{SIGCONT, SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 const QUIT_KEY: u8 = 0x1d;
 const CHUNK_BYTES: usize = 2048;
 
-/// Copies the chunks from COM2 into a pipe, which becomes the commands' standard input.
+/// Copies the chunks from COM2 into a pipe, which becomes the commands' standard input. A named
+/// pipe would not do, because opening `/dev/stdin` would block once its writer has ended.
 const READ_CHUNKS: &str = r#"
     stty -F /dev/ttyS1 raw -echo
-    mkfifo /run/input
-    while echo >&3 && read -r length <&3 && [ "$length" != 0 ] && head -c "$length" <&3; do :
-    done 3<> /dev/ttyS1 > /run/input 2> /dev/null &
-    exec < /run/input"#;
+    (while echo >&3 && read -r length <&3 && [ "$length" != 0 ] && head -c "$length" <&3; do :
+    done 3<> /dev/ttyS1 2> /dev/null &) |"#;
 
 /// The standard input of the guest's commands.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,7 +56,7 @@ impl Input {
         }
     }
 
-    /// The guest's side: shell commands that set up the standard input of later commands.
+    /// The guest's side: shell commands that set up the standard input of the next command.
     pub(crate) fn guest_script(self) -> Result<String> {
         // Unless the host's terminal is raw, the guest must not turn line feeds into CR LF.
         Ok(match self {

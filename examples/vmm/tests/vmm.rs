@@ -83,7 +83,7 @@ fn piped_input_reaches_slow_reader_unchanged() {
     require!(program "apt-get");
     // Every byte value, and more than fits into the guest's pipe and serial buffers.
     let input: Vec<u8> = (0..=u8::MAX).cycle().take(150_001).collect();
-    let mut vmm = with_pipes("sleep 5; cat /dev/stdin > /dev/stdout");
+    let mut vmm = with_pipes("sleep 5; cat /dev/stdin > /dev/stdout; cat /dev/stdin");
     let mut stdin = vmm.stdin.take().unwrap();
     let sent = input.clone();
     let writer = thread::spawn(move || stdin.write_all(&sent));
