@@ -45,6 +45,8 @@ pub struct Served<V, B> {
     waker: Option<Arc<EventFdWaker>>,
     /// A request whose reply waits for the device. No further message is read until then.
     waiting: Option<Waiting>,
+    /// The error that has ended the session. It is returned once no request accesses memory.
+    failure: Option<ConnectionError>,
     /// The origin of the device's time.
     start: Instant,
 }
@@ -57,7 +59,8 @@ enum Waiting {
     Disable(usize, Option<Vec<u8>>),
     /// The device is being reset. This is the reply, if the front end expects one.
     Reset(Option<Vec<u8>>),
-    /// The front end has gone. It may give the rings to another session once this one has ended.
+    /// The front end has gone, or the session has failed. The rings may go to another session once
+    /// this one has ended.
     Disconnect,
 }
 
@@ -103,6 +106,7 @@ impl<V: Serve<B>, B> Served<V, B> {
             passed: Notifications::default(),
             waker: None,
             waiting: None,
+            failure: None,
             start: Instant::now(),
         }
     }
@@ -131,8 +135,22 @@ impl<V: Serve<B>, B> Served<V, B> {
     ///
     /// # Errors
     ///
-    /// If the front end or the driver made an error.
+    /// If the front end or the driver made an error. That too waits for the requests in flight.
     pub fn poll(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
+        let is_running = self.handle_event(sources).unwrap_or_else(|error| {
+            self.failure.get_or_insert(error);
+            self.disconnect()
+        });
+        match self.failure.take_if(|_| !is_running) {
+            Some(error) => {
+                self.waiting = None;
+                Err(error)
+            }
+            None => Ok(is_running),
+        }
+    }
+
+    fn handle_event(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
         let waker = self.waker()?;
         // This session holds one reference to the waker, and this call another.
         let can_wait = Arc::strong_count(&waker) > 2 || !sources.is_empty();
@@ -171,13 +189,13 @@ impl<V: Serve<B>, B> Served<V, B> {
             self.take_kick(index)?;
         }
         if has_message && self.waiting.is_some() {
-            return self.disconnect();
+            return Ok(self.disconnect());
         }
         if has_message {
             // The message may stop a ring that has just been kicked.
             self.serve()?;
             let Some(message) = self.socket.message()? else {
-                return self.disconnect();
+                return Ok(self.disconnect());
             };
             self.handle(message)?;
         }
@@ -185,13 +203,20 @@ impl<V: Serve<B>, B> Served<V, B> {
     }
 
     /// Drains all rings. Returns whether the session must go on, because requests are in flight.
-    fn disconnect(&mut self) -> Result<bool> {
+    fn disconnect(&mut self) -> bool {
         self.waiting = Some(Waiting::Disconnect);
         let mut is_busy = false;
         for ring in 0..self.rings.len() {
-            is_busy |= !self.quiesce(ring)?;
+            is_busy |= match self.quiesce(ring) {
+                Ok(is_quiet) => !is_quiet,
+                // The requests of a broken ring access memory like any others.
+                Err(error) => {
+                    self.failure.get_or_insert(error);
+                    self.accesses_memory(ring)
+                }
+            };
         }
-        Ok(is_busy)
+        is_busy
     }
 
     fn wait_after_disconnect(
@@ -201,7 +226,7 @@ impl<V: Serve<B>, B> Served<V, B> {
         can_wait: bool,
     ) -> Result<bool> {
         waker.clear();
-        if !self.disconnect()? || !can_wait {
+        if !self.disconnect() || !can_wait {
             return Ok(false);
         }
         let mut fds = vec![PollFd::new(waker, PollFlags::IN)];
@@ -297,12 +322,16 @@ impl<V: Serve<B>, B> Served<V, B> {
     /// may keep chains that it uses only while it is served.
     fn quiesce(&mut self, ring: usize) -> Result<bool> {
         self.drain(ring)?;
-        let index = u16::try_from(ring).expect("a device has at most 256 rings");
-        if self.device.resetting_queues() & Identity::queue_bit(index) != 0 {
+        if self.accesses_memory(ring) {
             return Ok(false);
         }
         // A request may have been returned since the first call.
         self.drain(ring).map(|_| true)
+    }
+
+    fn accesses_memory(&self, ring: usize) -> bool {
+        let index = u16::try_from(ring).expect("a device has at most 256 rings");
+        self.device.resetting_queues() & Identity::queue_bit(index) != 0
     }
 
     /// Ends a drained ring. Returns its position and its eventfd if it was running.

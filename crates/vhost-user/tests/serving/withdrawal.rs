@@ -160,6 +160,18 @@ fn session_ends_only_after_its_last_request() {
 }
 
 #[test]
+fn session_fails_only_after_its_last_request() {
+    let (mut front_end, back_end, mut ring) = start(0);
+    let request = overtake(&back_end, &mut ring);
+    let invalid = Request::SetVringSize { ring: 999, size: 8 };
+    front_end.socket.send(&invalid.encode(false), &[]).unwrap();
+    back_end.stops.recv().unwrap();
+    request.complete(1);
+    back_end.result.recv().unwrap().unwrap_err();
+    assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 1);
+}
+
+#[test]
 fn each_of_256_rings_completes_requests_on_another_thread() {
     let (memory, file) = shared(MEMORY_BYTES).unwrap();
     let (mut front_end, back_end) = connect(memory, file, 0);
