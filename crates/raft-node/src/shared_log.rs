@@ -98,8 +98,9 @@ impl SharedLog {
         let refuse = |cause: &str| Err(NodeError::Config(cause.to_owned()));
         if names.iter().any(|name| name == RETIRED) {
             return refuse(
-                "a backup was recovered from this data directory, which has applied uncommitted \
-                 commands: restore that backup, and start this node with an empty directory",
+                "`recover` has used this data directory, which may have applied uncommitted \
+                 commands: repeat it if it failed, restore its backup, and only then start this \
+                 node with an empty directory",
             );
         }
         let (wal, mut contents) = match Wal::open(Prefixed::for_log(disk), segment_bytes) {
