@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Value, ValueRef};
-use rusqlite::{Connection, Error, Result, params_from_iter};
+use rusqlite::{Connection, Error, Result, Row, params_from_iter};
 
 /// The functions that SQLite calls deterministic, although some arguments read the clock or the
 /// time zone. Each has the positions of its time values.
@@ -26,6 +26,8 @@ const OF_CLOCK: [(&str, &str); 3] = [
 /// What version 0 refused besides the functions above. Its commands may still be in a log.
 const REFUSED_IN_VERSION_0: &str = "random randomblob changes total_changes last_insert_rowid";
 
+const ANY_ARITY: i32 = -1;
+
 /// The time of the running command.
 pub(crate) type Clock = Arc<Mutex<SystemTime>>;
 /// A connection whose functions are SQLite's own.
@@ -36,23 +38,28 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
         let of_times = OF_TIMES.map(|it| it.0).into_iter();
         let names = of_times.chain(OF_CLOCK.map(|it| it.0));
         let mut names = names.chain(REFUSED_IN_VERSION_0.split(' '));
-        return names.try_for_each(|name| refuse(db, name));
+        return names.try_for_each(|name| refuse(db, name, ANY_ARITY));
     }
     let plain = Connection::open_in_memory()?;
-    let select =
-        "SELECT DISTINCT name FROM pragma_function_list WHERE type = 's' AND flags & ? = 0";
     let deterministic = FunctionFlags::SQLITE_DETERMINISTIC;
-    for name in plain
+    // A replacement keeps the arity. Otherwise, this connection would accept a schema that no other
+    // can parse, and a function with an exact arity would take precedence over its replacement.
+    let select = "SELECT DISTINCT name, max(narg, -1) FROM pragma_function_list \
+                  WHERE type = 's' AND flags & ? = 0";
+    let name_and_arity = |row: &Row<'_>| <(String, i32)>::try_from(row);
+    for function in plain
         .prepare(select)?
-        .query_map([deterministic.bits()], |row| row.get::<_, String>(0))?
+        .query_map([deterministic.bits()], name_and_arity)?
     {
-        refuse(db, &name?)?;
+        let (name, arity) = function?;
+        refuse(db, &name, arity)?;
     }
     let plain = Arc::new(Mutex::new(plain));
     for (name, times) in OF_TIMES {
         let plain = plain.clone();
         let flags = FunctionFlags::SQLITE_UTF8 | deterministic;
-        db.create_scalar_function(name, -1, flags, move |context: &mut Context<'_>| {
+        let arity = if name == "timediff" { 2 } else { ANY_ARITY };
+        db.create_scalar_function(name, arity, flags, move |context: &mut Context<'_>| {
             let arguments = Vec::from_iter((0..context.len()).map(|at| context.get_raw(at)));
             if depends_on_host(&arguments, times) {
                 return Err(refusal(&format!("{name} with 'now', 'localtime' or 'utc'")));
@@ -62,7 +69,7 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
     }
     for (name, format) in OF_CLOCK {
         let (plain, clock) = (plain.clone(), clock.clone());
-        db.create_scalar_function(name, -1, FunctionFlags::SQLITE_UTF8, move |_| {
+        db.create_scalar_function(name, 0, FunctionFlags::SQLITE_UTF8, move |_| {
             let now = *clock.lock().unwrap_or_else(PoisonError::into_inner);
             let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let arguments = [ValueRef::Real(seconds as f64), "unixepoch".into()];
@@ -72,10 +79,10 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
     Ok(())
 }
 
-fn refuse(db: &Connection, name: &str) -> Result<()> {
+fn refuse(db: &Connection, name: &str, arity: i32) -> Result<()> {
     let subject = name.to_owned();
     let fail = move |_: &mut Context<'_>| Err::<bool, _>(refusal(&subject));
-    db.create_scalar_function(name, -1, FunctionFlags::SQLITE_UTF8, fail)
+    db.create_scalar_function(name, arity, FunctionFlags::SQLITE_UTF8, fail)
 }
 
 fn refusal(subject: &str) -> Error {

@@ -114,9 +114,18 @@ fn serve_backups(data: &Path, group: Group<Database>) -> io::Result<()> {
 pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
     let socket = UnixStream::connect(data.join(BACKUP_SOCKET)).await;
     let mut socket = socket.with_context(|| format!("no node runs in {}", data.display()))?;
-    socket
-        .write_all(path::absolute(file)?.as_os_str().as_bytes())
-        .await?;
+    let file = path::absolute(file)?;
+    let directory = file.parent().unwrap_or(&file);
+    let is_in_data = fs::canonicalize(directory)
+        .with_context(|| format!("cannot write to {}", directory.display()))?
+        .starts_with(fs::canonicalize(data)?);
+    ensure!(
+        !(is_in_data && file.exists()),
+        "{} is one of the node's files: choose a path outside {}",
+        file.display(),
+        data.display()
+    );
+    socket.write_all(file.as_os_str().as_bytes()).await?;
     socket.shutdown().await?;
     let mut answer = String::new();
     socket.read_to_string(&mut answer).await?;

@@ -37,6 +37,7 @@ fn cluster_scales_refuses_a_lost_log_replaces_a_node_and_is_restored() {
     expect(4, "serve 1 1 --start reopen", 1, "has no log");
     expect(4, "replace 1 4", 0, "");
     expect(4, "status", 0, "node 4 at");
+    expect(4, "backup 4 4/group-1/db.sqlite", 1, "the node's files");
     expect(4, "backup 4 backup", 0, "");
 
     drop([second, third, fourth]);

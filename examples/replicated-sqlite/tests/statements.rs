@@ -48,6 +48,21 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
             "SELECT sqlite_version()",
             "differ between replicas",
         ),
+        (
+            "execute",
+            "SELECT fts3_tokenizer('simple')",
+            "differ between replicas",
+        ),
+        (
+            "execute",
+            "CREATE TABLE u (a, b AS (timediff(a)))",
+            "wrong number of arguments",
+        ),
+        (
+            "execute",
+            "CREATE TABLE u (a CHECK (random(a)))",
+            "wrong number of arguments",
+        ),
         ("execute", "PRAGMA page_count", "only one replica"),
         (
             "execute",
