@@ -251,7 +251,8 @@ async fn file_stays_small_and_a_wrong_lease_fails_only_its_command() {
     let transport = Tcp::bind("127.0.0.1:0", None).unwrap();
     let members = BTreeMap::from([(1, transport.local_addr().to_string())]);
     let config = Config::new("locks", 1, &members[&1]);
-    let (disk, file) = (DataDir::open(&root).unwrap(), path.clone());
+    let disk = DataDir::open(&root).unwrap();
+    let file = path.clone();
     let node = Node::bootstrap(config, disk, transport, move |_| Locks::open(&file));
     let node = node.await.unwrap();
     let group = node.create_group(1, &members).await.unwrap();

@@ -68,7 +68,8 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
         })?;
     }
     for (name, format) in OF_CLOCK {
-        let (plain, clock) = (plain.clone(), clock.clone());
+        let plain = plain.clone();
+        let clock = clock.clone();
         db.create_scalar_function(name, 0, FunctionFlags::SQLITE_UTF8, move |_| {
             let now = *clock.lock().unwrap_or_else(PoisonError::into_inner);
             let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();

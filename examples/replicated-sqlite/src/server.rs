@@ -66,7 +66,8 @@ pub(crate) async fn serve(options: Options, nodes: BTreeMap<NodeId, String>) -> 
     let mut config = Config::new(CLUSTER, options.id, address);
     config.snapshot_bytes = options.snapshot_bytes;
     config.peers = nodes.clone();
-    let (disk, transport) = (DataDir::open(&options.data)?, Tcp::bind(address, None)?);
+    let disk = DataDir::open(&options.data)?;
+    let transport = Tcp::bind(address, None)?;
     let data = options.data.clone();
     let open = move |group| Database::open(&data.join(format!("group-{group}")));
     let node = match options.start {
