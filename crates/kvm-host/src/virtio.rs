@@ -267,7 +267,7 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
     fn drain(&mut self, index: u16) {
         let hosted = self.hosted;
         let mut state = self.apply_deferred();
-        // DMA may go on until the write that ends it has returned.
+        // DMA stays allowed until the write that clears Bus Master Enable has returned.
         let transport = state.registers.transport();
         let is_blocked = transport.is_dma_blocked();
         transport.set_dma_blocked(false);

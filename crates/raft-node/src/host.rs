@@ -803,7 +803,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // The recorder outlives the node, and would go on reporting it as healthy.
+        // The recorder outlives the node, and would keep reporting it as healthy.
         self.shared.metrics.running.set(0);
         self.unreachable_peers.set(&BTreeMap::new());
         self.groups.values_mut().for_each(|it| it.clear_metrics());

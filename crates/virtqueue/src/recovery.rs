@@ -21,7 +21,7 @@ use crate::{ActiveConfig, Config, DeviceQueue, Fault, Layout, Notify, Ring};
 /// A device's ring from which [`DeviceQueue::recover`] can tell the chains that the driver has not
 /// got back.
 ///
-/// A split queue can be recovered after any store, in whatever order its chains were completed. A
+/// A split queue can be recovered after a crash at any point, even with out-of-order completions. A
 /// used descriptor of a packed queue overwrites an available one, so that queue can be recovered
 /// only if no chain was completed since its position was [recorded](DeviceQueue::record_position).
 #[derive(Debug)]

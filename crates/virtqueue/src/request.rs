@@ -222,7 +222,7 @@ impl<M> RequestQueue<M> {
     }
 
     /// Stops the queue, returns the chains that the device has not popped to the ring, and
-    /// publishes those that it has completed. Whoever withdraws the queue's memory repeats this
+    /// publishes those that it has completed. To stop the queue's DMA, the transport calls this
     /// after each wake-up, while the queue [is draining](Self::is_draining).
     pub(crate) fn drain<R: Ring>(&self, queue: &mut DeviceQueue<R>) -> Result<Notify, QueueError> {
         let mut state = self.lock();

@@ -202,7 +202,7 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(true)
     }
 
-    /// Drains all rings. Returns whether the session must go on, because requests are in flight.
+    /// Drains all rings. Returns whether requests still access guest memory.
     fn disconnect(&mut self) -> bool {
         self.waiting = Some(Waiting::Disconnect);
         let mut is_busy = false;
