@@ -113,7 +113,7 @@ impl<P: Program> Server<P> {
             }
         }
         if !is_probe {
-            self.peers.inbound.insert((from, peer.incarnation()), peer);
+            self.peers.inbound.insert(slot, peer);
         }
         Ok(())
     }
@@ -138,14 +138,14 @@ impl<P: Program> Server<P> {
         let Some(peer) = self.inbound_peer(slot) else {
             return;
         };
-        let (from, incarnation) = (peer.greeting.from, peer.incarnation());
+        let from = peer.greeting.from;
         let message = format!(
             "rejected server {from} at {}: it runs another service than {}. Check the addresses \
              of the peers",
             peer.greeting.address,
             P::NAME
         );
-        self.peers.inbound.remove(&(from, incarnation));
+        self.peers.inbound.remove(&slot);
         self.report_once(&message);
     }
 

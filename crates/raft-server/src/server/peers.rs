@@ -1,7 +1,6 @@
 //! Peer connections, and this server's admission state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use raft_log::NodeId;
@@ -30,8 +29,9 @@ pub(super) struct Peers {
     pub(super) dir_id: DataDirId,
     pub(super) incarnations: IncarnationFile,
     pub(super) admission: Admission,
-    /// Peers that have sent a handshake, by node ID and incarnation.
-    pub(super) inbound: BTreeMap<(NodeId, IncarnationId), InboundPeer>,
+    /// Peers that have sent a handshake, by the slot of their connection. A peer that reconnects
+    /// has two for a moment, and the handshake of the abandoned one may be read last.
+    pub(super) inbound: BTreeMap<usize, InboundPeer>,
     /// The earliest time to propose registrations again.
     pub(super) register_after: Duration,
 }
@@ -81,9 +81,8 @@ impl Peers {
         node: NodeId,
         incarnation: IncarnationId,
     ) -> impl Iterator<Item = (IncarnationId, &InboundPeer)> {
-        let all: RangeInclusive<_> = (node, 0)..=(node, IncarnationId::MAX);
-        let all = self.inbound.range(all);
-        all.filter(move |((_, other), _)| *other != incarnation)
-            .map(|((_, other), peer)| (*other, peer))
+        let all = self.inbound.values();
+        all.filter(move |peer| peer.greeting.from == node && peer.incarnation() != incarnation)
+            .map(|peer| (peer.incarnation(), peer))
     }
 }
