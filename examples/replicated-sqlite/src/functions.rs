@@ -26,6 +26,10 @@ const OF_CLOCK: [(&str, &str); 3] = [
 /// What version 0 refused besides the functions above. Its commands may still be in a log.
 const REFUSED_IN_VERSION_0: &str = "random randomblob changes total_changes last_insert_rowid";
 
+/// The functions to which version 0 let a schema pass a wrong number of arguments.
+const OF_FIXED_ARITY: &str = "random randomblob changes total_changes last_insert_rowid timediff \
+    current_date current_time current_timestamp";
+
 const ANY_ARITY: i32 = -1;
 
 /// The time of the running command.
@@ -78,6 +82,24 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
         })?;
     }
     Ok(())
+}
+
+/// Lets a connection parse a schema of version 0 that has a wrong number of arguments.
+pub(crate) fn accept_schema(db: &Connection) -> Result<()> {
+    if db.prepare("SELECT 1 FROM sqlite_schema").is_ok() {
+        return Ok(());
+    }
+    let mut names = OF_FIXED_ARITY.split_whitespace();
+    names.try_for_each(|name| refuse(db, name, ANY_ARITY))
+}
+
+/// Makes the writer accept what it would after a restart, whichever schemas it has seen before.
+pub(crate) fn forget_earlier_schemas(db: &Connection) -> Result<()> {
+    for name in OF_FIXED_ARITY.split_whitespace() {
+        db.remove_function(name, ANY_ARITY)?;
+    }
+    db.execute_batch("PRAGMA writable_schema = RESET")?;
+    accept_schema(db)
 }
 
 fn refuse(db: &Connection, name: &str, arity: i32) -> Result<()> {

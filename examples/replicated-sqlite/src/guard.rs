@@ -3,11 +3,20 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use rusqlite::hooks::{AuthAction as Action, AuthContext, Authorization};
+use rusqlite::hooks::{self, AuthAction as Action, AuthContext, Authorization};
+use rusqlite::{Connection, Result};
 
 /// These pragmas depend only on the schema and the rows. `ALTER TABLE` uses some of them.
 const PRAGMAS: &str = "table_info table_xinfo table_list index_list index_info index_xinfo \
     foreign_key_list foreign_key_check quick_check integrity_check user_version";
+
+/// Lists each table with rowids, and a query that tells whether it has the largest.
+const LARGEST_ROWIDS: &str = r#"
+    SELECT name, format(
+        'SELECT EXISTS (SELECT 1 FROM main."%w" WHERE _rowid_ = 9223372036854775807)', name)
+    FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND NOT wr"#;
+const RANDOM_ROWIDS: &str =
+    "after the largest rowid, SQLite picks rowids at random: use a smaller one for that row";
 
 /// Whose statements run.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -19,7 +28,7 @@ pub(crate) enum Rules {
 }
 
 /// What SQLite's hooks have seen of the statements of one request.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Seen {
     pub(crate) refusal: Option<&'static str>,
     pub(crate) has_changed_schema: bool,
@@ -27,12 +36,40 @@ pub(crate) struct Seen {
     pub(crate) is_dropping: bool,
 }
 
-#[derive(Clone, Default)]
-pub(crate) struct Guard(Arc<Mutex<Seen>>);
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Guard {
+    seen: Arc<Mutex<Seen>>,
+    /// The tables that have the largest rowid, which only version 0 has accepted.
+    pub(crate) full_tables: Arc<[String]>,
+}
 
 impl Guard {
+    /// Returns a guard for the next request.
+    pub(crate) fn renew(&self) -> Self {
+        Self {
+            seen: Arc::default(),
+            full_tables: self.full_tables.clone(),
+        }
+    }
+
+    /// Returns a guard that knows the full tables of `db`.
+    pub(crate) fn of(db: &Connection) -> Result<Self> {
+        let mut full_tables = Vec::new();
+        let mut tables = db.prepare(LARGEST_ROWIDS)?;
+        for table in tables.query_map([], |row| <(String, String)>::try_from(row))? {
+            let (name, select) = table?;
+            if db.query_row(&select, [], |row| row.get(0))? {
+                full_tables.push(name);
+            }
+        }
+        Ok(Self {
+            seen: Arc::default(),
+            full_tables: full_tables.into(),
+        })
+    }
+
     pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn authorize(&self, rules: Rules, context: &AuthContext<'_>) -> Authorization {
@@ -44,6 +81,10 @@ impl Guard {
             } => return Authorization::Ignore,
             Action::Analyze { .. } => seen.has_changed_schema = true,
             Action::DropTable { .. } | Action::DropIndex { .. } => seen.is_dropping = true,
+            Action::Insert { table_name } if self.full_tables.iter().any(|it| it == table_name) => {
+                seen.refusal = Some(RANDOM_ROWIDS);
+                return Authorization::Deny;
+            }
             Action::Insert { table_name }
             | Action::Update { table_name, .. }
             | Action::Delete { table_name } => {
@@ -58,9 +99,9 @@ impl Guard {
         Authorization::Deny
     }
 
-    pub(crate) fn check_rowid(&self, rowid: i64) {
-        if rowid == i64::MAX {
-            self.seen().refusal = Some("after the largest rowid, SQLite picks rowids at random");
+    pub(crate) fn check_rowid(&self, change: hooks::Action, rowid: i64) {
+        if rowid == i64::MAX && change != hooks::Action::SQLITE_DELETE {
+            self.seen().refusal = Some(RANDOM_ROWIDS);
         }
     }
 }

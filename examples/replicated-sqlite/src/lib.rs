@@ -18,7 +18,7 @@ use raft_node::{
 use rusqlite::Connection;
 use rusqlite::backup::{Backup, StepResult};
 
-use guard::Rules;
+use guard::{Guard, Rules};
 pub use sql::{Outcome, Sql};
 use sql::{connect, db_error, run};
 
@@ -40,6 +40,9 @@ pub struct Database {
     clock: functions::Clock,
     /// The version whose functions the writer has.
     version: Option<u32>,
+    /// The number of the schema for which the writer's functions and `guard` were last prepared.
+    schema: Option<i64>,
+    guard: Guard,
 }
 
 impl Database {
@@ -51,6 +54,9 @@ impl Database {
     pub fn open(directory: &Path) -> io::Result<Self> {
         // An existing file is not changed, because it may turn out to be another node's.
         let is_new = !directory.join("db.sqlite").try_exists()?;
+        if !is_new {
+            refuse_plain_database(directory)?;
+        }
         let of_file = if is_new { FILE_SETTINGS } else { "" };
         Ok(Self {
             writer: connect(
@@ -60,6 +66,8 @@ impl Database {
             directory: directory.to_owned(),
             clock: Arc::new(Mutex::new(UNIX_EPOCH)),
             version: None,
+            schema: None,
+            guard: Guard::default(),
         })
     }
 
@@ -77,6 +85,7 @@ impl Database {
             self.writer.execute_batch(&format!("{undo} RELEASE one"))?;
         } else {
             // `INSERT OR ROLLBACK` and the like undo the whole transaction, so repeat the batch.
+            self.schema = None;
             self.writer.execute_batch("BEGIN IMMEDIATE")?;
             for (command, context) in earlier {
                 let _as_before = self.run_command(command, context)?;
@@ -90,11 +99,37 @@ impl Database {
             functions::install(&self.writer, context.version, &self.clock)?;
         }
         *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = context.time;
-        let rules = match context.version {
-            0 => Rules::CommandOfVersion0,
-            _ => Rules::Command,
-        };
-        run(&mut self.writer, rules, command)
+        if context.version == 0 {
+            return run(
+                &mut self.writer,
+                Rules::CommandOfVersion0,
+                &Guard::default(),
+                command,
+            );
+        }
+        self.allow_for_version_0()?;
+        run(
+            &mut self.writer,
+            Rules::Command,
+            &self.guard.renew(),
+            command,
+        )
+    }
+
+    /// Looks for schemas and rows that only version 0 has accepted. They never reappear, except
+    /// when a transaction is rolled back.
+    fn allow_for_version_0(&mut self) -> rusqlite::Result<()> {
+        let schema = self
+            .writer
+            .query_row("PRAGMA schema_version", [], |row| row.get(0))?;
+        let has_changed = self.schema.replace(schema) != Some(schema);
+        if has_changed {
+            functions::forget_earlier_schemas(&self.writer)?;
+        }
+        if has_changed || !self.guard.full_tables.is_empty() {
+            self.guard = Guard::of(&self.writer)?;
+        }
+        Ok(())
     }
 
     /// Opens a read transaction, which later commits do not change.
@@ -118,9 +153,9 @@ impl StateMachine for Database {
     /// Version 1 has typed parameters, times, and some pragmas.
     const VERSION: u32 = 1;
 
-    // Version 0 decodes the same commands, so writes continue during an upgrade.
-    fn required_version(_: &Sql) -> u32 {
-        0
+    // Version 0 decodes the same commands, so most writes continue during an upgrade.
+    fn required_version(command: &Sql) -> u32 {
+        command.required_version()
     }
 
     fn frees_space(command: &Sql) -> bool {
@@ -183,6 +218,7 @@ impl StateMachine for Database {
         let _left_by_a_crash = fs::remove_dir_all(&directory);
         input.read_directory(&directory)?;
         copy(&connect(&directory, "")?, &mut self.writer)?;
+        *self = Self::open(&self.directory)?;
         fs::remove_dir_all(directory)
     }
 
@@ -206,10 +242,24 @@ impl StateMachine for Database {
     }
 }
 
+/// The node would clear a database that has tables but no checkpoint.
+fn refuse_plain_database(directory: &Path) -> io::Result<()> {
+    let select = "SELECT count(*) > 0 AND total(name = 'raft_checkpoint') = 0 FROM sqlite_schema";
+    let is_plain = connect(directory, "")?.query_row(select, [], |row| row.get(0));
+    if is_plain.map_err(db_error)? {
+        return Err(io::Error::other(format!(
+            "{} has a database that is not replicated: move it away, and send its rows with \
+             `execute`",
+            directory.display()
+        )));
+    }
+    Ok(())
+}
+
 /// Runs a query in a read transaction, on a connection of its own.
 fn read(directory: &Path, query: &Sql) -> io::Result<Outcome> {
     let mut reader = connect(directory, "PRAGMA query_only = ON; BEGIN")?;
-    run(&mut reader, Rules::Query, query).map_err(db_error)
+    run(&mut reader, Rules::Query, &Guard::default(), query).map_err(db_error)
 }
 
 /// Replaces all pages of `to`, in one transaction.

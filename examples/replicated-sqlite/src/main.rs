@@ -57,8 +57,8 @@ async fn main() -> Result<()> {
     let nodes = parse_nodes(&nodes)?;
     let address = |id| nodes.get(&id).context("ID is not in --nodes");
     let outcome = match role {
-        Role::Execute(sql) => client.propose(GROUP, &sql).await?,
-        Role::Query(sql) => client.query(GROUP, &sql).await?,
+        Role::Execute(sql) => client.propose(GROUP, &sql.typed()).await?,
+        Role::Query(sql) => client.query(GROUP, &sql.typed()).await?,
         Role::Serve(options) => return server::serve(options, nodes).await,
         Role::Status => return Ok(print_status(&client.status(GROUP).await?)?),
         Role::Add { id } => return Ok(client.add_member(GROUP, id, address(id)?).await?),

@@ -10,13 +10,19 @@ use rusqlite::{Connection, Error, ErrorCode as Code, Statement};
 use serde::{Deserialize, Serialize};
 
 use crate::guard::{Guard, Rules};
-use crate::value;
+use crate::{functions, value};
 
 /// A statement ends after this many steps of SQLite, because an endless one would stop the group.
 const STEPS_MAX: i32 = 100_000_000;
 const RESULT_BYTES_MAX: usize = 4 << 20;
+/// Starts a text whose parameters are literals. It is no SQL, so no client of version 0 has sent
+/// it, and no server of version 0 runs it with other values.
+const TYPED: &str = "TYPED;";
 
 /// Statements that run as one transaction.
+///
+/// Parameters are text, and each statement starts at the first, until [`typed`](Self::typed) is
+/// called. The program always calls it.
 #[derive(Clone, Debug, Serialize, Deserialize, clap::Args)]
 pub struct Sql {
     /// The statements, separated by semicolons.
@@ -28,12 +34,51 @@ pub struct Sql {
 }
 
 impl Sql {
+    /// Makes the parameters literals of SQL, and lets each `?` take the next one.
+    #[must_use]
+    pub fn typed(mut self) -> Self {
+        let is_plain_text = |it: &String| value::parse(it) == Value::Text(it.clone());
+        let is_one_statement = self.statements().count() == 1;
+        // Such a request means the same without the mark, and so also runs during an upgrade.
+        let is_unambiguous = self.parameters.is_empty()
+            || is_one_statement && self.parameters.iter().all(is_plain_text);
+        if !is_unambiguous && !self.is_typed() {
+            self.text.insert_str(0, TYPED);
+        }
+        self
+    }
+
+    fn is_typed(&self) -> bool {
+        self.text.starts_with(TYPED)
+    }
+
+    fn plain_text(&self) -> &str {
+        self.text.strip_prefix(TYPED).unwrap_or(&self.text)
+    }
+
+    /// Splits the text at each semicolon, also at those in strings and comments.
+    fn statements(&self) -> impl Iterator<Item = &str> {
+        self.plain_text()
+            .split(';')
+            .filter(|it| !it.trim().is_empty())
+    }
+
+    fn verbs(&self) -> impl Iterator<Item = &str> {
+        self.statements()
+            .filter_map(|it| it.split_whitespace().next())
+    }
+
+    /// Version 0 has no typed parameters, and its `ANALYZE` counts the node's own records.
+    pub(crate) fn required_version(&self) -> u32 {
+        let analyzes = self.verbs().any(|it| it.eq_ignore_ascii_case("ANALYZE"));
+        u32::from(self.is_typed() || analyzes)
+    }
+
     /// Whether all statements start with `DELETE` or `DROP`. A comment, or a semicolon in a string,
     /// makes this false.
     pub(crate) fn only_deletes(&self) -> bool {
-        let statements = self.text.split(';');
-        let mut verbs = statements.filter_map(|it| it.split_whitespace().next());
-        verbs.all(|it| it.eq_ignore_ascii_case("DELETE") || it.eq_ignore_ascii_case("DROP"))
+        self.verbs()
+            .all(|it| it.eq_ignore_ascii_case("DELETE") || it.eq_ignore_ascii_case("DROP"))
     }
 }
 
@@ -48,6 +93,7 @@ pub(crate) fn db_error(error: Error) -> io::Error {
 pub(crate) fn connect(directory: &Path, setup: &str) -> io::Result<Connection> {
     std::fs::create_dir_all(directory)?;
     let db = Connection::open(directory.join("db.sqlite")).map_err(db_error)?;
+    functions::accept_schema(&db).map_err(db_error)?;
     // A deferred foreign key would fail the whole batch at its commit.
     let setup = format!("PRAGMA foreign_keys = OFF; {setup}");
     db.execute_batch(&setup).map_err(db_error)?;
@@ -55,17 +101,21 @@ pub(crate) fn connect(directory: &Path, setup: &str) -> io::Result<Connection> {
 }
 
 /// Returns an error only if this replica's storage has failed. Other failures are the outcome.
-pub(crate) fn run(db: &mut Connection, rules: Rules, sql: &Sql) -> rusqlite::Result<Outcome> {
-    let guard = Guard::default();
+pub(crate) fn run(
+    db: &mut Connection,
+    rules: Rules,
+    guard: &Guard,
+    sql: &Sql,
+) -> rusqlite::Result<Outcome> {
     let of_actions = guard.clone();
     db.authorizer(Some(move |it: AuthContext<'_>| {
         of_actions.authorize(rules, &it)
     }))?;
     let of_rows = guard.clone();
-    let check_row = move |_: Action, _: &str, _: &str, rowid| of_rows.check_rowid(rowid);
+    let check_row = move |action, _: &str, _: &str, rowid| of_rows.check_rowid(action, rowid);
     db.update_hook((rules == Rules::Command).then_some(check_row))?;
     db.progress_handler(STEPS_MAX, Some(|| true))?;
-    let outcome = run_statements(db, rules, &guard, sql);
+    let outcome = run_statements(db, rules, guard, sql);
     db.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     db.update_hook(None::<fn(Action, &str, &str, i64)>)?;
     db.progress_handler(0, None::<fn() -> bool>)?;
@@ -116,7 +166,11 @@ fn run_statements(
             "SQLite would stop at the zero byte: use char(0)".to_owned()
         ));
     }
-    let mut statements = rusqlite::Batch::new(db, &sql.text);
+    let text = match rules {
+        Rules::CommandOfVersion0 => &sql.text,
+        _ => sql.plain_text(),
+    };
+    let mut statements = rusqlite::Batch::new(db, text);
     let mut result = Vec::new();
     let mut bytes = 0;
     let mut used_parameters = 0;
@@ -126,7 +180,7 @@ fn run_statements(
                 "EXPLAIN differs between replicas: send it as a query".to_owned()
             ));
         }
-        let parameters = parameters(&statement, rules, sql, &mut used_parameters);
+        let parameters = parameters(&statement, sql, &mut used_parameters);
         let mut rows = statement.query(rusqlite::params_from_iter(parameters))?;
         while let Some(row) = rows.next()? {
             let values = (0..).map_while(|column| row.get_ref(column).ok());
@@ -139,14 +193,20 @@ fn run_statements(
         }
         guard.seen().is_dropping = false;
     }
+    if sql.is_typed() && used_parameters < sql.parameters.len() {
+        let given = sql.parameters.len();
+        return Ok(Err(format!(
+            "the statements use {used_parameters} of {given} parameters"
+        )));
+    }
     Ok(Ok(result))
 }
 
 /// Returns a statement's parameters. Those without a number follow the `used` ones.
-fn parameters(statement: &Statement<'_>, rules: Rules, sql: &Sql, used: &mut usize) -> Vec<Value> {
+fn parameters(statement: &Statement<'_>, sql: &Sql, used: &mut usize) -> Vec<Value> {
     let count = statement.parameter_count();
     let all = sql.parameters.iter();
-    if rules == Rules::CommandOfVersion0 {
+    if !sql.is_typed() {
         return all.take(count).cloned().map(Value::Text).collect();
     }
     let mut names = (1..=count).filter_map(|index| statement.parameter_name(index));

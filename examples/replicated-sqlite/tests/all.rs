@@ -6,3 +6,4 @@ mod life_cycle;
 mod plain_sqlite;
 mod simulation;
 mod statements;
+mod upgrade;

@@ -94,6 +94,8 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
         ]),
         "-1, 0.5, NULL\nX'0A', '7', '007', 'Ada'\n0.5\n"
     );
+    let surplus = cluster.run(&["execute", "INSERT INTO t (a) VALUES (?)", "1", "2"]);
+    assert!(String::from_utf8_lossy(&surplus.stderr).contains("1 of 2 parameters"));
     let stamped = "INSERT INTO t (a) VALUES (1) RETURNING b > '2020'";
     assert_eq!(succeeds(&["execute", stamped]), "1\n");
     let any = "SELECT date('now') > '2020' FROM t ORDER BY random() LIMIT 1";
