@@ -166,8 +166,12 @@ pub fn recover<M: StateMachine>(
         )
         .into());
     }
-    // The engine is about to apply commands that its group may never commit.
-    shared_log::retire(&disk)?;
+    // A wrong path or a wrong engine must leave the directory usable, so both are tried first.
+    NewFile::create_private(path).map_err(prefix_error_with(path.display()))?;
+    if path.is_dir() {
+        let error = io::Error::from(io::ErrorKind::IsADirectory);
+        return Err(prefix_error_with(path.display())(error).into());
+    }
     let (store, last) = (
         SnapshotStore {
             disk: Arc::new(disk),
@@ -180,11 +184,24 @@ pub fn recover<M: StateMachine>(
         Arc::new(open),
         store.clone(),
         &log.meta,
-        false,
+        None,
         Activity::default(),
     );
-    let results = replica.execute(Task {
+    let mut execute = |task| {
+        let mut results = replica.execute(task);
+        match results.failure.take() {
+            Some(Failure::Foreign) => Err(NodeError::ForeignEngine(group)),
+            Some(failure) => Err(io::Error::other(failure).into()),
+            None => Ok(results),
+        }
+    };
+    execute(Task {
         snapshot: Some(log.boot.snapshot),
+        ..Task::default()
+    })?;
+    // The engine is about to apply commands that its group may never commit.
+    shared_log::retire(&*store.disk)?;
+    let results = execute(Task {
         entries: log.boot.entries.into(),
         save: Some(Save {
             index: last.index,
@@ -195,12 +212,7 @@ pub fn recover<M: StateMachine>(
             activity: Activity::default(),
         }),
         ..Task::default()
-    });
-    match results.failure {
-        Some(Failure::Foreign) => return Err(NodeError::ForeignEngine(group)),
-        Some(failure) => return Err(io::Error::other(failure).into()),
-        None => {}
-    }
+    })?;
     let saved = results
         .save
         .filter(|_| !results.state.is_deleted)

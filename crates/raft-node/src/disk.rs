@@ -1,11 +1,12 @@
 //! Where a node keeps its log and its snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{self, Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
-use durable_files::DirLock;
+use durable_files::{DirLock, NewFile};
 use raft_log::wal::Files;
 pub use raft_log::wal::{Storage, StorageError};
 use rustix::fs::fstatvfs;
@@ -15,6 +16,9 @@ use crate::error::prefix_error_with;
 
 /// The lock file in the subdirectory `log`, where the application has no files.
 const LOCK_FILE: &str = "raft-node.lock";
+/// A file in `log` that has its own time of creation. A copy has the same text, but is created
+/// later, because no program can set that time.
+const ORIGINAL_FILE: &str = "original";
 
 /// The storage of a node: one set of named files for the log, and one for snapshots. Several
 /// threads may open a set at once, but they write different files.
@@ -27,6 +31,12 @@ pub trait Disk: Send + Sync + 'static {
 
     /// Returns the free space in bytes. This is called before each write, so it must be quick.
     fn free_bytes(&self) -> u64;
+
+    /// Whether the files are known to be copies of those that the node has written. A copy may lack
+    /// votes and entries, so only `Node::start` accepts one.
+    fn is_copy(&self) -> bool {
+        false
+    }
 }
 
 /// A directory with the subdirectories `log` and `snapshots`, locked against other nodes.
@@ -35,6 +45,7 @@ pub struct DataDir {
     path: PathBuf,
     /// The open subdirectory `log`, which is used to query free space.
     log: File,
+    is_copy: bool,
     _lock: DirLock,
 }
 
@@ -56,6 +67,7 @@ impl DataDir {
                 )),
                 locked => Ok(Self {
                     _lock: locked?,
+                    is_copy: detect_copy(&log)?,
                     log: File::open(log)?,
                     path,
                 }),
@@ -81,6 +93,47 @@ impl Disk for DataDir {
         let known = fstatvfs(&self.log).ok().filter(|disk| disk.f_blocks > 0);
         known.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
     }
+
+    fn is_copy(&self) -> bool {
+        self.is_copy
+    }
+}
+
+/// Returns whether the directory `log` is a copy, and otherwise marks it as the original.
+fn detect_copy(log: &Path) -> io::Result<bool> {
+    let path = log.join(ORIGINAL_FILE);
+    match fs::read(&path) {
+        Ok(recorded) => {
+            let created = creation_time(&File::open(&path)?);
+            if created.is_some_and(|created| created.as_bytes() != recorded) {
+                return Ok(true);
+            }
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    // Each start writes a new file, so that an earlier one is noticed even if it is restored in
+    // place. On a full disk, the last file keeps serving.
+    if let Err(error) = mark_as_original(&path) {
+        log::warn!("cannot write {}: {error}", path.display());
+    }
+    Ok(false)
+}
+
+fn mark_as_original(path: &Path) -> io::Result<()> {
+    let new = NewFile::create_at(path.with_extension("new"), path)?;
+    let Some(created) = creation_time(new.file()) else {
+        return Ok(());
+    };
+    new.file().write_all(created.as_bytes())?;
+    new.keep().map(drop)
+}
+
+/// Returns `None` if the file system does not keep this time.
+fn creation_time(file: &File) -> Option<String> {
+    let created = file.metadata().ok()?.created().ok()?;
+    let nanos = created.duration_since(UNIX_EPOCH).ok()?.as_nanos();
+    Some(format!("{nanos}\n"))
 }
 
 /// Lists the names of each group's files among the snapshots. The groups share a directory, so a

@@ -106,6 +106,14 @@ pub enum NodeError {
          away if the other members or a backup have the state"
     )]
     ForeignEngine(GroupId),
+    /// The leader of this group lacks a command that this node has applied, because a quorum has
+    /// forgotten it. The node has kept its log and its engine.
+    #[error(
+        "the leader of group {0} lacks commands that this node has applied, so another member was \
+         started with an old copy of its volume: save this node's state with `backup::recover`, \
+         and then restore that backup as a new cluster, or replace this node"
+    )]
+    Contradicted(GroupId),
     /// The log was written in the format of a later release.
     #[error("the log is not in format RAFTMUX 1 or 2: upgrade this program")]
     Format,

@@ -254,7 +254,6 @@ impl Host {
         open: impl Fn(GroupId) -> io::Result<M> + Send + Sync + 'static,
     ) -> Result<Self, NodeError> {
         let open: Open<M> = Arc::new(open);
-        let needs_proof = start.is_some();
         let application = Application {
             release: Release {
                 version: M::VERSION,
@@ -262,13 +261,7 @@ impl Host {
             },
             tick_interval: M::TICK.map(capped_micros),
             new_replica: Box::new(move |store, meta, activity| {
-                Box::new(Replica::new(
-                    open.clone(),
-                    store,
-                    meta,
-                    needs_proof,
-                    activity,
-                ))
+                Box::new(Replica::new(open.clone(), store, meta, start, activity))
             }),
             validate: |bytes| validate_command::<M>(bytes).map(drop),
         };
@@ -325,7 +318,7 @@ impl Host {
                     release,
                     incarnation,
                     phase.unwrap_or(Phase::Empty),
-                    start.is_some(),
+                    start,
                 ),
                 log: LogWriter::new(log),
                 is_log_stuck: false,

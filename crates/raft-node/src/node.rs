@@ -88,8 +88,9 @@ impl<M: StateMachine> Node<M> {
     ///
     /// # Errors
     ///
-    /// If the directory has no log, an engine was [not written with it](NodeError::ForeignEngine),
-    /// the settings are invalid, or the disk or the transport cannot be used.
+    /// If the directory has no log or [is a copy](Disk::is_copy), an engine was
+    /// [not written with it](NodeError::ForeignEngine), the settings are invalid, or the disk or
+    /// the transport cannot be used.
     pub async fn reopen(
         config: Config,
         disk: impl Disk,

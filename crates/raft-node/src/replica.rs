@@ -21,6 +21,7 @@ use schema_codec::MessageCodec;
 use crate::activity::Activity;
 use crate::codec::EncodedResult;
 use crate::driver::Digest;
+use crate::identity::Start;
 use crate::shared_log::GroupMeta;
 use crate::{Batch, Context, Error, GroupId, StateMachine, codec};
 use applied::{Applied, EntryBatch, Proposals};
@@ -144,7 +145,7 @@ impl<M: StateMachine> Replica<M> {
         open: Open<M>,
         store: SnapshotStore,
         meta: &GroupMeta,
-        needs_proof: bool,
+        start: Option<Start>,
         activity: Activity,
     ) -> Self {
         Self {
@@ -154,7 +155,7 @@ impl<M: StateMachine> Replica<M> {
             ownership: Ownership {
                 predecessor: meta.predecessor,
                 has_used_engine: meta.verified.is_some(),
-                needs_proof,
+                needs_proof: start.is_some(),
             },
             reader: None,
             machine: None,

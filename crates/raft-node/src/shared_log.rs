@@ -31,6 +31,9 @@ pub(crate) use recovery::read;
 const MARKER: &str = "has-log";
 /// The name of the marker file that [`retire`] creates among the snapshots.
 const RETIRED: &str = "recovered";
+const COPY: &str = "the data directory is a copy, which may lack acknowledged writes: replace this \
+    node by one with a new ID. If you have only moved the directory while the node was stopped, \
+    delete the old one and the file `log/original` in this one";
 /// The minimum size that each commit is assumed to take in a segment. Small commits fill the
 /// segment's file of redundant headers before they fill the segment itself.
 const COMMIT_BYTES_MIN: u64 = 1280;
@@ -102,6 +105,12 @@ impl SharedLog {
                  commands: repeat it if it failed, restore its backup, and only then start this \
                  node with an empty directory",
             );
+        }
+        if disk.is_copy() {
+            match start {
+                Some(_) => return refuse(COPY),
+                None => log::warn!("node {}: {COPY}", config.id),
+            }
         }
         let (wal, mut contents) = match Wal::open(Prefixed::for_log(disk), segment_bytes) {
             Err(WalError::Empty) if !has_marker && start == Some(Start::Reopen) => {

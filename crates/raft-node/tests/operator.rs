@@ -6,6 +6,7 @@ mod service;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::Arc;
 
 use raft_node::host::{Host, Request, Response, Start};
@@ -376,20 +377,55 @@ fn each_start_refuses_a_directory_that_contradicts_it() {
 
     let file = tempfile::NamedTempFile::new().unwrap();
     let node = &site.sim.nodes[&1];
-    let service = node.application.clone();
-    backup::recover(
-        node.disk.clone(),
-        1,
-        move |_| Ok(service.clone()),
-        file.path(),
-    )
-    .unwrap();
-    assert!(refusal(&mut site, 1, Start::Reopen).contains("recovered"));
+    let disk = node.disk.clone();
+    let recover = |service: &Service, path: &Path| {
+        let service = service.clone();
+        backup::recover(disk.clone(), 1, move |_| Ok(service.clone()), path)
+    };
+    let own = node.application.clone();
+    assert_error(recover(&own, &file.path().join("below")), "below");
+    let foreign = &site.sim.nodes[&2].application;
+    assert_error(recover(foreign, file.path()), "not written with this log");
+    site.start(1, Start::Reopen);
+    assert!(site.sim.nodes[&1].is_running());
+    site.sim.kill(1);
+    recover(&own, file.path()).unwrap();
+    assert!(refusal(&mut site, 1, Start::Reopen).contains("`recover` has used"));
 
     site.start(SPARE, Start::Join);
     site.founders = vec![SPARE];
     site.create(SPARE, None);
     assert_eq!(site.sim.status(SPARE, 1), None);
+}
+
+/// A copy of a whole volume looks like the original, and no peer that knows better is running.
+#[test]
+fn node_keeps_a_write_that_an_old_volume_has_outvoted() {
+    for seed in 0..8 {
+        let mut site = Site::new(seed);
+        site.sim.kill(3);
+        let old = site.unmount(2);
+        site.start(2, Start::Reopen);
+        while site.write(1, 1_000).is_err() {}
+        site.read(1).unwrap();
+        let intact = site.unmount(1);
+        site.mount(2, old);
+        site.start(2, Start::Reopen);
+        site.start(3, Start::Reopen);
+        while site.write(3, 1_001).is_err() {}
+        site.call(3, Request::transfer_leadership(3)).unwrap();
+        for _ in 0..2 {
+            site.sim.network.cuts.extend([(1, 2), (2, 1)]);
+            site.start(1, Start::Reopen);
+            site.sim.run_for(5 * SECOND);
+            let failure = site.sim.node(1).failure.take();
+            assert!(
+                matches!(failure, Some(NodeError::Contradicted(1))),
+                "{seed}: {failure:?}"
+            );
+            assert_eq!(site.engine(1).writes, intact.1.writes);
+        }
+    }
 }
 
 #[test]

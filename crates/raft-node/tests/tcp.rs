@@ -10,8 +10,8 @@ use durable_files::FileLock;
 use mutual_tls::Authority;
 use raft_node::tls::Tls;
 use raft_node::{
-    Client, Config, Context, DataDir, Inbox, Node, SnapshotReader, SnapshotWriter, StateMachine,
-    Tcp, Transport, VALUE_MAX,
+    Client, Config, Context, DataDir, Inbox, Node, NodeError, SnapshotReader, SnapshotWriter,
+    StateMachine, Tcp, Transport, VALUE_MAX,
 };
 use tempfile::TempDir;
 use tokio::task::JoinSet;
@@ -198,6 +198,78 @@ fn data_dir_lock_works_across_nfs_hosts() {
     drop(disk);
     let _held = other_host().unwrap();
     assert_error(DataDir::open(&root), "another node");
+}
+
+async fn bootstrap(directory: &Path) -> (Node<Counter>, String) {
+    let transport = Tcp::bind("127.0.0.1:0", None).unwrap();
+    let address = transport.local_addr().to_string();
+    let disk = DataDir::open(directory).unwrap();
+    let engine = directory.join("engine");
+    let open = move |_| Ok(Counter(engine.clone()));
+    let config = Config::new("test", 1, &address);
+    let node = Node::bootstrap(config, disk, transport, open);
+    let node = node.await.unwrap();
+    let members = [(1, address.clone())].into();
+    node.create_group(1, &members).await.unwrap();
+    (node, address)
+}
+
+#[tokio::test]
+async fn client_stays_with_its_cluster() {
+    let [one, other] = [(); 2].map(|()| TempDir::new().unwrap());
+    let (one, other) = tokio::join!(bootstrap(one.path()), bootstrap(other.path()));
+    let addresses = [&one.1, &other.1];
+    let client = Client::<Counter>::new("test", addresses, None);
+    assert_eq!(client.propose(1, &String::new()).await, Ok(1));
+    one.0.shutdown().await.unwrap();
+    let client = client.with_retry_timeout(Duration::from_secs(3));
+    let group = other.0.group(1);
+    assert_eq!(group.query(&String::new()).await, Ok(0));
+    let nothing = String::new();
+    let (write, read) = tokio::join!(client.propose(1, &nothing), client.query(1, &nothing));
+    assert_error(write, "does not belong to cluster");
+    assert_error(read, "does not belong to cluster");
+    assert_eq!(group.query(&String::new()).await, Ok(0));
+}
+
+#[tokio::test]
+async fn copied_directory_is_refused_until_the_operator_accepts_it() {
+    let root = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let [first, renamed, copy] = ["first", "renamed", "copy"].map(|name| root.path().join(name));
+    let copy_files = |from: &Path, to: &Path| {
+        let mut command = std::process::Command::new("cp");
+        assert!(
+            command
+                .arg("-aT")
+                .args([from, to])
+                .status()
+                .unwrap()
+                .success()
+        );
+    };
+    let reopen = async |directory: &Path| {
+        let config = Config::new("test", 1, "a");
+        let disk = DataDir::open(directory).unwrap();
+        let engine = directory.join("engine");
+        let open = move |_| Ok(Counter(engine.clone()));
+        let node = Node::reopen(config, disk, InProcess("a", Arc::default()), open).await?;
+        node.group(1).propose(&String::new()).await.unwrap();
+        node.shutdown().await.unwrap();
+        Ok::<_, NodeError>(())
+    };
+    let (node, _) = bootstrap(&first).await;
+    node.group(1).propose(&String::new()).await.unwrap();
+    node.shutdown().await.unwrap();
+    copy_files(&first, &copy);
+    fs::rename(&first, &renamed).unwrap();
+    reopen(&renamed).await.unwrap();
+    for _ in 0..2 {
+        assert_error(reopen(&copy).await, "is a copy");
+    }
+    copy_files(&copy, &renamed);
+    assert_error(reopen(&renamed).await, "is a copy");
+    fs::remove_file(copy.join("log/original")).unwrap();
+    reopen(&copy).await.unwrap();
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ mod usable;
 
 use std::collections::BTreeSet;
 
-use raft_log::error::StartError;
+use raft_log::error::{StartError, StepError};
 use raft_log::{
     Body, Entry, HardState, Index, Options, Payload, PersistentState, Snapshot, StateRole, Term,
     Ticket, Time, Write,
@@ -36,7 +36,7 @@ use crate::backup::INDEX_GAP;
 use crate::driver::{Driver, Event};
 use crate::replica::{Keys, Read};
 use crate::shared_log::{Change, GroupMeta, Removal};
-use crate::{Error, GroupId, Leadership, NodeId};
+use crate::{Error, GroupId, Leadership, NodeError, NodeId};
 use apply::Applier;
 pub(super) use archive::Segment;
 use clock::Clock;
@@ -319,6 +319,12 @@ impl Group {
             {
                 return;
             }
+            // Only the engine knows which entries were committed before the restart.
+            Body::Append { entries, .. }
+                if !self.applier.has_tried_engine && self.would_replace_entries(entries) =>
+            {
+                return;
+            }
             Body::RequestVote {
                 transfer: false, ..
             } if self.trusted_leader().is_some() => return,
@@ -331,11 +337,20 @@ impl Group {
         match self.driver.raft_mut().receive(shared.now, from, message) {
             Ok(()) if is_from_leader => self.trust_leader(from, term),
             Ok(()) => {}
+            Err(StepError::ContradictsCommitted(_)) => {
+                shared.failure = Some(NodeError::Contradicted(self.id));
+            }
             Err(error) => shared.peers.warn(format!(
                 "group {}: invalid message from node {from}: {error}",
                 self.id
             )),
         }
+    }
+
+    fn would_replace_entries(&self, entries: &[Entry]) -> bool {
+        let log = self.driver.raft().log();
+        let differs = |new: &Entry| log.term(new.at.index).is_some_and(|it| it != new.at.term);
+        entries.iter().any(differs)
     }
 
     fn send(&self, shared: &mut Shared, to: NodeId, message: GroupMessage) {

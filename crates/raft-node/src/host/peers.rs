@@ -19,10 +19,10 @@ use twox_hash::XxHash3_64;
 use super::Output;
 use super::message::{Message, PROTOCOL};
 use crate::config::ADDRESS_MAX;
-use crate::identity::ClusterId;
+use crate::identity::{ClusterId, Start};
 use crate::release::Release;
 use crate::shared_log::{NodeMeta, PeerMeta};
-use crate::{Config, NodeError, NodeId, codec, frame};
+use crate::{Config, GroupId, NodeError, NodeId, codec, frame};
 pub(super) use admission::Phase;
 use packet::{Body, Hello, PACKET_FORMAT, Packet, Standing, has_standing, new_incarnation};
 
@@ -124,7 +124,7 @@ impl Peers {
         release: Release,
         random: u64,
         phase: Phase,
-        is_strict: bool,
+        start: Option<Start>,
     ) -> Self {
         let peers = mem::take(&mut node.peers).into_iter().map(|(id, meta)| {
             (
@@ -150,7 +150,7 @@ impl Peers {
             node,
             incarnation: new_incarnation(random),
             phase,
-            is_strict,
+            is_strict: start.is_some(),
             has_quorum: false,
             timeout: crate::config::capped_micros(config.election_timeout),
             progress,
@@ -331,6 +331,18 @@ impl Peers {
             let cause = "the wall clocks of this node and its peers differ by more than 5 s, so \
                 `Context::time` may be wrong: set them";
             self.warn(cause.to_owned());
+        }
+    }
+
+    /// Warns if a group's time is in the future. It stands still until the wall clock is there.
+    pub(super) fn check_group_time(&mut self, group: GroupId, unix_millis: u64) {
+        let of_group = unix_millis.saturating_mul(1_000);
+        if of_group.saturating_sub(self.hello.unix_micros) > CLOCK_SKEW_MAX {
+            self.warn(format!(
+                "group {group}: `Context::time` stays at Unix time {}, because it never decreases: \
+                 set this node's clock if it is behind; otherwise an earlier leader's was ahead",
+                unix_millis / 1_000
+            ));
         }
     }
 

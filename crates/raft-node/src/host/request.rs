@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::backup::PinnedSnapshot;
+use crate::identity::ClusterId;
 use crate::release::Release;
 #[cfg(feature = "tokio")]
 use crate::replica::validate_command;
@@ -24,7 +25,8 @@ pub(crate) enum Operation {
     Query(#[serde(with = "serde_bytes")] Vec<u8>),
     QueryStale(#[serde(with = "serde_bytes")] Vec<u8>),
     ReadIndex,
-    /// Returns a recent commit index, for `CommandId::committed_before`.
+    /// Returns a recent commit index, for `CommandId::committed_before`. Since version 3, the
+    /// response also has the ID of a bootstrapped cluster.
     CommitIndex,
     Change(MemberChange),
     Transfer(NodeId),
@@ -234,6 +236,19 @@ impl Response {
             bytes,
             snapshot: None,
         }
+    }
+
+    /// Answers `Operation::CommitIndex`. An ID that can still change would not identify a cluster.
+    pub(crate) fn of_commit(index: u64, cluster: Option<ClusterId>) -> Self {
+        let id = cluster.filter(|id| id.is_final());
+        let bytes = id.map_or_else(Vec::new, |id| id.random.to_le_bytes().to_vec());
+        Self::new(index, bytes.into())
+    }
+
+    /// Returns the ID in a response from [`of_commit`](Self::of_commit).
+    #[cfg(feature = "tokio")]
+    pub(crate) fn cluster_id(&self) -> Option<u64> {
+        self.bytes.first_chunk().copied().map(u64::from_le_bytes)
     }
 
     /// Decodes a command's reply or a query's answer.

@@ -36,7 +36,7 @@ pub(crate) struct Replicated {
     pub(crate) is_deleted: bool,
     /// `Context::index` of the last command.
     pub(crate) command_index: u64,
-    pub(super) unix_millis: u64,
+    pub(crate) unix_millis: u64,
     /// Only the later formats of checkpoints store this field and the next.
     #[serde(skip)]
     pub(crate) identity: Option<GroupIdentity>,

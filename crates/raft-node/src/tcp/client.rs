@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -30,6 +31,9 @@ const BACKOFF: Duration = Duration::from_millis(100);
 /// group, the client repeats the request at the next one; a command is still applied only once.
 /// It learns no addresses, so list every node that a group may move to.
 ///
+/// The client stays with the first [bootstrapped](crate::Node::bootstrap) cluster that answers it,
+/// and skips the nodes of others. After a restore, create a new client.
+///
 /// ```no_run
 /// # use raft_node::{Client, StateMachine};
 /// # async fn vote<Votes: StateMachine<Command = String>>() -> Result<(), raft_node::Error> {
@@ -55,6 +59,7 @@ struct State {
     /// The last ID issued. Commands and attempts share this counter.
     last_id: u64,
     session: Option<u64>,
+    cluster_id: Option<u64>,
     links: FxHashMap<usize, Link>,
     /// The node that answered most recently. Requests to new groups try it first.
     node: usize,
@@ -71,9 +76,12 @@ struct GroupState {
 /// The open requests of a connection. `None` once it has ended.
 type Waiting = Arc<Mutex<Option<FxHashMap<u64, oneshot::Sender<Result<Response, Error>>>>>>;
 
+#[derive(Clone)]
 struct Link {
     frames: mpsc::UnboundedSender<(Vec<u8>, ())>,
     waiting: Waiting,
+    /// Whether the node at the other end has shown that it belongs to the client's cluster.
+    is_checked: Arc<AtomicBool>,
 }
 
 impl<M: StateMachine> Client<M> {
@@ -263,13 +271,7 @@ impl Inner {
         };
         let (mut may_have_run, mut errors) = (false, BTreeMap::new());
         for node in (0..count).cycle().skip(first) {
-            let result = self.send(node, group, operation).await;
-            let result = result.unwrap_or_else(|_| {
-                Err(Error::Unknown(format!(
-                    "{}: the connection was lost",
-                    self.addresses[node]
-                )))
-            });
+            let result = self.attempt(node, group, operation).await;
             {
                 let state = &mut *lock(&self.state);
                 let known = state.groups.entry(group).or_default();
@@ -308,36 +310,81 @@ impl Inner {
         })
     }
 
-    fn send(
+    async fn attempt(
         &self,
         node: usize,
         group: GroupId,
         operation: &Operation,
-    ) -> oneshot::Receiver<Result<Response, Error>> {
-        let (state, (sender, result)) = (&mut *lock(&self.state), oneshot::channel());
-        if state
-            .links
-            .get(&node)
-            .is_none_or(|link| link.frames.is_closed())
-        {
-            state.links.insert(node, self.connect(node));
+    ) -> Result<Response, Error> {
+        let link = self.link(node);
+        // A status names its cluster, and must be available without a leader.
+        if link.is_checked.load(Ordering::Relaxed) || matches!(operation, Operation::Status) {
+            return self.send(node, &link, group, operation).await;
         }
-        state.last_id += 1;
-        let link = &state.links[&node];
-        match (
-            &mut *lock(&link.waiting),
-            encode(&(state.last_id, group, operation)),
-        ) {
+        let answer = self.send(node, &link, group, &Operation::CommitIndex).await;
+        let answer = answer.map_err(|error| match error {
+            Error::Unknown(cause) => Error::Unavailable(cause),
+            error => error,
+        })?;
+        self.check_cluster(node, answer.cluster_id())?;
+        link.is_checked.store(true, Ordering::Relaxed);
+        match operation {
+            Operation::CommitIndex => Ok(answer),
+            _ => self.send(node, &link, group, operation).await,
+        }
+    }
+
+    fn check_cluster(&self, node: usize, found: Option<u64>) -> Result<(), Error> {
+        let mut state = lock(&self.state);
+        if state.cluster_id == found {
+            return Ok(());
+        }
+        let Some(own) = state.cluster_id else {
+            // Nodes that have answered without an ID must now show this one.
+            for link in state.links.values() {
+                link.is_checked.store(false, Ordering::Relaxed);
+            }
+            state.cluster_id = found;
+            return Ok(());
+        };
+        Err(Error::Unavailable(format!(
+            "{} does not belong to cluster {own:016x}, which this client has used: check the \
+             addresses, or create a new client if the cluster was restored",
+            self.addresses[node]
+        )))
+    }
+
+    fn link(&self, node: usize) -> Link {
+        let links = &mut lock(&self.state).links;
+        if links.get(&node).is_none_or(|link| link.frames.is_closed()) {
+            links.insert(node, self.connect(node));
+        }
+        links[&node].clone()
+    }
+
+    async fn send(
+        &self,
+        node: usize,
+        link: &Link,
+        group: GroupId,
+        operation: &Operation,
+    ) -> Result<Response, Error> {
+        let address = &self.addresses[node];
+        let id = {
+            let mut state = lock(&self.state);
+            state.last_id += 1;
+            state.last_id
+        };
+        let (sender, result) = oneshot::channel();
+        match (&mut *lock(&link.waiting), encode(&(id, group, operation))) {
             (Some(waiting), Ok(frame)) => {
-                waiting.insert(state.last_id, sender);
+                waiting.insert(id, sender);
                 drop(link.frames.send((frame, ())));
             }
-            _ => drop(sender.send(Err(Error::Unavailable(format!(
-                "{}: cannot connect",
-                self.addresses[node]
-            ))))),
+            _ => return Err(Error::Unavailable(format!("{address}: cannot connect"))),
         }
-        result
+        let lost = |_| Error::Unknown(format!("{address}: the connection was lost"));
+        result.await.map_err(lost)?
     }
 
     fn connect(&self, node: usize) -> Link {
@@ -366,7 +413,11 @@ impl Inner {
                 _ = write_frames(writer, Vec::new(), &mut unsent) => {}
             }
         });
-        Link { frames, waiting }
+        Link {
+            frames,
+            waiting,
+            is_checked: Arc::default(),
+        }
     }
 }
 

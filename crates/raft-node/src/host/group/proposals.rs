@@ -88,7 +88,9 @@ impl Group {
         Attempt::Running
     }
 
-    fn commands_header(&mut self, shared: &Shared) -> EntryKind {
+    fn commands_header(&mut self, shared: &mut Shared) -> EntryKind {
+        let of_group = self.applier.state.unix_millis;
+        shared.peers.check_group_time(self.id, of_group);
         let unix_millis = shared.unix_millis;
         match self.stamp(shared) {
             Some(elapsed_micros) => EntryKind::TimedCommands {

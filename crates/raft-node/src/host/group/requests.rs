@@ -612,10 +612,7 @@ impl Group {
                 self.driver.read_stale((key, Some(query.clone())), 0);
             }
             Operation::CommitIndex if self.has_current_commit_index() => {
-                return Attempt::Done(Ok(Response {
-                    index: commit,
-                    ..Response::default()
-                }));
+                return Attempt::Done(Ok(Response::of_commit(commit, shared.peers.cluster_id())));
             }
             Operation::Snapshot => return self.attempt_snapshot(shared, request),
             Operation::Propose(Proposal { id: None, .. })
