@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 
@@ -13,7 +14,7 @@ use vhost_user::linux::frontend::{enable_ring, negotiate, start_ring};
 use vhost_user::linux::memory::{Memory, shared};
 use vhost_user::linux::served::Served;
 use vhost_user::linux::socket::Socket;
-use vhost_user::{Region, Reply, Request};
+use vhost_user::{Region, Reply, Request, VringAddresses};
 use virtio_net::{Cable, NetFeatures, VirtioNet};
 use virtqueue::features::{RING_PACKED, VERSION_1};
 use virtqueue::testing::{self, segment};
@@ -22,6 +23,7 @@ use virtqueue::{
     AsyncServer, DriverQueue, HostRing, Identity, RequestQueue, ServeAsync, VirtioDevice,
 };
 
+mod pause;
 mod withdrawal;
 
 const MEMORY_BYTES: u64 = 2 << 20;
@@ -64,9 +66,14 @@ impl FrontEnd {
     }
 
     fn send_memory_table(&mut self) {
+        self.share(MEMORY_BYTES);
+    }
+
+    /// Shares the first `size` bytes of memory.
+    fn share(&mut self, size: u64) {
         let region = Region {
             guest_address: 0,
-            size: MEMORY_BYTES,
+            size,
             user_address: 0,
             file_offset: 0,
         };
@@ -95,6 +102,44 @@ impl FrontEnd {
         .unwrap();
         enable_ring(&mut self.socket, index.into(), true).unwrap();
         Ring { driver, kick, call }
+    }
+
+    /// Starts a ring that has run before, here or under another back end. This does not wait for the
+    /// back end, which may refuse the ring.
+    fn restart(&mut self, index: u8, queue: &mut Ring, base: u32) {
+        queue.kick = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
+        let (ring, config) = (index.into(), *queue.driver.config().config());
+        let addresses = VringAddresses {
+            ring,
+            flags: 0,
+            descriptors: config.descriptors,
+            device: config.device,
+            driver: config.driver,
+            log: 0,
+        };
+        self.send(&Request::SetVringEnable {
+            ring,
+            enabled: true,
+        });
+        self.send(&Request::SetVringSize { ring, size: 8 });
+        self.send(&Request::SetVringAddresses(addresses));
+        self.send(&Request::SetVringBase { ring, base });
+        let (ring, has_fd) = (index, true);
+        let (call, kick) = (
+            Request::SetVringCall { ring, has_fd },
+            Request::SetVringKick { ring, has_fd },
+        );
+        self.socket.ask(&call, &[queue.call.as_fd()]).unwrap();
+        self.socket.ask(&kick, &[queue.kick.as_fd()]).unwrap();
+    }
+
+    fn send(&mut self, request: &Request) {
+        self.socket.ask(request, &[]).unwrap();
+    }
+
+    /// Returns when the back end has handled all earlier messages.
+    fn synchronize(&mut self) {
+        self.send(&Request::Features);
     }
 
     fn stop(&mut self, ring: u32) -> u32 {
@@ -175,6 +220,18 @@ type Handle = GuestMemoryAtomic<Memory>;
 struct Forwarder {
     requests: Sender<virtqueue::Request<Handle>>,
     stops: Sender<()>,
+    resets: Arc<AtomicU32>,
+}
+
+impl Forwarder {
+    fn new(requests: Sender<virtqueue::Request<Handle>>, stops: Sender<()>) -> Self {
+        let resets = Arc::default();
+        Self {
+            requests,
+            stops,
+            resets,
+        }
+    }
 }
 
 impl VirtioDevice for Forwarder {
@@ -188,7 +245,9 @@ impl VirtioDevice for Forwarder {
 
     fn read_config(&self, _: u64, _: &mut [u8]) {}
 
-    fn reset(&mut self) {}
+    fn reset(&mut self) {
+        self.resets.fetch_add(1, Ordering::Relaxed);
+    }
 }
 
 impl ServeAsync<Handle> for Forwarder {
@@ -217,7 +276,7 @@ impl ServeAsync<Handle> for Forwarder {
 fn start_request() -> (FrontEnd, Ring, virtqueue::Request<Handle>, Receiver<()>) {
     let ((requests, popped), (stops, stopping)) = (mpsc::channel(), mpsc::channel());
     let mut front_end = FrontEnd::connect(VERSION_1, |socket| {
-        let device = |memory: &_| AsyncServer::new(Forwarder { requests, stops }, memory);
+        let device = |memory: &_| AsyncServer::new(Forwarder::new(requests, stops), memory);
         Served::with_memory(socket, device, ()).run().unwrap();
     });
     let mut ring = front_end.start(0);
@@ -258,7 +317,7 @@ fn stop_lets_the_caller_complete_requests_from_its_own_events() {
     let ((requests, popped), (stops, stopping)) = (mpsc::channel(), mpsc::channel());
     let (completions, mut disk) = UnixStream::pair().unwrap();
     let mut front_end = FrontEnd::connect(VERSION_1, move |socket| {
-        let device = |memory: &_| AsyncServer::new(Forwarder { requests, stops }, memory);
+        let device = |memory: &_| AsyncServer::new(Forwarder::new(requests, stops), memory);
         let mut served = Served::with_memory(socket, device, ());
         completions.set_nonblocking(true).unwrap();
         while served.poll(&[completions.as_fd()]).unwrap() {
@@ -277,25 +336,4 @@ fn stop_lets_the_caller_complete_requests_from_its_own_events() {
     assert_eq!(front_end.stop(0), 1);
     assert_eq!(ring.receive(), 3);
     drop((front_end, disk.join()));
-}
-
-#[test]
-fn reset_waits_for_the_cancelled_request() {
-    let (mut front_end, mut ring, request, stopping) = start_request();
-    thread::spawn(move || {
-        stopping.recv().unwrap();
-        assert!(request.is_cancelled());
-        request.write(request.memory(), 0, b"late").unwrap();
-        request.complete(4);
-    });
-    front_end.socket.ask(&Request::SetStatus(0), &[]).unwrap();
-    front_end.socket.ask(&Request::Features, &[]).unwrap();
-    assert_eq!(
-        front_end
-            .memory
-            .read_obj::<[u8; 4]>(GuestAddress(0x8000))
-            .unwrap(),
-        *b"late"
-    );
-    assert_eq!(ring.driver.take_used().unwrap(), None);
 }

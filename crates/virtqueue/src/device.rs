@@ -99,8 +99,12 @@ pub enum QueueError {
         /// The out-of-range head index.
         head: u16,
     },
-    /// A head or buffer id was made available again before it was used.
-    #[error("head {head} is in flight already")]
+    /// A head or buffer id was made available again before it was used, or the device dropped its
+    /// [`Request`](crate::Request).
+    #[error(
+        "head {head} was not returned: the device dropped its request or gave it too large a \
+         length, or the driver made it available twice"
+    )]
     HeadInFlight {
         /// The head index or buffer ID that is already in flight.
         head: u16,

@@ -142,7 +142,11 @@ impl InFlight {
 
     /// Returns how many chains have been popped after `chain`, which must be in flight.
     pub(crate) fn popped_after(&self, chain: &OwnedChain) -> u64 {
-        self.next_sequence - 1 - self.records[chain.record].sequence
+        self.next_sequence - 1 - self.sequence(chain)
+    }
+
+    pub(crate) fn sequence(&self, chain: &OwnedChain) -> u64 {
+        self.records[chain.record].sequence
     }
 
     /// Undoes the pop of `chain`, which must be the most recent one.

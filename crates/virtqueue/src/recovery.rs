@@ -7,16 +7,20 @@
 //!
 //! This module is a layer for transports. `Vring` and the `vhost-user` crate already use it.
 
+#[cfg(unix)]
+mod memory_map;
 mod packed;
 mod split;
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU16, Ordering};
 
 use crate::descriptor::RawDescriptor;
 use crate::device::DeviceSide;
 use crate::ring::Area;
 use crate::split::{USED_IDX, avail_slot, used_id};
 use crate::{ActiveConfig, Config, DeviceQueue, Fault, Layout, Notify, Ring};
+#[cfg(unix)]
+pub use memory_map::maps_same_bytes;
 
 /// A device's ring from which [`DeviceQueue::recover`] can tell the chains that the driver has not
 /// got back.
@@ -28,6 +32,10 @@ use crate::{ActiveConfig, Config, DeviceQueue, Fault, Layout, Notify, Ring};
 pub struct RecoverableRing<R> {
     ring: R,
     config: Config,
+    /// The used index or the packed record as this device has left it.
+    own_position: AtomicU16,
+    /// The record with which this device marks a packed queue as having chains in flight.
+    in_flight_record: u16,
 }
 
 /// Why a queue cannot be resumed.
@@ -49,16 +57,36 @@ pub enum RecoveryError {
         /// The slot, with the wrap counter in bit 15.
         position: u16,
     },
+    /// The ring's position has changed, but not through this device.
+    #[error(
+        "another back end or a reset of the driver has changed the ring while this back end served \
+         it: end the old back end before you start a new one"
+    )]
+    TakenOver,
     /// The ring is inaccessible.
     #[error("the ring cannot be reached")]
     Ring(#[from] Fault),
 }
 
 impl<R: Ring> RecoverableRing<R> {
-    /// Wraps `ring`, which must have been created from `config`, for [`DeviceQueue::set_ring`].
-    pub fn new(config: &ActiveConfig, ring: R) -> Self {
-        let config = *config.config();
-        Self { ring, config }
+    /// Returns whether the ring is as the driver has initialized it. That tells a new ring from one
+    /// whose position has wrapped around.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ring is inaccessible.
+    pub fn is_new(&self) -> Result<bool, Fault> {
+        match self.config.layout {
+            Layout::Split => self.is_new_split(),
+            Layout::Packed => Ok(self.load_position()? == packed::NO_RECORD),
+        }
+    }
+
+    fn load_position(&self) -> Result<u16, Fault> {
+        match self.config.layout {
+            Layout::Split => self.used_index(),
+            Layout::Packed => Ok(self.load_event()?.1),
+        }
     }
 
     fn is_split(&self) -> bool {
@@ -83,7 +111,14 @@ impl<R: Ring> DeviceQueue<RecoverableRing<R>> {
         ring: R,
         base: u16,
     ) -> Result<(Self, Notify), RecoveryError> {
-        let mut queue = Self::new(config, RecoverableRing::new(config, ring));
+        let ring = RecoverableRing {
+            ring,
+            config: *config.config(),
+            own_position: AtomicU16::new(0),
+            in_flight_record: packed::choose_in_flight_record(config.config().size),
+        };
+        (ring.own_position).store(ring.load_position()?, Ordering::Relaxed);
+        let mut queue = Self::new(config, ring);
         match &mut queue.side {
             DeviceSide::Split(side) => {
                 if let Some(position) = side.ring.recover_split()? {
@@ -98,6 +133,37 @@ impl<R: Ring> DeviceQueue<RecoverableRing<R>> {
         }
         let notify = queue.needs_interrupt()?;
         Ok((queue, notify))
+    }
+
+    /// Like [`set_ring`](Self::set_ring), for the accessor that the recoverable ring wraps.
+    pub fn move_ring(&mut self, ring: R) {
+        match &mut self.side {
+            DeviceSide::Split(side) => side.ring.ring = ring,
+            DeviceSide::Packed(side) => side.ring.ring = ring,
+        }
+    }
+
+    /// Checks that no other device has returned chains. Call this before serving or draining the
+    /// queue, because a device may learn late that its front end has replaced it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the position has changed, or if the ring is inaccessible.
+    pub fn check_position(&self) -> Result<(), RecoveryError> {
+        let ring = self.ring();
+        if ring.load_position()? != ring.own_position.load(Ordering::Relaxed) {
+            return Err(RecoveryError::TakenOver);
+        }
+        Ok(())
+    }
+
+    /// Returns whether every other device would refuse the queue, because it is packed and only
+    /// this one knows its position. In any other state, a device whose front end has disconnected
+    /// must leave the ring alone, since a successor may serve it.
+    #[must_use]
+    pub fn is_exclusive(&self) -> bool {
+        let ring = self.ring();
+        !ring.is_split() && ring.load_position() == Ok(ring.in_flight_record)
     }
 
     /// Records the position of a packed queue, if every chain after it is intact. Call this after

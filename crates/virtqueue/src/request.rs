@@ -249,6 +249,19 @@ impl<M> RequestQueue<M> {
         state.cancelled > 0 || state.is_stopped && state.held > 0
     }
 
+    /// Returns the buffers of the requests that have been popped and not yet published.
+    #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
+    pub(crate) fn popped_buffers(&self) -> Vec<crate::Segment> {
+        let state = self.lock();
+        let first_available = state.available.front();
+        let end = first_available.map_or(u64::MAX, |chain| state.chains.sequence(chain));
+        let records = state.chains.records.iter();
+        let popped = records.filter(|record| record.head.is_some() && record.sequence < end);
+        let chains = popped.map(|record| &record.shared.chain);
+        let buffers = chains.flat_map(|chain| chain.readable().iter().chain(chain.writable()));
+        buffers.copied().collect()
+    }
+
     /// Forgets all chains, and cancels the requests that the device holds.
     pub(crate) fn reset(&self) {
         let state = &mut *self.lock();

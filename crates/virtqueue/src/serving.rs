@@ -1,4 +1,4 @@
-//! The loop in which every transport serves a device's queues.
+//! The loops in which every transport serves and drains a device's queues.
 //!
 //! A transport implements [`Queues`] over its device, and calls [`serve_queues`] after a kick,
 //! after an event of the device's backend, and at the device's deadline.
@@ -69,6 +69,25 @@ pub fn observe<R: Ring>(
         || queue.counters().chains != before.0
         || queue.has_pending && !before.1;
     (served, has_progressed)
+}
+
+/// Does one step of a drain, and returns whether the device has stopped accessing memory. If not,
+/// the transport calls this again after the device's next wake-up.
+///
+/// `drain` calls [`Serve::drain`](crate::Serve::drain) for the queues in question, and `resetting`
+/// returns their bits of [`resetting_queues`](crate::VirtioDevice::resetting_queues).
+pub fn try_drain<T>(
+    transport: &mut T,
+    mut drain: impl FnMut(&mut T),
+    resetting: impl FnOnce(&T) -> u64,
+) -> bool {
+    drain(transport);
+    if resetting(transport) != 0 {
+        return false;
+    }
+    // A request may have been returned since the first call, and is then not published yet.
+    drain(transport);
+    true
 }
 
 fn serve_each(queues: &mut (impl Queues + ?Sized), due: u64, now: u64) -> bool {

@@ -15,7 +15,7 @@ use std::sync::{
 };
 use std::task::{Wake, Waker};
 use std::time::Duration;
-use std::{fmt, io, mem};
+use std::{fmt, io, mem, thread};
 
 use vhost_user_backend::{VringRwLock, VringState, VringStateGuard, VringStateMutGuard, VringT};
 use virtio_queue::Error as VirtioQueueError;
@@ -23,7 +23,7 @@ use vm_memory::{GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap};
 
 use crate::recovery::RecoveryError;
 use crate::state::RestoreError;
-use crate::{Layout, QueueError, RequestQueue, RingFeatures};
+use crate::{QueueError, RequestQueue};
 use life_cycle::LifeCycle;
 use missing_memory::MissingMemory;
 
@@ -42,11 +42,14 @@ type Locked<'s, B> = MutexGuard<'s, LifeCycle<B>>;
 
 /// How often a stop that waits for requests is reported.
 const STOP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// How long the disabling of a ring waits for the device to return one more request.
+/// How long the disabling of a ring waits for one more request of a device that never asks
+/// [`Vring::is_stopping`].
 ///
-/// A device may hold requests until the backend's `stop_vring`. QEMU and Cloud Hypervisor disable
-/// a ring before they stop it, so an unlimited wait would keep that call from ever happening.
+/// Such a device may hold requests until the backend's `stop_vring`. QEMU and Cloud Hypervisor
+/// disable a ring before they stop it, so an unlimited wait would keep that call from happening.
 const DISABLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the worker thread pauses for a kick that it must leave to another daemon.
+const FOREIGN_KICK_PAUSE: Duration = Duration::from_millis(1);
 
 /// A vring for `VhostUserBackend::Vring`. `B` is the backend's bitmap: `()` or [`DirtyLog`].
 ///
@@ -55,8 +58,10 @@ const DISABLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// - It yields requests only while it is started and enabled.
 /// - When the front end disables, stops or resets it, the ring waits for the device's requests. A
 ///   device that holds some indefinitely returns them when [told to](Self::is_stopping).
+/// - When the front end disconnects, the ring cancels its requests and leaves them to a successor.
 /// - After a crash of the daemon, it yields the requests that the driver has not got back.
-/// - A new memory table takes effect at once, while requests in flight keep their mappings.
+/// - A new memory table takes effect at once, while requests in flight keep their mappings. The
+///   backend [waits for those in removed memory](Self::drain_removed_memory).
 /// - A request outside the memory table waits up to two seconds for the front end to add a region.
 /// - A driver's error stops the ring, and is signalled through the error eventfd.
 ///
@@ -76,6 +81,10 @@ struct Shared<B: VringBitmap> {
     returned: Condvar,
     /// Whether the backend has ever called `pop`.
     is_ported: AtomicBool,
+    /// Whether the backend has ever called `is_stopping`.
+    is_told_of_stops: AtomicBool,
+    /// Counts this ring among those of its daemon.
+    _first_map: Weak<GuestMemoryMmap<B>>,
 }
 
 /// Why a [`Vring`] has stopped yielding requests.
@@ -88,7 +97,8 @@ pub enum VringError {
     /// The driver violated the queue protocol, or the device dropped a request.
     #[error("the vring is broken until the front end restarts it")]
     Queue(#[from] QueueError),
-    /// The position at which the previous daemon has left a packed ring is unknown.
+    /// The position at which the previous daemon has left a packed ring is unknown, or another
+    /// daemon serves the ring.
     #[error("the vring cannot be resumed")]
     Recovery(#[from] RecoveryError),
     /// The backend has called `get_mut`, but never [`Vring::pop`]. The first pop ends the error.
@@ -97,6 +107,27 @@ pub enum VringError {
          them with Vring::pop, and return them with Request::complete"
     )]
     IncompletePort,
+    /// The ring appears to be packed, but the backend has not called [`Vring::set_features`].
+    #[error(
+        "the vring's base does not fit a split ring, and its features are unknown: pass them to \
+         Vring::set_features before Vring::pop"
+    )]
+    UnknownFeatures,
+    /// The front end has sent no eventfd for kicks.
+    #[error("vhost-user-backend cannot poll a vring: make the front end send an eventfd for kicks")]
+    NoKick,
+    /// The front end has removed memory that a request was using, and was not made to wait.
+    #[error(
+        "a request was using memory that the front end has removed: call \
+         Vring::drain_removed_memory in the backend's update_memory"
+    )]
+    MemoryRemoved,
+    /// The device has returned a request after the front end was told that the ring is disabled.
+    #[error(
+        "a request may have accessed guest memory while its vring was disabled: call \
+         Vring::is_stopping in the backend's handle_event, so that disabling waits for all requests"
+    )]
+    LateRequest,
 }
 
 impl<B: VringBitmap> Vring<B> {
@@ -122,21 +153,38 @@ impl<B: VringBitmap> Vring<B> {
     }
 
     /// Sets the features that the driver has accepted, which the framework passes only to the
-    /// backend. A backend that offers `VIRTIO_F_RING_PACKED` or `VIRTIO_F_IN_ORDER` must call this
-    /// before it pops. Repeating the call has no effect.
+    /// backend. Call this before `pop`, or the ring assumes neither `VIRTIO_F_RING_PACKED` nor
+    /// `VIRTIO_F_IN_ORDER`, and logs a warning. Repeating the call has no effect.
     pub fn set_features(&self, features: u64) {
-        self.0.lock().configure(|config| {
-            config.layout = Layout::from_features(features);
-            config.features = RingFeatures::from_features(features);
-        });
+        self.0.lock().set_features(features);
     }
 
-    /// Returns whether the front end has disabled or stopped the ring. The device must then return
-    /// the requests that it would otherwise hold indefinitely, such as receive buffers. The
-    /// backend's `handle_event` is called for that purpose when the ring is disabled.
+    /// Returns whether the front end has disabled or stopped the ring, or has disconnected. The
+    /// device must then return the requests that it would otherwise hold indefinitely, such as
+    /// receive buffers. The backend's `handle_event` is called for that purpose.
+    ///
+    /// Every backend should ask this there. For one that never does, disabling waits only two
+    /// seconds, and a later request stops the ring with [`VringError::LateRequest`].
     #[must_use]
     pub fn is_stopping(&self) -> bool {
+        self.0.is_told_of_stops.store(true, Ordering::Relaxed);
         !self.0.lock().is_active()
+    }
+
+    /// If requests use memory that the front end is removing, waits until the device has returned
+    /// all its requests. Call this in the backend's `update_memory`, whose return confirms the
+    /// removal. First return the requests that wait for input or need the backend's lock.
+    pub fn drain_removed_memory(&self) {
+        let mut life_cycle = self.0.lock();
+        if !life_cycle.take_removed_memory() {
+            return;
+        }
+        let was_enabled = mem::replace(&mut life_cycle.is_enabled, false);
+        self.0.missing_memory.kick();
+        let life_cycle = self.0.drain_fully(life_cycle);
+        if was_enabled {
+            self.0.enable(life_cycle);
+        }
     }
 
     /// Cancels the requests in flight, and forgets the ring until the front end sets it up again.
@@ -193,7 +241,24 @@ impl<B: VringBitmap> Shared<B> {
         (life_cycle, true)
     }
 
+    /// Like [`drain`](Self::drain), without a timeout.
+    fn drain_fully<'s>(&self, mut life_cycle: Locked<'s, B>) -> Locked<'s, B> {
+        loop {
+            let is_drained;
+            (life_cycle, is_drained) = self.drain(life_cycle, STOP_WARNING_INTERVAL);
+            if is_drained {
+                return life_cycle;
+            }
+            log::warn!(
+                "the front end waits until the device has returned {} requests of a vring: return \
+                 those that wait for input when Vring::is_stopping",
+                self.requests.in_flight()
+            );
+        }
+    }
+
     fn enable(&self, mut life_cycle: Locked<'_, B>) {
+        life_cycle.has_late_requests = false;
         if !mem::replace(&mut life_cycle.is_enabled, true) {
             life_cycle.publish();
             // The drain has put requests back into the ring, for which the driver does not kick.
@@ -211,16 +276,26 @@ impl<B: VringBitmap> Shared<B> {
             // The framework still handles kicks, so the device can see that the ring is stopping.
             self.missing_memory.kick();
         }
-        let (life_cycle, is_drained) = self.drain(life_cycle, DISABLE_TIMEOUT);
-        if !is_drained {
-            log::warn!(
-                "a vring is disabled while its device holds {} requests, which may still access \
-                 guest memory: return them when Vring::is_stopping, and offer DEVICE_STATE so \
-                 that a migration waits for slow ones",
-                self.requests.in_flight()
-            );
+        let (mut life_cycle, is_drained) = self.drain(life_cycle, DISABLE_TIMEOUT);
+        if is_drained {
+            return life_cycle;
         }
+        if self.is_told_of_stops.load(Ordering::Relaxed) {
+            return self.drain_fully(life_cycle);
+        }
+        log::warn!(
+            "a vring is disabled while its device holds {} requests: call Vring::is_stopping in \
+             the backend's handle_event, and return those that wait for input when it is true",
+            self.requests.in_flight()
+        );
+        life_cycle.has_late_requests = true;
         life_cycle
+    }
+}
+
+impl<B: VringBitmap> framework::Disconnect for Shared<B> {
+    fn disconnect(&self) {
+        self.lock().disconnect();
     }
 }
 
@@ -236,6 +311,7 @@ impl<B: VringBitmap> Wake for Publisher<B> {
             if life_cycle.is_active() {
                 life_cycle.publish();
             } else {
+                life_cycle.note_inactive_return();
                 shared.returned.notify_all();
             }
         }
@@ -270,7 +346,8 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     fn new(memory: Memory<B>, max_queue_size: u16) -> Result<Self, VirtioQueueError> {
         let settings = VringRwLock::new(memory.clone(), max_queue_size)?;
         framework::hide_ring(&mut settings.get_mut())?;
-        framework::count_new_ring();
+        dirty_log::add_placeholder(&memory);
+        let first_map = framework::count_ring(&memory)?;
         Ok(Self(Arc::new_cyclic(|shared| {
             let publisher = Waker::from(Arc::new(Publisher(shared.clone())));
             let requests = RequestQueue::new(memory.clone(), publisher);
@@ -289,6 +366,8 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
                 requests,
                 returned: Condvar::new(),
                 is_ported: AtomicBool::new(false),
+                is_told_of_stops: AtomicBool::new(false),
+                _first_map: first_map,
             }
         })))
     }
@@ -353,30 +432,17 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     /// has returned its requests.
     fn queue_next_avail(&self) -> u16 {
         let mut life_cycle = self.0.lock();
-        while !life_cycle.is_ready {
-            let is_drained;
-            (life_cycle, is_drained) = self.0.drain(life_cycle, STOP_WARNING_INTERVAL);
-            if is_drained {
-                let base = life_cycle.next_avail();
-                life_cycle.set_base(base);
-                break;
-            }
-            let count = self.in_flight();
-            log::warn!("a vring cannot stop until the device has returned {count} requests");
+        if !life_cycle.is_ready {
+            life_cycle = self.0.drain_fully(life_cycle);
+            let base = life_cycle.next_avail();
+            life_cycle.set_base(base);
         }
         life_cycle.next_avail()
     }
 
     fn set_queue_next_avail(&self, base: u16) {
         // A front end that reconnects to the same daemon has not stopped the ring.
-        let was_enabled = self.0.lock().is_enabled;
-        let mut life_cycle = self.0.disable();
-        life_cycle.set_base(base);
-        if was_enabled {
-            self.0.enable(life_cycle);
-        } else {
-            drop(life_cycle);
-        }
+        self.0.lock().restart(base);
         self.0.settings.set_queue_next_avail(base);
     }
 
@@ -414,7 +480,9 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
         // the ring ready again, before it handles another message.
         if file.is_some() {
             self.0.settings.set_queue_ready(false);
+            framework::watch_connection(Arc::<Shared<B>>::downgrade(&self.0));
         }
+        self.0.lock().set_kick(file.is_some());
         self.0.missing_memory.set_kick(duplicate(file.as_ref()));
         // The driver does not kick again for requests that are already in the ring.
         self.0.missing_memory.kick();
@@ -422,6 +490,12 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn read_kick(&self) -> io::Result<bool> {
+        if self.0.lock().is_disconnected {
+            // The front end may have given the same eventfd to another daemon. It cannot be taken
+            // out of the framework's `epoll`, which reports it until that daemon has read it.
+            thread::park_timeout(FOREIGN_KICK_PAUSE);
+            return Ok(true);
+        }
         match self.0.settings.read_kick() {
             // The front end has replaced the eventfd since it became readable. The framework would
             // end its worker thread on this error.
@@ -442,7 +516,6 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
 
 impl<B: VringBitmap> Clone for Vring<B> {
     fn clone(&self) -> Self {
-        framework::end_counting();
         Self(Arc::clone(&self.0))
     }
 }

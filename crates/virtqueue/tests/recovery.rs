@@ -302,6 +302,27 @@ fn packed_queue_of_another_back_end_starts_at_its_base_unless_that_is_stale() {
     }
 }
 
+#[test]
+fn packed_base_of_0_means_a_new_ring_or_the_second_lap() {
+    for (returned, waiting) in [0, 4].into_iter().flat_map(|n| [(n, 0), (n, 1), (n, 4)]) {
+        let memory = testing::memory(0x1000);
+        let (mut driver, mut queue) = testing::driver_and_device(&memory, RING_PACKED, 4, 0);
+        for count in 0..returned + waiting {
+            driver.add(&[], &[segment(0x800, 1)]).unwrap();
+            let _ = driver.publish().unwrap();
+            if count < returned {
+                let _ = virtqueue::QueueServer::default()
+                    .serve(&mut queue, |_| 1)
+                    .unwrap();
+                driver.take_used().unwrap().unwrap();
+            }
+        }
+        let device = Device::recover(queue.config(), ring(&memory, queue.config()), 0).unwrap();
+        let position = if returned == 0 { PACKED_START } else { 0 };
+        assert_eq!(device.queue.state().unwrap().next_avail, position);
+    }
+}
+
 /// The accesses after which a device is killed, and its steps: an action and a held request.
 fn lives() -> impl Strategy<Value = Vec<(usize, Vec<(u8, Index)>)>> {
     let steps = prop::collection::vec((0..10_u8, any::<Index>()), 0..60);

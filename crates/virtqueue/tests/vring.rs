@@ -88,7 +88,7 @@ impl VhostUserBackendMut for Backend {
 
 struct Session {
     front_end: Frontend,
-    _daemon: VhostUserDaemon<Arc<Mutex<Backend>>>,
+    daemon: VhostUserDaemon<Arc<Mutex<Backend>>>,
     vring: Vring<DirtyLog>,
     stops: Receiver<()>,
     events: Receiver<Vring<DirtyLog>>,
@@ -114,17 +114,7 @@ impl Session {
         }));
         let empty = Memory::new(GuestMemoryMmap::new());
         let mut daemon = VhostUserDaemon::new("test".into(), backend, empty.clone()).unwrap();
-        let directory = tempfile::tempdir().unwrap();
-        let socket = directory.path().join("socket");
-        let mut listener = Listener::new(&socket, true).unwrap();
-        let mut front_end = Frontend::connect(&socket, 1).unwrap();
-        daemon.start(&mut listener).unwrap();
-        front_end.set_owner().unwrap();
-        front_end.get_features().unwrap();
-        front_end
-            .set_features(VERSION_1 | VHOST_FEATURES | features)
-            .unwrap();
-        front_end.set_protocol_features(PROTOCOL_FEATURES).unwrap();
+        let front_end = connect(&mut daemon, features);
 
         let file = tempfile::tempfile().unwrap();
         file.set_len(2 * REGION_BYTES).unwrap();
@@ -136,7 +126,7 @@ impl Session {
         let memory = Arc::new(GuestMemoryMmap::from_ranges_with_files([range]).unwrap());
         Self {
             front_end,
-            _daemon: daemon,
+            daemon,
             vring: Vring::new(empty, 8).unwrap(),
             stops,
             events,
@@ -250,6 +240,20 @@ impl Session {
         let used = std::iter::from_fn(|| self.driver.take_used().unwrap());
         used.map(|used| used.written).collect()
     }
+}
+
+fn connect(daemon: &mut VhostUserDaemon<Arc<Mutex<Backend>>>, features: u64) -> Frontend {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("socket");
+    let mut listener = Listener::new(&socket, true).unwrap();
+    let mut front_end = Frontend::connect(&socket, 1).unwrap();
+    daemon.start(&mut listener).unwrap();
+    front_end.get_features().unwrap();
+    front_end
+        .set_features(VERSION_1 | VHOST_FEATURES | features)
+        .unwrap();
+    front_end.set_protocol_features(PROTOCOL_FEATURES).unwrap();
+    front_end
 }
 
 fn new_driver(
@@ -463,6 +467,44 @@ fn packed_ring_that_has_lost_a_chain_among_completed_ones_is_refused() {
     session.start_ring(0x8000);
     session.request(0x8000).complete(2);
     assert_eq!(session.used_lengths(), [2]);
+}
+
+#[test]
+fn packed_ring_is_refused_until_the_backend_passes_on_the_features() {
+    let mut session = Session::connect(RING_PACKED);
+    session.set_regions(1);
+    session.start_ring(0x8000);
+    session.vring = session.events.recv().unwrap();
+    session.add(0x8000);
+    assert!(session.vring.pop().is_none());
+    assert_eq!(session.vring.error(), Some(VringError::UnknownFeatures));
+    assert_eq!(session.error.read().unwrap(), 1);
+    session.vring.set_features(RING_PACKED);
+    session.vring.pop().unwrap().complete(1);
+    assert_eq!(session.used_lengths(), [1]);
+}
+
+#[test]
+fn polled_ring_is_refused() {
+    let mut session = Session::start(0);
+    session.stop_ring();
+    assert_eq!(session.vring.error(), None);
+    // The front end of `vhost` cannot send a kick without a descriptor, which leads to this call.
+    session.vring.set_kick(None);
+    assert_eq!(session.vring.error(), Some(VringError::NoKick));
+    assert_eq!(session.error.read().unwrap(), 1);
+    session.start_ring(0);
+    session.request(0x8000).complete(1);
+}
+
+#[test]
+fn daemon_gets_no_more_rings_than_the_framework_can_serve() {
+    let memory = Memory::<DirtyLog>::new(GuestMemoryMmap::new());
+    let new_ring = || Vring::new(memory.clone(), 8);
+    let mut rings: Vec<_> = (0..64).map(|_| new_ring().unwrap()).collect();
+    assert!(new_ring().is_err());
+    rings.pop();
+    assert!(new_ring().is_ok());
 }
 
 #[test]

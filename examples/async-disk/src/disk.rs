@@ -6,11 +6,11 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use anyhow::Context;
-use io_uring::types::{Fd, FsyncFlags, TimeoutFlags, Timespec};
+use io_uring::types::{CancelBuilder, Fd, FsyncFlags, TimeoutFlags, Timespec};
 use io_uring::{IoUring, opcode, squeue};
 use slab::Slab;
 use virtio_bindings::virtio_blk::*;
-use virtqueue::vring::DirtyLog;
+use virtqueue::vring::{DirtyLog, Vring};
 
 type Request = virtqueue::vring::Request<DirtyLog>;
 
@@ -19,16 +19,18 @@ pub(crate) const FEATURES: u64 = 1 << VIRTIO_BLK_F_SEG_MAX | 1 << VIRTIO_BLK_F_F
 /// With the header and the status, a request fits into QEMU's default queue of 128 descriptors.
 const SEGMENTS_MAX: u32 = 126;
 const HEADER_BYTES: u64 = 16;
-/// The `user_data` of a simulated delay, which belongs to no entry of `in_flight`.
-const DELAY: u64 = u64::MAX;
+/// The `user_data` of a simulated delay or a cancellation, which has no entry in `in_flight`.
+const NO_REQUEST: u64 = u64::MAX;
 
 pub(crate) struct Disk {
     pub(crate) uring: IoUring,
     pub(crate) features: u64,
+    /// The ring, which the framework passes only to `handle_event`.
+    pub(crate) vring: Option<Vring<DirtyLog>>,
     image: File,
     sectors: u64,
     /// Each operation's request, which keeps its buffers mapped, and its length in bytes.
-    pub(crate) in_flight: Slab<(Request, u64)>,
+    in_flight: Slab<(Request, u64)>,
     /// Delays that the operations take in turn, so that they complete out of order.
     delays: Vec<Timespec>,
 }
@@ -39,6 +41,7 @@ impl Disk {
         Ok(Self {
             uring: IoUring::new(2 * u32::from(QUEUE_SIZE)).context("io_uring is not available")?,
             features: 0,
+            vring: None,
             sectors: image.seek(SeekFrom::End(0))? / 512,
             image,
             in_flight: Slab::new(),
@@ -72,7 +75,10 @@ impl Disk {
         let operation = operation.user_data(key as u64);
         let pushed = if let Some(delay) = self.delays.get(key % 4) {
             let delay = opcode::Timeout::new(delay).flags(TimeoutFlags::ETIME_SUCCESS);
-            let delay = delay.build().flags(squeue::Flags::IO_LINK).user_data(DELAY);
+            let delay = delay
+                .build()
+                .flags(squeue::Flags::IO_LINK)
+                .user_data(NO_REQUEST);
             // SAFETY: As below, and `delays` never changes.
             unsafe { self.uring.submission().push_multiple(&[delay, operation]) }
         } else {
@@ -91,7 +97,7 @@ impl Disk {
         for done in self
             .uring
             .completion()
-            .filter(|done| done.user_data() != DELAY)
+            .filter(|done| done.user_data() != NO_REQUEST)
         {
             let key = usize::try_from(done.user_data()).map_err(io::Error::other)?;
             let (request, length) = self.in_flight.remove(key);
@@ -101,6 +107,22 @@ impl Disk {
                 Err(_) => Err(io::Error::from_raw_os_error(-done.result())),
             };
             complete(request, &result);
+        }
+        Ok(())
+    }
+
+    /// Waits for all operations, and completes their requests.
+    pub(crate) fn finish(&mut self) -> io::Result<()> {
+        // The next daemon repeats cancelled requests, so a late write could undo a newer one.
+        let mut requests = self.in_flight.iter();
+        if !self.in_flight.is_empty() && requests.all(|(_, (request, _))| request.is_cancelled()) {
+            let cancel = opcode::AsyncCancel2::new(CancelBuilder::any()).build();
+            // SAFETY: A cancellation refers to no memory.
+            let pushed = unsafe { self.uring.submission().push(&cancel.user_data(NO_REQUEST)) };
+            pushed.map_err(io::Error::other)?;
+        }
+        while !self.in_flight.is_empty() {
+            self.submit_and_complete(1)?;
         }
         Ok(())
     }
@@ -158,6 +180,10 @@ impl Disk {
 
 /// Writes the status, which is the last writable byte, and returns the request to the driver.
 fn complete(request: Request, result: &io::Result<()>) {
+    // The status byte of a cancelled request may belong to another daemon by now.
+    if request.is_cancelled() {
+        return;
+    }
     let status = match result {
         Ok(()) => VIRTIO_BLK_S_OK,
         Err(error) if error.kind() == io::ErrorKind::Unsupported => VIRTIO_BLK_S_UNSUPP,

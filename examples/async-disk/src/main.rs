@@ -51,15 +51,13 @@ fn main() -> Result<()> {
     let mut daemon = ManuallyDrop::new(daemon.map_err(|error| anyhow!("{error}"))?);
     daemon.get_epoll_handlers()[0].register_listener(uring, EventSet::IN, COMPLETION_EVENT)?;
     let served = daemon.serve(socket);
-    // Keeping the lock prevents new requests, so the ring is idle for the next daemon.
+    // No I/O may outlast the daemon, because the next one repeats the unfinished requests.
     let mut disk = ManuallyDrop::new(disk.lock().map_err(|error| anyhow!("{error}"))?);
-    while !disk.in_flight.is_empty() {
-        disk.submit_and_complete(1)?;
-    }
+    disk.finish()?;
     served.map_err(|error| anyhow!("{name}: {error}"))
 }
 
-// Pauses, reboots, hot-plug and restarts of the daemon need no code here: `Vring` follows them.
+// Pauses, reboots and restarts of the daemon need no code here: `Vring` follows them.
 impl VhostUserBackendMut for Disk {
     type Bitmap = DirtyLog;
     type Vring = Vring<DirtyLog>;
@@ -111,6 +109,9 @@ impl VhostUserBackendMut for Disk {
     fn set_event_idx(&mut self, _: bool) {}
 
     fn update_memory(&mut self, _: Memory<DirtyLog>) -> io::Result<()> {
+        // The worker thread cannot complete requests while this call holds the disk's lock.
+        self.finish()?;
+        self.vring.iter().for_each(Vring::drain_removed_memory);
         Ok(())
     }
 
@@ -122,6 +123,10 @@ impl VhostUserBackendMut for Disk {
         _: usize,
     ) -> io::Result<()> {
         let vring = &vrings[0];
+        self.vring.get_or_insert_with(|| vring.clone());
+        if vring.is_stopping() {
+            return self.submit_and_complete(0);
+        }
         vring.set_features(self.features);
         vring.batch(|| {
             while let Some(request) = vring.pop() {

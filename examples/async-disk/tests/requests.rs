@@ -7,7 +7,7 @@ use virtqueue::vm_memory::{Bytes, GuestAddress};
 
 use crate::DISK;
 use crate::daemon::start_listener;
-use crate::front_end::{DATA, FrontEnd};
+use crate::front_end::{DATA, FrontEnd, UNFINISHED};
 
 // Request types and statuses: virtio 1.3, 5.2.6.
 const READ: u32 = 0;
@@ -67,13 +67,13 @@ fn missing_image_is_named() {
 }
 
 #[test]
-fn requests_in_flight_succeed_after_a_disconnection() {
+fn disconnection_cancels_the_requests_in_flight() {
     let directory = tempfile::tempdir().unwrap();
     let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
     fs::write(&image, [1; 4096]).unwrap();
     let mut command = Command::new(DISK);
     let mut daemon = start_listener(
-        command.args([&socket, &image]).arg("--max-delay=200"),
+        command.args([&socket, &image]).arg("--max-delay=100000"),
         &socket,
     );
     let mut front_end = FrontEnd::connect(&socket);
@@ -82,7 +82,8 @@ fn requests_in_flight_succeed_after_a_disconnection() {
     front_end.wait(1);
     front_end.connection = None;
     assert!(daemon.0.wait().unwrap().success());
-    assert_eq!(front_end.wait(2), [OK; 2]);
+    assert_eq!(fs::read(&image).unwrap(), [1; 4096]);
+    assert_eq!(front_end.statuses(2), [UNFINISHED; 2]);
 }
 
 #[test]

@@ -20,10 +20,10 @@ pub enum ConnectionError {
     #[error("the back end has disconnected")]
     Disconnected,
     /// A message's header is invalid.
-    #[error("the header of a message is invalid")]
+    #[error(transparent)]
     Header(#[from] HeaderError),
     /// A message's payload is invalid.
-    #[error("a message is invalid")]
+    #[error(transparent)]
     Message(#[from] MessageError),
     /// A message about the configuration space has another length than its size field says.
     #[error("a configuration space message of {bytes} bytes contradicts its size field")]
@@ -32,7 +32,7 @@ pub enum ConnectionError {
         bytes: usize,
     },
     /// A request does not fit the session.
-    #[error("a request was rejected")]
+    #[error(transparent)]
     Session(#[from] SessionError),
     /// The front end's memory cannot be mapped.
     #[error("the front end's memory cannot be mapped")]
@@ -63,13 +63,14 @@ pub enum ConnectionError {
         /// Why the queue cannot be restored.
         source: RestoreError,
     },
-    /// The driver made an error in a ring.
-    #[error("the driver made an error in a ring")]
+    /// The driver made an error in a ring, or the device dropped a request.
+    #[error(transparent)]
     Queue(#[from] QueueError),
     /// The device still has requests of a ring that must stop.
     #[error("a ring cannot stop")]
     Undrained(#[from] Undrained),
-    /// The position at which the previous back end has left a ring is unknown.
+    /// The position at which the previous back end has left a ring is unknown, or another back end
+    /// serves the ring.
     #[error("ring {ring} cannot be resumed")]
     Recovery {
         /// The vring index.

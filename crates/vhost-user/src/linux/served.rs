@@ -1,5 +1,6 @@
 //! Serves any virtio device that implements `Serve` on a vhost-user socket.
 
+use std::error::Error;
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::sync::{Arc, PoisonError};
@@ -7,22 +8,30 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{read, retry_on_intr};
-use virtqueue::recovery::RecoverableRing;
+use virtqueue::recovery::maps_same_bytes;
 use virtqueue::serving::serve_queues;
-use virtqueue::{DeviceQueue, HostRing, Identity, Pending, Serve};
-use vm_memory::{GuestAddressSpace, GuestMemoryAtomic};
+use virtqueue::{DeviceQueue, HostRing, Pending, Serve};
+use vm_memory::{
+    GuestAddressSpace, GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryRegion, GuestRegionMmap,
+};
 
 use super::ConnectionError;
 use super::config_space::{GET_CONFIG, Part, SET_CONFIG, hide, offer};
 use super::memory::{Memory, map};
-use super::ring::{base, queue_state};
+use super::ring::queue_state;
 use super::socket::{Message, Socket};
-use crate::{Backend, Effect, Outcome, RingSetup, VHOST_USER_F_PROTOCOL_FEATURES};
+use crate::{Backend, Effect, Outcome, Request, RingSetup, VHOST_USER_F_PROTOCOL_FEATURES};
+use drain::{Event, Waiting};
 use rings::{Ring, Running, ServedQueues};
 use waker::EventFdWaker;
 
+mod drain;
+mod pause;
 mod rings;
 mod waker;
+
+/// The status bit with which the driver ends its set-up (virtio 1.3, 2.1).
+const DRIVER_OK: u8 = 4;
 
 type Result<T> = std::result::Result<T, ConnectionError>;
 
@@ -45,23 +54,14 @@ pub struct Served<V, B> {
     waker: Option<Arc<EventFdWaker>>,
     /// A request whose reply waits for the device. No further message is read until then.
     waiting: Option<Waiting>,
+    /// Whether the status has become 0, and it is still unknown if that was a pause or a reset.
+    may_be_reset: bool,
+    /// Whether the front end has closed the connection, so that its rings may have another back end.
+    is_disconnected: bool,
     /// The error that has ended the session. It is returned once no request accesses memory.
     failure: Option<ConnectionError>,
     /// The origin of the device's time.
     start: Instant,
-}
-
-#[derive(Debug)]
-enum Waiting {
-    /// This ring is being stopped.
-    Stop(usize),
-    /// This ring is being disabled. The reply follows, if the front end expects one.
-    Disable(usize, Option<Vec<u8>>),
-    /// The device is being reset. This is the reply, if the front end expects one.
-    Reset(Option<Vec<u8>>),
-    /// The front end has gone, or the session has failed. The rings may go to another session once
-    /// this one has ended.
-    Disconnect,
 }
 
 /// Counters of the notifications.
@@ -106,6 +106,8 @@ impl<V: Serve<B>, B> Served<V, B> {
             passed: Notifications::default(),
             waker: None,
             waiting: None,
+            may_be_reset: false,
+            is_disconnected: false,
             failure: None,
             start: Instant::now(),
         }
@@ -138,8 +140,8 @@ impl<V: Serve<B>, B> Served<V, B> {
     /// If the front end or the driver made an error. That too waits for the requests in flight.
     pub fn poll(&mut self, sources: &[BorrowedFd<'_>]) -> Result<bool> {
         let is_running = self.handle_event(sources).unwrap_or_else(|error| {
-            self.failure.get_or_insert(error);
-            self.disconnect()
+            self.fail(error);
+            self.end_session()
         });
         match self.failure.take_if(|_| !is_running) {
             Some(error) => {
@@ -154,8 +156,8 @@ impl<V: Serve<B>, B> Served<V, B> {
         let waker = self.waker()?;
         // This session holds one reference to the waker, and this call another.
         let can_wait = Arc::strong_count(&waker) > 2 || !sources.is_empty();
-        if matches!(self.waiting, Some(Waiting::Disconnect)) {
-            return self.wait_after_disconnect(&waker, sources, can_wait);
+        if self.is_waiting_for(|event| matches!(event, Event::End)) {
+            return self.wait_for_end(&waker, sources, can_wait);
         }
         self.reply_when_done(can_wait)?;
         let timeout = match self.serve()? {
@@ -163,10 +165,11 @@ impl<V: Serve<B>, B> Served<V, B> {
             false => (self.device.next_deadline())
                 .map(|deadline| Duration::from_nanos(deadline.saturating_sub(self.now()))),
         };
+        let timeout = timeout.into_iter().chain(self.warn_if_overdue()).min();
         // Kicks of a disabled ring are handled when the ring is enabled.
         let rings = self.rings.iter().enumerate();
         let (indices, mut fds): (Vec<_>, Vec<_>) = rings
-            .filter(|(index, _)| self.session.is_enabled(*index))
+            .filter(|(index, _)| self.can_serve(*index))
             .filter_map(|(index, ring)| Some((index, ring.running.as_ref()?)))
             .map(|(index, ring)| (index, PollFd::new(&ring.kick, PollFlags::IN)))
             .unzip();
@@ -181,6 +184,7 @@ impl<V: Serve<B>, B> Served<V, B> {
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         retry_on_intr(|| poll(&mut fds, timeout.as_ref())).map_err(io::Error::from)?;
         let ready: Vec<_> = fds.iter().map(|fd| !fd.revents().is_empty()).collect();
+        self.is_disconnected |= fds[indices.len()].revents().contains(PollFlags::HUP);
         let (has_message, is_woken) = (ready[indices.len()], ready[indices.len() + 1]);
         if is_woken {
             waker.clear();
@@ -189,50 +193,37 @@ impl<V: Serve<B>, B> Served<V, B> {
             self.take_kick(index)?;
         }
         if has_message && self.waiting.is_some() {
-            return Ok(self.disconnect());
+            self.is_disconnected = true;
+            return Ok(self.end_session());
         }
         if has_message {
             // The message may stop a ring that has just been kicked.
             self.serve()?;
             let Some(message) = self.socket.message()? else {
-                return Ok(self.disconnect());
+                self.is_disconnected = true;
+                return Ok(self.end_session());
             };
-            self.handle(message)?;
+            let code = message.header.code;
+            let report = |_: &_| log::error!("the front end's request {code} has failed");
+            self.handle(message).inspect_err(report)?;
         }
         Ok(true)
     }
 
-    /// Drains all rings. Returns whether requests still access guest memory.
-    fn disconnect(&mut self) -> bool {
-        self.waiting = Some(Waiting::Disconnect);
-        let mut is_busy = false;
-        for ring in 0..self.rings.len() {
-            is_busy |= match self.quiesce(ring) {
-                Ok(is_quiet) => !is_quiet,
-                // The requests of a broken ring access memory like any others.
-                Err(error) => {
-                    self.failure.get_or_insert(error);
-                    self.accesses_memory(ring)
-                }
-            };
+    /// Keeps the first error. It is logged at once, because its return waits for the device.
+    fn fail(&mut self, error: ConnectionError) {
+        if self.failure.is_none() {
+            let causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
+            let causes: Vec<_> = causes.map(ToString::to_string).collect();
+            log::error!("the session ends: {}", causes.join(": "));
+            self.failure = Some(error);
         }
-        is_busy
     }
 
-    fn wait_after_disconnect(
-        &mut self,
-        waker: &EventFdWaker,
-        sources: &[BorrowedFd<'_>],
-        can_wait: bool,
-    ) -> Result<bool> {
-        waker.clear();
-        if !self.disconnect() || !can_wait {
-            return Ok(false);
-        }
-        let mut fds = vec![PollFd::new(waker, PollFlags::IN)];
-        fds.extend(sources.iter().map(|fd| PollFd::new(fd, PollFlags::IN)));
-        retry_on_intr(|| poll(&mut fds, None)).map_err(io::Error::from)?;
-        Ok(true)
+    fn can_serve(&self, ring: usize) -> bool {
+        let is_remapping = self.is_waiting_for(|event| matches!(event, Event::Remap(_)));
+        let is_suspended = is_remapping || self.may_be_reset || self.is_disconnected;
+        self.session.is_enabled(ring) && !self.rings[ring].is_disowned && !is_suspended
     }
 
     fn waker(&mut self) -> Result<Arc<EventFdWaker>> {
@@ -244,43 +235,14 @@ impl<V: Serve<B>, B> Served<V, B> {
         Ok(Arc::clone(self.waker.insert(waker)))
     }
 
-    /// Sends the reply that waits for the device, if the device is done. `can_wait` tells whether
-    /// any event could make it return further chains.
-    fn reply_when_done(&mut self, can_wait: bool) -> Result<()> {
-        let reply = match &mut self.waiting {
-            Some(Waiting::Stop(ring)) => {
-                let ring = *ring;
-                if !self.drain(ring)? && can_wait {
-                    return Ok(());
-                }
-                let stopped = self.take_ring(ring)?.map(|(base, _)| base);
-                let base = stopped.unwrap_or_else(|| self.session.base(ring));
-                Some(self.session.stopped(ring, base))
-            }
-            Some(Waiting::Disable(ring, reply)) => {
-                let ring = *ring;
-                let reply = reply.clone();
-                if !self.quiesce(ring)? && can_wait {
-                    return Ok(());
-                }
-                reply
-            }
-            Some(Waiting::Reset(reply)) if self.device.resetting_queues() == 0 || !can_wait => {
-                reply.take()
-            }
-            _ => return Ok(()),
-        };
-        self.waiting = None;
-        reply.map_or(Ok(()), |reply| self.socket.send(&reply, &[]))
-    }
-
     fn now(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     fn take_kick(&mut self, ring: usize) -> Result<()> {
         let ring = &mut self.rings[ring];
-        if let Some(running) = &mut ring.running {
+        // After a disconnection, the kick may be meant for another back end.
+        if let Some(running) = ring.running.as_mut().filter(|_| !self.is_disconnected) {
             read(&running.kick, &mut [0; 8]).map_err(io::Error::from)?;
             running.queue.count_kick();
             ring.is_kicked = true;
@@ -305,43 +267,6 @@ impl<V: Serve<B>, B> Served<V, B> {
         queues.error.map_or(Ok(is_busy), Err)
     }
 
-    /// Asks the device for the chains of a ring, and returns whether it has returned them all.
-    fn drain(&mut self, ring: usize) -> Result<bool> {
-        let Some(Running { queue, .. }) = &mut self.rings[ring].running else {
-            return Ok(true);
-        };
-        let index = u16::try_from(ring).expect("a device has at most 256 rings");
-        let memory = self.memory.memory();
-        let notify = (self.device).drain(index, queue, &*memory, &mut self.behind)?;
-        let is_drained = queue.outstanding() == 0;
-        self.rings[ring].report(notify, &mut self.passed)?;
-        Ok(is_drained)
-    }
-
-    /// Drains a ring, and returns whether its requests have stopped accessing memory. The device
-    /// may keep chains that it uses only while it is served.
-    fn quiesce(&mut self, ring: usize) -> Result<bool> {
-        self.drain(ring)?;
-        if self.accesses_memory(ring) {
-            return Ok(false);
-        }
-        // A request may have been returned since the first call.
-        self.drain(ring).map(|_| true)
-    }
-
-    fn accesses_memory(&self, ring: usize) -> bool {
-        let index = u16::try_from(ring).expect("a device has at most 256 rings");
-        self.device.resetting_queues() & Identity::queue_bit(index) != 0
-    }
-
-    /// Ends a drained ring. Returns its position and its eventfd if it was running.
-    fn take_ring(&mut self, ring: usize) -> Result<Option<(u32, OwnedFd)>> {
-        let Some(Running { queue, kick }) = self.rings[ring].running.take() else {
-            return Ok(None);
-        };
-        Ok(Some((base(&queue.state()?), kick)))
-    }
-
     fn handle(&mut self, mut message: Message) -> Result<()> {
         let header = message.header;
         if [GET_CONFIG, SET_CONFIG].contains(&header.code) {
@@ -349,12 +274,22 @@ impl<V: Serve<B>, B> Served<V, B> {
         }
         hide(&mut message);
         let received = message.decode()?;
+        let resets_owner = received.request == Request::ResetOwner;
+        let is_driver_ok =
+            matches!(received.request, Request::SetStatus(status) if status & DRIVER_OK != 0);
         let Outcome { effect, answer } =
             self.session
                 .handle(received.request, received.needs_reply, received.descriptors)?;
         self.apply(effect)?;
+        if resets_owner {
+            self.disown_rings();
+        }
+        if is_driver_ok {
+            // After a pause, the rings that were in use would have resumed by now.
+            self.confirm_reset()?;
+        }
         match (&mut self.waiting, answer.message(true)) {
-            (Some(Waiting::Reset(reply) | Waiting::Disable(_, reply)), answer) => *reply = answer,
+            (Some(waiting), answer) => waiting.reply = answer,
             (None, Some(mut answer)) => {
                 offer(header.code, &mut answer);
                 self.socket.send(&answer, &[])?;
@@ -371,6 +306,8 @@ impl<V: Serve<B>, B> Served<V, B> {
             self.device.read_config(part.offset.into(), &mut part.bytes);
             return self.socket.send(&part.message(GET_CONFIG, true), &[]);
         }
+        // A paused driver writes nothing.
+        self.confirm_reset()?;
         let (at, behind) = (part.offset.into(), &mut self.behind);
         self.device.configure(at, &part.bytes, behind);
         if message.header.needs_reply {
@@ -386,38 +323,46 @@ impl<V: Serve<B>, B> Served<V, B> {
     fn apply(&mut self, effect: Effect<OwnedFd>) -> Result<()> {
         match effect {
             Effect::None | Effect::Error { .. } => {}
-            Effect::Map(regions) => self.remap(&map(regions)?)?,
+            Effect::Map(regions) => self.replace_memory(map(regions)?)?,
             Effect::Start { ring, setup, kick } => {
                 let kick = kick.ok_or(ConnectionError::NoKick { ring })?;
                 self.start(ring, &setup, kick)?;
             }
-            Effect::Stop { ring } => self.waiting = Some(Waiting::Stop(ring)),
+            Effect::Stop { ring } => self.wait_for(Event::Stop(ring)),
             Effect::Call { ring, call } => self.rings[ring].set_call(call, &mut self.passed)?,
             Effect::Enable {
                 ring,
                 enabled: true,
-            } => self.rings[ring].is_kicked = true,
-            Effect::Enable { ring, .. } => self.waiting = Some(Waiting::Disable(ring, None)),
-            Effect::Reset => {
-                self.device.reset();
-                self.features = None;
-                for ring in &mut self.rings {
-                    ring.reset();
-                }
-                self.waiting = Some(Waiting::Reset(None));
+            } => {
+                self.rings[ring].is_disowned = false;
+                self.rings[ring].is_kicked = true;
             }
+            Effect::Enable { ring, .. } => self.wait_for(Event::Disable(ring..ring + 1)),
+            Effect::Reset => self.wait_for(Event::StatusZero),
+        }
+        Ok(())
+    }
+
+    /// Disables all rings, which is one of the two meanings that the protocol allows `RESET_OWNER`.
+    fn disown_rings(&mut self) {
+        for ring in &mut self.rings {
+            ring.is_disowned = true;
+        }
+        self.wait_for(Event::Disable(0..self.rings.len()));
+    }
+
+    /// Negotiates the device's features, which are not final until a ring starts. All rings share
+    /// the same features.
+    fn negotiate(&mut self) -> Result<()> {
+        let features = self.session.features() & !VHOST_USER_F_PROTOCOL_FEATURES;
+        if self.features.replace(features) != Some(features) && !self.device.negotiate(features) {
+            return Err(ConnectionError::Features { features });
         }
         Ok(())
     }
 
     /// Starts a ring, which may already contain requests.
     fn start(&mut self, ring: usize, setup: &RingSetup, kick: OwnedFd) -> Result<()> {
-        let features = setup.features & !VHOST_USER_F_PROTOCOL_FEATURES;
-        // Negotiate the device's features now, because they are not final until a ring starts. All
-        // rings share the same features.
-        if self.features.replace(features) != Some(features) && !self.device.negotiate(features) {
-            return Err(ConnectionError::Features { features });
-        }
         let memory = self.memory.memory().into_inner();
         let invalid = |source| ConnectionError::Ring { ring, source };
         let requested = queue_state(setup);
@@ -425,13 +370,29 @@ impl<V: Serve<B>, B> Served<V, B> {
         let areas = HostRing::new(&config, memory).map_err(|error| invalid(error.into()))?;
         let (queue, notify) = DeviceQueue::recover(&config, areas, requested.next_avail)
             .map_err(|source| ConnectionError::Recovery { ring, source })?;
+        self.tell_pause_from_reset(ring, &queue)?;
+        self.negotiate()?;
         self.rings[ring].running = Some(Running { queue, kick });
+        self.rings[ring].is_disowned = false;
         self.rings[ring].is_kicked = true;
         // Only another back end can have lost an interrupt.
         if std::mem::replace(&mut self.rings[ring].has_run, true) {
             return Ok(());
         }
         self.rings[ring].report(notify, &mut self.passed)
+    }
+
+    /// Takes a new memory map at once if it only adds memory, and otherwise after a drain.
+    fn replace_memory(&mut self, memory: Arc<Memory>) -> Result<()> {
+        let current = self.memory.memory();
+        let is_kept = |region: &GuestRegionMmap| {
+            maps_same_bytes(&*current, &*memory, region.start_addr(), region.len())
+        };
+        if current.iter().all(is_kept) {
+            return self.remap(&memory);
+        }
+        self.wait_for(Event::Remap(memory));
+        Ok(())
     }
 
     /// Moves the running rings to a new memory map. Chains may stay in flight, unless the ring's
@@ -450,7 +411,7 @@ impl<V: Serve<B>, B> Served<V, B> {
                     ring,
                     source: source.into(),
                 })?;
-                queue.set_ring(RecoverableRing::new(queue.config(), moved));
+                queue.move_ring(moved);
                 continue;
             }
             self.drain(ring)?;

@@ -1,17 +1,17 @@
 //! A front end that disables a ring, disconnects, or replaces a back end that has crashed.
 
-use std::os::fd::BorrowedFd;
+use std::sync::Mutex;
 
-use vhost_user::VringAddresses;
 use vhost_user::linux::ConnectionError;
 use virtqueue::recovery::RecoveryError;
 
 use super::*;
 
 /// What the test sees of a session with a `Forwarder`.
-struct BackEnd {
-    requests: Receiver<virtqueue::Request<Handle>>,
-    stops: Receiver<()>,
+pub(super) struct BackEnd {
+    pub(super) requests: Receiver<virtqueue::Request<Handle>>,
+    pub(super) stops: Receiver<()>,
+    pub(super) resets: Arc<AtomicU32>,
     result: Receiver<Result<(), ConnectionError>>,
 }
 
@@ -19,8 +19,10 @@ fn connect(memory: Arc<Memory>, file: File, features: u64) -> (FrontEnd, BackEnd
     let (requests, popped) = mpsc::channel();
     let (stops, stopping) = mpsc::channel();
     let (result, ended) = mpsc::channel();
+    let device = Forwarder::new(requests, stops);
+    let resets = Arc::clone(&device.resets);
     let front_end = FrontEnd::connect_with(memory, file, VERSION_1 | features, move |socket| {
-        let device = |memory: &_| AsyncServer::new(Forwarder { requests, stops }, memory);
+        let device = |memory: &_| AsyncServer::new(device, memory);
         let _ = result.send(Served::with_memory(socket, device, ()).run());
     });
     (
@@ -28,12 +30,13 @@ fn connect(memory: Arc<Memory>, file: File, features: u64) -> (FrontEnd, BackEnd
         BackEnd {
             requests: popped,
             stops: stopping,
+            resets,
             result: ended,
         },
     )
 }
 
-fn start(features: u64) -> (FrontEnd, BackEnd, Ring) {
+pub(super) fn start(features: u64) -> (FrontEnd, BackEnd, Ring) {
     let (memory, file) = shared(MEMORY_BYTES).unwrap();
     let (mut front_end, back_end) = connect(memory, file, features);
     let ring = front_end.start_with(0, features);
@@ -50,47 +53,12 @@ fn replace_back_end(
 ) -> (FrontEnd, BackEnd) {
     let (mut front_end, back_end) =
         connect(old.memory.clone(), old.file.try_clone().unwrap(), features);
-    ring.kick = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
-    let config = *ring.driver.config().config();
-    let addresses = VringAddresses {
-        ring: 0,
-        flags: 0,
-        descriptors: config.descriptors,
-        device: config.device,
-        driver: config.driver,
-        log: 0,
-    };
-    let mut send =
-        |request, files: &[BorrowedFd<'_>]| front_end.socket.ask(&request, files).unwrap();
-    send(
-        Request::SetVringEnable {
-            ring: 0,
-            enabled: true,
-        },
-        &[],
-    );
-    send(Request::SetVringSize { ring: 0, size: 8 }, &[]);
-    send(Request::SetVringAddresses(addresses), &[]);
-    send(Request::SetVringBase { ring: 0, base }, &[]);
-    send(
-        Request::SetVringCall {
-            ring: 0,
-            has_fd: true,
-        },
-        &[ring.call.as_fd()],
-    );
-    send(
-        Request::SetVringKick {
-            ring: 0,
-            has_fd: true,
-        },
-        &[ring.kick.as_fd()],
-    );
+    front_end.restart(0, ring, base);
     (front_end, back_end)
 }
 
 /// Leaves a request of 1 byte in flight, after a later one has been completed.
-fn overtake(back_end: &BackEnd, ring: &mut Ring) -> virtqueue::Request<Handle> {
+pub(super) fn overtake(back_end: &BackEnd, ring: &mut Ring) -> virtqueue::Request<Handle> {
     ring.send(&[], &[segment(0x8000, 1)]);
     ring.send(&[], &[segment(0x8000, 2)]);
     let slow = back_end.requests.recv().unwrap();
@@ -149,14 +117,134 @@ fn disabling_waits_for_the_request_in_flight() {
 }
 
 #[test]
-fn session_ends_only_after_its_last_request() {
-    let (front_end, back_end, mut ring) = start(0);
+fn disconnected_session_leaves_its_request_to_the_successor() {
+    let (old, old_back_end, mut ring) = start(0);
+    let request = overtake(&old_back_end, &mut ring);
+    let (mut front_end, back_end) = connect(old.memory.clone(), old.file.try_clone().unwrap(), 0);
+    drop(old);
+    old_back_end.stops.recv().unwrap();
+    assert!(request.is_cancelled());
+    front_end.restart(0, &mut ring, 1);
+    let repeated = back_end.requests.recv().unwrap();
+    assert!(
+        old_back_end.result.try_recv().is_err(),
+        "a request is in flight"
+    );
+    request.complete(0);
+    old_back_end.result.recv().unwrap().unwrap();
+    assert_eq!(ring.driver.take_used().unwrap(), None);
+    repeated.complete(1);
+    assert_eq!(front_end.stop(0), 2);
+    assert_eq!(ring.receive(), 1);
+}
+
+#[test]
+fn disconnected_session_finishes_a_packed_ring_that_no_successor_could_resume() {
+    let (front_end, back_end, mut ring) = start(RING_PACKED);
     let request = overtake(&back_end, &mut ring);
     drop(front_end);
     back_end.stops.recv().unwrap();
     request.complete(1);
     back_end.result.recv().unwrap().unwrap();
     assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 1);
+}
+
+#[test]
+fn session_that_has_not_noticed_its_successor_publishes_nothing() {
+    let (old, old_back_end, mut ring) = start(0);
+    let request = overtake(&old_back_end, &mut ring);
+    let (mut front_end, back_end) = replace_back_end(&old, &mut ring, 0, 1);
+    back_end.requests.recv().unwrap().complete(1);
+    assert_eq!(front_end.stop(0), 2);
+    assert_eq!(ring.receive(), 1);
+    ring.send(&[], &[segment(0x8000, 3)]);
+    request.complete(0);
+    let result = old_back_end.result.recv().unwrap();
+    let Err(ConnectionError::Recovery { ring: 0, source }) = result else {
+        panic!("{result:?}");
+    };
+    assert_eq!(source, RecoveryError::TakenOver);
+    assert_eq!(ring.driver.take_used().unwrap(), None);
+}
+
+#[test]
+fn removal_of_memory_waits_for_the_request_in_flight() {
+    let (mut front_end, back_end, mut ring) = start(0);
+    ring.send(&[], &[segment(MEMORY_BYTES - 4, 4)]);
+    let request = back_end.requests.recv().unwrap();
+    let device = thread::spawn(move || {
+        back_end.stops.recv().unwrap();
+        request.complete(4);
+        back_end
+    });
+    front_end.share(MEMORY_BYTES / 2);
+    assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 4);
+    ring.send(&[], &[segment(MEMORY_BYTES - 4, 4)]);
+    let request = device.join().unwrap().requests.recv().unwrap();
+    assert!(request.write(request.memory(), 0, b"data").is_err());
+    request.complete(0);
+}
+
+#[test]
+fn reset_of_the_owner_drains_and_disables_the_rings() {
+    let (mut front_end, back_end, mut ring) = start(0);
+    let request = overtake(&back_end, &mut ring);
+    let device = thread::spawn(move || {
+        back_end.stops.recv().unwrap();
+        request.complete(1);
+        back_end
+    });
+    front_end.send(&Request::ResetOwner);
+    front_end.synchronize();
+    assert_eq!(ring.driver.take_used().unwrap().unwrap().written, 1);
+    ring.send(&[], &[segment(0x8000, 3)]);
+    front_end.synchronize();
+    let back_end = device.join().unwrap();
+    assert!(back_end.requests.try_recv().is_err());
+    enable_ring(&mut front_end.socket, 0, true).unwrap();
+    back_end.requests.recv().unwrap().complete(3);
+}
+
+#[test]
+fn request_that_the_device_keeps_is_reported() {
+    struct Logger(Mutex<Sender<String>>);
+    impl log::Log for Logger {
+        fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+            true
+        }
+        fn log(&self, record: &log::Record<'_>) {
+            let _ = self.0.lock().unwrap().send(record.args().to_string());
+        }
+        fn flush(&self) {}
+    }
+    let (sender, messages) = mpsc::channel();
+    log::set_logger(Box::leak(Box::new(Logger(Mutex::new(sender))))).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
+
+    let (mut front_end, back_end, _) = start(0);
+    let mut ring = front_end.start(7);
+    ring.send(&[], &[segment(0x18_0000, 4)]);
+    let request = back_end.requests.recv().unwrap();
+    thread::spawn(move || {
+        let is_report = |message: String| message.contains("[7]") && message.contains("stop_queue");
+        assert!(messages.iter().any(is_report));
+        request.complete(4);
+    });
+    assert_eq!(front_end.stop(7), 1);
+}
+
+#[test]
+fn errors_name_their_cause() {
+    let (mut front_end, back_end, _ring) = start(0);
+    front_end.send(&Request::SetVringSize { ring: 999, size: 8 });
+    let error = back_end.result.recv().unwrap().unwrap_err();
+    assert_eq!(error.to_string(), "ring 999 does not exist");
+
+    let (_front_end, back_end, mut ring) = start(0);
+    ring.send(&[], &[segment(0x8000, 4)]);
+    drop(back_end.requests.recv().unwrap());
+    let error = back_end.result.recv().unwrap().unwrap_err();
+    assert!(error.to_string().contains("the device dropped"), "{error}");
 }
 
 #[test]

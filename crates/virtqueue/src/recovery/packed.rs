@@ -5,6 +5,7 @@
 //! ring asks for all kicks instead. Its record names a slot beyond the ring, so that the value
 //! which another back end has left there is not mistaken for one.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use super::{RecoverableRing, RecoveryError};
@@ -13,21 +14,36 @@ use crate::packed_event::{PackedEvent, Position};
 use crate::ring::Area;
 use crate::{Fault, Ring};
 
-const NO_RECORD: u16 = 0;
-/// The record from a used descriptor on, until the position is recorded again.
+pub(super) const NO_RECORD: u16 = 0;
+/// The highest of the records that hold from a used descriptor until the position is recorded again.
 const IN_FLIGHT: u16 = u16::MAX;
 /// A larger ring leaves too few unused slot numbers, so its record can only be `IN_FLIGHT`.
 const RECORDED_SIZE_MAX: u16 = 0x3fff;
+
+/// Returns how many records mean that chains are in flight. They name the slots that neither the
+/// ring nor a recorded position uses.
+fn in_flight_records(size: u16) -> u16 {
+    0x8000_u16.saturating_sub(size.saturating_mul(2)).max(1)
+}
+
+/// Chooses one of those records at random, so that a device can tell its own from a successor's.
+pub(super) fn choose_in_flight_record(size: u16) -> u16 {
+    let [low, high, ..] = RandomState::new().hash_one(size).to_le_bytes();
+    IN_FLIGHT - u16::from_le_bytes([low, high]) % in_flight_records(size)
+}
 
 impl<R: Ring> RecoverableRing<R> {
     /// Returns the position at which to resume, or `None` if the ring is new.
     pub(super) fn recover_packed(&self, base: u16) -> Result<Option<Position>, RecoveryError> {
         let (_, record) = self.load_event()?;
-        if record == IN_FLIGHT {
+        if IN_FLIGHT - record < in_flight_records(self.config.size) {
             return Err(RecoveryError::PackedInFlight);
         }
         let recorded = self.decode_record(record);
-        let position = recorded.unwrap_or_else(|| Position::decode(base));
+        let position = match recorded {
+            Some(position) => position,
+            None => self.decode_base(base)?,
+        };
         if position.slot() >= self.config.size || !self.can_have_stopped_at(position)? {
             let position = position.encode();
             return Err(RecoveryError::PackedPosition { position });
@@ -45,7 +61,7 @@ impl<R: Ring> RecoverableRing<R> {
     }
 
     pub(super) fn invalidate_packed_record(&self) -> Result<(), Fault> {
-        self.set_record(IN_FLIGHT)
+        self.set_record(self.in_flight_record)
     }
 
     /// Enables or disables kicks as `event` does, and keeps the record.
@@ -60,20 +76,38 @@ impl<R: Ring> RecoverableRing<R> {
         (slot < self.config.size).then(|| Position::new(slot, record.wrap()))
     }
 
+    /// Some front ends send 0 for a new ring, although its wrap counter is 1. The descriptors tell
+    /// that from the start of the second lap.
+    fn decode_base(&self, base: u16) -> Result<Position, Fault> {
+        let position = Position::decode(base);
+        if base != 0 {
+            return Ok(position);
+        }
+        let start = Position::START;
+        let has_first_request = self.descriptor_at(start)?.is_available(start.wrap());
+        if !has_first_request && self.can_have_stopped_at(position)? {
+            return Ok(position);
+        }
+        let can_be_new = self.can_have_stopped_at(start)?;
+        Ok(if can_be_new { start } else { position })
+    }
+
+    /// Loads the length, id and flags of a descriptor.
+    fn descriptor_at(&self, at: Position) -> Result<PackedDescriptor, Fault> {
+        let word = 2 * usize::from(at.slot()) + 1;
+        let word = self.ring.load_u64(Area::Descriptors, word, Acquire)?;
+        Ok(PackedDescriptor::decode([0, word]))
+    }
+
     /// A device stops at an available descriptor, or where the driver's current lap ends.
     fn can_have_stopped_at(&self, position: Position) -> Result<bool, Fault> {
-        let load = |at: Position| {
-            let word = 2 * usize::from(at.slot()) + 1;
-            let word = self.ring.load_u64(Area::Descriptors, word, Acquire)?;
-            Ok(PackedDescriptor::decode([0, word]))
-        };
         let is_of_lap = |descriptor: PackedDescriptor, at: Position| {
             (descriptor.flags & AVAIL != 0) == at.wrap()
         };
         // If the driver fills the ring meanwhile, the second load finds an available descriptor.
         let before = position.rewound(1, self.config.size);
-        let previous = load(before)?;
-        let next = load(position)?;
+        let previous = self.descriptor_at(before)?;
+        let next = self.descriptor_at(position)?;
         let is_end_of_lap = is_of_lap(previous, before) && !is_of_lap(next, position);
         Ok(is_end_of_lap || next.is_available(position.wrap()))
     }
@@ -83,10 +117,11 @@ impl<R: Ring> RecoverableRing<R> {
         if record == earlier {
             return Ok(());
         }
+        self.own_position.store(record, Relaxed);
         self.store_event(event, record)
     }
 
-    fn load_event(&self) -> Result<(PackedEvent, u16), Fault> {
+    pub(super) fn load_event(&self) -> Result<(PackedEvent, u16), Fault> {
         let word = self.ring.load_u32(Area::Device, 0, Relaxed)?;
         let [low, high, ..] = word.to_le_bytes();
         Ok((PackedEvent::decode(word), u16::from_le_bytes([low, high])))

@@ -58,7 +58,7 @@ impl<R: Ring> RecoverableRing<R> {
         self.finish_commit(available)?;
         let used = self.used_index()?;
         let size = self.config.size;
-        let is_new = used == 0 && self.load_commit_field()? & COMMITTING == 0;
+        let is_new = self.is_new_split()?;
         // A new ring needs no marks, and its driver may not have cleared those of an earlier one.
         // The first pop reports an available index that is too far ahead.
         let pending = match is_new {
@@ -70,6 +70,10 @@ impl<R: Ring> RecoverableRing<R> {
             self.unmark(used.wrapping_add(offset))?;
         }
         Ok((!is_new).then_some(used))
+    }
+
+    pub(super) fn is_new_split(&self) -> Result<bool, Fault> {
+        Ok(self.used_index()? == 0 && self.load_commit_field()? & COMMITTING == 0)
     }
 
     pub(super) fn pending_head(&self, position: u16) -> Result<u16, Fault> {
@@ -120,7 +124,7 @@ impl<R: Ring> RecoverableRing<R> {
             has_marks |= self.mark(used.wrapping_add(offset))?.is_some();
         }
         if !has_marks && used != 0 && index != 0 {
-            return self.ring.store_u16(Area::Device, USED_IDX, index, Release);
+            return self.set_used_index(index);
         }
         // The commit field cannot tell a whole ring of the largest size from an empty batch.
         if count > LOW_BITS {
@@ -136,7 +140,7 @@ impl<R: Ring> RecoverableRing<R> {
         for offset in 0..count {
             self.unmark(used.wrapping_add(offset))?;
         }
-        (self.ring).store_u16(Area::Device, USED_IDX, index, Release)?;
+        self.set_used_index(index)?;
         if index == 0 {
             return Ok(());
         }
@@ -212,7 +216,12 @@ impl<R: Ring> RecoverableRing<R> {
         (self.ring).load_u16(Area::Driver, avail_slot(self.slot(position)), Relaxed)
     }
 
-    fn used_index(&self) -> Result<u16, Fault> {
+    fn set_used_index(&self, index: u16) -> Result<(), Fault> {
+        self.own_position.store(index, Relaxed);
+        self.ring.store_u16(Area::Device, USED_IDX, index, Release)
+    }
+
+    pub(super) fn used_index(&self) -> Result<u16, Fault> {
         self.ring.load_u16(Area::Device, USED_IDX, Relaxed)
     }
 

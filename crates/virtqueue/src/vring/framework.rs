@@ -1,11 +1,12 @@
-//! Guards against two ways in which `vhost-user-backend` would go wrong without an error.
+//! Guards against the ways in which `vhost-user-backend` would go wrong without an error.
 
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use vhost_user_backend::VringState;
 use virtio_queue::Error;
-use vm_memory::{Bytes, GuestAddress, GuestAddressSpace};
+use vm_memory::{Bytes, GuestAddress, GuestAddressSpace, GuestMemoryMmap};
 
 use super::{Memory, VringBitmap};
 use crate::split::USED_IDX;
@@ -16,9 +17,32 @@ const NOWHERE: u64 = 0xffff_ffff_0000_0000;
 const FRAMEWORK_RINGS_MAX: usize = 64;
 
 thread_local! {
-    /// The number of rings that this thread has created since it last cloned one. The framework
-    /// creates all rings of a daemon and then clones them, but does not tell a ring its index.
-    static NEW_RINGS: Cell<usize> = const { Cell::new(0) };
+    /// The rings of the connection whose messages this thread handles. The framework tells neither
+    /// a ring nor the backend of a disconnection, but it then ends this thread.
+    static CONNECTION: Connection = const { Connection(RefCell::new(Vec::new())) };
+}
+
+/// A ring that must learn of the end of its connection.
+pub(super) trait Disconnect {
+    fn disconnect(&self);
+}
+
+struct Connection(RefCell<Vec<Weak<dyn Disconnect>>>);
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let rings = self.0.get_mut().iter().filter_map(Weak::upgrade);
+        rings.for_each(|ring| ring.disconnect());
+    }
+}
+
+/// Disconnects `ring` when the connection ends whose message is being handled.
+pub(super) fn watch_connection(ring: Weak<dyn Disconnect>) {
+    CONNECTION.with(|Connection(rings)| {
+        let mut rings = rings.borrow_mut();
+        rings.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&ring));
+        rings.push(ring);
+    });
 }
 
 /// Points the framework's own queue outside memory. If it worked, it would be a second position in
@@ -44,16 +68,18 @@ pub(super) fn used_index<B: VringBitmap>(memory: &Memory<B>, area: u64) -> Resul
     index.map(u16::from_le).map_err(Error::GuestMemory)
 }
 
-pub(super) fn count_new_ring() {
-    let earlier = NEW_RINGS.replace(NEW_RINGS.get() + 1);
-    if earlier == FRAMEWORK_RINGS_MAX {
+/// Refuses a ring that the framework's masks have no bit for. The framework does not tell a ring
+/// its index, but gives all rings the same memory, so each keeps a weak reference to its first map.
+pub(super) fn count_ring<B: VringBitmap>(
+    memory: &Memory<B>,
+) -> Result<Weak<GuestMemoryMmap<B>>, Error> {
+    let map = memory.memory().into_inner();
+    if Arc::weak_count(&map) >= FRAMEWORK_RINGS_MAX {
         log::error!(
             "vhost-user-backend cannot serve more than {FRAMEWORK_RINGS_MAX} queues: offer fewer, \
              or use the crate vhost-user, which serves 256"
         );
+        return Err(Error::InvalidMaxSize);
     }
-}
-
-pub(super) fn end_counting() {
-    NEW_RINGS.set(0);
+    Ok(Arc::downgrade(&map))
 }

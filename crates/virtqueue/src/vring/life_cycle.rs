@@ -2,23 +2,30 @@
 
 use std::error::Error;
 use std::fs::File;
+use std::mem;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend};
 
-use super::dirty_log::{add_placeholder, remove_placeholder};
+use super::dirty_log::remove_placeholder;
 use super::missing_memory::MissingMemory;
 use super::{Map, Memory, VringBitmap, VringError, signal};
-use crate::recovery::RecoverableRing;
+use crate::recovery::{RecoverableRing, maps_same_bytes};
 use crate::request_memory::mark_dirty;
 use crate::ring::Area;
+use crate::split::{AVAIL_IDX, USED_IDX};
 use crate::state::RestoreError;
 use crate::{
     ActiveConfig, Config, ConfigError, DeviceQueue, HostRing, Layout, Notify, QueueError,
-    QueueState, RequestQueue, RingFeatures, Segment,
+    QueueState, RequestQueue, Ring, RingFeatures, Segment,
 };
 
 type Queue<B> = DeviceQueue<RecoverableRing<HostRing<Map<B>>>>;
+
+/// The highest flags of a packed ring's event suppression structures (virtio 1.3, 2.8.10). They lie
+/// where a split ring has its two indexes.
+const PACKED_EVENT_FLAGS_MAX: u16 = 2;
 
 /// The front end's settings and the running queue.
 pub(super) struct LifeCycle<B: VringBitmap> {
@@ -29,6 +36,8 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     missing_memory: Arc<MissingMemory<B>>,
     config: Config,
     has_addresses: bool,
+    /// Whether the backend has passed on the features.
+    has_features: bool,
     /// The position that the front end has sent, or at which the queue has stopped.
     base: u16,
     /// Whether the front end has set the ring up again while the device held requests. The ring
@@ -36,6 +45,13 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     has_orphans: bool,
     pub(super) is_ready: bool,
     pub(super) is_enabled: bool,
+    pub(super) is_disconnected: bool,
+    /// Whether the framework is stopping the ring, which ends with the removal of its kick eventfd.
+    is_being_stopped: bool,
+    /// Whether the ring has been disabled without waiting for all requests.
+    pub(super) has_late_requests: bool,
+    /// The buffers of popped requests that a new map has lost, each with the map that had them.
+    removed: Vec<(Map<B>, Segment)>,
     running: Option<Queue<B>>,
     call: Option<File>,
     /// Whether an interrupt was due while there was no eventfd for it.
@@ -51,7 +67,6 @@ impl<B: VringBitmap> LifeCycle<B> {
         missing_memory: Arc<MissingMemory<B>>,
         size: u16,
     ) -> Self {
-        add_placeholder(&memory);
         let config = Config {
             layout: Layout::Split,
             size,
@@ -75,6 +90,11 @@ impl<B: VringBitmap> LifeCycle<B> {
             has_orphans: false,
             is_ready: false,
             is_enabled: false,
+            has_features: false,
+            is_disconnected: false,
+            is_being_stopped: false,
+            has_late_requests: false,
+            removed: Vec::new(),
             running: None,
             call: None,
             is_call_due: false,
@@ -94,6 +114,15 @@ impl<B: VringBitmap> LifeCycle<B> {
         }
     }
 
+    pub(super) fn set_features(&mut self, features: u64) {
+        self.has_features = true;
+        (self.error).take_if(|error| *error == VringError::UnknownFeatures);
+        self.configure(|config| {
+            config.layout = Layout::from_features(features);
+            config.features = RingFeatures::from_features(features);
+        });
+    }
+
     pub(super) fn set_addresses(&mut self, addresses: [u64; 3]) {
         self.configure(|config| [config.descriptors, config.driver, config.device] = addresses);
         self.has_addresses = true;
@@ -101,9 +130,51 @@ impl<B: VringBitmap> LifeCycle<B> {
     }
 
     pub(super) fn set_base(&mut self, base: u16) {
-        self.has_orphans |= self.running.is_some() && self.requests.in_flight() > 0;
-        self.reset();
+        self.leave_ring();
         self.base = base;
+    }
+
+    /// Takes the base of a front end that starts the ring, and perhaps has not stopped it.
+    pub(super) fn restart(&mut self, base: u16) {
+        // The ring could not be recovered, but the running queue still knows where it is.
+        let can_continue = self.is_exclusive() && self.error.is_none();
+        if !can_continue {
+            self.set_base(base);
+        }
+    }
+
+    pub(super) fn set_kick(&mut self, has_eventfd: bool) {
+        let is_being_stopped = mem::take(&mut self.is_being_stopped);
+        if has_eventfd {
+            self.is_disconnected = false;
+            (self.error).take_if(|error| *error == VringError::NoKick);
+        } else if !is_being_stopped {
+            self.fail(VringError::NoKick);
+        }
+    }
+
+    pub(super) fn disconnect(&mut self) {
+        self.is_disconnected = true;
+        self.drain();
+        if self.requests.is_draining() {
+            // The device must learn that the ring is stopping.
+            self.missing_memory.kick();
+        }
+    }
+
+    /// Handles a request that the device has returned while the ring is not active.
+    pub(super) fn note_inactive_return(&mut self) {
+        if self.is_disconnected {
+            self.drain();
+        } else if self.has_late_requests && self.is_ready {
+            self.fail(VringError::LateRequest);
+        }
+    }
+
+    /// Returns whether requests have used removed memory, for a caller that will wait for them.
+    pub(super) fn take_removed_memory(&mut self) -> bool {
+        self.follow_memory_map();
+        !mem::take(&mut self.removed).is_empty()
     }
 
     /// Cancels all requests, and forgets the ring after the driver has reset the device.
@@ -123,6 +194,7 @@ impl<B: VringBitmap> LifeCycle<B> {
 
     pub(super) fn set_ready(&mut self, is_ready: bool) {
         self.is_ready = is_ready;
+        self.is_being_stopped = !is_ready;
         if !is_ready {
             self.requests.stop();
         }
@@ -130,7 +202,7 @@ impl<B: VringBitmap> LifeCycle<B> {
 
     /// Returns whether the front end lets the device take requests.
     pub(super) fn is_active(&self) -> bool {
-        self.is_ready && self.is_enabled
+        self.is_ready && self.is_enabled && !self.is_disconnected
     }
 
     /// Returns the address of the device area, once the front end has sent it.
@@ -147,10 +219,22 @@ impl<B: VringBitmap> LifeCycle<B> {
         if self.has_orphans {
             return false;
         }
-        self.follow_memory_map();
+        if !self.removed.is_empty() {
+            // Completions have waited for the memory to come back.
+            self.publish();
+        }
+        if self.error.is_some() || !self.prepare_access(true) {
+            return false;
+        }
         if self.running.is_none() {
             match self.start() {
                 Ok((queue, notify)) => {
+                    if !self.has_features {
+                        log::warn!(
+                            "a vring assumes neither RING_PACKED nor IN_ORDER, because its \
+                             features are unknown: pass them to Vring::set_features"
+                        );
+                    }
                     self.running = Some(queue);
                     self.missing_memory.note_progress();
                     // A previous daemon may have been killed between a store and its log entry.
@@ -183,8 +267,9 @@ impl<B: VringBitmap> LifeCycle<B> {
         if self.has_orphans && !self.requests.is_draining() {
             self.missing_memory.kick();
         }
-        self.follow_memory_map();
-        if let Some(queue) = &mut self.running {
+        if self.prepare_access(true)
+            && let Some(queue) = &mut self.running
+        {
             let published = self.requests.publish(queue);
             self.report(published);
         }
@@ -195,12 +280,43 @@ impl<B: VringBitmap> LifeCycle<B> {
     pub(super) fn drain(&mut self) -> bool {
         self.requests.stop();
         let is_drained = !self.requests.is_draining();
-        self.follow_memory_map();
-        if let Some(queue) = &mut self.running {
+        if self.prepare_access(false)
+            && let Some(queue) = &mut self.running
+        {
             let published = self.requests.drain(queue);
             self.report(published);
         }
         is_drained
+    }
+
+    /// Precedes every access to the ring, and returns whether it may happen. `can_wait` tells
+    /// whether there is time for removed memory to be added again.
+    fn prepare_access(&mut self, can_wait: bool) -> bool {
+        self.follow_memory_map();
+        if self.is_disconnected && !self.is_exclusive() {
+            self.leave_ring();
+            return false;
+        }
+        let error = match self.running.as_ref().map(Queue::check_position) {
+            Some(Err(error)) => error.into(),
+            _ if self.removed.is_empty() => return true,
+            _ if can_wait && self.missing_memory.schedule_retry(&self.map) => return false,
+            _ => VringError::MemoryRemoved,
+        };
+        self.leave_ring();
+        self.fail(error);
+        false
+    }
+
+    fn is_exclusive(&self) -> bool {
+        self.running.as_ref().is_some_and(Queue::is_exclusive)
+    }
+
+    /// Cancels the requests without writing to the ring, which yields them again at its next start.
+    fn leave_ring(&mut self) {
+        self.has_orphans |= self.running.is_some() && self.requests.in_flight() > 0;
+        self.base = self.next_avail();
+        self.reset();
     }
 
     /// Passes the result of a publication on to the driver and the front end.
@@ -235,7 +351,20 @@ impl<B: VringBitmap> LifeCycle<B> {
         };
         let config = requested.activate()?;
         let ring = self.ring(&config).map_err(RestoreError::from)?;
+        if !self.has_features && self.appears_packed(&ring) {
+            return Err(VringError::UnknownFeatures);
+        }
         Ok(DeviceQueue::recover(&config, ring, self.base)?)
+    }
+
+    /// The base of a split ring lies between its two indexes, which a packed ring does not have.
+    fn appears_packed(&self, ring: &impl Ring) -> bool {
+        let can_be_flags = |(area, index)| {
+            let word = ring.load_u16(area, index, Ordering::Relaxed);
+            word.is_ok_and(|word| word <= PACKED_EVENT_FLAGS_MAX)
+        };
+        let indexes = [(Area::Driver, AVAIL_IDX), (Area::Device, USED_IDX)];
+        self.base > PACKED_EVENT_FLAGS_MAX && indexes.into_iter().all(can_be_flags)
     }
 
     fn ring(&self, config: &ActiveConfig) -> Result<HostRing<Map<B>>, ConfigError> {
@@ -252,7 +381,12 @@ impl<B: VringBitmap> LifeCycle<B> {
         if std::ptr::eq(&*current, &*self.map) {
             return;
         }
-        self.map = current.into_inner();
+        let earlier = mem::replace(&mut self.map, current.into_inner());
+        let buffers = self.requests.popped_buffers().into_iter();
+        (self.removed).extend(buffers.map(|buffer| (Arc::clone(&earlier), buffer)));
+        self.removed.retain(|(map, buffer)| {
+            !maps_same_bytes(&**map, &*self.map, buffer.address, buffer.length.into())
+        });
         self.map.iter().for_each(B::connect);
         let Some(config) = self.running.as_ref().map(|queue| *queue.config()) else {
             return;
@@ -260,7 +394,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         // A front end that splits or merges regions removes them before it adds them again. The
         // earlier mapping stays in use until then.
         if let (Ok(ring), Some(queue)) = (self.ring(&config), &mut self.running) {
-            queue.set_ring(RecoverableRing::new(&config, ring));
+            queue.move_ring(ring);
         }
         // The most recent stores may have marked only the bitmaps of the earlier map.
         self.mark_ring_dirty();
@@ -282,6 +416,8 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.running = None;
         self.error = None;
         self.is_call_due = false;
+        self.has_late_requests = false;
+        self.removed.clear();
     }
 
     fn interrupt(&mut self) {

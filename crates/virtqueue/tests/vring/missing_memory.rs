@@ -157,3 +157,44 @@ fn table_that_stays_outside_memory_stops_the_ring() {
     assert_eq!(session.vring.error(), Some(error.into()));
     assert_eq!(session.error.read().unwrap(), 1);
 }
+
+#[test]
+fn backend_waits_for_the_request_in_removed_memory() {
+    let mut session = Session::with_two_regions(0);
+    let request = session.request(HIGH);
+    session.set_regions(1);
+    let vring = session.vring.clone();
+    let update = thread::spawn(move || vring.drain_removed_memory());
+    while !session.events.recv().unwrap().is_stopping() {}
+    request.complete(4);
+    update.join().unwrap();
+    assert_eq!(session.used_lengths(), [4]);
+    let request = session.request(0x8000);
+    session.serve(request, 0x8000);
+}
+
+#[test]
+fn request_that_outlasts_its_memory_stops_the_ring() {
+    let mut session = Session::with_two_regions(0);
+    let request = session.request(HIGH);
+    session.remove_region(REGION_BYTES);
+    request.complete(4);
+    while session.vring.error().is_none() {
+        assert!(session.pop_after_event().is_none());
+    }
+    assert_eq!(session.vring.error(), Some(VringError::MemoryRemoved));
+    assert!(session.used_lengths().is_empty());
+}
+
+#[test]
+fn request_in_a_region_that_is_split_is_published_when_its_part_is_back() {
+    let mut session = Session::with_two_regions(0);
+    let request = session.request(HIGH);
+    session.remove_region(REGION_BYTES);
+    request.complete(4);
+    session.add_half(REGION_BYTES + HALF);
+    while session.used_lengths() != [4] {
+        assert!(session.pop_after_event().is_none());
+        assert_eq!(session.vring.error(), None);
+    }
+}

@@ -19,6 +19,8 @@ const HEADERS: u64 = 0x1_0000;
 const STATUSES: u64 = 0x2_0000;
 /// Slot `n` of a batch has its data at `DATA + n * 4096`.
 pub(crate) const DATA: u64 = 0x4_0000;
+/// The status of a request until the device writes it.
+pub(crate) const UNFINISHED: u8 = 0xff;
 const FLUSH_FEATURE: u64 = 1 << 9;
 
 pub(crate) struct FrontEnd {
@@ -97,7 +99,7 @@ impl FrontEnd {
             self.memory
                 .write_obj([u64::from(kind), sector], header.address)
                 .unwrap();
-            self.memory.write_obj(0xff_u8, status.address).unwrap();
+            self.memory.write_obj(UNFINISHED, status.address).unwrap();
             let added = match (kind, length) {
                 (_, 0) => self.queue.add(&[header], &[status]),
                 (1, _) => self.queue.add(&[header, data], &[status]),
@@ -119,6 +121,10 @@ impl FrontEnd {
                 }
             }
         }
+        self.statuses(count)
+    }
+
+    pub(crate) fn statuses(&self, count: usize) -> Vec<u8> {
         let mut statuses = vec![0; count];
         self.memory
             .read_slice(&mut statuses, GuestAddress(STATUSES))

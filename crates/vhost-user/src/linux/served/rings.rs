@@ -9,7 +9,10 @@ use virtqueue::recovery::RecoverableRing;
 use virtqueue::serving::{Queues, observe};
 use virtqueue::{DeviceQueue, HostRing, Identity, Notify, QueueError, Serve};
 
+use super::pause::Stopped;
 use super::{ConnectionError, Memory, Notifications, Result, Served};
+
+pub(super) type Queue = DeviceQueue<RecoverableRing<HostRing<Arc<Memory>>>>;
 
 /// The state of one ring. Its eventfd for interrupts may arrive before or after it is started.
 #[derive(Debug, Default)]
@@ -19,6 +22,10 @@ pub(super) struct Ring {
     pub(super) is_kicked: bool,
     /// Whether this session has started the ring before.
     pub(super) has_run: bool,
+    /// Where the ring has stopped, until it starts again or the device is reset.
+    pub(super) stopped: Option<Stopped>,
+    /// Whether `RESET_OWNER` has disabled the ring, until it is enabled or started again.
+    pub(super) is_disowned: bool,
     call: Option<OwnedFd>,
     /// Whether an interrupt was due while there was no eventfd for it.
     is_call_due: bool,
@@ -26,8 +33,17 @@ pub(super) struct Ring {
 
 #[derive(Debug)]
 pub(super) struct Running {
-    pub(super) queue: DeviceQueue<RecoverableRing<HostRing<Arc<Memory>>>>,
+    pub(super) queue: Queue,
     pub(super) kick: OwnedFd,
+}
+
+impl Running {
+    /// Returns the queue of ring number `ring`, unless another back end has served it.
+    pub(super) fn checked_queue(&mut self, ring: usize) -> Result<&mut Queue> {
+        let checked = self.queue.check_position();
+        checked.map_err(|source| ConnectionError::Recovery { ring, source })?;
+        Ok(&mut self.queue)
+    }
 }
 
 impl Ring {
@@ -61,11 +77,6 @@ impl Ring {
             self.interrupt(passed)?;
         }
         Ok(())
-    }
-
-    pub(super) fn reset(&mut self) {
-        self.running = None;
-        self.is_call_due = false;
     }
 }
 
@@ -108,8 +119,10 @@ impl<V: Serve<B>, B> Queues for ServedQueues<'_, V, B> {
     }
 
     fn serve(&mut self, index: u16, now: u64) -> bool {
+        if !self.served.can_serve(index.into()) || self.error.is_some() {
+            return false;
+        }
         let Served {
-            session,
             device,
             behind,
             rings,
@@ -117,11 +130,17 @@ impl<V: Serve<B>, B> Queues for ServedQueues<'_, V, B> {
             ..
         } = self.served;
         let ring = &mut rings[usize::from(index)];
-        let can_serve = session.is_enabled(index.into()) && self.error.is_none();
-        let Some(running) = ring.running.as_mut().filter(|_| can_serve) else {
+        let Some(running) = &mut ring.running else {
             return false;
         };
-        let (served, has_progressed) = observe(&mut running.queue, |queue| {
+        let queue = match running.checked_queue(index.into()) {
+            Ok(queue) => queue,
+            Err(error) => {
+                self.error = Some(error);
+                return false;
+            }
+        };
+        let (served, has_progressed) = observe(queue, |queue| {
             device.serve(index, queue, self.memory, behind, now)
         });
         self.error = match served {
