@@ -15,7 +15,7 @@ use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues};
+use virtio_pci::virtqueue::serving::{self, Queues, observe, serve_queues};
 use virtio_pci::virtqueue::transport::Transport;
 use virtio_pci::virtqueue::{ActiveConfig, ConfigError, Pending, Serve};
 use vm_memory::GuestMemory;
@@ -163,16 +163,11 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
 
     /// Asks the device for its chains. Returns whether it has returned those that access memory.
     fn try_drain(&self) -> bool {
-        let mut borrowed = self.borrow(lock(&self.state));
-        for index in 0..borrowed.count() {
-            borrowed.drain(index);
-        }
-        let is_drained = borrowed.parts().0.resetting_queues() == 0;
-        if is_drained {
-            // A request may have been returned since its queue was drained.
-            (0..borrowed.count()).for_each(|index| borrowed.drain(index));
-        }
-        is_drained
+        serving::try_drain(
+            &mut self.borrow(lock(&self.state)),
+            |borrowed| (0..borrowed.count()).for_each(|index| borrowed.drain(index)),
+            |borrowed| borrowed.parts().0.resetting_queues(),
+        )
     }
 
     fn with<U>(&self, work: impl FnOnce(&mut D, &mut B) -> U) -> U {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use pci_config::MsiMessage;
 use serde::{Deserialize, Serialize};
-use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues};
+use virtio_pci::virtqueue::serving::{Queues, observe, serve_queues, try_drain};
 use virtio_pci::virtqueue::{DeviceQueue, Notify, Pending, QueueError};
 use virtio_pci::{Identity, VirtioDevice, VirtioPci, VirtioPciState};
 
@@ -185,16 +185,13 @@ impl<D: VirtioFunction> VirtioSlot<D> {
 
     /// Waits until none of the device's requests accesses memory any more.
     fn drain(&mut self) {
-        let device = &mut self.device;
         let mut drain = |device: &mut D| {
             (self.transport).serve(u64::MAX, |index, queue, memory| {
                 device.drain_queue(index, queue, memory)
             });
         };
-        drain(device);
-        while device.resetting_queues() != 0 {
+        while !try_drain(&mut self.device, &mut drain, D::resetting_queues) {
             std::thread::sleep(DRAIN_INTERVAL);
-            drain(device);
         }
     }
 
