@@ -118,8 +118,8 @@ pub enum Effect<F> {
         /// Whether the ring is enabled.
         enabled: bool,
     },
-    /// Stop all rings, without a reply. QEMU also causes this when it pauses a VM, and QEMU 7.2 then
-    /// asks for the rings' positions, so finish the requests in flight and keep those positions.
+    /// Stop all rings, without a reply. QEMU also causes this for a pause, and QEMU 7.2 then asks
+    /// for the rings' positions, so finish the requests in flight and keep those positions.
     Reset,
 }
 

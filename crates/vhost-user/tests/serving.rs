@@ -104,8 +104,8 @@ impl FrontEnd {
         Ring { driver, kick, call }
     }
 
-    /// Starts a ring that has run before, here or under another back end. This does not wait for the
-    /// back end, which may refuse the ring.
+    /// Starts a ring that has run before, here or under another back end. This does not wait for
+    /// the back end, which may refuse the ring.
     fn restart(&mut self, index: u8, queue: &mut Ring, base: u32) {
         queue.kick = eventfd(0, EventfdFlags::CLOEXEC).unwrap();
         let (ring, config) = (index.into(), *queue.driver.config().config());

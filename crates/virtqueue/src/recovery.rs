@@ -1,4 +1,5 @@
-//! Resuming a queue in another process, after its device has crashed.
+//! Resuming a queue in another process, after its device has crashed, and following the front end's
+//! memory maps.
 //!
 //! A vhost-user front end does not know where a dead back end stopped. QEMU guesses the used index,
 //! or repeats an old position for a packed queue, and Cloud Hypervisor guesses the available index.

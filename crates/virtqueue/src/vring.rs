@@ -159,16 +159,16 @@ impl<B: VringBitmap> Vring<B> {
         self.0.lock().set_features(features);
     }
 
-    /// Returns whether the front end has disabled or stopped the ring, or has disconnected. The
-    /// device must then return the requests that it would otherwise hold indefinitely, such as
-    /// receive buffers. The backend's `handle_event` is called for that purpose.
+    /// Returns whether the front end has disabled, stopped or left the ring, or the ring waits for
+    /// cancelled requests. The device must then return the requests that it would otherwise hold
+    /// indefinitely, such as receive buffers. The backend's `handle_event` is called for that.
     ///
     /// Every backend should ask this there. For one that never does, disabling waits only two
     /// seconds, and a later request stops the ring with [`VringError::LateRequest`].
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.0.is_told_of_stops.store(true, Ordering::Relaxed);
-        !self.0.lock().is_active()
+        self.0.lock().is_stopping()
     }
 
     /// If requests use memory that the front end is removing, waits until the device has returned
@@ -476,6 +476,12 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn set_kick(&self, file: Option<File>) {
+        // The earlier eventfd stays in the framework's `epoll` for as long as the front end has it,
+        // so it must not stay readable. The kick keeps the read from blocking.
+        let is_reconnecting = self.0.lock().is_disconnected;
+        if is_reconnecting && self.0.missing_memory.kick() {
+            let _ = self.0.settings.read_kick();
+        }
         // The framework waits for a new eventfd only if it finds the ring not ready. It then makes
         // the ring ready again, before it handles another message.
         if file.is_some() {

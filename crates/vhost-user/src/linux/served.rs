@@ -56,7 +56,7 @@ pub struct Served<V, B> {
     waiting: Option<Waiting>,
     /// Whether the status has become 0, and it is still unknown if that was a pause or a reset.
     may_be_reset: bool,
-    /// Whether the front end has closed the connection, so that its rings may have another back end.
+    /// Whether the front end has disconnected, so that its rings may have another back end.
     is_disconnected: bool,
     /// The error that has ended the session. It is returned once no request accesses memory.
     failure: Option<ConnectionError>,

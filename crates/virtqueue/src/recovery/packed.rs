@@ -15,7 +15,7 @@ use crate::ring::Area;
 use crate::{Fault, Ring};
 
 pub(super) const NO_RECORD: u16 = 0;
-/// The highest of the records that hold from a used descriptor until the position is recorded again.
+/// The highest of the records that hold from a used descriptor until the next recorded position.
 const IN_FLIGHT: u16 = u16::MAX;
 /// A larger ring leaves too few unused slot numbers, so its record can only be `IN_FLIGHT`.
 const RECORDED_SIZE_MAX: u16 = 0x3fff;

@@ -40,8 +40,8 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     has_features: bool,
     /// The position that the front end has sent, or at which the queue has stopped.
     base: u16,
-    /// Whether the front end has set the ring up again while the device held requests. The ring
-    /// will yield them again, so it must not start until the device has dropped them.
+    /// Whether the queue has ended while the device held requests. The ring will yield them again,
+    /// so it must not start until the device has dropped them.
     has_orphans: bool,
     pub(super) is_ready: bool,
     pub(super) is_enabled: bool,
@@ -205,6 +205,10 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.is_ready && self.is_enabled && !self.is_disconnected
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        !self.is_active() || self.has_orphans && self.requests.is_draining()
+    }
+
     /// Returns the address of the device area, once the front end has sent it.
     pub(super) fn device_area(&self) -> Option<u64> {
         self.has_addresses.then_some(self.config.device)
@@ -314,7 +318,14 @@ impl<B: VringBitmap> LifeCycle<B> {
 
     /// Cancels the requests without writing to the ring, which yields them again at its next start.
     fn leave_ring(&mut self) {
-        self.has_orphans |= self.running.is_some() && self.requests.in_flight() > 0;
+        let count = self.requests.in_flight();
+        if self.running.is_some() && count > 0 {
+            log::warn!(
+                "a vring has cancelled {count} requests, and restarts only when the device has \
+                 dropped them: end their I/O before another daemon serves the ring"
+            );
+            self.has_orphans = true;
+        }
         self.base = self.next_avail();
         self.reset();
     }

@@ -38,10 +38,11 @@ struct State<B: VringBitmap> {
 }
 
 impl<B: VringBitmap> State<B> {
-    fn kick(&self) {
-        if let Some(Err(error)) = self.kick.as_ref().map(signal) {
+    fn kick(&self) -> bool {
+        let report = |error: &_| {
             log::warn!("cannot resume a vring before the driver's next kick: {error}");
-        }
+        };
+        (self.kick.as_ref()).is_some_and(|kick| signal(kick).inspect_err(report).is_ok())
     }
 }
 
@@ -64,9 +65,10 @@ impl<B: VringBitmap> MissingMemory<B> {
         self.note_progress();
     }
 
-    /// Makes the framework call the backend for this ring, as soon as the ring is enabled.
-    pub(super) fn kick(&self) {
-        self.lock().kick();
+    /// Makes the framework call the backend for this ring, as soon as the ring is enabled. Returns
+    /// whether the eventfd has been signalled.
+    pub(super) fn kick(&self) -> bool {
+        self.lock().kick()
     }
 
     /// Gives the next missing address a timeout of its own.

@@ -147,7 +147,7 @@ fn split_ring_repeats_a_held_request_after_a_reconnection() {
     session.request(0x9000).complete(1);
     session.disconnect();
     session.reconnect(0, 1);
-    assert!(session.vring.pop().is_none());
+    assert!(session.vring.is_stopping() && session.vring.pop().is_none());
     drop(held);
     session.vring.pop().unwrap().complete(2);
     assert_eq!(session.used_lengths(), [1, 2]);
