@@ -1,24 +1,23 @@
 //! Where a node keeps its log and its snapshots.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::{self, Path, PathBuf};
-use std::time::UNIX_EPOCH;
+mod original;
 
-use durable_files::{DirLock, NewFile};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::path::{self, Path, PathBuf};
+
+use durable_files::DirLock;
 use raft_log::wal::Files;
 pub use raft_log::wal::{Storage, StorageError};
 use rustix::fs::fstatvfs;
 
 use crate::GroupId;
 use crate::error::prefix_error_with;
+use original::MarkedLog;
 
 /// The lock file in the subdirectory `log`, where the application has no files.
 const LOCK_FILE: &str = "raft-node.lock";
-/// A file in `log` that has its own time of creation. A copy has the same text, but is created
-/// later, because no program can set that time.
-const ORIGINAL_FILE: &str = "original";
 
 /// The storage of a node: one set of named files for the log, and one for snapshots. Several
 /// threads may open a set at once, but they write different files.
@@ -67,7 +66,7 @@ impl DataDir {
                 )),
                 locked => Ok(Self {
                     _lock: locked?,
-                    is_copy: detect_copy(&log)?,
+                    is_copy: original::is_copy(&log)?,
                     log: File::open(log)?,
                     path,
                 }),
@@ -81,7 +80,11 @@ impl DataDir {
 
 impl Disk for DataDir {
     fn log(&self) -> Box<dyn Storage + Send> {
-        Box::new(Files::new(&self.path.join("log")))
+        let log = self.path.join("log");
+        match self.is_copy {
+            true => Box::new(Files::new(&log)),
+            false => Box::new(MarkedLog::new(&log)),
+        }
     }
 
     fn snapshots(&self) -> Box<dyn Storage + Send> {
@@ -97,43 +100,6 @@ impl Disk for DataDir {
     fn is_copy(&self) -> bool {
         self.is_copy
     }
-}
-
-/// Returns whether the directory `log` is a copy, and otherwise marks it as the original.
-fn detect_copy(log: &Path) -> io::Result<bool> {
-    let path = log.join(ORIGINAL_FILE);
-    match fs::read(&path) {
-        Ok(recorded) => {
-            let created = creation_time(&File::open(&path)?);
-            if created.is_some_and(|created| created.as_bytes() != recorded) {
-                return Ok(true);
-            }
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
-    }
-    // Each start writes a new file, so that an earlier one is noticed even if it is restored in
-    // place. On a full disk, the last file keeps serving.
-    if let Err(error) = mark_as_original(&path) {
-        log::warn!("cannot write {}: {error}", path.display());
-    }
-    Ok(false)
-}
-
-fn mark_as_original(path: &Path) -> io::Result<()> {
-    let new = NewFile::create_at(path.with_extension("new"), path)?;
-    let Some(created) = creation_time(new.file()) else {
-        return Ok(());
-    };
-    new.file().write_all(created.as_bytes())?;
-    new.keep().map(drop)
-}
-
-/// Returns `None` if the file system does not keep this time.
-fn creation_time(file: &File) -> Option<String> {
-    let created = file.metadata().ok()?.created().ok()?;
-    let nanos = created.duration_since(UNIX_EPOCH).ok()?.as_nanos();
-    Some(format!("{nanos}\n"))
 }
 
 /// Lists the names of each group's files among the snapshots. The groups share a directory, so a

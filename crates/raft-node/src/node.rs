@@ -54,7 +54,8 @@ impl<M: StateMachine> Node<M> {
     /// # Errors
     ///
     /// As [`reopen`](Self::reopen), but if the directory already belongs to a cluster instead of if
-    /// it is empty. The node [stops](Self::stopped) if it finds that another cluster knows it.
+    /// it is empty. The node [stops](Self::stopped) if another cluster expects it before its first
+    /// election. So it does later, if it has never had a peer and that cluster has a quorum.
     pub async fn bootstrap(
         config: Config,
         disk: impl Disk,

@@ -398,6 +398,22 @@ fn each_start_refuses_a_directory_that_contradicts_it() {
     assert_eq!(site.sim.status(SPARE, 1), None);
 }
 
+#[test]
+fn wiped_founder_stops_when_its_cluster_returns() {
+    let mut site = Site::new(0);
+    MEMBERS.into_iter().for_each(|id| site.sim.kill(id));
+    site.mount(1, Volumes::default());
+    site.founders = vec![1];
+    site.start(1, Start::Bootstrap);
+    site.create(1, None);
+    site.write(1, 1_000).unwrap();
+    for (id, is_running) in [(2, true), (3, false)] {
+        site.start(id, Start::Reopen);
+        site.sim.run_for(3 * SECOND);
+        assert_eq!(site.sim.nodes[&1].is_running(), is_running);
+    }
+}
+
 /// A copy of a whole volume looks like the original, and no peer that knows better is running.
 #[test]
 fn node_keeps_a_write_that_an_old_volume_has_outvoted() {

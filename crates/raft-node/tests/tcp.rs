@@ -259,6 +259,11 @@ async fn copied_directory_is_refused_until_the_operator_accepts_it() {
     };
     let (node, _) = bootstrap(&first).await;
     node.group(1).propose(&String::new()).await.unwrap();
+    let mark = || fs::read(first.join("log/original")).unwrap();
+    let earlier = mark();
+    while mark() == earlier {
+        node.group(1).propose(&String::new()).await.unwrap();
+    }
     node.shutdown().await.unwrap();
     copy_files(&first, &copy);
     fs::rename(&first, &renamed).unwrap();

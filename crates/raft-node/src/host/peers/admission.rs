@@ -170,9 +170,12 @@ impl Peers {
         }
         // Nobody has decided to found this cluster, so it may be what a wiped node has made of
         // `create_group`. It is trusted only if it has other nodes, and does not count on `from`.
-        let is_alone = self.peers.values().all(|peer| !peer.is_known);
         let is_member = self.peers.get(&from).is_some_and(|peer| peer.is_member);
-        own.source == IdSource::Leader && (is_alone || is_member)
+        own.source == IdSource::Leader && (self.is_alone() || is_member)
+    }
+
+    fn is_alone(&self) -> bool {
+        self.peers.values().all(|peer| !peer.is_known)
     }
 
     /// Whether a stranger that expects this node keeps it from founding its cluster. A backup is
@@ -181,7 +184,8 @@ impl Peers {
         match self.phase {
             Phase::Empty => true,
             Phase::Restored => stranger.is_none_or(|it| it.has_quorum),
-            Phase::Member => false,
+            // A wiped founder may have repeated its first start while its peers were down.
+            Phase::Member => self.is_alone() && stranger.is_some_and(|it| it.has_quorum),
         }
     }
 

@@ -1,0 +1,103 @@
+//! Tells the files of a log from copies of them.
+//!
+//! The file `original` has its own time of creation as its text. No program can set that time, so a
+//! copy does not match its text. The file is replaced as the log grows, so that an old copy does
+//! not match either if it is written back over the original.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use raft_log::wal::{Files, Storage, StorageError};
+
+const FILE: &str = "original";
+/// Replacing the file at each sync would slow down small writes.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) fn is_copy(log: &Path) -> io::Result<bool> {
+    let mut file = match File::open(log.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        opened => opened?,
+    };
+    let mut text = Vec::new();
+    (&mut file).take(64).read_to_end(&mut text)?;
+    // The file is not synced, so a power cut can leave it without its text.
+    let recorded = String::from_utf8_lossy(&text).trim().parse::<u128>().ok();
+    let times = recorded.zip(creation_nanos(&file));
+    Ok(times.is_some_and(|(recorded, created)| recorded != created))
+}
+
+/// Returns `None` if the file system does not keep this time.
+fn creation_nanos(file: &File) -> Option<u128> {
+    let created = file.metadata().ok()?.created().ok()?;
+    Some(created.duration_since(UNIX_EPOCH).ok()?.as_nanos())
+}
+
+/// The files of a log that is no copy.
+pub(super) struct MarkedLog {
+    files: Files,
+    mark: PathBuf,
+    renewed_at: Option<Instant>,
+}
+
+impl MarkedLog {
+    pub(super) fn new(log: &Path) -> Self {
+        Self {
+            files: Files::new(log),
+            mark: log.join(FILE),
+            renewed_at: None,
+        }
+    }
+
+    fn renew(&self) -> io::Result<()> {
+        let new = self.mark.with_extension("new");
+        let mut file = File::create(&new)?;
+        if let Some(created) = creation_nanos(&file) {
+            file.write_all(format!("{created}\n").as_bytes())?;
+        }
+        fs::rename(new, &self.mark)
+    }
+}
+
+impl Storage for MarkedLog {
+    fn sync(&mut self, name: &str) -> Result<(), StorageError> {
+        if self
+            .renewed_at
+            .is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL)
+        {
+            self.renewed_at = Some(Instant::now());
+            // On a full disk, the last file keeps serving.
+            let _stays_as_it_was = self.renew();
+        }
+        self.files.sync(name)
+    }
+
+    fn lock_for_wal(&mut self) -> Result<(), StorageError> {
+        self.files.lock_for_wal()
+    }
+
+    fn list(&self) -> Result<Vec<String>, StorageError> {
+        self.files.list()
+    }
+
+    fn len(&self, name: &str) -> Result<u64, StorageError> {
+        self.files.len(name)
+    }
+
+    fn read(&self, name: &str, offset: u64, bytes: &mut [u8]) -> Result<(), StorageError> {
+        self.files.read(name, offset, bytes)
+    }
+
+    fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), StorageError> {
+        self.files.write(name, offset, bytes)
+    }
+
+    fn remove(&mut self, name: &str) -> Result<(), StorageError> {
+        self.files.remove(name)
+    }
+
+    fn rename(&mut self, name: &str, new: &str) -> Result<(), StorageError> {
+        self.files.rename(name, new)
+    }
+}
