@@ -5,12 +5,13 @@ use rusqlite::{Connection, Result};
 use twox_hash::XxHash3_64;
 
 /// Lists a query for each table. A virtual column has the value 2 in `hidden`. The rowid is left
-/// out if the result would exceed SQLite's 2,000 columns.
+/// out if the result would exceed SQLite's 2,000 columns. With `temp`, no table of a user can hide
+/// a function.
 const SELECTS: &str = r#"
     SELECT format('SELECT %s%s FROM main."%w" NOT INDEXED',
         group_concat(format('"%w"', c.name), ',' ORDER BY c.cid),
         iif(t.wr OR count(*) >= 2000, '', ', _rowid_'), t.name)
-    FROM pragma_table_list AS t, pragma_table_xinfo(t.name) AS c
+    FROM temp.pragma_table_list AS t, temp.pragma_table_xinfo(t.name, 'main') AS c
     WHERE t.schema = 'main' AND t.type = 'table' AND c.hidden != 2
         AND t.name NOT IN ('raft_checkpoint', 'sqlite_schema')
     GROUP BY t.name

@@ -10,11 +10,13 @@ use rusqlite::{Connection, Result};
 const PRAGMAS: &str = "table_info table_xinfo table_list index_list index_info index_xinfo \
     foreign_key_list foreign_key_check quick_check integrity_check user_version";
 
-/// Lists each table with rowids, and a query that tells whether it has the largest.
+/// Lists each table with rowids, and a query that tells whether it has the largest. With `temp`, no
+/// table of a user can hide the function.
 const LARGEST_ROWIDS: &str = r#"
     SELECT name, format(
         'SELECT EXISTS (SELECT 1 FROM main."%w" WHERE _rowid_ = 9223372036854775807)', name)
-    FROM pragma_table_list WHERE schema = 'main' AND type = 'table' AND NOT wr"#;
+    FROM temp.pragma_table_list WHERE schema = 'main' AND type = 'table' AND NOT wr"#;
+const TEMPORARY: &str = "temporary objects are not replicated";
 const RANDOM_ROWIDS: &str =
     "after the largest rowid, SQLite picks rowids at random: use a smaller one for that row";
 
@@ -118,6 +120,12 @@ fn reason_to_refuse(
         } if rules == Rules::Command && !is_dropping => {
             return Some("page numbers differ between replicas");
         }
+        // SQLite reports `CREATE TRIGGER temp.name` only as a new row of the temporary schema.
+        Action::Insert { .. }
+            if rules == Rules::Command && context.database_name == Some("temp") =>
+        {
+            return Some(TEMPORARY);
+        }
         Action::Read { table_name, .. }
         | Action::Insert { table_name }
         | Action::Update { table_name, .. }
@@ -137,10 +145,14 @@ fn reason_to_refuse(
         }
         Action::Attach { .. } => return Some("other databases are not replicated"),
         Action::CreateVtable { .. } => return Some("virtual tables are not replicated"),
-        _ if context.database_name == Some("temp") => {
-            return Some("temporary objects are not replicated");
-        }
+        _ if context.database_name == Some("temp") => return Some(TEMPORARY),
         _ => return None,
     };
-    matches!(table, "raft_checkpoint" | "dbstat").then_some("this table differs between replicas")
+    // SQLite passes on the name as it was typed if no column is read. Version 0 has missed that.
+    let is_named = |name: &&str| match rules {
+        Rules::CommandOfVersion0 => table == *name,
+        _ => table.eq_ignore_ascii_case(name),
+    };
+    let differs = ["raft_checkpoint", "dbstat"].iter().any(is_named);
+    differs.then_some("this table differs between replicas")
 }

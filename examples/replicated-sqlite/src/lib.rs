@@ -6,6 +6,7 @@ mod guard;
 mod sql;
 mod value;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::UNIX_EPOCH;
@@ -35,7 +36,7 @@ const SHRINK: &str =
 /// One replica's database, in a directory of its own.
 #[derive(Debug)]
 pub struct Database {
-    directory: PathBuf,
+    place: Place,
     writer: Connection,
     clock: functions::Clock,
     /// The version whose functions the writer has.
@@ -43,6 +44,39 @@ pub struct Database {
     /// The number of the schema for which the writer's functions and `guard` were last prepared.
     schema: Option<i64>,
     guard: Guard,
+}
+
+/// Readers open the database by its path, so they must check that they get the writer's file.
+#[derive(Clone, Debug)]
+struct Place {
+    directory: PathBuf,
+    /// The device and the inode of the file.
+    file: (u64, u64),
+}
+
+impl Place {
+    fn of(directory: &Path) -> io::Result<Self> {
+        let metadata = fs::metadata(directory.join("db.sqlite"))?;
+        Ok(Self {
+            directory: directory.to_owned(),
+            file: (metadata.dev(), metadata.ino()),
+        })
+    }
+
+    fn check(&self) -> io::Result<()> {
+        if Self::of(&self.directory).is_ok_and(|now| now.file == self.file) {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "the database in {} was removed or replaced: restart the node, or send a command",
+            self.directory.display()
+        )))
+    }
+
+    fn connect(&self, setup: &str) -> io::Result<Connection> {
+        self.check()?;
+        connect(&self.directory, setup)
+    }
 }
 
 impl Database {
@@ -63,7 +97,7 @@ impl Database {
                 directory,
                 &format!("{of_file}; {WRITER_SETTINGS}; {SCHEMA}"),
             )?,
-            directory: directory.to_owned(),
+            place: Place::of(directory)?,
             clock: Arc::new(Mutex::new(UNIX_EPOCH)),
             version: None,
             schema: None,
@@ -134,8 +168,8 @@ impl Database {
 
     /// Opens a read transaction, which later commits do not change.
     fn freeze(&self) -> io::Result<SaveFn> {
-        let reader = connect(&self.directory, "BEGIN; PRAGMA schema_version")?;
-        let directory = self.directory.join("outgoing");
+        let reader = self.place.connect("BEGIN; PRAGMA schema_version")?;
+        let directory = self.place.directory.join("outgoing");
         Ok(Box::new(move |output| {
             let _left_by_a_crash = fs::remove_dir_all(&directory);
             copy(&reader, &mut connect(&directory, "")?)?;
@@ -163,6 +197,7 @@ impl StateMachine for Database {
     }
 
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
+        self.place.check()?;
         // Raft's log has the commands, so most transactions need no sync of their own.
         let needs_sync = batch.needs_sync();
         let level = if needs_sync { "FULL" } else { "NORMAL" };
@@ -192,12 +227,12 @@ impl StateMachine for Database {
     }
 
     fn query(&self, query: Sql) -> io::Result<Outcome> {
-        read(&self.directory, &query)
+        read(&self.place, &query)
     }
 
     fn concurrent_reader(&self) -> io::Result<Option<QueryFn<Sql, Outcome>>> {
-        let directory = self.directory.clone();
-        Ok(Some(Box::new(move |query| read(&directory, &query))))
+        let place = self.place.clone();
+        Ok(Some(Box::new(move |query| read(&place, &query))))
     }
 
     // Equal rows can be stored in different pages, so the files cannot be compared.
@@ -214,11 +249,11 @@ impl StateMachine for Database {
     }
 
     fn load(&mut self, input: &mut SnapshotReader<'_>) -> io::Result<()> {
-        let directory = self.directory.join("incoming");
+        let directory = self.place.directory.join("incoming");
         let _left_by_a_crash = fs::remove_dir_all(&directory);
         input.read_directory(&directory)?;
         copy(&connect(&directory, "")?, &mut self.writer)?;
-        *self = Self::open(&self.directory)?;
+        *self = Self::open(&self.place.directory)?;
         fs::remove_dir_all(directory)
     }
 
@@ -228,17 +263,17 @@ impl StateMachine for Database {
         empty.execute_batch(&setup).map_err(db_error)?;
         copy(&empty, &mut self.writer)?;
         // A replay may begin at version 0, and a connection cannot get SQLite's functions back.
-        *self = Self::open(&self.directory)?;
+        *self = Self::open(&self.place.directory)?;
         Ok(())
     }
 
     fn open_scratch(&self) -> io::Result<Option<Self>> {
-        Self::open(&self.directory.join("scratch")).map(Some)
+        Self::open(&self.place.directory.join("scratch")).map(Some)
     }
 
     fn destroy(self) -> io::Result<()> {
         drop(self.writer);
-        fs::remove_dir_all(self.directory)
+        fs::remove_dir_all(self.place.directory)
     }
 }
 
@@ -257,8 +292,8 @@ fn refuse_plain_database(directory: &Path) -> io::Result<()> {
 }
 
 /// Runs a query in a read transaction, on a connection of its own.
-fn read(directory: &Path, query: &Sql) -> io::Result<Outcome> {
-    let mut reader = connect(directory, "PRAGMA query_only = ON; BEGIN")?;
+fn read(place: &Place, query: &Sql) -> io::Result<Outcome> {
+    let mut reader = place.connect("PRAGMA query_only = ON; BEGIN")?;
     run(&mut reader, Rules::Query, &Guard::default(), query).map_err(db_error)
 }
 

@@ -42,6 +42,8 @@ enum Role {
     Replace { old: NodeId, new: NodeId },
     /// Let the node that runs on this host in the directory DATA write a backup.
     Backup { data: PathBuf, file: PathBuf },
+    /// Write a backup from the directory DATA of a stopped node, which cannot start afterwards.
+    Recover { data: PathBuf, file: PathBuf },
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -67,6 +69,7 @@ async fn main() -> Result<()> {
             return Ok(client.move_member(GROUP, old, new, address(new)?).await?);
         }
         Role::Backup { data, file } => return server::request_backup(&data, &file).await,
+        Role::Recover { data, file } => return server::recover(&data, &file),
     };
     for row in outcome.map_err(Error::msg)? {
         writeln!(io::stdout(), "{}", row.join(", "))?;

@@ -10,7 +10,7 @@ use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use raft_node::{Config, DataDir, Group, Node, NodeId, Tcp};
+use raft_node::{Config, DataDir, Group, GroupId, Node, NodeId, Tcp, backup};
 use replicated_sqlite::Database;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
@@ -68,8 +68,7 @@ pub(crate) async fn serve(options: Options, nodes: BTreeMap<NodeId, String>) -> 
     config.peers = nodes.clone();
     let disk = DataDir::open(&options.data)?;
     let transport = Tcp::bind(address, None)?;
-    let data = options.data.clone();
-    let open = move |group| Database::open(&data.join(format!("group-{group}")));
+    let open = opener(options.data.clone());
     let node = match options.start {
         Some(Start::Bootstrap) => Node::bootstrap(config, disk, transport, open).await?,
         Some(Start::Join) => Node::join(config, disk, transport, open).await?,
@@ -93,6 +92,22 @@ pub(crate) async fn serve(options: Options, nodes: BTreeMap<NodeId, String>) -> 
     Ok(node.shutdown().await?)
 }
 
+fn opener(data: PathBuf) -> impl Fn(GroupId) -> io::Result<Database> {
+    move |group| Database::open(&data.join(format!("group-{group}")))
+}
+
+pub(crate) fn recover(data: &Path, file: &Path) -> Result<()> {
+    ensure!(data.is_dir(), "{} is no directory", data.display());
+    let file = backup_path(data, file)?;
+    let (term, index) =
+        backup::recover(DataDir::open(data)?, GROUP, opener(data.to_owned()), &file)?;
+    let advice = "of several nodes' backups, restore the one with the highest term and index";
+    Ok(writeln!(
+        io::stdout(),
+        "term {term}, index {index}: {advice}"
+    )?)
+}
+
 /// Reads a path from each connection, writes a backup there, and answers with the result.
 fn serve_backups(data: &Path, group: Group<Database>) -> io::Result<()> {
     let _left_by_the_last_run = fs::remove_file(data.join(BACKUP_SOCKET));
@@ -112,9 +127,8 @@ fn serve_backups(data: &Path, group: Group<Database>) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
-    let socket = UnixStream::connect(data.join(BACKUP_SOCKET)).await;
-    let mut socket = socket.with_context(|| format!("no node runs in {}", data.display()))?;
+/// Returns `file` as an absolute path, unless a backup would replace one of the node's files.
+fn backup_path(data: &Path, file: &Path) -> Result<PathBuf> {
     let file = path::absolute(file)?;
     let directory = file.parent().unwrap_or(&file);
     let is_in_data = fs::canonicalize(directory)
@@ -126,6 +140,13 @@ pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
         file.display(),
         data.display()
     );
+    Ok(file)
+}
+
+pub(crate) async fn request_backup(data: &Path, file: &Path) -> Result<()> {
+    let socket = UnixStream::connect(data.join(BACKUP_SOCKET)).await;
+    let mut socket = socket.with_context(|| format!("no node runs in {}", data.display()))?;
+    let file = backup_path(data, file)?;
     socket.write_all(file.as_os_str().as_bytes()).await?;
     socket.shutdown().await?;
     let mut answer = String::new();

@@ -47,6 +47,21 @@ fn cluster_scales_refuses_a_lost_log_replaces_a_node_and_is_restored() {
         1,
         "was not written with this log",
     );
-    let _restored = start(1, "serve 1 new --start bootstrap --restore backup");
-    expect(1, "query PRAGMA/**/user_version", 0, "7");
+    expect(1, "recover 4 recovered", 0, "index");
+    for file in ["backup", "recovered"] {
+        let _restored = start(
+            1,
+            &format!("serve 1 of-{file} --start bootstrap --restore {file}"),
+        );
+        let query = "query PRAGMA/**/user_version";
+        expect(1, query, 0, "7");
+        let engine = root.path().join(format!("of-{file}/group-1"));
+        fs::rename(&engine, engine.with_extension("lost")).unwrap();
+        // An entry of the node's own may already have made it rebuild the database.
+        let (_, printed) = start(1, query).finish();
+        assert!(
+            printed.contains("removed or replaced") || printed.trim() == "7",
+            "{printed}"
+        );
+    }
 }

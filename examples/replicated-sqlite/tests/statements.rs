@@ -35,6 +35,16 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
         ),
         ("execute", "CREATE TEMP TABLE u (a)", "not authorized"),
         ("execute", "CREATE TABLE temp.u (a)", "not authorized"),
+        (
+            "execute",
+            "CREATE TRIGGER temp.g AFTER INSERT ON t BEGIN SELECT 1; END",
+            "temporary",
+        ),
+        (
+            "execute",
+            "SELECT count(*) FROM RAFT_CHECKPOINT",
+            "differs between replicas",
+        ),
         ("execute", "DROP TABLE raft_checkpoint", "not authorized"),
         ("execute", "ATTACH 'other' AS other", "not authorized"),
         ("execute", "INSERT INTO t VALUES (?, ?)", "parameters"),
@@ -96,6 +106,9 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
     );
     let surplus = cluster.run(&["execute", "INSERT INTO t (a) VALUES (?)", "1", "2"]);
     assert!(String::from_utf8_lossy(&surplus.stderr).contains("1 of 2 parameters"));
+    let hiding = "CREATE TABLE pragma_table_list (a); CREATE TABLE pragma_table_xinfo (a)";
+    succeeds(&["execute", hiding]);
+    succeeds(&["backup", "1", "backup"]);
     let stamped = "INSERT INTO t (a) VALUES (1) RETURNING b > '2020'";
     assert_eq!(succeeds(&["execute", stamped]), "1\n");
     let any = "SELECT date('now') > '2020' FROM t ORDER BY random() LIMIT 1";
