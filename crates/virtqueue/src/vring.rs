@@ -24,6 +24,7 @@ use vm_memory::{GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap};
 use crate::recovery::RecoveryError;
 use crate::state::RestoreError;
 use crate::{QueueError, RequestQueue};
+use framework::FrameworkThread;
 use life_cycle::LifeCycle;
 use missing_memory::MissingMemory;
 
@@ -62,7 +63,7 @@ const FOREIGN_KICK_PAUSE: Duration = Duration::from_millis(1);
 /// - After a crash of the daemon, it yields the requests that the driver has not got back.
 /// - A new memory table takes effect at once, while requests in flight keep their mappings. The
 ///   backend [waits for those in removed memory](Self::drain_removed_memory).
-/// - A request outside the memory table waits up to two seconds for the front end to add a region.
+/// - A ring or a request outside the memory table waits up to two seconds for a new region.
 /// - A driver's error stops the ring, and is signalled through the error eventfd.
 ///
 /// Take requests with [`pop`](Self::pop). The `virtio_queue::Queue` behind `get_ref` and `get_mut`
@@ -83,6 +84,8 @@ struct Shared<B: VringBitmap> {
     is_ported: AtomicBool,
     /// Whether the backend has ever called `is_stopping`.
     is_told_of_stops: AtomicBool,
+    /// Whether a worker thread has ever read a kick.
+    has_worker: AtomicBool,
     /// Counts this ring among those of its daemon.
     _first_map: Weak<GuestMemoryMmap<B>>,
 }
@@ -128,6 +131,12 @@ pub enum VringError {
          Vring::is_stopping in the backend's handle_event, so that disabling waits for all requests"
     )]
     LateRequest,
+    /// The framework's worker thread has ended while the front end was using the ring.
+    #[error(
+        "the vring is no longer served, because its worker thread has ended: handle_event must not \
+         return an error, unless the daemon then exits"
+    )]
+    WorkerEnded,
 }
 
 impl<B: VringBitmap> Vring<B> {
@@ -181,7 +190,9 @@ impl<B: VringBitmap> Vring<B> {
         }
         let was_enabled = mem::replace(&mut life_cycle.is_enabled, false);
         self.0.missing_memory.kick();
-        let life_cycle = self.0.drain_fully(life_cycle);
+        life_cycle.is_removal_pending = true;
+        let mut life_cycle = self.0.drain_fully(life_cycle);
+        life_cycle.is_removal_pending = false;
         if was_enabled {
             self.0.enable(life_cycle);
         }
@@ -293,9 +304,14 @@ impl<B: VringBitmap> Shared<B> {
     }
 }
 
-impl<B: VringBitmap> framework::Disconnect for Shared<B> {
-    fn disconnect(&self) {
-        self.lock().disconnect();
+impl<B: VringBitmap> framework::ThreadEnd for Shared<B> {
+    fn thread_ended(&self, thread: FrameworkThread) {
+        let mut life_cycle = self.lock();
+        match thread {
+            FrameworkThread::Connection => life_cycle.disconnect(),
+            FrameworkThread::Worker if life_cycle.is_disconnected => {}
+            FrameworkThread::Worker => life_cycle.fail(VringError::WorkerEnded),
+        }
     }
 }
 
@@ -367,6 +383,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
                 returned: Condvar::new(),
                 is_ported: AtomicBool::new(false),
                 is_told_of_stops: AtomicBool::new(false),
+                has_worker: AtomicBool::new(false),
                 _first_map: first_map,
             }
         })))
@@ -486,7 +503,10 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
         // the ring ready again, before it handles another message.
         if file.is_some() {
             self.0.settings.set_queue_ready(false);
-            framework::watch_connection(Arc::<Shared<B>>::downgrade(&self.0));
+            framework::watch(
+                FrameworkThread::Connection,
+                Arc::<Shared<B>>::downgrade(&self.0),
+            );
         }
         self.0.lock().set_kick(file.is_some());
         self.0.missing_memory.set_kick(duplicate(file.as_ref()));
@@ -496,6 +516,12 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn read_kick(&self) -> io::Result<bool> {
+        if !self.0.has_worker.swap(true, Ordering::Relaxed) {
+            framework::watch(
+                FrameworkThread::Worker,
+                Arc::<Shared<B>>::downgrade(&self.0),
+            );
+        }
         if self.0.lock().is_disconnected {
             // The front end may have given the same eventfd to another daemon. It cannot be taken
             // out of the framework's `epoll`, which reports it until that daemon has read it.

@@ -81,8 +81,9 @@ impl VhostUserBackendMut for Backend {
         vrings: &[Self::Vring],
         _: usize,
     ) -> io::Result<()> {
-        let _ = self.vrings.send(vrings[0].clone());
-        Ok(())
+        // A test makes this fail by dropping its receiver.
+        let sent = self.vrings.send(vrings[0].clone());
+        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -482,6 +483,20 @@ fn packed_ring_is_refused_until_the_backend_passes_on_the_features() {
     session.vring.set_features(RING_PACKED);
     session.vring.pop().unwrap().complete(1);
     assert_eq!(session.used_lengths(), [1]);
+}
+
+#[test]
+fn error_of_the_handler_is_signalled() {
+    let mut session = Session::start(0);
+    session.events = mpsc::channel().1;
+    session.front_end.set_vring_enable(0, false).unwrap();
+    session.front_end.set_vring_enable(0, true).unwrap();
+    session.synchronize();
+    while session.vring.error().is_none() {
+        thread::yield_now();
+    }
+    assert_eq!(session.vring.error(), Some(VringError::WorkerEnded));
+    assert_eq!(session.error.read().unwrap(), 1);
 }
 
 #[test]

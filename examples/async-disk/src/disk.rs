@@ -92,7 +92,12 @@ impl Disk {
     /// Submits the queued operations, waits for `count` completions, and handles all completions.
     pub(crate) fn submit_and_complete(&mut self, count: usize) -> io::Result<()> {
         if count > 0 || !self.uring.submission().is_empty() {
-            self.uring.submit_and_wait(count)?;
+            // A signal ends the wait early, also one that only stops and continues the process.
+            while let Err(error) = self.uring.submit_and_wait(count) {
+                if error.kind() != io::ErrorKind::Interrupted {
+                    return Err(error);
+                }
+            }
         }
         for done in self
             .uring

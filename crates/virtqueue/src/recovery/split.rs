@@ -69,7 +69,23 @@ impl<R: Ring> RecoverableRing<R> {
         for offset in pending..size {
             self.unmark(used.wrapping_add(offset))?;
         }
+        if self.has_overtaken_chains(used, pending)? {
+            log::warn!(
+                "a ring resumes with requests that later ones have overtaken: until they have \
+                 completed, no back end without virtqueue's records may take it over"
+            );
+        }
         Ok((!is_new).then_some(used))
+    }
+
+    /// Whether the pending chains differ from those that the available ring names after `used`.
+    fn has_overtaken_chains(&self, used: u16, pending: u16) -> Result<bool, Fault> {
+        for position in (0..pending).map(|offset| used.wrapping_add(offset)) {
+            if self.pending_head(position)? != self.available_head(position)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     pub(super) fn is_new_split(&self) -> Result<bool, Fault> {

@@ -96,12 +96,20 @@ impl VringBitmap for DirtyLog {
         let this = &(**region).bitmap().0;
         let unconnected = this.unconnected.lock();
         let mut unconnected = unconnected.unwrap_or_else(PoisonError::into_inner);
-        // A front end enlarges the log before it adds memory. A log that does not cover the region
-        // is therefore left over from a migration that has ended.
-        if let Some(Ok(bitmap)) = (unconnected.take()).map(|log| AtomicBitmapMmap::new(region, log))
-        {
-            this.bitmap.replace(bitmap);
-            this.bitmap.mark_dirty(0, usize::MAX);
+        let Some(log) = unconnected.take() else {
+            return;
+        };
+        match AtomicBitmapMmap::new(region, log) {
+            Ok(bitmap) => {
+                this.bitmap.replace(bitmap);
+                this.bitmap.mark_dirty(0, usize::MAX);
+            }
+            // The framework does not tell whether the migration has ended.
+            Err(_) => log::warn!(
+                "the dirty log does not cover the memory at {:#x}: if a migration is running, the \
+                 front end must enlarge the log before it adds memory",
+                region.start_addr().0
+            ),
         }
     }
 }

@@ -17,31 +17,42 @@ const NOWHERE: u64 = 0xffff_ffff_0000_0000;
 const FRAMEWORK_RINGS_MAX: usize = 64;
 
 thread_local! {
-    /// The rings of the connection whose messages this thread handles. The framework tells neither
-    /// a ring nor the backend of a disconnection, but it then ends this thread.
-    static CONNECTION: Connection = const { Connection(RefCell::new(Vec::new())) };
+    /// The rings for which this thread works. The framework tells neither a ring nor the backend of
+    /// a disconnection or of a worker's error, but it then ends the thread.
+    static WATCHERS: Watchers = const { Watchers(RefCell::new(Vec::new())) };
 }
 
-/// A ring that must learn of the end of its connection.
-pub(super) trait Disconnect {
-    fn disconnect(&self);
+/// What one of the framework's threads does for a ring.
+#[derive(Clone, Copy)]
+pub(super) enum FrameworkThread {
+    /// It handles the messages of one connection.
+    Connection,
+    /// It calls the backend's `handle_event`.
+    Worker,
 }
 
-struct Connection(RefCell<Vec<Weak<dyn Disconnect>>>);
+pub(super) trait ThreadEnd {
+    fn thread_ended(&self, thread: FrameworkThread);
+}
 
-impl Drop for Connection {
+struct Watchers(RefCell<Vec<(FrameworkThread, Weak<dyn ThreadEnd>)>>);
+
+impl Drop for Watchers {
     fn drop(&mut self) {
-        let rings = self.0.get_mut().iter().filter_map(Weak::upgrade);
-        rings.for_each(|ring| ring.disconnect());
+        for (thread, ring) in self.0.get_mut() {
+            if let Some(ring) = ring.upgrade() {
+                ring.thread_ended(*thread);
+            }
+        }
     }
 }
 
-/// Disconnects `ring` when the connection ends whose message is being handled.
-pub(super) fn watch_connection(ring: Weak<dyn Disconnect>) {
-    CONNECTION.with(|Connection(rings)| {
+/// Tells `ring` when the current thread ends.
+pub(super) fn watch(thread: FrameworkThread, ring: Weak<dyn ThreadEnd>) {
+    WATCHERS.with(|Watchers(rings)| {
         let mut rings = rings.borrow_mut();
-        rings.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&ring));
-        rings.push(ring);
+        rings.retain(|(_, other)| other.strong_count() > 0 && !other.ptr_eq(&ring));
+        rings.push((thread, ring));
     });
 }
 

@@ -52,6 +52,10 @@ pub(super) struct LifeCycle<B: VringBitmap> {
     pub(super) has_late_requests: bool,
     /// The buffers of popped requests that a new map has lost, each with the map that had them.
     removed: Vec<(Map<B>, Segment)>,
+    /// Why the running queue's areas are not in the current map, if they are not.
+    ring_error: Option<ConfigError>,
+    /// Whether the front end still waits for the answer to its removal of memory.
+    pub(super) is_removal_pending: bool,
     running: Option<Queue<B>>,
     call: Option<File>,
     /// Whether an interrupt was due while there was no eventfd for it.
@@ -95,6 +99,8 @@ impl<B: VringBitmap> LifeCycle<B> {
             is_being_stopped: false,
             has_late_requests: false,
             removed: Vec::new(),
+            ring_error: None,
+            is_removal_pending: false,
             running: None,
             call: None,
             is_call_due: false,
@@ -223,7 +229,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         if self.has_orphans {
             return false;
         }
-        if !self.removed.is_empty() {
+        if !self.removed.is_empty() || self.ring_error.is_some() {
             // Completions have waited for the memory to come back.
             self.publish();
         }
@@ -301,15 +307,24 @@ impl<B: VringBitmap> LifeCycle<B> {
             self.leave_ring();
             return false;
         }
-        let error = match self.running.as_ref().map(Queue::check_position) {
-            Some(Err(error)) => error.into(),
-            _ if self.removed.is_empty() => return true,
-            _ if can_wait && self.missing_memory.schedule_retry(&self.map) => return false,
-            _ => VringError::MemoryRemoved,
+        let error = match self.missing_memory_error() {
+            Some(_) if can_wait && self.missing_memory.schedule_retry(&self.map) => return false,
+            Some(error) => error,
+            None => match self.running.as_ref().map(Queue::check_position) {
+                Some(Err(error)) => error.into(),
+                _ => return true,
+            },
         };
         self.leave_ring();
         self.fail(error);
         false
+    }
+
+    fn missing_memory_error(&self) -> Option<VringError> {
+        match self.ring_error.filter(|_| !self.is_removal_pending) {
+            Some(error) => Some(RestoreError::from(error).into()),
+            None => (!self.removed.is_empty()).then_some(VringError::MemoryRemoved),
+        }
     }
 
     fn is_exclusive(&self) -> bool {
@@ -403,8 +418,10 @@ impl<B: VringBitmap> LifeCycle<B> {
             return;
         };
         // A front end that splits or merges regions removes them before it adds them again. The
-        // earlier mapping stays in use until then.
-        if let (Ok(ring), Some(queue)) = (self.ring(&config), &mut self.running) {
+        // queue keeps its earlier mapping until then, but must not use it.
+        let ring = self.ring(&config);
+        self.ring_error = ring.as_ref().err().copied();
+        if let (Ok(ring), Some(queue)) = (ring, &mut self.running) {
             queue.move_ring(ring);
         }
         // The most recent stores may have marked only the bitmaps of the earlier map.
@@ -429,6 +446,7 @@ impl<B: VringBitmap> LifeCycle<B> {
         self.is_call_due = false;
         self.has_late_requests = false;
         self.removed.clear();
+        self.ring_error = None;
     }
 
     fn interrupt(&mut self) {

@@ -109,6 +109,30 @@ fn ring_waits_for_its_own_region_before_it_starts() {
 }
 
 #[test]
+fn running_ring_is_not_touched_while_its_region_is_removed() {
+    for returns in [true, false] {
+        let mut session = Session::with_two_regions(0);
+        let request = session.request(HIGH);
+        session.remove_region(0);
+        request.complete(4);
+        session.add(HIGH);
+        assert!(session.vring.pop().is_none());
+        assert!(session.used_lengths().is_empty());
+        if returns {
+            session.add_half(0);
+            let next = session.wait_for_request();
+            assert_eq!(session.used_lengths(), [4]);
+            session.serve(next, HIGH);
+        } else {
+            while session.vring.error().is_none() {
+                assert!(session.pop_after_event().is_none());
+            }
+            assert!(session.used_lengths().is_empty());
+        }
+    }
+}
+
+#[test]
 fn stop_leaves_a_waiting_request_in_the_ring() {
     let mut session = Session::start(0);
     session.add(HIGH);
