@@ -52,6 +52,8 @@ pub struct Device {
     rings: [Option<Ring>; 2],
     /// The event descriptor for interrupts may arrive before the ring is started.
     calls: [Option<OwnedFd>; 2],
+    /// The position at which each ring has last stopped.
+    bases: [u32; 2],
     passed: Passed,
     buffer: Vec<u8>,
 }
@@ -77,6 +79,7 @@ impl Device {
             role,
             limit,
             rings: [None, None],
+            bases: [0; 2],
             calls: [None, None],
             passed: Passed::default(),
             buffer: vec![0; BUFFER],
@@ -136,15 +139,17 @@ impl Device {
     /// If there are unfinished chains. This is never the case between two calls of
     /// [`work`](Self::work).
     pub fn stop(&mut self, ring: usize) -> Result<u32> {
-        match self.rings[ring].take() {
-            Some(ring) => Ok(base(&ring.queue.state()?)),
-            None => Ok(0),
+        if let Some(running) = self.rings[ring].take() {
+            self.bases[ring] = base(&running.queue.state()?);
         }
+        Ok(self.bases[ring])
     }
 
-    /// Stops both rings.
+    /// Stops both rings. QEMU 7.2 also does this for a pause, and then asks for their positions.
     pub fn reset(&mut self) {
-        self.rings = [None, None];
+        for ring in 0..Self::RINGS {
+            let _has_no_position = self.stop(ring);
+        }
     }
 
     /// Sets the event descriptor that interrupts the driver.

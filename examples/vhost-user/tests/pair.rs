@@ -7,6 +7,7 @@ use example_vhost_user::device::{Device, Passed, Role};
 use example_vhost_user::driver::{Driver, DriverOptions, Moved, Traffic};
 use example_vhost_user::layout::{EVENT_IDX, IN_ORDER, RING_PACKED, RingKind, VERSION_1};
 use example_vhost_user::server::{Server, Waiting};
+use vhost_user::Request;
 use vhost_user::linux::socket::Socket;
 
 const PACKETS: u64 = 5_000;
@@ -21,9 +22,16 @@ fn session(role: Role, traffic: Traffic, options: DriverOptions) -> (Moved, Pass
         server.run().unwrap();
         *server.passed()
     });
+    let mut socket = Socket::new(ours.try_clone().unwrap());
     let mut driver = Driver::connect(Socket::new(ours), options).unwrap();
     let moved = driver.run(traffic, PACKETS).unwrap();
-    driver.stop().unwrap();
+    // QEMU 7.2 pauses in this order.
+    socket.ask(&Request::SetStatus(0), &[]).unwrap();
+    drop(socket);
+    let [_, sent] = driver.stop().unwrap();
+    if options.kind == RingKind::Split {
+        assert_eq!(u64::from(sent), moved.sent);
+    }
     (moved, device.join().unwrap())
 }
 
