@@ -399,6 +399,17 @@ fn each_start_refuses_a_directory_that_contradicts_it() {
 }
 
 #[test]
+fn node_that_nobody_has_added_leaves_no_trace_in_a_cluster() {
+    let mut site = Site::new(0);
+    site.sim.node(SPARE).config.peers = site.sim.addresses(&MEMBERS);
+    site.start(SPARE, Start::Join);
+    site.sim.run_for(2 * SECOND);
+    site.mount(SPARE, Volumes::default());
+    site.start(SPARE, Start::Join);
+    site.call(1, Request::add_member(SPARE, "node-4")).unwrap();
+}
+
+#[test]
 fn wiped_founder_stops_when_its_cluster_returns() {
     let mut site = Site::new(0);
     MEMBERS.into_iter().for_each(|id| site.sim.kill(id));
@@ -419,6 +430,10 @@ fn wiped_founder_stops_when_its_cluster_returns() {
 fn node_keeps_a_write_that_an_old_volume_has_outvoted() {
     for seed in 0..8 {
         let mut site = Site::new(seed);
+        // A leader that has compacted its log sends a snapshot, which contradicts no entry.
+        for node in site.sim.nodes.values_mut() {
+            node.config.snapshot_bytes = 1 << 20;
+        }
         site.sim.kill(3);
         let old = site.unmount(2);
         site.start(2, Start::Reopen);

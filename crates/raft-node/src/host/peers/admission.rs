@@ -50,6 +50,7 @@ impl Peers {
         if let Some(peer) = self.peers.get_mut(&id)
             && !mem::replace(&mut peer.shares_group, true)
         {
+            self.has_changed |= !mem::replace(&mut peer.is_known, true);
             self.adopt_cluster_id_of(id);
         }
     }
@@ -63,7 +64,7 @@ impl Peers {
         }
     }
 
-    /// Whether this node has ever had a link to a node with this ID.
+    /// Whether this node has ever shared a group with a node of this ID.
     pub(in crate::host) fn is_known(&self, id: NodeId) -> bool {
         self.peers.get(&id).is_some_and(|peer| peer.is_known)
     }
