@@ -26,7 +26,10 @@ pub enum Mistake {
     )]
     BatchBoundaries,
     /// A query right after a command does not see it.
-    #[error("a query misses an applied command: commit before `apply_batch` returns")]
+    #[error(
+        "a query misses an applied command: commit before `apply_batch` returns, and give the \
+         check only queries whose answers do not change with time"
+    )]
     StaleRead,
     /// A new member or a restored backup does not have the state.
     #[error("a snapshot does not carry the whole state: check `save`, `load` and `open_scratch`")]

@@ -133,6 +133,9 @@ impl<const VERSION: u32> StateMachine for Shop<VERSION> {
     fn apply_batch(&mut self, batch: Batch<'_, Self>) -> io::Result<()> {
         let (needs_sync, before) = (batch.needs_sync(), self.tables.clone());
         let records = batch.apply(|order, context| {
+            if order == 13 {
+                return Err(raft_node::reject("out of stock"));
+            }
             self.place(order, context, &before);
             Ok(())
         })?;

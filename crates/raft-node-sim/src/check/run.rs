@@ -178,7 +178,13 @@ impl<'a> Run<'a> {
     /// Proposes a command, and waits for its reply.
     pub(super) fn write(&mut self) -> Step {
         let (node, command) = (self.any_member(), self.command()?);
-        self.call(node, command).map(drop)
+        let token = self.submit(node, command);
+        match self.wait(token)? {
+            Err(error) if !is_rejection(&error) => {
+                Err(format!("a request to node {node} has failed: {error}"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Proposes commands so that each has a batch of its own on every replica.
@@ -199,7 +205,7 @@ impl<'a> Run<'a> {
         tokens
             .into_iter()
             .try_for_each(|token| match self.wait(token)? {
-                Err(error @ (Error::Refused(_) | Error::Failed(_))) => {
+                Err(error @ (Error::Refused(_) | Error::Failed(_))) if !is_rejection(&error) => {
                     Err(format!("a command has failed: {error}"))
                 }
                 _ => Ok(()),
@@ -298,4 +304,9 @@ impl<'a> Run<'a> {
         let imported = written.and_then(|()| backup::import(disk, id, id, 0, &mut &bytes[..]));
         self.create(Some(imported.map_err(|error| error.to_string())?))
     }
+}
+
+/// A command fails if the state machine rejects it, or if its reply cannot be encoded.
+fn is_rejection(error: &Error) -> bool {
+    matches!(error, Error::Failed(cause) if !cause.starts_with("the command was applied, but"))
 }
