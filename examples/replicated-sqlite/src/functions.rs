@@ -46,17 +46,20 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
     }
     let plain = Connection::open_in_memory()?;
     let deterministic = FunctionFlags::SQLITE_DETERMINISTIC;
-    // A replacement keeps the arity. Otherwise, this connection would accept a schema that no other
-    // can parse, and a function with an exact arity would take precedence over its replacement.
-    let select = "SELECT DISTINCT name, max(narg, -1) FROM pragma_function_list \
+    // A replacement keeps the arity, and whether a schema may call it. Otherwise, this connection
+    // would accept a schema that no other can parse, and a function with an exact arity would take
+    // precedence over its replacement.
+    let select = "SELECT DISTINCT name, max(narg, -1), flags FROM pragma_function_list \
                   WHERE type = 's' AND flags & ? = 0";
-    let name_and_arity = |row: &Row<'_>| <(String, i32)>::try_from(row);
+    let describe = |row: &Row<'_>| <(String, i32, i32)>::try_from(row);
     for function in plain
         .prepare(select)?
-        .query_map([deterministic.bits()], name_and_arity)?
+        .query_map([deterministic.bits()], describe)?
     {
-        let (name, arity) = function?;
-        refuse(db, &name, arity)?;
+        let (name, arity, flags) = function?;
+        let direct_only =
+            FunctionFlags::from_bits_truncate(flags) & FunctionFlags::SQLITE_DIRECTONLY;
+        refuse_with_flags(db, &name, arity, direct_only)?;
     }
     let plain = Arc::new(Mutex::new(plain));
     for (name, times) in OF_TIMES {
@@ -103,9 +106,13 @@ pub(crate) fn forget_earlier_schemas(db: &Connection) -> Result<()> {
 }
 
 fn refuse(db: &Connection, name: &str, arity: i32) -> Result<()> {
+    refuse_with_flags(db, name, arity, FunctionFlags::empty())
+}
+
+fn refuse_with_flags(db: &Connection, name: &str, arity: i32, flags: FunctionFlags) -> Result<()> {
     let subject = name.to_owned();
     let fail = move |_: &mut Context<'_>| Err::<bool, _>(refusal(&subject));
-    db.create_scalar_function(name, arity, FunctionFlags::SQLITE_UTF8, fail)
+    db.create_scalar_function(name, arity, FunctionFlags::SQLITE_UTF8 | flags, fail)
 }
 
 fn refusal(subject: &str) -> Error {

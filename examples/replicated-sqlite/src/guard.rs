@@ -108,6 +108,21 @@ impl Guard {
     }
 }
 
+/// Whether a text may join one of SQLite's or the node's tables by the names of its columns. SQLite
+/// reads those columns without asking the authorizer.
+pub(crate) fn may_join_internal_table(text: &str) -> bool {
+    let has_any = |names: &[&str]| {
+        let mut words = text.split(|it: char| !it.is_alphanumeric() && it != '_');
+        words.any(|word| names.iter().any(|name| word.eq_ignore_ascii_case(name)))
+    };
+    has_any(&[
+        "sqlite_master",
+        "sqlite_schema",
+        "raft_checkpoint",
+        "dbstat",
+    ]) && has_any(&["natural", "using"])
+}
+
 fn reason_to_refuse(
     rules: Rules,
     context: &AuthContext<'_>,

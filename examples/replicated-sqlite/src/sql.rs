@@ -9,7 +9,7 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, Error, ErrorCode as Code, Statement};
 use serde::{Deserialize, Serialize};
 
-use crate::guard::{Guard, Rules};
+use crate::guard::{Guard, Rules, may_join_internal_table};
 use crate::{functions, value};
 
 /// A statement ends after this many steps of SQLite, because an endless one would stop the group.
@@ -164,6 +164,12 @@ fn run_statements(
     if sql.text.contains('\0') && rules != Rules::CommandOfVersion0 {
         return Ok(Err(
             "SQLite would stop at the zero byte: use char(0)".to_owned()
+        ));
+    }
+    if rules == Rules::Command && may_join_internal_table(&sql.text) {
+        return Ok(Err(
+            "USING and NATURAL could read a column that differs between replicas: use ON"
+                .to_owned(),
         ));
     }
     let text = match rules {

@@ -73,6 +73,16 @@ fn statements_run_as_one_transaction_or_are_refused_with_the_cause() {
             "CREATE TABLE u (a CHECK (random(a)))",
             "wrong number of arguments",
         ),
+        (
+            "execute",
+            "CREATE TABLE u (a CHECK (load_extension(a)))",
+            "unsafe use",
+        ),
+        (
+            "execute",
+            "SELECT * FROM t NATURAL JOIN raft_checkpoint",
+            "use ON",
+        ),
         ("execute", "PRAGMA page_count", "only one replica"),
         (
             "execute",
