@@ -33,8 +33,11 @@ WITHOUT_EDGE_RULE = {
 }
 # These files and tests need features that the shards `kafka`, `parquet` and `s3` enable.
 TESTED_BY_SHARDS = {
+    "crates/dataflow/tests/apache_kafka.rs",
+    "crates/dataflow/tests/apache_kafka/chaos.rs",
     "crates/dataflow/tests/broker.rs",
     "crates/dataflow/tests/kafka.rs",
+    "crates/dataflow/tests/kafka_elections.rs",
     "crates/dataflow/tests/kafka_sink.rs",
     "crates/dataflow/tests/kafka_source.rs",
     "crates/blocking-store/src/settings.rs",

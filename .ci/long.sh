@@ -200,10 +200,14 @@ print(install_rustc(CROSS_VERSION, '$target'))" | tail -n 1)
 
 step_kafka() {
   local features=dataflow/kafka-tls,example-fraud/kafka
-  install_programs c++:g++ make pkg-config:pkgconf
+  local test=(cargo test --profile system -p dataflow -p example-fraud --test all
+    --example kafka_counts --features "$features" --)
+  install_programs c++:g++ make pkg-config:pkgconf java:default-jre-headless mvn:maven openssl
   pkg-config --exists openssl || install_packages libssl-dev
-  cargo test --profile system -p dataflow -p example-fraud --test all --example kafka_counts \
-    --features $features -- kafka broker
+  "${test[@]}" kafka broker
+  # Only our own broker can be told to lose an answer.
+  SOFTMETAL_ALLOWED_SKIPS+=" test-broker" .ci/with-kafka "${test[@]}" kafka broker
+  .ci/with-kafka "${test[@]}" --ignored --test-threads 1 apache_kafka
 }
 
 # Also the other optional storage formats and backends.

@@ -1,5 +1,6 @@
 //! All tests in one program, so that shared code is compiled once.
 
+mod apache_kafka;
 mod broker;
 mod chains;
 mod clock;
@@ -11,6 +12,7 @@ mod exactly_once;
 mod handover;
 mod joins;
 mod kafka;
+mod kafka_elections;
 mod kafka_sink;
 mod kafka_source;
 mod kafka_topics;

@@ -3,10 +3,10 @@
 
 #[path = "../examples/kafka_counts.rs"]
 #[expect(dead_code, reason = "the test does not call `main`")]
-mod example;
+pub(crate) mod example;
 
 use std::io;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use chandy_lamport::{Directory, KeyGroups, savepoint};
@@ -31,7 +31,7 @@ fn sink(topic: &Topic) -> Messages {
 }
 
 /// Builds a job from the numbers before `end`.
-fn job(end: u64, finish: impl FnOnce(Stream<u64>)) -> Job {
+pub(crate) fn job(end: u64, finish: impl FnOnce(Stream<u64>)) -> Job {
     let program = Program::new(KeyGroups::new(16).unwrap());
     finish(program.source("numbers", 1, 8, move |_| Generator::new(0, 1, end, |n| n)));
     program.job()
@@ -55,7 +55,7 @@ fn contents(topic: &Topic) -> Vec<String> {
 }
 
 /// Takes only the final snapshot, so that a run has one commit.
-fn run(job: &Job, snapshots: &TempDir) -> Result<(), String> {
+pub(crate) fn run(job: &Job, snapshots: &TempDir) -> Result<(), String> {
     let runtime = Continuous {
         interval: Duration::from_secs(3_600),
         ..Continuous::new()
@@ -68,7 +68,7 @@ fn run(job: &Job, snapshots: &TempDir) -> Result<(), String> {
     result.map(drop).map_err(|error| format!("{error:?}"))
 }
 
-fn snapshots() -> TempDir {
+pub(crate) fn snapshots() -> TempDir {
     tempfile::tempdir().unwrap()
 }
 
@@ -308,15 +308,31 @@ fn failed_commit_is_aborted_and_repeated_by_the_next_run() {
     for has_lines in [false, true] {
         let (topic, snapshots) = (Topic::new(1), snapshots());
         let broker = require!("test-broker", topic.broker());
-        let job = if has_lines {
-            lines_job(&topic, |n| format!("{n}\n"), |output| output)
-        } else {
-            run(&numbers_job(0, 1, sink(&topic)), &snapshots).unwrap();
-            numbers_job(100, 1, sink(&topic))
+        let job = match has_lines {
+            true => lines_job(&topic, |n| format!("{n}\n"), |output| output),
+            false => numbers_job(100, 1, sink(&topic)),
         };
         // This error is fatal for the producer, so the transaction stays open as after a kill.
-        broker.set_faults(&[Fault::RefuseCommits(ResponseError::InvalidTxnState)]);
-        assert_fails(run(&job, &snapshots), "writing the output");
+        let fault = [Fault::RefuseCommits(ResponseError::InvalidTxnState)];
+        let failed = if has_lines {
+            broker.set_faults(&fault);
+            run(&job, &snapshots)
+        } else {
+            // This sink also commits when it starts, which must succeed.
+            let broker = broker.clone();
+            let message = move |n: u64| {
+                broker.set_faults(&fault);
+                KafkaMessage::new(n.to_string())
+            };
+            let failing = self::job(100, |numbers| {
+                numbers
+                    .map(message)
+                    .rebalance("out", 1)
+                    .write_to(sink(&topic));
+            });
+            run(&failing, &snapshots)
+        };
+        assert_fails(failed, "writing the output");
         assert_eq!(topic.texts(), [""; 0]);
         broker.set_faults(&[]);
         for _ in 0..2 {
@@ -338,6 +354,84 @@ fn lost_answers_do_not_duplicate_messages() {
     run(&numbers_job(100, 1, sink(&topic)), &snapshots).unwrap();
     assert_eq!(broker.faults(), []);
     assert_eq!(contents(&topic), numbers(100));
+}
+
+/// An output that fails once this many halves of a write are committed, as if it were killed.
+struct Interrupted(Box<dyn Output>, usize);
+
+impl Output for Interrupted {
+    fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.0
+            .write_at(offset, &bytes[..bytes.len() / 2 * self.1])?;
+        Err(io::Error::other("interrupted"))
+    }
+
+    fn truncate(&mut self, length: u64) -> io::Result<()> {
+        self.0.truncate(length)
+    }
+
+    fn output_location(&self) -> Option<String> {
+        self.0.output_location()
+    }
+}
+
+type Open = Arc<dyn Fn(u32) -> Box<dyn Output> + Send + Sync>;
+type Encode = Arc<dyn Fn(&u64, &mut Vec<u8>) + Send + Sync>;
+
+/// A sink for any kind of output.
+#[derive(Clone)]
+struct Parts(Open, Encode);
+
+impl Sink<u64> for Parts {
+    fn open(&self, task: u32) -> Box<dyn Output> {
+        self.0(task)
+    }
+
+    fn encode(&self, record: &u64, bytes: &mut Vec<u8>) {
+        self.1(record, bytes);
+    }
+}
+
+#[test]
+fn restart_continues_inside_a_write_but_not_after_other_messages() {
+    for (has_lines, is_foreign) in [(false, false), (false, true), (true, false), (true, true)] {
+        let topic = Topic::new(1);
+        let [stored, foreign] = [(); 2].map(|()| snapshots());
+        let build = |first: u64, wrap: fn(Box<dyn Output>) -> Box<dyn Output>| {
+            let (config, name) = (topic.config.clone(), topic.name.clone());
+            let (of_open, of_records) = (sink(&topic), sink(&topic));
+            let open = move |_| match has_lines {
+                true => wrap(Box::new(KafkaOutput::new(&config, &name, 0))),
+                false => wrap(of_open.open(0)),
+            };
+            let encode = move |n: &u64, bytes: &mut Vec<u8>| match has_lines {
+                true => bytes.extend(format!("{}\n", first + n).bytes()),
+                false => of_records.encode(&KafkaMessage::new((first + n).to_string()), bytes),
+            };
+            job(4, |numbers| {
+                numbers.write_to(Parts(Arc::new(open), Arc::new(encode)))
+            })
+        };
+        if is_foreign {
+            let refusing = build(0, |output| Box::new(Interrupted(output, 0)));
+            assert_fails(run(&refusing, &stored), "interrupted");
+        }
+        let (first, snapshots) = if is_foreign {
+            (5, &foreign)
+        } else {
+            (0, &stored)
+        };
+        let interrupted = build(first, |output| Box::new(Interrupted(output, 1)));
+        assert_fails(run(&interrupted, snapshots), "interrupted");
+        let resumed = run(&build(0, |output| output), &stored);
+        if is_foreign {
+            assert_fails(resumed, "cannot roll back");
+            assert_eq!(topic.texts(), ["5", "6"]);
+        } else {
+            resumed.unwrap();
+            assert_eq!(topic.texts(), ["0", "1", "2", "3"]);
+        }
+    }
 }
 
 type OutputPair = [Box<dyn Output>; 2];
@@ -373,7 +467,7 @@ fn commit_without_an_answer_fails() {
     let broker = require!("test-broker", topic.broker());
     broker.set_faults(&[Fault::WithholdAnswers(ApiKey::TxnOffsetCommit)]);
     let [_, ([mut output, _], record)] = output_pairs(&topic);
-    assert_fails(output.write_at(0, &record), "Transaction");
+    assert_fails(output.write_at(0, &record), "raise transaction.timeout.ms");
 }
 
 #[test]
@@ -502,7 +596,7 @@ fn micro_batches_outlast_a_lost_answer_to_each_request() {
 }
 
 /// Runs the example with stops and rescales, and checks that each count is sent once.
-fn check_example(input: &Topic) {
+pub(crate) fn check_example(input: &Topic) {
     let (output, snapshots) = (input.sibling(2, &[]), snapshots());
     let producer: BaseProducer = input.config.create().unwrap();
     for (round, tasks) in (1..).zip([2, 3, 1]) {

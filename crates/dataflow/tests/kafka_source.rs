@@ -8,9 +8,8 @@ use std::time::Duration;
 use std::{io, thread};
 
 use chandy_lamport::{Directory, MemoryStorage, savepoint};
-use dataflow::rdkafka::consumer::Consumer;
+use dataflow::rdkafka::Offset;
 use dataflow::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
-use dataflow::rdkafka::{Offset, TopicPartitionList};
 use dataflow::{
     Continuous, Job, KafkaSource, KafkaStart, KafkaTopic, MemoryOutput, MicroBatch, Output, Poll,
     Program, Source, Stopper, Stream, TaskError, Timing, Windows,
@@ -468,19 +467,6 @@ fn available_now(
     move |program| program.split_source("in", tasks, 16, source)
 }
 
-fn committed(topic: &Topic, partitions: i32) -> Vec<Offset> {
-    let mut list = TopicPartitionList::new();
-    list.add_partition_range(&topic.name, 0, partitions - 1);
-    let list = topic
-        .consumer(&topic.name, "read_committed")
-        .committed_offsets(list, TIMEOUT)
-        .unwrap();
-    list.elements()
-        .iter()
-        .map(|element| element.offset())
-        .collect()
-}
-
 #[test]
 fn source_is_rescaled_and_commits_its_offsets() {
     let (topic, job) = (Topic::new(4), new_job());
@@ -489,7 +475,7 @@ fn source_is_rescaled_and_commits_its_offsets() {
         let numbers = copy(available_now(&topic, tasks, KafkaStart::Earliest), &job).unwrap();
         assert_eq!(numbers, Vec::from_iter(0..run * 400));
         assert_eq!(
-            committed(&topic, 4),
+            topic.committed(&topic.name, 4),
             [Offset::Offset((run * 100).try_into().unwrap()); 4]
         );
     }
@@ -524,7 +510,7 @@ fn offsets_are_not_committed_before_a_snapshot() {
         let _stop = StopOnDrop(&stopper);
         await_number(&read, 9);
     });
-    assert_eq!(committed(&topic, 1), [Offset::Invalid]);
+    assert_eq!(topic.committed(&topic.name, 1), [Offset::Invalid]);
 }
 
 #[test]

@@ -1,12 +1,15 @@
 //! Kafka connectors.
 
 mod cursor;
+mod destination;
 mod identity;
 mod message;
 mod output;
+mod output_end;
 mod probe;
 mod producer;
 mod reader;
+mod retry;
 mod sink;
 mod source;
 mod topic;
@@ -17,9 +20,10 @@ pub use sink::KafkaSink;
 pub use source::{KafkaPartition, KafkaSource, KafkaStart};
 pub use topic::KafkaTopic;
 
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{io, thread};
 
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, ConsumerContext};
@@ -27,17 +31,33 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{ClientConfig, ClientContext};
 
+use retry::is_temporary;
+
 /// A consumer that is told of the ends of partitions.
 type Reader = BaseConsumer<EndContext>;
 
-/// Keeps the client from logging the end of a partition as an error.
-struct EndContext;
+/// Notes the offset at which a partition has ended, and keeps the client from logging that as an
+/// error.
+#[derive(Default)]
+struct EndContext(AtomicI64);
+
+impl EndContext {
+    /// The offset that the fetch had reached whose `PartitionEOF` was polled last. It is below the
+    /// partition's end if a follower or a new leader has answered.
+    fn last_end(&self) -> i64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
 
 impl ClientContext for EndContext {
     fn error(&self, error: KafkaError, reason: &str) {
         if error.rdkafka_error_code() != Some(RDKafkaErrorCode::PartitionEOF) {
-            DefaultClientContext.error(error, reason);
+            return DefaultClientContext.error(error, reason);
         }
+        // `rdkafka` passes the offset on only in this text. The offset 0 moves no position.
+        let rest = reason.split_once(" at offset ").map(|(_, rest)| rest);
+        let offset = rest.and_then(|rest| rest.split(' ').next()?.parse().ok());
+        self.0.store(offset.unwrap_or(0), Ordering::Relaxed);
     }
 }
 
@@ -76,50 +96,6 @@ fn next_message(consumer: &Reader) -> KafkaResult<BorrowedMessage<'_>> {
     }
 }
 
-/// Returns whether an error can be ignored. This holds if librdkafka retries automatically, or if
-/// the error concerns only the consumer group, which we never join.
-fn is_temporary(error: &KafkaError) -> bool {
-    matches!(
-        error,
-        KafkaError::MessageConsumption(
-            RDKafkaErrorCode::AllBrokersDown
-                | RDKafkaErrorCode::BrokerTransportFailure
-                | RDKafkaErrorCode::OperationTimedOut
-                | RDKafkaErrorCode::Resolve
-                | RDKafkaErrorCode::GroupAuthorizationFailed
-        )
-    )
-}
-
-/// Converts an error, and gives it the kind `NotConnected` if it may end when the brokers are back.
-fn io_error(error: KafkaError) -> io::Error {
-    let is_outage = matches!(error, KafkaError::NoMessageReceived)
-        || matches!(
-            error.rdkafka_error_code(),
-            Some(
-                RDKafkaErrorCode::AllBrokersDown
-                    | RDKafkaErrorCode::BrokerTransportFailure
-                    | RDKafkaErrorCode::CoordinatorLoadInProgress
-                    | RDKafkaErrorCode::CoordinatorNotAvailable
-                    | RDKafkaErrorCode::DestroyBroker
-                    | RDKafkaErrorCode::LeaderNotAvailable
-                    | RDKafkaErrorCode::MessageTimedOut
-                    | RDKafkaErrorCode::NotCoordinator
-                    | RDKafkaErrorCode::NotLeaderForPartition
-                    | RDKafkaErrorCode::OperationTimedOut
-                    | RDKafkaErrorCode::RequestTimedOut
-                    | RDKafkaErrorCode::Resolve
-                    | RDKafkaErrorCode::TimedOutQueue
-                    | RDKafkaErrorCode::WaitingForCoordinator
-            )
-        );
-    if is_outage {
-        io::Error::new(io::ErrorKind::NotConnected, error)
-    } else {
-        io::Error::other(error)
-    }
-}
-
 /// Makes a call of the client that may never return. After `timeout`, it continues on its own
 /// thread, and the result is `None`.
 fn call_within<T: Send + 'static>(
@@ -132,5 +108,18 @@ fn call_within<T: Send + 'static>(
     result.recv_timeout(timeout).ok()
 }
 
+/// Closes a client on another thread when it is dropped. Closing waits for the answers to open
+/// requests, for ever if the broker is silent, and that must not keep a job from stopping.
+struct Closer<T: Send + Sync + 'static>(Option<Arc<T>>);
+
+impl<T: Send + Sync + 'static> Drop for Closer<T> {
+    fn drop(&mut self) {
+        let client = self.0.take();
+        call_within(CLOSE_TIMEOUT, move || drop(client));
+    }
+}
+
+/// How long a task that ends waits for its last commit of offsets.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time limit for a broker's answer.
 const BROKER_TIMEOUT: Duration = Duration::from_secs(10);

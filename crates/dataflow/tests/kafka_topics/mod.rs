@@ -13,7 +13,7 @@ use dataflow::rdkafka::admin::{
 };
 use dataflow::rdkafka::client::DefaultClientContext;
 use dataflow::rdkafka::consumer::{BaseConsumer, Consumer};
-use dataflow::rdkafka::error::KafkaError;
+use dataflow::rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use dataflow::rdkafka::message::{BorrowedMessage, Message};
 use dataflow::rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use dataflow::rdkafka::{ClientConfig, Offset, TopicPartitionList};
@@ -28,6 +28,7 @@ pub(crate) struct Topic {
     pub(crate) name: String,
     admin: Arc<AdminClient<DefaultClientContext>>,
     broker: Option<Arc<Broker>>,
+    is_created: bool,
 }
 
 impl Topic {
@@ -52,6 +53,7 @@ impl Topic {
             config,
             name: unique_name(),
             broker: broker.map(Arc::new),
+            is_created: false,
         }
     }
 
@@ -62,17 +64,20 @@ impl Topic {
             name: unique_name(),
             admin: self.admin.clone(),
             broker: self.broker.clone(),
+            is_created: false,
         };
         topic.created(partitions, settings)
     }
 
-    pub(crate) fn created(self, partitions: i32, settings: &[(&str, &str)]) -> Self {
+    pub(crate) fn created(mut self, partitions: i32, settings: &[(&str, &str)]) -> Self {
         self.create(partitions, settings);
+        self.is_created = true;
         self
     }
 
     fn create(&self, partitions: i32, settings: &[(&str, &str)]) {
-        let mut topic = NewTopic::new(&self.name, partitions, TopicReplication::Fixed(1));
+        // With -1, the brokers choose the number of replicas.
+        let mut topic = NewTopic::new(&self.name, partitions, TopicReplication::Fixed(-1));
         topic.config = settings.into();
         block_on(self.admin.create_topics([&topic], &options()))
             .unwrap()
@@ -81,10 +86,8 @@ impl Topic {
     }
 
     /// Returns the test broker, for a test that makes it misbehave.
-    pub(crate) fn broker(&self) -> Result<&Broker, &'static str> {
-        self.broker
-            .as_deref()
-            .ok_or("SOFTMETAL_KAFKA_BROKERS is set")
+    pub(crate) fn broker(&self) -> Result<&Arc<Broker>, &'static str> {
+        self.broker.as_ref().ok_or("SOFTMETAL_KAFKA_BROKERS is set")
     }
 
     /// Replaces the topic with an empty one of the same name.
@@ -117,7 +120,9 @@ impl Topic {
     }
 
     pub(crate) fn send(&self, messages: impl IntoIterator<Item = (i32, impl AsRef<[u8]>)>) {
-        self.send_with(&self.config.create().unwrap(), messages);
+        let mut config = self.config.clone();
+        config.set("enable.idempotence", "true");
+        self.send_with(&config.create().unwrap(), messages);
     }
 
     /// Sends numbers as text, each to the partition that its remainder selects.
@@ -130,7 +135,13 @@ impl Topic {
         producer: &BaseProducer,
         messages: impl IntoIterator<Item = (i32, impl AsRef<[u8]>)>,
     ) {
+        let mut known = 0;
         for (partition, value) in messages {
+            // A broker may not have heard of a new partition yet, whose messages would be dropped.
+            while known <= partition.unsigned_abs() as usize {
+                let metadata = producer.client().fetch_metadata(Some(&self.name), TIMEOUT);
+                known = metadata.unwrap().topics()[0].partitions().len();
+            }
             let record = BaseRecord::<(), _>::to(&self.name).partition(partition);
             producer.send(record.payload(value.as_ref())).unwrap();
         }
@@ -163,6 +174,18 @@ impl Topic {
         config.set("fetch.wait.max.ms", "10").create().unwrap()
     }
 
+    /// Returns a group's offsets of the first partitions.
+    pub(crate) fn committed(&self, group: &str, partitions: i32) -> Vec<Offset> {
+        let mut list = TopicPartitionList::new();
+        list.add_partition_range(&self.name, 0, partitions - 1);
+        let consumer = self.consumer(group, "read_committed");
+        let list = consumer.committed_offsets(list, TIMEOUT).unwrap();
+        list.elements()
+            .iter()
+            .map(|element| element.offset())
+            .collect()
+    }
+
     /// Reads the whole topic with a plain consumer. Returns each message with its partition.
     pub(crate) fn messages(&self, isolation: &str) -> Vec<(i32, KafkaMessage)> {
         let consumer = self.consumer(&self.name, isolation);
@@ -181,6 +204,8 @@ impl Topic {
                     messages.push((message.partition(), KafkaMessage::copy_of(&message)));
                 }
                 Err(KafkaError::PartitionEOF(ended)) => open.retain(|other| *other != ended),
+                // The consumer turns to the other brokers.
+                Err(KafkaError::MessageConsumption(RDKafkaErrorCode::BrokerTransportFailure)) => {}
                 Err(error) => panic!("{error}"),
             }
         }
@@ -198,7 +223,7 @@ impl Topic {
 
 impl Drop for Topic {
     fn drop(&mut self) {
-        if self.broker.is_none() {
+        if self.is_created && self.broker.is_none() {
             _ = block_on(self.admin.delete_topics(&[&self.name], &options()));
         }
     }

@@ -122,7 +122,7 @@ fn first_messages(
     topic: &str,
     offsets: impl Iterator<Item = (i32, i64)>,
 ) -> KafkaResult<BTreeMap<i32, Option<History>>> {
-    let consumer: Reader = config.create_with_context(EndContext)?;
+    let consumer: Reader = config.create_with_context(EndContext::default())?;
     let (mut list, mut found) = (TopicPartitionList::new(), BTreeMap::new());
     for (partition, offset) in offsets {
         list.add_partition_offset(topic, partition, Offset::Offset(offset))?;

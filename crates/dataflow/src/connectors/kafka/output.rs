@@ -1,4 +1,4 @@
-//! An output that writes to a Kafka partition, using one transaction per write.
+//! An output that writes to a Kafka partition, in transactions.
 
 use std::{fmt, io};
 
@@ -7,9 +7,13 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{Headers, Message};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use super::producer::{Destination, TransactionalProducer};
+use super::destination::Destination;
+use super::output_end::{End, WriteStarts};
+use super::probe::Probe;
+use super::producer::TransactionalProducer;
+use super::retry::{ask, io_error, persist};
 use super::{
-    BROKER_TIMEOUT, EndContext, KafkaMessage, Reader, io_error, next_message, set_default,
+    BROKER_TIMEOUT, EndContext, KafkaMessage, Reader, next_message, set_default,
     set_default_group_id,
 };
 use crate::{CommitPoint, Output};
@@ -32,59 +36,42 @@ pub struct KafkaOutput {
     allows_expired: bool,
     /// Whether the latest record ended without a newline.
     has_unterminated_line: bool,
-    /// The producer and the end of the committed output, both initialized on first use. The [`End`]
-    /// is `None` if the broker has deleted all messages.
-    producer: Option<(TransactionalProducer, Option<End>)>,
+    /// `None` before the first use, and after a failed transaction.
+    session: Option<Session>,
+    starts: WriteStarts,
+    /// The end of this output's last transaction, or the one that it has resumed.
+    known_end: Option<End>,
 }
 
-/// The end of the committed output.
-#[derive(Clone, Copy)]
-struct End {
-    length: u64,
-    /// CRC-32 of the output so far; `None` for messages written by 0.1.0.
-    checksum: Option<u32>,
+struct Session {
+    producer: TransactionalProducer,
+    /// The end of the committed output. `None` if the broker has deleted all messages.
+    end: Option<End>,
 }
 
-impl End {
-    fn from_length(length: u64) -> Self {
-        Self {
-            length,
-            checksum: (length == 0).then_some(0),
-        }
-    }
+/// Parses a message's headers. Returns `None` if the message was written by another program.
+fn end_of(message: &impl Message) -> Option<End> {
+    let header = |key| {
+        message
+            .headers()?
+            .iter()
+            .find(|header| header.key == key)?
+            .value
+    };
+    let checksum = header(CHECKSUM).and_then(|bytes| bytes.try_into().ok());
+    Some(End {
+        length: u64::from_le_bytes(header(END)?.try_into().ok()?),
+        checksum: checksum.map(u32::from_le_bytes),
+    })
+}
 
-    /// Parses a message's headers. Returns `None` if the message was written by another program.
-    fn from_message(message: &impl Message) -> Option<Self> {
-        let header = |key| {
-            message
-                .headers()?
-                .iter()
-                .find(|header| header.key == key)?
-                .value
-        };
-        let checksum = header(CHECKSUM).and_then(|bytes| bytes.try_into().ok());
-        Some(Self {
-            length: u64::from_le_bytes(header(END)?.try_into().ok()?),
-            checksum: checksum.map(u32::from_le_bytes),
-        })
+/// Returns the headers of the message at which the output has reached `end`.
+fn headers_of(end: End) -> Vec<(String, Option<Vec<u8>>)> {
+    let mut headers = vec![(END.into(), Some(end.length.to_le_bytes().to_vec()))];
+    if let Some(checksum) = end.checksum {
+        headers.push((CHECKSUM.into(), Some(checksum.to_le_bytes().to_vec())));
     }
-
-    /// Adds `line` to the length and checksum, and returns the headers for its message.
-    fn append_line(&mut self, line: &[u8]) -> Vec<(&'static str, Vec<u8>)> {
-        self.length += line.len() as u64;
-        let mut headers = vec![(END, self.length.to_le_bytes().to_vec())];
-        if let Some(checksum) = &mut self.checksum {
-            let mut hasher = crc32fast::Hasher::new_with_initial(*checksum);
-            hasher.update(line);
-            *checksum = hasher.finalize();
-            headers.push((CHECKSUM, checksum.to_le_bytes().to_vec()));
-        }
-        headers
-    }
-
-    fn matches_commit_point(self, point: &CommitPoint) -> bool {
-        self.length == point.length && self.checksum.is_none_or(|own| own == point.checksum)
-    }
+    headers
 }
 
 impl KafkaOutput {
@@ -97,7 +84,9 @@ impl KafkaOutput {
             partition,
             allows_expired: false,
             has_unterminated_line: false,
-            producer: None,
+            session: None,
+            starts: WriteStarts::default(),
+            known_end: None,
         }
     }
 
@@ -129,19 +118,30 @@ impl KafkaOutput {
         self
     }
 
-    fn take_producer(&mut self) -> io::Result<(TransactionalProducer, Option<End>)> {
-        match self.producer.take() {
-            Some(open) => Ok(open),
-            None => self.create_producer(),
-        }
+    /// Repeats `step` with new sessions while it fails because of an outage. The output must end at
+    /// `length` or earlier.
+    fn with_session<T>(
+        &mut self,
+        length: u64,
+        mut step: impl FnMut(&mut Self, &mut Session) -> io::Result<T>,
+    ) -> io::Result<T> {
+        // Wrong settings fail here without a long wait. Brokers may create the topic on this call.
+        self.destination.batch_bytes()?;
+        persist(self.destination.transaction_timeout(), || {
+            let mut session = match self.session.take() {
+                Some(session) => session,
+                None => self.open_session(length)?,
+            };
+            let result = step(self, &mut session)?;
+            self.known_end = session.end;
+            self.session = Some(session);
+            Ok(result)
+        })
     }
 
     /// Fails if more than `length` bytes are committed. This is checked before a producer is
     /// created, because that would fence a job that is running.
     fn check_not_ahead(&self, length: u64) -> io::Result<()> {
-        if self.producer.is_some() {
-            return Ok(());
-        }
         // Other errors are reported when the end is read again, after the fencing.
         match self.committed_end() {
             Ok(Some(end)) if end.length > length => Err(self.divergence_error(length, end.length)),
@@ -158,12 +158,15 @@ impl KafkaOutput {
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 
-    fn create_producer(&mut self) -> io::Result<(TransactionalProducer, Option<End>)> {
+    fn open_session(&mut self, length: u64) -> io::Result<Session> {
+        self.check_not_ahead(length)?;
         let mut config = self.destination.config.clone();
         let id = format!("{}-{}", self.destination.topic, self.partition);
         set_default(&mut config, "transactional.id", id);
-        let producer = self.destination.connect(config)?;
-        Ok((producer, self.committed_end().map_err(io_error)?))
+        Ok(Session {
+            producer: TransactionalProducer::connect(&mut self.destination, config)?,
+            end: self.committed_end().map_err(io_error)?.or(self.known_end),
+        })
     }
 
     /// Returns the end of the last committed line. Transaction markers and aborted messages may
@@ -174,9 +177,16 @@ impl KafkaOutput {
         config.set("enable.auto.commit", "false");
         config.set("enable.partition.eof", "true");
         config.set("isolation.level", "read_committed");
-        let consumer: Reader = config.create_with_context(EndContext)?;
-        let (first, end) =
-            consumer.fetch_watermarks(&self.destination.topic, self.partition, BROKER_TIMEOUT)?;
+        // A follower's answer would only have to be repeated.
+        config.remove("client.rack");
+        let probe = Probe::new(&config, &self.destination.topic, None)?;
+        if !probe.partitions(BROKER_TIMEOUT)?.contains(&self.partition) {
+            return Err(KafkaError::MetadataFetch(
+                RDKafkaErrorCode::UnknownPartition,
+            ));
+        }
+        let (first, end) = probe.ranges(&[self.partition])?[&self.partition];
+        let consumer: Reader = config.create_with_context(EndContext::default())?;
         let nothing = (first == 0).then(|| End::from_length(0));
         if first == end {
             return Ok(nothing);
@@ -186,15 +196,16 @@ impl KafkaOutput {
         // message.
         loop {
             let begin = first.max(end.saturating_sub(back));
-            match self.last_end(&consumer, begin)? {
+            match self.last_end(&consumer, begin, end)? {
                 None if begin > first => back *= 2,
                 found => return Ok(found.or(nothing)),
             }
         }
     }
 
-    /// Reads the partition from offset `begin`, and returns the `End` recorded in its last message.
-    fn last_end(&self, consumer: &Reader, begin: i64) -> KafkaResult<Option<End>> {
+    /// Reads the partition from `begin` to at least `end`, and returns the `End` recorded in its
+    /// last message.
+    fn last_end(&self, consumer: &Reader, begin: i64, end: i64) -> KafkaResult<Option<End>> {
         let mut list = TopicPartitionList::new();
         list.add_partition_offset(
             &self.destination.topic,
@@ -207,31 +218,29 @@ impl KafkaOutput {
             match next_message(consumer) {
                 Ok(message) => {
                     let foreign = KafkaError::MessageConsumption(RDKafkaErrorCode::BadMessage);
-                    last = Some(End::from_message(&message).ok_or(foreign)?);
+                    last = Some(end_of(&message).ok_or(foreign)?);
                 }
+                // A new leader reports the end before it knows that all messages are committed.
+                Err(KafkaError::PartitionEOF(_)) if consumer.context().last_end() < end => {}
                 Err(KafkaError::PartitionEOF(_)) => return Ok(last),
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Appends lines in one transaction.
-    fn send(
-        &mut self,
-        producer: &TransactionalProducer,
-        end: &mut End,
-        bytes: &[u8],
-    ) -> io::Result<()> {
+    /// Appends the first of the lines that follow `end`, in one transaction.
+    fn send(&mut self, session: &mut Session, mut end: End, bytes: &[u8]) -> io::Result<()> {
         let messages = lines(bytes).map(|line| {
             // The headers describe the original line, because snapshots do.
             let mut message = self.destination.admit(line_message(line), HEADER_BYTES)?;
-            let headers = end.append_line(line).into_iter();
-            message
-                .headers
-                .splice(..0, headers.map(|(name, value)| (name.into(), Some(value))));
+            end = end.after(line);
+            message.headers.splice(..0, headers_of(end));
             Ok(message)
         });
-        producer.commit(messages, Some(self.partition), None)
+        session.producer.begin(messages, Some(self.partition))?;
+        session.producer.commit()?;
+        session.end = Some(end);
+        Ok(())
     }
 }
 
@@ -245,27 +254,27 @@ fn line_message(line: &[u8]) -> KafkaMessage {
 
 impl Output for KafkaOutput {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let (producer, end) = self.take_producer()?;
-        // If all messages were deleted, the length is taken from the job's snapshot.
-        let mut end = end.unwrap_or_else(|| End::from_length(offset));
-        // A transaction that was committed before a restart must not be sent again.
-        if offset + bytes.len() as u64 > end.length {
-            if offset != end.length {
-                return Err(self.divergence_error(offset, end.length));
+        let length = offset + bytes.len() as u64;
+        // A restart repeats the writes of its snapshot, of which later ones may be committed too.
+        let limit = length.max(self.starts.last_length());
+        let send_next = |this: &mut Self, session: &mut Session| {
+            // If all messages were deleted, the length is taken from the job's snapshot.
+            let end = *session.end.get_or_insert(End::from_length(offset));
+            match this.starts.unsent(offset, bytes, end) {
+                None => Err(this.divergence_error(offset, end.length)),
+                Some([]) => Ok(true),
+                Some(unsent) => this.send(session, end, unsent).map(|()| false),
             }
-            // After an error, the next producer checks whether the transaction was committed.
-            self.send(&producer, &mut end, bytes)?;
-        }
-        self.producer = Some((producer, Some(end)));
+        };
+        while !self.with_session(limit, send_next)? {}
         Ok(())
     }
 
     /// Only checks the length, because committed messages cannot be removed.
     fn truncate(&mut self, length: u64) -> io::Result<()> {
-        self.check_not_ahead(length)?;
-        let (producer, end) = self.take_producer()?;
-        let end = end.unwrap_or_else(|| End::from_length(length));
-        self.producer = Some((producer, Some(end)));
+        let end = self.with_session(length, |_, session| {
+            Ok(*session.end.get_or_insert(End::from_length(length)))
+        })?;
         if end.length == length {
             Ok(())
         } else {
@@ -306,7 +315,8 @@ impl Output for KafkaOutput {
         });
         // Read the length with a consumer only. Creating a producer would fence a job that still
         // writes to that partition.
-        match other.ok_or(io::ErrorKind::Unsupported)?.committed_end() {
+        let other = other.ok_or(io::ErrorKind::Unsupported)?;
+        match ask(|| other.committed_end()) {
             Ok(end) => Ok(end.map(|end| end.length)),
             Err(KafkaError::MetadataFetch(
                 RDKafkaErrorCode::UnknownPartition | RDKafkaErrorCode::UnknownTopicOrPartition,
@@ -317,26 +327,19 @@ impl Output for KafkaOutput {
 
     fn check_resumption(&mut self, points: &[CommitPoint], is_rollback: bool) -> io::Result<()> {
         let written = points.last().map_or(0, |point| point.length);
-        self.check_not_ahead(written)?;
-        let (producer, end) = self.take_producer()?;
-        if end.is_none() && is_rollback && !self.allows_expired {
-            return Err(io::Error::other(format!(
-                "all messages of {self:?} were deleted, so lines after the savepoint may have \
-                 been sent already: accept that with KafkaOutput::allow_expired"
-            )));
-        }
-        let Some(point) = points
-            .iter()
-            .find(|point| end.is_none_or(|end| end.matches_commit_point(point)))
-        else {
-            return Err(self.divergence_error(written, end.map_or(0, |end| end.length)));
-        };
-        let end = End {
-            length: point.length,
-            checksum: Some(point.checksum),
-        };
-        self.producer = Some((producer, Some(end)));
-        Ok(())
+        self.with_session(written, |this, session| {
+            if session.end.is_none() && is_rollback && !this.allows_expired {
+                return Err(io::Error::other(format!(
+                    "all messages of {this:?} were deleted, so lines after the savepoint may have \
+                     been sent already: accept that with KafkaOutput::allow_expired"
+                )));
+            }
+            let first = points.first().copied().map(End::from);
+            let found = session.end.or(first).unwrap_or(End::from_length(0));
+            let end = this.starts.resume(points, found);
+            session.end = Some(end.ok_or_else(|| this.divergence_error(written, found.length))?);
+            Ok(())
+        })
     }
 }
 

@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::metadata::MetadataPartition;
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use super::{BROKER_TIMEOUT, call_within, set_default};
+use super::{BROKER_TIMEOUT, Closer, set_default};
 
 /// A client that fetches no messages. A broker answers the requests of a connection in order, so on
 /// a fetching client each question would wait for a held fetch.
@@ -17,7 +17,7 @@ pub(super) struct Probe {
     client: Arc<BaseConsumer>,
     topic: String,
     /// Dropped after `client`, so that it has the last reference.
-    _closer: Closer,
+    _closer: Closer<BaseConsumer>,
 }
 
 impl Probe {
@@ -33,6 +33,9 @@ impl Probe {
             None => config.remove("group.id"),
         };
         config.set("enable.auto.commit", "false");
+        // Only members of a group speak its protocol, and the newer one refuses the next setting.
+        config.set("group.protocol", "classic");
+        config.remove("group.remote.assignor");
         // This limits how long closing the client waits for a commit that finds no coordinator.
         set_default(&mut config, "session.timeout.ms", "6000");
         let client: Arc<BaseConsumer> = Arc::new(config.create()?);
@@ -69,10 +72,22 @@ impl Probe {
             .collect())
     }
 
-    /// Returns the first offset of a partition, and the one after its last readable message.
-    pub(super) fn range(&self, partition: i32) -> KafkaResult<(i64, i64)> {
-        self.client
-            .fetch_watermarks(&self.topic, partition, BROKER_TIMEOUT)
+    /// Returns the first offset of each partition, and the one after its last readable message.
+    ///
+    /// librdkafka's own function for this can lose the error of one of its two requests.
+    pub(super) fn ranges(&self, partitions: &[i32]) -> KafkaResult<BTreeMap<i32, (i64, i64)>> {
+        let firsts = self.offsets_at(
+            partitions.iter().copied(),
+            Offset::Beginning,
+            BROKER_TIMEOUT,
+        )?;
+        let ends = self.offsets_at(partitions.iter().copied(), Offset::End, BROKER_TIMEOUT)?;
+        let range =
+            |partition: &i32| Some((*partition, (*firsts.get(partition)?, *ends.get(partition)?)));
+        let ranges: Option<_> = partitions.iter().map(range).collect();
+        ranges.ok_or(KafkaError::MetadataFetch(
+            RDKafkaErrorCode::OffsetNotAvailable,
+        ))
     }
 
     /// Returns the offsets of the first messages at or after a timestamp, or those of either end.
@@ -84,6 +99,9 @@ impl Probe {
         timeout: Duration,
     ) -> KafkaResult<BTreeMap<i32, i64>> {
         let list = self.list(partitions.map(|partition| (partition, time)))?;
+        if list.count() == 0 {
+            return Ok(BTreeMap::new());
+        }
         offsets_of(&self.client.offsets_for_times(list, timeout)?)
     }
 
@@ -129,17 +147,6 @@ impl Probe {
     }
 }
 
-/// Closes a client on another thread. Closing waits for the answers to all commits, for ever if the
-/// broker is silent, and that must not keep a job from stopping.
-struct Closer(Option<Arc<BaseConsumer>>);
-
-impl Drop for Closer {
-    fn drop(&mut self) {
-        let client = self.0.take();
-        call_within(CLOSE_TIMEOUT, move || drop(client));
-    }
-}
-
 fn offsets_of(list: &TopicPartitionList) -> KafkaResult<BTreeMap<i32, i64>> {
     let mut offsets = BTreeMap::new();
     for element in list.elements() {
@@ -151,7 +158,5 @@ fn offsets_of(list: &TopicPartitionList) -> KafkaResult<BTreeMap<i32, i64>> {
     Ok(offsets)
 }
 
-/// How long a task that ends waits for its last commit of offsets.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const EVENTS: usize = 32;
 const EVENTS_AFTER_FAILURE: usize = 4_096;

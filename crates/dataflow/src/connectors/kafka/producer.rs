@@ -1,208 +1,111 @@
-//! Checks messages against the limits of a topic, and sends them in transactions.
+//! Sends messages in transactions that end before the brokers abort them.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_executor::block_on;
-use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::consumer::ConsumerGroupMetadata;
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
 use rdkafka::message::Header;
-use rdkafka::metadata::MetadataBroker;
-use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer, PurgeConfig};
 use rdkafka::{ClientConfig, TopicPartitionList};
 
-use super::{
-    BROKER_TIMEOUT, KafkaMessage, call_within, io_error, message_max_bytes, number, set_default,
-};
+use super::destination::Destination;
+use super::retry::io_error;
+use super::{BROKER_TIMEOUT, Closer, KafkaMessage, call_within, number, set_default};
 
-type Replace = Arc<dyn Fn(KafkaMessage) -> io::Result<KafkaMessage> + Send + Sync>;
-
-/// A topic that a sink writes to.
-#[derive(Clone)]
-pub(super) struct Destination {
-    pub(super) config: ClientConfig,
-    pub(super) topic: String,
-    /// Replaces a message that is in a snapshot although it breaks a limit.
-    pub(super) replace: Option<Replace>,
-    limits: Option<Limits>,
-}
-
-#[derive(Clone, Copy)]
-struct Limits {
-    /// The size of the largest record batch that both the client and the topic accept.
-    batch_bytes: u64,
-    /// Whether the topic is compacted, and so refuses messages without keys.
-    needs_keys: bool,
-    read_at: Instant,
-}
-
-impl Destination {
-    pub(super) fn new(config: &ClientConfig, topic: &str) -> Self {
-        Self {
-            config: config.clone(),
-            topic: topic.into(),
-            replace: None,
-            limits: None,
-        }
-    }
-
-    fn limits(&mut self) -> io::Result<Limits> {
-        let limits = match self.limits {
-            Some(limits) if limits.read_at.elapsed() < LIMITS_LIFETIME => limits,
-            // An outage must not end a job that only buffers records.
-            Some(old) => self.read_limits().unwrap_or_else(|_| Limits {
-                read_at: Instant::now(),
-                ..old
-            }),
-            None => self.read_limits().map_err(io_error)?,
-        };
-        Ok(*self.limits.insert(limits))
-    }
-
-    fn read_limits(&self) -> KafkaResult<Limits> {
-        let mut config = self.config.clone();
-        config.remove("transactional.id");
-        let admin: AdminClient<_> = config.create()?;
-        // Any broker can answer. By default the client waits for a controller, which may not exist.
-        let metadata = admin
-            .inner()
-            .fetch_metadata(Some(&self.topic), BROKER_TIMEOUT)?;
-        let options = AdminOptions::new()
-            .broker_id(metadata.brokers().first().map(MetadataBroker::id))
-            .request_timeout(Some(BROKER_TIMEOUT));
-        let topic = ResourceSpecifier::Topic(&self.topic);
-        let settings = match block_on(admin.describe_configs([&topic], &options)) {
-            Ok(results) => results.into_iter().find_map(Result::ok),
-            Err(KafkaError::AdminOp(
-                code @ (RDKafkaErrorCode::OperationTimedOut
-                | RDKafkaErrorCode::BrokerTransportFailure),
-            )) => {
-                return Err(KafkaError::MetadataFetch(code));
-            }
-            // If the broker denies or lacks this request, only the client's limit is known.
-            Err(_) => None,
-        };
-        let setting = |name| settings.as_ref()?.get(name)?.value.as_deref();
-        let topic_bytes = setting("max.message.bytes").and_then(|bytes| bytes.parse().ok());
-        Ok(Limits {
-            batch_bytes: message_max_bytes(&config).min(topic_bytes.unwrap_or(u64::MAX)),
-            needs_keys: setting("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
-            read_at: Instant::now(),
-        })
-    }
-
-    /// Returns why the topic would refuse `message` once `extra` bytes have been added to it.
-    fn violation(&mut self, message: &KafkaMessage, extra: u64) -> io::Result<Option<String>> {
-        let Limits {
-            batch_bytes,
-            needs_keys,
-            ..
-        } = self.limits()?;
-        let (bytes, topic) = (message.batch_bytes() + extra, &self.topic);
-        Ok(if bytes > batch_bytes {
-            Some(format!(
-                "a message needs {bytes} bytes, and the limit for topic {topic} is {batch_bytes}. \
-                 Raise the client's message.max.bytes and the topic's max.message.bytes"
-            ))
-        } else if needs_keys && message.key.is_none() {
-            Some(format!(
-                "a message has no key, and topic {topic} is compacted. Change its cleanup.policy"
-            ))
-        } else {
-            None
-        })
-    }
-
-    /// Checks a message that is not in a snapshot yet.
-    pub(super) fn check(&mut self, message: &KafkaMessage, extra: u64) -> io::Result<()> {
-        self.violation(message, extra)?.map_or(Ok(()), |text| {
-            let text = format!("{text}, or change or filter the record before the sink");
-            Err(io::Error::new(io::ErrorKind::InvalidInput, text))
-        })
-    }
-
-    /// Returns what to send for a message of a snapshot.
-    pub(super) fn admit(&mut self, message: KafkaMessage, extra: u64) -> io::Result<KafkaMessage> {
-        let Some(text) = self.violation(&message, extra)? else {
-            return Ok(message);
-        };
-        let Some(replace) = &self.replace else {
-            let text = format!(
-                "{text}, or call replace_rejected on the sink, because the snapshot holds the \
-                 message"
-            );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
-        };
-        let message = replace(message)?;
-        self.check(&message, extra).map(|()| message)
-    }
-
-    /// Creates a producer with the `transactional.id` of `config`. This fences earlier producers
-    /// with that ID, and aborts their open transaction.
-    pub(super) fn connect(
-        &mut self,
-        mut config: ClientConfig,
-    ) -> io::Result<TransactionalProducer> {
-        // The topic's limit applies to a whole batch of messages.
-        let batch_bytes = number(&config, "batch.size").unwrap_or(1_000_000);
-        config.set(
-            "batch.size",
-            batch_bytes.min(self.limits()?.batch_bytes).to_string(),
-        );
-        // After librdkafka 2.16 has bootstrapped again, it never sends a transaction's offsets.
-        set_default(&mut config, "metadata.recovery.strategy", "none");
-        let timeout = number(&config, "transaction.timeout.ms").unwrap_or(60_000);
-        let producer: BaseProducer = config.create().map_err(io_error)?;
-        producer
-            .init_transactions(BROKER_TIMEOUT)
-            .map_err(io_error)?;
-        Ok(TransactionalProducer {
-            producer: Arc::new(producer),
-            topic: self.topic.clone(),
-            timeout: Duration::from_millis(timeout),
-        })
-    }
-}
-
+/// After an error, only a new producer can find out whether the transaction was committed. Errors
+/// of the kind `NotConnected` are those that a new producer may overcome.
 pub(super) struct TransactionalProducer {
     producer: Arc<BaseProducer>,
     topic: String,
     /// The time after which the broker aborts a transaction.
     timeout: Duration,
+    begun_at: Instant,
+    /// How many bytes are sent before their delivery is awaited. The brokers may be slow or have a
+    /// quota, so this follows the measured rate.
+    window: u64,
+    /// Dropped after `producer`, so that it has the last reference.
+    _closer: Closer<BaseProducer>,
 }
 
-/// Offsets of a consumer group that are committed together with messages.
-pub(super) type GroupOffsets = (TopicPartitionList, Arc<ConsumerGroupMetadata>);
-
 impl TransactionalProducer {
-    /// Sends messages in one transaction. After an error, only a new producer can find out whether
-    /// the transaction was committed.
-    pub(super) fn commit(
-        &self,
-        mut messages: impl Iterator<Item = io::Result<KafkaMessage>>,
+    /// Creates a producer with the `transactional.id` of `config`. This fences earlier producers
+    /// with that ID, and aborts their open transaction.
+    pub(super) fn connect(
+        destination: &mut Destination,
+        mut config: ClientConfig,
+    ) -> io::Result<Self> {
+        // The topic's limit applies to a whole batch of messages.
+        let batch_bytes = number(&config, "batch.size").unwrap_or(1_000_000);
+        config.set(
+            "batch.size",
+            batch_bytes.min(destination.batch_bytes()?).to_string(),
+        );
+        // After librdkafka 2.16 has bootstrapped again, it never sends a transaction's offsets.
+        set_default(&mut config, "metadata.recovery.strategy", "none");
+        let producer: Arc<BaseProducer> = Arc::new(config.create().map_err(io_error)?);
+        let this = Self {
+            _closer: Closer(Some(producer.clone())),
+            producer,
+            topic: destination.topic.clone(),
+            timeout: destination.transaction_timeout(),
+            begun_at: Instant::now(),
+            window: WINDOW_MIN,
+        };
+        let result = this.producer.init_transactions(BROKER_TIMEOUT);
+        result.map_err(io_error).map(|()| this)
+    }
+
+    /// Begins a transaction, and delivers as many of `messages` as it has time for, but at least
+    /// one. The others are not taken from the iterator.
+    pub(super) fn begin(
+        &mut self,
+        messages: impl Iterator<Item = io::Result<KafkaMessage>>,
         partition: Option<i32>,
-        offsets: Option<GroupOffsets>,
     ) -> io::Result<()> {
-        self.producer
-            .begin_transaction()
-            .map_err(|error| self.explain(error))?;
-        let result = messages
-            .try_for_each(|message| {
-                self.send(&message?, partition)
-                    .map_err(|error| self.explain(error))
-            })
-            .and_then(|()| self.finish(offsets).map_err(|error| self.explain(error)));
-        if result.is_err() {
-            // An open transaction blocks the topic's readers until it times out. If the abort fails
-            // too, the next producer makes up for it.
-            self.producer
-                .purge(rdkafka::producer::PurgeConfig::default().queue());
+        self.begun_at = Instant::now();
+        let result = self.producer.begin_transaction();
+        result.map_err(|error| self.explain(error))?;
+        let result = self.deliver(messages, partition);
+        result.map_err(|error| self.abort(error))
+    }
+
+    fn deliver(
+        &mut self,
+        messages: impl Iterator<Item = io::Result<KafkaMessage>>,
+        partition: Option<i32>,
+    ) -> io::Result<()> {
+        let mut window_began_at = self.begun_at;
+        let mut bytes = 0;
+        for message in messages {
+            let message = message?;
+            if let Err(error) = self.send(&message, partition) {
+                return Err(self.explain(self.cause_of_refusal(error)));
+            }
+            bytes += message.batch_bytes();
+            if bytes < self.window {
+                continue;
+            }
             self.await_deliveries();
-            _ = self.producer.abort_transaction(BROKER_TIMEOUT);
+            self.adapt_window(window_began_at.elapsed());
+            if self.begun_at.elapsed() >= self.timeout / SENDING_TIMES_PER_TIMEOUT {
+                break;
+            }
+            (window_began_at, bytes) = (Instant::now(), 0);
         }
-        result
+        // The commit would also wait, but it polls only every 100 ms.
+        self.await_deliveries();
+        Ok(())
+    }
+
+    fn adapt_window(&mut self, took: Duration) {
+        let aim = self.timeout / WINDOWS_PER_TIMEOUT;
+        if took < aim / 2 {
+            self.window = WINDOW_MAX.min(self.window * 2);
+        } else if took > aim {
+            self.window = WINDOW_MIN.max(self.window / 2);
+        }
     }
 
     fn send(&self, message: &KafkaMessage, partition: Option<i32>) -> KafkaResult<()> {
@@ -217,7 +120,7 @@ impl TransactionalProducer {
             }));
         }
         while let Err((error, back)) = self.producer.send(record) {
-            if error.rdkafka_error_code() != Some(RDKafkaErrorCode::QueueFull) {
+            if error.rdkafka_error_code() != Some(Code::QueueFull) {
                 return Err(error);
             }
             self.producer.poll(DELIVERY_POLL);
@@ -226,24 +129,57 @@ impl TransactionalProducer {
         Ok(())
     }
 
-    fn finish(&self, offsets: Option<GroupOffsets>) -> KafkaResult<()> {
-        // The commit would also wait, but it polls only every 100 ms.
+    /// Once a message has failed, the client refuses others without a cause. An attempt to commit
+    /// then fails too, and names it.
+    fn cause_of_refusal(&self, error: KafkaError) -> KafkaError {
+        if error.rdkafka_error_code() != Some(Code::State) {
+            return error;
+        }
         self.await_deliveries();
-        // A request may continue after its timeout, but the next producer fences this one first.
-        let deadline = Instant::now() + self.timeout;
+        let result = self.producer.commit_transaction(BROKER_TIMEOUT);
+        result.err().unwrap_or(error)
+    }
+
+    /// Makes offsets of a consumer group a part of the transaction.
+    pub(super) fn add_offsets(
+        &self,
+        offsets: TopicPartitionList,
+        group: Arc<ConsumerGroupMetadata>,
+    ) -> io::Result<()> {
+        self.request(move |producer, timeout| {
+            producer.send_offsets_to_transaction(&offsets, &group, timeout)
+        })
+    }
+
+    pub(super) fn commit(&self) -> io::Result<()> {
+        self.request(|producer, timeout| producer.commit_transaction(timeout))
+    }
+
+    /// The request may continue after its timeout, but the next producer fences this one first.
+    fn request(
+        &self,
+        request: impl FnOnce(&BaseProducer, Duration) -> KafkaResult<()> + Send + 'static,
+    ) -> io::Result<()> {
         let producer = self.producer.clone();
-        let commit = move || {
-            if let Some((offsets, group)) = offsets {
-                retry(deadline, |timeout| {
-                    producer.send_offsets_to_transaction(&offsets, &group, timeout)
-                })?;
-            }
-            retry(deadline, |timeout| producer.commit_transaction(timeout))
-        };
+        let timeout = self.timeout.min(BROKER_TIMEOUT);
         // The client ignores the timeout if the group's coordinator has left the cluster's metadata
         // (librdkafka issues 5456 and 5511).
-        let timed_out = KafkaError::Global(RDKafkaErrorCode::OperationTimedOut);
-        call_within(self.timeout + BROKER_TIMEOUT, commit).unwrap_or(Err(timed_out))
+        let result = call_within(timeout + TIMEOUT_MARGIN, move || {
+            request(&producer, timeout)
+        });
+        let result = result.unwrap_or(Err(KafkaError::Global(Code::OperationTimedOut)));
+        result.map_err(|error| self.abort(self.explain(error)))
+    }
+
+    /// Ends the open transaction, which blocks the topic's readers until it times out. During an
+    /// outage, or if the abort fails, the next producer does that.
+    fn abort(&self, cause: io::Error) -> io::Error {
+        self.producer.purge(PurgeConfig::default().queue());
+        if cause.kind() != io::ErrorKind::NotConnected {
+            self.await_deliveries();
+            _ = self.producer.abort_transaction(BROKER_TIMEOUT);
+        }
+        cause
     }
 
     fn await_deliveries(&self) {
@@ -253,33 +189,37 @@ impl TransactionalProducer {
     }
 
     fn explain(&self, error: KafkaError) -> io::Error {
-        match self.producer.client().fatal_error() {
-            Some((RDKafkaErrorCode::Fenced | RDKafkaErrorCode::ProducerFenced, _)) => {
+        let fatal = self.producer.client().fatal_error().map(|(code, _)| code);
+        // The coordinator ends a transaction that has timed out by fencing its producer.
+        let has_timed_out = self.begun_at.elapsed() >= self.timeout;
+        match fatal.or(error.rdkafka_error_code()) {
+            Some(Code::Fenced | Code::ProducerFenced) if !has_timed_out => {
                 io::Error::other(format!(
-                    "a newer producer has fenced this one off from topic {}. Run the job only \
-                 once, and give each sink its own name or transactional.id",
+                    "a newer producer has fenced this one off from topic {}. Run the job only once, \
+                 and give each sink its own name or transactional.id",
                     self.topic
                 ))
             }
+            // The brokers have forgotten the producer, or the transaction must be repeated.
+            Some(
+                Code::Fenced
+                | Code::ProducerFenced
+                | Code::InvalidProducerIdMapping
+                | Code::UnknownProducerId
+                | Code::OutOfOrderSequenceNumber
+                | Code::TransactionAbortable,
+            ) => io::Error::new(io::ErrorKind::NotConnected, error),
             _ => io_error(error),
-        }
-    }
-}
-
-fn retry(deadline: Instant, request: impl Fn(Duration) -> KafkaResult<()>) -> KafkaResult<()> {
-    loop {
-        match request(deadline.saturating_duration_since(Instant::now())) {
-            // librdkafka also reports a request that the broker does not support as retriable.
-            Err(KafkaError::Transaction(reason))
-                if reason.is_retriable()
-                    && reason.code() != RDKafkaErrorCode::UnsupportedFeature
-                    && Instant::now() < deadline => {}
-            result => return result,
         }
     }
 }
 
 /// `BaseProducer::poll` always takes its whole timeout, even if all messages are delivered sooner.
 const DELIVERY_POLL: Duration = Duration::from_millis(2);
-/// The time after which the settings of the topic are read again.
-const LIMITS_LIFETIME: Duration = Duration::from_secs(60);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+const WINDOW_MIN: u64 = 64 << 10;
+const WINDOW_MAX: u64 = 8 << 20;
+const WINDOWS_PER_TIMEOUT: u32 = 20;
+/// A transaction sends for a quarter of its timeout. The rest is for the last window, the commit
+/// and an election.
+const SENDING_TIMES_PER_TIMEOUT: u32 = 4;

@@ -15,9 +15,10 @@ use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use super::cursor::{self, Position, Progress};
 use super::identity::{self, History};
 use super::probe::Probe;
+use super::retry::{ask, io_error, is_caused_by_outage, is_temporary};
 use super::{
-    BROKER_TIMEOUT, EndContext, Reader, io_error, is_temporary, message_max_bytes, number,
-    set_default, set_default_group_id,
+    BROKER_TIMEOUT, EndContext, Reader, message_max_bytes, number, set_default,
+    set_default_group_id,
 };
 use crate::{Poll, TaskError};
 
@@ -112,6 +113,7 @@ pub(super) struct TopicReader {
     is_cut_off: bool,
     /// When the topic was last known to be the one that is read, and the progress at that time.
     confirmed: Option<(Instant, BTreeMap<i32, Progress>)>,
+    has_connected: bool,
     probe: Option<Probe>,
     fetcher: Option<Fetcher>,
 }
@@ -140,6 +142,7 @@ impl TopicReader {
             listed: Vec::new(),
             is_cut_off: false,
             confirmed: None,
+            has_connected: false,
             probe: None,
             fetcher: None,
         }
@@ -195,7 +198,7 @@ impl TopicReader {
 
     /// Returns all partitions of the topic, and updates the ends from which the lag is computed.
     pub(super) fn list(&mut self) -> Result<Vec<i32>, TaskError> {
-        self.refresh().map_err(|error| self.settings.error(error))?;
+        ask(|| self.refresh()).map_err(|error| self.settings.error(error))?;
         Ok(self.listed.clone())
     }
 
@@ -327,7 +330,9 @@ impl TopicReader {
         if self.fetcher.is_none() {
             self.connect()?;
         }
-        let Fetcher { consumer, queues } = self.fetcher.as_mut().expect("it has connected");
+        let Some(Fetcher { consumer, queues }) = &mut self.fetcher else {
+            return Ok(());
+        };
         let (
             Some(queue),
             Some(Progress {
@@ -370,8 +375,7 @@ impl TopicReader {
                 }
                 // The last offsets may hold no messages. A busy partition never reports its end.
                 Some(Err(KafkaError::PartitionEOF(_))) => {
-                    let reached = next_offset(consumer, &self.settings.topic, partition)?;
-                    position.advance_to(position.end.unwrap_or(reached));
+                    position.advance_to(consumer.context().last_end());
                 }
                 Some(Err(error)) if is_temporary(&error) => break,
                 Some(Err(error)) => return Err(error),
@@ -395,11 +399,23 @@ impl TopicReader {
         Ok(())
     }
 
-    /// Checks the positions against the topic, and starts to fetch from them.
+    /// Starts to fetch. A running source without an end outlasts an outage, and so may stay
+    /// without a fetcher until a later read.
     fn connect(&mut self) -> KafkaResult<()> {
+        let outlasts_outage = self.has_connected && self.settings.until == ReadLimit::Stopped;
+        ask(|| match self.try_connect() {
+            Err(error) if outlasts_outage && is_caused_by_outage(&error) => Ok(()),
+            result => result,
+        })?;
+        self.has_connected = true;
+        Ok(())
+    }
+
+    /// Checks the positions against the topic, and starts to fetch from them.
+    fn try_connect(&mut self) -> KafkaResult<()> {
         let (mut list, mut ends, mut resumed) = (TopicPartitionList::new(), Vec::new(), Vec::new());
-        for partition in Vec::from_iter(self.partitions.keys().copied()) {
-            let (first, end) = self.probe()?.range(partition)?;
+        let partitions = Vec::from_iter(self.partitions.keys().copied());
+        for (partition, (first, end)) in self.probe()?.ranges(&partitions)? {
             let progress = self.partitions.entry(partition).or_default();
             let position = progress.position.get_or_insert(Position {
                 next: first,
@@ -440,7 +456,7 @@ impl TopicReader {
         for progress in self.partitions.values_mut() {
             progress.omits_markers = false;
         }
-        let consumer: Arc<Reader> = Arc::new(config.create_with_context(EndContext)?);
+        let consumer: Arc<Reader> = Arc::new(config.create_with_context(EndContext::default())?);
         let mut queues = BTreeMap::new();
         // The queues are split off before the assignment, so that no message reaches the consumer's
         // own queue.

@@ -5,15 +5,18 @@
 //! output, as an offset of a consumer group that has the name of the `transactional.id`.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use std::{fmt, io, iter};
 
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerGroupMetadata};
-use rdkafka::error::KafkaResult;
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 
-use super::probe::Probe;
-use super::producer::{Destination, TransactionalProducer};
-use super::{BROKER_TIMEOUT, KafkaMessage, KafkaOutput, io_error, set_default};
+use super::destination::Destination;
+use super::output_end::{End, WriteStarts};
+use super::producer::TransactionalProducer;
+use super::retry::{io_error, persist};
+use super::{BROKER_TIMEOUT, KafkaMessage, KafkaOutput, set_default};
 use crate::{CommitPoint, Output, Sink};
 
 /// A sink that sends each record to a Kafka topic as one message. Consumers that use
@@ -75,6 +78,9 @@ impl<T, F: Fn(&T) -> KafkaMessage + Clone + Send + Sync + 'static> Sink<T> for K
             destination: self.destination.clone(),
             allows_expired: self.allows_expired,
             session: None,
+            starts: WriteStarts::default(),
+            last_commit: None,
+            is_in_doubt: false,
         })
     }
 
@@ -95,74 +101,100 @@ struct TaskOutput {
     allows_expired: bool,
     /// `None` before the first use, and after a failed transaction.
     session: Option<Session>,
+    starts: WriteStarts,
+    /// The end that this output has last recorded, and when it began that transaction.
+    last_commit: Option<(End, Instant)>,
+    /// Whether a transaction may have been committed after `last_commit`.
+    is_in_doubt: bool,
 }
 
 struct Session {
     producer: TransactionalProducer,
     group: Arc<ConsumerGroupMetadata>,
     /// The end of the committed output. `None` if the brokers have no record of it.
-    end: Option<CommitPoint>,
+    end: Option<End>,
 }
 
-const BEGINNING: CommitPoint = CommitPoint {
+const BEGINNING: End = End {
     length: 0,
-    checksum: 0,
+    checksum: Some(0),
 };
 
 impl TaskOutput {
-    fn session(&mut self) -> io::Result<&mut Session> {
-        match &mut self.session {
-            Some(session) => Ok(session),
-            none => {
-                let Destination { config, topic, .. } = &self.destination;
-                // Offsets of a missing topic would be retried without end.
-                let found = Probe::new(config, topic, None)
-                    .and_then(|probe| probe.partitions(BROKER_TIMEOUT));
-                found.map_err(io_error).map_err(|error| {
-                    io::Error::new(error.kind(), format!("looking up topic {topic}: {error}"))
-                })?;
-                let mut config = config.clone();
-                config.set("transactional.id", &self.id);
-                set_default(&mut config, "partitioner", "murmur2_random");
-                // The end is read afterwards, when no earlier producer can change it any more.
-                let producer = self.destination.connect(config)?;
-                let Destination { config, topic, .. } = &self.destination;
-                let (group, end) = committed_end(config, topic, &self.id, AWAIT_COMMIT)?;
-                Ok(none.insert(Session {
-                    producer,
-                    group: Arc::new(group),
-                    end,
-                }))
-            }
-        }
+    /// Repeats `step` with new sessions while it fails because of an outage. The output must end at
+    /// `length` or earlier.
+    fn with_session<T>(
+        &mut self,
+        length: u64,
+        mut step: impl FnMut(&mut Self, &mut Session) -> io::Result<T>,
+    ) -> io::Result<T> {
+        self.destination.find()?;
+        persist(self.destination.transaction_timeout(), || {
+            let mut session = match self.session.take() {
+                Some(session) => session,
+                None => self.open_session(length)?,
+            };
+            let result = step(self, &mut session)?;
+            self.session = Some(session);
+            Ok(result)
+        })
     }
 
-    /// Sends encoded messages, and records `end`, in one transaction.
-    fn commit(&mut self, mut bytes: &[u8], end: CommitPoint) -> io::Result<()> {
-        self.session()?;
-        let mut session = self.session.take().expect("it was just opened");
+    fn open_session(&mut self, length: u64) -> io::Result<Session> {
+        self.check_not_ahead(length)?;
+        let mut config = self.destination.config.clone();
+        config.set("transactional.id", &self.id);
+        set_default(&mut config, "partitioner", "murmur2_random");
+        // The end is read afterwards, when no earlier producer can change it any more.
+        let producer = TransactionalProducer::connect(&mut self.destination, config)?;
+        let Destination { config, topic, .. } = &self.destination;
+        let (group, recorded) = committed_end(config, topic, &self.id, AWAIT_COMMIT)?;
+        let remembered = self.last_commit.filter(|_| !self.is_in_doubt);
+        Ok(Session {
+            producer,
+            group: Arc::new(group),
+            end: recorded.or(remembered.map(|(end, _)| end)),
+        })
+    }
+
+    /// Sends the first of the encoded messages that follow `start`, and records their end, in one
+    /// transaction.
+    fn commit(&mut self, session: &mut Session, start: End, bytes: &[u8]) -> io::Result<()> {
+        let began_at = Instant::now();
+        let mut rest = bytes;
+        let messages =
+            iter::from_fn(|| (!rest.is_empty()).then(|| KafkaMessage::decode(&mut rest)));
+        let messages = messages.map(|message| self.destination.admit(message?, 0));
+        session.producer.begin(messages, None)?;
+        let end = start.after(&bytes[..bytes.len() - rest.len()]);
         let mut offsets = TopicPartitionList::new();
         let mut element = offsets.add_partition(&self.destination.topic, 0);
-        element.set_metadata(format!("{CHECKSUM_PREFIX}{}", end.checksum));
+        let checksum = end.checksum.expect("each end of this sink has a checksum");
+        element.set_metadata(format!("{CHECKSUM_PREFIX}{checksum}"));
         let length = Offset::Offset(end.length.try_into().map_err(io::Error::other)?);
         element.set_offset(length).map_err(io::Error::other)?;
-        let messages =
-            iter::from_fn(|| (!bytes.is_empty()).then(|| KafkaMessage::decode(&mut bytes)));
-        let messages = messages.map(|message| self.destination.admit(message?, 0));
         session
             .producer
-            .commit(messages, None, Some((offsets, session.group.clone())))?;
+            .add_offsets(offsets, session.group.clone())?;
+        self.is_in_doubt |= end != start;
+        session.producer.commit()?;
+        self.is_in_doubt = false;
+        self.last_commit = Some((end, began_at));
         session.end = Some(end);
-        self.session = Some(session);
         Ok(())
+    }
+
+    /// Records `end` again, so that the brokers keep it.
+    fn renew(&mut self, end: End) -> io::Result<()> {
+        self.with_session(end.length, |this, session| match session.end {
+            Some(found) if found != end => Err(this.divergence_error(found, end.length)),
+            _ => this.commit(session, end, &[]),
+        })
     }
 
     /// Fails if more than `length` bytes are committed. This is checked before a producer is
     /// created, because that would fence a job that is running.
     fn check_not_ahead(&self, length: u64) -> io::Result<()> {
-        if self.session.is_some() {
-            return Ok(());
-        }
         let Destination { config, topic, .. } = &self.destination;
         // Other errors are reported when the end is read again, after the fencing.
         match committed_end(config, topic, &self.id, "read_uncommitted") {
@@ -171,7 +203,7 @@ impl TaskOutput {
         }
     }
 
-    fn divergence_error(&self, end: CommitPoint, length: u64) -> io::Error {
+    fn divergence_error(&self, end: End, length: u64) -> io::Error {
         let text = format!(
             "{} has committed {} bytes of messages, which are not the {length} of this job, and \
              Kafka cannot roll back. Resume the latest snapshot, or give the sink a new name, with \
@@ -188,7 +220,7 @@ fn committed_end(
     topic: &str,
     id: &str,
     isolation: &str,
-) -> io::Result<(ConsumerGroupMetadata, Option<CommitPoint>)> {
+) -> io::Result<(ConsumerGroupMetadata, Option<End>)> {
     let mut config = config.clone();
     config
         .set("group.id", id)
@@ -198,7 +230,13 @@ fn committed_end(
         let consumer: BaseConsumer = config.create()?;
         let mut list = TopicPartitionList::new();
         list.add_partition(topic, 0);
-        let list = consumer.committed_offsets(list, BROKER_TIMEOUT)?;
+        let list = match consumer.committed_offsets(list, BROKER_TIMEOUT) {
+            // Some implementations of the protocol answer so for a group without offsets.
+            Err(error) if error.rdkafka_error_code() == Some(RDKafkaErrorCode::GroupIdNotFound) => {
+                TopicPartitionList::new()
+            }
+            result => result?,
+        };
         list.elements()
             .iter()
             .try_for_each(|element| element.error())?;
@@ -222,47 +260,48 @@ fn committed_end(
     })?;
     Ok((
         group,
-        Some(CommitPoint {
+        Some(End {
             length: length.unsigned_abs(),
-            checksum,
+            checksum: Some(checksum),
         }),
     ))
 }
 
 impl Output for TaskOutput {
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let end = self.session()?.end.unwrap_or(BEGINNING);
         let length = offset + bytes.len() as u64;
-        // A transaction that was committed before a restart must not be sent again.
-        if length <= end.length {
-            return Ok(());
-        }
-        if offset != end.length {
-            return Err(self.divergence_error(end, offset));
-        }
-        let mut hasher = crc32fast::Hasher::new_with_initial(end.checksum);
-        hasher.update(bytes);
-        self.commit(
-            bytes,
-            CommitPoint {
-                length,
-                checksum: hasher.finalize(),
-            },
-        )
+        // A restart repeats the writes of its snapshot, of which later ones may be committed too.
+        let limit = length.max(self.starts.last_length());
+        let send_next = |this: &mut Self, session: &mut Session| {
+            let end = session.end.unwrap_or(BEGINNING);
+            match this.starts.unsent(offset, bytes, end) {
+                None => Err(this.divergence_error(end, offset)),
+                Some([]) => Ok(true),
+                Some(unsent) => this.commit(session, end, unsent).map(|()| false),
+            }
+        };
+        while !self.with_session(limit, send_next)? {}
+        Ok(())
     }
 
     /// Only checks the length, because committed messages cannot be removed.
     fn truncate(&mut self, length: u64) -> io::Result<()> {
-        self.check_not_ahead(length)?;
-        match self.session()?.end {
+        match self.with_session(length, |_, session| Ok(session.end))? {
             // With a record from the start, a missing one can only have expired.
-            None if length == 0 => self.commit(&[], BEGINNING),
+            None if length == 0 => self.renew(BEGINNING),
+            Some(end) if end.length == length && self.last_commit.is_none() => self.renew(end),
             Some(end) if end.length == length => Ok(()),
             end => Err(self.divergence_error(end.unwrap_or(BEGINNING), length)),
         }
     }
 
     fn check_record(&mut self, mut record: &[u8]) -> io::Result<()> {
+        // A restart can commit this record only if the brokers still know what precedes it.
+        if let Some((end, at)) = self.last_commit
+            && at.elapsed() >= RENEWAL_AGE
+        {
+            self.renew(end)?;
+        }
         self.destination
             .check(&KafkaMessage::decode(&mut record)?, 0)
     }
@@ -278,7 +317,9 @@ impl Output for TaskOutput {
             .and_then(|rest| rest.split_once('/'))
         {
             Some((topic, id)) => {
-                let (_, end) = committed_end(config, topic, id, AWAIT_COMMIT)?;
+                let (_, end) = persist(self.destination.transaction_timeout(), || {
+                    committed_end(config, topic, id, AWAIT_COMMIT)
+                })?;
                 Ok(end.map(|end| end.length))
             }
             None => KafkaOutput::new(config, &self.destination.topic, 0).length_at(location),
@@ -286,16 +327,17 @@ impl Output for TaskOutput {
     }
 
     fn check_resumption(&mut self, points: &[CommitPoint], is_rollback: bool) -> io::Result<()> {
-        let last = points.last().copied().unwrap_or(BEGINNING);
-        self.check_not_ahead(last.length)?;
-        let end = self.session()?.end;
-        match end {
-            Some(end) if points.contains(&end) => Ok(()),
-            Some(end) => Err(self.divergence_error(end, last.length)),
-            None if last == BEGINNING && !is_rollback => Ok(()),
-            None if self.allows_expired || (points.len() == 1 && !is_rollback) => {
-                self.commit(&[], points.first().copied().unwrap_or(BEGINNING))
+        let first = points.first().copied().map_or(BEGINNING, End::from);
+        let last = points.last().copied().map_or(BEGINNING, End::from);
+        match self.with_session(last.length, |_, session| Ok(session.end))? {
+            Some(end) if self.starts.resume(points, end).is_none() => {
+                Err(self.divergence_error(end, last.length))
             }
+            // No write follows that would renew the record.
+            Some(end) if end == last => self.renew(end),
+            Some(_) => Ok(()),
+            None if last == BEGINNING && !is_rollback => Ok(()),
+            None if self.allows_expired || (points.len() == 1 && !is_rollback) => self.renew(first),
             None => Err(io::Error::other(format!(
                 "the brokers have no record of what {} has committed, so messages may be sent \
                  twice. Accept that with KafkaSink::allow_expired, or use Job::allow_new_outputs \
@@ -306,6 +348,8 @@ impl Output for TaskOutput {
     }
 }
 
+/// Half of the shortest time for which brokers can be told to keep a group's offsets.
+const RENEWAL_AGE: Duration = Duration::from_secs(30);
 /// The isolation level at which the broker waits for a transaction that is being committed.
 const AWAIT_COMMIT: &str = "read_committed";
 /// The beginning of the metadata of a committed offset, which the decimal CRC-32 follows.

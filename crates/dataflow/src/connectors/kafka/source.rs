@@ -11,6 +11,7 @@ use rdkafka::{ClientConfig, Offset};
 use super::BROKER_TIMEOUT;
 use super::cursor::{self, CURSOR_FORMAT, Position, Progress};
 use super::reader::{ReadLimit, Settings, TopicReader};
+use super::retry::ask;
 use crate::{Poll, Source, SplitSource, TaskError, Time};
 
 /// A source that reads a Kafka topic, in order within each partition. Add it to a job with
@@ -107,18 +108,17 @@ fn first_offsets(reader: &mut TopicReader, start: KafkaStart) -> KafkaResult<BTr
     let probe = reader.probe()?;
     let partitions = probe.partitions(BROKER_TIMEOUT)?;
     if matches!(start, KafkaStart::Earliest | KafkaStart::Committed) {
-        let all = partitions.iter().copied();
-        let mut offsets = probe.offsets_at(all, Offset::Beginning, BROKER_TIMEOUT)?;
+        let ranges = probe.ranges(&partitions)?.into_iter();
+        let firsts = ranges.map(|(partition, (first, _))| (partition, first));
+        let mut offsets = BTreeMap::from_iter(firsts);
         if start == KafkaStart::Committed {
             offsets.extend(probe.committed(&partitions)?);
         }
         return Ok(offsets);
     }
     // The ends are looked up first, so that no message falls between the two questions.
-    let mut offsets = BTreeMap::new();
-    for &partition in &partitions {
-        offsets.insert(partition, probe.range(partition)?.1);
-    }
+    let ranges = probe.ranges(&partitions)?.into_iter();
+    let mut offsets = BTreeMap::from_iter(ranges.map(|(partition, (_, end))| (partition, end)));
     if let KafkaStart::Timestamp(time) = start {
         let time = Offset::Offset(time.try_into().unwrap_or(i64::MAX));
         offsets.extend(probe.offsets_at(partitions.into_iter(), time, BROKER_TIMEOUT)?);
@@ -173,9 +173,8 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Clone + Send> SplitSource for Kafk
                     text,
                 )));
             }
-            start => {
-                first_offsets(&mut reader, start).map_err(|error| reader.settings.error(error))?
-            }
+            start => ask(|| first_offsets(&mut reader, start))
+                .map_err(|error| reader.settings.error(error))?,
         };
         let partitions = offsets.into_iter().map(|(partition, next)| {
             let position = Some(Position { next, end: None });
