@@ -14,6 +14,7 @@ use crate::body::ports::{Outgoing, Ports, Writers};
 use crate::body::shares::Shares;
 use crate::body::{Body, TaskInfo};
 use crate::connectors::listing_check::Listers;
+use crate::connectors::transactional::OpenOutput;
 use crate::error::restore_error::schema_error_for;
 use crate::time::timing::Clock;
 use crate::{Backend, TaskError, Time};
@@ -50,8 +51,8 @@ pub(crate) struct Vertex {
     pub(crate) inputs: Vec<Input>,
     /// If the vertex has keyed state, the parameters on which its meaning depends.
     pub(crate) state: Option<String>,
-    /// Whether the vertex writes outputs.
-    pub(crate) is_sink: bool,
+    /// If the vertex ends in an exactly-once sink, the function that opens its outputs.
+    pub(crate) open_output: Option<OpenOutput>,
     pub(crate) make: BodyFactory,
 }
 
@@ -116,7 +117,7 @@ impl Job {
             // source of the upstream vertex is already known.
             let from = vertex.inputs.iter().find(|input| !input.is_back_edge);
             sources.push(from.map_or(index, |input| sources[input.from]));
-            let kind = (vertex.state.is_some(), vertex.is_sink);
+            let kind = (vertex.state.is_some(), vertex.open_output.is_some());
             let operator = Operator::next(&job.descriptors, &vertex.name, sources[index], kind);
             job.descriptors.push(operator);
         }
@@ -276,6 +277,12 @@ impl Job {
         &self.descriptors
     }
 
+    /// Returns the location of the output of an operator's first task, if it has one.
+    pub(crate) fn first_output_location(&self, operator: usize) -> Option<String> {
+        let open = self.vertices[operator].open_output.as_ref()?;
+        open(0).output_location()
+    }
+
     /// Returns the [`Vertex::state`] of each operator.
     pub(crate) fn parameters(&self) -> impl Iterator<Item = Option<String>> {
         self.vertices.iter().map(|vertex| vertex.state.clone())
@@ -405,7 +412,7 @@ impl Job {
     /// Returns whether a task writes an output.
     #[cfg(feature = "micro-batch")]
     pub(crate) fn is_sink(&self, task: usize) -> bool {
-        self.vertices[self.tasks[task].id.operator as usize].is_sink
+        self.descriptors[self.tasks[task].id.operator as usize].is_sink
     }
 
     /// Returns whether a task reads a source.

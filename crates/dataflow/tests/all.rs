@@ -9,6 +9,7 @@ mod durable;
 mod event_time;
 mod exactly_once;
 mod handover;
+mod identity;
 mod joins;
 mod kafka;
 mod kafka_sink;

@@ -199,6 +199,12 @@ pub enum RestoreError {
     /// the output's location.
     #[error("several tasks write to {0}: give each task of each sink an output of its own")]
     SharedOutput(String),
+    /// An operator no longer ends in a sink, and no new sink continues its outputs.
+    #[error(
+        "operator \"{0}\" ended in a sink, and no sink of the job continues its outputs. Let a \
+         sink write to the same location, or give them up with Job::discard_state(\"{0}\")"
+    )]
+    Sink(String),
 }
 
 impl RestoreError {

@@ -39,6 +39,14 @@ impl Operator {
         OperatorName(self.name.clone(), self.number)
     }
 
+    pub(crate) fn set_full_name(&mut self, name: OperatorName) {
+        OperatorName(self.name, self.number) = name;
+    }
+
+    pub(crate) fn source_index(&self) -> usize {
+        operator_index(self.source)
+    }
+
     pub(crate) fn sink_name(&self) -> Option<OperatorName> {
         self.is_sink.then(|| self.full_name())
     }
@@ -49,7 +57,7 @@ impl Operator {
 
     /// Returns the source operator in `all` that feeds this operator.
     fn find_source<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        all.get(operator_index(self.source))
+        all.get(self.source_index())
     }
 
     pub(crate) fn is_source(&self, all: &[Self]) -> bool {

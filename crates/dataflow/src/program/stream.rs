@@ -267,7 +267,7 @@ impl<T: Record> Stream<T> {
     pub fn write_to(self, sink: impl Sink<T>) {
         let opener = sink.clone();
         let open: OpenOutput = Arc::new(move |task| opener.open(task));
-        self.end_in_sink(true, move |info, ports| {
+        self.end_in_sink(Some(open.clone()), move |info, ports| {
             Box::new(Transactional {
                 sink: sink.clone(),
                 committer: Committer::new(open.clone(), info, ports),
@@ -296,7 +296,7 @@ impl<T: Record> Stream<T> {
         self,
         make: impl Fn(u32) -> F + Send + Sync + 'static,
     ) {
-        self.end_in_sink(false, move |info, _| {
+        self.end_in_sink(None, move |info, _| {
             Box::new(ForEach {
                 f: make(info.subtask),
             })
@@ -347,7 +347,7 @@ impl<T: Record> Stream<T> {
 
     pub(crate) fn end_in_sink(
         self,
-        is_sink: bool,
+        open_output: Option<OpenOutput>,
         sink: impl Fn(&TaskInfo, &Ports) -> Box<dyn Push<T>> + Send + Sync + 'static,
     ) {
         let [open_vertex] = match <[OpenVertex<T>; 1]>::try_from(self.open_vertices) {
@@ -361,11 +361,13 @@ impl<T: Record> Stream<T> {
                     program,
                     open_vertices,
                 };
-                return all.rebalance("union", tasks).end_in_sink(is_sink, sink);
+                return all.rebalance("union", tasks).end_in_sink(open_output, sink);
             }
         };
-        self.program
-            .set_vertex(open_vertex.vertex, open_vertex.into_vertex(is_sink, sink));
+        self.program.set_vertex(
+            open_vertex.vertex,
+            open_vertex.into_vertex(open_output, sink),
+        );
     }
 
     /// Ends the current chain and routes its records to a new vertex. The new vertex gets `loops`
@@ -384,7 +386,7 @@ impl<T: Record> Stream<T> {
         for (input, open_vertex) in self.open_vertices.into_iter().enumerate() {
             let (vertex, partitioning) = (open_vertex.vertex, partitioning.clone());
             let delay = open_vertex.time.delay;
-            let ended = open_vertex.into_vertex(false, move |info, ports| {
+            let ended = open_vertex.into_vertex(None, move |info, ports| {
                 let edge = Edge::new(
                     partitioning.clone(),
                     ports.channels_to(new_vertex, input),
@@ -484,7 +486,7 @@ impl<T: Record> Stream<T> {
 impl<T: Record> OpenVertex<T> {
     fn into_vertex(
         self,
-        is_sink: bool,
+        open_output: Option<OpenOutput>,
         tail: impl Fn(&TaskInfo, &Ports) -> Box<dyn Push<T>> + Send + Sync + 'static,
     ) -> Vertex {
         let head = self.head;
@@ -493,7 +495,7 @@ impl<T: Record> OpenVertex<T> {
             tasks: self.tasks,
             inputs: self.inputs,
             state: self.state,
-            is_sink,
+            open_output,
             make: Arc::new(move |info, ports| {
                 head(info, ports, Metered::output(ports, tail(info, ports)))
             }),

@@ -51,6 +51,19 @@ impl JobMetadata {
         self.inputs.get(index)?.iter().map(sender).collect()
     }
 
+    /// Replaces each mention of an operator with the name that `new_name` returns for it.
+    pub(crate) fn rename(&mut self, new_name: impl Fn(&OperatorName) -> OperatorName) {
+        for operator in &mut self.operators {
+            operator.set_full_name(new_name(&operator.full_name()));
+        }
+        for output in &mut self.detached {
+            output.operator = new_name(&output.operator);
+        }
+        for (operator, _) in &mut self.former {
+            *operator = new_name(operator);
+        }
+    }
+
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         to_bytes(&(
             &self.operators,

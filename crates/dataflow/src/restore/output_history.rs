@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::connectors::output_state::{FormerOutput, OutputState, SinkState};
 use crate::job::OperatorName;
+use crate::restore::identity::successor_sink_name;
 use crate::restore::metadata::JobMetadata;
-use crate::restore::state_assignment::successor_sink_name;
 use crate::{Job, RestoreError, TaskError};
 
 /// An output that holds records of the job.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct UsedOutput {
-    operator: OperatorName,
+    pub(crate) operator: OperatorName,
     subtask: u32,
     location: Option<String>,
     /// Whether all records in the output come from runs that were rolled back.
@@ -52,6 +52,7 @@ impl OutputHistory {
         let (mut states, mut used, mut is_rollback) =
             (BTreeMap::new(), notes.detached.clone(), true);
         let mut former = notes.former.clone();
+        let mut successors = BTreeMap::new();
         for (task, part) in manifest
             .parts
             .iter()
@@ -59,8 +60,13 @@ impl OutputHistory {
         {
             let sink = SinkState::from_bytes(&part.transactions, task.subtask)?;
             is_rollback = sink.snapshot != Some(manifest.id);
-            let operator =
-                successor_sink_name(job, notes, task.operator).ok_or(TaskError::Snapshot)?;
+            // The parts are sorted, so an operator's first part has its first output.
+            let successor = successors.entry(task.operator).or_insert_with(|| {
+                let first = sink.outputs.iter().find(|state| state.subtask == 0);
+                let location = first.and_then(|state| state.location.as_deref());
+                successor_sink_name(job, notes, task.operator, location)
+            });
+            let operator = successor.clone().ok_or(TaskError::Snapshot)?;
             former.extend(sink.former.into_iter().map(|old| (operator.clone(), old)));
             for state in sink.outputs {
                 if !state.is_empty() {
@@ -175,7 +181,12 @@ impl OutputHistory {
         self.states.retain(|_, state| !state.is_empty());
         for ((operator, subtask), state) in self.states {
             if !job.discards_state_of(&operator.0) {
-                return Err(RestoreError::Operator(operator.0));
+                let is_in_job = job.operators().any(|(name, _)| name == operator.0);
+                return Err(if is_in_job {
+                    RestoreError::Sink(operator.0)
+                } else {
+                    RestoreError::Operator(operator.0)
+                });
             }
             // Remember the removed sink's output, because the sink may be added back later with a
             // different location.

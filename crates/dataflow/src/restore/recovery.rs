@@ -9,6 +9,7 @@ use chandy_lamport::recovery::{Recovered, SkipReason};
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage, recover};
 
 use crate::error::restore_error::RestoreError;
+use crate::restore::identity::renumber_namesakes;
 use crate::restore::metadata::JobMetadata;
 use crate::restore::output_history::OutputHistory;
 use crate::restore::state_assignment::adapt_manifest;
@@ -72,11 +73,12 @@ pub(crate) fn adapt_snapshot<S: Storage>(
     let read = |id| {
         let bytes = storage.read(&Manifest::name(id)).map_err(unreadable)?;
         let parsed = bytes.and_then(|bytes| Manifest::from_bytes_with_notes(&bytes).ok());
-        parsed
-            .map(|(manifest, notes)| {
-                Ok::<_, TaskError>((manifest, JobMetadata::from_bytes(&notes)?))
-            })
-            .transpose()
+        let Some((manifest, notes)) = parsed else {
+            return Ok::<_, TaskError>(None);
+        };
+        let mut notes = JobMetadata::from_bytes(&notes)?;
+        renumber_namesakes(job, &mut notes);
+        Ok(Some((manifest, notes)))
     };
     let own = SnapshotId(manifest.id);
     let (_, notes) = read(own)?.ok_or(TaskError::Snapshot)?;

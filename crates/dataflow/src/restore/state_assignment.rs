@@ -8,29 +8,10 @@ use chandy_lamport::manifest::{Part, Task as TaskId};
 
 use crate::connectors::split_source::combine_task_cursors;
 use crate::error::restore_error::RestoreError;
-use crate::job::{Operator, OperatorName, operator_index};
+use crate::job::{Operator, operator_index};
 use crate::restore::metadata::JobMetadata;
 use crate::time::watermarks::min_watermark;
 use crate::{Job, TaskError};
-
-/// Returns the name of the sink in `job` that takes over the outputs of a snapshot's operator.
-/// Falls back to the name in the snapshot.
-pub(crate) fn successor_sink_name(
-    job: &Job,
-    notes: &JobMetadata,
-    operator: u32,
-) -> Option<OperatorName> {
-    let current = job.descriptors();
-    let before = if notes.operators.is_empty() {
-        current
-    } else {
-        &notes.operators
-    };
-    let old = before.get(operator_index(operator))?;
-    let writer = find_operator(current, |new| new.is_sink && new.has_same_name(old))
-        .or_else(|| find_only_sink(current, before, old));
-    writer.map_or(old, |writer| &current[writer]).sink_name()
-}
 
 /// Fails if a parameter that determines the meaning of keyed state has changed since the snapshot.
 pub(crate) fn check_parameters(job: &Job, notes: &JobMetadata) -> Result<(), RestoreError> {
@@ -151,8 +132,8 @@ fn check_kinds(current: &[Operator], manifest: &Manifest) -> Result<(), RestoreE
     all.then_some(()).ok_or(RestoreError::Unnamed)
 }
 
-/// Checks that the number of operators with each name is unchanged, because operators that share a
-/// name are matched by their order.
+/// Checks that the number of operators with each name is unchanged, because only then can operators
+/// that share a name be paired.
 fn check_names(job: &Job, before: &[Operator]) -> Result<(), RestoreError> {
     let current = job.descriptors();
     for Operator { name, .. } in current
@@ -236,24 +217,6 @@ fn check_sources(job: &Job, manifest: &Manifest) -> Result<(), RestoreError> {
         }
     }
     Ok(())
-}
-
-/// Finds the sink that inherits the output of the renamed operator `old`. The match is unambiguous
-/// only if the same source feeds exactly one sink in both the snapshot and the job.
-fn find_only_sink(current: &[Operator], before: &[Operator], old: &Operator) -> Option<usize> {
-    let writers = |all: &[Operator]| {
-        let mut writers = Vec::new();
-        for (index, operator) in all.iter().enumerate() {
-            if operator.is_sink && operator.has_same_source(all, old, before) {
-                writers.push(index);
-            }
-        }
-        writers
-    };
-    match (&writers(current)[..], &writers(before)[..]) {
-        ([writer], [_]) => Some(*writer),
-        _ => None,
-    }
 }
 
 fn find_operator(all: &[Operator], predicate: impl Fn(&Operator) -> bool) -> Option<usize> {
