@@ -13,7 +13,7 @@ use crate::body::message::Message;
 use crate::body::ports::{Outgoing, Ports, Writers};
 use crate::body::shares::Shares;
 use crate::body::{Body, TaskInfo};
-use crate::connectors::listing_check::Listers;
+use crate::connectors::listing_check::ListingChecks;
 use crate::connectors::transactional::OpenOutput;
 use crate::error::restore_error::schema_error_for;
 use crate::time::timing::Clock;
@@ -37,7 +37,7 @@ pub struct Job {
     allows_fresh_start: bool,
     discarded_operators: Vec<String>,
     clock: Option<Clock>,
-    pub(crate) listers: Listers,
+    pub(crate) listing_checks: ListingChecks,
 }
 
 /// Creates the body of a task.
@@ -108,7 +108,7 @@ impl Job {
             allows_fresh_start: false,
             discarded_operators: Vec::new(),
             clock: None,
-            listers: Listers::default(),
+            listing_checks: ListingChecks::default(),
             vertices,
         };
         let mut sources = Vec::new();
@@ -254,8 +254,8 @@ impl Job {
         self
     }
 
-    pub(crate) fn with_listers(mut self, listers: Listers) -> Self {
-        self.listers = listers;
+    pub(crate) fn with_listing_checks(mut self, listing_checks: ListingChecks) -> Self {
+        self.listing_checks = listing_checks;
         self
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use chandy_lamport::KeyGroups;
 
 use crate::body::metrics::Metered;
-use crate::connectors::listing_check::{Lister, Listers};
+use crate::connectors::listing_check::{ListingCheck, ListingChecks};
 use crate::connectors::source::{Source, SourceBody};
 use crate::connectors::split_source::SplitBody;
 use crate::job::{Job, Vertex};
@@ -35,7 +35,7 @@ pub struct Program {
     clock: Rc<RefCell<Option<Clock>>>,
     /// Maps the vertex of a source to an operator that emits nothing before that source ends.
     awaited_sources: Rc<RefCell<BTreeMap<usize, String>>>,
-    listers: Rc<RefCell<Listers>>,
+    listing_checks: Rc<RefCell<ListingChecks>>,
 }
 
 impl Program {
@@ -49,7 +49,7 @@ impl Program {
             vertices: Rc::default(),
             clock: Rc::default(),
             awaited_sources: Rc::default(),
-            listers: Rc::default(),
+            listing_checks: Rc::default(),
         }
     }
 
@@ -109,7 +109,7 @@ impl Program {
         // Growing splits are listed by servers, which may learn of a new one at different times.
         if !source.has_growing_splits() {
             let source = source.clone();
-            self.listers.borrow_mut().0.push(Lister {
+            self.listing_checks.borrow_mut().0.push(ListingCheck {
                 operator: self.vertices.borrow().len().try_into().unwrap_or(u32::MAX),
                 name: name.into(),
                 tasks,
@@ -158,7 +158,7 @@ impl Program {
         Job::new(self.groups, self.backend, vertices)
             .with_clock(self.clock.take())
             .with_awaited_sources(&self.awaited_sources.take())
-            .with_listers(self.listers.take())
+            .with_listing_checks(self.listing_checks.take())
     }
 
     pub(crate) fn reserve(&self) -> usize {

@@ -29,20 +29,20 @@ pub(crate) type Digests = BTreeMap<u32, u64>;
 
 /// A source that can list its splits without a task.
 #[derive(Clone)]
-pub(crate) struct Lister {
+pub(crate) struct ListingCheck {
     pub(crate) operator: u32,
     pub(crate) name: String,
     pub(crate) tasks: u32,
     pub(crate) list: Arc<dyn Fn() -> Result<Vec<String>, TaskError> + Send + Sync>,
 }
 
-impl Lister {
+impl ListingCheck {
     fn digest(&self) -> Result<u64, TaskError> {
         Ok(stable_hash(&(self.list)()?))
     }
 }
 
-impl fmt::Debug for Lister {
+impl fmt::Debug for ListingCheck {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "source {}", self.name)
     }
@@ -50,22 +50,22 @@ impl fmt::Debug for Lister {
 
 /// The sources of a job whose listings are compared.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Listers(pub(crate) Vec<Lister>);
+pub(crate) struct ListingChecks(pub(crate) Vec<ListingCheck>);
 
-impl Listers {
+impl ListingChecks {
     /// In the coordinator, lists the sources that have a task with the index `subtask`.
     pub(crate) fn digests(&self, subtask: usize) -> Result<Digests, TaskError> {
-        let listers = self.0.iter().filter(|it| subtask < it.tasks as usize);
-        listers.map(|it| Ok((it.operator, it.digest()?))).collect()
+        let checks = self.0.iter().filter(|it| subtask < it.tasks as usize);
+        checks.map(|it| Ok((it.operator, it.digest()?))).collect()
     }
 
     /// On another host, returns those of the coordinator's digests that differ from its own.
     pub(crate) fn mismatches(&self, mut digests: Digests) -> Result<Digests, TaskError> {
-        for lister in &self.0 {
-            if let Some(&digest) = digests.get(&lister.operator)
-                && digest == lister.digest()?
+        for check in &self.0 {
+            if let Some(&digest) = digests.get(&check.operator)
+                && digest == check.digest()?
             {
-                digests.remove(&lister.operator);
+                digests.remove(&check.operator);
             }
         }
         Ok(digests)
@@ -73,15 +73,15 @@ impl Listers {
 
     /// In the coordinator, fails unless a change of the input explains each mismatch of `host`.
     pub(crate) fn check(&self, mismatches: &Digests, host: &str) -> Result<(), TaskError> {
-        for lister in &self.0 {
-            if let Some(&digest) = mismatches.get(&lister.operator)
-                && digest == lister.digest()?
+        for check in &self.0 {
+            if let Some(&digest) = mismatches.get(&check.operator)
+                && digest == check.digest()?
             {
                 let text = format!(
                     "{host} lists other splits than this process, so some would not be read. Give \
                      all hosts the same input, such as a directory that all of them mount"
                 );
-                let what = format!("checking source \"{}\"", lister.name);
+                let what = format!("checking source \"{}\"", check.name);
                 return Err(TaskError::io(what)(io::Error::other(text)));
             }
         }

@@ -304,7 +304,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             .listed_at
             .is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
         let listings = if is_due {
-            self.job.listers.digests(0)?
+            self.job.listing_checks.digests(0)?
         } else {
             Digests::new()
         };
@@ -325,7 +325,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                     has_ended,
                     mismatches,
                 } => {
-                    self.job.listers.check(&mismatches, "a worker")?;
+                    self.job.listing_checks.check(&mismatches, "a worker")?;
                     results.push((task, stored, has_ended));
                 }
                 Element::Failed { reason, is_outage } => {

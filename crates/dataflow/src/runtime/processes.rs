@@ -116,7 +116,7 @@ impl Processes {
         let settings = job.shared_settings(self.addresses.len());
         storage_probe::check_as_leader(&mut storage, &mut controls, &settings)?;
         for (process, control) in (1..).zip(&mut controls) {
-            let listings = job.listers.digests(process)?;
+            let listings = job.listing_checks.digests(process)?;
             let id = found.manifest().map(|manifest| manifest.id);
             control.send(&(id, listings)).map_err(connection_error)?;
         }
@@ -126,7 +126,7 @@ impl Processes {
         for (control, address) in controls.iter_mut().zip(&self.addresses[1..]) {
             let answer: FollowerMessage = control.receive().map_err(connection_error)?;
             if let FollowerMessage::Ready(mut claims, mismatches) = answer {
-                job.listers
+                job.listing_checks
                     .check(&mismatches, &format!("the process at {address}"))?;
                 if address.ip() != self.addresses[0].ip() {
                     let (shares, known) = (claims.values_mut().flatten(), job.claims());
@@ -186,7 +186,7 @@ impl Processes {
         let manifest = manifest.transpose()?;
         let share = self.local_tasks(rendezvous, &mut storage, manifest.as_ref());
         let job = rendezvous.job;
-        let ready = share.and_then(|share| Ok((share, job.listers.mismatches(listings)?)));
+        let ready = share.and_then(|share| Ok((share, job.listing_checks.mismatches(listings)?)));
         let (mut share, mismatches) = ready.inspect_err(|error| {
             _ = control.send(&FollowerMessage::Failed(error.message_with_cause()));
         })?;
@@ -293,7 +293,11 @@ impl Follower<'_> {
             match commands.try_recv() {
                 Ok(LeaderMessage::Listings(listings)) => {
                     // The tasks report a listing that fails, if they still need their input.
-                    let mismatches = self.job.listers.mismatches(listings).unwrap_or_default();
+                    let mismatches = self
+                        .job
+                        .listing_checks
+                        .mismatches(listings)
+                        .unwrap_or_default();
                     self.send(Some(FollowerMessage::Mismatches(mismatches)))?;
                 }
                 Ok(message) => match message.into_command() {
@@ -342,7 +346,7 @@ fn forward_to_follower(
     loop {
         if listed_at.elapsed() >= CHECK_INTERVAL {
             // The tasks report a listing that fails, and the next message finds a broken link.
-            if let Ok(listings) = job.listers.digests(process) {
+            if let Ok(listings) = job.listing_checks.digests(process) {
                 _ = control.send(&LeaderMessage::Listings(listings));
             }
             listed_at = Instant::now();
@@ -372,7 +376,7 @@ fn forward_events(
             Ok(FollowerMessage::Close) => return,
             Ok(FollowerMessage::Mismatches(mismatches)) => {
                 let checked = job
-                    .listers
+                    .listing_checks
                     .check(&mismatches, &format!("process {process}"));
                 checked.err().map(WorkerEvent::Failed)
             }

@@ -162,7 +162,7 @@ impl Plan {
         });
         let mut listings = batch.listings.clone();
         listings.retain(|operator, _| *operator == node.id.operator);
-        let (output, mismatches) = match (output, self.job.listers.mismatches(listings)) {
+        let (output, mismatches) = match (output, self.job.listing_checks.mismatches(listings)) {
             (Ok(output), Ok(mismatches)) => (output, mismatches),
             (Err(error), _) | (_, Err(error)) => return vec![error.into()],
         };
