@@ -157,8 +157,6 @@ pub struct Emitter {
     pub(crate) splits: Vec<u32>,
     /// The result of [`Source::delayed_splits`](crate::Source::delayed_splits).
     pub(crate) delayed_splits: Vec<u32>,
-    /// Whether the task was restored for a micro-batch other than the first of its run.
-    pub(crate) continues_run: bool,
     /// The event times of a [`SplitSource`](crate::SplitSource)'s splits, during a call of its
     /// operators.
     pub(crate) split_times: Option<BTreeMap<u32, Split>>,

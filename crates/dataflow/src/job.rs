@@ -16,6 +16,7 @@ use crate::body::{Body, TaskInfo};
 use crate::connectors::listing_check::ListingChecks;
 use crate::connectors::transactional::OpenOutput;
 use crate::error::restore_error::schema_error_for;
+use crate::input::Inputs;
 use crate::time::timing::Clock;
 use crate::{Backend, TaskError, Time};
 
@@ -37,6 +38,8 @@ pub struct Job {
     allows_fresh_start: bool,
     discarded_operators: Vec<String>,
     clock: Option<Clock>,
+    /// What the tasks of each source share. It is empty outside of a run.
+    pub(crate) inputs: Inputs,
     pub(crate) listing_checks: ListingChecks,
 }
 
@@ -65,6 +68,8 @@ pub(crate) struct Input {
     pub(crate) from: usize,
     pub(crate) distribution: Distribution,
     pub(crate) is_back_edge: bool,
+    /// Whether the sending tasks share one event time, and so become idle only together.
+    pub(crate) has_shared_time: bool,
     pub(crate) decode: Decode,
 }
 
@@ -108,6 +113,7 @@ impl Job {
             allows_fresh_start: false,
             discarded_operators: Vec::new(),
             clock: None,
+            inputs: Inputs::default(),
             listing_checks: ListingChecks::default(),
             vertices,
         };
@@ -187,7 +193,11 @@ impl Job {
                 });
                 self.tasks[from].outputs.push(link);
                 self.tasks[to].inputs.push(link);
-                self.tasks[to].ports.forward_inputs += usize::from(!input.is_back_edge);
+                if !input.is_back_edge {
+                    let is_first = sender == 0 || input.distribution == Distribution::Forward;
+                    let ports = &mut self.tasks[to].ports;
+                    ports.add_forward_input(input.has_shared_time && !is_first);
+                }
             }
         }
     }
@@ -257,6 +267,16 @@ impl Job {
     pub(crate) fn with_listing_checks(mut self, listing_checks: ListingChecks) -> Self {
         self.listing_checks = listing_checks;
         self
+    }
+
+    /// Returns a copy for one run, in which the tasks of each source share a new lister.
+    pub(crate) fn for_run(&self) -> Self {
+        let sources = (0..).zip(&self.vertices);
+        let sources = sources.filter(|(_, vertex)| vertex.inputs.is_empty());
+        Self {
+            inputs: Inputs::new(sources.map(|(index, _)| index)),
+            ..self.clone()
+        }
     }
 
     /// Returns the latest timestamp that the job's clock permits, or `None` if there is no clock.
@@ -426,6 +446,11 @@ impl Job {
     }
 
     pub(crate) fn create_body(&self, task: usize) -> Box<dyn Body> {
+        self.create_body_with(task, &self.inputs)
+    }
+
+    /// Creates the body of a task that gets its listings from `inputs`.
+    pub(crate) fn create_body_with(&self, task: usize, inputs: &Inputs) -> Box<dyn Body> {
         let node = &self.tasks[task];
         let operator = usize::try_from(node.id.operator).unwrap_or(usize::MAX);
         let vertex = &self.vertices[operator];
@@ -437,7 +462,11 @@ impl Job {
             key_groups: self.groups,
             backend: self.backend.clone(),
         };
-        (vertex.make)(&info, &node.ports)
+        let ports = Ports {
+            inputs: inputs.clone(),
+            ..node.ports.clone()
+        };
+        (vertex.make)(&info, &ports)
     }
 }
 

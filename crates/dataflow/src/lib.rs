@@ -7,6 +7,7 @@ mod body;
 mod compat;
 mod connectors;
 mod error;
+mod input;
 mod job;
 pub mod operator;
 mod operators;

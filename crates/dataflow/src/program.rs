@@ -13,7 +13,7 @@ use chandy_lamport::KeyGroups;
 use crate::body::metrics::Metered;
 use crate::connectors::listing_check::{ListingCheck, ListingChecks};
 use crate::connectors::source::{Source, SourceBody};
-use crate::connectors::split_source::SplitBody;
+use crate::connectors::split_source::{SplitBody, awaits_finite_splits};
 use crate::job::{Job, Vertex};
 use crate::operators::stream_time::StreamTime;
 use crate::program::stream::{ChainBuilder, OpenVertex};
@@ -94,9 +94,9 @@ impl Program {
         self.add_source(name, tasks, head)
     }
 
-    /// Adds a source whose splits are assigned to `tasks` tasks by the hashes of their names. Each
-    /// task has a clone of `source`, and emits batches of at most `batch` records. `name`
-    /// identifies the splits' positions in snapshots. The number of tasks may change between runs.
+    /// Adds a source whose splits are given to `tasks` tasks in turn. Each task has a clone of
+    /// `source`, and emits batches of at most `batch` records. `name` identifies the splits'
+    /// positions in snapshots. The number of tasks may change between runs.
     ///
     /// # Panics
     ///
@@ -116,6 +116,7 @@ impl Program {
                 list: Arc::new(move || Ok(source.clone().list()?.into_keys().collect())),
             });
         }
+        let has_shared_time = awaits_finite_splits(&source);
         let head: ChainBuilder<T> = Arc::new(move |info, ports, head| {
             Box::new(SplitBody::new(
                 source.clone(),
@@ -125,7 +126,9 @@ impl Program {
                 head,
             ))
         });
-        self.add_source(name, tasks, head).with_state("splits")
+        self.add_source(name, tasks, head)
+            .with_state("splits")
+            .change_time(|time| time.is_shared = has_shared_time)
     }
 
     fn add_source<T: Record>(&self, name: &str, tasks: u32, head: ChainBuilder<T>) -> Stream<T> {

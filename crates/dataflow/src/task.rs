@@ -109,6 +109,9 @@ struct PendingCapture {
 impl Task {
     /// Creates the task with index `task`, restoring it from a snapshot if `restored` is given.
     ///
+    /// The task of a [`SplitSource`](crate::SplitSource) then lists and keeps time by itself.
+    /// Prefer [`create_tasks`], whose tasks share a lister.
+    ///
     /// # Errors
     ///
     /// Fails if the snapshot belongs to a different job, or if a source or sink is unavailable.

@@ -22,6 +22,8 @@ mod micro_batch;
 mod on_disk;
 mod operation;
 mod oracle;
+mod ordered;
+mod ordered_input;
 mod outages;
 mod outputs;
 mod piped;

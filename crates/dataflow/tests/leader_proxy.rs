@@ -9,7 +9,7 @@ use std::thread;
 
 use chandy_lamport::{Envelope, frame};
 
-// The length of the greeting, and the first byte of commands, in the protocol `flow/2`.
+// The length of the greeting, and the first byte of commands, in the protocol `flow/3`.
 const GREETING_BYTES: u64 = 8;
 const INITIATE: u8 = 1;
 const STOP: u8 = 7;

@@ -172,9 +172,9 @@ fn hello(job: &Job) -> Vec<u8> {
     hello
 }
 
-/// Plays a follower of release 0.1.2.
+/// Plays a follower. Other bytes would need another version of the protocol.
 #[test]
-fn handshake_has_the_released_bytes() {
+fn handshake_has_the_bytes_of_its_version() {
     const ACCEPTED: &[u8] = b"\x0a\0\0\0\xcc\xfb\x37\x28\xfb\xfc\x9f\x4a\0\0\0\0\0\0\0\0\0\0";
     let addresses = two_addresses();
     let job = job(&MemoryOutput::default());
@@ -183,8 +183,8 @@ fn handshake_has_the_released_bytes() {
     let stopper = Stopper::default();
     let stop = stopper.clone();
     let leader = thread::spawn(move || leader.run(&job, MemoryStorage::default(), &stop));
-    let mut stream = send_to(addresses[0], b"flow/2\r\n");
-    expect_bytes(&mut stream, b"flow/2\r\n");
+    let mut stream = send_to(addresses[0], b"flow/3\r\n");
+    expect_bytes(&mut stream, b"flow/3\r\n");
     stream.write_all(&hello).unwrap();
     expect_bytes(&mut stream, ACCEPTED);
     drop(stream);
@@ -208,8 +208,8 @@ fn health_checks_and_other_strangers_are_ignored() {
             drop(send_to(addresses[0], b""));
             open.extend((0..10).map(|_| send_to(addresses[0], b"")));
             open.push(send_to(addresses[0], b"GET / HTTP/1.1\r\n\r\n"));
-            let mut stalled = send_to(addresses[0], b"flow/2s\n");
-            expect_bytes(&mut stalled, b"flow/2s\n");
+            let mut stalled = send_to(addresses[0], b"flow/3s\n");
+            expect_bytes(&mut stalled, b"flow/3s\n");
             open.push(stalled);
         }
         let storage = MemoryStorage::default();

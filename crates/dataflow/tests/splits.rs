@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
-use chandy_lamport::{Directory, MemoryStorage, Protocol};
+use chandy_lamport::{Directory, MemoryStorage, Protocol, Storage};
 use dataflow::lines::DirectoryLines;
 use dataflow::{
     Continuous, Durable, Ended, Generator, Job, Local, MemoryOutput, MicroBatch, Poll, Program,
@@ -142,6 +142,32 @@ fn source_is_rescaled_in_the_middle_of_its_files() {
     assert_sums(&output, 600);
 }
 
+/// Release 0.1.2 wrote this snapshot with two tasks, after "a" and in the middle of "b" and "c".
+#[test]
+fn job_continues_from_the_splits_of_release_0_1_2() {
+    for tasks in [1, 2, 3] {
+        let (directory, mut storage) = (tempfile::tempdir().unwrap(), MemoryStorage::default());
+        let data = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/4f91dac4");
+        for file in fs::read_dir(data).unwrap().map(Result::unwrap) {
+            let name = file.file_name().into_string().unwrap();
+            let Ok(()) = storage.put(&name, &fs::read(file.path()).unwrap());
+        }
+        let (path, output) = (directory.path(), MemoryOutput::default());
+        write(path, "a", 0..5);
+        write(path, "b", (5..200).step_by(2));
+        write(path, "c", (6..200).step_by(2));
+        for name in ["a", "b", "c"] {
+            let file = fs::File::open(path.join(name)).unwrap();
+            let modified = std::time::UNIX_EPOCH + Duration::from_secs(1_000_000_000);
+            file.set_modified(modified).unwrap();
+        }
+        write(path, "d", 200..250);
+        let job = job(path, tasks, &output);
+        crashing_runtime(0).run_on(&job, &mut storage).unwrap();
+        assert_sums(&output, 250);
+    }
+}
+
 #[test]
 fn paused_job_continues_with_new_files_and_old_ones_deleted() {
     let (directory, output) = (directory_of(3, 95), MemoryOutput::default());
@@ -152,6 +178,20 @@ fn paused_job_continues_with_new_files_and_old_ones_deleted() {
     fs::remove_file(path.join("file 0")).unwrap();
     write(path, "later", 95..125);
     local().run_on(&job, &mut storage).unwrap();
+    assert_sums(&output, 120);
+}
+
+#[test]
+fn tasks_without_files_hold_back_no_paused_job() {
+    let (directory, output) = (tempfile::tempdir().unwrap(), MemoryOutput::default());
+    let (path, mut storage) = (directory.path(), MemoryStorage::default());
+    let job = job(path, 4, &output).pause_at_end();
+    write(path, "a", 0..95);
+    local().run_on(&job, &mut storage).unwrap();
+    assert_sums(&output, 90);
+    write(path, "b", 95..125);
+    let report = batches(4).run(&job, &mut storage, &Stopper::default());
+    assert_eq!(report.unwrap().ended, Ended::Finished);
     assert_sums(&output, 120);
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use chandy_lamport::Channel;
 
 use crate::body::shares::Shares;
+use crate::input::{Inputs, SharedInput};
 use crate::time::timing::Clock;
 use crate::{InputShare, RestoreError, TaskError};
 
@@ -19,6 +20,8 @@ pub struct Ports {
     pub(crate) operator: String,
     /// The number of inputs that are not back edges.
     pub(crate) forward_inputs: usize,
+    /// Divides those inputs into the groups that become idle only together.
+    pub(crate) input_groups: Vec<Range<Channel>>,
     pub(crate) outputs: Vec<Outgoing>,
     /// Whether a job without a snapshot may overwrite existing outputs.
     pub(crate) overwrites_outputs: bool,
@@ -34,6 +37,7 @@ pub struct Ports {
     pub(crate) task: (u32, u32),
     pub(crate) writers: Writers,
     pub(crate) shares: Arc<Mutex<Shares>>,
+    pub(crate) inputs: Inputs,
 }
 
 /// Maps each output location to the task that writes to it. Covers only the job's tasks in this
@@ -58,8 +62,24 @@ impl Ports {
         *writers.entry(location.into()).or_insert(self.task) == self.task
     }
 
+    /// Adds an input that is no back edge, either to the last group or to a new one.
+    pub(crate) fn add_forward_input(&mut self, joins_last_group: bool) {
+        let input = self.forward_inputs;
+        self.forward_inputs += 1;
+        match self.input_groups.last_mut().filter(|_| joins_last_group) {
+            Some(group) => group.end += 1,
+            None => self.input_groups.push(input..input + 1),
+        }
+    }
+
     pub(crate) fn subtask(&self) -> u32 {
         self.task.1
+    }
+
+    /// Returns what this task shares with the other tasks of its source. Returns `None` if a
+    /// custom runtime has created the task by itself.
+    pub(crate) fn shared_input(&self) -> Option<&Arc<SharedInput>> {
+        self.inputs.of(self.task.0)
     }
 
     /// Fails if an operator waits for the end of this task's source, and that never ends. A pause

@@ -32,7 +32,7 @@ impl<T: Record> Chain<T> {
         let forward = ports.forward_inputs;
         Self {
             head,
-            watermarks: Watermarks::new(forward),
+            watermarks: Watermarks::new(ports.input_groups.clone()),
             forward,
             ended: 0,
             cycle: ports.back_edges().map(CycleTime::new),

@@ -27,6 +27,8 @@ pub(crate) struct EventTime<F, T> {
     splits: BTreeMap<u32, Split>,
     /// Whether the source owns `splits`, and lends them for each call.
     borrows_splits: bool,
+    /// When the last watermark was computed. This precedes the reads that have happened since.
+    computed_at: Option<Time>,
     /// The last watermark that was passed downstream, which may be the idle marker.
     last_watermark: Option<Time>,
     /// The highest watermark so far, not counting the idle and end-of-input markers.
@@ -50,6 +52,7 @@ impl<F, T> EventTime<F, T> {
             dropped_ahead: TaskLabels::new(ports).dropped("ahead"),
             splits: BTreeMap::new(),
             borrows_splits: false,
+            computed_at: None,
             last_watermark: None,
             high_watermark: 0,
             next,
@@ -65,14 +68,7 @@ impl<F, T> EventTime<F, T> {
         call: impl FnOnce(&mut Self, &mut Emitter) -> Result<(), TaskError>,
     ) -> Result<(), TaskError> {
         self.splits = splits;
-        let is_first_call = !std::mem::replace(&mut self.borrows_splits, true);
-        if let Some(clock) = self.timing.clock.as_ref().filter(|_| is_first_call) {
-            // Discard restored times that the clock does not permit, as `restore` does.
-            let last = clock.max_timestamp();
-            for split in self.splits.values_mut() {
-                split.latest = split.latest.filter(|latest| *latest <= last);
-            }
-        }
+        self.borrows_splits = true;
         let result = call(self, out);
         out.split_times = Some(std::mem::take(&mut self.splits));
         result
@@ -126,7 +122,8 @@ impl<F, T> EventTime<F, T> {
     /// be too short for `idle_after` to pass, so they would hold back the watermark for ever.
     fn stop_waiting_for_empty_splits(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
         let is_empty = |split: &Split| split.latest_seen().is_none();
-        if !self.splits.values().any(is_empty) || self.splits.values().all(is_empty) {
+        let counted = || self.splits.values().filter(|split| !split.is_ignored);
+        if !counted().any(is_empty) || counted().all(is_empty) {
             return Ok(());
         }
         for split in self.splits.values_mut() {
@@ -141,18 +138,29 @@ impl<F, T> EventTime<F, T> {
         self.timing.step.filter(|_| self.timing.clock.is_some())
     }
 
+    /// Marks the splits as idle whose time was up before a read found them empty. A stall of the
+    /// task therefore makes none idle, because records may have arrived during it.
+    fn find_idle_splits(&mut self, now: Time, out: &Emitter) {
+        for id in &out.delayed_splits {
+            self.splits.entry(*id).or_default().restart_idle_timer();
+        }
+        let before_read = self.computed_at.replace(now).unwrap_or(now);
+        for split in self.splits.values_mut() {
+            let waited = before_read.saturating_sub(*split.last_record_at.get_or_insert(now));
+            let is_overdue = self.timing.idle_after.is_some_and(|after| waited >= after);
+            // A plain source reads all its splits at once, and names those that are delayed.
+            let is_drained = std::mem::take(&mut split.is_drained) || !self.borrows_splits;
+            split.idle |= is_overdue && is_drained;
+        }
+    }
+
     /// Recomputes the watermark and emits it if it has advanced. `is_idle` is set if the source
     /// currently has no records.
     fn emit_progress(&mut self, is_idle: bool, out: &mut Emitter) -> Result<(), TaskError> {
         let now = self.now(out);
         let plausible = self.latest_plausible(now);
-        for id in &out.delayed_splits {
-            self.splits.entry(*id).or_default().restart_idle_timer();
-        }
+        self.find_idle_splits(now, out);
         for split in self.splits.values_mut() {
-            let last_record_at = *split.last_record_at.get_or_insert(now);
-            let after = self.timing.idle_after;
-            split.idle |= after.is_some_and(|after| now.saturating_sub(last_record_at) >= after);
             split.accept_due_timestamps(plausible);
         }
         let step = self.idle_increment();
@@ -168,9 +176,10 @@ impl<F, T> EventTime<F, T> {
             let last = last.filter(|_| is_idle && step.is_some() && is_recent);
             Some(latest.saturating_add(last.map_or(0, |last| now.saturating_sub(last))))
         };
-        let active = self.splits.values().filter(|split| !split.idle);
+        let counted = || self.splits.values().filter(|split| !split.is_ignored);
+        let active = counted().filter(|split| !split.idle);
         let slowest = active.map(split_time).min();
-        let fastest = self.splits.values().filter_map(split_time).max();
+        let fastest = counted().filter_map(split_time).max();
         match (slowest, step) {
             // Do not emit a watermark while an active split has no timestamp yet.
             (Some(None), _) => Ok(()),

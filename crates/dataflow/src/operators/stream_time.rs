@@ -53,9 +53,14 @@ pub(crate) struct StreamTime {
     sources: BTreeSet<usize>,
     /// The sources from which no watermark arrives before they end.
     pub(crate) untimed_sources: BTreeSet<usize>,
+    /// Whether the stream has not left the tasks of its source.
+    is_in_source: bool,
     counters: Vec<TimingCounters>,
     /// Whether an operator has delayed the records since the watermarks were generated.
     is_delayed: bool,
+    /// Whether the stream's tasks share one event time. An idle one may then have just got records,
+    /// so a receiver waits for it unless all are idle.
+    pub(crate) is_shared: bool,
 }
 
 impl StreamTime {
@@ -63,13 +68,17 @@ impl StreamTime {
         Self {
             sources: [vertex].into(),
             untimed_sources: [vertex].into(),
+            is_in_source: true,
             ..Self::default()
         }
     }
 
     /// Returns the time of a task that receives `inputs`, whose delays their senders have applied.
     pub(crate) fn received<'a>(inputs: impl Iterator<Item = &'a Self>) -> Self {
-        let mut all = Self::default();
+        let mut all = Self {
+            is_shared: true,
+            ..Self::default()
+        };
         for input in inputs {
             all.sources.extend(&input.sources);
             all.untimed_sources.extend(match input.delay.longest {
@@ -82,12 +91,14 @@ impl StreamTime {
                 }
             }
             all.is_delayed |= input.is_delayed;
+            all.is_shared &= input.is_shared;
         }
         all
     }
 
     /// Notes an operator that replaces the watermarks with its own.
     pub(crate) fn generate_watermarks(&mut self, counters: &TimingCounters) {
+        self.is_shared &= self.is_in_source;
         self.delay = Delay::default();
         self.untimed_sources.clear();
         self.counters.push(counters.clone());

@@ -401,6 +401,7 @@ impl<T: Record> Stream<T> {
             from: new_vertex,
             distribution: Distribution::All,
             is_back_edge: true,
+            has_shared_time: false,
             decode: Message::decode::<T>,
         }));
         Self::start_vertex(program, new_vertex, (name, tasks), inputs, time)
@@ -437,6 +438,7 @@ impl<T: Record> Stream<T> {
             from: open_vertex.vertex,
             distribution,
             is_back_edge: false,
+            has_shared_time: open_vertex.time.is_shared,
             decode: Message::decode::<U>,
         };
         self.open_vertices.iter().map(input).collect()

@@ -44,13 +44,13 @@ where
     Ok(recovered)
 }
 
-/// Allows a fresh start if the storage is volatile, as it cannot hold snapshots of earlier
-/// processes.
+/// Returns a copy of the job for one run. It allows a fresh start if the storage is volatile, as
+/// that cannot hold snapshots of earlier processes.
 pub(crate) fn prepare_job<S: Storage>(job: &Job, storage: &S) -> Job {
     if storage.is_lasting() {
-        job.clone()
+        job.for_run()
     } else {
-        job.clone().allow_fresh_start()
+        job.for_run().allow_fresh_start()
     }
 }
 

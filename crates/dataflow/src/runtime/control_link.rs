@@ -18,6 +18,7 @@ use crate::TaskError;
 use crate::body::message::{from_bytes, to_bytes};
 use crate::body::shares::Claims;
 use crate::connectors::listing_check::Digests;
+use crate::input::{News, Restored};
 
 /// A message from the leader (process 0) to a follower.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -35,6 +36,8 @@ pub(super) enum LeaderMessage {
     SuspendSources,
     /// Asks the follower to compare these listings with its own.
     Listings(Digests),
+    /// Also the first message, which lets the follower start.
+    News(News),
 }
 
 /// A message from a follower to the leader.
@@ -56,11 +59,12 @@ pub(super) enum FollowerMessage {
     /// The last message before the connection closes.
     Close,
     /// The first message, once the follower has created its tasks. It has their shares of inputs,
-    /// and those of the leader's listings that differ from its own.
-    Ready(Claims, Digests),
+    /// those of the leader's listings that differ from its own, and their restored splits.
+    Ready(Claims, Digests, Restored),
     SavepointRequested(String),
     /// The answer to [`LeaderMessage::Listings`].
     Mismatches(Digests),
+    News(News),
 }
 
 /// A connection for control messages.
@@ -165,7 +169,7 @@ impl LeaderMessage {
     /// Converts the message to a worker command. Returns `None` if it is not for the workers.
     pub(super) fn into_command(self) -> Option<Command> {
         Some(match self {
-            Self::Heartbeat | Self::Listings(_) => return None,
+            Self::Heartbeat | Self::Listings(_) | Self::News(_) => return None,
             Self::Initiate(id) => Command::Initiate(SnapshotId(id)),
             Self::Abort(id) => Command::Abort(SnapshotId(id)),
             Self::Completed(id) => Command::Completed(SnapshotId(id)),
@@ -214,7 +218,11 @@ impl FollowerMessage {
     /// Converts the message to a worker event. Returns `None` if it is not for the driver.
     pub(super) fn into_event(self) -> Option<WorkerEvent> {
         Some(match self {
-            Self::Heartbeat | Self::Close | Self::Ready(..) | Self::Mismatches(_) => return None,
+            Self::Heartbeat
+            | Self::Close
+            | Self::Ready(..)
+            | Self::Mismatches(_)
+            | Self::News(_) => return None,
             Self::Persisted {
                 id,
                 part,

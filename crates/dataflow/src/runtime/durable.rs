@@ -85,6 +85,7 @@ impl Durable {
         if !storage.is_lasting() {
             return Err(RestoreError::Fleeting.into());
         }
+        let job = &job.for_run();
         let _lock = storage.lock_for_job().map_err(recovery::storage_error)?;
         let (found, unneeded) = steps::find(job, &storage)?;
         let restored = found.iter().any(|steps| !steps.is_empty());

@@ -24,6 +24,7 @@ use super::stopper::{Ended, Stopper, create_savepoint};
 use crate::body::RestoredState;
 use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
 use crate::connectors::transactional::RESTORED;
+use crate::input::Told;
 use crate::job::Job;
 use crate::restore::metadata::JobMetadata;
 use crate::restore::recovery;
@@ -256,10 +257,11 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             }
         }
         // Load the tasks now, so that an incompatible state or cursor is rejected before any output
-        // is truncated. Only the driver sees all sources, and can check their shares.
+        // is truncated. Only the driver sees all sources, so it checks their shares, and its
+        // listers learn their splits.
         for (task, stored) in run.stored.iter().enumerate() {
             if recovered.manifest.is_some() || job.is_source(task) {
-                batches.task(task).load(stored)?;
+                batches.task(task).load(stored, &job.inputs)?;
             }
         }
         run.commit()?;
@@ -308,11 +310,12 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
         } else {
             Digests::new()
         };
+        self.job.inputs.list()?;
         let elements = compute(Batch {
             job: self.plan.fingerprint,
             snapshot: self.last.0 + 1,
             reads_max,
-            continues_run: !self.report.batches.is_empty(),
+            news: self.job.inputs.news(&mut Told::default()),
             tasks: self.stored.clone(),
             listings,
         });
@@ -324,7 +327,9 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                     stored,
                     has_ended,
                     mismatches,
+                    news,
                 } => {
+                    self.job.inputs.receive(news);
                     self.job.listing_checks.check(&mismatches, "a worker")?;
                     results.push((task, stored, has_ended));
                 }
@@ -411,7 +416,8 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                 commit: stored.pending_transactions(),
                 ..RestoredState::default()
             };
-            let mut body = self.job.create_body(task);
+            // The task may also have a source, whose lister must not see this empty state.
+            let mut body = self.job.create_body_with(task, &self.job.inputs.remote());
             body.restore(&restored)?;
             sinks.push((task, body));
         }

@@ -33,6 +33,7 @@ use super::thread_pool::{LocalTasks, ThreadPool};
 use super::warn;
 use super::worker::{Command, WorkerEvent};
 use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
+use crate::input::Told;
 use crate::restore::recovery;
 use crate::{Job, TaskError};
 use handshake::StartTls;
@@ -94,8 +95,11 @@ impl Processes {
         stopper: &Stopper,
         tls: Option<&StartTls<'_>>,
     ) -> Result<Report, TaskError> {
-        let job = &recovery::prepare_job(job, &storage);
-        let rendezvous = Rendezvous::listen(self, job, stopper, tls)?;
+        let mut job = recovery::prepare_job(job, &storage);
+        if self.own != 0 {
+            job.inputs = job.inputs.remote();
+        }
+        let rendezvous = Rendezvous::listen(self, &job, stopper, tls)?;
         if self.own == 0 {
             self.run_leader(&rendezvous, storage)
         } else {
@@ -125,7 +129,7 @@ impl Processes {
         // before then.
         for (control, address) in controls.iter_mut().zip(&self.addresses[1..]) {
             let answer: FollowerMessage = control.receive().map_err(connection_error)?;
-            if let FollowerMessage::Ready(mut claims, mismatches) = answer {
+            if let FollowerMessage::Ready(mut claims, mismatches, restored) = answer {
                 job.listing_checks
                     .check(&mismatches, &format!("the process at {address}"))?;
                 if address.ip() != self.addresses[0].ip() {
@@ -133,14 +137,16 @@ impl Processes {
                     shares.for_each(|share| share.move_to_host(address.ip(), &known));
                 }
                 job.add_claims(claims)?;
+                job.inputs.add_restored(restored);
             } else if let Some(WorkerEvent::Failed(error)) = answer.into_event() {
                 return Err(error);
             }
         }
+        // A follower's first snapshot must hold its first splits, so it gets them before it starts.
+        job.inputs.list()?;
+        let start = LeaderMessage::News(job.inputs.news(&mut Told::default()));
         for control in &mut controls {
-            control
-                .send(&LeaderMessage::Heartbeat)
-                .map_err(connection_error)?;
+            control.send(&start).map_err(connection_error)?;
         }
         restore_outputs(&mut share.tasks)?;
         found.delete_obsolete_files(job, &mut storage, true)?;
@@ -190,12 +196,11 @@ impl Processes {
         let (mut share, mismatches) = ready.inspect_err(|error| {
             _ = control.send(&FollowerMessage::Failed(error.message_with_cause()));
         })?;
-        control
-            .send(&FollowerMessage::Ready(job.claims(), mismatches))
-            .map_err(connection_error)?;
-        control
-            .receive::<LeaderMessage>()
-            .map_err(connection_error)?;
+        let ready = FollowerMessage::Ready(job.claims(), mismatches, job.inputs.take_restored());
+        control.send(&ready).map_err(connection_error)?;
+        if let LeaderMessage::News(news) = control.receive().map_err(connection_error)? {
+            job.inputs.receive(news);
+        }
         restore_outputs(&mut share.tasks)?;
         let restore = started_at.elapsed();
         let _open_channels = share.endpoints.clone();
@@ -285,7 +290,16 @@ impl Follower<'_> {
         stopper: &Stopper,
     ) -> Result<Ended, TaskError> {
         let mut has_requested = false;
+        let mut told = Told::default();
+        let mut told_at = Instant::now();
         while !stopper.is_stopped() {
+            if told_at.elapsed() >= NEWS_INTERVAL {
+                told_at = Instant::now();
+                let news = self.job.inputs.news(&mut told);
+                if !news.is_empty() {
+                    self.send(Some(FollowerMessage::News(news)))?;
+                }
+            }
             if let Some(name) = stopper.savepoint().filter(|_| !has_requested) {
                 has_requested = true;
                 self.send(Some(FollowerMessage::SavepointRequested(name.into())))?;
@@ -300,6 +314,7 @@ impl Follower<'_> {
                         .unwrap_or_default();
                     self.send(Some(FollowerMessage::Mismatches(mismatches)))?;
                 }
+                Ok(LeaderMessage::News(news)) => self.job.inputs.receive(news),
                 Ok(message) => match message.into_command() {
                     Some(Command::Stop(ended)) => return Ok(ended),
                     Some(Command::Count(round)) => {
@@ -335,7 +350,8 @@ impl Follower<'_> {
     }
 }
 
-/// Forwards commands to another process, and asks it to compare its listings from time to time.
+/// Forwards commands and the news of the sources to another process, and asks it to compare its
+/// listings from time to time.
 fn forward_to_follower(
     job: &Job,
     process: usize,
@@ -343,7 +359,14 @@ fn forward_to_follower(
     commands: &Receiver<Command>,
 ) {
     let mut listed_at = Instant::now();
+    let mut sent_at = Instant::now();
+    let mut told = Told::default();
     loop {
+        let news = job.inputs.news(&mut told);
+        if !news.is_empty() {
+            // The next message finds a broken link.
+            _ = control.send(&LeaderMessage::News(news));
+        }
         if listed_at.elapsed() >= CHECK_INTERVAL {
             // The tasks report a listing that fails, and the next message finds a broken link.
             if let Ok(listings) = job.listing_checks.digests(process) {
@@ -351,12 +374,14 @@ fn forward_to_follower(
             }
             listed_at = Instant::now();
         }
-        let message = match commands.recv_timeout(HEARTBEAT_INTERVAL) {
+        let message = match commands.recv_timeout(NEWS_INTERVAL) {
             Ok(command) => LeaderMessage::from_command(command),
+            Err(RecvTimeoutError::Timeout) if sent_at.elapsed() < HEARTBEAT_INTERVAL => continue,
             Err(RecvTimeoutError::Timeout) => LeaderMessage::Heartbeat,
             // The run has failed.
             Err(RecvTimeoutError::Disconnected) => return control.shutdown(),
         };
+        sent_at = Instant::now();
         // An error is not reported, because the thread that reads this connection detects it too.
         if control.send(&message).is_err() || matches!(message, LeaderMessage::Stop { .. }) {
             return;
@@ -379,6 +404,10 @@ fn forward_events(
                     .listing_checks
                     .check(&mismatches, &format!("process {process}"));
                 checked.err().map(WorkerEvent::Failed)
+            }
+            Ok(FollowerMessage::News(news)) => {
+                job.inputs.receive(news);
+                None
             }
             Ok(message) => message.into_event(),
             Err(_) => {
@@ -421,3 +450,5 @@ const TICK: Duration = Duration::from_millis(1);
 /// A process that sends nothing for this long is considered lost.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two looks for news of the sources.
+const NEWS_INTERVAL: Duration = Duration::from_millis(10);

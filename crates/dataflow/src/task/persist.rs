@@ -150,6 +150,7 @@ pub fn create_tasks<S: Storage>(
     schedule: &Schedule,
     snapshot: Option<(&S, &Manifest)>,
 ) -> Result<Vec<Task>, TaskError> {
+    let job = &job.for_run();
     let Some((storage, manifest)) = snapshot else {
         let tasks = initial_tasks(job, options, 0..job.tasks())?;
         let start = |(_, mut task): (_, Task)| task.restore_outputs().map(|()| task);

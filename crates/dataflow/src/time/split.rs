@@ -17,6 +17,13 @@ pub(crate) struct TimeBounds {
     pub(crate) max_delay: Time,
 }
 
+/// The timestamp of the latest record that has been read, and when that happened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct LatestRecord {
+    time: Time,
+    read_at: Option<Time>,
+}
+
 /// The event-time state of a split. A split is an independently ordered part of a source, such as a
 /// Kafka partition. A [`SplitSource`](crate::SplitSource) stores it in snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -28,6 +35,12 @@ pub(crate) struct Split {
     pub(crate) last_record_at: Option<Time>,
     #[serde(skip)]
     pub(crate) idle: bool,
+    /// Whether a read has found the split empty since the last watermark was computed.
+    #[serde(skip)]
+    pub(crate) is_drained: bool,
+    /// Whether the split's time is left out of the watermark.
+    #[serde(skip)]
+    pub(crate) is_ignored: bool,
     /// The timestamps of the most recent consecutive records that were ahead of the clock.
     #[serde(skip)]
     pub(crate) ahead: Vec<Time>,
@@ -42,7 +55,34 @@ pub(crate) struct Split {
 impl Split {
     /// Makes the split active, as if a record had just arrived.
     pub(crate) fn restart_idle_timer(&mut self) {
-        (self.last_record_at, self.idle) = (None, false);
+        self.last_record_at = None;
+        self.idle = false;
+        self.is_drained = false;
+    }
+
+    pub(crate) fn latest_record(&self) -> Option<LatestRecord> {
+        let read_at = self.read_at;
+        self.latest.map(|time| LatestRecord { time, read_at })
+    }
+
+    /// Takes the time of another split's record, and returns whether that is later than its own.
+    pub(crate) fn advance_to(&mut self, record: Option<LatestRecord>) -> bool {
+        let Some(record) = record.filter(|record| Some(record.time) > self.latest) else {
+            return false;
+        };
+        self.latest = Some(record.time);
+        self.read_at = record.read_at;
+        true
+    }
+
+    /// Returns what must be stored of a split that has ended.
+    pub(crate) fn summary(&self) -> Self {
+        Self {
+            latest: self.latest,
+            read_at: self.read_at,
+            unconfirmed: self.unconfirmed.back().copied().into_iter().collect(),
+            ..Self::default()
+        }
     }
 
     /// Records a timestamp. A timestamp later than `now` advances event time only once several

@@ -1,5 +1,7 @@
 //! The combined watermark of several inputs.
 
+use std::ops::Range;
+
 use chandy_lamport::Channel;
 
 use crate::time::IDLE;
@@ -10,6 +12,8 @@ use crate::{TaskError, Time};
 #[derive(Clone, Debug)]
 pub(crate) struct Watermarks {
     inputs: Vec<Input>,
+    /// Divides the inputs into those that become idle only together. Most groups have one input.
+    groups: Vec<Range<Channel>>,
     /// The last emitted watermark, not counting the idle and end-of-input markers.
     current: Time,
     /// The combined state of all inputs after the last update.
@@ -30,13 +34,15 @@ enum State {
 }
 
 impl Watermarks {
-    pub(crate) fn new(inputs: usize) -> Self {
+    pub(crate) fn new(groups: Vec<Range<Channel>>) -> Self {
+        let inputs = groups.last().map_or(0, |group| group.end);
         let input = Input {
             time: 0,
             state: State::Active,
         };
         Self {
             inputs: vec![input; inputs],
+            groups,
             current: 0,
             emitted: State::Active,
         }
@@ -64,8 +70,12 @@ impl Watermarks {
         if all == State::Ended {
             return Some([None, (before != all).then_some(Time::MAX)]);
         }
-        let same = self.inputs.iter().filter(|input| input.state == all);
-        let times = same.map(|input| input.time);
+        let times = self.groups.iter().filter_map(|group| {
+            let inputs = &self.inputs[group.clone()];
+            let open = || inputs.iter().filter(|input| input.state != State::Ended);
+            let counts = open().any(|input| input.state == all);
+            open().map(|input| input.time).min().filter(|_| counts)
+        });
         // If all inputs are idle, use the largest of their watermarks.
         let time = if all == State::Idle {
             times.max()?
@@ -153,8 +163,24 @@ mod tests {
 
     const NOTHING: [Time; 0] = [];
 
+    fn separate(inputs: usize) -> Watermarks {
+        Watermarks::new((0..inputs).map(|input| input..input + 1).collect())
+    }
+
+    #[test]
+    fn idle_input_holds_back_its_group_but_an_idle_group_holds_back_nothing() {
+        let mut all = Watermarks::new(vec![0..2, 2..3]);
+        let mut advance = |input, time| all.advance(input, time).collect::<Vec<_>>();
+        assert_eq!(advance(2, 50), NOTHING);
+        assert_eq!(advance(0, 10), NOTHING);
+        assert_eq!(advance(1, 20), [10]);
+        assert_eq!(advance(0, IDLE), NOTHING);
+        assert_eq!(advance(1, 30), NOTHING);
+        assert_eq!(advance(1, IDLE), [50]);
+    }
+
     fn restored_watermarks(inputs: usize, times: &[Time]) -> Watermarks {
-        let mut watermarks = Watermarks::new(inputs);
+        let mut watermarks = separate(inputs);
         let bytes: Vec<_> = times.iter().copied().flat_map(Time::to_le_bytes).collect();
         watermarks.restore(&bytes).unwrap();
         watermarks
@@ -162,7 +188,7 @@ mod tests {
 
     #[test]
     fn watermark_follows_slowest_active_input() {
-        let mut all = Watermarks::new(3);
+        let mut all = separate(3);
         let mut advance = |input, time| all.advance(input, time).collect::<Vec<_>>();
         assert_eq!(advance(0, 25), NOTHING);
         assert_eq!(advance(1, 5), NOTHING);
@@ -181,11 +207,11 @@ mod tests {
 
     #[test]
     fn restore_keeps_per_input_watermarks() {
-        let mut before = Watermarks::new(2);
+        let mut before = separate(2);
         before.advance(0, 25).for_each(drop);
         before.advance(1, 5).for_each(drop);
         let bytes = before.to_bytes();
-        let mut after = Watermarks::new(2);
+        let mut after = separate(2);
         after.restore(&bytes).unwrap();
         assert!(after.advance(1, 30).eq([25]));
         // Restore the concatenated watermarks of two tasks that had the same inputs, and then

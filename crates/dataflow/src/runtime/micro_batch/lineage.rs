@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::retry::is_outage;
 use super::task::{Messages, SharedStorage, Task, TaskInput, TaskState};
 use crate::connectors::listing_check::Digests;
+use crate::input::{News, Told};
 use crate::restore::metadata::JobMetadata;
 use crate::{Job, TaskError};
 
@@ -27,8 +28,8 @@ pub(super) struct Batch {
     /// The snapshot that ends the batch.
     pub(super) snapshot: u64,
     pub(super) reads_max: usize,
-    /// Whether an earlier batch belongs to the same run.
-    pub(super) continues_run: bool,
+    /// The listings and the progress of the sources.
+    pub(super) news: News,
     pub(super) tasks: Vec<TaskState>,
     /// The listings of the driver, if the source tasks must compare them with their own.
     pub(super) listings: Digests,
@@ -50,6 +51,7 @@ pub(super) enum Element {
         stored: TaskState,
         has_ended: bool,
         mismatches: Digests,
+        news: News,
     },
     /// The error of a task. It goes to every task of the next stage, which then does not run.
     Failed { reason: String, is_outage: bool },
@@ -152,13 +154,15 @@ impl Plan {
         }
         let (node, links) = (self.job.node(task), self.job.links());
         let mut senders = node.inputs.iter().map(|&link| links[link].from);
+        let sources = self.job.inputs.remote();
+        sources.receive(batch.news.clone());
         let output = self.task(task).run(TaskInput {
+            sources: &sources,
             stored: &batch.tasks[task],
             snapshot: SnapshotId(batch.snapshot),
             messages: inputs.into_values().flatten().collect(),
             has_ended: senders.all(|from| ended.contains(&from)),
             reads_max: batch.reads_max,
-            continues_run: batch.continues_run,
         });
         let mut listings = batch.listings.clone();
         listings.retain(|operator, _| *operator == node.id.operator);
@@ -189,6 +193,7 @@ impl Plan {
             stored: output.stored,
             has_ended,
             mismatches,
+            news: sources.news(&mut Told::default()),
         });
         others
     }

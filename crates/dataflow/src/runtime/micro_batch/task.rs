@@ -14,6 +14,7 @@ use serde_bytes::ByteBuf;
 
 use super::batch_error;
 use crate::body::{Body, Emitter, Poll, ReadStateFile, RestoredState, split_position};
+use crate::input::Inputs;
 use crate::{Job, TaskError};
 
 /// The state of a task between batches.
@@ -72,7 +73,7 @@ pub(super) struct TaskInput<'a> {
     /// Whether all inputs of the task have ended.
     pub(super) has_ended: bool,
     pub(super) reads_max: usize,
-    pub(super) continues_run: bool,
+    pub(super) sources: &'a Inputs,
 }
 
 pub(super) struct TaskOutput {
@@ -83,8 +84,12 @@ pub(super) struct TaskOutput {
 
 impl Task<'_> {
     /// Restores the task without touching its output.
-    pub(super) fn load(self, stored: &TaskState) -> Result<Box<dyn Body>, TaskError> {
-        let mut body = self.job.create_body(self.index);
+    pub(super) fn load(
+        self,
+        stored: &TaskState,
+        sources: &Inputs,
+    ) -> Result<Box<dyn Body>, TaskError> {
+        let mut body = self.job.create_body_with(self.index, sources);
         let (cursor, extra) = if self.job.is_source(self.index) {
             split_position(&stored.cursor)
         } else {
@@ -103,8 +108,8 @@ impl Task<'_> {
 
     pub(super) fn run(self, input: TaskInput<'_>) -> Result<TaskOutput, TaskError> {
         let (job, node) = (self.job, self.job.node(self.index));
-        let (mut body, mut out) = (self.load(input.stored)?, Emitter::default());
-        out.continues_run = input.continues_run;
+        let mut body = self.load(input.stored, input.sources)?;
+        let mut out = Emitter::default();
         for (channel, message) in input.messages {
             let link = job.links()[node.inputs[channel]];
             body.message(channel, job.decode(&link, &message)?, &mut out)?;
@@ -117,6 +122,9 @@ impl Task<'_> {
                 if poll != Poll::Emitted {
                     break;
                 }
+            }
+            if poll == Poll::Idle {
+                body.idle(&mut out)?;
             }
             has_ended = poll == Poll::Ended;
         } else if has_ended {

@@ -184,7 +184,7 @@ fn refusal(reason: impl Into<String>) -> io::Error {
 
 /// The digit is the protocol's version. Increment it when a released message changes. Releases
 /// without a greeting read the first four bytes as a length above their limit, and refuse at once.
-const PLAIN_GREETING: &[u8; 8] = b"flow/2\r\n";
-const TLS_GREETING: &[u8; 8] = b"flow/2s\n";
+const PLAIN_GREETING: &[u8; 8] = b"flow/3\r\n";
+const TLS_GREETING: &[u8; 8] = b"flow/3s\n";
 const GREETING_BYTES: usize = 8;
 const HELLO_BYTES_MAX: usize = 256;

@@ -2,8 +2,7 @@
 //! output on snapshots that cannot be restored.
 //!
 //! Each process writes a file with a random name. The followers look for the leader's file, and the
-//! leader for theirs. The file lists the settings, for which the messages have no room. Release
-//! 0.1.2 leaves it empty, and ignores its contents.
+//! leader for theirs. The file lists the settings.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;

@@ -1,0 +1,195 @@
+//! What the tasks of a source share during a run: one lister, and their progress.
+//!
+//! None of it is in snapshots. Each run rebuilds it from the state that the tasks have restored.
+//! The lister runs in the coordinating process, and the runtime carries [`News`] between that
+//! process and the others. Delayed news only delays the watermark.
+
+pub(crate) mod lister;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use crate::input::lister::{Lister, Listing, RestoredSplits};
+use crate::time::split::LatestRecord;
+use crate::{TaskError, Time};
+
+/// The shared state of each source of a job, by the index of its operator.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Inputs(Arc<BTreeMap<u32, Arc<SharedInput>>>);
+
+/// The state that the tasks of one source share.
+#[derive(Default)]
+pub(crate) struct SharedInput {
+    /// Whether the lister runs in another process.
+    is_remote: bool,
+    /// Only this lock is held during a listing, so the other tasks keep reading.
+    lister: Mutex<Option<Lister>>,
+    restored: Mutex<BTreeMap<u32, RestoredSplits>>,
+    listing: Mutex<Option<Arc<Listing>>>,
+    progress: Mutex<Progress>,
+}
+
+/// What the tasks of a source have reported. It only grows, so reports merge in any order.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    /// The latest record that any task has read.
+    pub(crate) latest: Option<LatestRecord>,
+    /// The tasks that have read all splits of a source that ends.
+    pub(crate) finished_tasks: BTreeSet<u32>,
+}
+
+impl Progress {
+    fn merge(&mut self, other: Self) {
+        self.latest = self.latest.max(other.latest);
+        self.finished_tasks.extend(other.finished_tasks);
+    }
+}
+
+impl Inputs {
+    /// Creates the state of these sources, for the process in which their listers run.
+    pub(crate) fn new(sources: impl Iterator<Item = u32>) -> Self {
+        let inputs = sources.map(|source| (source, Arc::default()));
+        Self(Arc::new(inputs.collect()))
+    }
+
+    /// Returns `None` if the runtime has not connected the tasks of the job's sources.
+    pub(crate) fn of(&self, source: u32) -> Option<&Arc<SharedInput>> {
+        self.0.get(&source)
+    }
+}
+
+impl SharedInput {
+    /// Registers what a task has restored. All tasks do so before the first listing.
+    pub(crate) fn join(&self, task: u32, splits: RestoredSplits, lister: impl FnOnce() -> Lister) {
+        lock(&self.restored).insert(task, splits);
+        if !self.is_remote {
+            lock(&self.lister).get_or_insert_with(lister);
+        }
+    }
+
+    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
+        lock(&self.progress)
+    }
+
+    /// Returns the newest listing. If the lister runs in this process, it first lists the splits
+    /// unless it has done so before and its interval has not passed at `now`.
+    pub(crate) fn listing(&self, now: Time) -> Result<Option<Arc<Listing>>, TaskError> {
+        let has_listing = lock(&self.listing).is_some();
+        let lister = if has_listing {
+            self.lister.try_lock().ok()
+        } else {
+            Some(lock(&self.lister))
+        };
+        if let Some(mut lister) = lister
+            && let Some(lister) = lister.as_mut().filter(|lister| lister.is_due(now))
+        {
+            self.list(lister, now)?;
+        }
+        Ok(lock(&self.listing).clone())
+    }
+
+    fn list(&self, lister: &mut Lister, now: Time) -> Result<(), TaskError> {
+        lister.restore(std::mem::take(&mut lock(&self.restored)));
+        // This must be read before the listing begins. See `Listing::floor`.
+        let floor = self.progress().latest;
+        let listing = lister.list(now, floor)?;
+        *lock(&self.listing) = Some(Arc::new(listing));
+        Ok(())
+    }
+}
+
+/// What one process tells another about each source.
+#[cfg(any(feature = "processes", feature = "micro-batch"))]
+pub(crate) type News = BTreeMap<u32, (Progress, Option<Listing>)>;
+
+/// The progress and the number of the listing that another process has been told, for each source.
+#[cfg(any(feature = "processes", feature = "micro-batch"))]
+#[derive(Default)]
+pub(crate) struct Told(BTreeMap<u32, (Progress, Option<u64>)>);
+
+/// What each task of each source has restored.
+#[cfg(feature = "processes")]
+pub(crate) type Restored = BTreeMap<u32, BTreeMap<u32, RestoredSplits>>;
+
+#[cfg(any(feature = "processes", feature = "micro-batch"))]
+impl Inputs {
+    /// Creates empty state of the same sources, for a process in which their listers do not run.
+    pub(crate) fn remote(&self) -> Self {
+        let remote = || SharedInput {
+            is_remote: true,
+            ..SharedInput::default()
+        };
+        let inputs = self.0.keys().map(|source| (*source, Arc::new(remote())));
+        Self(Arc::new(inputs.collect()))
+    }
+
+    /// Lists the splits of all sources, whether or not that is due.
+    pub(crate) fn list(&self) -> Result<(), TaskError> {
+        for input in self.0.values() {
+            if let Some(lister) = &mut *lock(&input.lister) {
+                input.list(lister, 0)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns what another process has not been `told` yet, and counts it as told.
+    pub(crate) fn news(&self, told: &mut Told) -> News {
+        let mut news = News::new();
+        for (source, input) in self.0.iter() {
+            let progress = input.progress().clone();
+            let listing = lock(&input.listing).clone().filter(|_| !input.is_remote);
+            let current = (progress.clone(), listing.as_ref().map(|it| it.number));
+            let before = told.0.insert(*source, current.clone()).unwrap_or_default();
+            if before != current {
+                let new_listing = listing.filter(|_| before.1 != current.1);
+                news.insert(*source, (progress, new_listing.map(Arc::unwrap_or_clone)));
+            }
+        }
+        news
+    }
+
+    pub(crate) fn receive(&self, news: News) {
+        for (source, (progress, listing)) in news {
+            let Some(input) = self.of(source) else {
+                continue;
+            };
+            input.progress().merge(progress);
+            if let Some(listing) = listing {
+                *lock(&input.listing) = Some(Arc::new(listing));
+            }
+        }
+    }
+
+    /// Removes and returns what the tasks of this process have restored.
+    #[cfg(feature = "processes")]
+    pub(crate) fn take_restored(&self) -> Restored {
+        let take = |input: &SharedInput| std::mem::take(&mut *lock(&input.restored));
+        let inputs = self.0.iter();
+        inputs.map(|(source, it)| (*source, take(it))).collect()
+    }
+
+    /// Registers what the tasks of another process have restored.
+    #[cfg(feature = "processes")]
+    pub(crate) fn add_restored(&self, restored: Restored) {
+        for (source, tasks) in restored {
+            if let Some(input) = self.of(source) {
+                lock(&input.restored).extend(tasks);
+            }
+        }
+    }
+}
+
+impl fmt::Debug for SharedInput {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.progress.fmt(f)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // Poisoning can be ignored, because a panic ends the job.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,325 @@
+//! Finds the splits of a source, and gives them to its tasks in turn.
+//!
+//! A split's position is keyed state. The lister chooses a key that the intended task owns, so a
+//! split has one task at all times, and a rescale moves it like any other state. A split that a
+//! snapshot lacks has not been read before that snapshot, so the next run just finds it again.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use chandy_lamport::KeyGroups;
+use chandy_lamport::state::stable_hash;
+use serde::{Deserialize, Serialize};
+
+use crate::time::split::LatestRecord;
+use crate::{TaskError, Time};
+
+/// The methods of a [`SplitSource`](crate::SplitSource) that a lister calls.
+pub(crate) trait Listable: Send {
+    fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError>;
+    fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError>;
+    fn listing_interval(&self) -> Option<Time>;
+}
+
+/// How a split is recognized in later listings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SplitIdentity {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    /// The split's place in the order of assignment, from 1. It is 0 if the name is the key.
+    pub(crate) serial: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ListedSplit {
+    pub(crate) identity: SplitIdentity,
+    pub(crate) task: u32,
+    /// Whether the split still exists.
+    pub(crate) is_present: bool,
+    /// The position at which a new job begins.
+    pub(crate) first_cursor: Option<Vec<u8>>,
+}
+
+/// All splits that the lister knows. A task may skip any listing.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Listing {
+    /// Counts the listings of the run, from 1.
+    pub(crate) number: u64,
+    /// The latest record that any task had read when the listing began. A split that the listing
+    /// lacks has appeared after that moment, so in ordered input it has no earlier record.
+    pub(crate) floor: Option<LatestRecord>,
+    /// The highest [`SplitIdentity::serial`] that has been assigned.
+    pub(crate) last_serial: u64,
+    /// The splits, by their keys.
+    pub(crate) splits: BTreeMap<String, ListedSplit>,
+}
+
+/// What a task has found in its snapshot.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RestoredSplits {
+    /// Whether the task has no snapshot.
+    pub(crate) is_new: bool,
+    /// The [`Listing::last_serial`] of the last listing that the task had seen, if that is known.
+    pub(crate) last_serial: Option<u64>,
+    pub(crate) splits: BTreeMap<String, SplitIdentity>,
+}
+
+/// The tasks for which a lister works.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tasks {
+    pub(crate) count: u32,
+    pub(crate) key_groups: KeyGroups,
+    /// A task that is cut off from the others. It reads the splits whose names it owns as keys.
+    pub(crate) alone: Option<u32>,
+}
+
+impl Tasks {
+    pub(crate) fn owner(self, key: &str) -> u32 {
+        let group = self.key_groups.of_hash(stable_hash(&key));
+        self.key_groups.owner(group, self.count)
+    }
+
+    /// Returns a key that begins with `prefix` and belongs to `task`, unless that owns no keys.
+    pub(crate) fn key_for(self, task: u32, prefix: &str) -> Option<String> {
+        if !self.owns_keys(task) {
+            return None;
+        }
+        let mut keys = (0u64..).map(|attempt| format!("{prefix}.{attempt}"));
+        keys.find(|key| self.owner(key) == task)
+    }
+
+    fn owns_keys(self, task: u32) -> bool {
+        !self.key_groups.range(task, self.count).is_empty()
+    }
+}
+
+pub(crate) struct Lister {
+    source: Box<dyn Listable>,
+    operator: String,
+    tasks: Tasks,
+    /// The tasks that get the new splits of the next listing.
+    receivers: Vec<u32>,
+    /// Whether the source's first cursors have yet to be assigned.
+    is_new: bool,
+    listed_at: Option<Time>,
+    listing: Listing,
+}
+
+impl Lister {
+    pub(crate) fn new(source: Box<dyn Listable>, operator: &str, tasks: Tasks) -> Self {
+        Self {
+            source,
+            operator: operator.into(),
+            tasks,
+            receivers: Vec::new(),
+            is_new: false,
+            listed_at: None,
+            listing: Listing::default(),
+        }
+    }
+
+    /// Takes over what the tasks have restored, if anything.
+    pub(crate) fn restore(&mut self, mut restored: BTreeMap<u32, RestoredSplits>) {
+        restored.retain(|task, _| self.tasks.owns_keys(*task));
+        if restored.is_empty() {
+            return;
+        }
+        self.is_new = restored.values().any(|task| task.is_new);
+        let serials = || restored.values().filter_map(|task| task.last_serial);
+        let oldest_serial = serials().min();
+        self.listing.last_serial = serials().max().unwrap_or(0);
+        for (task, restored) in restored {
+            // Tasks may have been captured at different listings. Those that saw a later one may
+            // have sent a watermark beyond the splits that the snapshot lacks, and must get none.
+            let is_ahead = if self.is_new {
+                !restored.is_new
+            } else {
+                restored.last_serial > oldest_serial
+            };
+            if !is_ahead {
+                self.receivers.push(task);
+            }
+            for (key, identity) in restored.splits {
+                self.insert(key, task, identity, None);
+            }
+        }
+    }
+
+    pub(crate) fn is_due(&self, now: Time) -> bool {
+        let Some(listed_at) = self.listed_at else {
+            return true;
+        };
+        let interval = self.source.listing_interval();
+        interval.is_some_and(|interval| now.saturating_sub(listed_at) >= interval)
+    }
+
+    /// Lists the splits. A source that ends gets new ones only in the first listing of a run.
+    pub(crate) fn list(
+        &mut self,
+        now: Time,
+        floor: Option<LatestRecord>,
+    ) -> Result<Listing, TaskError> {
+        if self.is_new {
+            for (name, cursor) in self.source.first_cursors()? {
+                self.assign_first_cursor(name, cursor);
+            }
+            self.is_new = false;
+        }
+        let listed = self.source.list()?;
+        // An input that is only missing, such as an unmounted directory, must not be read again.
+        let is_missing = listed.is_empty();
+        let new_splits = self.recognize(listed)?;
+        if !is_missing {
+            self.forget_deleted();
+        }
+        if self.listed_at.is_none() || self.source.listing_interval().is_some() {
+            for identity in new_splits {
+                self.assign(identity, None);
+            }
+        }
+        let tasks = self.tasks;
+        self.receivers = Vec::from_iter((0..tasks.count).filter(|task| tasks.owns_keys(*task)));
+        self.listed_at = Some(now);
+        self.listing.number += 1;
+        self.listing.floor = floor;
+        Ok(self.listing.clone())
+    }
+
+    fn assign_first_cursor(&mut self, name: String, cursor: Vec<u8>) {
+        // Under `Durable`, some tasks may have begun in an earlier run.
+        let mut known = self.listing.splits.values();
+        if known.all(|split| split.identity.name != name) {
+            let identity = SplitIdentity {
+                name,
+                ..SplitIdentity::default()
+            };
+            self.assign(identity, Some(cursor));
+        }
+    }
+
+    /// Notes which of the known splits are `listed`, and returns the new ones.
+    fn recognize(
+        &mut self,
+        mut listed: BTreeMap<String, String>,
+    ) -> Result<Vec<SplitIdentity>, TaskError> {
+        for split in self.listing.splits.values_mut() {
+            let known = &split.identity;
+            let version = listed.remove(&known.name);
+            split.is_present = version.is_some();
+            if let Some(version) = version.filter(|version| *version != known.version) {
+                let text = format!(
+                    "it has changed from \"{}\" to \"{version}\". Undo the change, and add new \
+                     records under a new name",
+                    known.version
+                );
+                return Err(split_error(&self.operator, &known.name, &text));
+            }
+        }
+        let identity = |(name, version)| SplitIdentity {
+            name,
+            version,
+            serial: 0,
+        };
+        Ok(listed.into_iter().map(identity).collect())
+    }
+
+    /// Forgets all but the latest of the splits that no longer exist.
+    fn forget_deleted(&mut self) {
+        let splits = &mut self.listing.splits;
+        let deleted = splits.iter().filter(|(_, split)| !split.is_present);
+        let mut deleted = Vec::from_iter(deleted.map(|(key, split)| (split.identity.serial, key)));
+        deleted.sort_unstable();
+        let kept = DELETED_SPLITS_MAX.saturating_mul(self.tasks.count as usize);
+        deleted.truncate(deleted.len().saturating_sub(kept));
+        for key in Vec::from_iter(deleted.into_iter().map(|(_, key)| key.clone())) {
+            splits.remove(&key);
+        }
+    }
+
+    fn assign(&mut self, identity: SplitIdentity, first_cursor: Option<Vec<u8>>) {
+        if let Some(task) = self.tasks.alone {
+            if self.tasks.owner(&identity.name) == task {
+                self.insert(identity.name.clone(), task, identity, first_cursor);
+            }
+            return;
+        }
+        let turn = self.listing.last_serial % self.receivers.len() as u64;
+        let task = self.receivers[usize::try_from(turn).expect("it is below a length")];
+        let serial = self.listing.last_serial + 1;
+        let key = self.tasks.key_for(task, &format!("\0{serial}"));
+        let key = key.expect("each receiver owns keys");
+        let identity = SplitIdentity { serial, ..identity };
+        self.insert(key, task, identity, first_cursor);
+    }
+
+    fn insert(
+        &mut self,
+        key: String,
+        task: u32,
+        identity: SplitIdentity,
+        first_cursor: Option<Vec<u8>>,
+    ) {
+        self.listing.last_serial = self.listing.last_serial.max(identity.serial);
+        let split = ListedSplit {
+            identity,
+            task,
+            is_present: true,
+            first_cursor,
+        };
+        self.listing.splits.insert(key, split);
+    }
+}
+
+pub(crate) fn split_error(operator: &str, name: &str, text: &str) -> TaskError {
+    let what = format!("reading split {name} of source \"{operator}\"");
+    TaskError::io(what)(io::Error::new(io::ErrorKind::InvalidData, text))
+}
+
+/// The number of deleted splits that are remembered for each task, so that they are not read again
+/// if they return.
+const DELETED_SPLITS_MAX: usize = 4_096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Files(u64);
+
+    impl Listable for Files {
+        fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError> {
+            self.0 += 4;
+            let names = (0..self.0).map(|file| format!("{file:02}"));
+            Ok(names.map(|name| (name, String::new())).collect())
+        }
+
+        fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError> {
+            Ok(BTreeMap::new())
+        }
+
+        fn listing_interval(&self) -> Option<Time> {
+            Some(1)
+        }
+    }
+
+    #[test]
+    fn task_that_was_captured_after_a_later_listing_gets_no_split_that_the_snapshot_lacks() {
+        let tasks = Tasks {
+            count: 3,
+            key_groups: KeyGroups::new(16).unwrap(),
+            alone: None,
+        };
+        let restored = |last_serial| RestoredSplits {
+            last_serial: Some(last_serial),
+            ..RestoredSplits::default()
+        };
+        let mut lister = Lister::new(Box::new(Files(0)), "files", tasks);
+        lister.restore([(0, restored(2)), (1, restored(6)), (2, restored(2))].into());
+        lister.list(0, None).unwrap();
+        let mut owners = BTreeMap::new();
+        for (key, split) in lister.list(1, None).unwrap().splits {
+            assert_eq!(tasks.owner(&key), split.task);
+            owners.insert(split.identity.name, split.task);
+        }
+        assert!(owners.into_values().eq([0, 2, 0, 2, 1, 2, 0, 1]));
+    }
+}
