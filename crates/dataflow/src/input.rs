@@ -23,6 +23,7 @@ pub(crate) struct Inputs(Arc<BTreeMap<u32, Arc<SharedInput>>>);
 /// The state that the tasks of one source share.
 #[derive(Default)]
 pub(crate) struct SharedInput {
+    name: String,
     /// Whether the lister runs in another process.
     is_remote: bool,
     /// Only this lock is held during a listing, so the other tasks keep reading.
@@ -35,6 +36,8 @@ pub(crate) struct SharedInput {
 /// What the tasks of a source have reported. It only grows, so reports merge in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Progress {
+    /// Whether the source says that it never ends.
+    pub(crate) is_endless: bool,
     /// The latest record that any task has read.
     pub(crate) latest: Option<LatestRecord>,
     /// The tasks that have read all splits of a source that ends.
@@ -43,6 +46,7 @@ pub(crate) struct Progress {
 
 impl Progress {
     fn merge(&mut self, other: Self) {
+        self.is_endless |= other.is_endless;
         self.latest = self.latest.max(other.latest);
         self.finished_tasks.extend(other.finished_tasks);
     }
@@ -50,9 +54,21 @@ impl Progress {
 
 impl Inputs {
     /// Creates the state of these sources, for the process in which their listers run.
-    pub(crate) fn new(sources: impl Iterator<Item = u32>) -> Self {
-        let inputs = sources.map(|source| (source, Arc::default()));
+    pub(crate) fn new<'a>(sources: impl Iterator<Item = (u32, &'a str)>) -> Self {
+        let inputs = sources.map(|(source, name)| (source, SharedInput::new(name, false)));
         Self(Arc::new(inputs.collect()))
+    }
+
+    /// Returns the name of one of these sources that never ends.
+    pub(crate) fn find_endless(&self, sources: &BTreeSet<usize>) -> Option<&str> {
+        let mut inputs = self.among(sources);
+        let endless = inputs.find(|input| input.progress().is_endless)?;
+        Some(&endless.name)
+    }
+
+    fn among(&self, sources: &BTreeSet<usize>) -> impl Iterator<Item = &Arc<SharedInput>> {
+        let sources = sources.iter();
+        sources.filter_map(|source| self.of(u32::try_from(*source).ok()?))
     }
 
     /// Returns `None` if the runtime has not connected the tasks of the job's sources.
@@ -62,6 +78,14 @@ impl Inputs {
 }
 
 impl SharedInput {
+    fn new(name: &str, is_remote: bool) -> Arc<Self> {
+        Arc::new(Self {
+            name: name.into(),
+            is_remote,
+            ..Self::default()
+        })
+    }
+
     /// Registers what a task has restored. All tasks do so before the first listing.
     pub(crate) fn join(&self, task: u32, splits: RestoredSplits, lister: impl FnOnce() -> Lister) {
         lock(&self.restored).insert(task, splits);
@@ -118,11 +142,8 @@ pub(crate) type Restored = BTreeMap<u32, BTreeMap<u32, RestoredSplits>>;
 impl Inputs {
     /// Creates empty state of the same sources, for a process in which their listers do not run.
     pub(crate) fn remote(&self) -> Self {
-        let remote = || SharedInput {
-            is_remote: true,
-            ..SharedInput::default()
-        };
-        let inputs = self.0.keys().map(|source| (*source, Arc::new(remote())));
+        let inputs = self.0.iter();
+        let inputs = inputs.map(|(source, input)| (*source, SharedInput::new(&input.name, true)));
         Self(Arc::new(inputs.collect()))
     }
 

@@ -274,7 +274,7 @@ impl Job {
         let sources = (0..).zip(&self.vertices);
         let sources = sources.filter(|(_, vertex)| vertex.inputs.is_empty());
         Self {
-            inputs: Inputs::new(sources.map(|(index, _)| index)),
+            inputs: Inputs::new(sources.map(|(index, vertex)| (index, &vertex.name[..]))),
             ..self.clone()
         }
     }

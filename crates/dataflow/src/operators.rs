@@ -9,5 +9,6 @@ pub(crate) mod router;
 pub(crate) mod sessions;
 pub mod skew;
 pub(crate) mod stream_time;
+pub(crate) mod time_check;
 pub(crate) mod timers;
 pub(crate) mod window;

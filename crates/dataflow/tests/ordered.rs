@@ -2,19 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use std::{io, thread};
 
 use chandy_lamport::{Protocol, Storage};
-use dataflow::{
-    Continuous, Durable, Job, Local, MemoryOutput, MicroBatch, Output, Processes, Stopper,
-    TaskError, Time, Timing, Windows,
-};
+use dataflow::{Job, Local, MemoryOutput, Output, Time, Timing, Windows};
 
 use crate::oracle::{crashing_runtime, lines, program, pseudo_random, write_debug_line};
 use crate::ordered_input::{Input, KILLED};
 use crate::outputs::sorted;
-use crate::processes::two_addresses;
+use crate::runtimes::Runtime;
 use crate::shared_storage::SharedStorage;
 
 /// The time of the last record of each input, which closes the windows of all others.
@@ -32,15 +28,6 @@ struct Deployment {
     storage: SharedStorage,
     expected: Arc<Vec<String>>,
     has_idleness: bool,
-}
-
-#[derive(Clone, Debug)]
-enum Runtime {
-    Local(Local),
-    Continuous,
-    Processes,
-    MicroBatch(usize),
-    Durable,
 }
 
 impl Deployment {
@@ -103,32 +90,7 @@ impl Deployment {
         }
         let kill_at = self.input.world().listings + listings;
         self.input.world().kill_at = kill_at;
-        let (storage, stopper) = (self.storage.clone(), &Stopper::default());
-        let continuous = Continuous {
-            interval: Duration::from_millis(3),
-            ..Continuous::new()
-        };
-        let error = match runtime {
-            Runtime::Local(local) => local.run_on(job, &mut storage.files()).unwrap_err(),
-            Runtime::Continuous => continuous.run(job, storage, stopper).unwrap_err(),
-            Runtime::Processes => run_processes(&continuous, job, &storage),
-            Runtime::Durable => Durable::new(2).run(job, storage, stopper).unwrap_err(),
-            Runtime::MicroBatch(reads_max) => {
-                let batches = MicroBatch {
-                    context: rdd::Context::local(1).unwrap(),
-                    interval: Duration::ZERO,
-                    reads_max: *reads_max,
-                };
-                batches.run_shared(job, storage, stopper).unwrap_err()
-            }
-        };
-        let world = self.input.world();
-        // Of several processes, any may report that it has lost another.
-        let is_killed = match runtime {
-            Runtime::Processes => world.listings >= world.kill_at,
-            _ => format!("{error:?}").contains(KILLED),
-        };
-        assert!(is_killed, "{error:?}");
+        runtime.assert_fails(job, &self.storage, KILLED);
     }
 
     #[track_caller]
@@ -151,23 +113,6 @@ impl Output for Deployment {
     fn truncate(&mut self, length: u64) -> io::Result<()> {
         self.output.truncate(length)
     }
-}
-
-fn run_processes(continuous: &Continuous, job: &Job, storage: &SharedStorage) -> TaskError {
-    let (addresses, stopper) = (two_addresses(), Stopper::default());
-    let run = |own| {
-        let process = Processes {
-            continuous: continuous.clone(),
-            addresses: addresses.clone(),
-            own,
-            run: 1,
-        };
-        process.run(job, storage.clone(), &stopper)
-    };
-    thread::scope(|scope| {
-        scope.spawn(|| run(1));
-        run(0).unwrap_err()
-    })
 }
 
 /// Returns files of up to eight records, each of which is no older than the files before it.

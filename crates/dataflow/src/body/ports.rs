@@ -82,9 +82,12 @@ impl Ports {
         self.inputs.of(self.task.0)
     }
 
-    /// Fails if an operator waits for the end of this task's source, and that never ends. A pause
-    /// is accepted, because a later run can end the source.
-    pub(crate) fn check_windows_can_fire(&self, is_unbounded: bool) -> Result<(), TaskError> {
+    /// Notes whether this task's source never ends, and fails if an operator waits for that end. A
+    /// pause is accepted, because a later run can end the source.
+    pub(crate) fn declare_unbounded(&self, is_unbounded: bool) -> Result<(), TaskError> {
+        if let Some(input) = self.shared_input() {
+            input.progress().is_endless |= is_unbounded;
+        }
         let Some(operator) = self.awaited_by.clone().filter(|_| is_unbounded) else {
             return Ok(());
         };

@@ -314,8 +314,7 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
     }
 
     fn restore(&mut self, from: &RestoredState<'_>) -> Result<(), TaskError> {
-        self.ports
-            .check_windows_can_fire(self.source.is_unbounded())?;
+        self.ports.declare_unbounded(self.source.is_unbounded())?;
         self.ports.claim_share(self.source.input_share())?;
         match from.cursors[..] {
             [] => {}

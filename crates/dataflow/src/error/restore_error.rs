@@ -111,7 +111,7 @@ pub enum RestoreError {
          with an empty storage"
     )]
     Steps,
-    /// A window, session or outer join would wait for ever for the end of a source.
+    /// A window, session, outer join or timer would wait for ever for the end of a source.
     #[error(
         "operator \"{operator}\" can never fire, because source \"{input}\" never ends and no \
          watermark arrives from it. Call Stream::event_time before the operator"

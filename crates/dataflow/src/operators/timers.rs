@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::body::push::{Push, delegate_to_next};
 use crate::body::{Emitter, RestoredState, TaskInfo};
 use crate::operators::keyed::ManagedState;
+use crate::operators::time_check::TimerCheck;
 use crate::time::IDLE;
 use crate::time::watermarks::min_watermark;
 use crate::{Record, TaskError, Time};
@@ -152,6 +153,7 @@ pub(crate) struct Process<G, K, V, U, I, F, D> {
     update: F,
     on_timer: D,
     keys: KeyedTimers<K, V>,
+    timer_check: TimerCheck,
     next: Box<dyn Push<U>>,
 }
 
@@ -177,6 +179,7 @@ where
         operator: &str,
         key: G,
         (init, update, on_timer): (I, F, D),
+        timer_check: TimerCheck,
         next: Box<dyn Push<U>>,
     ) -> Self {
         Self {
@@ -191,6 +194,7 @@ where
                 changes: Vec::new(),
                 deferred: BTreeSet::new(),
             },
+            timer_check,
             next,
         }
     }
@@ -325,6 +329,9 @@ where
                 .run_callback(&key, &self.init, &mut results, |value, context| {
                     update(&key, value, record, context);
                 })?;
+        }
+        if !self.keys.due.is_empty() {
+            self.timer_check.check()?;
         }
         self.keys.keyed_state.discard_changes_without_snapshots();
         self.next.batch(results, out)

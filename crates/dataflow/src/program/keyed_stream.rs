@@ -1,6 +1,6 @@
 //! Streams with keys, which can have state, windows and joins.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use crate::operators::keyed::{Iteration, ManagedState, Stateful};
 use crate::operators::router::{Edge, Partitioning, key_partitioner};
 use crate::operators::sessions::Sessions;
 use crate::operators::stream_time::{Delay, StreamTime};
+use crate::operators::time_check::TimerCheck;
 use crate::operators::timers::{Context, Process};
 use crate::operators::window::{Aggregate, Windowed, Windows};
 use crate::{Record, Stream, Time};
@@ -220,7 +221,8 @@ where
     /// the watermark and clear the key's state.
     ///
     /// `update` is called for each record, and `on_timer` for each timer that fires. When all
-    /// sources have ended, the remaining timers fire once, in order.
+    /// sources have ended, the remaining timers fire once, in order. Setting a timer fails the job
+    /// if a source of this stream has no [event time](Stream::event_time) and never ends.
     ///
     /// Later operators may use the time of the current record or timer as a result's time. If they
     /// use an earlier one, call [`Stream::hold_watermark`] on the result.
@@ -229,6 +231,24 @@ where
         self,
         name: &str,
         tasks: u32,
+        init: impl Fn() -> V + Clone + Send + Sync + 'static,
+        update: impl Fn(&K, &mut V, T, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
+        on_timer: impl Fn(&K, &mut V, Time, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
+    ) -> Stream<U>
+    where
+        K: Ord,
+    {
+        let untimed_sources = self.stream.received_time().untimed_sources;
+        self.with_timers(name, tasks, untimed_sources, init, update, on_timer)
+    }
+
+    /// Like [`process`](Self::process), but refuses a timer only if one of `untimed_sources` never
+    /// ends. Operators whose timers only free memory give right results without them.
+    fn with_timers<V: Record + std::fmt::Debug, U: Record>(
+        self,
+        name: &str,
+        tasks: u32,
+        untimed_sources: BTreeSet<usize>,
         init: impl Fn() -> V + Clone + Send + Sync + 'static,
         update: impl Fn(&K, &mut V, T, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
         on_timer: impl Fn(&K, &mut V, Time, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
@@ -247,6 +267,7 @@ where
                     &ports.operator,
                     key.clone(),
                     functions,
+                    TimerCheck::new(ports, untimed_sources.clone()),
                     next,
                 ))
             })
@@ -268,9 +289,10 @@ where
         K: Ord,
     {
         let init_state = init.clone();
-        self.process(
+        self.with_timers(
             name,
             tasks,
+            BTreeSet::new(),
             move || (0, init_state()),
             move |key, (latest, value): &mut (Time, V), record, context| {
                 let time = time(&record);
@@ -339,9 +361,10 @@ where
         K: Ord,
     {
         self.stream.require_watermarks(name);
-        self.process(
+        self.with_timers(
             name,
             tasks,
+            BTreeSet::new(),
             Sessions::new,
             move |_, sessions: &mut Sessions<A>, record, context| {
                 let time = time(&record);
@@ -462,9 +485,10 @@ where
             Err(right) => other_key(right),
         });
         keyed
-            .process(
+            .with_timers(
                 name,
                 tasks,
+                BTreeSet::new(),
                 Waiting::new,
                 move |_, waiting: &mut Waiting<T, R>, item, context| {
                     let time = match &item {

@@ -83,7 +83,7 @@ impl Replicated {
             return Err(replicas_refused());
         }
         // There are no snapshots: each run writes all outputs from their beginning.
-        let job = &job.clone().allow_fresh_start();
+        let job = &job.for_run().allow_fresh_start();
         let all = &Replicas::new(self.replicas, job);
         let threads = threads.min(job.tasks()).max(1);
         let replica = |own| {

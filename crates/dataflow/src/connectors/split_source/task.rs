@@ -280,7 +280,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         let reader = self.source.open(&self.known[&split.key].name)?;
         let reader = split.reader.insert(reader);
         self.open_readers += 1;
-        self.ports.check_windows_can_fire(reader.is_unbounded())?;
+        self.ports.declare_unbounded(reader.is_unbounded())?;
         if let Some(cursor) = &split.cursor {
             reader.seek(check_labels(cursor, reader, &self.ports.operator)?)?;
         }
@@ -505,7 +505,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
 
     fn restore(&mut self, from: &RestoredState<'_>) -> Result<(), TaskError> {
         let is_unbounded = self.source.listing_interval().is_some();
-        self.ports.check_windows_can_fire(is_unbounded)?;
+        self.ports.declare_unbounded(is_unbounded)?;
         self.ports.claim_share(None)?;
         if from.detached && self.source.has_moving_ends() {
             let text = "each batch would find new ends. Use another runtime, or a source that \
