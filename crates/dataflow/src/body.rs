@@ -16,7 +16,7 @@ use std::fmt;
 use chandy_lamport::{Channel, SnapshotId};
 
 use crate::body::message::Message;
-use crate::time::split::Split;
+use crate::time::split::{IdleTimers, Split};
 use crate::{Backend, TaskError, Time};
 
 /// The chain of operators that one task executes.
@@ -160,6 +160,8 @@ pub struct Emitter {
     /// The event times of a [`SplitSource`](crate::SplitSource)'s splits, during a call of its
     /// operators.
     pub(crate) split_times: Option<BTreeMap<u32, Split>>,
+    /// Under `MicroBatch`, the idle timers from the previous batch, and those for the next.
+    pub(crate) idle_timers: Option<(IdleTimers, IdleTimers)>,
     /// The splits that another replica reported for the batch that is read next.
     pub(crate) agreed_splits: Option<Vec<u32>>,
     /// The digest of the lines that a replica's file source has just returned.

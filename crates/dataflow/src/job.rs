@@ -2,7 +2,7 @@
 
 mod descriptor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use chandy_lamport::manifest::Task as TaskId;
@@ -40,6 +40,8 @@ pub struct Job {
     clock: Option<Clock>,
     /// What the tasks of each source share. It is empty outside of a run.
     pub(crate) inputs: Inputs,
+    /// The vertices of the sources whose event time reacts to periods without records.
+    pub(crate) idling_sources: BTreeSet<usize>,
     pub(crate) listing_checks: ListingChecks,
 }
 
@@ -114,6 +116,7 @@ impl Job {
             discarded_operators: Vec::new(),
             clock: None,
             inputs: Inputs::default(),
+            idling_sources: BTreeSet::new(),
             listing_checks: ListingChecks::default(),
             vertices,
         };
@@ -261,6 +264,11 @@ impl Job {
         for node in &mut self.tasks {
             node.ports.awaited_by = awaited.get(&(node.id.operator as usize)).cloned();
         }
+        self
+    }
+
+    pub(crate) fn with_idling_sources(mut self, sources: BTreeSet<usize>) -> Self {
+        self.idling_sources = sources;
         self
     }
 

@@ -4,7 +4,7 @@ pub(crate) mod keyed_stream;
 pub(crate) mod stream;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -35,6 +35,8 @@ pub struct Program {
     clock: Rc<RefCell<Option<Clock>>>,
     /// Maps the vertex of a source to an operator that emits nothing before that source ends.
     awaited_sources: Rc<RefCell<BTreeMap<usize, String>>>,
+    /// The vertices of the sources whose event time reacts to periods without records.
+    idling_sources: Rc<RefCell<BTreeSet<usize>>>,
     listing_checks: Rc<RefCell<ListingChecks>>,
 }
 
@@ -49,6 +51,7 @@ impl Program {
             vertices: Rc::default(),
             clock: Rc::default(),
             awaited_sources: Rc::default(),
+            idling_sources: Rc::default(),
             listing_checks: Rc::default(),
         }
     }
@@ -161,6 +164,7 @@ impl Program {
         Job::new(self.groups, self.backend, vertices)
             .with_clock(self.clock.take())
             .with_awaited_sources(&self.awaited_sources.take())
+            .with_idling_sources(self.idling_sources.take())
             .with_listing_checks(self.listing_checks.take())
     }
 
@@ -176,6 +180,10 @@ impl Program {
 
     pub(crate) fn set_clock(&self, clock: &Clock) {
         *self.clock.borrow_mut() = Some(clock.clone());
+    }
+
+    pub(crate) fn add_idling_sources(&self, sources: BTreeSet<usize>) {
+        self.idling_sources.borrow_mut().extend(sources);
     }
 
     pub(crate) fn await_end_of(&self, source: usize, operator: &str) {

@@ -150,7 +150,7 @@ fn check_seed(seed: u64) {
     let has_idleness = random(0, 2) == 0;
     let is_topic = random(1, 3) == 0;
     let input = if is_topic {
-        topic(seed, 2 + random(2, 4), false)
+        topic(seed, 2 + random(2, 4), has_idleness && seed % 2 == 0)
     } else {
         directory(seed, 10 + random(2, 20))
     };
@@ -228,6 +228,15 @@ fn idle_tasks_lose_no_files() {
 fn stall_makes_no_busy_partition_idle() {
     for seed in 0..5 {
         check_local(topic(seed, 3, true), true, 1, seed);
+    }
+}
+
+#[test]
+fn empty_partition_becomes_idle_in_each_runtime() {
+    for runtime in Runtime::with_storage() {
+        let deployment = Deployment::new(topic(0, 2, true), true);
+        deployment.run(&deployment.job(2, 1), &runtime, LISTINGS_MAX);
+        deployment.assert_complete(runtime);
     }
 }
 

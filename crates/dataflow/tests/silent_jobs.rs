@@ -1,23 +1,31 @@
-//! A job that can never emit is refused, in each runtime.
+//! In each runtime, a job emits its results or is refused.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use dataflow::{Context, Generator, Job, Poll, Program, Source, Stream, TaskError};
+use dataflow::{
+    Context, Generator, Job, Output, Poll, Program, Source, Stream, TaskError, Timing, Windows,
+};
 
 use crate::oracle::program;
+use crate::ordered_input::Input;
 use crate::runtimes::Runtime;
 use crate::shared_storage::SharedStorage;
 
-/// Says that it never ends, and has no records. It fails after many reads, to end the test.
-struct Quiet(u64);
+/// Says that it never ends, and has no records but these. It fails after many reads, to end the test.
+struct Quiet(u64, &'static [u64]);
 
 const GAVE_UP: &str = "waiting for records";
 
 impl Source for Quiet {
     type Item = u64;
 
-    fn read(&mut self, _: &mut Vec<u64>, _: usize) -> Result<Poll, TaskError> {
+    fn read(&mut self, records: &mut Vec<u64>, _: usize) -> Result<Poll, TaskError> {
         self.0 += 1;
+        if self.0 == 1 && !self.1.is_empty() {
+            records.extend(self.1);
+            return Ok(Poll::Emitted);
+        }
         if self.0 > 20_000 {
             return Err(TaskError::io(GAVE_UP)(ErrorKind::Other.into()));
         }
@@ -41,7 +49,7 @@ impl Source for Quiet {
 /// Merges events that have event time with profiles that have none.
 fn events_and_profiles(program: &Program) -> Stream<u64> {
     let events = program.source("events", 1, 4, |_| Generator::new(0, 1, 40, |n| n));
-    let profiles = program.source("profiles", 1, 4, |_| Quiet(0));
+    let profiles = program.source("profiles", 1, 4, |_| Quiet(0, &[]));
     events.event_time(|time| *time, 0).union(profiles)
 }
 
@@ -77,4 +85,75 @@ fn results_that_need_no_timer_need_no_event_time() {
     let results = keyed.stateful_with_expiry("seen", 1, ttl, || (), |_, (), _, out| out.push(()));
     results.for_each(|_| drop);
     local.assert_fails(&program.job(), &SharedStorage::default(), GAVE_UP);
+}
+
+#[test]
+fn quiet_source_holds_back_no_window_once_it_is_idle() {
+    for runtime in Runtime::with_storage() {
+        for lists_splits in [false, true] {
+            let program = program();
+            let quiet = if lists_splits {
+                let files = Input::new(vec![vec![1]], false, 0);
+                files.world().arrived = 1;
+                program.split_source("quiet", 2, 4, files)
+            } else {
+                program.source("quiet", 2, 4, |_| Quiet(0, &[]))
+            };
+            let topic = Input::new(vec![vec![10, 20]], true, 0);
+            topic.world().kill_at = 10_000;
+            let events = program.split_source("events", 1, 4, topic);
+            let events = events.event_time(|time| *time, 0);
+            let both = events.union(quiet.event_time_with_idleness(|time| *time, 0, 5));
+            let keyed = both.key_by(|_| ());
+            let windows = keyed.window("w", 1, Windows::tumbling(10), |t| *t, || (), |(), _| {});
+            windows.sink(|_| FirstResult, |_, bytes| bytes.push(0));
+            runtime.assert_fails(&program.job(), &SharedStorage::default(), EMITTED);
+        }
+    }
+}
+
+#[test]
+fn replicas_refuse_idleness_unless_the_source_ends() {
+    let job = |source: &dyn Fn(&Program) -> Stream<u64>| {
+        let program = program();
+        let times = source(&program).event_time_with_idleness(|time| *time, 0, 5);
+        times.for_each(|_| drop);
+        program.job()
+    };
+    let storage = SharedStorage::default();
+    let endless = job(&|program| program.source("quiet", 1, 4, |_| Quiet(0, &[])));
+    Runtime::Replicated.assert_fails(&endless, &storage, "\"quiet\" would never be idle");
+    let finite = job(&|program| program.source("n", 1, 4, |_| Generator::new(0, 1, 9, |n| n)));
+    assert!(Runtime::Replicated.run(&finite, &storage).is_empty());
+}
+
+/// Fails at its first record, to end the test.
+struct FirstResult;
+
+const EMITTED: &str = "the job has emitted a result";
+
+impl Output for FirstResult {
+    fn write_at(&mut self, _: u64, _: &[u8]) -> io::Result<()> {
+        Err(io::Error::other(EMITTED))
+    }
+
+    fn truncate(&mut self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[test]
+fn clock_closes_the_window_of_a_quiet_source() {
+    for runtime in Runtime::with_storage() {
+        let ticks = AtomicU64::new(1_000_000);
+        let clock = move || ticks.fetch_add(1, Ordering::Relaxed);
+        let timing = Timing::new(0).clock(clock, 0).confirm_jumps(50, 0);
+        let program = program();
+        let times = program.source("quiet", 1, 4, |_| Quiet(0, &[1]));
+        let times = times.timed(|time| *time, timing.advance_when_idle(1));
+        let keyed = times.key_by(|_| ());
+        let windows = keyed.window("w", 1, Windows::tumbling(200), |t| *t, || (), |(), _| {});
+        windows.sink(|_| FirstResult, |_, bytes| bytes.push(0));
+        runtime.assert_fails(&program.job(), &SharedStorage::default(), EMITTED);
+    }
 }

@@ -11,7 +11,7 @@ use crate::body::ports::Ports;
 use crate::body::push::{Push, delegate_to_next};
 use crate::body::{CapturedState, Emitter, RestoredState};
 use crate::time::IDLE;
-use crate::time::split::{Split, TimeBounds};
+use crate::time::split::{IdleTimers, Split, TimeBounds};
 use crate::time::timing::{JumpPolicy, Timing};
 use crate::{Record, TaskError, Time};
 
@@ -132,17 +132,14 @@ impl<F, T> EventTime<F, T> {
         self.emit_progress(false, out)
     }
 
-    /// Returns the increment by which event time advances while the source is idle. Returns `None`
-    /// unless both an increment and a clock are configured.
-    fn idle_increment(&self) -> Option<Time> {
-        self.timing.step.filter(|_| self.timing.clock.is_some())
-    }
-
     /// Marks the splits as idle whose time was up before a read found them empty. A stall of the
     /// task therefore makes none idle, because records may have arrived during it.
-    fn find_idle_splits(&mut self, now: Time, out: &Emitter) {
+    fn find_idle_splits(&mut self, now: Time, out: &mut Emitter) {
         for id in &out.delayed_splits {
             self.splits.entry(*id).or_default().restart_idle_timer();
+        }
+        if let Some((previous, next)) = &mut out.idle_timers {
+            self.carry_idle_timers(now, previous, next);
         }
         let before_read = self.computed_at.replace(now).unwrap_or(now);
         for split in self.splits.values_mut() {
@@ -151,6 +148,19 @@ impl<F, T> EventTime<F, T> {
             // A plain source reads all its splits at once, and names those that are delayed.
             let is_drained = std::mem::take(&mut split.is_drained) || !self.borrows_splits;
             split.idle |= is_overdue && is_drained;
+        }
+    }
+
+    /// Continues the timers of the `previous` batch, and records them for the `next`.
+    fn carry_idle_timers(&mut self, now: Time, previous: &IdleTimers, next: &mut IdleTimers) {
+        self.computed_at = self.computed_at.or(previous.computed_at);
+        next.computed_at = Some(now);
+        for (id, split) in &mut self.splits {
+            let label = split.label.unwrap_or(u64::from(*id));
+            let carried = previous.started_at.get(&label);
+            let carried = carried.filter(|_| !split.has_own_timer).copied();
+            let started_at = *split.last_record_at.get_or_insert(carried.unwrap_or(now));
+            next.started_at.insert(label, started_at);
         }
     }
 
@@ -163,7 +173,7 @@ impl<F, T> EventTime<F, T> {
         for split in self.splits.values_mut() {
             split.accept_due_timestamps(plausible);
         }
-        let step = self.idle_increment();
+        let step = self.timing.idle_increment();
         let split_time = |split: &Split| {
             let latest = split.latest?;
             let last = if out.paused {
@@ -206,7 +216,11 @@ impl<F, T> EventTime<F, T> {
         out: &mut Emitter,
     ) -> Result<(), TaskError> {
         let time = time.saturating_sub(self.timing.max_delay);
-        let step = self.idle_increment().filter(|_| is_idle).unwrap_or(0);
+        let step = self
+            .timing
+            .idle_increment()
+            .filter(|_| is_idle)
+            .unwrap_or(0);
         if step > 0 && time < self.high_watermark.saturating_add(step) {
             return Ok(());
         }
@@ -375,7 +389,10 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             let now = clock.map_or(0, |clock| clock.now());
             for (split, (read_at, times)) in self.splits.values_mut().zip(progress) {
                 split.read_at = read_at;
-                split.unconfirmed = times.into_iter().map(|time| (time, now)).collect();
+                // Each micro-batch restores the task, and must not restart the wait.
+                let since = read_at.filter(|_| from.detached && clock.is_some());
+                let since = since.unwrap_or(now);
+                split.unconfirmed = times.into_iter().map(|time| (time, since)).collect();
             }
         }
         self.next.restore(from)

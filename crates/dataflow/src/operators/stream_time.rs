@@ -50,7 +50,7 @@ pub(crate) struct StreamTime {
     /// The delay to apply when the stream leaves its task.
     pub(crate) delay: Delay,
     /// The vertices of the sources that feed the stream.
-    sources: BTreeSet<usize>,
+    pub(crate) sources: BTreeSet<usize>,
     /// The sources from which no watermark arrives before they end.
     pub(crate) untimed_sources: BTreeSet<usize>,
     /// Whether the stream has not left the tasks of its source.

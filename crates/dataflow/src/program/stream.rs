@@ -201,9 +201,8 @@ impl<T: Record> Stream<T> {
     /// Like [`event_time`](Self::event_time), but stops waiting for a task or split that has had no
     /// records for `idle_after`. Records that it produces afterwards may be late.
     ///
-    /// `idle_after` is measured in milliseconds under `Continuous` and `Processes`, and in steps
-    /// under [`Local`](crate::Local). The micro-batch and replicated runtimes never treat a source
-    /// as idle.
+    /// `idle_after` is measured in milliseconds, or in steps under [`Local`](crate::Local).
+    /// `Replicated` refuses it for a source that never ends.
     #[must_use]
     pub fn event_time_with_idleness(
         self,
@@ -224,6 +223,10 @@ impl<T: Record> Stream<T> {
     ) -> Self {
         if let Some(clock) = &timing.clock {
             self.program.set_clock(clock);
+        }
+        if timing.idle_after.is_some() || timing.idle_increment().is_some() {
+            self.program
+                .add_idling_sources(self.received_time().sources);
         }
         let stream = self.change_time(|time| time.generate_watermarks(&timing.counters));
         stream.then(move |_, ports, next| {

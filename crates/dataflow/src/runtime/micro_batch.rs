@@ -215,6 +215,7 @@ struct Run<'a, S> {
     names: Vec<String>,
     /// When the listings of the driver and the workers were last compared.
     listed_at: Option<Instant>,
+    started_at: Instant,
     report: BatchReport,
 }
 
@@ -231,6 +232,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             notes: JobMetadata::from_job(job),
             names: Vec::new(),
             listed_at: None,
+            started_at: Instant::now(),
             report: BatchReport {
                 ended: Ended::Stopped,
                 restored: None,
@@ -315,6 +317,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             job: self.plan.fingerprint,
             snapshot: self.last.0 + 1,
             reads_max,
+            now: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             news: self.job.inputs.news(&mut Told::default()),
             tasks: self.stored.clone(),
             listings,

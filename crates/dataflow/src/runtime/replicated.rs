@@ -4,6 +4,7 @@
 //! They therefore write the same bytes at the same offsets, and a replica can fail without any work
 //! being repeated.
 
+use std::io;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
@@ -51,8 +52,9 @@ impl Replicated {
     ///
     /// # Errors
     ///
-    /// Fails on any error that stops the last replica, and if the job has a
-    /// [`SplitSource`](crate::SplitSource).
+    /// Fails on any error that stops the last replica, if the job has a
+    /// [`SplitSource`](crate::SplitSource), and if a source that never ends may become
+    /// [idle](crate::Timing::idle_after).
     ///
     /// # Panics
     ///
@@ -95,6 +97,10 @@ impl Replicated {
             .iter()
             .map(Replica::threads)
             .collect::<Result<_, _>>()?;
+        // A source that ends closes its windows then, so it gives the same results without idleness.
+        if let Some(source) = job.inputs.find_endless(&job.idling_sources) {
+            return Err(idleness_refused(source));
+        }
         // Truncate the outputs only after every task has passed its startup checks, but before any
         // task runs.
         for worker in workers.iter_mut().flatten() {
@@ -122,6 +128,14 @@ impl Replicated {
         let ended = Ended::Stopped;
         Ok(ReplicatedReport { ended, lost })
     }
+}
+
+fn idleness_refused(source: &str) -> TaskError {
+    let text = format!(
+        "they have no common clock, so source \"{source}\" would never be idle. Remove idle_after \
+         and advance_when_idle from its Timing, or use another runtime"
+    );
+    TaskError::io("starting replicas")(io::Error::new(io::ErrorKind::Unsupported, text))
 }
 
 /// Joins a replica's threads. Returns the first error, or `Stopped` if any thread was stopped, or

@@ -1,6 +1,6 @@
 //! Tracks the event time of one source split, and detects outlier timestamps.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +24,16 @@ pub(crate) struct LatestRecord {
     read_at: Option<Time>,
 }
 
+/// The idle timers of a task's splits. `MicroBatch` carries them from one batch to the next. They
+/// are not in snapshots, because the time without a running job is no idle time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct IdleTimers {
+    /// When the task last computed a watermark.
+    pub(crate) computed_at: Option<Time>,
+    /// The [`Split::last_record_at`] of each split, by its label.
+    pub(crate) started_at: BTreeMap<u64, Time>,
+}
+
 /// The event-time state of a split. A split is an independently ordered part of a source, such as a
 /// Kafka partition. A [`SplitSource`](crate::SplitSource) stores it in snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -33,6 +43,12 @@ pub(crate) struct Split {
     /// When the split's last record arrived, or when the operator began to wait for it.
     #[serde(skip)]
     pub(crate) last_record_at: Option<Time>,
+    /// Whether the idle timer has been started since the split was restored.
+    #[serde(skip)]
+    pub(crate) has_own_timer: bool,
+    /// Identifies the split in [`IdleTimers`], unless its ID is the same in each batch.
+    #[serde(skip)]
+    pub(crate) label: Option<u64>,
     #[serde(skip)]
     pub(crate) idle: bool,
     /// Whether a read has found the split empty since the last watermark was computed.
@@ -56,6 +72,7 @@ impl Split {
     /// Makes the split active, as if a record had just arrived.
     pub(crate) fn restart_idle_timer(&mut self) {
         self.last_record_at = None;
+        self.has_own_timer = true;
         self.idle = false;
         self.is_drained = false;
     }

@@ -157,6 +157,12 @@ impl Timing {
             ..self
         }
     }
+
+    /// Returns the increment by which event time advances while the source is idle. Returns `None`
+    /// unless both an increment and a clock are configured.
+    pub(crate) fn idle_increment(&self) -> Option<Time> {
+        self.step.filter(|_| self.clock.is_some())
+    }
 }
 
 impl TimingCounters {

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
+use chandy_lamport::state::stable_hash;
 use chandy_lamport::{Channel, SnapshotId};
 
 use super::active::{ActiveSplit, ActiveSplits, ENDED, UNLISTED};
@@ -193,9 +194,12 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
                 stored.serial = listing.last_serial;
             })?;
         }
-        if self.unlisted_time.advance_to(listing.floor) {
+        // A new floor shows that another task has read records. From one batch to the next, the new
+        // label restarts the timer.
+        if self.unlisted_time.advance_to(listing.floor) && self.listing > 0 {
             self.unlisted_time.restart_idle_timer();
         }
+        self.unlisted_time.label = Some(stable_hash(&self.unlisted_time.latest));
         self.unlisted_time.is_drained = true;
         self.listing = listing.number;
         self.has_listed_itself = false;
@@ -241,13 +245,17 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         if split.has_ended {
             return self.note_ended_time(split.time);
         }
+        let time = Split {
+            label: Some(stable_hash(&key)),
+            ..split.time
+        };
         self.active.insert(ActiveSplit {
             key,
             reader: None,
             peeked: None,
             cursor: split.cursor,
             last_read: split.last_read,
-            time: split.time,
+            time,
         });
     }
 
@@ -257,7 +265,10 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
 
     fn note_ended_time(&mut self, time: Split) {
         if time.latest_seen() > self.ended_time.latest_seen() {
-            self.ended_time = time;
+            self.ended_time = Split {
+                label: None,
+                ..time
+            };
         }
     }
 

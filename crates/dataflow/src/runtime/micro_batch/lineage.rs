@@ -18,7 +18,7 @@ use super::task::{Messages, SharedStorage, Task, TaskInput, TaskState};
 use crate::connectors::listing_check::Digests;
 use crate::input::{News, Told};
 use crate::restore::metadata::JobMetadata;
-use crate::{Job, TaskError};
+use crate::{Job, TaskError, Time};
 
 /// What the driver sends to the workers for one batch.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,6 +28,8 @@ pub(super) struct Batch {
     /// The snapshot that ends the batch.
     pub(super) snapshot: u64,
     pub(super) reads_max: usize,
+    /// The milliseconds since the start of the run.
+    pub(super) now: Time,
     /// The listings and the progress of the sources.
     pub(super) news: News,
     pub(super) tasks: Vec<TaskState>,
@@ -163,6 +165,7 @@ impl Plan {
             messages: inputs.into_values().flatten().collect(),
             has_ended: senders.all(|from| ended.contains(&from)),
             reads_max: batch.reads_max,
+            now: batch.now,
         });
         let mut listings = batch.listings.clone();
         listings.retain(|operator, _| *operator == node.id.operator);

@@ -15,7 +15,8 @@ use serde_bytes::ByteBuf;
 use super::batch_error;
 use crate::body::{Body, Emitter, Poll, ReadStateFile, RestoredState, split_position};
 use crate::input::Inputs;
-use crate::{Job, TaskError};
+use crate::time::split::IdleTimers;
+use crate::{Job, TaskError, Time};
 
 /// The state of a task between batches.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -25,6 +26,7 @@ pub(super) struct TaskState {
     #[serde(with = "serde_bytes")]
     pub(super) transactions: Vec<u8>,
     pub(super) state: Vec<StateFile>,
+    idle_timers: IdleTimers,
 }
 
 /// A file of keyed state.
@@ -73,6 +75,7 @@ pub(super) struct TaskInput<'a> {
     /// Whether all inputs of the task have ended.
     pub(super) has_ended: bool,
     pub(super) reads_max: usize,
+    pub(super) now: Time,
     pub(super) sources: &'a Inputs,
 }
 
@@ -109,7 +112,11 @@ impl Task<'_> {
     pub(super) fn run(self, input: TaskInput<'_>) -> Result<TaskOutput, TaskError> {
         let (job, node) = (self.job, self.job.node(self.index));
         let mut body = self.load(input.stored, input.sources)?;
-        let mut out = Emitter::default();
+        let mut out = Emitter {
+            now: input.now,
+            idle_timers: Some((input.stored.idle_timers.clone(), IdleTimers::default())),
+            ..Emitter::default()
+        };
         for (channel, message) in input.messages {
             let link = job.links()[node.inputs[channel]];
             body.message(channel, job.decode(&link, &message)?, &mut out)?;
@@ -131,6 +138,8 @@ impl Task<'_> {
             for channel in 0..node.inputs.len() {
                 body.ended(channel, &mut out)?;
             }
+        } else {
+            body.idle(&mut out)?;
         }
         let mut captured = body.capture(input.snapshot)?;
         let mut files = Vec::new();
@@ -146,6 +155,7 @@ impl Task<'_> {
                 cursor: captured.encode_position(is_source),
                 transactions: captured.transactions,
                 state: files,
+                idle_timers: out.idle_timers.take().unwrap_or_default().1,
             },
             messages: out
                 .drain()
