@@ -38,6 +38,9 @@ pub(crate) struct SharedInput {
 pub(crate) struct Progress {
     /// Whether the source says that it never ends.
     pub(crate) is_endless: bool,
+    /// Whether the source lists its splits only once in a run.
+    pub(crate) lists_once: bool,
+    pub(crate) has_several_splits: bool,
     /// The latest record that any task has read.
     pub(crate) latest: Option<LatestRecord>,
     /// The tasks that have read all splits of a source that ends.
@@ -47,6 +50,8 @@ pub(crate) struct Progress {
 impl Progress {
     fn merge(&mut self, other: Self) {
         self.is_endless |= other.is_endless;
+        self.lists_once |= other.lists_once;
+        self.has_several_splits |= other.has_several_splits;
         self.latest = self.latest.max(other.latest);
         self.finished_tasks.extend(other.finished_tasks);
     }
@@ -64,6 +69,18 @@ impl Inputs {
         let mut inputs = self.among(sources);
         let endless = inputs.find(|input| input.progress().is_endless)?;
         Some(&endless.name)
+    }
+
+    /// Returns whether all these sources are known to end. A plain [`Source`](crate::Source) need
+    /// not say that it is unbounded, so only one that lists its splits once counts.
+    pub(crate) fn are_finite(&self, sources: &BTreeSet<usize>) -> bool {
+        let listed_once = self.among(sources).filter(|it| it.progress().lists_once);
+        listed_once.count() == sources.len() && self.find_endless(sources).is_none()
+    }
+
+    pub(crate) fn has_several_splits(&self, sources: &BTreeSet<usize>) -> bool {
+        let mut inputs = self.among(sources);
+        inputs.any(|input| input.progress().has_several_splits)
     }
 
     fn among(&self, sources: &BTreeSet<usize>) -> impl Iterator<Item = &Arc<SharedInput>> {
@@ -120,6 +137,7 @@ impl SharedInput {
         // This must be read before the listing begins. See `Listing::floor`.
         let floor = self.progress().latest;
         let listing = lister.list(now, floor)?;
+        self.progress().has_several_splits |= listing.splits.len() > 1;
         *lock(&self.listing) = Some(Arc::new(listing));
         Ok(())
     }

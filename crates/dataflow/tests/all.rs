@@ -19,6 +19,7 @@ mod leader_proxy;
 mod lines;
 mod listings;
 mod micro_batch;
+mod mixed_time;
 mod on_disk;
 mod operation;
 mod oracle;

@@ -222,6 +222,11 @@ impl<T: Record, S: Source<Item = T>> Body for SourceBody<S, T> {
             out.awaits_splits = false;
             out.splits = self.source.splits();
             self.polled_splits.clone_from(&out.splits);
+            if out.splits.iter().any(|split| *split != out.splits[0])
+                && let Some(input) = self.ports.shared_input()
+            {
+                input.progress().has_several_splits = true;
+            }
             if out.is_replica && self.source.cursor_format() == Some(FILE_CURSOR_FORMAT) {
                 out.polled_digest = digest_lines(&records);
             }

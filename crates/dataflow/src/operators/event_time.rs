@@ -10,6 +10,7 @@ use crate::body::metrics::TaskLabels;
 use crate::body::ports::Ports;
 use crate::body::push::{Push, delegate_to_next};
 use crate::body::{CapturedState, Emitter, RestoredState};
+use crate::operators::time_check::TimeCheck;
 use crate::time::IDLE;
 use crate::time::split::{IdleTimers, Split, TimeBounds};
 use crate::time::timing::{JumpPolicy, Timing};
@@ -21,6 +22,7 @@ use crate::{Record, TaskError, Time};
 pub(crate) struct EventTime<F, T> {
     time: F,
     timing: Timing,
+    check: TimeCheck,
     /// Whether the task reads a source, and so must track its splits.
     is_source: bool,
     dropped_ahead: Counter,
@@ -44,10 +46,17 @@ type StoredSplits = Vec<(u32, Option<Time>)>;
 type StoredProgress = (Time, Vec<(Option<Time>, Vec<Time>)>);
 
 impl<F, T> EventTime<F, T> {
-    pub(crate) fn new(time: F, timing: Timing, ports: &Ports, next: Box<dyn Push<T>>) -> Self {
+    pub(crate) fn new(
+        time: F,
+        timing: Timing,
+        check: TimeCheck,
+        ports: &Ports,
+        next: Box<dyn Push<T>>,
+    ) -> Self {
         Self {
             time,
             timing,
+            check,
             is_source: ports.forward_inputs == 0,
             dropped_ahead: TaskLabels::new(ports).dropped("ahead"),
             splits: BTreeMap::new(),
@@ -232,7 +241,7 @@ impl<F, T> EventTime<F, T> {
     fn forward_watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
         let is_new =
             |last_watermark| time > last_watermark || (last_watermark == IDLE && time != IDLE);
-        if self.last_watermark.is_none_or(is_new) {
+        if self.last_watermark.is_none_or(is_new) && !self.check.awaits_end() {
             self.last_watermark = Some(time);
             if time != IDLE {
                 self.high_watermark = self.high_watermark.max(time);

@@ -124,6 +124,7 @@ impl<L: Clone, R: Clone> Waiting<L, R> {
     ) {
         // The matches of a late record may have been evicted, so it is emitted as unmatched.
         let late = time < context.watermark();
+        context.is_late = late;
         match record {
             Ok(left) if late => context.emit(Joined::Left(left)),
             Err(right) if late => context.emit(Joined::Right(right)),

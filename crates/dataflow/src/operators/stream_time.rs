@@ -4,14 +4,13 @@
 //! its own watermark has already passed. Its task therefore holds back the watermark that it sends,
 //! so that the result is not late for the next operator.
 
-use std::collections::BTreeSet;
-
 use metrics::Counter;
 
 use crate::body::Emitter;
 use crate::body::metrics::TaskLabels;
 use crate::body::ports::Ports;
 use crate::body::push::{Push, delegate_to_next};
+use crate::operators::time_check::{Mixing, TimeOrigin};
 use crate::time::IDLE;
 use crate::{TaskError, Time, TimingCounters};
 
@@ -49,10 +48,9 @@ impl Delay {
 pub(crate) struct StreamTime {
     /// The delay to apply when the stream leaves its task.
     pub(crate) delay: Delay,
-    /// The vertices of the sources that feed the stream.
-    pub(crate) sources: BTreeSet<usize>,
-    /// The sources from which no watermark arrives before they end.
-    pub(crate) untimed_sources: BTreeSet<usize>,
+    pub(crate) origin: TimeOrigin,
+    /// How the records have been mixed since they were last in order.
+    pub(crate) mixing: Mixing,
     /// Whether the stream has not left the tasks of its source.
     is_in_source: bool,
     counters: Vec<TimingCounters>,
@@ -66,8 +64,15 @@ pub(crate) struct StreamTime {
 impl StreamTime {
     pub(crate) fn of_source(vertex: usize) -> Self {
         Self {
-            sources: [vertex].into(),
-            untimed_sources: [vertex].into(),
+            origin: TimeOrigin {
+                sources: [vertex].into(),
+                untimed_sources: [vertex].into(),
+                mixing: Mixing::default(),
+            },
+            mixing: Mixing {
+                sources: [vertex].into(),
+                is_merged: false,
+            },
             is_in_source: true,
             ..Self::default()
         }
@@ -80,11 +85,16 @@ impl StreamTime {
             ..Self::default()
         };
         for input in inputs {
-            all.sources.extend(&input.sources);
-            all.untimed_sources.extend(match input.delay.longest {
-                Time::MAX => &input.sources,
-                _ => &input.untimed_sources,
-            });
+            let origin = &input.origin;
+            all.origin.sources.extend(&origin.sources);
+            all.origin
+                .untimed_sources
+                .extend(match input.delay.longest {
+                    Time::MAX => &origin.sources,
+                    _ => &origin.untimed_sources,
+                });
+            all.origin.mixing.extend(&origin.mixing);
+            all.mixing.extend(&input.mixing);
             for counters in &input.counters {
                 if !all.counters.iter().any(|known| known.is_same(counters)) {
                     all.counters.push(counters.clone());
@@ -100,7 +110,10 @@ impl StreamTime {
     pub(crate) fn generate_watermarks(&mut self, counters: &TimingCounters) {
         self.is_shared &= self.is_in_source;
         self.delay = Delay::default();
-        self.untimed_sources.clear();
+        self.origin.untimed_sources.clear();
+        if !self.is_in_source {
+            self.origin.mixing = self.mixing.clone();
+        }
         self.counters.push(counters.clone());
         self.is_delayed = false;
     }
@@ -109,6 +122,11 @@ impl StreamTime {
     pub(crate) fn fire_with(&mut self, delay: Delay) {
         self.delay = delay;
         self.is_delayed = true;
+    }
+
+    /// Notes an operator whose tasks each emit their results in the order of time.
+    pub(crate) fn sort(&mut self) {
+        self.mixing = Mixing::default();
     }
 
     /// Returns what counts the records of this stream that an operator drops.

@@ -7,26 +7,59 @@ use crate::body::ports::Ports;
 use crate::input::Inputs;
 use crate::{RestoreError, TaskError};
 
-/// Refuses timers that can never fire. A function shows only by setting one that it needs them.
-pub(crate) struct TimerCheck {
-    operator: String,
-    inputs: Inputs,
-    /// The sources from which no watermark arrives before they end.
-    untimed_sources: BTreeSet<usize>,
+/// The ways in which ordered sequences of records may have been mixed on their way to a task. Only
+/// a source's own task can tell its splits apart.
+#[derive(Clone, Default)]
+pub(crate) struct Mixing {
+    /// The sources whose splits are mixed, if they turn out to have several.
+    pub(crate) sources: BTreeSet<usize>,
+    /// Whether the records of several tasks have been merged.
+    pub(crate) is_merged: bool,
 }
 
-impl TimerCheck {
-    pub(crate) fn new(ports: &Ports, untimed_sources: BTreeSet<usize>) -> Self {
+impl Mixing {
+    pub(crate) fn extend(&mut self, other: &Self) {
+        self.sources.extend(&other.sources);
+        self.is_merged |= other.is_merged;
+    }
+
+    fn has_occurred(&self, inputs: &Inputs) -> bool {
+        self.is_merged || inputs.has_several_splits(&self.sources)
+    }
+}
+
+/// What a task can find out about the watermarks of a stream.
+#[derive(Clone, Default)]
+pub(crate) struct TimeOrigin {
+    /// The vertices of the sources that feed the stream.
+    pub(crate) sources: BTreeSet<usize>,
+    /// The sources from which no watermark arrives before they end.
+    pub(crate) untimed_sources: BTreeSet<usize>,
+    /// How the records were mixed before their watermarks were generated.
+    pub(crate) mixing: Mixing,
+}
+
+pub(crate) struct TimeCheck {
+    operator: String,
+    inputs: Inputs,
+    pauses_at_end: bool,
+    origin: TimeOrigin,
+}
+
+impl TimeCheck {
+    pub(crate) fn new(ports: &Ports, origin: &TimeOrigin) -> Self {
         Self {
             operator: ports.operator.clone(),
             inputs: ports.inputs.clone(),
-            untimed_sources,
+            pauses_at_end: ports.pauses_at_end,
+            origin: origin.clone(),
         }
     }
 
-    /// Call this while the operator has a timer.
-    pub(crate) fn check(&self) -> Result<(), TaskError> {
-        let Some(input) = self.inputs.find_endless(&self.untimed_sources) else {
+    /// Call this while the operator has a timer. Fails if that can never fire. A function shows
+    /// only by setting one that it needs watermarks.
+    pub(crate) fn check_timer(&self) -> Result<(), TaskError> {
+        let Some(input) = self.inputs.find_endless(&self.origin.untimed_sources) else {
             return Ok(());
         };
         let cause = RestoreError::NeverFires {
@@ -35,5 +68,26 @@ impl TimerCheck {
         };
         let cause = io::Error::new(io::ErrorKind::InvalidInput, cause);
         Err(TaskError::io("setting a timer")(cause))
+    }
+
+    /// Returns whether the end of the input must be the only watermark. No earlier one is safe for
+    /// mixed records, but a job can wait for it only if it is certain to come.
+    pub(crate) fn awaits_end(&self) -> bool {
+        self.origin.mixing.has_occurred(&self.inputs)
+            && !self.pauses_at_end
+            && self.inputs.are_finite(&self.origin.sources)
+    }
+
+    /// Call this for a late record. Fails if mixing may have made it late.
+    pub(crate) fn check_late_record(&self) -> Result<(), TaskError> {
+        if !self.origin.mixing.has_occurred(&self.inputs) {
+            return Ok(());
+        }
+        let text = "it got its event time after the records of several splits or tasks were \
+                    mixed, so it may have been in order. Call Stream::event_time before the \
+                    first split, fork or exchange";
+        let what = format!("handling a late record in operator \"{}\"", self.operator);
+        let cause = io::Error::new(io::ErrorKind::InvalidInput, text);
+        Err(TaskError::io(what)(cause))
     }
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::body::push::{Push, delegate_to_next};
 use crate::body::{Emitter, RestoredState, TaskInfo};
 use crate::operators::keyed::ManagedState;
-use crate::operators::time_check::TimerCheck;
+use crate::operators::time_check::TimeCheck;
 use crate::time::IDLE;
 use crate::time::watermarks::min_watermark;
 use crate::{Record, TaskError, Time};
@@ -24,6 +24,8 @@ pub struct Context<'a, U> {
     /// deleted.
     changes: &'a mut Vec<(Time, bool)>,
     clear: bool,
+    /// Set by a session or a join whose record is late.
+    pub(crate) is_late: bool,
 }
 
 impl<U> Context<'_, U> {
@@ -153,7 +155,7 @@ pub(crate) struct Process<G, K, V, U, I, F, D> {
     update: F,
     on_timer: D,
     keys: KeyedTimers<K, V>,
-    timer_check: TimerCheck,
+    check: TimeCheck,
     next: Box<dyn Push<U>>,
 }
 
@@ -179,7 +181,7 @@ where
         operator: &str,
         key: G,
         (init, update, on_timer): (I, F, D),
-        timer_check: TimerCheck,
+        check: TimeCheck,
         next: Box<dyn Push<U>>,
     ) -> Self {
         Self {
@@ -194,7 +196,7 @@ where
                 changes: Vec::new(),
                 deferred: BTreeSet::new(),
             },
-            timer_check,
+            check,
             next,
         }
     }
@@ -226,6 +228,7 @@ where
                 timers: &mut state.timers,
                 changes,
                 clear: false,
+                is_late: false,
             };
             f(&mut state.value, &mut context);
             let clear = context.clear;
@@ -322,16 +325,21 @@ where
 {
     fn batch(&mut self, records: Vec<T>, out: &mut Emitter) -> Result<(), TaskError> {
         let mut results = Vec::new();
+        let mut has_late_record = false;
         for record in records {
             let key = (self.key)(&record);
             let update = &mut self.update;
             self.keys
                 .run_callback(&key, &self.init, &mut results, |value, context| {
                     update(&key, value, record, context);
+                    has_late_record |= context.is_late;
                 })?;
         }
+        if has_late_record {
+            self.check.check_late_record()?;
+        }
         if !self.keys.due.is_empty() {
-            self.timer_check.check()?;
+            self.check.check_timer()?;
         }
         self.keys.keyed_state.discard_changes_without_snapshots();
         self.next.batch(results, out)

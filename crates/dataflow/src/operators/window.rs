@@ -8,6 +8,7 @@ use crate::body::push::{Push, delegate_to_next};
 use crate::body::{Emitter, RestoredState};
 use crate::operators::keyed::ManagedState;
 use crate::operators::stream_time::Delay;
+use crate::operators::time_check::TimeCheck;
 use crate::time::IDLE;
 use crate::time::watermarks::min_watermark;
 use crate::{Record, TaskError, Time};
@@ -104,6 +105,7 @@ pub(crate) struct Windowed<G, K, T, A> {
     /// An index of keys by the end time of their earliest window. It is rebuilt on restore.
     pub(crate) due: BTreeMap<Time, BTreeSet<K>>,
     pub(crate) watermark: Time,
+    pub(crate) check: TimeCheck,
     pub(crate) next: Box<dyn Push<Emitted<K, A, T>>>,
 }
 
@@ -203,6 +205,7 @@ where
         if late.is_empty() {
             return Ok(());
         }
+        self.check.check_late_record()?;
         self.next.batch(late, out)
     }
 

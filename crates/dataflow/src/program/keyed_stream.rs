@@ -1,6 +1,6 @@
 //! Streams with keys, which can have state, windows and joins.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::hash::Hash;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::operators::keyed::{Iteration, ManagedState, Stateful};
 use crate::operators::router::{Edge, Partitioning, key_partitioner};
 use crate::operators::sessions::Sessions;
 use crate::operators::stream_time::{Delay, StreamTime};
-use crate::operators::time_check::TimerCheck;
+use crate::operators::time_check::TimeCheck;
 use crate::operators::timers::{Context, Process};
 use crate::operators::window::{Aggregate, Windowed, Windows};
 use crate::{Record, Stream, Time};
@@ -50,6 +50,15 @@ use crate::{Record, Stream, Time};
 pub struct KeyedStream<T, G> {
     pub(crate) stream: Stream<T>,
     pub(crate) key: G,
+}
+
+/// What an operator's timers are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TimerUse {
+    /// The program's functions set them, so each must be able to fire.
+    Unknown,
+    /// They only free memory, or the job is checked for watermarks before it starts.
+    Internal,
 }
 
 impl<K, T, G> KeyedStream<T, G>
@@ -163,8 +172,10 @@ where
         let key = self.key.clone();
         let (time, init, add) = (Arc::new(time), Arc::new(init), Arc::new(add));
         self.stream.require_watermarks(name);
+        let origin = self.stream.received_time().origin;
         self.exchange(name, tasks, 0)
             .with_state(&windows.describe_parameters())
+            .change_time(StreamTime::sort)
             .change_time(|time| time.fire_with(windows.delay()))
             .then(move |info, ports, next| {
                 Box::new(Windowed {
@@ -178,6 +189,7 @@ where
                     keyed_state: ManagedState::new(info, &ports.operator),
                     due: BTreeMap::new(),
                     watermark: 0,
+                    check: TimeCheck::new(ports, &origin),
                     next,
                 })
             })
@@ -238,17 +250,14 @@ where
     where
         K: Ord,
     {
-        let untimed_sources = self.stream.received_time().untimed_sources;
-        self.with_timers(name, tasks, untimed_sources, init, update, on_timer)
+        self.with_timers(name, tasks, TimerUse::Unknown, init, update, on_timer)
     }
 
-    /// Like [`process`](Self::process), but refuses a timer only if one of `untimed_sources` never
-    /// ends. Operators whose timers only free memory give right results without them.
     fn with_timers<V: Record + std::fmt::Debug, U: Record>(
         self,
         name: &str,
         tasks: u32,
-        untimed_sources: BTreeSet<usize>,
+        timer_use: TimerUse,
         init: impl Fn() -> V + Clone + Send + Sync + 'static,
         update: impl Fn(&K, &mut V, T, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
         on_timer: impl Fn(&K, &mut V, Time, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
@@ -257,6 +266,10 @@ where
         K: Ord,
     {
         let key = self.key.clone();
+        let mut origin = self.stream.received_time().origin;
+        if timer_use == TimerUse::Internal {
+            origin.untimed_sources.clear();
+        }
         self.exchange(name, tasks, 0)
             .with_state("keyed state with timers")
             .change_time(|time| time.fire_with(Delay::default()))
@@ -267,7 +280,7 @@ where
                     &ports.operator,
                     key.clone(),
                     functions,
-                    TimerCheck::new(ports, untimed_sources.clone()),
+                    TimeCheck::new(ports, &origin),
                     next,
                 ))
             })
@@ -292,7 +305,7 @@ where
         self.with_timers(
             name,
             tasks,
-            BTreeSet::new(),
+            TimerUse::Internal,
             move || (0, init_state()),
             move |key, (latest, value): &mut (Time, V), record, context| {
                 let time = time(&record);
@@ -364,13 +377,16 @@ where
         self.with_timers(
             name,
             tasks,
-            BTreeSet::new(),
+            TimerUse::Internal,
             Sessions::new,
             move |_, sessions: &mut Sessions<A>, record, context| {
                 let time = time(&record);
                 match sessions.overlapping(time, gap, context.watermark()) {
                     Some(range) => sessions.add(range, time, &init, |all| add(all, record), &merge),
-                    None => context.emit(Err(record)),
+                    None => {
+                        context.is_late = true;
+                        context.emit(Err(record));
+                    }
                 }
                 sessions.schedule_timer(gap, context);
             },
@@ -382,6 +398,7 @@ where
             },
         )
         .with_state(&format!("sessions with gap {gap}"))
+        .change_time(StreamTime::sort)
         .hold_watermark(gap.saturating_sub(1))
     }
 
@@ -488,7 +505,7 @@ where
             .with_timers(
                 name,
                 tasks,
-                BTreeSet::new(),
+                TimerUse::Internal,
                 Waiting::new,
                 move |_, waiting: &mut Waiting<T, R>, item, context| {
                     let time = match &item {

@@ -15,6 +15,7 @@ use crate::operators::chain::Chain;
 use crate::operators::event_time::EventTime;
 use crate::operators::router::{Edge, Partitioning, Router};
 use crate::operators::stream_time::{Delay, DropCounters, DropLate, StreamTime};
+use crate::operators::time_check::TimeCheck;
 use crate::time::timing::Timing;
 use crate::{KeyedStream, Program, Record, Time};
 
@@ -157,8 +158,10 @@ impl<T: Record> Stream<T> {
             Partitioning::Rebalance
         };
         let inputs = self.inputs::<B>(&partitioning);
-        let time = self.received_time();
-        let fork = self.then_per_branch(move |input, delay| {
+        let mut time = self.received_time();
+        time.mixing.is_merged |= inputs.len() > 1;
+        let fork = self.then_per_branch(move |input, branch| {
+            let delay = branch.delay;
             let (f, partitioning) = (f.clone(), partitioning.clone());
             move |info: &TaskInfo, ports: &Ports, next| -> Box<dyn Push<T>> {
                 let edge = Edge::new(
@@ -189,6 +192,11 @@ impl<T: Record> Stream<T> {
     /// Event time advances only when every source task and each of its
     /// [splits](crate::Source::splits) has advanced, so an idle source holds it back. Use
     /// [`event_time_with_idleness`](Self::event_time_with_idleness) to avoid that.
+    ///
+    /// Call this before the first [`split`](Self::split), [`fork`](Self::fork) or exchange, because
+    /// only the source's tasks can tell its splits apart. If a later call gets the records of
+    /// several splits or tasks, windows wait for the end of a [`SplitSource`](crate::SplitSource)
+    /// that ends. With other input, a late record then fails the job.
     #[must_use]
     pub fn event_time(
         self,
@@ -226,11 +234,21 @@ impl<T: Record> Stream<T> {
         }
         if timing.idle_after.is_some() || timing.idle_increment().is_some() {
             self.program
-                .add_idling_sources(self.received_time().sources);
+                .add_idling_sources(self.received_time().origin.sources);
         }
         let stream = self.change_time(|time| time.generate_watermarks(&timing.counters));
-        stream.then(move |_, ports, next| {
-            Box::new(EventTime::new(time.clone(), timing.clone(), ports, next))
+        stream.then_per_branch(|_, branch| {
+            let (time, timing, origin) = (time.clone(), timing.clone(), branch.origin.clone());
+            move |_: &TaskInfo, ports: &Ports, next| -> Box<dyn Push<T>> {
+                let check = TimeCheck::new(ports, &origin);
+                Box::new(EventTime::new(
+                    time.clone(),
+                    timing.clone(),
+                    check,
+                    ports,
+                    next,
+                ))
+            }
         })
     }
 
@@ -322,14 +340,14 @@ impl<T: Record> Stream<T> {
     }
 
     /// Like [`then`](Self::then), but creates a different operator for each branch of a union.
-    /// `operator` receives the branch's index and delay.
-    fn then_per_branch<U: Record, F>(self, operator: impl Fn(usize, Delay) -> F) -> Stream<U>
+    /// `operator` receives the branch's index and time.
+    fn then_per_branch<U: Record, F>(self, operator: impl Fn(usize, &StreamTime) -> F) -> Stream<U>
     where
         F: Fn(&TaskInfo, &Ports, Box<dyn Push<U>>) -> Box<dyn Push<T>> + Send + Sync + 'static,
     {
         let open_vertices = self.open_vertices.into_iter().enumerate();
         let open_vertices = open_vertices.map(|(number, open_vertex)| {
-            let (head, operator) = (open_vertex.head, operator(number, open_vertex.time.delay));
+            let (head, operator) = (open_vertex.head, operator(number, &open_vertex.time));
             OpenVertex {
                 vertex: open_vertex.vertex,
                 name: open_vertex.name,
@@ -385,7 +403,10 @@ impl<T: Record> Stream<T> {
         assert!(tasks > 0, "{name} has no tasks");
         let (program, groups) = (self.program.clone(), self.program.groups);
         let new_vertex = program.reserve();
-        let (mut inputs, time) = (self.inputs::<T>(partitioning), self.received_time());
+        let mut inputs = self.inputs::<T>(partitioning);
+        let mut time = self.received_time();
+        let senders: u32 = self.open_vertices.iter().map(|vertex| vertex.tasks).sum();
+        time.mixing.is_merged |= senders > 1 || loops > 0;
         for (input, open_vertex) in self.open_vertices.into_iter().enumerate() {
             let (vertex, partitioning) = (open_vertex.vertex, partitioning.clone());
             let delay = open_vertex.time.delay;
@@ -473,7 +494,7 @@ impl<T: Record> Stream<T> {
     /// Notes that `operator`, which receives this stream, emits nothing until its watermark
     /// advances. The job is refused if that cannot happen.
     pub(crate) fn require_watermarks(&self, operator: &str) {
-        for source in self.received_time().untimed_sources {
+        for source in self.received_time().origin.untimed_sources {
             self.program.await_end_of(source, operator);
         }
     }

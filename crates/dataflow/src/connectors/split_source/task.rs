@@ -517,6 +517,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
     fn restore(&mut self, from: &RestoredState<'_>) -> Result<(), TaskError> {
         let is_unbounded = self.source.listing_interval().is_some();
         self.ports.declare_unbounded(is_unbounded)?;
+        self.shared.progress().lists_once = !is_unbounded;
         self.ports.claim_share(None)?;
         if from.detached && self.source.has_moving_ends() {
             let text = "each batch would find new ends. Use another runtime, or a source that \
