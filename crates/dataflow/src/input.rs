@@ -4,7 +4,9 @@
 //! The lister runs in the coordinating process, and the runtime carries [`News`] between that
 //! process and the others. Delayed news only delays the watermark.
 
+pub(crate) mod fingerprint;
 pub(crate) mod lister;
+pub(crate) mod recognition;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

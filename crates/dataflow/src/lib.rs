@@ -41,6 +41,7 @@ pub use connectors::split_source::SplitSource;
 pub use connectors::tcp::{TcpByteLines, TcpLines, TcpOutput};
 pub use error::TaskError;
 pub use error::restore_error::RestoreError;
+pub use input::fingerprint::Fingerprint;
 pub use job::Job;
 pub use operators::join::Joined;
 pub use operators::skew;

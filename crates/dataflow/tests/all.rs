@@ -5,6 +5,7 @@ mod chains;
 mod clock;
 mod compat;
 mod designs;
+mod directories;
 mod durable;
 mod event_time;
 mod exactly_once;

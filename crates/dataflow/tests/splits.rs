@@ -292,11 +292,8 @@ fn changed_and_vanished_files_and_subdirectories_are_errors() {
     local().run_on(&job, &mut storage).unwrap();
     assert_sums(&output, 20);
 
-    write(path, "file 0", 0..21);
-    assert_fails(
-        local().run_on(&job, &mut storage),
-        "it has changed from \"50 bytes",
-    );
+    fs::write(path.join("file 0"), "7\n").unwrap();
+    assert_fails(local().run_on(&job, &mut storage), "overwritten in place");
 }
 
 /// Copies lines in micro-batches of one line each, and calls `on_line` for each line.

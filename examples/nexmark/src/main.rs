@@ -17,7 +17,8 @@ use clap::Parser;
 use cli_output::println;
 use dataflow::lines::DirectoryLines;
 use dataflow::{
-    Continuous, FileOutput, Lines, Poll, Program, Source, SplitSource, TaskError, Time, Timing,
+    Continuous, FileOutput, Fingerprint, Lines, Poll, Program, Source, SplitSource, TaskError,
+    Time, Timing,
 };
 
 use events::{DISORDER, Event};
@@ -169,6 +170,10 @@ impl SplitSource for EventFiles {
     fn listing_interval(&self) -> Option<Time> {
         self.0.listing_interval()
     }
+
+    fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError> {
+        self.0.fingerprint(name, length)
+    }
 }
 
 /// Parses lines as events. It is a source and not a map, because only a source can fail the job.
@@ -204,5 +209,9 @@ impl Source for Events {
 
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
         self.0.seek(cursor)
+    }
+
+    fn delayed_splits(&self) -> Vec<u32> {
+        self.0.delayed_splits()
     }
 }

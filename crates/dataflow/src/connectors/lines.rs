@@ -12,6 +12,7 @@ mod rotated;
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use plain_lines::Format;
 
@@ -114,6 +115,14 @@ impl Lines {
         }
     }
 
+    /// Holds back an unterminated last line until the file has been unchanged for `time`.
+    fn settling_after(self, time: Duration) -> Self {
+        Self {
+            log: self.log.settling_after(time),
+            ..self
+        }
+    }
+
     /// Replaces invalid UTF-8 in a line, such as a single character in another encoding. A file
     /// that is entirely in another encoding, or compressed, is still an error.
     #[must_use]
@@ -213,6 +222,7 @@ macro_rules! source {
                 }
                 Ok(match (records.is_empty(), self.log.read_limit()) {
                     (false, _) => Poll::Emitted,
+                    (true, _) if self.log.awaits_line_ending() => Poll::Idle,
                     (true, ReadLimit::Stopped) => Poll::Idle,
                     (true, ReadLimit::Now | ReadLimit::Complete | ReadLimit::End) => Poll::Ended,
                 })
@@ -228,6 +238,10 @@ macro_rules! source {
 
             fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
                 self.log.seek(cursor)
+            }
+
+            fn delayed_splits(&self) -> Vec<u32> {
+                Vec::from_iter(self.log.awaits_line_ending().then_some(0))
             }
 
             fn is_unbounded(&self) -> bool {

@@ -7,8 +7,8 @@ mod task;
 use std::collections::BTreeMap;
 use std::io;
 
-use crate::input::lister::Listable;
-use crate::{Source, TaskError, Time};
+use crate::input::recognition::Listable;
+use crate::{Fingerprint, Source, TaskError, Time};
 
 pub(crate) use stored::combine_task_cursors;
 pub(crate) use task::SplitBody;
@@ -46,6 +46,17 @@ pub trait SplitSource: Send {
     /// splits for each batch.
     fn listing_interval(&self) -> Option<Time> {
         None
+    }
+
+    /// Returns the fingerprint of at most the first `length` bytes of a split. The runtime then
+    /// knows splits by their contents instead of their versions, so they may be renamed and may
+    /// grow. A source that wraps `DirectoryLines` should forward this method.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the split is unavailable, and with an I/O error of the kind `NotFound` if it is gone.
+    fn fingerprint(&mut self, _name: &str, _length: u64) -> Result<Option<Fingerprint>, TaskError> {
+        Ok(None)
     }
 
     /// Returns whether a split that vanishes before its end is skipped, instead of failing the job.
@@ -107,6 +118,10 @@ impl<S: SplitSource> Listable for S {
 
     fn listing_interval(&self) -> Option<Time> {
         SplitSource::listing_interval(self)
+    }
+
+    fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError> {
+        SplitSource::fingerprint(self, name, length)
     }
 }
 

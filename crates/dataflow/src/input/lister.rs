@@ -5,30 +5,14 @@
 //! snapshot lacks has not been read before that snapshot, so the next run just finds it again.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use chandy_lamport::KeyGroups;
 use chandy_lamport::state::stable_hash;
 use serde::{Deserialize, Serialize};
 
+use crate::input::recognition::{Listable, Recognized, SplitIdentity, is_not_found, recognize};
 use crate::time::split::LatestRecord;
 use crate::{TaskError, Time};
-
-/// The methods of a [`SplitSource`](crate::SplitSource) that a lister calls.
-pub(crate) trait Listable: Send {
-    fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError>;
-    fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError>;
-    fn listing_interval(&self) -> Option<Time>;
-}
-
-/// How a split is recognized in later listings.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SplitIdentity {
-    pub(crate) name: String,
-    pub(crate) version: String,
-    /// The split's place in the order of assignment, from 1. It is 0 if the name is the key.
-    pub(crate) serial: u64,
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ListedSplit {
@@ -165,15 +149,20 @@ impl Lister {
             }
             self.is_new = false;
         }
-        let listed = self.source.list()?;
+        let Recognized { known, new, .. } = self.recognize()?;
         // An input that is only missing, such as an unmounted directory, must not be read again.
-        let is_missing = listed.is_empty();
-        let new_splits = self.recognize(listed)?;
+        let is_missing = new.is_empty() && known.iter().all(Option::is_none);
+        for (split, listed) in self.listing.splits.values_mut().zip(known) {
+            split.is_present = listed.is_some();
+            if let Some(identity) = listed {
+                split.identity = identity;
+            }
+        }
         if !is_missing {
             self.forget_deleted();
         }
         if self.listed_at.is_none() || self.source.listing_interval().is_some() {
-            for identity in new_splits {
+            for identity in new {
                 self.assign(identity, None);
             }
         }
@@ -197,30 +186,25 @@ impl Lister {
         }
     }
 
-    /// Notes which of the known splits are `listed`, and returns the new ones.
-    fn recognize(
-        &mut self,
-        mut listed: BTreeMap<String, String>,
-    ) -> Result<Vec<SplitIdentity>, TaskError> {
-        for split in self.listing.splits.values_mut() {
-            let known = &split.identity;
-            let version = listed.remove(&known.name);
-            split.is_present = version.is_some();
-            if let Some(version) = version.filter(|version| *version != known.version) {
-                let text = format!(
-                    "it has changed from \"{}\" to \"{version}\". Undo the change, and add new \
-                     records under a new name",
-                    known.version
-                );
-                return Err(split_error(&self.operator, &known.name, &text));
+    /// Lists the splits, and finds the known ones among them. A listing can miss a file that is
+    /// renamed meanwhile, so it is repeated once if one seems to be gone.
+    fn recognize(&mut self) -> Result<Recognized, TaskError> {
+        let splits = &self.listing.splits;
+        let known = Vec::from_iter(splits.values().map(|split| &split.identity));
+        let first = recognize(&mut *self.source, &self.operator, &known);
+        let may_have_missed_file = match &first {
+            Ok(found) => {
+                let was_file =
+                    |it: &ListedSplit| it.is_present && it.identity.fingerprint.is_some();
+                let mut pairs = splits.values().zip(&found.known);
+                found.has_missed_entry || pairs.any(|(old, new)| was_file(old) && new.is_none())
             }
-        }
-        let identity = |(name, version)| SplitIdentity {
-            name,
-            version,
-            serial: 0,
+            Err(error) => is_not_found(error),
         };
-        Ok(listed.into_iter().map(identity).collect())
+        if may_have_missed_file {
+            return recognize(&mut *self.source, &self.operator, &known);
+        }
+        first
     }
 
     /// Forgets all but the latest of the splits that no longer exist.
@@ -270,11 +254,6 @@ impl Lister {
     }
 }
 
-pub(crate) fn split_error(operator: &str, name: &str, text: &str) -> TaskError {
-    let what = format!("reading split {name} of source \"{operator}\"");
-    TaskError::io(what)(io::Error::new(io::ErrorKind::InvalidData, text))
-}
-
 /// The number of deleted splits that are remembered for each task, so that they are not read again
 /// if they return.
 const DELETED_SPLITS_MAX: usize = 4_096;
@@ -282,6 +261,7 @@ const DELETED_SPLITS_MAX: usize = 4_096;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Fingerprint;
 
     struct Files(u64);
 
@@ -298,6 +278,10 @@ mod tests {
 
         fn listing_interval(&self) -> Option<Time> {
             Some(1)
+        }
+
+        fn fingerprint(&mut self, _: &str, _: u64) -> Result<Option<Fingerprint>, TaskError> {
+            Ok(None)
         }
     }
 

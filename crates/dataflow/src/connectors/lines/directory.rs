@@ -1,20 +1,29 @@
 //! A source that reads the files of a directory.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
+
+use chandy_lamport::state::stable_hash;
 
 use super::Lines;
-use crate::{SplitSource, TaskError, Time};
+use crate::{Fingerprint, SplitSource, TaskError, Time};
 
 /// A source that reads each file of a directory once, as [`Lines::of`] does.
 ///
 /// Names that begin with `.` or `_` are ignored, so write a file under such a name and rename it
-/// when it is complete. The job fails if a file's length or modification time changes, and if there
-/// is a subdirectory. A file may be deleted once its last line is in a completed snapshot.
+/// when it is complete. A subdirectory is an error.
+///
+/// A file is known by its contents, together with either its name or its inode. So it is read once
+/// if it is renamed, linked or touched, or if the directory is copied. A file that grows is
+/// continued, and another file under a used name is new. The job fails if a file is overwritten in
+/// place. Only the length and the first and last 4 KiB are compared.
+///
+/// A last line without a line ending is read once the file has been unchanged for a minute, or for
+/// two seconds if the source does not [follow](Self::follow) the directory.
 ///
 /// # Examples
 ///
@@ -47,6 +56,20 @@ pub struct DirectoryLines {
     allows_empty: bool,
     is_lossy: bool,
     skips_vanished: bool,
+    /// The last fingerprint of each whole file, so that a listing reads only files that have changed.
+    fingerprints: BTreeMap<String, (FileStatus, Fingerprint)>,
+}
+
+/// A file's inode, its length, and the time of its last change in seconds and nanoseconds.
+type FileStatus = (u64, u64, i64, i64);
+
+fn file_status(metadata: &Metadata) -> FileStatus {
+    (
+        metadata.ino(),
+        metadata.len(),
+        metadata.ctime(),
+        metadata.ctime_nsec(),
+    )
 }
 
 impl DirectoryLines {
@@ -60,6 +83,7 @@ impl DirectoryLines {
             allows_empty: false,
             is_lossy: false,
             skips_vanished: false,
+            fingerprints: BTreeMap::new(),
         }
     }
 
@@ -126,6 +150,39 @@ impl DirectoryLines {
         }
         Ok(files)
     }
+
+    fn fingerprint_of_whole_file(&mut self, name: &str) -> io::Result<Fingerprint> {
+        let path = self.path.join(name);
+        let status = file_status(&fs::metadata(&path)?);
+        if let Some((known, fingerprint)) = self.fingerprints.get(name)
+            && *known == status
+        {
+            return Ok(*fingerprint);
+        }
+        let fingerprint = read_fingerprint(&path, u64::MAX)?;
+        self.fingerprints.insert(name.into(), (status, fingerprint));
+        Ok(fingerprint)
+    }
+}
+
+/// Snapshots store the result, so the way in which it is computed must never change.
+fn read_fingerprint(path: &Path, length_max: u64) -> io::Result<Fingerprint> {
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    let length = metadata.len().min(length_max);
+    let mut sample = vec![0; usize::try_from(length.min(2 * END_BYTES)).expect("a small number")];
+    let middle = sample.len() / 2;
+    let (head, tail) = sample.split_at_mut(middle);
+    file.read_exact_at(head, 0)?;
+    file.read_exact_at(tail, length - tail.len() as u64)?;
+    // File systems reuse the inodes of deleted files, but most record when a file was created.
+    let created = metadata.created().ok();
+    let created = created.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    Ok(Fingerprint {
+        file: stable_hash(&(metadata.ino(), created.unwrap_or_default().as_nanos())),
+        length,
+        digest: stable_hash(&sample),
+    })
 }
 
 impl SplitSource for DirectoryLines {
@@ -133,11 +190,27 @@ impl SplitSource for DirectoryLines {
 
     fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError> {
         let what = format!("listing {}", self.path.display());
-        self.files().map_err(TaskError::io(what))
+        let files = self.files().map_err(TaskError::io(what))?;
+        self.fingerprints.retain(|name, _| files.contains_key(name));
+        Ok(files)
+    }
+
+    fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError> {
+        let fingerprint = match length {
+            u64::MAX => self.fingerprint_of_whole_file(name),
+            _ => read_fingerprint(&self.path.join(name), length),
+        };
+        fingerprint.map(Some).map_err(|error| {
+            TaskError::io(format!("reading {}", self.path.join(name).display()))(error)
+        })
     }
 
     fn open(&mut self, name: &str) -> Result<Lines, TaskError> {
-        let lines = Lines::of(&self.path.join(name));
+        let settles_after = match self.interval {
+            Some(_) => SETTLE_TIME_IF_FOLLOWED,
+            None => SETTLE_TIME,
+        };
+        let lines = Lines::of(&self.path.join(name)).settling_after(settles_after);
         Ok(if self.is_lossy { lines.lossy() } else { lines })
     }
 
@@ -150,3 +223,10 @@ impl SplitSource for DirectoryLines {
         Some(milliseconds.try_into().unwrap_or(Time::MAX))
     }
 }
+
+/// The number of bytes at each end of a file that its fingerprint covers.
+const END_BYTES: u64 = 4 << 10;
+/// The time without a change after which an unterminated last line counts as complete. It is short
+/// if it delays the end of a run.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const SETTLE_TIME_IF_FOLLOWED: Duration = Duration::from_secs(60);

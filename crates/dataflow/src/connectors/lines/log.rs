@@ -36,6 +36,8 @@ pub(super) struct Log {
     /// The rotated file at which reading starts.
     first: Option<PathBuf>,
     until: ReadLimit,
+    /// Under [`ReadLimit::End`], the time without a change after which the file counts as complete.
+    settles_after: Option<Duration>,
     warnings: WarningHandler,
     /// When `path` was last observed to refer to the open file.
     last_seen_at_path: Option<Instant>,
@@ -69,6 +71,7 @@ impl Log {
             path: path.into(),
             first: None,
             until,
+            settles_after: None,
             warnings: WarningHandler::default(),
             last_seen_at_path: None,
             restart_on_truncation: false,
@@ -92,6 +95,18 @@ impl Log {
             first: Some(old.into()),
             ..self
         }
+    }
+
+    pub(super) fn settling_after(self, time: Duration) -> Self {
+        Self {
+            settles_after: Some(time),
+            ..self
+        }
+    }
+
+    /// Returns whether the last read has held back a line because the file has not settled.
+    pub(super) fn awaits_line_ending(&self) -> bool {
+        self.settles_after.is_some() && !self.is_line_consumed && !self.line.is_empty()
     }
 
     pub(super) fn restart_on_truncation(self) -> Self {
@@ -145,6 +160,7 @@ impl Log {
             if self.reader.is_none() {
                 self.reader = Some(self.open()?);
                 self.format = self.detect_format()?;
+                self.check_last_line_was_whole()?;
             } else if self.offset == 0 && self.is_text {
                 // Detect the format again, because the file may have been too short the last time.
                 let format = self.detect_format()?;
@@ -182,7 +198,8 @@ impl Log {
                 continue;
             }
             if self.until == ReadLimit::End {
-                return Ok((!self.line.is_empty()).then(|| self.consume_line()));
+                let has_last = !self.line.is_empty() && self.has_settled()?;
+                return Ok(has_last.then(|| self.consume_line()));
             }
             let may_have_more = read > 0 && self.until == ReadLimit::Stopped;
             if may_have_more || !self.is_replaced()? {
@@ -205,6 +222,37 @@ impl Log {
             self.tail.clear();
             self.format = self.detect_format()?;
         }
+    }
+
+    fn has_settled(&self) -> io::Result<bool> {
+        let Some((reader, settles_after)) = self.reader.as_ref().zip(self.settles_after) else {
+            return Ok(true);
+        };
+        // A time far in the future was not set by a write that is still going on.
+        let age = reader.get_ref().metadata()?.modified()?.elapsed();
+        Ok(age.unwrap_or_else(|ahead| ahead.duration()) >= settles_after)
+    }
+
+    /// Fails if a file has grown after it had settled in the middle of a line.
+    fn check_last_line_was_whole(&self) -> io::Result<()> {
+        let Some(reader) = self
+            .reader
+            .as_ref()
+            .filter(|_| self.settles_after.is_some())
+        else {
+            return Ok(());
+        };
+        let is_after_hole = self.format.is_plain() && self.tail.last() == Some(&0);
+        let is_at_line = self.offset == 0 || is_after_hole || self.format.has_ended(&self.tail);
+        if is_at_line || reader.get_ref().metadata()?.len() <= self.offset {
+            return Ok(());
+        }
+        let text = format!(
+            "it has grown after its unterminated last line was read, up to byte {}. Move it away, \
+             call DirectoryLines::skip_vanished, and deliver its other lines in a new file",
+            self.offset
+        );
+        Err(io::Error::new(ErrorKind::InvalidData, text))
     }
 
     /// Skips a hole in the file, which appears as leading zero bytes in an overlong line.
@@ -237,7 +285,8 @@ impl Log {
         };
         let head = reader.get_ref().head()?;
         // The format of a growing file remains uncertain until its first line is complete.
-        let format = if self.until == ReadLimit::Stopped && self.offset == 0 {
+        let may_grow = self.until == ReadLimit::Stopped || !self.has_settled()?;
+        let format = if may_grow && self.offset == 0 {
             Format::of_growing(&head)
         } else {
             Format::of(&head)

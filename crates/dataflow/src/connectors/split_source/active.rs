@@ -28,9 +28,8 @@ impl<R: Source> ActiveSplit<R> {
         }
     }
 
-    /// Closes the reader, and keeps its position.
-    pub(super) fn close(&mut self) {
-        self.cursor = self.position();
+    /// Closes the reader. The next one continues at `cursor`.
+    pub(super) fn discard_reader(&mut self) {
         self.reader = None;
         self.peeked = None;
     }

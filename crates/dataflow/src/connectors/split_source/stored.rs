@@ -4,7 +4,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::body::message::to_bytes;
 use crate::body::split_position;
-use crate::input::lister::SplitIdentity;
+use crate::input::fingerprint::Fingerprint;
+use crate::input::recognition::SplitIdentity;
 use crate::time::split::Split;
 
 /// The keyed state of a split. It outlives the split, which would otherwise be read again.
@@ -16,10 +17,12 @@ pub(super) struct StoredSplit {
     /// because it misses its field `version`.
     #[serde(alias = "version")]
     listed_version: String,
+    fingerprint: Option<Fingerprint>,
     #[serde(default)]
     pub(super) serial: u64,
     pub(super) has_ended: bool,
-    /// The position at which a new reader continues, if the split has been read before.
+    /// The position at which a new reader continues, if the split has been read before. A split
+    /// that has ended keeps it if it has a fingerprint, because it may grow.
     pub(super) cursor: Option<Vec<u8>>,
     /// The number of the task's last read of this split.
     pub(super) last_read: u64,
@@ -31,6 +34,7 @@ impl StoredSplit {
         SplitIdentity {
             name: self.name.as_deref().unwrap_or(key).into(),
             version: self.listed_version.clone(),
+            fingerprint: self.fingerprint,
             serial: self.serial,
         }
     }
@@ -38,6 +42,7 @@ impl StoredSplit {
     pub(super) fn set_identity(&mut self, identity: SplitIdentity) {
         self.name = Some(identity.name);
         self.listed_version = identity.version;
+        self.fingerprint = identity.fingerprint;
         self.serial = identity.serial;
     }
 }

@@ -24,7 +24,8 @@ use crate::connectors::source::{
     check_labels, labelled_cursor, signal_end, signal_idleness, strip_labels,
 };
 use crate::input::SharedInput;
-use crate::input::lister::{Lister, Listing, RestoredSplits, SplitIdentity, Tasks, split_error};
+use crate::input::lister::{Lister, Listing, RestoredSplits, Tasks};
+use crate::input::recognition::{SplitIdentity, is_in_place, split_error};
 use crate::operators::keyed::ManagedState;
 use crate::time::split::Split;
 use crate::{Backend, RestoreError, Source, TaskError};
@@ -175,11 +176,15 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
     /// Adds the task's new splits, and drops those that are gone.
     fn apply(&mut self, listing: &Listing) -> Result<(), TaskError> {
         let subtask = self.ports.subtask();
-        for (key, listed) in &listing.splits {
-            if listed.task == subtask && !self.known.contains_key(key) {
-                let cursor = listed.first_cursor.clone();
-                self.add_new(key.clone(), listed.identity.clone(), cursor)?;
-                self.unlisted_time.restart_idle_timer();
+        for (key, listed) in listing.splits.iter().filter(|(_, it)| it.task == subtask) {
+            match self.known.get(key) {
+                Some(known) if *known == listed.identity => {}
+                Some(_) => self.update_identity(key, &listed.identity)?,
+                None => {
+                    let cursor = listed.first_cursor.clone();
+                    self.add_new(key.clone(), listed.identity.clone(), cursor)?;
+                    self.unlisted_time.restart_idle_timer();
+                }
             }
         }
         self.end_vanished(listing)?;
@@ -203,6 +208,30 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         self.unlisted_time.is_drained = true;
         self.listing = listing.number;
         self.has_listed_itself = false;
+        Ok(())
+    }
+
+    /// Follows a split that has been renamed or copied, or has grown.
+    fn update_identity(&mut self, key: &String, new: &SplitIdentity) -> Result<(), TaskError> {
+        let old = self.known.insert(key.clone(), new.clone());
+        let fingerprints = old.and_then(|old| old.fingerprint).zip(new.fingerprint);
+        let has_grown = fingerprints.is_some_and(|(old, new)| new.length > old.length);
+        let table = &mut self.stored.table;
+        let resumed = table.update(key, StoredSplit::default, |stored| {
+            stored.set_identity(new.clone());
+            let must_resume = has_grown && std::mem::take(&mut stored.has_ended);
+            must_resume.then(|| stored.clone())
+        })?;
+        let Some(resumed) = resumed else {
+            return Ok(());
+        };
+        if resumed.cursor.is_none() {
+            let text = "it has grown, and the position at which it had ended is not known. Move \
+                        it away, and deliver its new lines in another file";
+            return Err(self.split_error(&new.name, text));
+        }
+        self.add(key.clone(), resumed);
+        self.unlisted_time.restart_idle_timer();
         Ok(())
     }
 
@@ -324,8 +353,34 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
     /// Reads one batch of a split, and returns whether the split has ended. That is known with its
     /// last record, so the split can be deleted as soon as that record is in a snapshot.
     fn read(&mut self, id: u32, records: &mut Vec<Item<S>>) -> Result<bool, TaskError> {
-        let is_growing = self.source.has_growing_splits();
+        let was_open = self.active.get_mut(id).reader.is_some();
         self.open_reader(id)?;
+        let result = self.read_open_split(id, records);
+        let split = self.active.get_mut(id);
+        let known = &self.known[&split.key];
+        // A reader opens its file at the first read. By then, the name may belong to another file.
+        if !was_open && !is_in_place(&mut self.source, known)? {
+            if self.source.listing_interval().is_none() {
+                let text = "it was moved or replaced during the run. Run the job again";
+                return Err(split_error(&self.ports.operator, &known.name, text));
+            }
+            // The next listing tells where it is.
+            records.clear();
+            split.discard_reader();
+            split.time.restart_idle_timer();
+            self.open_readers -= 1;
+            return Ok(false);
+        }
+        if !self.source.has_growing_splits() && self.open_readers > READERS_MAX {
+            split.cursor = split.position();
+            split.discard_reader();
+            self.open_readers -= 1;
+        }
+        result
+    }
+
+    fn read_open_split(&mut self, id: u32, records: &mut Vec<Item<S>>) -> Result<bool, TaskError> {
+        let is_growing = self.source.has_growing_splits();
         let split = self.active.get_mut(id);
         let reader = split.reader.as_mut().expect("it was just opened");
         let peeked = split.peeked.take().map(|(record, _)| record);
@@ -349,20 +404,17 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         } else {
             split.time.restart_idle_timer();
         }
-        if !is_growing && self.open_readers > READERS_MAX {
-            split.close();
-            self.open_readers -= 1;
-        }
         Ok(has_ended)
     }
 
     fn end_split(&mut self, id: u32) -> Result<(), TaskError> {
         let split = self.active.remove(id);
         self.open_readers -= usize::from(split.reader.is_some());
+        let may_grow = self.known[&split.key].fingerprint.is_some();
         let table = &mut self.stored.table;
         table.update(&split.key, StoredSplit::default, |stored| {
             stored.has_ended = true;
-            stored.cursor = None;
+            stored.cursor = split.position().filter(|_| may_grow);
             stored.last_read = split.last_read;
             stored.time = split.time.summary();
         })?;

@@ -1,0 +1,236 @@
+//! Decides which entry of a listing is which known split.
+//!
+//! A split without a fingerprint is known by its name, and must keep its version. One with a
+//! fingerprint is a known split if it still begins with that split's contents, and has either its
+//! file or its name. Equal contents alone prove nothing, since two deliveries may be equal.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+
+use serde::{Deserialize, Serialize};
+
+use crate::input::fingerprint::Fingerprint;
+use crate::{TaskError, Time};
+
+/// The methods of a [`SplitSource`](crate::SplitSource) that a lister calls.
+pub(crate) trait Listable: Send {
+    fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError>;
+    fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError>;
+    fn listing_interval(&self) -> Option<Time>;
+    fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError>;
+}
+
+/// How a split is recognized in later listings.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SplitIdentity {
+    pub(crate) name: String,
+    pub(crate) version: String,
+    pub(crate) fingerprint: Option<Fingerprint>,
+    /// The split's place in the order of assignment, from 1. It is 0 if the name is the key.
+    pub(crate) serial: u64,
+}
+
+/// The result of comparing a listing with the known splits.
+pub(crate) struct Recognized {
+    /// For each known split, how it was listed, unless it is gone.
+    pub(crate) known: Vec<Option<SplitIdentity>>,
+    pub(crate) new: Vec<SplitIdentity>,
+    /// Whether an entry has vanished before its fingerprint was taken.
+    pub(crate) has_missed_entry: bool,
+}
+
+/// Lists the splits of the source `operator`, and finds the `known` ones among them.
+pub(crate) fn recognize(
+    source: &mut dyn Listable,
+    operator: &str,
+    known: &[&SplitIdentity],
+) -> Result<Recognized, TaskError> {
+    let mut entries = Vec::new();
+    let mut has_missed_entry = false;
+    for (name, version) in source.list()? {
+        match source.fingerprint(&name, u64::MAX) {
+            Err(error) if is_not_found(&error) => has_missed_entry = true,
+            fingerprint => entries.push(SplitIdentity {
+                name,
+                version,
+                fingerprint: fingerprint?,
+                serial: 0,
+            }),
+        }
+    }
+    let mut matcher = Matcher::new(source, operator, known);
+    // Each rule is applied to all entries before the next, weaker one. After a rotation, the
+    // renamed file thus claims its split before the new file under its old name can.
+    for rule in [Matcher::unmoved, Matcher::renamed, Matcher::copied] {
+        let mut unmatched = Vec::new();
+        for entry in entries {
+            match rule(&mut matcher, &entry)? {
+                Some(index) => matcher.claim(index, entry),
+                None => unmatched.push(entry),
+            }
+        }
+        entries = unmatched;
+    }
+    Ok(Recognized {
+        new: matcher.without_links(entries)?,
+        known: matcher.claims,
+        has_missed_entry,
+    })
+}
+
+struct Matcher<'a> {
+    source: &'a mut dyn Listable,
+    operator: &'a str,
+    known: &'a [&'a SplitIdentity],
+    /// The indices of the known splits with each name, and with each file.
+    by_name: BTreeMap<&'a str, Vec<usize>>,
+    by_file: BTreeMap<u64, Vec<usize>>,
+    claims: Vec<Option<SplitIdentity>>,
+}
+
+impl<'a> Matcher<'a> {
+    fn new(source: &'a mut dyn Listable, operator: &'a str, known: &'a [&SplitIdentity]) -> Self {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        let mut by_file = BTreeMap::<_, Vec<_>>::new();
+        for (index, split) in known.iter().enumerate() {
+            by_name.entry(&split.name[..]).or_default().push(index);
+            if let Some(fingerprint) = split.fingerprint {
+                by_file.entry(fingerprint.file).or_default().push(index);
+            }
+        }
+        Self {
+            source,
+            operator,
+            known,
+            by_name,
+            by_file,
+            claims: vec![None; known.len()],
+        }
+    }
+
+    fn claim(&mut self, index: usize, entry: SplitIdentity) {
+        let serial = self.known[index].serial;
+        self.claims[index] = Some(SplitIdentity { serial, ..entry });
+    }
+
+    fn unclaimed(&self, indices: Option<&Vec<usize>>) -> Vec<usize> {
+        let indices = indices.into_iter().flatten().copied();
+        Vec::from_iter(indices.filter(|index| self.claims[*index].is_none()))
+    }
+
+    /// Finds the split with the entry's name and file. Fails if it was changed in place, because
+    /// some of its records may have been read, and nothing tells which.
+    fn unmoved(&mut self, entry: &SplitIdentity) -> Result<Option<usize>, TaskError> {
+        let mut refusal = None;
+        for index in self.unclaimed(self.by_name.get(&entry.name[..])) {
+            let known = self.known[index];
+            match known.fingerprint.zip(entry.fingerprint) {
+                None if known.version == entry.version => return Ok(Some(index)),
+                None => {
+                    refusal = Some(format!(
+                        "it has changed from \"{}\" to \"{}\". Undo the change, and add new \
+                         records under a new name",
+                        known.version, entry.version
+                    ));
+                }
+                Some((old, new)) if old.file != new.file => {}
+                Some(_) if continues(self.source, entry, known)? => return Ok(Some(index)),
+                Some(_) => refusal = Some(OVERWRITTEN.into()),
+            }
+        }
+        match refusal {
+            Some(text) => Err(split_error(self.operator, &entry.name, &text)),
+            None => Ok(None),
+        }
+    }
+
+    fn renamed(&mut self, entry: &SplitIdentity) -> Result<Option<usize>, TaskError> {
+        let same_file = entry.fingerprint.and_then(|it| self.by_file.get(&it.file));
+        self.first_continued(entry, self.unclaimed(same_file))
+    }
+
+    fn copied(&mut self, entry: &SplitIdentity) -> Result<Option<usize>, TaskError> {
+        let same_name = self.by_name.get(&entry.name[..]);
+        self.first_continued(entry, self.unclaimed(same_name))
+    }
+
+    fn first_continued(
+        &mut self,
+        entry: &SplitIdentity,
+        candidates: Vec<usize>,
+    ) -> Result<Option<usize>, TaskError> {
+        for index in candidates {
+            if continues(self.source, entry, self.known[index])? {
+                return Ok(Some(index));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Drops the entries that are further names of a known split, or of an earlier entry.
+    fn without_links(
+        &mut self,
+        entries: Vec<SplitIdentity>,
+    ) -> Result<Vec<SplitIdentity>, TaskError> {
+        let file_of = |entry: &SplitIdentity| entry.fingerprint.map(|it| it.file);
+        let mut listed = BTreeMap::new();
+        for claim in self.claims.iter().flatten() {
+            listed.extend(file_of(claim).map(|file| (file, claim)));
+        }
+        let mut new = Vec::new();
+        for entry in &entries {
+            // The file may have grown between the two fingerprints. Contents are compared because
+            // not all file systems number their files.
+            if let Some(other) = file_of(entry).and_then(|file| listed.get(&file))
+                && (continues(self.source, entry, other)? || continues(self.source, other, entry)?)
+            {
+                continue;
+            }
+            listed.extend(file_of(entry).map(|file| (file, entry)));
+            new.push(entry.clone());
+        }
+        Ok(new)
+    }
+}
+
+/// Returns whether `entry` begins with the contents of `known`.
+fn continues(
+    source: &mut dyn Listable,
+    entry: &SplitIdentity,
+    known: &SplitIdentity,
+) -> Result<bool, TaskError> {
+    let Some((new, old)) = entry.fingerprint.zip(known.fingerprint) else {
+        return Ok(false);
+    };
+    if new.length <= old.length {
+        return Ok(new.has_same_contents(old));
+    }
+    let beginning = source.fingerprint(&entry.name, old.length)?;
+    Ok(beginning.is_some_and(|beginning| beginning.has_same_contents(old)))
+}
+
+/// Returns whether a split is still found under its name, as far as its source can tell.
+pub(crate) fn is_in_place(
+    source: &mut dyn Listable,
+    split: &SplitIdentity,
+) -> Result<bool, TaskError> {
+    let Some(known) = split.fingerprint else {
+        return Ok(true);
+    };
+    match source.fingerprint(&split.name, known.length) {
+        Err(error) if is_not_found(&error) => Ok(false),
+        found => Ok(found?.is_some_and(|found| found.has_same_contents(known))),
+    }
+}
+
+pub(crate) fn is_not_found(error: &TaskError) -> bool {
+    matches!(error, TaskError::Io { source, .. } if source.kind() == ErrorKind::NotFound)
+}
+
+pub(crate) fn split_error(operator: &str, name: &str, text: &str) -> TaskError {
+    let what = format!("reading split {name} of source \"{operator}\"");
+    TaskError::io(what)(io::Error::new(ErrorKind::InvalidData, text))
+}
+
+const OVERWRITTEN: &str = "it was overwritten in place, so it is unknown which of its lines are \
+    new. Restore its contents, or rename it to have all of it read as a new file";

@@ -1,0 +1,290 @@
+//! A directory's files are known by their contents.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::fs::{self, File};
+use std::io::Write;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+
+use chandy_lamport::{Manifest, MemoryStorage, Storage};
+use dataflow::lines::DirectoryLines;
+use dataflow::{
+    Fingerprint, Job, Lines, MemoryOutput, MicroBatch, SplitSource, Stopper, TaskError,
+};
+use tempfile::TempDir;
+
+use crate::oracle::{lines, program};
+use crate::process_peers::cause;
+use crate::runtimes::Runtime;
+use crate::shared_storage::SharedStorage;
+
+/// A directory, and a job that copies its lines in several runs.
+struct Inbox {
+    directory: TempDir,
+    storage: SharedStorage,
+    output: MemoryOutput,
+}
+
+impl Inbox {
+    fn new() -> Self {
+        Self {
+            directory: tempfile::tempdir().unwrap(),
+            storage: SharedStorage::default(),
+            output: MemoryOutput::default(),
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn deliver(&self, name: &str, text: &str) {
+        fs::write(self.path(".new"), text).unwrap();
+        self.rename(".new", name);
+    }
+
+    fn rename(&self, old: &str, new: &str) {
+        fs::rename(self.path(old), self.path(new)).unwrap();
+    }
+
+    fn append(&self, name: &str, text: &str) {
+        let mut file = File::options().append(true).open(self.path(name)).unwrap();
+        file.write_all(text.as_bytes()).unwrap();
+    }
+
+    /// Makes a file look as if it had not changed for years.
+    fn touch(&self, name: &str) {
+        let file = File::open(self.path(name)).unwrap();
+        file.set_modified(UNIX_EPOCH).unwrap();
+    }
+
+    fn files(&self) -> DirectoryLines {
+        DirectoryLines::of(self.directory.path())
+    }
+
+    fn followed_files(&self) -> DirectoryLines {
+        DirectoryLines::follow(self.directory.path(), Duration::ZERO)
+    }
+
+    fn job(&self, files: impl SplitSource<Reader = Lines> + Clone + Sync + 'static) -> Job {
+        let (program, output) = (program(), self.output.clone());
+        let lines = program.split_source("files", 3, 1, files);
+        lines.rebalance("write", 1).sink(
+            move |_| output.clone(),
+            |line, bytes| bytes.extend(format!("{line}\n").bytes()),
+        );
+        program.job()
+    }
+
+    /// Returns all lines that have been copied, sorted and separated by spaces.
+    fn copied(&self) -> String {
+        lines(std::slice::from_ref(&self.output)).join(" ")
+    }
+
+    fn run(&self, runtime: &Runtime) -> String {
+        let errors = runtime.run(&self.job(self.files()), &self.storage);
+        assert!(errors.is_empty(), "{runtime:?}: {errors:?}");
+        self.copied()
+    }
+
+    /// Follows the directory for some batches, in each of which a task reads one line.
+    fn follow(&self, batches: u64) -> Result<String, TaskError> {
+        self.follow_with(self.followed_files(), batches, || {})
+    }
+
+    /// Like `follow`, but calls `before_open` whenever a task is about to open a file.
+    fn follow_with(
+        &self,
+        files: DirectoryLines,
+        batches: u64,
+        before_open: impl FnMut() + Send + 'static,
+    ) -> Result<String, TaskError> {
+        let stopper = Stopper::default();
+        let job = self.job(Watched {
+            files,
+            before_open: Arc::new(Mutex::new(before_open)),
+        });
+        let runtime = MicroBatch {
+            context: rdd::Context::local(1).unwrap(),
+            interval: Duration::ZERO,
+            reads_max: 1,
+        };
+        let mut storage = StopAfter {
+            storage: &mut self.storage.files(),
+            manifests: batches,
+            stopper: &stopper,
+        };
+        runtime.run(&job, &mut storage, &stopper)?;
+        Ok(self.copied())
+    }
+}
+
+/// Stops a run once it has written some manifests.
+struct StopAfter<'a> {
+    storage: &'a mut MemoryStorage,
+    manifests: u64,
+    stopper: &'a Stopper,
+}
+
+impl Storage for StopAfter<'_> {
+    type Error = Infallible;
+
+    fn put(&mut self, name: &str, bytes: &[u8]) -> Result<(), Infallible> {
+        self.manifests -= u64::from(Manifest::id_of(name).is_some());
+        if self.manifests == 0 {
+            self.stopper.stop();
+        }
+        self.storage.put(name, bytes)
+    }
+
+    fn read(&self, name: &str) -> Result<Option<Vec<u8>>, Infallible> {
+        self.storage.read(name)
+    }
+
+    fn names(&self) -> Result<Vec<String>, Infallible> {
+        self.storage.names()
+    }
+
+    fn delete(&mut self, name: &str) -> Result<(), Infallible> {
+        self.storage.delete(name)
+    }
+}
+
+#[derive(Clone)]
+struct Watched {
+    files: DirectoryLines,
+    before_open: Arc<Mutex<dyn FnMut() + Send>>,
+}
+
+impl SplitSource for Watched {
+    type Reader = Lines;
+
+    fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError> {
+        self.files.list()
+    }
+
+    fn open(&mut self, name: &str) -> Result<Lines, TaskError> {
+        (self.before_open.lock().unwrap())();
+        self.files.open(name)
+    }
+
+    fn listing_interval(&self) -> Option<u64> {
+        self.files.listing_interval()
+    }
+
+    fn skips_vanished(&self) -> bool {
+        self.files.skips_vanished()
+    }
+
+    fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError> {
+        self.files.fingerprint(name, length)
+    }
+}
+
+fn copy_directory(from: &Path) -> TempDir {
+    let to = tempfile::tempdir().unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        fs::copy(entry.path(), to.path().join(entry.file_name())).unwrap();
+    }
+    to
+}
+
+#[test]
+fn renamed_linked_and_touched_files_are_read_once() {
+    for runtime in &Runtime::with_storage() {
+        let inbox = Inbox::new();
+        inbox.deliver("a.tmp", "a\n");
+        inbox.deliver("z", "z\n");
+        symlink("z", inbox.path("latest")).unwrap();
+        assert_eq!(inbox.run(runtime), "a z");
+        inbox.rename("a.tmp", "a");
+        inbox.touch("z");
+        fs::hard_link(inbox.path("a"), inbox.path("b")).unwrap();
+        fs::remove_file(inbox.path("latest")).unwrap();
+        symlink("a", inbox.path("latest")).unwrap();
+        assert_eq!(inbox.run(runtime), "a z");
+    }
+}
+
+#[test]
+fn reused_names_and_equal_deliveries_are_new_files() {
+    let (inbox, [local, ..]) = (Inbox::new(), Runtime::with_storage());
+    inbox.deliver("a", "same\n");
+    inbox.deliver("b", "same\n");
+    assert_eq!(inbox.run(&local), "same same");
+    inbox.rename("a", "a.1");
+    inbox.deliver("a", "same\n");
+    inbox.deliver("b", "next\n");
+    assert_eq!(inbox.run(&local), "next same same same");
+}
+
+#[test]
+fn half_read_file_continues_after_a_rename_and_on_another_disk() {
+    let mut inbox = Inbox::new();
+    inbox.deliver("a.tmp", "1\n2\n3\n");
+    inbox.deliver("b", "4\n");
+    assert_eq!(inbox.follow(1).unwrap(), "1 4");
+    inbox.rename("a.tmp", "a");
+    assert_eq!(inbox.follow(1).unwrap(), "1 2 4");
+    inbox.directory = copy_directory(inbox.directory.path());
+    inbox.touch("a");
+    assert_eq!(inbox.follow(3).unwrap(), "1 2 3 4");
+}
+
+#[test]
+fn file_that_is_rotated_between_its_listing_and_its_first_read_is_read_once() {
+    let inbox = Inbox::new();
+    inbox.deliver("log", "old\n");
+    let mut paths = Some((inbox.path("log"), inbox.path("log.1")));
+    let rotate_once = move || {
+        if let Some((log, rotated)) = paths.take() {
+            fs::rename(&log, rotated).unwrap();
+            fs::write(log, "new\n").unwrap();
+        }
+    };
+    let copied = inbox.follow_with(inbox.followed_files(), 4, rotate_once);
+    assert_eq!(copied.unwrap(), "new old");
+}
+
+#[test]
+fn slow_copy_gives_each_line_once_and_whole() {
+    let text = "1,amount=123\r\n2,amount=456\r\n";
+    for cut in 0..text.len() {
+        let inbox = Inbox::new();
+        inbox.deliver("a", &text[..cut]);
+        let whole = if cut < 14 { "" } else { "1,amount=123" };
+        assert_eq!(inbox.follow(3).unwrap(), whole);
+        inbox.append("a", &text[cut..]);
+        assert_eq!(inbox.follow(3).unwrap(), "1,amount=123 2,amount=456");
+    }
+}
+
+#[test]
+fn unterminated_line_of_an_old_file_is_read_and_must_not_grow() {
+    let inbox = Inbox::new();
+    inbox.deliver("a", "1\n2");
+    inbox.touch("a");
+    assert_eq!(inbox.follow(3).unwrap(), "1 2");
+    inbox.append("a", "0\n3\n");
+    let refusal = cause(inbox.follow(3));
+    assert!(refusal.contains("up to byte 3"), "{refusal}");
+    inbox.rename("a", "_a");
+    inbox.deliver("b", "3\n");
+    let files = inbox.followed_files().skip_vanished();
+    assert_eq!(inbox.follow_with(files, 3, || {}).unwrap(), "1 2 3");
+}
+
+#[test]
+fn overwritten_file_is_refused_until_it_is_renamed() {
+    let inbox = Inbox::new();
+    inbox.deliver("a", "1\n");
+    assert_eq!(inbox.follow(2).unwrap(), "1");
+    fs::write(inbox.path("a"), "2\n3\n").unwrap();
+    let refusal = cause(inbox.follow(2));
+    assert!(refusal.contains("overwritten in place"), "{refusal}");
+    inbox.rename("a", "b");
+    assert_eq!(inbox.follow(3).unwrap(), "1 2 3");
+}
