@@ -16,7 +16,8 @@ use dataflow::{
 };
 use tempfile::TempDir;
 
-use crate::oracle::{lines, program};
+use crate::oracle::{crashing_runtime, lines, program};
+use crate::outputs::sorted;
 use crate::process_peers::cause;
 use crate::runtimes::Runtime;
 use crate::shared_storage::SharedStorage;
@@ -287,4 +288,38 @@ fn overwritten_file_is_refused_until_it_is_renamed() {
     assert!(refusal.contains("overwritten in place"), "{refusal}");
     inbox.rename("a", "b");
     assert_eq!(inbox.follow(3).unwrap(), "1 2 3");
+}
+
+#[test]
+fn filter_hides_files_and_subdirectories() {
+    let (inbox, [local, ..]) = (Inbox::new(), Runtime::with_storage());
+    inbox.deliver("a.log", "a\n");
+    inbox.deliver("b.log.tmp", "b\n");
+    fs::create_dir(inbox.path("archive")).unwrap();
+    let job = inbox.job(inbox.files().filter(|name| name.ends_with(".log")));
+    assert!(local.run(&job, &inbox.storage).is_empty());
+    assert_eq!(inbox.copied(), "a");
+}
+
+#[test]
+fn finished_files_can_be_deleted_at_once() {
+    let crashing = (0..8).map(|seed| Runtime::Local(crashing_runtime(seed)));
+    for runtime in Runtime::with_storage().into_iter().chain(crashing) {
+        let inbox = Inbox::new();
+        for file in 0..20 {
+            inbox.deliver(&file.to_string(), &format!("{file}\n").repeat(5));
+        }
+        let files = inbox.files().allow_empty();
+        let job = inbox.job(files.on_finished(|path| fs::remove_file(path).unwrap()));
+        // The files of the last micro-batch are reported in the next run.
+        let runs = 1 + usize::from(matches!(runtime, Runtime::MicroBatch(_)));
+        for _ in 0..runs {
+            let errors = runtime.run(&job, &inbox.storage);
+            assert!(errors.is_empty(), "{runtime:?}: {errors:?}");
+        }
+        let expected = sorted((0..100).map(|line| (line / 5).to_string()));
+        assert_eq!(inbox.copied(), expected.join(" "));
+        let left = fs::read_dir(inbox.directory.path()).unwrap();
+        assert_eq!(left.count(), 0, "{runtime:?}");
+    }
 }

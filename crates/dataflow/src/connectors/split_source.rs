@@ -102,6 +102,10 @@ pub trait SplitSource: Send {
         Ok(None)
     }
 
+    /// Reports that a completed snapshot holds all records of a split that has ended, so that the
+    /// job no longer needs it. After a restart, a split may be reported again.
+    fn split_finished(&mut self, _name: &str) {}
+
     /// Reports the cursors that a completed snapshot holds for the task's growing splits, for
     /// example to publish them for monitors. A cursor may be reported several times, or not at all.
     fn snapshot_completed(&mut self, _cursors: &BTreeMap<String, Vec<u8>>) {}

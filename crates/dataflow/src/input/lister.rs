@@ -38,6 +38,12 @@ pub(crate) struct Listing {
     pub(crate) splits: BTreeMap<String, ListedSplit>,
 }
 
+impl Listing {
+    pub(crate) fn is_present(&self, key: &str) -> bool {
+        self.splits.get(key).is_some_and(|split| split.is_present)
+    }
+}
+
 /// What a task has found in its snapshot.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct RestoredSplits {

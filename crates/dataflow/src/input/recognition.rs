@@ -214,10 +214,27 @@ pub(crate) fn is_in_place(
     source: &mut dyn Listable,
     split: &SplitIdentity,
 ) -> Result<bool, TaskError> {
+    has_contents(source, split, 0)
+}
+
+/// Like [`is_in_place`], but also requires that the split has not grown.
+pub(crate) fn is_unchanged(
+    source: &mut dyn Listable,
+    split: &SplitIdentity,
+) -> Result<bool, TaskError> {
+    has_contents(source, split, 1)
+}
+
+/// Compares a split with what is under its name, of which it reads up to `extra_bytes` more.
+fn has_contents(
+    source: &mut dyn Listable,
+    split: &SplitIdentity,
+    extra_bytes: u64,
+) -> Result<bool, TaskError> {
     let Some(known) = split.fingerprint else {
         return Ok(true);
     };
-    match source.fingerprint(&split.name, known.length) {
+    match source.fingerprint(&split.name, known.length.saturating_add(extra_bytes)) {
         Err(error) if is_not_found(&error) => Ok(false),
         found => Ok(found?.is_some_and(|found| found.has_same_contents(known))),
     }

@@ -1,10 +1,14 @@
 //! A source that reads the files of a directory.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fmt;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::panic::RefUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use chandy_lamport::state::stable_hash;
@@ -15,7 +19,7 @@ use crate::{Fingerprint, SplitSource, TaskError, Time};
 /// A source that reads each file of a directory once, as [`Lines::of`] does.
 ///
 /// Names that begin with `.` or `_` are ignored, so write a file under such a name and rename it
-/// when it is complete. A subdirectory is an error.
+/// when it is complete. A subdirectory is an error, unless the [filter](Self::filter) rejects it.
 ///
 /// A file is known by its contents, together with either its name or its inode. So it is read once
 /// if it is renamed, linked or touched, or if the directory is copied. A file that grows is
@@ -49,16 +53,21 @@ use crate::{Fingerprint, SplitSource, TaskError, Time};
 /// assert_eq!(letters, b"abc");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct DirectoryLines {
     path: PathBuf,
     interval: Option<Duration>,
     allows_empty: bool,
     is_lossy: bool,
     skips_vanished: bool,
+    filter: Option<Arc<NameFilter>>,
+    on_finished: Option<Arc<FileCallback>>,
     /// The last fingerprint of each whole file, so that a listing reads only files that have changed.
     fingerprints: BTreeMap<String, (FileStatus, Fingerprint)>,
 }
+
+type NameFilter = dyn Fn(&str) -> bool + Send + Sync + RefUnwindSafe;
+type FileCallback = dyn Fn(&Path) + Send + Sync + RefUnwindSafe;
 
 /// A file's inode, its length, and the time of its last change in seconds and nanoseconds.
 type FileStatus = (u64, u64, i64, i64);
@@ -83,6 +92,8 @@ impl DirectoryLines {
             allows_empty: false,
             is_lossy: false,
             skips_vanished: false,
+            filter: None,
+            on_finished: None,
             fingerprints: BTreeMap::new(),
         }
     }
@@ -118,6 +129,36 @@ impl DirectoryLines {
         self
     }
 
+    /// Ignores the files and subdirectories for whose names `accepts` returns `false`.
+    #[must_use]
+    pub fn filter(
+        mut self,
+        accepts: impl Fn(&str) -> bool + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Self {
+        self.filter = Some(Arc::new(accepts));
+        self
+    }
+
+    /// Calls `callback` for each file once a completed snapshot holds all its lines. The file may
+    /// then be deleted, unless it will grow or you will return to an earlier savepoint.
+    ///
+    /// After a restart, a file may be reported again. `MicroBatch` reports it in the next batch,
+    /// which may belong to the next run.
+    #[must_use]
+    pub fn on_finished(
+        mut self,
+        callback: impl Fn(&Path) + Send + Sync + RefUnwindSafe + 'static,
+    ) -> Self {
+        self.on_finished = Some(Arc::new(callback));
+        self
+    }
+
+    fn is_ignored(&self, name: &OsStr) -> bool {
+        let is_hidden = matches!(name.as_encoded_bytes(), [b'.' | b'_', ..]);
+        let rejects = |accepts: &Arc<NameFilter>| !accepts(&name.to_string_lossy());
+        is_hidden || self.filter.as_ref().is_some_and(rejects)
+    }
+
     fn files(&self) -> io::Result<BTreeMap<String, String>> {
         let mut files = BTreeMap::new();
         let mut entries = fs::read_dir(&self.path)?.peekable();
@@ -129,7 +170,7 @@ impl DirectoryLines {
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name();
-            if matches!(name.as_encoded_bytes(), [b'.' | b'_', ..]) {
+            if self.is_ignored(&name) {
                 continue;
             }
             let metadata = match fs::metadata(entry.path()) {
@@ -139,8 +180,8 @@ impl DirectoryLines {
             };
             let Some(name) = name.to_str().filter(|_| metadata.is_file()) else {
                 return Err(io::Error::other(format!(
-                    "{} is not a regular file with a name in UTF-8. Move it away, or begin its \
-                     name with . or _",
+                    "{} is not a regular file with a name in UTF-8. Move it away, or exclude it \
+                     with DirectoryLines::filter",
                     name.display()
                 )));
             };
@@ -214,6 +255,12 @@ impl SplitSource for DirectoryLines {
         Ok(if self.is_lossy { lines.lossy() } else { lines })
     }
 
+    fn split_finished(&mut self, name: &str) {
+        if let Some(callback) = &self.on_finished {
+            callback(&self.path.join(name));
+        }
+    }
+
     fn skips_vanished(&self) -> bool {
         self.skips_vanished
     }
@@ -221,6 +268,12 @@ impl SplitSource for DirectoryLines {
     fn listing_interval(&self) -> Option<Time> {
         let milliseconds = self.interval?.as_millis();
         Some(milliseconds.try_into().unwrap_or(Time::MAX))
+    }
+}
+
+impl fmt::Debug for DirectoryLines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the lines of the files in {}", self.path.display())
     }
 }
 

@@ -21,6 +21,9 @@ pub(super) struct StoredSplit {
     #[serde(default)]
     pub(super) serial: u64,
     pub(super) has_ended: bool,
+    /// Whether the source has been told that a completed snapshot holds the split's end.
+    #[serde(default)]
+    pub(super) is_finished: bool,
     /// The position at which a new reader continues, if the split has been read before. A split
     /// that has ended keeps it if it has a fingerprint, because it may grow.
     pub(super) cursor: Option<Vec<u8>>,

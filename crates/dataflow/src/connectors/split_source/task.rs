@@ -23,9 +23,10 @@ use crate::body::{Body, CapturedState, Emitter, KeyedState, Poll, RestoredState,
 use crate::connectors::source::{
     check_labels, labelled_cursor, signal_end, signal_idleness, strip_labels,
 };
+use crate::connectors::transactional::RESTORED;
 use crate::input::SharedInput;
 use crate::input::lister::{Lister, Listing, RestoredSplits, Tasks};
-use crate::input::recognition::{SplitIdentity, is_in_place, split_error};
+use crate::input::recognition::{SplitIdentity, is_in_place, is_unchanged, split_error};
 use crate::operators::keyed::ManagedState;
 use crate::time::split::Split;
 use crate::{Backend, RestoreError, Source, TaskError};
@@ -58,6 +59,9 @@ pub(crate) struct SplitBody<S: SplitSource> {
     has_listed_itself: bool,
     /// The cursors of the growing splits in each snapshot that is not yet complete.
     captured: BTreeMap<SnapshotId, Cursors>,
+    /// The keys of the splits that have ended but are not reported as finished yet, each with the
+    /// first snapshot that holds its end.
+    unfinished: BTreeMap<String, Option<SnapshotId>>,
     has_ended: bool,
 }
 
@@ -97,6 +101,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
             listing: 0,
             has_listed_itself: false,
             captured: BTreeMap::new(),
+            unfinished: BTreeMap::new(),
             has_ended: false,
         }
     }
@@ -188,6 +193,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
             }
         }
         self.end_vanished(listing)?;
+        self.unfinished.retain(|key, _| listing.is_present(key));
         let is_forgotten = |key: &&String| !listing.splits.contains_key(*key);
         for key in Vec::from_iter(self.known.keys().filter(is_forgotten).cloned()) {
             self.known.remove(&key);
@@ -220,6 +226,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         let resumed = table.update(key, StoredSplit::default, |stored| {
             stored.set_identity(new.clone());
             let must_resume = has_grown && std::mem::take(&mut stored.has_ended);
+            stored.is_finished &= !must_resume;
             must_resume.then(|| stored.clone())
         })?;
         let Some(resumed) = resumed else {
@@ -230,14 +237,15 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
                         it away, and deliver its new lines in another file";
             return Err(self.split_error(&new.name, text));
         }
+        self.unfinished.remove(key);
         self.add(key.clone(), resumed);
         self.unlisted_time.restart_idle_timer();
         Ok(())
     }
 
     fn end_vanished(&mut self, listing: &Listing) -> Result<(), TaskError> {
-        let is_present = |key| listing.splits.get(key).is_some_and(|it| it.is_present);
-        let vanished = self.active.iter().filter(|(_, it)| !is_present(&it.key));
+        let active = self.active.iter();
+        let vanished = active.filter(|(_, split)| !listing.is_present(&split.key));
         let vanished = Vec::from_iter(vanished.map(|(id, split)| (id, split.key.clone())));
         // Without any split, the whole input may be missing.
         let has_splits = listing.splits.values().any(|split| split.is_present);
@@ -272,6 +280,9 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         self.reads = self.reads.max(split.last_read);
         self.report(&split.time);
         if split.has_ended {
+            if !split.is_finished {
+                self.unfinished.insert(key, Some(RESTORED));
+            }
             return self.note_ended_time(split.time);
         }
         let time = Split {
@@ -418,7 +429,25 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
             stored.last_read = split.last_read;
             stored.time = split.time.summary();
         })?;
+        self.unfinished.insert(split.key, None);
         self.note_ended_time(split.time);
+        Ok(())
+    }
+
+    /// Tells the source of the splits whose ends are in the completed snapshot `id`.
+    fn report_finished(&mut self, id: SnapshotId) -> Result<(), TaskError> {
+        let is_due = |(_, first): &(&String, &Option<SnapshotId>)| first.is_some_and(|it| it <= id);
+        let due = self.unfinished.iter().filter(is_due);
+        for key in Vec::from_iter(due.map(|(key, _)| key.clone())) {
+            let identity = &self.known[&key];
+            // The source may delete what is under the name now, so that must be what was read.
+            if is_unchanged(&mut self.source, identity)? {
+                self.source.split_finished(&identity.name);
+                let table = &mut self.stored.table;
+                table.update(&key, StoredSplit::default, |it| it.is_finished = true)?;
+                self.unfinished.remove(&key);
+            }
+        }
         Ok(())
     }
 
@@ -481,6 +510,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
         };
         if listing.number != self.listing {
             self.apply(&listing)?;
+            self.report_finished(RESTORED)?;
         }
         let is_growing = self.source.has_growing_splits();
         if is_growing && !self.has_listed_itself {
@@ -546,6 +576,9 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
         if self.source.has_growing_splits() {
             self.captured.insert(id, self.growing_cursors()?);
         }
+        for first in self.unfinished.values_mut() {
+            first.get_or_insert(id);
+        }
         for (_, split) in self.active.iter() {
             let table = &mut self.stored.table;
             table.update(&split.key, StoredSplit::default, |stored| {
@@ -598,7 +631,12 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
             self.source.snapshot_completed(cursors);
         }
         self.captured.retain(|other, _| *other > id);
-        self.head.completed(id)
+        self.head.completed(id)?;
+        // Before the first listing, a restored split may be under another name.
+        if self.listing > 0 {
+            self.report_finished(id)?;
+        }
+        Ok(())
     }
 
     fn finish(&mut self) -> Result<(), TaskError> {
