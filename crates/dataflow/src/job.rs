@@ -2,7 +2,7 @@
 
 mod descriptor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use chandy_lamport::manifest::Task as TaskId;
@@ -13,8 +13,10 @@ use crate::body::message::Message;
 use crate::body::ports::{Outgoing, Ports, Writers};
 use crate::body::shares::Shares;
 use crate::body::{Body, TaskInfo};
-use crate::connectors::listing_check::Listers;
+use crate::connectors::listing_check::ListingChecks;
+use crate::connectors::transactional::OpenOutput;
 use crate::error::restore_error::schema_error_for;
+use crate::input::Inputs;
 use crate::time::timing::Clock;
 use crate::{Backend, TaskError, Time};
 
@@ -36,7 +38,11 @@ pub struct Job {
     allows_fresh_start: bool,
     discarded_operators: Vec<String>,
     clock: Option<Clock>,
-    pub(crate) listers: Listers,
+    /// What the tasks of each source share. It is empty outside of a run.
+    pub(crate) inputs: Inputs,
+    /// The vertices of the sources whose event time reacts to periods without records.
+    pub(crate) idling_sources: BTreeSet<usize>,
+    pub(crate) listing_checks: ListingChecks,
 }
 
 /// Creates the body of a task.
@@ -50,8 +56,8 @@ pub(crate) struct Vertex {
     pub(crate) inputs: Vec<Input>,
     /// If the vertex has keyed state, the parameters on which its meaning depends.
     pub(crate) state: Option<String>,
-    /// Whether the vertex writes outputs.
-    pub(crate) is_sink: bool,
+    /// If the vertex ends in an exactly-once sink, the function that opens its outputs.
+    pub(crate) open_output: Option<OpenOutput>,
     pub(crate) make: BodyFactory,
 }
 
@@ -64,6 +70,8 @@ pub(crate) struct Input {
     pub(crate) from: usize,
     pub(crate) distribution: Distribution,
     pub(crate) is_back_edge: bool,
+    /// Whether the sending tasks share one event time, and so become idle only together.
+    pub(crate) has_shared_time: bool,
     pub(crate) decode: Decode,
 }
 
@@ -107,7 +115,9 @@ impl Job {
             allows_fresh_start: false,
             discarded_operators: Vec::new(),
             clock: None,
-            listers: Listers::default(),
+            inputs: Inputs::default(),
+            idling_sources: BTreeSet::new(),
+            listing_checks: ListingChecks::default(),
             vertices,
         };
         let mut sources = Vec::new();
@@ -116,7 +126,7 @@ impl Job {
             // source of the upstream vertex is already known.
             let from = vertex.inputs.iter().find(|input| !input.is_back_edge);
             sources.push(from.map_or(index, |input| sources[input.from]));
-            let kind = (vertex.state.is_some(), vertex.is_sink);
+            let kind = (vertex.state.is_some(), vertex.open_output.is_some());
             let operator = Operator::next(&job.descriptors, &vertex.name, sources[index], kind);
             job.descriptors.push(operator);
         }
@@ -186,7 +196,11 @@ impl Job {
                 });
                 self.tasks[from].outputs.push(link);
                 self.tasks[to].inputs.push(link);
-                self.tasks[to].ports.forward_inputs += usize::from(!input.is_back_edge);
+                if !input.is_back_edge {
+                    let is_first = sender == 0 || input.distribution == Distribution::Forward;
+                    let ports = &mut self.tasks[to].ports;
+                    ports.add_forward_input(input.has_shared_time && !is_first);
+                }
             }
         }
     }
@@ -253,9 +267,24 @@ impl Job {
         self
     }
 
-    pub(crate) fn with_listers(mut self, listers: Listers) -> Self {
-        self.listers = listers;
+    pub(crate) fn with_idling_sources(mut self, sources: BTreeSet<usize>) -> Self {
+        self.idling_sources = sources;
         self
+    }
+
+    pub(crate) fn with_listing_checks(mut self, listing_checks: ListingChecks) -> Self {
+        self.listing_checks = listing_checks;
+        self
+    }
+
+    /// Returns a copy for one run, in which the tasks of each source share a new lister.
+    pub(crate) fn for_run(&self) -> Self {
+        let sources = (0..).zip(&self.vertices);
+        let sources = sources.filter(|(_, vertex)| vertex.inputs.is_empty());
+        Self {
+            inputs: Inputs::new(sources.map(|(index, vertex)| (index, &vertex.name[..]))),
+            ..self.clone()
+        }
     }
 
     /// Returns the latest timestamp that the job's clock permits, or `None` if there is no clock.
@@ -274,6 +303,12 @@ impl Job {
     /// Returns the operator descriptions that are stored in snapshots, in operator order.
     pub(crate) fn descriptors(&self) -> &[Operator] {
         &self.descriptors
+    }
+
+    /// Returns the location of the output of an operator's first task, if it has one.
+    pub(crate) fn first_output_location(&self, operator: usize) -> Option<String> {
+        let open = self.vertices[operator].open_output.as_ref()?;
+        open(0).output_location()
     }
 
     /// Returns the [`Vertex::state`] of each operator.
@@ -405,7 +440,7 @@ impl Job {
     /// Returns whether a task writes an output.
     #[cfg(feature = "micro-batch")]
     pub(crate) fn is_sink(&self, task: usize) -> bool {
-        self.vertices[self.tasks[task].id.operator as usize].is_sink
+        self.descriptors[self.tasks[task].id.operator as usize].is_sink
     }
 
     /// Returns whether a task reads a source.
@@ -419,6 +454,11 @@ impl Job {
     }
 
     pub(crate) fn create_body(&self, task: usize) -> Box<dyn Body> {
+        self.create_body_with(task, &self.inputs)
+    }
+
+    /// Creates the body of a task that gets its listings from `inputs`.
+    pub(crate) fn create_body_with(&self, task: usize, inputs: &Inputs) -> Box<dyn Body> {
         let node = &self.tasks[task];
         let operator = usize::try_from(node.id.operator).unwrap_or(usize::MAX);
         let vertex = &self.vertices[operator];
@@ -430,7 +470,11 @@ impl Job {
             key_groups: self.groups,
             backend: self.backend.clone(),
         };
-        (vertex.make)(&info, &node.ports)
+        let ports = Ports {
+            inputs: inputs.clone(),
+            ..node.ports.clone()
+        };
+        (vertex.make)(&info, &ports)
     }
 }
 

@@ -4,16 +4,16 @@ pub(crate) mod keyed_stream;
 pub(crate) mod stream;
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use chandy_lamport::KeyGroups;
 
 use crate::body::metrics::Metered;
-use crate::connectors::listing_check::{Lister, Listers};
+use crate::connectors::listing_check::{ListingCheck, ListingChecks};
 use crate::connectors::source::{Source, SourceBody};
-use crate::connectors::split_source::SplitBody;
+use crate::connectors::split_source::{SplitBody, awaits_finite_splits};
 use crate::job::{Job, Vertex};
 use crate::operators::stream_time::StreamTime;
 use crate::program::stream::{ChainBuilder, OpenVertex};
@@ -35,7 +35,9 @@ pub struct Program {
     clock: Rc<RefCell<Option<Clock>>>,
     /// Maps the vertex of a source to an operator that emits nothing before that source ends.
     awaited_sources: Rc<RefCell<BTreeMap<usize, String>>>,
-    listers: Rc<RefCell<Listers>>,
+    /// The vertices of the sources whose event time reacts to periods without records.
+    idling_sources: Rc<RefCell<BTreeSet<usize>>>,
+    listing_checks: Rc<RefCell<ListingChecks>>,
 }
 
 impl Program {
@@ -49,7 +51,8 @@ impl Program {
             vertices: Rc::default(),
             clock: Rc::default(),
             awaited_sources: Rc::default(),
-            listers: Rc::default(),
+            idling_sources: Rc::default(),
+            listing_checks: Rc::default(),
         }
     }
 
@@ -94,9 +97,9 @@ impl Program {
         self.add_source(name, tasks, head)
     }
 
-    /// Adds a source whose splits are assigned to `tasks` tasks by the hashes of their names. Each
-    /// task has a clone of `source`, and emits batches of at most `batch` records. `name`
-    /// identifies the splits' positions in snapshots. The number of tasks may change between runs.
+    /// Adds a source whose splits are given to `tasks` tasks in turn. Each task has a clone of
+    /// `source`, and emits batches of at most `batch` records. `name` identifies the splits'
+    /// positions in snapshots. The number of tasks may change between runs.
     ///
     /// # Panics
     ///
@@ -109,13 +112,14 @@ impl Program {
         // Growing splits are listed by servers, which may learn of a new one at different times.
         if !source.has_growing_splits() {
             let source = source.clone();
-            self.listers.borrow_mut().0.push(Lister {
+            self.listing_checks.borrow_mut().0.push(ListingCheck {
                 operator: self.vertices.borrow().len().try_into().unwrap_or(u32::MAX),
                 name: name.into(),
                 tasks,
                 list: Arc::new(move || Ok(source.clone().list()?.into_keys().collect())),
             });
         }
+        let has_shared_time = awaits_finite_splits(&source);
         let head: ChainBuilder<T> = Arc::new(move |info, ports, head| {
             Box::new(SplitBody::new(
                 source.clone(),
@@ -125,7 +129,9 @@ impl Program {
                 head,
             ))
         });
-        self.add_source(name, tasks, head).with_state("splits")
+        self.add_source(name, tasks, head)
+            .with_state("splits")
+            .change_time(|time| time.is_shared = has_shared_time)
     }
 
     fn add_source<T: Record>(&self, name: &str, tasks: u32, head: ChainBuilder<T>) -> Stream<T> {
@@ -158,7 +164,8 @@ impl Program {
         Job::new(self.groups, self.backend, vertices)
             .with_clock(self.clock.take())
             .with_awaited_sources(&self.awaited_sources.take())
-            .with_listers(self.listers.take())
+            .with_idling_sources(self.idling_sources.take())
+            .with_listing_checks(self.listing_checks.take())
     }
 
     pub(crate) fn reserve(&self) -> usize {
@@ -173,6 +180,10 @@ impl Program {
 
     pub(crate) fn set_clock(&self, clock: &Clock) {
         *self.clock.borrow_mut() = Some(clock.clone());
+    }
+
+    pub(crate) fn add_idling_sources(&self, sources: BTreeSet<usize>) {
+        self.idling_sources.borrow_mut().extend(sources);
     }
 
     pub(crate) fn await_end_of(&self, source: usize, operator: &str) {

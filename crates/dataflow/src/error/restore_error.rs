@@ -111,7 +111,7 @@ pub enum RestoreError {
          with an empty storage"
     )]
     Steps,
-    /// A window, session or outer join would wait for ever for the end of a source.
+    /// A window, session, outer join or timer would wait for ever for the end of a source.
     #[error(
         "operator \"{operator}\" can never fire, because source \"{input}\" never ends and no \
          watermark arrives from it. Call Stream::event_time before the operator"
@@ -199,6 +199,12 @@ pub enum RestoreError {
     /// the output's location.
     #[error("several tasks write to {0}: give each task of each sink an output of its own")]
     SharedOutput(String),
+    /// An operator no longer ends in a sink, and no new sink continues its outputs.
+    #[error(
+        "operator \"{0}\" ended in a sink, and no sink of the job continues its outputs. Let a \
+         sink write to the same location, or give them up with Job::discard_state(\"{0}\")"
+    )]
+    Sink(String),
 }
 
 impl RestoreError {

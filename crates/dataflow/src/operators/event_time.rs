@@ -10,8 +10,9 @@ use crate::body::metrics::TaskLabels;
 use crate::body::ports::Ports;
 use crate::body::push::{Push, delegate_to_next};
 use crate::body::{CapturedState, Emitter, RestoredState};
+use crate::operators::time_check::TimeCheck;
 use crate::time::IDLE;
-use crate::time::split::{Split, TimeBounds};
+use crate::time::split::{IdleTimers, Split, TimeBounds};
 use crate::time::timing::{JumpPolicy, Timing};
 use crate::{Record, TaskError, Time};
 
@@ -21,12 +22,15 @@ use crate::{Record, TaskError, Time};
 pub(crate) struct EventTime<F, T> {
     time: F,
     timing: Timing,
+    check: TimeCheck,
     /// Whether the task reads a source, and so must track its splits.
     is_source: bool,
     dropped_ahead: Counter,
     splits: BTreeMap<u32, Split>,
     /// Whether the source owns `splits`, and lends them for each call.
     borrows_splits: bool,
+    /// When the last watermark was computed. This precedes the reads that have happened since.
+    computed_at: Option<Time>,
     /// The last watermark that was passed downstream, which may be the idle marker.
     last_watermark: Option<Time>,
     /// The highest watermark so far, not counting the idle and end-of-input markers.
@@ -42,14 +46,22 @@ type StoredSplits = Vec<(u32, Option<Time>)>;
 type StoredProgress = (Time, Vec<(Option<Time>, Vec<Time>)>);
 
 impl<F, T> EventTime<F, T> {
-    pub(crate) fn new(time: F, timing: Timing, ports: &Ports, next: Box<dyn Push<T>>) -> Self {
+    pub(crate) fn new(
+        time: F,
+        timing: Timing,
+        check: TimeCheck,
+        ports: &Ports,
+        next: Box<dyn Push<T>>,
+    ) -> Self {
         Self {
             time,
             timing,
+            check,
             is_source: ports.forward_inputs == 0,
             dropped_ahead: TaskLabels::new(ports).dropped("ahead"),
             splits: BTreeMap::new(),
             borrows_splits: false,
+            computed_at: None,
             last_watermark: None,
             high_watermark: 0,
             next,
@@ -65,14 +77,7 @@ impl<F, T> EventTime<F, T> {
         call: impl FnOnce(&mut Self, &mut Emitter) -> Result<(), TaskError>,
     ) -> Result<(), TaskError> {
         self.splits = splits;
-        let is_first_call = !std::mem::replace(&mut self.borrows_splits, true);
-        if let Some(clock) = self.timing.clock.as_ref().filter(|_| is_first_call) {
-            // Discard restored times that the clock does not permit, as `restore` does.
-            let last = clock.max_timestamp();
-            for split in self.splits.values_mut() {
-                split.latest = split.latest.filter(|latest| *latest <= last);
-            }
-        }
+        self.borrows_splits = true;
         let result = call(self, out);
         out.split_times = Some(std::mem::take(&mut self.splits));
         result
@@ -126,7 +131,8 @@ impl<F, T> EventTime<F, T> {
     /// be too short for `idle_after` to pass, so they would hold back the watermark for ever.
     fn stop_waiting_for_empty_splits(&mut self, out: &mut Emitter) -> Result<(), TaskError> {
         let is_empty = |split: &Split| split.latest_seen().is_none();
-        if !self.splits.values().any(is_empty) || self.splits.values().all(is_empty) {
+        let counted = || self.splits.values().filter(|split| !split.is_ignored);
+        if !counted().any(is_empty) || counted().all(is_empty) {
             return Ok(());
         }
         for split in self.splits.values_mut() {
@@ -135,10 +141,36 @@ impl<F, T> EventTime<F, T> {
         self.emit_progress(false, out)
     }
 
-    /// Returns the increment by which event time advances while the source is idle. Returns `None`
-    /// unless both an increment and a clock are configured.
-    fn idle_increment(&self) -> Option<Time> {
-        self.timing.step.filter(|_| self.timing.clock.is_some())
+    /// Marks the splits as idle whose time was up before a read found them empty. A stall of the
+    /// task therefore makes none idle, because records may have arrived during it.
+    fn find_idle_splits(&mut self, now: Time, out: &mut Emitter) {
+        for id in &out.delayed_splits {
+            self.splits.entry(*id).or_default().restart_idle_timer();
+        }
+        if let Some((previous, next)) = &mut out.idle_timers {
+            self.carry_idle_timers(now, previous, next);
+        }
+        let before_read = self.computed_at.replace(now).unwrap_or(now);
+        for split in self.splits.values_mut() {
+            let waited = before_read.saturating_sub(*split.last_record_at.get_or_insert(now));
+            let is_overdue = self.timing.idle_after.is_some_and(|after| waited >= after);
+            // A plain source reads all its splits at once, and names those that are delayed.
+            let is_drained = std::mem::take(&mut split.is_drained) || !self.borrows_splits;
+            split.idle |= is_overdue && is_drained;
+        }
+    }
+
+    /// Continues the timers of the `previous` batch, and records them for the `next`.
+    fn carry_idle_timers(&mut self, now: Time, previous: &IdleTimers, next: &mut IdleTimers) {
+        self.computed_at = self.computed_at.or(previous.computed_at);
+        next.computed_at = Some(now);
+        for (id, split) in &mut self.splits {
+            let label = split.label.unwrap_or(u64::from(*id));
+            let carried = previous.started_at.get(&label);
+            let carried = carried.filter(|_| !split.has_own_timer).copied();
+            let started_at = *split.last_record_at.get_or_insert(carried.unwrap_or(now));
+            next.started_at.insert(label, started_at);
+        }
     }
 
     /// Recomputes the watermark and emits it if it has advanced. `is_idle` is set if the source
@@ -146,16 +178,11 @@ impl<F, T> EventTime<F, T> {
     fn emit_progress(&mut self, is_idle: bool, out: &mut Emitter) -> Result<(), TaskError> {
         let now = self.now(out);
         let plausible = self.latest_plausible(now);
-        for id in &out.delayed_splits {
-            self.splits.entry(*id).or_default().restart_idle_timer();
-        }
+        self.find_idle_splits(now, out);
         for split in self.splits.values_mut() {
-            let last_record_at = *split.last_record_at.get_or_insert(now);
-            let after = self.timing.idle_after;
-            split.idle |= after.is_some_and(|after| now.saturating_sub(last_record_at) >= after);
             split.accept_due_timestamps(plausible);
         }
-        let step = self.idle_increment();
+        let step = self.timing.idle_increment();
         let split_time = |split: &Split| {
             let latest = split.latest?;
             let last = if out.paused {
@@ -168,9 +195,10 @@ impl<F, T> EventTime<F, T> {
             let last = last.filter(|_| is_idle && step.is_some() && is_recent);
             Some(latest.saturating_add(last.map_or(0, |last| now.saturating_sub(last))))
         };
-        let active = self.splits.values().filter(|split| !split.idle);
+        let counted = || self.splits.values().filter(|split| !split.is_ignored);
+        let active = counted().filter(|split| !split.idle);
         let slowest = active.map(split_time).min();
-        let fastest = self.splits.values().filter_map(split_time).max();
+        let fastest = counted().filter_map(split_time).max();
         match (slowest, step) {
             // Do not emit a watermark while an active split has no timestamp yet.
             (Some(None), _) => Ok(()),
@@ -197,7 +225,11 @@ impl<F, T> EventTime<F, T> {
         out: &mut Emitter,
     ) -> Result<(), TaskError> {
         let time = time.saturating_sub(self.timing.max_delay);
-        let step = self.idle_increment().filter(|_| is_idle).unwrap_or(0);
+        let step = self
+            .timing
+            .idle_increment()
+            .filter(|_| is_idle)
+            .unwrap_or(0);
         if step > 0 && time < self.high_watermark.saturating_add(step) {
             return Ok(());
         }
@@ -209,7 +241,7 @@ impl<F, T> EventTime<F, T> {
     fn forward_watermark(&mut self, time: Time, out: &mut Emitter) -> Result<(), TaskError> {
         let is_new =
             |last_watermark| time > last_watermark || (last_watermark == IDLE && time != IDLE);
-        if self.last_watermark.is_none_or(is_new) {
+        if self.last_watermark.is_none_or(is_new) && !self.check.awaits_end() {
             self.last_watermark = Some(time);
             if time != IDLE {
                 self.high_watermark = self.high_watermark.max(time);
@@ -366,7 +398,10 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             let now = clock.map_or(0, |clock| clock.now());
             for (split, (read_at, times)) in self.splits.values_mut().zip(progress) {
                 split.read_at = read_at;
-                split.unconfirmed = times.into_iter().map(|time| (time, now)).collect();
+                // Each micro-batch restores the task, and must not restart the wait.
+                let since = read_at.filter(|_| from.detached && clock.is_some());
+                let since = since.unwrap_or(now);
+                split.unconfirmed = times.into_iter().map(|time| (time, since)).collect();
             }
         }
         self.next.restore(from)

@@ -10,6 +10,7 @@ use crate::operators::keyed::{Iteration, ManagedState, Stateful};
 use crate::operators::router::{Edge, Partitioning, key_partitioner};
 use crate::operators::sessions::Sessions;
 use crate::operators::stream_time::{Delay, StreamTime};
+use crate::operators::time_check::TimeCheck;
 use crate::operators::timers::{Context, Process};
 use crate::operators::window::{Aggregate, Windowed, Windows};
 use crate::{Record, Stream, Time};
@@ -49,6 +50,15 @@ use crate::{Record, Stream, Time};
 pub struct KeyedStream<T, G> {
     pub(crate) stream: Stream<T>,
     pub(crate) key: G,
+}
+
+/// What an operator's timers are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TimerUse {
+    /// The program's functions set them, so each must be able to fire.
+    Unknown,
+    /// They only free memory, or the job is checked for watermarks before it starts.
+    Internal,
 }
 
 impl<K, T, G> KeyedStream<T, G>
@@ -162,8 +172,10 @@ where
         let key = self.key.clone();
         let (time, init, add) = (Arc::new(time), Arc::new(init), Arc::new(add));
         self.stream.require_watermarks(name);
+        let origin = self.stream.received_time().origin;
         self.exchange(name, tasks, 0)
             .with_state(&windows.describe_parameters())
+            .change_time(StreamTime::sort)
             .change_time(|time| time.fire_with(windows.delay()))
             .then(move |info, ports, next| {
                 Box::new(Windowed {
@@ -177,6 +189,7 @@ where
                     keyed_state: ManagedState::new(info, &ports.operator),
                     due: BTreeMap::new(),
                     watermark: 0,
+                    check: TimeCheck::new(ports, &origin),
                     next,
                 })
             })
@@ -220,7 +233,8 @@ where
     /// the watermark and clear the key's state.
     ///
     /// `update` is called for each record, and `on_timer` for each timer that fires. When all
-    /// sources have ended, the remaining timers fire once, in order.
+    /// sources have ended, the remaining timers fire once, in order. Setting a timer fails the job
+    /// if a source of this stream has no [event time](Stream::event_time) and never ends.
     ///
     /// Later operators may use the time of the current record or timer as a result's time. If they
     /// use an earlier one, call [`Stream::hold_watermark`] on the result.
@@ -236,7 +250,26 @@ where
     where
         K: Ord,
     {
+        self.with_timers(name, tasks, TimerUse::Unknown, init, update, on_timer)
+    }
+
+    fn with_timers<V: Record + std::fmt::Debug, U: Record>(
+        self,
+        name: &str,
+        tasks: u32,
+        timer_use: TimerUse,
+        init: impl Fn() -> V + Clone + Send + Sync + 'static,
+        update: impl Fn(&K, &mut V, T, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
+        on_timer: impl Fn(&K, &mut V, Time, &mut Context<'_, U>) + Clone + Send + Sync + 'static,
+    ) -> Stream<U>
+    where
+        K: Ord,
+    {
         let key = self.key.clone();
+        let mut origin = self.stream.received_time().origin;
+        if timer_use == TimerUse::Internal {
+            origin.untimed_sources.clear();
+        }
         self.exchange(name, tasks, 0)
             .with_state("keyed state with timers")
             .change_time(|time| time.fire_with(Delay::default()))
@@ -247,6 +280,7 @@ where
                     &ports.operator,
                     key.clone(),
                     functions,
+                    TimeCheck::new(ports, &origin),
                     next,
                 ))
             })
@@ -268,9 +302,10 @@ where
         K: Ord,
     {
         let init_state = init.clone();
-        self.process(
+        self.with_timers(
             name,
             tasks,
+            TimerUse::Internal,
             move || (0, init_state()),
             move |key, (latest, value): &mut (Time, V), record, context| {
                 let time = time(&record);
@@ -339,15 +374,19 @@ where
         K: Ord,
     {
         self.stream.require_watermarks(name);
-        self.process(
+        self.with_timers(
             name,
             tasks,
+            TimerUse::Internal,
             Sessions::new,
             move |_, sessions: &mut Sessions<A>, record, context| {
                 let time = time(&record);
                 match sessions.overlapping(time, gap, context.watermark()) {
                     Some(range) => sessions.add(range, time, &init, |all| add(all, record), &merge),
-                    None => context.emit(Err(record)),
+                    None => {
+                        context.is_late = true;
+                        context.emit(Err(record));
+                    }
                 }
                 sessions.schedule_timer(gap, context);
             },
@@ -359,6 +398,7 @@ where
             },
         )
         .with_state(&format!("sessions with gap {gap}"))
+        .change_time(StreamTime::sort)
         .hold_watermark(gap.saturating_sub(1))
     }
 
@@ -462,9 +502,10 @@ where
             Err(right) => other_key(right),
         });
         keyed
-            .process(
+            .with_timers(
                 name,
                 tasks,
+                TimerUse::Internal,
                 Waiting::new,
                 move |_, waiting: &mut Waiting<T, R>, item, context| {
                     let time = match &item {

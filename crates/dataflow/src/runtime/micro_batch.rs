@@ -24,6 +24,7 @@ use super::stopper::{Ended, Stopper, create_savepoint};
 use crate::body::RestoredState;
 use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
 use crate::connectors::transactional::RESTORED;
+use crate::input::Told;
 use crate::job::Job;
 use crate::restore::metadata::JobMetadata;
 use crate::restore::recovery;
@@ -214,6 +215,7 @@ struct Run<'a, S> {
     names: Vec<String>,
     /// When the listings of the driver and the workers were last compared.
     listed_at: Option<Instant>,
+    started_at: Instant,
     report: BatchReport,
 }
 
@@ -230,6 +232,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             notes: JobMetadata::from_job(job),
             names: Vec::new(),
             listed_at: None,
+            started_at: Instant::now(),
             report: BatchReport {
                 ended: Ended::Stopped,
                 restored: None,
@@ -256,10 +259,11 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             }
         }
         // Load the tasks now, so that an incompatible state or cursor is rejected before any output
-        // is truncated. Only the driver sees all sources, and can check their shares.
+        // is truncated. Only the driver sees all sources, so it checks their shares, and its
+        // listers learn their splits.
         for (task, stored) in run.stored.iter().enumerate() {
             if recovered.manifest.is_some() || job.is_source(task) {
-                batches.task(task).load(stored)?;
+                batches.task(task).load(stored, &job.inputs)?;
             }
         }
         run.commit()?;
@@ -304,15 +308,17 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
             .listed_at
             .is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
         let listings = if is_due {
-            self.job.listers.digests(0)?
+            self.job.listing_checks.digests(0)?
         } else {
             Digests::new()
         };
+        self.job.inputs.list()?;
         let elements = compute(Batch {
             job: self.plan.fingerprint,
             snapshot: self.last.0 + 1,
             reads_max,
-            continues_run: !self.report.batches.is_empty(),
+            now: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+            news: self.job.inputs.news(&mut Told::default()),
             tasks: self.stored.clone(),
             listings,
         });
@@ -324,8 +330,10 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                     stored,
                     has_ended,
                     mismatches,
+                    news,
                 } => {
-                    self.job.listers.check(&mismatches, "a worker")?;
+                    self.job.inputs.receive(news);
+                    self.job.listing_checks.check(&mismatches, "a worker")?;
                     results.push((task, stored, has_ended));
                 }
                 Element::Failed { reason, is_outage } => {
@@ -411,7 +419,8 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                 commit: stored.pending_transactions(),
                 ..RestoredState::default()
             };
-            let mut body = self.job.create_body(task);
+            // The task may also have a source, whose lister must not see this empty state.
+            let mut body = self.job.create_body_with(task, &self.job.inputs.remote());
             body.restore(&restored)?;
             sinks.push((task, body));
         }

@@ -1,6 +1,6 @@
 //! Tracks the event time of one source split, and detects outlier timestamps.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,23 @@ pub(crate) struct TimeBounds {
     pub(crate) max_delay: Time,
 }
 
+/// The timestamp of the latest record that has been read, and when that happened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct LatestRecord {
+    time: Time,
+    read_at: Option<Time>,
+}
+
+/// The idle timers of a task's splits. `MicroBatch` carries them from one batch to the next. They
+/// are not in snapshots, because the time without a running job is no idle time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct IdleTimers {
+    /// When the task last computed a watermark.
+    pub(crate) computed_at: Option<Time>,
+    /// The [`Split::last_record_at`] of each split, by its label.
+    pub(crate) started_at: BTreeMap<u64, Time>,
+}
+
 /// The event-time state of a split. A split is an independently ordered part of a source, such as a
 /// Kafka partition. A [`SplitSource`](crate::SplitSource) stores it in snapshots.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -26,8 +43,20 @@ pub(crate) struct Split {
     /// When the split's last record arrived, or when the operator began to wait for it.
     #[serde(skip)]
     pub(crate) last_record_at: Option<Time>,
+    /// Whether the idle timer has been started since the split was restored.
+    #[serde(skip)]
+    pub(crate) has_own_timer: bool,
+    /// Identifies the split in [`IdleTimers`], unless its ID is the same in each batch.
+    #[serde(skip)]
+    pub(crate) label: Option<u64>,
     #[serde(skip)]
     pub(crate) idle: bool,
+    /// Whether a read has found the split empty since the last watermark was computed.
+    #[serde(skip)]
+    pub(crate) is_drained: bool,
+    /// Whether the split's time is left out of the watermark.
+    #[serde(skip)]
+    pub(crate) is_ignored: bool,
     /// The timestamps of the most recent consecutive records that were ahead of the clock.
     #[serde(skip)]
     pub(crate) ahead: Vec<Time>,
@@ -42,7 +71,35 @@ pub(crate) struct Split {
 impl Split {
     /// Makes the split active, as if a record had just arrived.
     pub(crate) fn restart_idle_timer(&mut self) {
-        (self.last_record_at, self.idle) = (None, false);
+        self.last_record_at = None;
+        self.has_own_timer = true;
+        self.idle = false;
+        self.is_drained = false;
+    }
+
+    pub(crate) fn latest_record(&self) -> Option<LatestRecord> {
+        let read_at = self.read_at;
+        self.latest.map(|time| LatestRecord { time, read_at })
+    }
+
+    /// Takes the time of another split's record, and returns whether that is later than its own.
+    pub(crate) fn advance_to(&mut self, record: Option<LatestRecord>) -> bool {
+        let Some(record) = record.filter(|record| Some(record.time) > self.latest) else {
+            return false;
+        };
+        self.latest = Some(record.time);
+        self.read_at = record.read_at;
+        true
+    }
+
+    /// Returns what must be stored of a split that has ended.
+    pub(crate) fn summary(&self) -> Self {
+        Self {
+            latest: self.latest,
+            read_at: self.read_at,
+            unconfirmed: self.unconfirmed.back().copied().into_iter().collect(),
+            ..Self::default()
+        }
     }
 
     /// Records a timestamp. A timestamp later than `now` advances event time only once several

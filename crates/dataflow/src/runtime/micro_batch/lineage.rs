@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 use super::retry::is_outage;
 use super::task::{Messages, SharedStorage, Task, TaskInput, TaskState};
 use crate::connectors::listing_check::Digests;
+use crate::input::{News, Told};
 use crate::restore::metadata::JobMetadata;
-use crate::{Job, TaskError};
+use crate::{Job, TaskError, Time};
 
 /// What the driver sends to the workers for one batch.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -27,8 +28,10 @@ pub(super) struct Batch {
     /// The snapshot that ends the batch.
     pub(super) snapshot: u64,
     pub(super) reads_max: usize,
-    /// Whether an earlier batch belongs to the same run.
-    pub(super) continues_run: bool,
+    /// The milliseconds since the start of the run.
+    pub(super) now: Time,
+    /// The listings and the progress of the sources.
+    pub(super) news: News,
     pub(super) tasks: Vec<TaskState>,
     /// The listings of the driver, if the source tasks must compare them with their own.
     pub(super) listings: Digests,
@@ -50,6 +53,7 @@ pub(super) enum Element {
         stored: TaskState,
         has_ended: bool,
         mismatches: Digests,
+        news: News,
     },
     /// The error of a task. It goes to every task of the next stage, which then does not run.
     Failed { reason: String, is_outage: bool },
@@ -152,17 +156,20 @@ impl Plan {
         }
         let (node, links) = (self.job.node(task), self.job.links());
         let mut senders = node.inputs.iter().map(|&link| links[link].from);
+        let sources = self.job.inputs.remote();
+        sources.receive(batch.news.clone());
         let output = self.task(task).run(TaskInput {
+            sources: &sources,
             stored: &batch.tasks[task],
             snapshot: SnapshotId(batch.snapshot),
             messages: inputs.into_values().flatten().collect(),
             has_ended: senders.all(|from| ended.contains(&from)),
             reads_max: batch.reads_max,
-            continues_run: batch.continues_run,
+            now: batch.now,
         });
         let mut listings = batch.listings.clone();
         listings.retain(|operator, _| *operator == node.id.operator);
-        let (output, mismatches) = match (output, self.job.listers.mismatches(listings)) {
+        let (output, mismatches) = match (output, self.job.listing_checks.mismatches(listings)) {
             (Ok(output), Ok(mismatches)) => (output, mismatches),
             (Err(error), _) | (_, Err(error)) => return vec![error.into()],
         };
@@ -189,6 +196,7 @@ impl Plan {
             stored: output.stored,
             has_ended,
             mismatches,
+            news: sources.news(&mut Told::default()),
         });
         others
     }

@@ -14,7 +14,9 @@ use serde_bytes::ByteBuf;
 
 use super::batch_error;
 use crate::body::{Body, Emitter, Poll, ReadStateFile, RestoredState, split_position};
-use crate::{Job, TaskError};
+use crate::input::Inputs;
+use crate::time::split::IdleTimers;
+use crate::{Job, TaskError, Time};
 
 /// The state of a task between batches.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -24,6 +26,7 @@ pub(super) struct TaskState {
     #[serde(with = "serde_bytes")]
     pub(super) transactions: Vec<u8>,
     pub(super) state: Vec<StateFile>,
+    idle_timers: IdleTimers,
 }
 
 /// A file of keyed state.
@@ -72,7 +75,8 @@ pub(super) struct TaskInput<'a> {
     /// Whether all inputs of the task have ended.
     pub(super) has_ended: bool,
     pub(super) reads_max: usize,
-    pub(super) continues_run: bool,
+    pub(super) now: Time,
+    pub(super) sources: &'a Inputs,
 }
 
 pub(super) struct TaskOutput {
@@ -83,8 +87,12 @@ pub(super) struct TaskOutput {
 
 impl Task<'_> {
     /// Restores the task without touching its output.
-    pub(super) fn load(self, stored: &TaskState) -> Result<Box<dyn Body>, TaskError> {
-        let mut body = self.job.create_body(self.index);
+    pub(super) fn load(
+        self,
+        stored: &TaskState,
+        sources: &Inputs,
+    ) -> Result<Box<dyn Body>, TaskError> {
+        let mut body = self.job.create_body_with(self.index, sources);
         let (cursor, extra) = if self.job.is_source(self.index) {
             split_position(&stored.cursor)
         } else {
@@ -103,8 +111,12 @@ impl Task<'_> {
 
     pub(super) fn run(self, input: TaskInput<'_>) -> Result<TaskOutput, TaskError> {
         let (job, node) = (self.job, self.job.node(self.index));
-        let (mut body, mut out) = (self.load(input.stored)?, Emitter::default());
-        out.continues_run = input.continues_run;
+        let mut body = self.load(input.stored, input.sources)?;
+        let mut out = Emitter {
+            now: input.now,
+            idle_timers: Some((input.stored.idle_timers.clone(), IdleTimers::default())),
+            ..Emitter::default()
+        };
         for (channel, message) in input.messages {
             let link = job.links()[node.inputs[channel]];
             body.message(channel, job.decode(&link, &message)?, &mut out)?;
@@ -118,11 +130,16 @@ impl Task<'_> {
                     break;
                 }
             }
+            if poll == Poll::Idle {
+                body.idle(&mut out)?;
+            }
             has_ended = poll == Poll::Ended;
         } else if has_ended {
             for channel in 0..node.inputs.len() {
                 body.ended(channel, &mut out)?;
             }
+        } else {
+            body.idle(&mut out)?;
         }
         let mut captured = body.capture(input.snapshot)?;
         let mut files = Vec::new();
@@ -138,6 +155,7 @@ impl Task<'_> {
                 cursor: captured.encode_position(is_source),
                 transactions: captured.transactions,
                 state: files,
+                idle_timers: out.idle_timers.take().unwrap_or_default().1,
             },
             messages: out
                 .drain()
