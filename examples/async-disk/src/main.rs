@@ -2,15 +2,19 @@
 
 mod disk;
 
-use std::os::{fd::AsRawFd, unix::fs::FileTypeExt};
+use std::mem::{self, ManuallyDrop};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::{fs::File, io, mem::ManuallyDrop, path::PathBuf, time::Duration};
+use std::{fs::File, io, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
+use vhost::vhost_user::Error::{Disconnected, PartialMessage};
 use vhost::vhost_user::message::{VhostTransferStateDirection, VhostTransferStatePhase};
-use vhost::vhost_user::{VhostUserProtocolFeatures, VhostUserVirtioFeatures};
-use vhost_user_backend::{VhostUserBackendMut, VhostUserDaemon};
+use vhost::vhost_user::{Listener, VhostUserProtocolFeatures, VhostUserVirtioFeatures};
+use vhost_user_backend::{Error::HandleRequest, VhostUserBackendMut, VhostUserDaemon};
 use virtqueue::features::{EVENT_IDX, IN_ORDER, INDIRECT_DESC, RING_PACKED, VERSION_1};
 use virtqueue::vring::{DirtyLog, Memory, Vring};
 use vmm_sys_util::epoll::EventSet;
@@ -50,11 +54,27 @@ fn main() -> Result<()> {
     // The worker thread is never ended, because `io_uring` would fail the operations it submitted.
     let mut daemon = ManuallyDrop::new(daemon.map_err(|error| anyhow!("{error}"))?);
     daemon.get_epoll_handlers()[0].register_listener(uring, EventSet::IN, COMPLETION_EVENT)?;
-    let served = daemon.serve(socket);
+    let served = serve(&mut daemon, socket);
     // No I/O may outlast the daemon, because the next one repeats the unfinished requests.
     let mut disk = ManuallyDrop::new(disk.lock().map_err(|error| anyhow!("{error}"))?);
     disk.finish()?;
-    served.map_err(|error| anyhow!("{name}: {error}"))
+    served.with_context(|| name.to_string())
+}
+
+/// Serves one front end. Unlike the framework's `serve`, this does not delete the socket of a
+/// successor that has taken the path in the meantime.
+fn serve(daemon: &mut VhostUserDaemon<Arc<Mutex<Disk>>>, socket: &Path) -> Result<()> {
+    let inode = || socket.metadata().map(|file| file.ino()).ok();
+    let mut listener = Listener::new(socket, true)?;
+    let own_inode = inode();
+    let served = daemon.start(&mut listener).and_then(|()| daemon.wait());
+    if inode() != own_inode {
+        mem::forget(listener);
+    }
+    match served {
+        Ok(()) | Err(HandleRequest(Disconnected | PartialMessage)) => Ok(()),
+        Err(error) => Err(anyhow!("{error}")),
+    }
 }
 
 // Pauses, reboots and restarts of the daemon need no code here: `Vring` follows them.

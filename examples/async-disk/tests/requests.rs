@@ -1,6 +1,7 @@
 //! Valid and invalid requests from a front end without a guest.
 
 use std::fs;
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 
 use virtqueue::vm_memory::{Bytes, GuestAddress};
@@ -92,4 +93,22 @@ fn file_at_the_socket_path_is_kept() {
     let output = Command::new(DISK).args([image.path(); 2]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(image.path().is_file());
+}
+
+#[test]
+fn ending_daemon_deletes_its_socket_but_not_a_successors() {
+    let directory = tempfile::tempdir().unwrap();
+    let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
+    fs::write(&image, [1; 4096]).unwrap();
+    for has_successor in [false, true] {
+        let mut daemon = start_listener(Command::new(DISK).args([&socket, &image]), &socket);
+        let mut front_end = FrontEnd::connect(&socket);
+        let _successor = has_successor.then(|| {
+            fs::remove_file(&socket).unwrap();
+            UnixListener::bind(&socket).unwrap()
+        });
+        front_end.connection = None;
+        assert!(daemon.0.wait().unwrap().success());
+        assert_eq!(socket.exists(), has_successor);
+    }
 }
