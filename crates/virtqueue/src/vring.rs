@@ -156,7 +156,10 @@ impl<B: VringBitmap> Vring<B> {
     }
 
     /// Calls `work`, and publishes the requests that are completed in the meantime together, with
-    /// at most one interrupt. `work` should not wait, because it delays other threads' completions.
+    /// at most one interrupt. This delays other threads' completions too.
+    ///
+    /// Pop in a batch if you complete requests in `handle_event`. Otherwise a busy driver keeps
+    /// that call from returning, and the front end's messages wait for the backend's lock.
     pub fn batch<T>(&self, work: impl FnOnce() -> T) -> T {
         self.0.requests.batch(work)
     }
