@@ -1,5 +1,7 @@
 //! The runtimes, which drive the tasks of a job.
 
+#[cfg(any(feature = "threads", feature = "micro-batch"))]
+mod activity;
 #[cfg(feature = "threads")]
 mod any_storage;
 #[cfg(feature = "threads")]

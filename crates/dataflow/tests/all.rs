@@ -19,6 +19,7 @@ mod kafka_topics;
 mod leader_proxy;
 mod lines;
 mod listings;
+mod liveness;
 mod micro_batch;
 mod mixed_time;
 mod on_disk;

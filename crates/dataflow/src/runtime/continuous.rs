@@ -59,7 +59,8 @@ pub struct Continuous {
     pub protocol: Protocol,
     /// The time between two snapshots.
     pub interval: Duration,
-    /// The time after which a snapshot is aborted.
+    /// The time after which a snapshot is aborted. A run that stops or fails also waits this long
+    /// for a function to return, but at least two seconds.
     pub timeout: Duration,
     /// Maximum number of incremental snapshots between two full ones.
     pub increments_max: usize,
@@ -117,8 +118,8 @@ impl Continuous {
     ///
     /// # Errors
     ///
-    /// Fails if a task or the storage fails. No data is lost, because the next run resumes from the
-    /// last snapshot.
+    /// Fails if a task or the storage fails, or a function hangs. No data is lost, because the next
+    /// run resumes from the last snapshot.
     pub fn run<S>(&self, job: &Job, storage: S, stopper: &Stopper) -> Result<Report, TaskError>
     where
         S: Storage + Send,

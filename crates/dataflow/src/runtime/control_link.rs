@@ -65,6 +65,7 @@ pub(super) enum FollowerMessage {
     /// The answer to [`LeaderMessage::Listings`].
     Mismatches(Digests),
     News(News),
+    Stalled(String),
 }
 
 /// A connection for control messages.
@@ -211,6 +212,7 @@ impl FollowerMessage {
             WorkerEvent::CountReply(round, counts) => Self::CountReply(round, counts),
             WorkerEvent::Paused(time) => Self::Paused(time),
             WorkerEvent::SavepointRequested(name) => Self::SavepointRequested(name),
+            WorkerEvent::Stalled(text) => Self::Stalled(text),
             WorkerEvent::Failed(error) => Self::Failed(error.message_with_cause()),
         })
     }
@@ -245,6 +247,7 @@ impl FollowerMessage {
             Self::CountReply(round, counts) => WorkerEvent::CountReply(round, counts),
             Self::Paused(time) => WorkerEvent::Paused(time),
             Self::SavepointRequested(name) => WorkerEvent::SavepointRequested(name),
+            Self::Stalled(text) => WorkerEvent::Stalled(text),
             Self::Failed(reason) => {
                 WorkerEvent::Failed(TaskError::io("another process")(io::Error::other(reason)))
             }

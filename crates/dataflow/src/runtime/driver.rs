@@ -45,6 +45,8 @@ pub(super) struct Driver<'a> {
     termination: Termination,
     /// The first error from writing a snapshot file, which is reported as the root cause.
     failure: Option<String>,
+    /// The call that has hung in another process since the last completed snapshot.
+    stall: Option<String>,
 }
 
 impl<'a> Driver<'a> {
@@ -70,6 +72,7 @@ impl<'a> Driver<'a> {
             final_snapshots: Vec::new(),
             termination: Termination::default(),
             failure: None,
+            stall: None,
         }
     }
 
@@ -78,14 +81,8 @@ impl<'a> Driver<'a> {
         event_channel: &Receiver<WorkerEvent>,
         stopper: &Stopper,
     ) -> Result<Report, TaskError> {
-        let mut result = self.event_loop(event_channel, stopper);
-        self.pool.shut_down(result.as_ref().ok().copied());
-        // Drain the remaining events: a sink's final commit may still fail.
-        while let Ok(late) = event_channel.recv() {
-            if let WorkerEvent::Failed(error) = late {
-                result = result.and(Err(error));
-            }
-        }
+        let result = self.event_loop(event_channel, stopper);
+        let result = self.pool.shut_down(result, event_channel);
         result.map(|ended| Report {
             ended,
             ..self.report
@@ -125,6 +122,7 @@ impl<'a> Driver<'a> {
                 self.coordinate(Event::Tick);
             }
             self.check_failures()?;
+            self.pool.check_calls()?;
             if self.finished == self.job.tasks() {
                 self.phase = Phase::Ending(Ended::Finished);
             }
@@ -178,6 +176,7 @@ impl<'a> Driver<'a> {
             WorkerEvent::Finished => self.finished += 1,
             WorkerEvent::CountReply(round, counts) => self.termination.record_reply(round, counts),
             WorkerEvent::Failed(error) => return Err(error),
+            WorkerEvent::Stalled(text) => self.stall = Some(text),
             WorkerEvent::Paused(time) => keep_recent(&mut self.report.pauses, time),
             WorkerEvent::SavepointRequested(name) => self.request_savepoint(&name),
         }
@@ -239,6 +238,7 @@ impl<'a> Driver<'a> {
             self.metrics.completed(duration);
             keep_recent(&mut self.report.snapshots, duration);
         }
+        self.stall = None;
         self.requested.retain(|(other, _)| *other > id);
         self.pool.broadcast(Command::Completed(id));
         if self.phase == Phase::Running {
@@ -255,10 +255,8 @@ impl<'a> Driver<'a> {
         if self.coordinator.failures() < self.options.failures_max {
             return Ok(());
         }
-        let reason = self
-            .failure
-            .as_deref()
-            .map_or("snapshots do not complete", |reason| reason);
+        let reason = self.stall.as_deref().or(self.failure.as_deref());
+        let reason = reason.unwrap_or("snapshots do not complete");
         Err(TaskError::io("writing snapshots")(std::io::Error::other(
             reason.to_owned(),
         )))

@@ -6,6 +6,7 @@
 mod lineage;
 mod retry;
 mod task;
+mod watchdog;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -71,6 +72,7 @@ impl MicroBatch {
     ///
     /// Fails if a task, the storage or the batch executor fails. After the first batch, a source
     /// or a sink that reports a lost connection or a timeout is tried again for five minutes.
+    /// Also fails if a function of a task does not return within ten minutes.
     ///
     /// # Panics
     ///
@@ -122,7 +124,11 @@ impl MicroBatch {
         stopper: &Stopper,
     ) -> Result<BatchReport, TaskError> {
         assert!(!job.has_cycle(), "MicroBatch does not support cycles");
-        let plan = Arc::new(Plan::new(recovery::prepare_job(job, storage), shared));
+        let plan = Arc::new(Plan::new(
+            recovery::prepare_job(job, storage),
+            shared,
+            stopper.clone(),
+        ));
         let mut own_result = None;
         // A worker needs the result to replay the program up to a later job. It gets a plain copy.
         let copy = self.context.drive(

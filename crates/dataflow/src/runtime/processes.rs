@@ -223,13 +223,8 @@ impl Processes {
                 sender: &mut sender,
                 last_sent: Instant::now(),
             };
-            let mut result = follower.event_loop(&commands, &event_channel, rendezvous.stopper);
-            follower.pool.shut_down(result.as_ref().ok().copied());
-            while let Ok(late) = event_channel.recv() {
-                if let WorkerEvent::Failed(error) = late {
-                    result = result.and(Err(error));
-                }
-            }
+            let result = follower.event_loop(&commands, &event_channel, rendezvous.stopper);
+            let result = follower.pool.shut_down(result, &event_channel);
             let last = match &result {
                 Err(error) => Some(FollowerMessage::Failed(error.message_with_cause())),
                 // A stop simulates a crash, so send no final message.
@@ -293,6 +288,7 @@ impl Follower<'_> {
         let mut told = Told::default();
         let mut told_at = Instant::now();
         while !stopper.is_stopped() {
+            self.pool.check_calls()?;
             if told_at.elapsed() >= NEWS_INTERVAL {
                 told_at = Instant::now();
                 let news = self.job.inputs.news(&mut told);
@@ -320,6 +316,12 @@ impl Follower<'_> {
                     Some(Command::Count(round)) => {
                         let reply = WorkerEvent::CountReply(round, self.pool.counts_if_idle());
                         self.send(FollowerMessage::from_worker_event(reply))?;
+                    }
+                    Some(command @ Command::Abort(_)) => {
+                        self.pool.broadcast(command);
+                        if let Some(stall) = self.pool.find_stall() {
+                            self.send(Some(FollowerMessage::Stalled(stall.message_with_cause())))?;
+                        }
                     }
                     Some(command) => self.pool.broadcast(command),
                     None => {}

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{self, Sender};
-use std::thread::Scope;
-use std::time::Instant;
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread::{self, JoinHandle, Scope};
+use std::time::{Duration, Instant};
 
+use super::activity::PATIENCE_MIN;
 use super::any_storage::AnyStorage;
 use super::balance::{Load, LoadBalancer};
 use super::channel::Endpoint;
@@ -14,11 +15,18 @@ use super::snapshot_writer::{WriterCommand, run_snapshot_writer};
 use super::stopper::Ended;
 use super::termination::MessageCounts;
 use super::worker::{Command, NO_WORKER, TaskPlacement, Worker, WorkerEvent, WorkerStatus};
-use crate::Job;
 use crate::task::Task;
+use crate::{Job, TaskError};
 
 /// A handle for sending commands to the threads, which reply with [`WorkerEvent`]s.
 pub(super) struct ThreadPool {
+    /// The workers are not scoped threads, so that a run can end while one of them hangs.
+    workers: Vec<JoinHandle<()>>,
+    /// The time after which a snapshot is aborted.
+    timeout: Duration,
+    /// The time by which a call has made so many snapshots fail that the job ends.
+    call_max: Duration,
+    is_draining: bool,
     commands: Vec<Sender<Command>>,
     /// The channels to other processes.
     others: Vec<Sender<Command>>,
@@ -87,6 +95,7 @@ impl ThreadPool {
         });
         let started_at = Instant::now();
         let mut commands = Vec::new();
+        let mut threads = Vec::new();
         for (worker_index, (tasks, incoming)) in parts.into_iter().zip(incoming).enumerate() {
             let (command, command_receiver) = mpsc::channel();
             commands.push(command);
@@ -107,9 +116,16 @@ impl ThreadPool {
                 started_at,
                 capacity: options.capacity,
             };
-            scope.spawn(move || worker.run());
+            threads.push(thread::spawn(move || worker.run()));
         }
+        let snapshot_max = options.interval.saturating_add(options.timeout);
         Self {
+            workers: threads,
+            is_draining: false,
+            timeout: options.timeout,
+            call_max: snapshot_max
+                .saturating_mul(options.failures_max)
+                .max(PATIENCE_MIN),
             commands,
             others: Vec::new(),
             writer_commands,
@@ -155,6 +171,7 @@ impl ThreadPool {
         match command {
             Command::Completed(id) => self.send_to_writer(WriterCommand::Completed(id)),
             Command::Abort(id) => self.send_to_writer(WriterCommand::Aborted(id)),
+            Command::SuspendSources => self.is_draining = true,
             _ => {}
         }
         self.commands_sent += 1;
@@ -178,15 +195,72 @@ impl ThreadPool {
         _ = self.writer_commands.send(command);
     }
 
-    /// Stops all threads, which may still send events. `ended` is `None` after a failure.
-    pub(super) fn shut_down(mut self, ended: Option<Ended>) {
+    /// Fails if a call hangs while the run drains for a savepoint. At other times, it makes
+    /// snapshots fail, but none begins then.
+    pub(super) fn check_calls(&self) -> Result<(), TaskError> {
+        if !self.is_draining {
+            return Ok(());
+        }
+        self.find_hung_call(self.call_max).map_or(Ok(()), Err)
+    }
+
+    /// Returns the error for a call that has lasted long enough to make a snapshot fail.
+    #[cfg(feature = "processes")]
+    pub(super) fn find_stall(&self) -> Option<TaskError> {
+        self.find_hung_call(self.timeout)
+    }
+
+    fn find_hung_call(&self, limit: Duration) -> Option<TaskError> {
+        let mut statuses = self.statuses.iter();
+        let call = statuses.find_map(|status| status.activity.hung_call(limit))?;
+        Some(call.into_error(&self.job))
+    }
+
+    /// Stops all threads, and returns the final result of a run whose loop has returned `result`.
+    pub(super) fn shut_down(
+        mut self,
+        mut result: Result<Ended, TaskError>,
+        events: &Receiver<WorkerEvent>,
+    ) -> Result<Ended, TaskError> {
         // After a failure, the other processes are disconnected instead, so that they fail too.
-        self.others.retain(|_| ended.is_some());
-        let ended = ended.unwrap_or(Ended::Stopped);
+        self.others.retain(|_| result.is_ok());
+        let ended = *result.as_ref().unwrap_or(&Ended::Stopped);
         self.placement
             .is_aborted
             .store(ended != Ended::Finished, Ordering::Release);
         self.broadcast(Command::Stop(ended));
+        let patience = match ended {
+            Ended::Finished => self.call_max,
+            Ended::Stopped => self.timeout.max(PATIENCE_MIN),
+        };
+        self.join_workers(patience)?;
+        // A sink's final commit may have failed, also in another process.
+        for event in events {
+            if let WorkerEvent::Failed(error) = event {
+                result = result.and(Err(error));
+            }
+        }
+        result
+    }
+
+    /// Waits for the workers, but leaves behind each one whose call has lasted for `patience`.
+    fn join_workers(self, patience: Duration) -> Result<(), TaskError> {
+        // The writer and the links end when these channels close.
+        drop((self.writer_commands, self.others));
+        let mut result = Ok(());
+        for (worker, status) in self.workers.into_iter().zip(self.statuses.iter()) {
+            while !worker.is_finished() {
+                if let Some(call) = status.activity.hung_call(patience) {
+                    status.is_abandoned.store(true, Ordering::Release);
+                    // Another worker may be waiting for one of its tasks.
+                    self.placement.is_aborted.store(true, Ordering::Release);
+                    result = result.and(Err(call.into_error(&self.job)));
+                    break;
+                }
+                thread::sleep(JOIN_INTERVAL);
+            }
+        }
+        result
     }
 
     /// Returns the number of processes.
@@ -217,3 +291,5 @@ impl ThreadPool {
         idle.then_some(MessageCounts { sent, received })
     }
 }
+
+const JOIN_INTERVAL: Duration = Duration::from_micros(200);

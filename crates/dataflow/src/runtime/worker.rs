@@ -1,5 +1,6 @@
 //! A worker thread, which runs a subset of a job's tasks.
 
+use std::io::ErrorKind;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use chandy_lamport::SnapshotId;
 use chandy_lamport::manifest::Task as TaskId;
 
+use super::activity::Activity;
 use super::channel::{Endpoint, connection_error};
 use super::snapshot_writer::WriteResult;
 use super::stopper::Ended;
@@ -75,6 +77,12 @@ pub(super) enum WorkerEvent {
         expect(dead_code, reason = "there is no other process")
     )]
     SavepointRequested(String),
+    /// Another process has found a call that keeps snapshots from completing.
+    #[cfg_attr(
+        not(feature = "processes"),
+        expect(dead_code, reason = "there is no other process")
+    )]
+    Stalled(String),
 }
 
 /// The part of a worker's state that other threads can read.
@@ -88,6 +96,9 @@ pub(super) struct WorkerStatus {
     pub(super) executed: AtomicU64,
     /// Whether the worker made no progress in its last round and has nothing more to send.
     pub(super) idle: AtomicBool,
+    pub(super) activity: Activity,
+    /// Whether the run has ended without this worker. Another run may own the outputs by now.
+    pub(super) is_abandoned: AtomicBool,
 }
 
 impl WorkerStatus {
@@ -386,9 +397,13 @@ impl Worker {
     ) -> Result<R, TaskError> {
         let now = Instant::now();
         let millis = u64::try_from((now - self.started_at).as_millis()).unwrap_or(u64::MAX);
-        let task = &mut self.tasks[slot].1;
+        let (index, task) = &mut self.tasks[slot];
         let before = task.captures();
-        let result = call(task, millis)?;
+        let status = &self.statuses[self.worker_index];
+        let result = status.activity.call(*index, now, || call(task, millis))?;
+        if status.is_abandoned.load(Ordering::Acquire) {
+            return Err(TaskError::io("running")(ErrorKind::Interrupted.into()));
+        }
         let stopped = task.is_stopped();
         if task.captures() > before && !stopped {
             let pause = &mut self.pauses[slot];

@@ -15,10 +15,12 @@ use serde::{Deserialize, Serialize};
 
 use super::retry::is_outage;
 use super::task::{Messages, SharedStorage, Task, TaskInput, TaskState};
+use super::watchdog::{CALL_MAX, watch};
 use crate::connectors::listing_check::Digests;
 use crate::input::{News, Told};
 use crate::restore::metadata::JobMetadata;
-use crate::{Job, TaskError, Time};
+use crate::runtime::activity::{Activity, PATIENCE_MIN};
+use crate::{Job, Stopper, TaskError, Time};
 
 /// What the driver sends to the workers for one batch.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -72,6 +74,8 @@ impl From<TaskError> for Element {
 pub(super) struct Plan {
     pub(super) job: Job,
     pub(super) storage: Option<Box<dyn SharedStorage>>,
+    /// The stopper of this process. The executors of a cluster do not learn of a stop.
+    stopper: Stopper,
     /// A hash of the job graph.
     pub(super) fingerprint: u64,
     /// The tasks of each stage, in ascending order. Their inputs come from earlier stages.
@@ -79,7 +83,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(job: Job, storage: Option<Box<dyn SharedStorage>>) -> Self {
+    pub(super) fn new(job: Job, storage: Option<Box<dyn SharedStorage>>, stopper: Stopper) -> Self {
         // The tasks are in topological order, so the levels of a task's senders are known.
         let (mut levels, mut stages) = (Vec::new(), vec![Vec::new()]);
         for task in 0..job.tasks() {
@@ -95,6 +99,7 @@ impl Plan {
             fingerprint: stable_hash(&(graph, job.key_groups().count())),
             job,
             storage,
+            stopper,
             stages,
         }
     }
@@ -119,7 +124,7 @@ impl Plan {
             elements = elements.map_partitions_with_index(move |partition, elements| {
                 let elements = elements.into_iter().map(|(_, element)| element).collect();
                 let elements = match plan.stages[stage].get(partition) {
-                    Some(&task) => plan.run_task(&batch, task, elements),
+                    Some(&task) => plan.watch_task(&batch, task, elements),
                     None => elements,
                 };
                 plan.route(stage + 1, elements)
@@ -128,8 +133,40 @@ impl Plan {
         elements.values()
     }
 
+    /// Like [`run_task`](Self::run_task), but gives the task up if one of its functions hangs. That
+    /// is safe, because a task changes no output.
+    fn watch_task(
+        self: &Arc<Self>,
+        batch: &Arc<Batch>,
+        task: usize,
+        elements: Vec<Element>,
+    ) -> Vec<Element> {
+        let limit = || {
+            if self.stopper.is_stopped() {
+                PATIENCE_MIN
+            } else {
+                CALL_MAX
+            }
+        };
+        let (plan, batch) = (self.clone(), batch.clone());
+        let work = move |activity: &Activity| plan.run_task(&batch, task, elements, activity);
+        watch(limit, work).unwrap_or_else(|call| {
+            vec![Element::Failed {
+                reason: call.into_error(&self.job).message_with_cause(),
+                // A run that is stopped during an outage ends without an error.
+                is_outage: self.stopper.is_stopped(),
+            }]
+        })
+    }
+
     /// Runs a task on its elements. Returns its results, and the elements that are for others.
-    fn run_task(&self, batch: &Batch, task: usize, elements: Vec<Element>) -> Vec<Element> {
+    fn run_task(
+        &self,
+        batch: &Batch,
+        task: usize,
+        elements: Vec<Element>,
+        activity: &Activity,
+    ) -> Vec<Element> {
         if batch.job != self.fingerprint {
             let text = "a worker has built another job than the driver. Get values that differ \
                         between processes from rdd::Context::on_driver";
@@ -160,6 +197,7 @@ impl Plan {
         sources.receive(batch.news.clone());
         let output = self.task(task).run(TaskInput {
             sources: &sources,
+            activity,
             stored: &batch.tasks[task],
             snapshot: SnapshotId(batch.snapshot),
             messages: inputs.into_values().flatten().collect(),

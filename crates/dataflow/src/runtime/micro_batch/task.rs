@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::ops::Range;
+use std::time::Instant;
 
 use chandy_lamport::manifest::File;
 use chandy_lamport::state::upgrade_state_file;
@@ -15,6 +16,7 @@ use serde_bytes::ByteBuf;
 use super::batch_error;
 use crate::body::{Body, Emitter, Poll, ReadStateFile, RestoredState, split_position};
 use crate::input::Inputs;
+use crate::runtime::activity::Activity;
 use crate::time::split::IdleTimers;
 use crate::{Job, TaskError, Time};
 
@@ -77,6 +79,7 @@ pub(super) struct TaskInput<'a> {
     pub(super) reads_max: usize,
     pub(super) now: Time,
     pub(super) sources: &'a Inputs,
+    pub(super) activity: &'a Activity,
 }
 
 pub(super) struct TaskOutput {
@@ -117,29 +120,31 @@ impl Task<'_> {
             idle_timers: Some((input.stored.idle_timers.clone(), IdleTimers::default())),
             ..Emitter::default()
         };
+        let activity = input.activity;
         for (channel, message) in input.messages {
             let link = job.links()[node.inputs[channel]];
-            body.message(channel, job.decode(&link, &message)?, &mut out)?;
+            let message = job.decode(&link, &message)?;
+            self.call(activity, || body.message(channel, message, &mut out))?;
         }
         let (is_source, mut has_ended) = (job.is_source(self.index), input.has_ended);
         if is_source {
             let mut poll = Poll::Emitted;
             for _ in 0..input.reads_max {
-                poll = body.poll(&mut out)?;
+                poll = self.call(activity, || body.poll(&mut out))?;
                 if poll != Poll::Emitted {
                     break;
                 }
             }
             if poll == Poll::Idle {
-                body.idle(&mut out)?;
+                self.call(activity, || body.idle(&mut out))?;
             }
             has_ended = poll == Poll::Ended;
         } else if has_ended {
             for channel in 0..node.inputs.len() {
-                body.ended(channel, &mut out)?;
+                self.call(activity, || body.ended(channel, &mut out))?;
             }
         } else {
-            body.idle(&mut out)?;
+            self.call(activity, || body.idle(&mut out))?;
         }
         let mut captured = body.capture(input.snapshot)?;
         let mut files = Vec::new();
@@ -163,6 +168,10 @@ impl Task<'_> {
                 .collect::<Result<_, TaskError>>()?,
             has_ended,
         })
+    }
+
+    fn call<R>(self, activity: &Activity, call: impl FnOnce() -> R) -> R {
+        activity.call(self.index, Instant::now(), call)
     }
 
     fn read(self, file: &StateFile) -> Result<Cow<'_, [u8]>, TaskError> {

@@ -1,0 +1,95 @@
+//! A job that stops making progress says where.
+
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use chandy_lamport::MemoryStorage;
+use dataflow::{Continuous, Ended, Generator, Job, MicroBatch, Stopper, TaskError};
+
+use crate::micro_batch::batches;
+use crate::oracle::program;
+use crate::runtimes::run_processes;
+use crate::shared_storage::SharedStorage;
+
+/// Returns a job whose second task of "lookup" calls `on_hang`, and then waits until the returned
+/// sender is dropped.
+fn hanging_job(on_hang: impl Fn() + Clone + Send + Sync + 'static) -> (Job, mpsc::Sender<()>) {
+    let (release, released) = mpsc::channel();
+    let released = Arc::new(Mutex::new(released));
+    let program = program();
+    let numbers = program.source("numbers", 1, 4, |_| Generator::new(0, 1, 100, |n| n));
+    numbers.rebalance("lookup", 2).for_each(move |task| {
+        let (on_hang, released) = (on_hang.clone(), released.clone());
+        move |_| {
+            if task == 1 {
+                on_hang();
+                _ = released.lock().unwrap().recv();
+            }
+        }
+    });
+    (program.job(), release)
+}
+
+fn impatient() -> Continuous {
+    Continuous {
+        interval: Duration::from_millis(10),
+        timeout: Duration::from_millis(700),
+        ..Continuous::new()
+    }
+}
+
+#[track_caller]
+fn assert_names_operator(error: &TaskError) {
+    let TaskError::Io { what, source } = error else {
+        panic!("{error:?}");
+    };
+    let text = format!("{what}: {source}");
+    assert!(text.contains("task 1 of operator \"lookup\""), "{text}");
+}
+
+#[test]
+fn hung_function_ends_the_run() {
+    let (job, _release) = hanging_job(|| {});
+    let result = impatient().run(&job, MemoryStorage::default(), &Stopper::default());
+    assert_names_operator(&result.unwrap_err());
+}
+
+#[test]
+fn hung_function_of_a_follower_ends_all_processes() {
+    let (job, _release) = hanging_job(|| {});
+    let storage = SharedStorage::default();
+    let errors = run_processes(&impatient(), &job, &storage, &Stopper::default());
+    assert_eq!(errors.len(), 2);
+    errors.iter().for_each(assert_names_operator);
+}
+
+#[test]
+fn stops_return_while_a_function_hangs() {
+    let stops: [fn(&Stopper); 2] = [Stopper::stop, |it| it.stop_with_savepoint("last")];
+    for stop in stops {
+        let stopper = Stopper::default();
+        let trigger = stopper.clone();
+        let (job, _release) = hanging_job(move || stop(&trigger));
+        // No snapshot begins, so none reveals the function.
+        let runtime = Continuous {
+            interval: Duration::from_secs(1),
+            failures_max: 1,
+            ..impatient()
+        };
+        let result = runtime.run(&job, MemoryStorage::default(), &stopper);
+        assert_names_operator(&result.unwrap_err());
+    }
+}
+
+#[test]
+fn micro_batches_stop_while_a_function_hangs() {
+    let stopper = Stopper::default();
+    let trigger = stopper.clone();
+    let (job, _release) = hanging_job(move || trigger.stop());
+    let runtime = MicroBatch {
+        reads_max: 4,
+        ..batches(rdd::Context::local(1).unwrap())
+    };
+    let report = runtime.run(&job, &mut MemoryStorage::default(), &stopper);
+    assert_eq!(report.unwrap().ended, Ended::Stopped);
+}
