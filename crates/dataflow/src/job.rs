@@ -64,6 +64,9 @@ pub(crate) struct Vertex {
 /// Decodes a channel's message from a snapshot.
 pub(crate) type Decode = fn(&[u8]) -> Result<Message, SchemaError>;
 
+/// Divides a channel's batch into a number of smaller ones.
+pub(crate) type Divide = fn(Message, usize) -> Result<Vec<Message>, TaskError>;
+
 /// An input of a vertex.
 #[derive(Clone)]
 pub(crate) struct Input {
@@ -73,6 +76,7 @@ pub(crate) struct Input {
     /// Whether the sending tasks share one event time, and so become idle only together.
     pub(crate) has_shared_time: bool,
     pub(crate) decode: Decode,
+    pub(crate) divide: Divide,
 }
 
 /// How the tasks of two vertices are connected.
@@ -102,6 +106,8 @@ pub(crate) struct Link {
     pub(crate) input: Channel,
     pub(crate) is_back_edge: bool,
     pub(crate) decode: Decode,
+    #[cfg_attr(not(feature = "processes"), expect(dead_code))]
+    pub(crate) divide: Divide,
 }
 
 impl Job {
@@ -193,6 +199,7 @@ impl Job {
                     input: self.tasks[to].inputs.len(),
                     is_back_edge: input.is_back_edge,
                     decode: input.decode,
+                    divide: input.divide,
                 });
                 self.tasks[from].outputs.push(link);
                 self.tasks[to].inputs.push(link);

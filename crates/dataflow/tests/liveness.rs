@@ -93,3 +93,34 @@ fn micro_batches_stop_while_a_function_hangs() {
     let report = runtime.run(&job, &mut MemoryStorage::default(), &stopper);
     assert_eq!(report.unwrap().ended, Ended::Stopped);
 }
+
+/// The job has a cycle, so it ends only if both processes count the same messages.
+#[test]
+fn large_batch_crosses_to_another_process_in_parts() {
+    let (program, batches) = (program(), Arc::new(Mutex::new(Vec::new())));
+    let numbers = program.source("numbers", 1, 12, |_| Generator::new(0, 1, 12, |n| n));
+    let keyed = numbers.key_by(|_| ());
+    let numbers = keyed.iterate("cycle", 1, || (), |(), (), n, _, done| done.push(n));
+    // The first batch stays in this process, and the second goes to the other.
+    let (reports, copy) = numbers.map(|n| (n, "x".repeat(1 << 20))).fork("copy");
+    let noted = batches.clone();
+    let both = reports
+        .union(copy)
+        .rebalance("merge", 1)
+        .rebalance("write", 2);
+    both.for_each(move |task| {
+        let batches = noted.clone();
+        move |reports: Vec<(u64, String)>| {
+            if task == 1 {
+                let numbers = Vec::from_iter(reports.iter().map(|(n, _)| *n));
+                batches.lock().unwrap().push(numbers);
+            }
+        }
+    });
+    let (job, storage) = (program.job(), SharedStorage::default());
+    let errors = run_processes(&Continuous::new(), &job, &storage, &Stopper::default());
+    assert!(errors.is_empty(), "{errors:?}");
+    let batches = batches.lock().unwrap();
+    assert_eq!(batches.concat(), Vec::from_iter(0..12));
+    assert!(batches.iter().all(|batch| batch.len() < 4), "{batches:?}");
+}

@@ -114,6 +114,20 @@ impl Message {
         Self::decode::<T>(bytes).map_err(|_| TaskError::Snapshot)
     }
 
+    /// Divides a batch into about `parts` batches. Any other message stays whole.
+    pub(crate) fn divide<T: Record>(self, parts: usize) -> Result<Vec<Self>, TaskError> {
+        let Self::Batch(batch) = self else {
+            return Ok(vec![self]);
+        };
+        let mut rest = records::<T>(batch)?.into_iter();
+        let length = rest.len().div_ceil(parts);
+        let mut messages = Vec::new();
+        while rest.len() > 0 {
+            messages.push(Self::of(Vec::from_iter(rest.by_ref().take(length))));
+        }
+        Ok(messages)
+    }
+
     pub(crate) fn decode<T: Record>(bytes: &[u8]) -> Result<Self, SchemaError> {
         let message = match bytes.split_first() {
             Some((0, time)) => time

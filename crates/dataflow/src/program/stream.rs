@@ -427,6 +427,7 @@ impl<T: Record> Stream<T> {
             is_back_edge: true,
             has_shared_time: false,
             decode: Message::decode::<T>,
+            divide: Message::divide::<T>,
         }));
         Self::start_vertex(program, new_vertex, (name, tasks), inputs, time)
     }
@@ -464,6 +465,7 @@ impl<T: Record> Stream<T> {
             is_back_edge: false,
             has_shared_time: open_vertex.time.is_shared,
             decode: Message::decode::<U>,
+            divide: Message::divide::<U>,
         };
         self.open_vertices.iter().map(input).collect()
     }

@@ -39,15 +39,19 @@ impl Endpoint {
         }
     }
 
-    pub(super) fn push(&self, envelope: Envelope<Message>) -> Result<(), TaskError> {
+    /// Returns the number of envelopes that will arrive. If it is more than 1, none is sent before
+    /// the next [`flush`](Self::flush).
+    pub(super) fn push(&self, envelope: Envelope<Message>) -> Result<u64, TaskError> {
         match self {
-            Self::BoundedQueue(local_channel) => local_channel.push(envelope),
+            Self::BoundedQueue(local_channel) => {
+                local_channel.push(envelope);
+                Ok(1)
+            }
             #[cfg(feature = "processes")]
-            Self::Outgoing(outgoing) => lock(outgoing).push(&envelope)?,
+            Self::Outgoing(outgoing) => lock(outgoing).push(envelope),
             #[cfg(feature = "processes")]
             Self::Incoming(_) | Self::Remote => unreachable!("a task sends to its own outputs"),
         }
-        Ok(())
     }
 
     pub(super) fn pop(&self) -> io::Result<Option<Envelope<Message>>> {

@@ -3,14 +3,14 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use chandy_lamport::Envelope;
 use chandy_lamport::frame::{self, FrameError};
+use chandy_lamport::{Envelope, SnapshotId};
 
 use super::cipher::Cipher;
 use super::control_link::ControlLink;
 use crate::TaskError;
 use crate::body::message::Message;
-use crate::job::Decode;
+use crate::job::{Decode, Divide};
 
 /// The sending end of a TCP channel. Sending never blocks.
 #[derive(Debug)]
@@ -20,6 +20,7 @@ pub(super) struct Outgoing {
     /// The encoded frames to send. The first `sent_bytes` bytes have already been sent.
     bytes: Vec<u8>,
     sent_bytes: usize,
+    divide: Divide,
 }
 
 /// The receiving end of a TCP channel.
@@ -36,7 +37,7 @@ pub(super) struct Incoming {
 }
 
 impl Outgoing {
-    pub(super) fn new(link: ControlLink) -> io::Result<Self> {
+    pub(super) fn new(link: ControlLink, divide: Divide) -> io::Result<Self> {
         let (stream, cipher, _) = link.into_parts();
         stream.set_nonblocking(true)?;
         Ok(Self {
@@ -44,6 +45,7 @@ impl Outgoing {
             cipher,
             bytes: Vec::new(),
             sent_bytes: 0,
+            divide,
         })
     }
 
@@ -51,21 +53,36 @@ impl Outgoing {
         self.bytes.len() - self.sent_bytes < QUEUED_MAX
     }
 
-    pub(super) fn push(&mut self, envelope: &Envelope<Message>) -> Result<(), TaskError> {
-        let encoded;
-        let envelope = match envelope {
-            Envelope::Data { colour, message } => {
-                encoded = message.encode()?;
-                Envelope::Data {
-                    colour: *colour,
-                    message: &encoded[..],
-                }
-            }
-            &Envelope::Marker { id, marker } => Envelope::Marker { id, marker },
-            Envelope::End => Envelope::End,
-        };
+    /// Queues an envelope, and returns the number of envelopes in which it will arrive.
+    pub(super) fn push(&mut self, envelope: Envelope<Message>) -> Result<u64, TaskError> {
+        match envelope {
+            Envelope::Data { colour, message } => return self.push_message(colour, message),
+            Envelope::Marker { id, marker } => self.push_frame(&Envelope::Marker { id, marker })?,
+            Envelope::End => self.push_frame(&Envelope::End)?,
+        }
+        Ok(1)
+    }
+
+    /// Divides a batch that is too large. Only its encoding tells its size, so channels within a
+    /// process, which encode nothing, have no such limit.
+    fn push_message(&mut self, colour: SnapshotId, message: Message) -> Result<u64, TaskError> {
+        let bytes = message.encode()?;
+        let is_divisible = matches!(&message, Message::Batch(batch) if batch.len() > 1);
+        if is_divisible && bytes.len() > BATCH_BYTES_MAX {
+            // Records differ in size, so the parts get some room.
+            let parts = bytes.len().div_ceil(BATCH_BYTES_MAX / 2);
+            drop(bytes);
+            let parts = (self.divide)(message, parts)?.into_iter();
+            return parts.map(|part| self.push_message(colour, part)).sum();
+        }
+        let message = &bytes[..];
+        self.push_frame(&Envelope::Data { colour, message })?;
+        Ok(1)
+    }
+
+    fn push_frame(&mut self, envelope: &Envelope<&[u8]>) -> Result<(), TaskError> {
         let start = self.bytes.len();
-        frame::encode(&envelope, &mut self.bytes);
+        frame::encode(envelope, &mut self.bytes);
         let encrypted = self.cipher.encrypt_from(start, &mut self.bytes);
         encrypted.map_err(TaskError::io("encrypting records"))
     }
@@ -163,5 +180,7 @@ fn invalid_frame(error: FrameError) -> io::Error {
 /// Maximum size of the send queue: a few batches.
 const QUEUED_MAX: usize = 256 << 10;
 const READ_BYTES: usize = 64 << 10;
-/// Maximum length of a message.
+/// The size above which a batch is divided.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Maximum length of a message, and thus of a record.
 const FRAME_MAX: usize = 256 << 20;

@@ -365,10 +365,12 @@ impl Worker {
                 if let Some(envelope) = envelope {
                     // Count the message before sending it, so that the number of messages in flight
                     // is never underestimated.
-                    self.statuses[self.worker_index]
-                        .sent
-                        .fetch_add(1, Ordering::AcqRel);
-                    endpoints[link].push(envelope)?;
+                    let count = &self.statuses[self.worker_index].sent;
+                    count.fetch_add(1, Ordering::AcqRel);
+                    let parts = endpoints[link].push(envelope)?;
+                    if parts > 1 {
+                        count.fetch_add(parts - 1, Ordering::AcqRel);
+                    }
                     sent += 1;
                 }
             }

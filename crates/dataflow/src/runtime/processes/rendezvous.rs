@@ -102,7 +102,8 @@ impl<'a> Rendezvous<'a> {
                     self.processes.continuous.local_channel(link.is_back_edge)
                 }
                 (_, to) => {
-                    let outgoing = Outgoing::new(self.dial(to, ConnectionKind::Records(number))?);
+                    let control = self.dial(to, ConnectionKind::Records(number))?;
+                    let outgoing = Outgoing::new(control, link.divide);
                     Endpoint::Outgoing(Mutex::new(outgoing.map_err(connection_error)?))
                 }
             });
