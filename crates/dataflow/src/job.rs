@@ -94,7 +94,7 @@ pub(crate) struct TaskNode {
     /// channel.
     pub(crate) inputs: Vec<usize>,
     pub(crate) outputs: Vec<usize>,
-    ports: Ports,
+    pub(crate) ports: Ports,
 }
 
 /// A channel between two tasks.

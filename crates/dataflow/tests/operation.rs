@@ -16,6 +16,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::leader_proxy;
 use crate::oracle::{lines, write_debug_line};
+use crate::ordered_input::Input;
 use crate::outputs::sorted;
 use crate::processes::{process, two_addresses};
 use crate::shared_storage::SharedStorage;
@@ -322,4 +323,64 @@ fn metrics_of_snapshots_match_the_report() {
             assert!(found.contains(&line), "{line} is not in {found:?}");
         }
     }
+}
+
+/// Returns the value of the sample that begins with `name`.
+#[track_caller]
+fn sample(samples: &[String], name: &str) -> f64 {
+    let value = samples.iter().find_map(|line| line.strip_prefix(name));
+    let value = value.unwrap_or_else(|| panic!("{name} is not in {samples:?}"));
+    value.trim().parse().unwrap()
+}
+
+#[test]
+fn metrics_show_which_split_holds_the_watermark() {
+    for (timing, expected) in [
+        (Timing::new(0), [0.0, 0.0, 1.0]),
+        (Timing::new(0).idle_after(1), [0.0; 3]),
+    ] {
+        let topic = Input::new(vec![vec![5, 50], vec![7], vec![]], true, 0);
+        topic.world().kill_at = 200;
+        let program = Program::new(KeyGroups::new(16).expect("allowed"));
+        let times = program.split_source("topic", 1, 4, topic);
+        times.timed(|time| *time, timing).for_each(|_| drop);
+        let job = program.job();
+        let (_, found) = metrics_of(|| Local::new(Protocol::Aligned, 1).run(&job).unwrap_err());
+        let holds = |split| {
+            let labels = format!("{{operator=\"topic\",task=\"0\",split=\"{split}\"}}");
+            sample(&found, &format!("split_holds_watermark{labels}"))
+        };
+        assert_eq!([0, 1, 2].map(holds), expected);
+    }
+}
+
+#[test]
+fn metrics_show_the_size_of_the_state_and_backpressure() {
+    let program = Program::new(KeyGroups::new(16).expect("allowed"));
+    let numbers = program.source("numbers", 1, 1, |_| Generator::new(0, 1, 100, |n| n));
+    let init = || "x".repeat(1_000);
+    let kept = numbers
+        .key_by(|n| *n)
+        .stateful("keep", 1, init, |_, _, n, out| out.push(n));
+    kept.for_each(|_| drop);
+    let job = program.job();
+    let state = r#"state_bytes{operator="keep",task="0"}"#;
+    let backpressure =
+        |name| format!("backpressure_microseconds_total{{operator=\"{name}\",task=\"0\"}}");
+
+    // The source fills its output in each turn, and waits while the other task runs.
+    let continuous = Continuous {
+        capacity: 1,
+        increments_max: 0,
+        ..Continuous::new()
+    };
+    let stopper = Stopper::default();
+    let (_, found) = metrics_of(|| continuous.run(&job, MemoryStorage::default(), &stopper));
+    assert!((100_000.0..110_000.0).contains(&sample(&found, state)));
+    assert!(sample(&found, &backpressure("numbers")) > 0.0);
+    assert_eq!(sample(&found, &backpressure("keep")), 0.0);
+
+    let mut storage = MemoryStorage::default();
+    let (_, found) = metrics_of(|| micro_batches().run(&job, &mut storage, &stopper));
+    assert!((100_000.0..110_000.0).contains(&sample(&found, state)));
 }

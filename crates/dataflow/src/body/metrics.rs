@@ -48,6 +48,26 @@ impl TaskLabels {
         counter!(NAME, &self.0)
     }
 
+    pub(crate) fn holds_watermark(&self, split: &str) -> Gauge {
+        const NAME: &str = "dataflow_split_holds_watermark";
+        describe_gauge!(NAME, "Whether a split holds back its task's watermark");
+        gauge!(NAME, &[&self.0[..], &[("split", split.into())]].concat())
+    }
+
+    #[cfg(any(feature = "threads", feature = "micro-batch"))]
+    pub(crate) fn state_bytes(&self) -> Gauge {
+        const NAME: &str = "dataflow_state_bytes";
+        describe_gauge!(NAME, "The size of a task's keyed state in a snapshot");
+        gauge!(NAME, &self.0)
+    }
+
+    #[cfg(feature = "threads")]
+    pub(crate) fn backpressure(&self) -> Counter {
+        const NAME: &str = "dataflow_backpressure_microseconds_total";
+        describe_counter!(NAME, "The time for which a task's output was full");
+        counter!(NAME, &self.0)
+    }
+
     fn watermark(&self) -> Gauge {
         const NAME: &str = "dataflow_watermark";
         describe_gauge!(NAME, "A task's watermark, in the unit of event time");

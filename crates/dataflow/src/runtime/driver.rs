@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use chandy_lamport::{Action, Coordinator, Event, SnapshotId};
 
 use super::continuous::{Continuous, Report};
-use super::snapshot_metrics::{SnapshotMetrics, keep_recent};
+use super::snapshot_metrics::{SnapshotMetrics, keep_recent, publish_state_size};
 use super::snapshot_writer::{WriteResult, WriterCommand};
 use super::stopper::{Ended, Stopper};
 use super::termination::Termination;
@@ -170,6 +170,9 @@ impl<'a> Driver<'a> {
                 self.report.bytes += bytes;
                 self.metrics.bytes.increment(bytes);
                 self.failure = self.failure.take().or(error);
+                if let Event::Acknowledged { task, part, .. } = &event {
+                    publish_state_size(self.job, *task, part);
+                }
                 self.delete_files_if_aborted(&event);
                 return Ok(self.coordinate(event));
             }

@@ -20,7 +20,7 @@ use chandy_lamport::state::upgrade_state_file;
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage};
 use rdd::JobError;
 
-use super::snapshot_metrics::{SnapshotMetrics, keep_recent};
+use super::snapshot_metrics::{SnapshotMetrics, keep_recent, publish_state_size};
 use super::stopper::{Ended, Stopper, create_savepoint};
 use crate::body::RestoredState;
 use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
@@ -395,6 +395,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                 self.report.bytes += file.length;
                 part.state.push(file);
             }
+            publish_state_size(self.job, task, &part);
             parts.push((task, part));
         }
         let manifest = Manifest {

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
+use chandy_lamport::manifest::{Part, Task as TaskId};
 use metrics::{Counter, Histogram, counter, describe_counter, describe_histogram, histogram};
+
+use crate::Job;
+use crate::body::metrics::TaskLabels;
 
 pub(super) struct SnapshotMetrics {
     completed: Counter,
@@ -29,6 +33,17 @@ impl SnapshotMetrics {
     pub(super) fn completed(&self, duration: Duration) {
         self.completed.increment(1);
         self.seconds.record(duration);
+    }
+}
+
+/// Publishes the size of the files from which a task would restore its keyed state.
+pub(super) fn publish_state_size(job: &Job, task: TaskId, part: &Part) {
+    if !part.state.is_empty()
+        && let Some(index) = job.ids().position(|other| other == task)
+    {
+        let bytes: u64 = part.state.iter().map(|file| file.length).sum();
+        let labels = TaskLabels::new(&job.node(index).ports);
+        labels.state_bytes().set(bytes as f64);
     }
 }
 

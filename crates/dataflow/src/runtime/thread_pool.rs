@@ -1,5 +1,6 @@
 //! The worker threads and the snapshot writer thread of one process.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -15,6 +16,7 @@ use super::snapshot_writer::{WriterCommand, run_snapshot_writer};
 use super::stopper::Ended;
 use super::termination::MessageCounts;
 use super::worker::{Command, NO_WORKER, TaskPlacement, Worker, WorkerEvent, WorkerStatus};
+use crate::body::metrics::TaskLabels;
 use crate::task::Task;
 use crate::{Job, TaskError};
 
@@ -77,7 +79,10 @@ impl ThreadPool {
         let mut numbers: Vec<_> = tasks.iter().map(|(_, task)| task.id().subtask).collect();
         numbers.sort_unstable();
         numbers.dedup();
+        let mut backpressure = BTreeMap::new();
         for (index, mut task) in tasks {
+            let labels = TaskLabels::new(&job.node(index).ports);
+            backpressure.insert(index, labels.backpressure());
             task.set_increments_max(options.increments_max);
             let worker = numbers.partition_point(|n| *n < task.id().subtask) % workers;
             worker_of[index] = worker;
@@ -90,6 +95,7 @@ impl ThreadPool {
             worker_of: worker_of.into_iter().map(AtomicUsize::new).collect(),
             steps: none(),
             nanos: none(),
+            backpressure,
             task_senders,
             is_aborted: AtomicBool::new(false),
         });
@@ -103,6 +109,7 @@ impl ThreadPool {
                 job: job.clone(),
                 pauses: vec![None; tasks.len()],
                 stopped: vec![None; tasks.len()],
+                blocked_at: vec![None; job.tasks()],
                 tasks,
                 endpoints: endpoints.clone(),
                 statuses: statuses.clone(),

@@ -1,5 +1,6 @@
 //! A worker thread, which runs a subset of a job's tasks.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use chandy_lamport::SnapshotId;
 use chandy_lamport::manifest::Task as TaskId;
+use metrics::Counter;
 
 use super::activity::Activity;
 use super::channel::{Endpoint, connection_error};
@@ -118,6 +120,8 @@ pub(super) struct TaskPlacement {
     /// nanoseconds.
     pub(super) steps: Vec<AtomicU64>,
     pub(super) nanos: Vec<AtomicU64>,
+    /// The microseconds for which each task has waited for a full output.
+    pub(super) backpressure: BTreeMap<usize, Counter>,
     /// For each worker, the channel on which it receives migrating tasks.
     pub(super) task_senders: Vec<Sender<(usize, Task)>>,
     /// Whether the run has been aborted. Workers then stop waiting for migrating tasks, which may
@@ -151,6 +155,8 @@ pub(super) struct Worker {
     pub(super) pauses: Vec<Option<Duration>>,
     /// For each task, the time at which a stop-the-world snapshot paused it.
     pub(super) stopped: Vec<Option<Instant>>,
+    /// By the index of a task in the job, when its last turn ended because an output was full.
+    pub(super) blocked_at: Vec<Option<Instant>>,
 }
 
 impl Worker {
@@ -242,6 +248,7 @@ impl Worker {
             let migrating = self.tasks.swap_remove(slot);
             self.pauses.swap_remove(slot);
             self.stopped.swap_remove(slot);
+            self.blocked_at[task] = None;
             self.placement.worker_of[task].store(to, Ordering::Release);
             // Ignore send errors. They occur only if the receiver has exited, in which case it
             // reports its own error.
@@ -284,16 +291,25 @@ impl Worker {
     fn run_task(&mut self, slot: usize) -> Result<bool, TaskError> {
         let mut progressed = self.receive_messages(slot)?;
         let (started_at, mut steps) = (Instant::now(), 0);
+        let index = self.tasks[slot].0;
+        if let Some(blocked_at) = self.blocked_at[index].take() {
+            let micros = u64::try_from((started_at - blocked_at).as_micros());
+            self.placement.backpressure[&index].increment(micros.unwrap_or(u64::MAX));
+        }
         while steps < STEPS_PER_ROUND {
             progressed |= self.serialize_state(slot)?;
             // Backpressure: a task does not run while one of its forward outputs is full.
-            if self.has_full_output(slot) || !self.call_task(slot, Task::work)? {
+            if self.has_full_output(slot) {
+                self.blocked_at[index] = Some(Instant::now());
+                break;
+            }
+            if !self.call_task(slot, Task::work)? {
                 break;
             }
             steps += 1;
         }
         if steps > 0 {
-            let (index, took) = (self.tasks[slot].0, started_at.elapsed().as_nanos());
+            let took = started_at.elapsed().as_nanos();
             let took = u64::try_from(took).unwrap_or(u64::MAX);
             self.placement.steps[index].fetch_add(steps, Ordering::Relaxed);
             self.placement.nanos[index].fetch_add(took, Ordering::Relaxed);

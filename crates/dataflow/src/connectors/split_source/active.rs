@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metrics::Gauge;
+
 use crate::connectors::source::labelled_cursor;
 use crate::time::split::Split;
 use crate::{Source, Time};
@@ -16,6 +18,8 @@ pub(super) struct ActiveSplit<R: Source> {
     pub(super) cursor: Option<Vec<u8>>,
     pub(super) last_read: u64,
     pub(super) time: Split,
+    /// Only a split that was once found empty has this gauge, so files leave no series behind.
+    pub(super) holds_watermark: Option<Gauge>,
 }
 
 impl<R: Source> ActiveSplit<R> {
@@ -32,6 +36,12 @@ impl<R: Source> ActiveSplit<R> {
     pub(super) fn discard_reader(&mut self) {
         self.reader = None;
         self.peeked = None;
+    }
+
+    fn publish_hold(&self, holds_watermark: bool) {
+        if let Some(gauge) = &self.holds_watermark {
+            gauge.set(u8::from(holds_watermark));
+        }
     }
 
     /// The split that holds back the watermark is read first, so that windows close early. Without
@@ -86,6 +96,7 @@ impl<R: Source> ActiveSplits<R> {
 
     pub(super) fn remove(&mut self, id: u32) -> ActiveSplit<R> {
         let split = self.splits.remove(&id).expect("the split is active");
+        split.publish_hold(false);
         self.tried.remove(&id);
         self.waiting.remove(&split.rank(id));
         split
@@ -123,8 +134,11 @@ impl<R: Source> ActiveSplits<R> {
     }
 
     pub(super) fn return_times(&mut self, times: BTreeMap<u32, Split>) {
+        let awaited = times.values().filter(|time| !time.idle);
+        let earliest = awaited.map(|time| time.latest).min();
         for (id, time) in times {
             let split = self.splits.get_mut(&id).expect("the split is active");
+            split.publish_hold(!time.idle && Some(time.latest) == earliest);
             split.time = time;
             if !self.tried.contains(&id) {
                 self.waiting.insert(split.rank(id));

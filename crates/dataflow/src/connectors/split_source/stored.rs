@@ -24,6 +24,9 @@ pub(super) struct StoredSplit {
     /// Whether the source has been told that a completed snapshot holds the split's end.
     #[serde(default)]
     pub(super) is_finished: bool,
+    /// Whether the split has a gauge, which each micro-batch must keep up to date.
+    #[serde(default)]
+    pub(super) has_gauge: bool,
     /// The position at which a new reader continues, if the split has been read before. A split
     /// that has ended keeps it if it has a fingerprint, because it may grow.
     pub(super) cursor: Option<Vec<u8>>,

@@ -289,7 +289,9 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
             label: Some(stable_hash(&key)),
             ..split.time
         };
+        let gauge = || TaskLabels::new(&self.ports).holds_watermark(&self.known[&key].name);
         self.active.insert(ActiveSplit {
+            holds_watermark: split.has_gauge.then(gauge),
             key,
             reader: None,
             peeked: None,
@@ -409,6 +411,10 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         }
         self.reads += 1;
         split.last_read = self.reads;
+        if records.is_empty() && !has_ended && split.holds_watermark.is_none() {
+            let name = &self.known[&split.key].name;
+            split.holds_watermark = Some(TaskLabels::new(&self.ports).holds_watermark(name));
+        }
         // A split that only waits for its server must not become idle.
         if records.is_empty() && reader.delayed_splits().is_empty() {
             split.time.is_drained = true;
@@ -585,6 +591,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
                 stored.cursor = split.position();
                 stored.last_read = split.last_read;
                 stored.time = split.time.clone();
+                stored.has_gauge = split.holds_watermark.is_some();
             })?;
         }
         let mut captured = CapturedState::default();
