@@ -24,8 +24,9 @@ pub(crate) use descriptor::{Operator, OperatorName, operator_index};
 
 /// The graph of tasks and channels that [`Program::job`](crate::Program::job) builds.
 ///
-/// Pass it to a runtime: [`Local`](crate::Local) for tests, or `Continuous` (feature `threads`) for
-/// production. A job can be run repeatedly, and resumes from the latest snapshot in the storage.
+/// Pass it to a runtime: `Continuous` (feature `threads`) on one host, `MicroBatch` (feature
+/// `micro-batch`) on a cluster, or [`Local`](crate::Local) in tests. A job can be run repeatedly,
+/// and resumes from the latest snapshot in the storage.
 #[derive(Clone, Debug)]
 pub struct Job {
     groups: KeyGroups,

@@ -22,8 +22,9 @@ use crate::{Backend, Record, SplitSource, Stream};
 
 /// The builder of a streaming job.
 ///
-/// Create streams with [`source`](Self::source), transform them, end each in a
-/// [sink](Stream::sink), and then call [`job`](Self::job). See [`Stream`] for an example.
+/// Create streams with [`split_source`](Self::split_source), give them
+/// [event time](Stream::event_time), transform them, end each with [`Stream::write_to`], and then
+/// call [`job`](Self::job). See the [crate example](crate).
 #[derive(Clone, Debug)]
 pub struct Program {
     pub(crate) groups: KeyGroups,
@@ -65,8 +66,8 @@ impl Program {
     /// Adds a source with `tasks` parallel tasks. Each task calls `open` with its index, and emits
     /// batches of at most `batch` records. `name` identifies the source's position in snapshots.
     ///
-    /// The tasks must read different records, and their number cannot change between runs. With
-    /// [`split_source`](Self::split_source), the runtime divides the input instead.
+    /// The tasks must read different records, and their number cannot change between runs. Prefer
+    /// [`split_source`](Self::split_source) for an input that has splits.
     ///
     /// # Panics
     ///

@@ -296,9 +296,9 @@ impl<T: Record> Stream<T> {
         });
     }
 
-    /// Ends the stream in an exactly-once sink. Each task calls `open` with its index to get its
-    /// own output. `format` appends a record's bytes, including any line ending, to a buffer that
-    /// is written when the next snapshot completes.
+    /// Like [`write_to`](Self::write_to), for an output that takes bytes. Each task calls `open`
+    /// with its index. `format` appends a record's bytes, including any line ending, to a buffer
+    /// that is written when the next snapshot completes.
     ///
     /// After a scale-down or a rollback, `open` is also called for subtasks that the job no longer
     /// has, to complete or truncate their outputs.

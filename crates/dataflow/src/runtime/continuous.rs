@@ -25,29 +25,32 @@ use crate::{Job, TaskError};
 ///
 /// # Examples
 ///
-/// Copy the errors in a log to a file, exactly once across restarts. This also needs the feature
+/// Copy the errors in some logs to files, exactly once across restarts. This also needs the feature
 /// `files`, and the feature `directory` of `chandy-lamport`.
 ///
 /// ```
 /// use chandy_lamport::{Directory, KeyGroups};
-/// use dataflow::{Continuous, FileOutput, Lines, Program, Stopper};
+/// use dataflow::lines::DirectoryLines;
+/// use dataflow::{Continuous, Program, RollingFiles, Stopper};
 ///
 /// let directory = tempfile::tempdir()?;
 /// let path = |name| directory.path().join(name);
-/// let (input, output) = (path("app.log"), path("errors"));
-/// std::fs::write(&input, "INFO started\nERROR disk full\n")?;
+/// std::fs::create_dir(path("logs"))?;
+/// std::fs::write(path("logs/monday"), "INFO started\nERROR disk full\n")?;
 ///
 /// let program = Program::new(KeyGroups::new(128).unwrap());
 /// program
-///     .source("log", 1, 64, move |_| Lines::of(&input))
+///     .split_source("logs", 2, 64, DirectoryLines::of(&path("logs")))
 ///     .filter(|line| line.starts_with("ERROR"))
-///     .sink(
-///         move |_| FileOutput::new(&output),
-///         |line, bytes| bytes.extend(format!("{line}\n").bytes()),
-///     );
+///     .write_to(RollingFiles::new(&path("errors"), |line: &String, bytes| {
+///         bytes.extend(format!("{line}\n").bytes());
+///     }));
 /// let storage = Directory::open(&path("snapshots"))?;
 /// Continuous::new().run(&program.job(), storage, &Stopper::default())?;
-/// assert_eq!(std::fs::read_to_string(path("errors"))?, "ERROR disk full\n");
+///
+/// let files = std::fs::read_dir(path("errors"))?.flatten();
+/// let text: String = files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).collect();
+/// assert_eq!(text, "ERROR disk full\n");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]

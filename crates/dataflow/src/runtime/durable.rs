@@ -18,7 +18,7 @@ use crate::restore::recovery;
 use crate::{Job, TaskError, Time};
 
 /// A runtime with stateless workers. Every state change is persisted before its results are passed
-/// downstream.
+/// downstream. It illustrates a design. For production, use [`Continuous`](crate::Continuous).
 #[derive(Clone, Debug)]
 pub struct Durable {
     workers: usize,

@@ -35,7 +35,7 @@ use lineage::{Batch, Element, Plan};
 use retry::{OUTAGE_MAX, retry};
 use task::{SharedStorage, StateFile, TaskState, is_attempt_file, not_shared};
 
-/// Runs a job in micro-batches.
+/// The runtime for clusters, which runs a job in micro-batches.
 #[derive(Clone, Debug)]
 pub struct MicroBatch {
     /// The executor of the tasks.

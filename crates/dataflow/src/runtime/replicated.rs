@@ -13,7 +13,8 @@ use super::stopper::{Ended, Stopper};
 use crate::connectors::split_source::replicas_refused;
 use crate::{Job, TaskError};
 
-/// A runtime that runs several replicas of a job, each on one or more threads.
+/// A runtime that runs several replicas of a job, each on one or more threads. It illustrates a
+/// design. For production, use [`Continuous`](crate::Continuous).
 #[derive(Clone, Debug)]
 pub struct Replicated {
     /// Number of replicas.
