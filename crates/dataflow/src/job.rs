@@ -24,8 +24,9 @@ pub(crate) use descriptor::{Operator, OperatorName, operator_index};
 
 /// The graph of tasks and channels that [`Program::job`](crate::Program::job) builds.
 ///
-/// Pass it to a runtime: [`Local`](crate::Local) for tests, or `Continuous` (feature `threads`) for
-/// production. A job can be run repeatedly, and resumes from the latest snapshot in the storage.
+/// Pass it to a runtime: `Continuous` (feature `threads`) on one host, `MicroBatch` (feature
+/// `micro-batch`) on a cluster, or [`Local`](crate::Local) in tests. A job can be run repeatedly,
+/// and resumes from the latest snapshot in the storage.
 #[derive(Clone, Debug)]
 pub struct Job {
     groups: KeyGroups,
@@ -64,6 +65,9 @@ pub(crate) struct Vertex {
 /// Decodes a channel's message from a snapshot.
 pub(crate) type Decode = fn(&[u8]) -> Result<Message, SchemaError>;
 
+/// Divides a channel's batch into a number of smaller ones.
+pub(crate) type Divide = fn(Message, usize) -> Result<Vec<Message>, TaskError>;
+
 /// An input of a vertex.
 #[derive(Clone)]
 pub(crate) struct Input {
@@ -73,6 +77,7 @@ pub(crate) struct Input {
     /// Whether the sending tasks share one event time, and so become idle only together.
     pub(crate) has_shared_time: bool,
     pub(crate) decode: Decode,
+    pub(crate) divide: Divide,
 }
 
 /// How the tasks of two vertices are connected.
@@ -90,7 +95,7 @@ pub(crate) struct TaskNode {
     /// channel.
     pub(crate) inputs: Vec<usize>,
     pub(crate) outputs: Vec<usize>,
-    ports: Ports,
+    pub(crate) ports: Ports,
 }
 
 /// A channel between two tasks.
@@ -102,6 +107,8 @@ pub(crate) struct Link {
     pub(crate) input: Channel,
     pub(crate) is_back_edge: bool,
     pub(crate) decode: Decode,
+    #[cfg_attr(not(feature = "processes"), expect(dead_code))]
+    pub(crate) divide: Divide,
 }
 
 impl Job {
@@ -193,6 +200,7 @@ impl Job {
                     input: self.tasks[to].inputs.len(),
                     is_back_edge: input.is_back_edge,
                     decode: input.decode,
+                    divide: input.divide,
                 });
                 self.tasks[from].outputs.push(link);
                 self.tasks[to].inputs.push(link);

@@ -296,9 +296,9 @@ impl<T: Record> Stream<T> {
         });
     }
 
-    /// Ends the stream in an exactly-once sink. Each task calls `open` with its index to get its
-    /// own output. `format` appends a record's bytes, including any line ending, to a buffer that
-    /// is written when the next snapshot completes.
+    /// Like [`write_to`](Self::write_to), for an output that takes bytes. Each task calls `open`
+    /// with its index. `format` appends a record's bytes, including any line ending, to a buffer
+    /// that is written when the next snapshot completes.
     ///
     /// After a scale-down or a rollback, `open` is also called for subtasks that the job no longer
     /// has, to complete or truncate their outputs.
@@ -427,6 +427,7 @@ impl<T: Record> Stream<T> {
             is_back_edge: true,
             has_shared_time: false,
             decode: Message::decode::<T>,
+            divide: Message::divide::<T>,
         }));
         Self::start_vertex(program, new_vertex, (name, tasks), inputs, time)
     }
@@ -464,6 +465,7 @@ impl<T: Record> Stream<T> {
             is_back_edge: false,
             has_shared_time: open_vertex.time.is_shared,
             decode: Message::decode::<U>,
+            divide: Message::divide::<U>,
         };
         self.open_vertices.iter().map(input).collect()
     }

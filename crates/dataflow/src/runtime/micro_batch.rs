@@ -6,6 +6,7 @@
 mod lineage;
 mod retry;
 mod task;
+mod watchdog;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -19,7 +20,7 @@ use chandy_lamport::state::upgrade_state_file;
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage};
 use rdd::JobError;
 
-use super::snapshot_metrics::{SnapshotMetrics, keep_recent};
+use super::snapshot_metrics::{SnapshotMetrics, keep_recent, publish_state_size};
 use super::stopper::{Ended, Stopper, create_savepoint};
 use crate::body::RestoredState;
 use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
@@ -34,7 +35,7 @@ use lineage::{Batch, Element, Plan};
 use retry::{OUTAGE_MAX, retry};
 use task::{SharedStorage, StateFile, TaskState, is_attempt_file, not_shared};
 
-/// Runs a job in micro-batches.
+/// The runtime for clusters, which runs a job in micro-batches.
 #[derive(Clone, Debug)]
 pub struct MicroBatch {
     /// The executor of the tasks.
@@ -71,6 +72,7 @@ impl MicroBatch {
     ///
     /// Fails if a task, the storage or the batch executor fails. After the first batch, a source
     /// or a sink that reports a lost connection or a timeout is tried again for five minutes.
+    /// Also fails if a function of a task does not return within ten minutes.
     ///
     /// # Panics
     ///
@@ -122,7 +124,11 @@ impl MicroBatch {
         stopper: &Stopper,
     ) -> Result<BatchReport, TaskError> {
         assert!(!job.has_cycle(), "MicroBatch does not support cycles");
-        let plan = Arc::new(Plan::new(recovery::prepare_job(job, storage), shared));
+        let plan = Arc::new(Plan::new(
+            recovery::prepare_job(job, storage),
+            shared,
+            stopper.clone(),
+        ));
         let mut own_result = None;
         // A worker needs the result to replay the program up to a later job. It gets a plain copy.
         let copy = self.context.drive(
@@ -389,6 +395,7 @@ impl<'a, S: Storage<Error: Display>> Run<'a, S> {
                 self.report.bytes += file.length;
                 part.state.push(file);
             }
+            publish_state_size(self.job, task, &part);
             parts.push((task, part));
         }
         let manifest = Manifest {

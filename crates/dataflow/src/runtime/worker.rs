@@ -1,5 +1,7 @@
 //! A worker thread, which runs a subset of a job's tasks.
 
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, TryRecvError};
@@ -9,7 +11,9 @@ use std::time::{Duration, Instant};
 
 use chandy_lamport::SnapshotId;
 use chandy_lamport::manifest::Task as TaskId;
+use metrics::Counter;
 
+use super::activity::Activity;
 use super::channel::{Endpoint, connection_error};
 use super::snapshot_writer::WriteResult;
 use super::stopper::Ended;
@@ -75,6 +79,12 @@ pub(super) enum WorkerEvent {
         expect(dead_code, reason = "there is no other process")
     )]
     SavepointRequested(String),
+    /// Another process has found a call that keeps snapshots from completing.
+    #[cfg_attr(
+        not(feature = "processes"),
+        expect(dead_code, reason = "there is no other process")
+    )]
+    Stalled(String),
 }
 
 /// The part of a worker's state that other threads can read.
@@ -88,6 +98,9 @@ pub(super) struct WorkerStatus {
     pub(super) executed: AtomicU64,
     /// Whether the worker made no progress in its last round and has nothing more to send.
     pub(super) idle: AtomicBool,
+    pub(super) activity: Activity,
+    /// Whether the run has ended without this worker. Another run may own the outputs by now.
+    pub(super) is_abandoned: AtomicBool,
 }
 
 impl WorkerStatus {
@@ -107,6 +120,8 @@ pub(super) struct TaskPlacement {
     /// nanoseconds.
     pub(super) steps: Vec<AtomicU64>,
     pub(super) nanos: Vec<AtomicU64>,
+    /// The microseconds for which each task has waited for a full output.
+    pub(super) backpressure: BTreeMap<usize, Counter>,
     /// For each worker, the channel on which it receives migrating tasks.
     pub(super) task_senders: Vec<Sender<(usize, Task)>>,
     /// Whether the run has been aborted. Workers then stop waiting for migrating tasks, which may
@@ -140,6 +155,8 @@ pub(super) struct Worker {
     pub(super) pauses: Vec<Option<Duration>>,
     /// For each task, the time at which a stop-the-world snapshot paused it.
     pub(super) stopped: Vec<Option<Instant>>,
+    /// By the index of a task in the job, when its last turn ended because an output was full.
+    pub(super) blocked_at: Vec<Option<Instant>>,
 }
 
 impl Worker {
@@ -231,6 +248,7 @@ impl Worker {
             let migrating = self.tasks.swap_remove(slot);
             self.pauses.swap_remove(slot);
             self.stopped.swap_remove(slot);
+            self.blocked_at[task] = None;
             self.placement.worker_of[task].store(to, Ordering::Release);
             // Ignore send errors. They occur only if the receiver has exited, in which case it
             // reports its own error.
@@ -273,16 +291,25 @@ impl Worker {
     fn run_task(&mut self, slot: usize) -> Result<bool, TaskError> {
         let mut progressed = self.receive_messages(slot)?;
         let (started_at, mut steps) = (Instant::now(), 0);
+        let index = self.tasks[slot].0;
+        if let Some(blocked_at) = self.blocked_at[index].take() {
+            let micros = u64::try_from((started_at - blocked_at).as_micros());
+            self.placement.backpressure[&index].increment(micros.unwrap_or(u64::MAX));
+        }
         while steps < STEPS_PER_ROUND {
             progressed |= self.serialize_state(slot)?;
             // Backpressure: a task does not run while one of its forward outputs is full.
-            if self.has_full_output(slot) || !self.call_task(slot, Task::work)? {
+            if self.has_full_output(slot) {
+                self.blocked_at[index] = Some(Instant::now());
+                break;
+            }
+            if !self.call_task(slot, Task::work)? {
                 break;
             }
             steps += 1;
         }
         if steps > 0 {
-            let (index, took) = (self.tasks[slot].0, started_at.elapsed().as_nanos());
+            let took = started_at.elapsed().as_nanos();
             let took = u64::try_from(took).unwrap_or(u64::MAX);
             self.placement.steps[index].fetch_add(steps, Ordering::Relaxed);
             self.placement.nanos[index].fetch_add(took, Ordering::Relaxed);
@@ -354,10 +381,12 @@ impl Worker {
                 if let Some(envelope) = envelope {
                     // Count the message before sending it, so that the number of messages in flight
                     // is never underestimated.
-                    self.statuses[self.worker_index]
-                        .sent
-                        .fetch_add(1, Ordering::AcqRel);
-                    endpoints[link].push(envelope)?;
+                    let count = &self.statuses[self.worker_index].sent;
+                    count.fetch_add(1, Ordering::AcqRel);
+                    let parts = endpoints[link].push(envelope)?;
+                    if parts > 1 {
+                        count.fetch_add(parts - 1, Ordering::AcqRel);
+                    }
                     sent += 1;
                 }
             }
@@ -386,9 +415,13 @@ impl Worker {
     ) -> Result<R, TaskError> {
         let now = Instant::now();
         let millis = u64::try_from((now - self.started_at).as_millis()).unwrap_or(u64::MAX);
-        let task = &mut self.tasks[slot].1;
+        let (index, task) = &mut self.tasks[slot];
         let before = task.captures();
-        let result = call(task, millis)?;
+        let status = &self.statuses[self.worker_index];
+        let result = status.activity.call(*index, now, || call(task, millis))?;
+        if status.is_abandoned.load(Ordering::Acquire) {
+            return Err(TaskError::io("running")(ErrorKind::Interrupted.into()));
+        }
         let stopped = task.is_stopped();
         if task.captures() > before && !stopped {
             let pause = &mut self.pauses[slot];
