@@ -49,6 +49,7 @@ pub(crate) struct Progress {
     pub(crate) finished_tasks: BTreeSet<u32>,
 }
 
+#[cfg(any(feature = "processes", feature = "micro-batch"))]
 impl Progress {
     fn merge(&mut self, other: Self) {
         self.is_endless |= other.is_endless;

@@ -44,7 +44,13 @@ fn count(times: Stream<u64>, name: &str, output: &MemoryOutput) {
 
 fn both_sides_of_a_split(directory: &TempDir, outputs: &[MemoryOutput; 2]) -> Job {
     let program = program();
-    let by_parity = |time: u64| if time % 2 == 0 { Ok(time) } else { Err(time) };
+    let by_parity = |time: u64| {
+        if time.is_multiple_of(2) {
+            Ok(time)
+        } else {
+            Err(time)
+        }
+    };
     let (even, odd) = times(&program, directory).split("odd", by_parity);
     count(even, "even count", &outputs[0]);
     count(odd, "odd count", &outputs[1]);

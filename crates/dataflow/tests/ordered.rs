@@ -150,7 +150,11 @@ fn check_seed(seed: u64) {
     let has_idleness = random(0, 2) == 0;
     let is_topic = random(1, 3) == 0;
     let input = if is_topic {
-        topic(seed, 2 + random(2, 4), has_idleness && seed % 2 == 0)
+        topic(
+            seed,
+            2 + random(2, 4),
+            has_idleness && seed.is_multiple_of(2),
+        )
     } else {
         directory(seed, 10 + random(2, 20))
     };

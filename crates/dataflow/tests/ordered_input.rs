@@ -35,7 +35,7 @@ impl World {
         seeded_rng::splitmix64(&mut self.random) % end
     }
 
-    /// Lets time pass. Each partition gets a record meanwhile, so none with records to come is idle.
+    /// Lets time pass. Each partition with records to come gets one meanwhile, so it is not idle.
     pub(crate) fn stall(&mut self) {
         self.clock += 1;
         self.arrived += usize::from(self.is_topic);

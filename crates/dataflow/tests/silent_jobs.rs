@@ -12,7 +12,7 @@ use crate::ordered_input::Input;
 use crate::runtimes::Runtime;
 use crate::shared_storage::SharedStorage;
 
-/// Says that it never ends, and has no records but these. It fails after many reads, to end the test.
+/// Says that it never ends, and has only these records. It fails after many reads, to end the test.
 struct Quiet(u64, &'static [u64]);
 
 const GAVE_UP: &str = "waiting for records";

@@ -54,7 +54,7 @@ pub trait SplitSource: Send {
     ///
     /// # Errors
     ///
-    /// Fails if the split is unavailable, and with an I/O error of the kind `NotFound` if it is gone.
+    /// Fails if the split is unavailable. If it is gone, the I/O error has the kind `NotFound`.
     fn fingerprint(&mut self, _name: &str, _length: u64) -> Result<Option<Fingerprint>, TaskError> {
         Ok(None)
     }

@@ -155,7 +155,12 @@ impl Lister {
             }
             self.is_new = false;
         }
-        let Recognized { known, new, .. } = self.recognize()?;
+        let is_followed = self.source.listing_interval().is_some();
+        let Recognized { known, new, .. } = if self.listed_at.is_none() && !is_followed {
+            self.recognize_until_stable()?
+        } else {
+            self.recognize()?
+        };
         // An input that is only missing, such as an unmounted directory, must not be read again.
         let is_missing = new.is_empty() && known.iter().all(Option::is_none);
         for (split, listed) in self.listing.splits.values_mut().zip(known) {
@@ -167,7 +172,7 @@ impl Lister {
         if !is_missing {
             self.forget_deleted();
         }
-        if self.listed_at.is_none() || self.source.listing_interval().is_some() {
+        if self.listed_at.is_none() || is_followed {
             for identity in new {
                 self.assign(identity, None);
             }
@@ -190,6 +195,19 @@ impl Lister {
             };
             self.assign(identity, Some(cursor));
         }
+    }
+
+    /// Lists until two listings agree. A source that ends has no later listing in this run, so a
+    /// split that it missed before a newer one would be late in the next run.
+    fn recognize_until_stable(&mut self) -> Result<Recognized, TaskError> {
+        let mut found = self.recognize()?;
+        for _ in 0..RELISTINGS_MAX {
+            let previous = std::mem::replace(&mut found, self.recognize()?);
+            if previous.new == found.new {
+                break;
+            }
+        }
+        Ok(found)
     }
 
     /// Lists the splits, and finds the known ones among them. A listing can miss a file that is
@@ -263,19 +281,23 @@ impl Lister {
 /// The number of deleted splits that are remembered for each task, so that they are not read again
 /// if they return.
 const DELETED_SPLITS_MAX: usize = 4_096;
+const RELISTINGS_MAX: usize = 16;
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Fingerprint;
 
-    struct Files(u64);
+    /// Returns a prepared listing for each call. Each letter is a file.
+    struct Files {
+        listings: std::vec::IntoIter<&'static str>,
+        interval: Option<Time>,
+    }
 
     impl Listable for Files {
         fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError> {
-            self.0 += 4;
-            let names = (0..self.0).map(|file| format!("{file:02}"));
-            Ok(names.map(|name| (name, String::new())).collect())
+            let names = self.listings.next().unwrap().chars();
+            Ok(names.map(|name| (name.into(), String::new())).collect())
         }
 
         fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError> {
@@ -283,7 +305,7 @@ mod tests {
         }
 
         fn listing_interval(&self) -> Option<Time> {
-            Some(1)
+            self.interval
         }
 
         fn fingerprint(&mut self, _: &str, _: u64) -> Result<Option<Fingerprint>, TaskError> {
@@ -291,25 +313,43 @@ mod tests {
         }
     }
 
-    #[test]
-    fn task_that_was_captured_after_a_later_listing_gets_no_split_that_the_snapshot_lacks() {
+    /// Returns a lister for three tasks, which have seen the listings with these last serials.
+    fn lister(listings: Vec<&'static str>, interval: Option<Time>, serials: [u64; 3]) -> Lister {
         let tasks = Tasks {
             count: 3,
             key_groups: KeyGroups::new(16).unwrap(),
             alone: None,
         };
-        let restored = |last_serial| RestoredSplits {
+        let listings = listings.into_iter();
+        let mut lister = Lister::new(Box::new(Files { listings, interval }), "files", tasks);
+        let restored = serials.map(|last_serial| RestoredSplits {
             last_serial: Some(last_serial),
             ..RestoredSplits::default()
-        };
-        let mut lister = Lister::new(Box::new(Files(0)), "files", tasks);
-        lister.restore([(0, restored(2)), (1, restored(6)), (2, restored(2))].into());
-        lister.list(0, None).unwrap();
+        });
+        lister.restore((0..).zip(restored).collect());
+        lister
+    }
+
+    /// Lists, and returns the task of each file in the order of their names.
+    fn owners(lister: &mut Lister) -> Vec<u32> {
         let mut owners = BTreeMap::new();
-        for (key, split) in lister.list(1, None).unwrap().splits {
-            assert_eq!(tasks.owner(&key), split.task);
+        for (key, split) in lister.list(0, None).unwrap().splits {
+            assert_eq!(lister.tasks.owner(&key), split.task);
             owners.insert(split.identity.name, split.task);
         }
-        assert!(owners.into_values().eq([0, 2, 0, 2, 1, 2, 0, 1]));
+        owners.into_values().collect()
+    }
+
+    #[test]
+    fn task_that_was_captured_after_a_later_listing_gets_no_split_that_the_snapshot_lacks() {
+        let mut lister = lister(vec!["abcd", "abcdefgh"], Some(1), [2, 6, 2]);
+        assert_eq!(owners(&mut lister), [0, 2, 0, 2]);
+        assert_eq!(owners(&mut lister), [0, 2, 0, 2, 1, 2, 0, 1]);
+    }
+
+    #[test]
+    fn source_that_ends_misses_no_file_before_a_newer_one() {
+        let mut lister = lister(vec!["ac", "abce", "abcde", "abcde"], None, [0; 3]);
+        assert_eq!(owners(&mut lister), [0, 1, 2, 0, 1]);
     }
 }

@@ -72,7 +72,7 @@ pub(crate) fn recognize(
         entries = unmatched;
     }
     Ok(Recognized {
-        new: matcher.without_links(entries)?,
+        new: matcher.without_links(&entries)?,
         known: matcher.claims,
         has_missed_entry,
     })
@@ -170,7 +170,7 @@ impl<'a> Matcher<'a> {
     /// Drops the entries that are further names of a known split, or of an earlier entry.
     fn without_links(
         &mut self,
-        entries: Vec<SplitIdentity>,
+        entries: &[SplitIdentity],
     ) -> Result<Vec<SplitIdentity>, TaskError> {
         let file_of = |entry: &SplitIdentity| entry.fingerprint.map(|it| it.file);
         let mut listed = BTreeMap::new();
@@ -178,7 +178,7 @@ impl<'a> Matcher<'a> {
             listed.extend(file_of(claim).map(|file| (file, claim)));
         }
         let mut new = Vec::new();
-        for entry in &entries {
+        for entry in entries {
             // The file may have grown between the two fingerprints. Contents are compared because
             // not all file systems number their files.
             if let Some(other) = file_of(entry).and_then(|file| listed.get(&file))

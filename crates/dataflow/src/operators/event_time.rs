@@ -165,10 +165,11 @@ impl<F, T> EventTime<F, T> {
         self.computed_at = self.computed_at.or(previous.computed_at);
         next.computed_at = Some(now);
         for (id, split) in &mut self.splits {
-            let label = split.label.unwrap_or(u64::from(*id));
+            let label = split.label.unwrap_or_else(|| u64::from(*id));
             let carried = previous.started_at.get(&label);
             let carried = carried.filter(|_| !split.has_own_timer).copied();
-            let started_at = *split.last_record_at.get_or_insert(carried.unwrap_or(now));
+            let started_at = split.last_record_at.or(carried).unwrap_or(now);
+            split.last_record_at = Some(started_at);
             next.started_at.insert(label, started_at);
         }
     }

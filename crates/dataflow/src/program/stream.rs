@@ -237,7 +237,7 @@ impl<T: Record> Stream<T> {
                 .add_idling_sources(self.received_time().origin.sources);
         }
         let stream = self.change_time(|time| time.generate_watermarks(&timing.counters));
-        stream.then_per_branch(|_, branch| {
+        stream.then_per_branch(move |_, branch| {
             let (time, timing, origin) = (time.clone(), timing.clone(), branch.origin.clone());
             move |_: &TaskInfo, ports: &Ports, next| -> Box<dyn Push<T>> {
                 let check = TimeCheck::new(ports, &origin);

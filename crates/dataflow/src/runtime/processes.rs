@@ -216,7 +216,7 @@ impl Processes {
             drop(event_sender);
             let mut sender = control.clone_sender().map_err(connection_error)?;
             let (command_sender, commands) = mpsc::channel();
-            scope.spawn(move || forward_commands(control, &command_sender));
+            scope.spawn(move || forward_commands(job, control, &command_sender));
             let mut follower = Follower {
                 job,
                 pool,
@@ -310,7 +310,6 @@ impl Follower<'_> {
                         .unwrap_or_default();
                     self.send(Some(FollowerMessage::Mismatches(mismatches)))?;
                 }
-                Ok(LeaderMessage::News(news)) => self.job.inputs.receive(news),
                 Ok(message) => match message.into_command() {
                     Some(Command::Stop(ended)) => return Ok(ended),
                     Some(Command::Count(round)) => {
@@ -424,12 +423,16 @@ fn forward_events(
     }
 }
 
-/// Forwards messages from the first process, until the connection ends.
-fn forward_commands(mut control: ControlLink, commands: &Sender<LeaderMessage>) {
-    while control
-        .receive()
-        .is_ok_and(|message| commands.send(message).is_ok())
-    {}
+/// Forwards messages from the first process, until the connection ends. News is applied here, so
+/// that commands do not queue behind it.
+fn forward_commands(job: &Job, mut control: ControlLink, commands: &Sender<LeaderMessage>) {
+    while let Ok(message) = control.receive() {
+        if let LeaderMessage::News(news) = message {
+            job.inputs.receive(news);
+        } else if commands.send(message).is_err() {
+            return;
+        }
+    }
 }
 
 fn read_manifest(storage: &AnyStorage<'_>, id: SnapshotId) -> Result<Manifest, TaskError> {

@@ -98,7 +98,7 @@ impl Replicated {
             .iter()
             .map(Replica::threads)
             .collect::<Result<_, _>>()?;
-        // A source that ends closes its windows then, so it gives the same results without idleness.
+        // The end of a source closes its windows, so it gives the same results without idleness.
         if let Some(source) = job.inputs.find_endless(&job.idling_sources) {
             return Err(idleness_refused(source));
         }

@@ -254,20 +254,20 @@ impl ThreadPool {
     fn join_workers(self, patience: Duration) -> Result<(), TaskError> {
         // The writer and the links end when these channels close.
         drop((self.writer_commands, self.others));
-        let mut result = Ok(());
+        let mut first_hung = None;
         for (worker, status) in self.workers.into_iter().zip(self.statuses.iter()) {
             while !worker.is_finished() {
                 if let Some(call) = status.activity.hung_call(patience) {
                     status.is_abandoned.store(true, Ordering::Release);
                     // Another worker may be waiting for one of its tasks.
                     self.placement.is_aborted.store(true, Ordering::Release);
-                    result = result.and(Err(call.into_error(&self.job)));
+                    first_hung.get_or_insert(call);
                     break;
                 }
                 thread::sleep(JOIN_INTERVAL);
             }
         }
-        result
+        first_hung.map_or(Ok(()), |call| Err(call.into_error(&self.job)))
     }
 
     /// Returns the number of processes.

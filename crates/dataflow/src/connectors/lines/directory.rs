@@ -62,7 +62,7 @@ pub struct DirectoryLines {
     skips_vanished: bool,
     filter: Option<Arc<NameFilter>>,
     on_finished: Option<Arc<FileCallback>>,
-    /// The last fingerprint of each whole file, so that a listing reads only files that have changed.
+    /// The last fingerprint of each whole file, so that a listing reads only changed files.
     fingerprints: BTreeMap<String, (FileStatus, Fingerprint)>,
 }
 

@@ -326,7 +326,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         if split.reader.is_some() {
             return Ok(());
         }
-        // The lister has its own clone of the source, and this one may open only what it has listed.
+        // The lister has another clone of the source, and this one may open only what it has listed.
         if !std::mem::replace(&mut self.has_listed_itself, true) {
             self.source.list()?;
         }
