@@ -245,6 +245,15 @@ fn empty_partition_becomes_idle_in_each_runtime() {
 }
 
 #[test]
+fn fast_side_of_a_fork_sends_its_watermark_again_after_a_rescale() {
+    let slow = Vec::from_iter((0..30).chain([END]));
+    let deployment = Deployment::new(Input::new(vec![slow, vec![END]], true, 0), false);
+    deployment.run(&deployment.job(2, 2), &Runtime::MicroBatch(1), 10);
+    deployment.run(&deployment.job(4, 2), &Runtime::MicroBatch(8), 500);
+    deployment.assert_complete("rescaled");
+}
+
+#[test]
 fn tasks_without_files_follow_after_one_listing() {
     let input = Input::new(vec![vec![0, 5, END]], false, 0);
     input.world().arrived = 1;

@@ -90,12 +90,24 @@ fn share_task_cursors(job: &Job, manifest: &mut Manifest) {
 ///
 /// Watermarks are stored by input index. Without this reset, a slow input could inherit the
 /// watermark of a fast input, and its records would be dropped as late.
+///
+/// The tasks behind a fork each follow one sender, so they may differ. All take their common
+/// minimum, as their receivers do. A faster task would not send its watermark to them again.
 fn remap_watermarks(
     job: &Job,
     stored: &JobMetadata,
     manifest: &mut Manifest,
 ) -> Result<(), TaskError> {
     let current = JobMetadata::from_job(job);
+    let mut slowest_task = BTreeMap::new();
+    for (task, part) in &manifest.parts {
+        let operator = current.operators.get(operator_index(task.operator));
+        if operator.is_some_and(|it| !it.is_stateful && !it.is_source(&current.operators)) {
+            let time = min_watermark(&part.cursor)?;
+            let slowest = slowest_task.entry(task.operator).or_insert(time);
+            *slowest = time.min(*slowest);
+        }
+    }
     for (task, part) in &mut manifest.parts {
         let operator = current
             .operators
@@ -109,7 +121,10 @@ fn remap_watermarks(
         if !part.channels.is_empty() {
             return Err(RestoreError::UnderWay.into());
         }
-        let slowest = min_watermark(&part.cursor)?.to_le_bytes();
+        let slowest = match slowest_task.get(&task.operator) {
+            Some(time) => time.to_le_bytes(),
+            None => min_watermark(&part.cursor)?.to_le_bytes(),
+        };
         part.cursor = slowest.repeat(part.cursor.len() / slowest.len());
     }
     Ok(())
