@@ -150,7 +150,11 @@ fn check_seed(seed: u64) {
     let has_idleness = random(0, 2) == 0;
     let is_topic = random(1, 3) == 0;
     let input = if is_topic {
-        topic(seed, 2 + random(2, 4), has_idleness && seed % 2 == 0)
+        topic(
+            seed,
+            2 + random(2, 4),
+            has_idleness && seed.is_multiple_of(2),
+        )
     } else {
         directory(seed, 10 + random(2, 20))
     };
@@ -238,6 +242,15 @@ fn empty_partition_becomes_idle_in_each_runtime() {
         deployment.run(&deployment.job(2, 1), &runtime, LISTINGS_MAX);
         deployment.assert_complete(runtime);
     }
+}
+
+#[test]
+fn fast_side_of_a_fork_sends_its_watermark_again_after_a_rescale() {
+    let slow = Vec::from_iter((0..30).chain([END]));
+    let deployment = Deployment::new(Input::new(vec![slow, vec![END]], true, 0), false);
+    deployment.run(&deployment.job(2, 2), &Runtime::MicroBatch(1), 10);
+    deployment.run(&deployment.job(4, 2), &Runtime::MicroBatch(8), 500);
+    deployment.assert_complete("rescaled");
 }
 
 #[test]
