@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 
 use crc32fast::Hasher;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::body::message::{from_bytes, to_bytes};
 use crate::{CommitPoint, Output, TaskError};
@@ -83,6 +83,7 @@ pub(crate) struct OutputState {
     /// extended given only its previous value.
     checksum: u32,
     /// The transactions after the committed bytes. Any of them may be written already.
+    #[serde(serialize_with = "serialize_byte_strings")]
     pub(crate) prepared: Vec<Vec<u8>>,
     /// Version 3 stores this after the sink's other state.
     #[serde(skip)]
@@ -207,6 +208,11 @@ impl OutputState {
             },
         )
     }
+}
+
+/// In postcard, this gives the same bytes as the derived code, which writes them one at a time.
+fn serialize_byte_strings<S: Serializer>(all: &[Vec<u8>], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(all.iter().map(|bytes| serde_bytes::Bytes::new(bytes)))
 }
 
 fn checksum_differs(

@@ -4,6 +4,7 @@ use std::io;
 
 use rdkafka::message::{BorrowedMessage, Headers, Message};
 use serde::{Deserialize, Serialize};
+use serde_bytes::Bytes;
 
 /// The key, value and headers of a Kafka message. It can also be a record of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,9 +20,9 @@ pub struct KafkaMessage {
 
 /// The fields of a message in a snapshot. This format must not change with the public type.
 type Stored<'a> = (
-    Option<&'a [u8]>,
-    Option<&'a [u8]>,
-    Vec<(&'a str, Option<&'a [u8]>)>,
+    Option<&'a Bytes>,
+    Option<&'a Bytes>,
+    Vec<(&'a str, Option<&'a Bytes>)>,
 );
 
 impl KafkaMessage {
@@ -41,8 +42,9 @@ impl KafkaMessage {
     #[must_use]
     pub fn copy_of(message: &BorrowedMessage<'_>) -> Self {
         let headers = message.headers().into_iter().flat_map(Headers::iter);
-        let headers = headers.map(|header| (header.key, header.value)).collect();
-        Self::from_stored((message.key(), message.payload(), headers))
+        let headers = headers.map(|header| (header.key, header.value.map(Bytes::new)));
+        let [key, value] = [message.key(), message.payload()].map(|bytes| bytes.map(Bytes::new));
+        Self::from_stored((key, value, headers.collect()))
     }
 
     /// Sets the key.
@@ -62,10 +64,10 @@ impl KafkaMessage {
     fn from_stored((key, value, headers): Stored<'_>) -> Self {
         let headers = headers.into_iter();
         Self {
-            key: key.map(Vec::from),
-            value: value.map(Vec::from),
+            key: key.map(|bytes| bytes.to_vec()),
+            value: value.map(|bytes| bytes.to_vec()),
             headers: headers
-                .map(|(name, value)| (name.into(), value.map(Vec::from)))
+                .map(|(name, value)| (name.into(), value.map(|bytes| bytes.to_vec())))
                 .collect(),
         }
     }
@@ -74,13 +76,13 @@ impl KafkaMessage {
         let headers = self
             .headers
             .iter()
-            .map(|(name, value)| (&name[..], value.as_deref()));
+            .map(|(name, value)| (&name[..], value.as_deref().map(Bytes::new)));
         let stored: Stored<'_> = (
-            self.key.as_deref(),
-            self.value.as_deref(),
+            self.key.as_deref().map(Bytes::new),
+            self.value.as_deref().map(Bytes::new),
             headers.collect(),
         );
-        bytes.extend(crate::body::message::to_bytes(&stored));
+        postcard::to_io(&stored, bytes).expect("a vector takes any bytes");
     }
 
     /// Removes the first encoded message from `bytes`.
