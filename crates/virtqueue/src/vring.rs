@@ -189,6 +189,10 @@ impl<B: VringBitmap> Vring<B> {
     pub fn drain_removed_memory(&self) {
         let mut life_cycle = self.0.lock();
         if !life_cycle.take_removed_memory() {
+            if life_cycle.is_active() {
+                // The driver does not kick for the requests that the device has just put back.
+                self.0.missing_memory.kick();
+            }
             return;
         }
         let was_enabled = mem::replace(&mut life_cycle.is_enabled, false);

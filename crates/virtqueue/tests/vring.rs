@@ -497,6 +497,9 @@ fn error_of_the_handler_is_signalled() {
     }
     assert_eq!(session.vring.error(), Some(VringError::WorkerEnded));
     assert_eq!(session.error.read().unwrap(), 1);
+    session.vring.reset();
+    assert_eq!(session.vring.error(), Some(VringError::WorkerEnded));
+    assert_eq!(session.error.read().unwrap(), 1);
 }
 
 #[test]

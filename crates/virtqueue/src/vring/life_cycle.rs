@@ -442,7 +442,10 @@ impl<B: VringBitmap> LifeCycle<B> {
     fn reset(&mut self) {
         self.requests.reset();
         self.running = None;
-        self.error = None;
+        // No restart of the ring brings the thread back.
+        if self.error.take() == Some(VringError::WorkerEnded) {
+            self.fail(VringError::WorkerEnded);
+        }
         self.is_call_due = false;
         self.has_late_requests = false;
         self.removed.clear();

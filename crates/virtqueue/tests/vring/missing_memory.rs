@@ -198,6 +198,18 @@ fn backend_waits_for_the_request_in_removed_memory() {
 }
 
 #[test]
+fn request_that_is_put_back_for_a_memory_update_is_offered_again() {
+    let mut session = Session::with_two_regions(0);
+    let request = session.request(HIGH);
+    session.synchronize();
+    while session.events.try_recv().is_ok() {}
+    assert!(request.put_back().is_ok());
+    session.vring.drain_removed_memory();
+    let request = session.pop_after_event().unwrap();
+    session.serve(request, HIGH);
+}
+
+#[test]
 fn request_that_outlasts_its_memory_stops_the_ring() {
     let mut session = Session::with_two_regions(0);
     let request = session.request(HIGH);
