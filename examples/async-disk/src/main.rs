@@ -2,12 +2,13 @@
 
 mod disk;
 
-use std::mem::{self, ManuallyDrop};
+use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::{fs::File, io, time::Duration};
+use std::{io, mem::ManuallyDrop, thread, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::Parser;
@@ -44,7 +45,6 @@ fn main() -> Result<()> {
     let disk = Disk::new(image, Duration::from_millis(options.max_delay.into()))?;
     let (uring, disk) = (disk.uring.as_raw_fd(), Arc::new(Mutex::new(disk)));
     let (socket, name) = (&options.socket, options.socket.display());
-    // The framework deletes any file at this path.
     let is_free = (socket.metadata().ok()).is_none_or(|old| old.file_type().is_socket());
     ensure!(
         is_free,
@@ -61,15 +61,24 @@ fn main() -> Result<()> {
     served.with_context(|| name.to_string())
 }
 
-/// Serves one front end. Unlike the framework's `serve`, this does not delete the socket of a
-/// successor that has taken the path in the meantime.
+/// Serves one front end. Unlike the framework's `serve`, this lets no second one wait for ever, and
+/// does not delete the socket of a successor that has taken the path in the meantime.
 fn serve(daemon: &mut VhostUserDaemon<Arc<Mutex<Disk>>>, socket: &Path) -> Result<()> {
     let inode = || socket.metadata().map(|file| file.ino()).ok();
-    let mut listener = Listener::new(socket, true)?;
+    if inode().is_some() {
+        fs::remove_file(socket)?;
+    }
+    let listener = UnixListener::bind(socket)?;
     let own_inode = inode();
-    let served = daemon.start(&mut listener).and_then(|()| daemon.wait());
-    if inode() != own_inode {
-        mem::forget(listener);
+    let started = daemon.start(&mut Listener::from(listener.try_clone()?));
+    thread::spawn(move || {
+        while listener.accept().is_ok() {
+            log::warn!("a second front end was refused: start another daemon for it");
+        }
+    });
+    let served = started.and_then(|()| daemon.wait());
+    if inode() == own_inode {
+        _ = fs::remove_file(socket);
     }
     match served {
         Ok(()) | Err(HandleRequest(Disconnected | PartialMessage)) => Ok(()),

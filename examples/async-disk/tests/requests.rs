@@ -1,7 +1,8 @@
 //! Valid and invalid requests from a front end without a guest.
 
 use std::fs;
-use std::os::unix::net::UnixListener;
+use std::io::Read;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::process::Command;
 
 use virtqueue::vm_memory::{Bytes, GuestAddress};
@@ -111,4 +112,16 @@ fn ending_daemon_deletes_its_socket_but_not_a_successors() {
         assert!(daemon.0.wait().unwrap().success());
         assert_eq!(socket.exists(), has_successor);
     }
+}
+
+#[test]
+fn second_front_end_is_disconnected() {
+    let directory = tempfile::tempdir().unwrap();
+    let [socket, image] = ["socket", "image"].map(|name| directory.path().join(name));
+    fs::write(&image, [1; 4096]).unwrap();
+    let _daemon = start_listener(Command::new(DISK).args([&socket, &image]), &socket);
+    let mut front_end = FrontEnd::connect(&socket);
+    let mut second = UnixStream::connect(&socket).unwrap();
+    assert_eq!(second.read(&mut [0]).unwrap(), 0);
+    assert_eq!(front_end.run(&[(READ, 0, 4096)]), [OK]);
 }
