@@ -278,6 +278,22 @@ async fn copied_directory_is_refused_until_the_operator_accepts_it() {
 }
 
 #[tokio::test]
+async fn node_stops_when_its_segments_are_deleted() {
+    let root = tempfile::tempdir().unwrap();
+    let (node, _) = bootstrap(root.path()).await;
+    node.group(1).propose(&String::new()).await.unwrap();
+    for entry in fs::read_dir(root.path().join("log")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|suffix| suffix == "log") {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    while node.group(1).propose(&String::new()).await.is_ok() {}
+    let error = node.stopped().await.unwrap_err();
+    assert!(format!("{error:?}").contains("NotFound"), "{error:?}");
+}
+
+#[tokio::test]
 async fn blocked_or_panicking_query_does_not_stall_other_requests() {
     let root = tempfile::tempdir().unwrap();
     let (nodes, members) = cluster(root.path(), 1, None).await;

@@ -1,9 +1,10 @@
-//! Tells the files of a log from copies of them.
+//! Tells the files of a log from copies of them, and notices when they are deleted.
 //!
 //! The file `original` has its own time of creation as its text. No program can set that time, so a
 //! copy does not match its text. The file is replaced as the log grows, so that an old copy does
 //! not match either if it is written back over the original.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 use raft_log::wal::{Files, Storage, StorageError};
 
 const FILE: &str = "original";
+const SEGMENT_SUFFIX: &str = ".log";
 /// Replacing the file at each sync would slow down small writes.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -39,6 +41,8 @@ pub(super) struct MarkedLog {
     files: Files,
     mark: PathBuf,
     renewed_at: Option<Instant>,
+    /// The segments that have existed, and that the log has not removed itself.
+    segments: BTreeSet<String>,
 }
 
 impl MarkedLog {
@@ -47,6 +51,7 @@ impl MarkedLog {
             files: Files::new(log),
             mark: log.join(FILE),
             renewed_at: None,
+            segments: BTreeSet::new(),
         }
     }
 
@@ -58,18 +63,45 @@ impl MarkedLog {
         }
         fs::rename(new, &self.mark)
     }
+
+    /// Fails if a segment is gone. An open file still takes writes then, which no restart finds.
+    fn check_segments(&mut self, written: &str) -> Result<(), StorageError> {
+        let names = match self.files.list() {
+            Ok(names) => names,
+            Err(StorageError::NotFound) => Vec::new(),
+            // A lack of file descriptors, for example, says nothing about the files.
+            Err(_) => return Ok(()),
+        };
+        let names = BTreeSet::from_iter(names);
+        self.segments.insert(written.into());
+        if let Some(name) = self.segments.difference(&names).next() {
+            log::error!(
+                "{} was deleted or moved under the running node: put it back, or replace the node",
+                self.mark.with_file_name(name).display()
+            );
+            return Err(StorageError::NotFound);
+        }
+        self.segments = names;
+        self.segments.retain(|name| name.ends_with(SEGMENT_SUFFIX));
+        Ok(())
+    }
+
+    fn prepare_sync(&mut self, name: &str) -> Result<(), StorageError> {
+        let is_recent = |at: Instant| at.elapsed() < RENEWAL_INTERVAL;
+        if self.renewed_at.is_some_and(is_recent) {
+            return Ok(());
+        }
+        self.check_segments(name)?;
+        self.renewed_at = Some(Instant::now());
+        // On a full disk, the last file keeps serving.
+        let _stays_as_it_was = self.renew();
+        Ok(())
+    }
 }
 
 impl Storage for MarkedLog {
     fn sync(&mut self, name: &str) -> Result<(), StorageError> {
-        if self
-            .renewed_at
-            .is_none_or(|at| at.elapsed() >= RENEWAL_INTERVAL)
-        {
-            self.renewed_at = Some(Instant::now());
-            // On a full disk, the last file keeps serving.
-            let _stays_as_it_was = self.renew();
-        }
+        self.prepare_sync(name)?;
         self.files.sync(name)
     }
 
@@ -94,10 +126,12 @@ impl Storage for MarkedLog {
     }
 
     fn remove(&mut self, name: &str) -> Result<(), StorageError> {
+        self.segments.remove(name);
         self.files.remove(name)
     }
 
     fn rename(&mut self, name: &str, new: &str) -> Result<(), StorageError> {
+        self.segments.remove(name);
         self.files.rename(name, new)
     }
 }

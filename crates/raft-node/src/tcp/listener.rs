@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, TcpStream};
@@ -23,6 +23,8 @@ const PERMIT_BYTES: usize = 16 << 10;
 /// The ID of a request and its result, or `None` as a keepalive.
 pub(super) type Answer = Option<(u64, Result<Response, Error>)>;
 
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox) {
     // Limit connections to half of the file descriptors, because the log needs some too. Clients
     // get half of the connections, so that they cannot lock out peers.
@@ -32,10 +34,18 @@ pub(super) async fn accept(listener: TcpListener, tls: Option<Tls>, inbox: Inbox
     let limit = descriptors.unwrap_or(usize::MAX).min(1 << 16) / 2;
     let [connections, clients] = [limit, limit / 2].map(|limit| Arc::new(Semaphore::new(limit)));
     let mut tasks = tokio::task::JoinSet::new();
+    let mut warned_at: Option<Instant> = None;
     while let Ok(permit) = connections.clone().acquire_owned().await {
-        let Ok((socket, from)) = listener.accept().await else {
-            sleep(Duration::from_millis(50)).await;
-            continue;
+        let (socket, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                    warned_at = Some(Instant::now());
+                    log::warn!("cannot accept connections: {error}");
+                }
+                sleep(Duration::from_millis(50)).await;
+                continue;
+            }
         };
         let (tls, inbox, clients) = (tls.clone(), inbox.clone(), clients.clone());
         while tasks.try_join_next().is_some() {}
