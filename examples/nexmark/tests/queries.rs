@@ -137,6 +137,11 @@ fn metrics_are_live_and_a_signal_stops_with_a_savepoint() {
     let mut first = nexmark(directory, arguments);
     let mut first = first.stdout(Stdio::piped()).spawn().unwrap();
     wait_until(&mut first, || metrics().contains(&all_read));
+    // Windows close with the listing that follows the read.
+    let has_results = |line: &str| {
+        line.starts_with("dataflow_records_out_total{operator=\"hottest\"") && !line.ends_with(" 0")
+    };
+    wait_until(&mut first, || metrics().lines().any(has_results));
     let signal = format!("kill -TERM {}", first.id());
     assert!(
         Command::new("sh")
