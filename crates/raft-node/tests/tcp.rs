@@ -275,6 +275,13 @@ async fn copied_directory_is_refused_until_the_operator_accepts_it() {
     assert_error(reopen(&renamed).await, "is a copy");
     fs::remove_file(copy.join("log/original")).unwrap();
     reopen(&copy).await.unwrap();
+
+    let linked = root.path().join("linked");
+    let mut link = std::process::Command::new("cp");
+    link.arg("-al").args([&copy, &linked]);
+    assert!(link.status().unwrap().success());
+    reopen(&copy).await.unwrap();
+    assert_error(reopen(&linked).await, "is a copy");
 }
 
 #[tokio::test]

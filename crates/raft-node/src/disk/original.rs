@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -61,7 +62,19 @@ impl MarkedLog {
         if let Some(created) = creation_nanos(&file) {
             file.write_all(format!("{created}\n").as_bytes())?;
         }
-        fs::rename(new, &self.mark)
+        let old = File::options().write(true).open(&self.mark);
+        fs::rename(new, &self.mark)?;
+        // A copy that consists of hard links shares the old file, and so its time of creation.
+        if let Ok(mut old) = old
+            && old.metadata()?.nlink() > 0
+        {
+            // Otherwise a power cut could bring the changed file back into the log.
+            File::open(self.mark.with_file_name("."))?.sync_all()?;
+            old.write_all(b"0")?;
+            old.set_len(1)?;
+            old.sync_data()?;
+        }
+        Ok(())
     }
 
     /// Fails if a segment is gone. An open file still takes writes then, which no restart finds.
