@@ -351,10 +351,15 @@ impl<V: Serve<B>, B> Served<V, B> {
         self.wait_for(Event::Disable(0..self.rings.len()));
     }
 
+    /// Returns the features that the front end has set, without the protocol's own bit.
+    fn device_features(&self) -> u64 {
+        self.session.features() & !VHOST_USER_F_PROTOCOL_FEATURES
+    }
+
     /// Negotiates the device's features, which are not final until a ring starts. All rings share
     /// the same features.
     fn negotiate(&mut self) -> Result<()> {
-        let features = self.session.features() & !VHOST_USER_F_PROTOCOL_FEATURES;
+        let features = self.device_features();
         if self.features.replace(features) != Some(features) && !self.device.negotiate(features) {
             return Err(ConnectionError::Features { features });
         }

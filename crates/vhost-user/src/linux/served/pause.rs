@@ -8,7 +8,6 @@ use virtqueue::{Config, QueueError, Serve};
 
 use super::rings::Queue;
 use super::{Result, Served};
-use crate::VHOST_USER_F_PROTOCOL_FEATURES;
 use crate::linux::ring::base;
 
 /// What a pause leaves unchanged in a ring.
@@ -39,9 +38,8 @@ impl<V: Serve<B>, B> Served<V, B> {
             return Ok(());
         }
         let now = Stopped::new(queue)?;
-        let features = self.session.features() & !VHOST_USER_F_PROTOCOL_FEATURES;
         let has_changed = before.is_some_and(|before| before != now);
-        if has_changed || self.features != Some(features) {
+        if has_changed || self.features != Some(self.device_features()) {
             return self.confirm_reset();
         }
         let has_resumed = before.is_some_and(|before| !before.is_new);
