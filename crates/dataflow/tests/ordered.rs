@@ -1,4 +1,4 @@
-//! Ordered input is never late, whatever the tasks, stalls and runtime.
+//! No record of ordered input is late, for any number of tasks, any stall and any runtime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -238,7 +238,9 @@ impl<T: Record> Stream<T> {
         }
         let stream = self.change_time(|time| time.generate_watermarks(&timing.counters));
         stream.then_per_branch(move |_, branch| {
-            let (time, timing, origin) = (time.clone(), timing.clone(), branch.origin.clone());
+            let time = time.clone();
+            let timing = timing.clone();
+            let origin = branch.origin.clone();
             move |_: &TaskInfo, ports: &Ports, next| -> Box<dyn Push<T>> {
                 let check = TimeCheck::new(ports, &origin);
                 Box::new(EventTime::new(
@@ -347,7 +349,8 @@ impl<T: Record> Stream<T> {
     {
         let open_vertices = self.open_vertices.into_iter().enumerate();
         let open_vertices = open_vertices.map(|(number, open_vertex)| {
-            let (head, operator) = (open_vertex.head, operator(number, &open_vertex.time));
+            let head = open_vertex.head;
+            let operator = operator(number, &open_vertex.time);
             OpenVertex {
                 vertex: open_vertex.vertex,
                 name: open_vertex.name,

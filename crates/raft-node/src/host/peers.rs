@@ -43,8 +43,8 @@ type Sender = (NodeId, u64, u64);
 #[derive(Default)]
 struct Peer {
     meta: PeerMeta,
-    /// Whether the directory in `meta` has ever been linked as that of a group's member. Until then,
-    /// it may be a stranger's, so it is not stored and another one may take its place.
+    /// Whether the directory in `meta` has ever been linked as that of a group's member. Until
+    /// then, it may be a stranger's, so it is not stored and another one may take its place.
     is_known: bool,
     cluster_id: Option<ClusterId>,
     /// Whether the peer has sent a message of Raft to one of this node's replicas.

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
 
 /// Returns whether `new` maps a range to the same bytes of the same files as `old` does, so that
-/// requests which use the range through `old` may go on. Parts that `old` lacks do not count.
+/// requests which use the range through `old` stay valid. Parts that `old` lacks do not count.
 pub fn maps_same_bytes<M: GuestMemoryBackend>(
     old: &M,
     new: &M,

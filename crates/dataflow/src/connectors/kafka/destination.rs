@@ -124,7 +124,8 @@ impl Destination {
             needs_keys,
             ..
         } = self.limits()?;
-        let (bytes, topic) = (message.batch_bytes() + extra, &self.topic);
+        let bytes = message.batch_bytes() + extra;
+        let topic = &self.topic;
         Ok(if bytes > batch_bytes {
             Some(format!(
                 "a message needs {bytes} bytes, and the limit for topic {topic} is {batch_bytes}. \

@@ -326,7 +326,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         if split.reader.is_some() {
             return Ok(());
         }
-        // The lister has another clone of the source, and this one may open only what it has listed.
+        // The lister has another clone of the source. This one may open only what it has listed.
         if !std::mem::replace(&mut self.has_listed_itself, true) {
             self.source.list()?;
         }
@@ -404,7 +404,8 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         records.splice(..0, peeked);
         let mut has_ended = poll == Poll::Ended && records.is_empty();
         if !is_growing && !records.is_empty() {
-            let (cursor, mut next) = (labelled_cursor(reader), Vec::new());
+            let cursor = labelled_cursor(reader);
+            let mut next = Vec::new();
             poll = reader.read(&mut next, 1)?;
             split.peeked = next.pop().map(|record| (record, cursor));
             has_ended = poll == Poll::Ended && split.peeked.is_none();

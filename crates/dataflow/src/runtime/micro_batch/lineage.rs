@@ -148,7 +148,8 @@ impl Plan {
                 CALL_MAX
             }
         };
-        let (plan, batch) = (self.clone(), batch.clone());
+        let plan = self.clone();
+        let batch = batch.clone();
         let work = move |activity: &Activity| plan.run_task(&batch, task, elements, activity);
         watch(limit, work).unwrap_or_else(|call| {
             vec![Element::Failed {

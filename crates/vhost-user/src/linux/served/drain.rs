@@ -107,7 +107,8 @@ impl<V: Serve<B>, B> Served<V, B> {
     /// Reports a long wait, which may be a slow disk or a device that will never return a request.
     /// Returns the time until the next report.
     pub(super) fn warn_if_overdue(&mut self) -> Option<Duration> {
-        let (waiting, now) = (self.waiting.as_ref()?, Instant::now());
+        let waiting = self.waiting.as_ref()?;
+        let now = Instant::now();
         if now < waiting.warn_at {
             return Some(waiting.warn_at - now);
         }
