@@ -8,7 +8,6 @@ mod large_state;
 mod limits;
 mod membership;
 mod names;
-mod namespaces;
 mod recovery;
 mod tls;
 

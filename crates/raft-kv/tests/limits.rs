@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use raft_kv::client::Client;
 use raft_kv::protocol::{Operation, ReadConsistency, Request};
+use test_support::run_in_namespaces;
 
-use crate::{Cluster, namespaces, put_operation};
+use crate::{Cluster, put_operation};
 
 #[test]
 fn clients_beyond_descriptor_limit_are_rejected() {
@@ -56,7 +57,7 @@ const SMALL_DISK: &str = r#"mount -t tmpfs -o size=128m none "$1" && export TMPD
 
 #[test]
 fn full_disk_rejects_writes_without_crashing() {
-    namespaces::run("-m", SMALL_DISK, write_to_a_full_disk);
+    run_in_namespaces("-m", SMALL_DISK, write_to_a_full_disk);
 }
 
 fn write_to_a_full_disk() {
@@ -87,7 +88,7 @@ fn write_to_a_full_disk() {
 
 #[test]
 fn deleting_keys_frees_space_on_full_disk() {
-    namespaces::run("-m", SMALL_DISK, delete_on_a_full_disk);
+    run_in_namespaces("-m", SMALL_DISK, delete_on_a_full_disk);
 }
 
 /// Fills all but 20 MiB of the file system.
@@ -148,7 +149,7 @@ fn delete_on_a_full_disk() {
 
 #[test]
 fn leader_with_full_disk_transfers_leadership_to_voter() {
-    namespaces::run("-m", "true", fill_the_leaders_disk);
+    run_in_namespaces("-m", "true", fill_the_leaders_disk);
 }
 
 fn fill_the_leaders_disk() {

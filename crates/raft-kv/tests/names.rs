@@ -3,9 +3,9 @@
 use std::fs;
 use std::net::UdpSocket;
 
-use test_support::require;
+use test_support::{require, run_in_namespaces};
 
-use crate::{Cluster, namespaces, put_operation};
+use crate::{Cluster, put_operation};
 
 /// The network setup for these tests. The DNS server never answers. `here` has two addresses, and
 /// nothing listens at the first.
@@ -17,7 +17,7 @@ const NETWORK: &str = r#"
 #[test]
 fn quorum_serves_while_dns_hangs() {
     require!(program "ip");
-    namespaces::run("-mn", NETWORK, write_with_unresolvable_peer);
+    run_in_namespaces("-mn", NETWORK, write_with_unresolvable_peer);
 }
 
 fn write_with_unresolvable_peer() {
@@ -49,7 +49,7 @@ fn write_with_unresolvable_peer() {
 #[test]
 fn all_addresses_of_a_host_name_are_tried() {
     require!(program "ip");
-    namespaces::run("-mn", NETWORK, write_through_second_address);
+    run_in_namespaces("-mn", NETWORK, write_through_second_address);
 }
 
 fn write_through_second_address() {

@@ -5,6 +5,7 @@
 
 mod heap;
 mod logs;
+mod namespaces;
 mod qtest;
 mod size;
 
@@ -18,6 +19,7 @@ use std::{env, thread};
 
 pub use heap::{AllocationCounter, HeapMeter};
 pub use logs::capture_logs;
+pub use namespaces::run_in_namespaces;
 pub use qtest::Qtest;
 pub use size::{cases, sized};
 

@@ -3,14 +3,18 @@
 use std::process::Command;
 use std::{env, thread};
 
-use test_support::require;
+use crate::require;
 
 /// Set in the child process, which is inside the namespaces.
-const INSIDE: &str = "RAFT_KV_TEST_IN_NAMESPACES";
+const INSIDE: &str = "SOFTMETAL_TEST_IN_NAMESPACES";
 
 /// Runs the current test again under `unshare` with `options`, and calls `body` there. The shell
 /// command `setup` runs first, with an empty directory as `$1`.
-pub(crate) fn run(options: &str, setup: &str, body: fn()) {
+///
+/// # Panics
+///
+/// If the test fails there.
+pub fn run_in_namespaces(options: &str, setup: &str, body: fn()) {
     if env::var_os(INSIDE).is_some() {
         return body();
     }
@@ -25,7 +29,12 @@ pub(crate) fn run(options: &str, setup: &str, body: fn()) {
         .args([options, "sh", "-c", &script, "sh"])
         .arg(directory.path())
         .arg(env::current_exe().unwrap())
-        .args([test.name().unwrap(), "--exact", "--nocapture"])
+        .args([
+            test.name().unwrap(),
+            "--exact",
+            "--nocapture",
+            "--include-ignored",
+        ])
         .env(INSIDE, "1")
         .output()
         .unwrap();
