@@ -7,6 +7,7 @@
 mod apply;
 mod baseline;
 mod compare;
+mod database_logs;
 mod error;
 mod future_times;
 mod git_index;
@@ -46,7 +47,8 @@ use error::Result;
 use receive::Receiver;
 use records::Decoder;
 use share::Share;
-use turns::Turn;
+use staging::TURN;
+use turns::{Turn, WAIT_FOR_STARTING};
 use unsynced::Unsynced;
 
 pub use error::WriteBackError;
@@ -94,7 +96,8 @@ impl Directory {
     }
 
     /// Completes or undoes the write-backs that a kill or a power cut has interrupted at the top of
-    /// this directory, and returns warnings for the user. It first waits for one that is running.
+    /// this directory, and returns warnings for the user. It first waits ten seconds for one that is
+    /// running.
     ///
     /// # Errors
     ///
@@ -103,15 +106,33 @@ impl Directory {
         let share = Share::new(&self.nodes.export, Unsynced::default());
         let top = Path::new("");
         let mut warnings = Vec::new();
-        if self.nodes.export.is_read_only() || !turns::has_temporary_files(&share, top) {
+        let export = &self.nodes.export;
+        // Only a run that may write to the whole directory of a write-back can finish it.
+        let is_unfinished_here = export.is_read_only() && share.exists(Path::new(TURN)) == Ok(true);
+        let unfinished = match is_unfinished_here {
+            true => Some(PathBuf::from(".")),
+            false => turns::find_turn_above(export.root()),
+        };
+        if let Some(path) = unfinished {
+            warnings.push(format!(
+                "a write-back in {path:?} of a share is running or was interrupted, so some files \
+                 may be old and others new: a run that can write to that directory finishes it"
+            ));
+        }
+        if export.is_read_only() || !turns::has_temporary_files(&share, top) {
             return Ok(warnings);
         }
-        match Turn::take(&share, top, &mut || {}) {
+        match Turn::take(&share, top, WAIT_FOR_STARTING, &mut || {}) {
             Ok(turn) => {
                 let result = turns::recover(&share, top, &mut warnings, &mut || {});
                 turn.release(&share);
                 result?;
             }
+            Err(Errno::BUSY) => warnings.push(
+                "another run is still in its write-back, so some files may be old and others new: \
+                 if that run is suspended, continue or end it"
+                    .into(),
+            ),
             Err(error) => warnings.push(format!(
                 "cannot tell whether another run's write-back is unfinished: {error}: check the \
                  directories \".write-back-N\""
@@ -259,12 +280,13 @@ impl Directory {
                 self.private()?.baseline.note_listing(id, &directory)?;
                 self.read_directory(request, reply)?;
             }
-            wire::INIT
-            | wire::DESTROY
-            | wire::STATFS
-            | wire::READLINK
-            | wire::READ
-            | wire::OPENDIR => {
+            wire::READ => {
+                let file = self.nodes.open_for_reading(id, FileType::RegularFile)?;
+                let export = &self.nodes.export;
+                self.private()?.baseline.note_read(export, id, &file);
+                self.dispatch(request, reply)?;
+            }
+            wire::INIT | wire::DESTROY | wire::STATFS | wire::READLINK | wire::OPENDIR => {
                 self.dispatch(request, reply)?;
             }
             wire::IOCTL => return Err(Errno::NOTTY),
@@ -317,6 +339,13 @@ impl Directory {
                     file => file?,
                 };
                 let status = self.nodes.export.attributes(&file)?;
+                // The guest would cache this lock for ever. The write-back takes the real one.
+                if name == git_index::LOCK_NAME
+                    && self.private()?.baseline.is_recent(&status)
+                    && self.nodes.export.look_up(&directory, b"HEAD").is_ok()
+                {
+                    return Err(Errno::NOENT);
+                }
                 let id = self.nodes.look_up((parent, name), &status)?;
                 let baseline = &mut self.private()?.baseline;
                 baseline.note((parent, name), id, &status);
@@ -361,10 +390,12 @@ impl Directory {
 
 fn warnings_after_commit(write_back: &mut WriteBack<'_>, mut stale: Vec<PathBuf>) -> Vec<String> {
     let mut warnings = Vec::new();
-    if let Some(paths) = format_paths(&mut write_back.received.reowned) {
+    let reowned = &mut write_back.received.reowned;
+    reowned.append(&mut write_back.plan.regrouped);
+    if let Some(paths) = format_paths(reowned) {
         warnings.push(format!(
-            "the new {paths} cannot have the old owner or group on the host: use chown if they \
-             matter"
+            "the new {paths} cannot have the old owner or group, or its directory's, on the \
+             host: use chown if they matter"
         ));
     }
     if let Some(paths) = format_paths(&mut write_back.received.with_dropped_properties) {

@@ -20,7 +20,7 @@ use super::slots::Slots;
 use super::staging::Staging;
 use super::steps::Steps;
 use super::tree::Tree;
-use super::turns::{Turn, recover};
+use super::turns::{Turn, WAIT_FOR_WRITING, recover};
 use crate::directory::nodes::identity;
 
 /// The write-back of one directory.
@@ -53,7 +53,8 @@ pub(super) fn apply(all: &mut [WriteBack<'_>], is_rejected: bool, progress: &mut
             has_failed = write_back.has_failed();
         }
     }
-    for write_back in all.iter_mut() {
+    // Two shares can contain the same file, so the last steps are undone first.
+    for write_back in all.iter_mut().rev() {
         match has_failed {
             true => write_back.abort(progress),
             false => write_back.commit(progress),
@@ -117,7 +118,7 @@ impl<'a> WriteBack<'a> {
             return;
         };
         let directory = parent(&staging.path);
-        match Turn::take(&self.share, directory, progress) {
+        match Turn::take(&self.share, directory, WAIT_FOR_WRITING, progress) {
             Ok(turn) => {
                 self.turn = Some(turn);
                 let recovered = recover(&self.share, directory, &mut self.warnings, progress);

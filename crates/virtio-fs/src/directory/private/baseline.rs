@@ -6,15 +6,15 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use host_directory::Export;
 use host_directory::host::{self, Time};
-use rustc_hash::FxHashMap;
-use rustix::fs::{FileType, Statx};
+use host_directory::{Export, has_writers};
+use rustc_hash::{FxHashMap, FxHashSet};
+use rustix::fs::{FileType, OFlags, Statx};
 use rustix::io::{Errno, Result};
 
-use super::git_index;
 use super::metadata::{Metadata, read_xattrs};
 use super::share::{Share, join};
+use super::{database_logs, git_index};
 use crate::directory::nodes::{Identity, Name, ROOT, identity};
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct Baseline {
     started: Time,
     files: FxHashMap<u64, Seen>,
     names: FxHashMap<(u64, Box<[u8]>), u64>,
-    missing: Vec<(u64, Box<[u8]>)>,
+    missing: FxHashSet<(u64, Box<[u8]>)>,
 }
 
 #[derive(Debug)]
@@ -37,11 +37,12 @@ pub(super) struct Seen {
     /// The digest of what the file stages, if it is an index of Git.
     pub(super) git_index: Option<u64>,
     has_xattrs: bool,
+    was_read: bool,
     /// A directory's mtime when the guest first listed it.
     listed: Option<Time>,
     /// The size and mtime that the guest has cached.
     cached: (u64, Time),
-    /// `None` if the host had already changed the file during the run.
+    /// `None` if the host had already changed the file during the run, or can do so unnoticed.
     version: Option<Version>,
 }
 
@@ -57,6 +58,7 @@ impl Seen {
 
 /// A guest can look for any number of names.
 const MISSING_MAX: usize = 1 << 16;
+const RECENT_SECONDS: i64 = 2;
 
 /// A name in a directory, and its node.
 type Entry = (Box<[u8]>, u64);
@@ -95,6 +97,7 @@ impl Baseline {
             metadata: Metadata::of(status),
             git_index: None,
             has_xattrs: false,
+            was_read: false,
             listed: None,
             cached: size_and_mtime(status),
             version: (!is_changed).then(|| version(status)),
@@ -107,6 +110,19 @@ impl Baseline {
             (seen.metadata.xattrs, seen.has_xattrs) = (read_xattrs(export, file)?, true);
         }
         Ok(())
+    }
+
+    /// Call this before the guest reads a file. A store through a mapping changes no ctime if its
+    /// page is already dirty, so the contents of a file that has a writer now are unknown.
+    pub(super) fn note_read(&mut self, export: &Export, id: u64, file: &File) {
+        let Some(seen) = self.files.get_mut(&id).filter(|seen| !seen.was_read) else {
+            return;
+        };
+        seen.was_read = true;
+        let opened = export.reopen(file, OFlags::RDONLY).ok();
+        if opened.and_then(has_writers) == Some(true) {
+            seen.version = None;
+        }
     }
 
     /// Call this for each file that the guest looks up by the name of Git's index.
@@ -158,6 +174,11 @@ impl Baseline {
             .collect()
     }
 
+    /// Whether a file was made during the run, or so shortly before that its program may be running.
+    pub(super) fn is_recent(&self, status: &Statx) -> bool {
+        status.stx_ctime.tv_sec >= self.started.0 - RECENT_SECONDS
+    }
+
     pub(super) fn get(&self, id: u64) -> Result<&Seen> {
         self.files.get(&id).ok_or(Errno::STALE)
     }
@@ -174,9 +195,19 @@ impl Baseline {
     }
 
     pub(super) fn note_missing(&mut self, (parent, name): Name<'_>) {
-        if self.missing.len() < MISSING_MAX {
-            self.missing.push((parent, name.into()));
+        // A missed log loses commits, and other names only lose a warning.
+        let limit = match database_logs::is_log(name) {
+            true => 2 * MISSING_MAX,
+            false => MISSING_MAX,
+        };
+        if self.missing.len() < limit {
+            self.missing.insert((parent, name.into()));
         }
+    }
+
+    /// Whether the guest has looked for the name in vain.
+    pub(super) fn was_missing(&self, parent: u64, name: &[u8]) -> bool {
+        self.missing.contains(&(parent, name.into()))
     }
 
     /// The regular files and symbolic links that the host has changed since the guest looked them

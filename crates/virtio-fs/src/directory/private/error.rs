@@ -52,7 +52,10 @@ pub enum WriteBackError {
     )]
     Left(PathBuf),
     /// The host changed a path while the write-back was applied, so that could not be undone.
-    #[error("the host has changed {0:?} in the middle of a write-back: check that file")]
+    #[error(
+        "the host has changed {0:?} in the middle of a write-back, so it may have the guest's \
+         changes: compare it with the earlier version in \"guest-changes-N/host\""
+    )]
     NotUndone(PathBuf),
     /// The write-back in this directory could be neither completed nor undone.
     #[error(

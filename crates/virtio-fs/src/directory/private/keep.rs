@@ -8,7 +8,7 @@ use rustix::io::{Errno, Result};
 use super::journal::{Addition, Journal, Put, Removal, Stamp};
 use super::metadata::Metadata;
 use super::share::{Share, parent};
-use super::staging::free_path;
+use super::staging::{free_path, hide_from_git};
 use super::steps::spare;
 
 /// The guest's new and modified files, by their paths.
@@ -35,6 +35,7 @@ pub(super) fn keep(
     let host = kept.join(HOST);
     let mut changes = INTRODUCTION.to_owned();
     share.make_directories(&kept)?;
+    hide_from_git(share, &kept);
     for (path, removal) in &journal.removals {
         let _ = writeln!(changes, "remove {path:?}");
         if let Removal::Take { slot, .. } = removal {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use host_directory::host;
 use rustc_hash::{FxHashMap, FxHashSet};
-use rustix::fs::Statx;
+use rustix::fs::{Mode, Statx};
 use rustix::io::Errno;
 
 use super::baseline::Baseline;
@@ -23,14 +23,14 @@ use super::share::{Share, join, parent};
 use super::staging::Staging;
 use super::tree::{Change, Source, Tree};
 use super::users::is_in_use;
-use super::{git_index, moves};
+use super::{database_logs, git_index, moves};
 use crate::directory::nodes::{Identity, ROOT, identity};
 
 /// `git status` holds the lock of the index for moments, and `git commit` while an editor is open.
 const GIT_LOCK_POLLS: u32 = 100;
 const GIT_LOCK_INTERVAL: Duration = Duration::from_millis(20);
 
-type Result<T> = std::result::Result<T, Conflict>;
+type Result<T, E = Conflict> = std::result::Result<T, E>;
 
 /// The steps, of which the additions have no slots yet.
 #[derive(Debug, Default)]
@@ -44,6 +44,8 @@ pub(super) struct Plan {
     /// The directories whose times the steps advance, and the times that they should have.
     pub(super) times: Vec<(PathBuf, Metadata)>,
     pub(super) outside_links: Vec<PathBuf>,
+    /// The new files that do not get the group of their set-group-ID directory.
+    pub(super) regrouped: Vec<PathBuf>,
     /// The files of which Linux cannot tell whether they have writers.
     pub(super) possibly_in_use: Vec<PathBuf>,
     /// The new paths of the directories that are renamed as a whole, by their old ones.
@@ -193,6 +195,9 @@ impl Planner<'_> {
         self.plan.times.push((place.path.clone(), metadata));
         let present = existing.as_ref().map(|(present, _)| present.as_path());
         let node = existing.as_ref().and_then(|(_, node)| *node);
+        if let Some((present, Some(node))) = &existing {
+            self.check_databases(present, *node, tree);
+        }
         for (name, change) in &tree.entries {
             let seen = self.baseline.find(node, name);
             let is_vacated = self.is_moved(seen);
@@ -207,6 +212,24 @@ impl Planner<'_> {
                 Change::File(source) => self.plan_file(&entry, source, tree),
                 Change::Directory(child) => self.plan_directory(&entry, child),
             }
+        }
+    }
+
+    /// Checks the other parts of the databases that the guest has changed in one directory.
+    fn check_databases(&mut self, directory: &Path, node: u64, tree: &Tree) {
+        let changed = tree.entries.keys();
+        for name in changed.flat_map(|name| database_logs::related_names(name)) {
+            let seen = self.baseline.find(Some(node), &name);
+            let was_looked_up = seen.is_some() || self.baseline.was_missing(node, &name);
+            if !was_looked_up || tree.entries.contains_key(name.as_slice()) {
+                continue;
+            }
+            let present = join(directory, &name);
+            self.check(&present, |this| match (seen, this.share.find(&present)?) {
+                (None, None) => Ok(()),
+                (Some(id), Some((_, now))) if this.baseline.is_unchanged(id, &now) => Ok(()),
+                _ => Err(Conflict::Changed),
+            });
         }
     }
 
@@ -320,6 +343,10 @@ impl Planner<'_> {
         {
             source = Source::Staged(slot.clone());
         }
+        let inherits_group = siblings.metadata.mode & Mode::SGID.as_raw_mode() != 0;
+        if inherits_group && self.misses_group(place, &source) == Ok(true) {
+            self.plan.regrouped.push(place.path.clone());
+        }
         let target = self.check(&place.path, |this| this.target(place, &source, siblings));
         let replaced = match target {
             Some(Target::Equal) => return self.equal.extend(place.seen),
@@ -333,6 +360,20 @@ impl Planner<'_> {
         };
         let step = (place.path.clone(), Planned::File(file));
         self.plan.additions.push(step);
+    }
+
+    /// Whether a staged file has its directory's group in the guest, but not on the host. A user
+    /// can inherit any group, but can give a file only one of their own.
+    fn misses_group(&self, place: &Place<'_>, source: &Source) -> Result<bool, Errno> {
+        let Source::Staged(slot) = source else {
+            return Ok(false);
+        };
+        let file = self.share.open(slot)?;
+        let directory = self.share.open(place.outer)?;
+        let in_guest = |file| self.share.export.attributes(file).map(|it| it.stx_gid);
+        let on_host = |file| host::status(file).map(|it| it.stx_gid);
+        let has_group_in_guest = in_guest(&file)? == in_guest(&directory)?;
+        Ok(has_group_in_guest && on_host(&file)? != on_host(&directory)?)
     }
 
     fn target(&mut self, place: &Place<'_>, source: &Source, siblings: &Tree) -> Result<Target> {

@@ -42,7 +42,10 @@ impl Staging {
                 made => made?,
             };
             match try_lock(share, &path.join(OWNER)) {
-                Ok(Some(owner)) => return Self::new(share, path, owner),
+                Ok(Some(owner)) => {
+                    hide_from_git(share, &path);
+                    return Self::new(share, path, owner);
+                }
                 // Another run has taken the directory for a leftover, and removes it.
                 Ok(None) | Err(Errno::NOENT) => {}
                 Err(error) => {
@@ -158,6 +161,14 @@ impl Staging {
     /// The file whose lock gives this run its turn.
     pub(super) fn turn_path(&self) -> PathBuf {
         parent(&self.path).join(TURN)
+    }
+}
+
+/// Keeps `git add -A` and `git clean -d` away from a directory that has the only copies of files.
+pub(super) fn hide_from_git(share: &Share<'_>, directory: &Path) {
+    // The write-back is right without it.
+    if let Ok(mut file) = share.create(&directory.join(".gitignore"), 0o644) {
+        let _ = file.write_all(b"*\n");
     }
 }
 

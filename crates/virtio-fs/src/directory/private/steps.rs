@@ -155,10 +155,17 @@ impl Steps<'_> {
         if Stamp::at(self.share, path)? != Some(put.new) {
             return Err(Errno::EXIST);
         }
-        match in_slot {
+        let swap = |from, to| match in_slot {
             Some(_) => self.exchange(path, &put.slot),
-            None => self.share.rename_to_new(path, &put.slot),
+            None => self.share.rename_to_new(from, to),
+        };
+        swap(path, &put.slot)?;
+        if Stamp::at(self.share, &put.slot)? == Some(put.new) {
+            return Ok(());
         }
+        // The host has saved the file just after the check, and its version must keep the name.
+        swap(&put.slot, path)?;
+        Err(Errno::EXIST)
     }
 
     fn undo_removal(&self, path: &Path, removal: &Removal) -> Result<()> {

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{AtFlags, statat};
 use rustix::io::Errno;
 
 use super::error::{Result, WriteBackError};
@@ -14,9 +15,11 @@ use super::staging::{Staging, TURN, is_staging_name, is_temporary_name, try_lock
 use super::steps::Steps;
 
 /// A run that holds its turn for ten minutes is probably stopped.
-const POLLS_MAX: u32 = 60_000;
+pub(super) const WAIT_FOR_WRITING: Duration = Duration::from_secs(600);
+/// A run that is only starting has nothing to lose, and its user is waiting.
+pub(super) const WAIT_FOR_STARTING: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const POLLS_PER_PROGRESS: u32 = 100;
+const POLLS_PER_PROGRESS: u128 = 100;
 
 /// The right to change a share. The kernel passes it on if this process is killed.
 pub(super) struct Turn {
@@ -29,10 +32,11 @@ impl Turn {
     pub(super) fn take(
         share: &Share<'_>,
         directory: &Path,
+        wait_max: Duration,
         progress: &mut dyn FnMut(),
     ) -> Result<Self> {
         let path = directory.join(TURN);
-        for poll in 0..POLLS_MAX {
+        for poll in 0..wait_max.as_millis() / POLL_INTERVAL.as_millis() {
             if let Some(lock) = try_lock(share, &path)? {
                 share.close_directories();
                 return Ok(Self { path, _lock: lock });
@@ -55,6 +59,24 @@ impl Turn {
 pub(super) fn has_temporary_files(share: &Share<'_>, directory: &Path) -> bool {
     let names = share.list(directory).unwrap_or_default();
     names.iter().any(|name| is_temporary_name(name))
+}
+
+/// Returns a directory above `root` in which a write-back is running, or was interrupted.
+pub(super) fn find_turn_above(root: &File) -> Option<PathBuf> {
+    let status = |path: &Path| statat(root, path, AtFlags::SYMLINK_NOFOLLOW).ok();
+    let mut path = PathBuf::from("..");
+    let mut inner = status(Path::new("."))?;
+    loop {
+        let outer = status(&path)?;
+        if (outer.st_dev, outer.st_ino) == (inner.st_dev, inner.st_ino) {
+            return None;
+        }
+        if status(&path.join(TURN)).is_some() {
+            return Some(path);
+        }
+        inner = outer;
+        path.push("..");
+    }
 }
 
 /// Completes or undoes the write-backs that ended runs have left in `directory`, and adds a warning
@@ -110,12 +132,14 @@ fn finish(
         warnings.extend(steps.complete().iter().map(WriteBackError::to_string));
         warnings.push("an earlier run's write-back was interrupted, and is now complete".into());
     } else {
-        let changed = steps.undo()?.into_iter().map(WriteBackError::NotUndone);
+        let changed = steps.undo()?;
+        let extent = if changed.is_empty() { "" } else { "partly " };
+        let changed = changed.into_iter().map(WriteBackError::NotUndone);
         warnings.extend(changed.map(|error| error.to_string()));
         let kept = keep(share, &staging.path, &journal, progress)?;
         warnings.push(format!(
-            "an earlier run's write-back was interrupted, and is now undone: its changes are in \
-             {kept:?}"
+            "an earlier run's write-back was interrupted, and is now {extent}undone: its \
+             changes are in {kept:?}"
         ));
     }
     phase.end(share, &staging.path)?;
