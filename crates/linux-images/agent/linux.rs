@@ -117,6 +117,14 @@ pub fn read(directory: Fd, path: Arguments<'_>) -> Result<Text> {
     text
 }
 
+/// Writes to a file of `/proc` or `/sys`.
+pub fn write(directory: Fd, path: &CStr, bytes: &[u8]) -> Result<()> {
+    let file = syscall!(OPENAT, directory, path, O_WRONLY)?;
+    let result = write_all(file, bytes);
+    close(file);
+    result
+}
+
 /// Enough for the tables of mounts, disks and counters.
 pub const TABLE_MAX: usize = 1 << 20;
 
@@ -193,10 +201,7 @@ pub fn protect() {
 }
 
 pub fn set_oom_score(score: &[u8]) {
-    if let Ok(file) = syscall!(OPENAT, AT_FDCWD, c"/proc/self/oom_score_adj", O_WRONLY) {
-        let _ = write_all(file, score);
-        close(file);
-    }
+    let _ = write(AT_FDCWD, c"/proc/self/oom_score_adj", score);
 }
 
 pub fn now_ms() -> i64 {
@@ -262,10 +267,13 @@ pub const SETPGID: i64 = 109;
 pub const GETPGRP: i64 = 111;
 pub const SETSID: i64 = 112;
 pub const GETPGID: i64 = 121;
+pub const FSTATFS: i64 = 138;
 pub const FLOCK_I386: i64 = 143;
 pub const SCHED_SETSCHEDULER: i64 = 144;
+pub const MLOCKALL: i64 = 151;
 pub const CHROOT: i64 = 161;
 pub const SYNC: i64 = 162;
+pub const SWAPON: i64 = 167;
 pub const REBOOT: i64 = 169;
 pub const IOPERM: i64 = 173;
 pub const SETXATTR: i64 = 188;
@@ -277,12 +285,14 @@ pub const GETDENTS64: i64 = 217;
 pub const CLOCK_SETTIME: i64 = 227;
 pub const CLOCK_GETTIME: i64 = 228;
 pub const TGKILL: i64 = 234;
+pub const INOTIFY_ADD_WATCH: i64 = 254;
 pub const OPENAT: i64 = 257;
 pub const NEWFSTATAT: i64 = 262;
 pub const SPLICE: i64 = 275;
 pub const UTIMENSAT: i64 = 280;
 pub const SIGNALFD4: i64 = 289;
 pub const PIPE2: i64 = 293;
+pub const INOTIFY_INIT1: i64 = 294;
 pub const PERF_EVENT_OPEN: i64 = 298;
 pub const SYNCFS: i64 = 306;
 pub const STATX: i64 = 332;
@@ -313,6 +323,7 @@ pub const ERESTARTSYS: i64 = 512;
 pub const PATH_MAX: usize = 4096;
 pub const SEEK_DATA: i64 = 3;
 pub const SEEK_CUR: i64 = 1;
+pub const SEEK_END: i64 = 2;
 pub const SEEK_HOLE: i64 = 4;
 pub const AT_FDCWD: i64 = -100;
 pub const AT_SYMLINK_NOFOLLOW: i64 = 0x100;
@@ -322,6 +333,7 @@ pub const O_RDONLY: i64 = 0;
 pub const O_WRONLY: i64 = 1;
 pub const O_RDWR: i64 = 2;
 pub const O_CREAT: i64 = 0o100;
+pub const O_EXCL: i64 = 0o200;
 pub const O_NOCTTY: i64 = 0o400;
 pub const O_CLOEXEC: i64 = 0o2_000_000;
 pub const O_APPEND: i64 = 0o2000;
@@ -351,6 +363,10 @@ pub const MAP_PRIVATE: i64 = 2;
 pub const MAP_ANONYMOUS: i64 = 0x20;
 pub const MAP_NORESERVE: i64 = 0x4000;
 pub const MADV_NOHUGEPAGE: i64 = 15;
+pub const MCL_CURRENT: i64 = 1;
+pub const MCL_FUTURE: i64 = 2;
+pub const MCL_ONFAULT: i64 = 4;
+pub const DT_DIR: u8 = 4;
 pub const S_IFMT: u32 = 0o170_000;
 pub const S_IFLNK: u32 = 0o120_000;
 pub const S_IFREG: u32 = 0o100_000;
@@ -383,6 +399,7 @@ pub const REBOOT_POWER_OFF: i64 = 0x4321_fedc;
 // Events.
 pub const POLLIN: i32 = 1;
 pub const POLLOUT: i32 = 4;
+pub const IN_CREATE: i64 = 0x100;
 pub const AF_UNIX: i64 = 1;
 pub const AF_NETLINK: i64 = 16;
 pub const SOCK_DGRAM: i64 = 2;

@@ -74,5 +74,3 @@ pub(crate) const FLUSH: u8 = 26;
 pub(crate) const LISTEN_FOR_UDEV: u8 = 27;
 /// Offers to fetch the command's input from the virtio-fs server of this mount.
 pub(crate) const USE_INPUT_SERVER: u8 = 28;
-/// Reports whether any page has been swapped out.
-pub(crate) const REPORT_SWAPPING: u8 = 29;

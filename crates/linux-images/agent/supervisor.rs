@@ -120,7 +120,6 @@ fn execute_plan(
             plan::FINISH => command.finish(),
             plan::COPY_METADATA => private::copy_metadata(fields.path(), fields.path()),
             plan::WRITE_BACK => private::write_back(fields.path()),
-            plan::REPORT_SWAPPING => private::report_swapping(ports),
             plan::FLUSH => flusher.flush(ports),
             plan::LISTEN_FOR_UDEV => command.listen_for_udev(fields.path(), fields.path()),
             plan::USE_INPUT_SERVER => command.input.use_server(fields.path()),

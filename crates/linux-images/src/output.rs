@@ -9,12 +9,28 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use crate::error::ErrorContext;
+
+/// A write of at most this size does not block once a pipe has room.
+const PIPE_BUF: usize = 4096;
+/// How long a reader may pause once the deadline has passed.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+static DEADLINE: OnceLock<Instant> = OnceLock::new();
+static HAS_STALLED: AtomicBool = AtomicBool::new(false);
+
+/// Makes writes fail if their reader has stalled after `deadline`. Only the first call counts.
+#[doc(hidden)]
+pub fn set_deadline(deadline: Instant) {
+    DEADLINE.get_or_init(|| deadline);
+}
 
 /// Writes all of `bytes`, blocking if the reader is slow.
 ///
@@ -22,22 +38,43 @@ use crate::error::ErrorContext;
 ///
 /// The I/O error, and the number of bytes written before it.
 pub fn write_all(to: impl AsFd, bytes: &[u8]) -> Result<(), (io::Error, usize)> {
+    let deadline = DEADLINE.get().copied();
     let mut written = 0;
     while written < bytes.len() {
-        match rustix::io::write(&to, &bytes[written..]) {
+        let mut rest = &bytes[written..];
+        if deadline.is_some() {
+            await_room(&to, deadline).map_err(|error| (error, written))?;
+            rest = &rest[..rest.len().min(PIPE_BUF)];
+        }
+        match rustix::io::write(&to, rest) {
             Ok(count) => written += count,
             Err(Errno::INTR) => {}
-            Err(Errno::AGAIN) => {
-                let mut room = [PollFd::new(&to, PollFlags::OUT)];
-                match poll(&mut room, None) {
-                    Ok(_) | Err(Errno::INTR) => {}
-                    Err(errno) => return Err((errno.into(), written)),
-                }
-            }
+            Err(Errno::AGAIN) => await_room(&to, deadline).map_err(|error| (error, written))?,
             Err(errno) => return Err((errno.into(), written)),
         }
     }
     Ok(())
+}
+
+fn await_room(to: impl AsFd, deadline: Option<Instant>) -> io::Result<()> {
+    let pause = match HAS_STALLED.load(Ordering::Relaxed) {
+        true => Duration::ZERO,
+        false => PAUSE_MAX,
+    };
+    let end = deadline.and_then(|deadline| deadline.max(Instant::now()).checked_add(pause));
+    loop {
+        let left = end.map(|end| end.saturating_duration_since(Instant::now()));
+        let left = left.and_then(|left| Timespec::try_from(left).ok());
+        match poll(&mut [PollFd::new(&to, PollFlags::OUT)], left.as_ref()) {
+            Ok(0) => break,
+            Ok(_) => return Ok(()),
+            Err(Errno::INTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    HAS_STALLED.store(true, Ordering::Relaxed);
+    let text = "its reader had stalled at the timeout";
+    Err(io::Error::new(io::ErrorKind::TimedOut, text))
 }
 
 /// Escapes untrusted text for HTML content and double-quoted attributes.
@@ -108,9 +145,6 @@ mod tests {
         let reader = open(&path, OFlags::NONBLOCK, Mode::empty()).unwrap();
         can_write(Some(&path)).unwrap();
         let mut events = [PollFd::new(&reader, PollFlags::IN)];
-        assert_eq!(
-            poll(&mut events, Some(&rustix::event::Timespec::default())),
-            Ok(0)
-        );
+        assert_eq!(poll(&mut events, Some(&Timespec::default())), Ok(0));
     }
 }

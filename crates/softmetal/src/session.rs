@@ -254,6 +254,9 @@ impl Session {
         let progress = progress_spinner(guest);
         self.console.erase_before_output(progress.clone());
         let limit = guest.control.timeout.map(Duration::from_secs);
+        if let Some(deadline) = limit.and_then(|limit| started.checked_add(limit)) {
+            output::set_deadline(deadline);
+        }
         let mut clock = ClockSync::AwaitsRequest;
         let mut ending = Ending::default();
         let (mut request, mut shutdown) = (None, None::<Shutdown>);

@@ -1,5 +1,6 @@
 //! Creates the devices of shared directories.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -12,6 +13,7 @@ use machine::devices::virtio_fs::{Directory, Guest, ReadOnlyFolder, View};
 use machine::devices::{VirtioDirectory, VirtioFiles, VirtioShare, VirtioSlot};
 use machine::kernel::Ram;
 
+use crate::config::{Config, SharedDir};
 use crate::description::{Description, HostRoot, SharedFiles, mount_tags};
 use crate::invocation::warn;
 
@@ -36,6 +38,37 @@ fn root_view(root: &HostRoot) -> View {
         })
 }
 
+/// Finishes the interrupted write-backs in the writable shares. The run reports any error.
+pub(crate) fn finish_write_backs(config: &Config) {
+    for dir in config.shared_dirs().unwrap_or_default() {
+        if let Ok(directory) = share::open_virtio_fs(&dir.path, dir.read_only, None) {
+            let warnings = directory.finish_write_backs().unwrap_or_default();
+            warnings.into_iter().for_each(warn);
+        }
+    }
+}
+
+/// A private share's changes are visible only below its own mount point.
+fn warn_of_second_names(dirs: &[SharedDir]) {
+    for (index, inner) in dirs.iter().enumerate() {
+        let others = dirs.iter().enumerate().filter(|(other, _)| *other != index);
+        for (_, outer) in others.filter(|(_, outer)| !outer.read_only || !inner.read_only) {
+            let Ok(below) = inner.path.strip_prefix(&outer.path) else {
+                continue;
+            };
+            let first_name = Path::new(&outer.at).join(below);
+            if first_name != Path::new(&inner.at) {
+                return warn(format_args!(
+                    "with --private, {} and {} do not show each other's changes: share {} only once",
+                    first_name.display(),
+                    inner.at,
+                    inner.path.display()
+                ));
+            }
+        }
+    }
+}
+
 /// Shared directories that are open but not yet attached.
 #[derive(Default)]
 pub(crate) struct Shares {
@@ -50,6 +83,9 @@ impl Shares {
     pub(crate) fn open(description: &Description, has_ended: &Arc<AtomicBool>) -> Result<Self> {
         let Description { files, qemu, .. } = description;
         let mut shares = Self::default();
+        if files.scratch_disk.is_some() {
+            warn_of_second_names(&files.dirs);
+        }
         let guest = Guest::default();
         let ids = |owner: Owner| (owner.uid, owner.gid);
         let mapping = files

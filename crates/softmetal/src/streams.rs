@@ -36,7 +36,6 @@ struct StatusState {
     /// The number of the guest's notices of progress since then.
     progress: u64,
     has_stalled: bool,
-    has_swapped: bool,
     has_finished: bool,
     wants_power_off: bool,
     fetches_input: bool,
@@ -180,11 +179,6 @@ impl GuestStatus {
         self.state().has_stalled
     }
 
-    /// Whether pages have gone to the scratch disk of `--private`.
-    pub(crate) fn has_swapped(&self) -> bool {
-        self.state().has_swapped
-    }
-
     /// Whether the guest has sent all its output and files.
     pub(crate) fn has_finished(&self) -> bool {
         self.state().has_finished
@@ -278,7 +272,6 @@ impl StatusState {
         match line {
             Streams::BUSY => self.progress += 1,
             Streams::STALLED => self.has_stalled = true,
-            Streams::SWAPPED => self.has_swapped = true,
             Streams::FINISHED => self.has_finished = true,
             Streams::POWER_OFF => self.wants_power_off = true,
             Streams::FETCHING => self.fetches_input = true,

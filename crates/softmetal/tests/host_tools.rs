@@ -10,7 +10,7 @@ use crate::common::{TempFile, run};
 /// files. It uses the host's own programs.
 const LOOK: &str = "export LC_ALL=C
 # The guest has its own commands to power off.
-find /usr/bin /usr/sbin -mindepth 1 ! -name halt ! -name poweroff ! -name reboot \\
+find /usr/bin /usr/sbin -mindepth 1 ! -name halt ! -name poweroff ! -name reboot ! -name shutdown \\
     -printf '%p %y %m %U %G %s %T@ %l\\n' | sort | cksum
 cat /bin/sh /bin/ls | cksum";
 /// A script that prints the type of the host's root, then the number of virtio interrupts caused by

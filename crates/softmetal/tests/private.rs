@@ -90,7 +90,7 @@ fn conflicts_keep_both_versions(account: &Account) {
                 do echo host > $name; done
                 grep -q old mine; rm -r deleted linked; ln -s ../outside linked' \
             'echo guest > unseen'
-        rmdir ../outside; grep -r --exclude changes . | sed s/guest-changes-1.files/kept/ | sort
+        rmdir ../outside; grep -r --exclude changes --exclude .gitignore . | sed s/guest-changes-1.files/kept/ | sort
         grep -q '^remove \"tree/old\"' guest-changes-1/changes; rm -r ./*"
     ));
     let expected = "1 created:host kept/created:guest kept/deleted:guest kept/linked/new:guest \
@@ -129,6 +129,91 @@ fn what_the_guest_misses_or_replaces_is_reported(account: &Account) {
     ] {
         assert!(ended.errors.contains(text), "{ended:?}");
     }
+}
+
+/// Either side exits without closing the database, and so leaves its commit in the log.
+fn database_and_its_log_are_one_file(account: &Account) {
+    require!(program "sqlite3");
+    let ended = account.succeed(&format!(
+        r#"{MEANWHILE}closes="sqlite3 db 'insert into t values(1)'"
+        leaves="sqlite3 -cmd '.dbconfig no_ckpt_on_close on' db 'insert into t values(2)' > ../log"
+        for guest in "$closes" "${{leaves%>*}} > /dev/null"; do
+            sqlite3 db 'pragma journal_mode=wal; create table t(a)' > ../log
+            [ "$guest" = "$closes" ] && host=$leaves || host=$closes
+            meanwhile "$guest" "$host" :
+            sqlite3 db 'select * from t'; rm -r ./*
+        done"#
+    ));
+    assert_eq!(ended.out, "1\n2\n1\n1\n", "{ended:?}");
+}
+
+/// The second store changes no ctime, and the writer has ended before the write-back.
+fn store_through_a_mapping_is_a_conflict(account: &Account) {
+    require!(program "python3");
+    let ended = account.succeed(&format!(
+        r#"{MEANWHILE}echo 1111 > file; mkfifo ../go ../done
+        python3 -uc 'import mmap; file = open("file", "r+b"); bytes = mmap.mmap(file.fileno(), 0)
+bytes[0] = 65; print(); input(); bytes[1] = 65; bytes.close(); file.close(); print()' \
+            < ../go > ../done &
+        exec 5> ../go 6< ../done; read line <&6
+        meanwhile 'echo guest >> file' 'echo >&5; read line <&6' :
+        cat file; rm -r ./* ../go ../done"#
+    ));
+    assert_eq!(ended.out, "1\nAA11\n", "{ended:?}");
+}
+
+/// The host's `git status` has the lock while the guest's looks for it.
+fn passing_lock_of_git_is_not_cached(account: &Account) {
+    require!(program "git");
+    let ended = account.succeed(&format!(
+        "{MEANWHILE}git init -q; echo a > file; git add file
+        meanwhile : ': > .git/index.lock; echo >&3; read line <&4; rm .git/index.lock' \\
+            'git status > /dev/null; echo; read line; git rm -qf file'
+        git ls-files; rm -rf .git"
+    ));
+    assert_eq!(ended.out, "0\n", "{ended:?}");
+}
+
+/// Neither run may write to the whole directory of the write-back.
+fn interrupted_write_back_is_reported(account: &Account) {
+    let ended = account.succeed(
+        "mkdir inner; : > .write-back-lock
+        (cd inner; $RUN -- true); $RUN --share .:ro -- true
+        rm -r inner .write-back-*",
+    );
+    for path in ["..", "."] {
+        let warning = format!("a write-back in {path:?} of a share");
+        assert!(ended.errors.contains(&warning), "{ended:?}");
+    }
+}
+
+fn changes_through_two_names_are_undone(account: &Account) {
+    let ended = account.succeed(
+        "echo old > file
+        $RUN --private --share . --share .:/srv -- sh -c 'echo a >> file; echo bb >> /srv/file' ||
+            cat file
+        rm -r ./*",
+    );
+    assert_eq!(ended.out, "old\n", "{ended:?}");
+    assert!(ended.errors.contains("each other's changes"), "{ended:?}");
+}
+
+fn stalled_reader_does_not_stretch_the_timeout(account: &Account) {
+    let ended = account.succeed(
+        "mkfifo ../unread; exec 5<> ../unread
+        $RUN --private --timeout 15 -- sh -c ': > kept; yes' > ../unread 2>&1 || echo $?
+        rm kept ../unread",
+    );
+    assert_eq!(ended.out, "1\n", "{ended:?}");
+}
+
+fn link_outside_the_share_is_a_warning(account: &Account) {
+    let ended = account.succeed(
+        "echo old > file; ln file ../linked; $RUN --private -- sh -c 'echo new > file'
+        cat file ../linked; rm file ../linked",
+    );
+    assert_eq!(ended.out, "new\nold\n", "{ended:?}");
+    assert!(ended.errors.contains("hard links outside"), "{ended:?}");
 }
 
 fn files_of_others(account: &Account) {
@@ -178,7 +263,7 @@ fn each_ending_writes_back_or_fails(account: &Account) {
         r#"{MEANWHILE}$RUN --private -- sh -c ': > failed; exit 7' || echo $?
         meanwhile 'trap "" TERM; : > killed' 'kill $!' ''
         $RUN --private -- sh -c ': > off; echo o > /proc/sysrq-trigger; sleep 500' || echo $?
-        $RUN --private -- sh -c ': > ordered; /sbin/poweroff; : > late' || echo $?
+        $RUN --private -- sh -c ': > ordered; /sbin/shutdown -h now; : > late' || echo $?
         ls -A; rm ./*"#
     ));
     assert_eq!(
@@ -224,6 +309,12 @@ fn check(account: &Account) {
     killed_process_group_is_written_back(account);
     conflicts_keep_both_versions(account);
     what_the_guest_misses_or_replaces_is_reported(account);
+    database_and_its_log_are_one_file(account);
+    store_through_a_mapping_is_a_conflict(account);
+    link_outside_the_share_is_a_warning(account);
+    passing_lock_of_git_is_not_cached(account);
+    interrupted_write_back_is_reported(account);
+    changes_through_two_names_are_undone(account);
     mounted_image_is_flushed(account);
     times_and_dropped_properties(account);
     git_works_beside_an_editor(account);
@@ -240,6 +331,20 @@ for_each_account!(
 );
 for_each_account!(check, long_root_on_6_1, true, "6.1", "long test");
 for_each_account!(check, long_root_on_latest, true, "latest", "long test");
+for_each_account!(
+    memory_limits,
+    memory_limits_on_6_12,
+    false,
+    "6.12",
+    "system test"
+);
+for_each_account!(
+    memory_limits,
+    long_memory_limits_on_6_1,
+    false,
+    "6.1",
+    "long test"
+);
 for_each_account!(many_sequences, long_sequences, false, "6.12", "long test");
 for_each_account!(spilling, long_spilling, false, "6.12", "long test");
 for_each_account!(rare_endings, long_rare_endings, false, "6.12", "long test");
@@ -259,10 +364,44 @@ fn spilling(account: &Account) {
         sh -c "$job" | cmp - large"#
     ));
     assert_eq!(ended.out, "143\n", "{ended:?}");
-    assert!(ended.errors.contains("has swapped"), "{ended:?}");
+}
+
+/// Programs are killed at a cgroup's limit and at the machine's, and writers of files are not. That
+/// holds before the changes exceed the memory, and afterwards.
+fn memory_limits(account: &Account) {
+    let job = r#"cd /sys/fs/cgroup; echo +memory > cgroup.subtree_control; cd - > /dev/null
+        limited() (
+            group=$(mktemp -d -p /sys/fs/cgroup); echo 20M > $group/memory.max
+            exec sh -c 'echo $$ > $0/cgroup.procs; exec "$@"' $group "$@"
+        )
+        read_zeros="dd if=/dev/zero status=none"
+        leak() { head -c 400M /dev/zero | tail -n 1 > /dev/null; }
+        grep -c partition /proc/swaps
+        for size in 60 300; do
+            limited $read_zeros of=/dev/null bs=60M count=1; echo $?
+            leak; echo $?
+            limited $read_zeros of=file bs=1M count=$size; echo $?
+        done
+        limited $read_zeros of=/dev/null bs=60M count=1; echo $?
+        leak; echo $?
+        $read_zeros of=/dev/null bs=100M count=1; echo $?
+        rm file"#;
+    fs::write(account.path("../job.sh"), job).unwrap();
+    for mode in ["", "--private"] {
+        let ended = account.succeed(&format!("$RUN --memory 256 {mode} -- sh < ../job.sh"));
+        let expected = "0\n137\n137\n0\n137\n137\n0\n137\n137\n0\n";
+        assert_eq!(ended.out, expected, "{mode}: {ended:?}");
+    }
+    // The job leaves the guest no memory, and forbids further allocations.
+    account.succeed(
+        "$RUN --memory 256 --private -- sh -c ': > kept; echo 2 > /proc/sys/vm/overcommit_memory
+            head -c 200M /dev/zero | tee /tmp/full > /dev/shm/full' || :
+        rm kept",
+    );
 }
 
 fn rare_endings(account: &Account) {
+    stalled_reader_does_not_stretch_the_timeout(account);
     let ended = account.succeed(
         r#"$RUN --private -- sh -c ': > panic; echo c > /proc/sysrq-trigger' || echo $?
         $RUN --private --timeout 15 -- sh -c ': > late; sleep 500' || echo $?

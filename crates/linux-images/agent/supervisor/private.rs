@@ -2,7 +2,6 @@
 
 use core::ffi::CStr;
 
-use super::ports::Ports;
 use crate::linux::*;
 use crate::shares::send;
 
@@ -58,18 +57,6 @@ pub fn copy_metadata(from: &CStr, to: &CStr) -> Result<()> {
         },
     )?;
     syscall!(UTIMENSAT, AT_FDCWD, to, &status.times).map(drop)
-}
-
-/// Executes [`REPORT_SWAPPING`](crate::plan::REPORT_SWAPPING).
-pub fn report_swapping(ports: &Ports) -> Result<()> {
-    // Linux 6.12 drops a page of zeros without writing it, which only the second counter shows.
-    let is_swap_counter = |name| matches!(name, "pswpout" | "pgsteal_anon");
-    let rows = read_proc("vmstat", allocate(TABLE_MAX)?)?.lines();
-    let mut counters = rows.filter_map(|row| row.split_once(' '));
-    if counters.any(|(name, count)| is_swap_counter(name) && count != "0") {
-        ports.report(format_args!("swapped"));
-    }
-    Ok(())
 }
 
 /// Executes [`WRITE_BACK`](crate::plan::WRITE_BACK).

@@ -4,6 +4,7 @@ use super::RamDisk;
 use super::archive::FILE;
 use super::plan::Field::Text;
 use super::plan::{Call, MS_NOATIME, MS_RDONLY, MS_REMOUNT, Plan, code};
+use super::shares::AGENT_PATH;
 
 /// The tmpfs that has a directory with the layers of each share.
 const LAYERS: &str = "/private";
@@ -14,7 +15,8 @@ const OPTIONS: &str =
 /// The memory for each file of the tmpfs. Its inode cannot be swapped, and takes under half of it.
 const BYTES_PER_FILE: u64 = 2560;
 
-/// The disk to which the changes of private shares spill. The guest uses it as swap space.
+/// The disk to which the changes of private shares spill. It becomes the guest's swap space when
+/// they crowd its memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScratchDisk {
     device: String,
@@ -34,13 +36,16 @@ impl ScratchDisk {
         self.memory.saturating_mul(32)
     }
 
-    /// The commands that mount the tmpfs. They leave nothing on the disk that Linux reads again, so
-    /// a snapshot can be restored with an empty one.
+    /// The commands that mount the tmpfs. They leave nothing on the disk, so a snapshot can be
+    /// restored with an empty one.
     pub(super) fn setup_script(&self) -> String {
-        let (device, size, files) = (&self.device, self.bytes(), self.memory / BYTES_PER_FILE);
+        let device = &self.device;
+        let size = self.bytes();
+        let files = self.memory / BYTES_PER_FILE;
         format!(
-            "mkswap {device} > /dev/null && swapon {device} && mkdir {LAYERS} &&\n\
-             mount -t tmpfs -o size={size},nr_inodes={files},mode=700 private {LAYERS}\n"
+            "[ -e /proc/swaps ] && [ -b {device} ] && mkdir {LAYERS} &&\n\
+             mount -t tmpfs -o size={size},nr_inodes={files},mode=700 private {LAYERS} &&\n\
+             /{AGENT_PATH} --swap {device} {LAYERS}\n"
         )
     }
 }
@@ -68,7 +73,8 @@ impl<'a> RamDisk<'a> {
 
     pub(super) fn plan_write_back(&self, plan: &mut Plan) {
         if !self.private_tags.is_empty() {
-            plan.step(code::REPORT_SWAPPING, &[]);
+            // The command may have forbidden all further allocations.
+            plan.append("/proc/sys/vm/overcommit_memory", FILE, "1");
             // A file of the share may back a loop device, whose writes are still in the page cache.
             plan.step(code::FLUSH, &[]);
         }

@@ -48,8 +48,6 @@ impl Streams {
     pub const BUSY: &str = "busy";
     /// A supervisor's notice that a file system hangs, and could not be flushed.
     pub const STALLED: &str = "stalled";
-    /// A supervisor's notice that a guest with private shares has used its swap space.
-    pub const SWAPPED: &str = "swapped";
     /// A supervisor's notice that it has sent all output and files, and now powers off.
     pub const FINISHED: &str = "finished";
     /// Sent by the guest's `poweroff`, `halt` and `reboot`. The host should end the commands.

@@ -18,6 +18,14 @@ const UDEV_DAEMONS: [&str; 2] = [
 ];
 const GIT_CONFIG: &str = "/etc/gitconfig";
 const SHARES_GIT_CONFIG: &str = "/etc/gitconfig.shares";
+const SHUTDOWN: &str = r#"#!/bin/sh
+case " $* " in
+  *" -k "*) exit ;;
+  *" now "* | *" +0 "* | *" 0 "*) exec /sbin/poweroff ;;
+esac
+echo 'shutdown: this guest has no timer for it: use "shutdown now"' >&2
+exit 1
+"#;
 
 impl RamDisk<'_> {
     /// Adds files to the setup layer, which must not be mounted yet.
@@ -83,7 +91,8 @@ fn plan_power_commands(plan: &mut Plan) {
         Streams::POWER_OFF
     );
     plan.create_directory(&directory)
-        .append(&format!("{directory}/poweroff"), 0o755, &script);
+        .append(&format!("{directory}/poweroff"), 0o755, &script)
+        .append(&format!("{directory}/shutdown"), 0o755, SHUTDOWN);
     for name in ["halt", "reboot"] {
         let link = format!("{directory}/{name}");
         plan.call(Call::Symlink, &[Text("poweroff"), Text(&link)]);

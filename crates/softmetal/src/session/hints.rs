@@ -49,12 +49,6 @@ impl Session {
         // Report a refused allocation only if the command failed, because a program may retry with
         // less memory.
         let was_refused = self.status.saw_refused_allocation() && code != Some(0);
-        if self.status.has_swapped() {
-            warn(
-                "the guest has swapped, as only --private allows, so a program may have exceeded \
-                 its memory or a cgroup's limit: raise --memory, or leave out --private",
-            );
-        }
         let memory = guest.processor.memory_mib;
         let printed = |text: &&str| self.console.kernel_printed(text);
         if OUT_OF_MEMORY.iter().any(printed) {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use machine::devices::virtio_fs::Directory;
+use machine::devices::virtio_fs::{Directory, WriteBackError};
 
 use super::Session;
 use super::shares::directories;
@@ -60,7 +60,7 @@ impl Session {
         }
     }
 
-    /// Applies the changes, and prints each problem. Returns a summary if there was any.
+    /// Applies the changes, and prints each problem. Returns a summary if that has failed.
     pub(super) fn finish_write_back(&mut self, guest: &Description) -> Option<String> {
         if guest.files.scratch_disk.is_none() || !self.status.has_started() {
             return None;
@@ -81,7 +81,9 @@ impl Session {
         if let Some(file) = &self.scratch_file {
             let _ = file.set_len(0);
         }
-        let has_failed = errors.iter().any(|errors| !errors.is_empty());
+        // All changes are in place then, and a caller that retries would apply them twice.
+        let is_warning = |error| matches!(error, &WriteBackError::OutsideLinks(_));
+        let has_failed = !errors.iter().flatten().all(is_warning);
         has_failed.then(|| "its write-back has failed".to_owned())
     }
 }

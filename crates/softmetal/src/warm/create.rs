@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::description::{Boot, Description};
 use crate::private_cache::{PrivateCache, UNPUBLISHED};
 use crate::session::STEP;
-use crate::{assembly, signals, snapshot, subprocess};
+use crate::{assembly, shares, signals, snapshot, subprocess};
 
 /// Exit codes of the subprocess. A timeout has its own fixed code, because the value of
 /// `--timeout-code` may equal the code of another failure.
@@ -116,6 +116,8 @@ pub(super) fn create_in_subprocess(
     shows_errors: bool,
 ) -> Result<()> {
     say("warm:    creating a snapshot; later runs restore it");
+    // The subprocess would do this too, but its warnings may be hidden.
+    shares::finish_write_backs(config);
     fs::write(file, name)?;
     let option = ("--warm-into", file.path());
     let mut command = subprocess::command(option, &config.raw_options, &config.program.command);
