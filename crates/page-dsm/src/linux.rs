@@ -8,6 +8,7 @@ mod frame;
 mod links;
 mod options;
 mod pages;
+mod partition;
 mod peer_memory;
 mod region;
 mod service;

@@ -2,12 +2,13 @@
 //! separate process.
 
 use std::path::Path;
-use std::sync::Barrier;
+use std::process::Command;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Barrier, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use page_dsm::linux::{Faults, JoinError, Options, Peers, Region};
+use page_dsm::linux::{Faults, JoinError, Loss, OnLoss, Options, Peers, Region};
 use page_dsm::{Manager, Placement};
 
 /// Runs `act` on each of `nodes` regions, for several combinations of fault handling modes.
@@ -251,7 +252,7 @@ fn region_resumes_from_snapshot() {
     let mut sums = Vec::new();
     for stops in [vec![9], vec![4, 9], vec![1, 2, 9]] {
         let directory = tempfile::tempdir().unwrap();
-        let sum = std::sync::Mutex::new(None);
+        let sum = Mutex::new(None);
         for rounds in stops {
             let options = |options: &mut Options| {
                 options.snapshots = Some(directory.path().into());
@@ -461,7 +462,7 @@ fn child_process_does_not_inherit_region() {
 
 #[test]
 fn crashed_process_pages_are_reported_lost() {
-    let reported = std::sync::Mutex::new(Vec::new());
+    let reported = Mutex::new(Vec::new());
     run(
         2,
         |_| {},
@@ -521,6 +522,50 @@ fn replicas_preserve_crashed_process_pages() {
             }
         },
     );
+}
+
+/// The loopback interface of the test's own network namespace goes down, so each node finds the
+/// other silent. Both have a copy of every page.
+#[test]
+#[ignore = "long test"]
+fn long_one_side_of_a_partition_continues() {
+    let setup = "ip link set lo up";
+    test_support::run_in_namespaces("-n", setup, || {
+        let addresses = [7000, 7001].map(|port| ([127, 0, 0, 1], port).into());
+        let (senders, losses): (Vec<_>, Vec<_>) = (0..2)
+            .map(|_| mpsc::channel())
+            .map(|(sender, receiver)| (sender, Mutex::new(receiver)))
+            .unzip();
+        let has_written = Barrier::new(2);
+        let options = |options: &mut Options| {
+            options.peers = Peers::Tcp(addresses.into());
+            options.copies = 2;
+            let sender = senders[usize::from(options.node)].clone();
+            let report = move |loss: &Loss| sender.send(loss.words.len()).unwrap();
+            options.on_loss = Some(OnLoss(Box::new(report)));
+        };
+        run_with(2, SERVICE, options, |node, region| {
+            region[usize::from(node)].store(1, SeqCst);
+            has_written.wait();
+            if node == 0 {
+                assert_eq!(region[1].load(SeqCst), 1);
+                let down = Command::new("ip")
+                    .args(["link", "set", "lo", "down"])
+                    .status();
+                assert!(down.unwrap().success());
+            }
+            let lost_pages = losses[usize::from(node)].lock().unwrap().recv().unwrap();
+            if node == 0 {
+                assert_eq!(lost_pages, 0);
+                assert_eq!(region[1].fetch_add(1, SeqCst), 1);
+                region.leave().unwrap();
+            } else {
+                assert_eq!(lost_pages, 4);
+                let error = format!("{:?}", region.leave().unwrap_err());
+                assert!(error.contains("[0] are silent"), "{error}");
+            }
+        });
+    });
 }
 
 #[test]

@@ -9,12 +9,13 @@ use serde_bytes::ByteBuf;
 use super::frame::Packet;
 use super::links::{Link, Received};
 use super::pages::now;
+use super::partition::may_continue;
 use super::region::RegionError;
 use super::service::Service;
 use super::statistics::add_to_counter;
 use crate::protocol::{Body, SnapshotAction};
 use crate::release::ReleaseMessage;
-use crate::{Message, NodeId, ProtocolError};
+use crate::{Message, NodeId, NodeSet, ProtocolError};
 
 impl Service {
     /// Reads and processes messages from one peer. Each call reads a bounded amount, so that other
@@ -200,10 +201,14 @@ impl Service {
     }
 
     fn disconnect_peer(&mut self, node: NodeId) -> Result<(), RegionError> {
-        if self.links[usize::from(node.0)].take().is_none() {
+        let Some(link) = self.links[usize::from(node.0)].take() else {
             return Ok(());
-        }
+        };
         let is_graceful = self.node.is_expected_to_leave(node);
+        if !is_graceful && link.has_gone_silent() {
+            self.silent = self.silent.with(node);
+            self.check_majority()?;
+        }
         // Drop the snapshots that can no longer complete. A snapshot can still complete only if the
         // peer left gracefully after sending its marker.
         self.snapshots.retain(|_, snapshot| {
@@ -222,6 +227,25 @@ impl Service {
         }
         let result = self.node.peer_down(now(), node, &mut self.pages);
         self.finish_input(result, None)
+    }
+
+    /// Fails if the silent nodes may continue without this one. All its pages are then lost.
+    fn check_majority(&self) -> Result<(), RegionError> {
+        let peers = (0..).map(NodeId).zip(&self.links);
+        let peers = peers.filter_map(|(node, link)| link.is_some().then_some(node));
+        let connected = peers.fold(NodeSet::EMPTY.with(self.me), NodeSet::with);
+        if may_continue(connected, self.silent) {
+            return Ok(());
+        }
+        let silent = Vec::from_iter(self.silent.iter());
+        self.shared.record_loss_of_all(&silent);
+        let silent = Vec::from_iter(silent.iter().map(|node| node.0));
+        let text = format!(
+            "the nodes {silent:?} are silent, and may continue without this one: check them, or \
+             restart all nodes from a snapshot"
+        );
+        let error = io::Error::new(io::ErrorKind::HostUnreachable, text);
+        Err(RegionError::Memory(error))
     }
 
     /// Writes queued output to each socket until it would block.

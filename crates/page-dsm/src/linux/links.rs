@@ -15,6 +15,7 @@ use rustix::net::{RecvFlags, recv, sockopt};
 use tcp_mesh::{Acceptor, Inbox, frame};
 
 use super::frame::{Hello, PROTOCOL_NAME, Packet};
+use super::partition::time_since_acknowledgement;
 use super::peer_memory::{self, PeerMemory};
 use crate::ConfigError;
 
@@ -75,6 +76,8 @@ pub(super) struct Link {
     sent: usize,
     /// The socket's buffer is full.
     pub(super) is_full: bool,
+    /// The connection has ended because the peer did not answer.
+    has_timed_out: bool,
     /// A handle for reading the peer's memory directly, if that is possible.
     pub(super) peer_memory: Option<PeerMemory>,
 }
@@ -379,6 +382,8 @@ const SOCKET_PATH_MAX: usize = 107;
 /// The idle time after which TCP keepalive probes begin.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
+/// A peer that answers does so more often. One that has given up has been silent for longer.
+const SILENCE_MIN: Duration = Duration::from_secs(15);
 
 impl Link {
     fn new(stream: Stream, greeting: Greeting, limit: usize) -> io::Result<Self> {
@@ -390,6 +395,7 @@ impl Link {
             outbox: Vec::new(),
             sent: 0,
             is_full: false,
+            has_timed_out: false,
             peer_memory: greeting.peer_memory,
         })
     }
@@ -397,6 +403,16 @@ impl Link {
     fn is_closed(&self) -> bool {
         let peeked = recv(self, &mut [0], RecvFlags::PEEK);
         !matches!(peeked, Ok((_, 1..)) | Err(Errno::AGAIN | Errno::INTR))
+    }
+
+    /// Whether the connection has ended although the peer may be running. A peer that has timed out
+    /// first resets the connection when the network returns.
+    pub(super) fn has_gone_silent(&self) -> bool {
+        let Stream::Tcp(stream) = &self.stream else {
+            return false;
+        };
+        let silence = time_since_acknowledgement(stream);
+        self.has_timed_out || silence.is_none_or(|silence| silence > SILENCE_MIN)
     }
 
     /// Decodes the next packet, or returns `None` if it has not fully arrived.
@@ -424,7 +440,10 @@ impl Link {
             Ok(false) => Received::All,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Received::Some,
             Err(error) if is_retryable(&error) => Received::Nothing,
-            Err(_) => Received::End,
+            Err(error) => {
+                self.has_timed_out |= error.kind() == io::ErrorKind::TimedOut;
+                Received::End
+            }
         }
     }
 
@@ -434,7 +453,10 @@ impl Link {
             match self.stream.write(&self.outbox[self.sent..]) {
                 Ok(count) => self.sent += count,
                 Err(error) if is_retryable(&error) => return Ok(()),
-                Err(error) => return Err(error),
+                Err(error) => {
+                    self.has_timed_out |= error.kind() == io::ErrorKind::TimedOut;
+                    return Err(error);
+                }
             }
         }
         self.outbox.clear();

@@ -30,7 +30,7 @@ use crate::{NodeId, PageId, ProtocolError};
 /// An error from an operation on a [`Region`].
 #[derive(Debug, thiserror::Error)]
 pub enum RegionError {
-    /// A system call failed.
+    /// A system call failed, or this node is cut off from most others.
     #[error("cannot maintain the shared memory")]
     Memory(#[source] io::Error),
     /// The other nodes have declared this node failed and continued without it.
@@ -62,6 +62,17 @@ pub(super) struct Shared {
 impl Shared {
     /// Records the lost nodes and pages, calls the `on_loss` callback, and then poisons the pages.
     pub(super) fn record_loss(&self, nodes: &[NodeId], pages: &[PageId]) -> io::Result<()> {
+        self.announce_loss(nodes, pages);
+        self.poison_pages(pages)
+    }
+
+    /// Like [`record_loss`](Self::record_loss), for a service that fails and thereby poisons all
+    /// pages.
+    pub(super) fn record_loss_of_all(&self, nodes: &[NodeId]) {
+        self.announce_loss(nodes, &Vec::from_iter(self.all_pages()));
+    }
+
+    fn announce_loss(&self, nodes: &[NodeId], pages: &[PageId]) {
         let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
         let new = pages.iter().filter(|page| lost.insert(page.0));
         let loss = Loss {
@@ -75,7 +86,6 @@ impl Shared {
         {
             callback(&loss);
         }
-        self.poison_pages(pages)
     }
 
     /// Poisons the pages, so that blocked and future accesses to them raise SIGBUS.
@@ -91,13 +101,17 @@ impl Shared {
 
     /// Unmaps and poisons every page, so that blocked and future accesses raise SIGBUS.
     pub(super) fn poison_all(&self) {
-        let pages = size_of_val(self.view.words()) / PAGE_SIZE;
-        for page in (0..u32::try_from(pages).unwrap_or(u32::MAX)).map(PageId) {
+        for page in self.all_pages() {
             // If this fails as well, there is no way to report it.
             let _ = self.view.unmap(page);
             let _ = self.view.poison(page);
             let _ = self.view.wake(page);
         }
+    }
+
+    fn all_pages(&self) -> impl Iterator<Item = PageId> {
+        let pages = size_of_val(self.view.words()) / PAGE_SIZE;
+        (0..u32::try_from(pages).unwrap_or(u32::MAX)).map(PageId)
     }
 
     fn first_word(&self, page: u32) -> usize {

@@ -38,6 +38,7 @@ pub(super) enum Command {
 
 #[derive(Debug)]
 pub(super) struct Service {
+    pub(super) me: NodeId,
     pub(super) shared: Arc<Shared>,
     pub(super) node: Node<ByteBuf>,
     pub(super) pages: Pages,
@@ -52,6 +53,8 @@ pub(super) struct Service {
     pub(super) awaiting_reply: NodeSet,
     /// Peers that have hung up. Their sockets are read until EOF.
     pub(super) closing: NodeSet,
+    /// Lost peers that may still be running.
+    pub(super) silent: NodeSet,
     commands: Receiver<Command>,
     releasing: Vec<Sender<()>>,
     acquiring: Vec<Sender<()>>,
@@ -98,6 +101,7 @@ impl Service {
             .map(|link| link.as_mut()?.peer_memory.take());
         let peer_memory = peer_memory.collect();
         Ok(Self {
+            me,
             node: Node::new(hello.sequential.clone(), me)?.in_order(),
             pages: Pages::new(Arc::clone(&shared), 0, first, records),
             release_node: ReleaseNode::new(hello.release.clone(), me)?,
@@ -109,6 +113,7 @@ impl Service {
             unread: NodeSet::EMPTY,
             awaiting_reply: NodeSet::EMPTY,
             closing: NodeSet::EMPTY,
+            silent: NodeSet::EMPTY,
             commands,
             releasing: Vec::new(),
             acquiring: Vec::new(),
