@@ -4,6 +4,7 @@ pub(crate) mod bad_rows;
 mod buffered;
 pub(crate) mod cell;
 pub(crate) mod checkpoint;
+mod commit_logs;
 pub(crate) mod condition;
 mod contract;
 pub(crate) mod csv;

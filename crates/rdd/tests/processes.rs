@@ -18,7 +18,7 @@ use rdd::{Accumulator, Context, Rdd, StorageLevel};
 
 type Test = (&'static str, fn());
 
-const TESTS: [Test; 6] = [
+const TESTS: [Test; 7] = [
     (
         "tasks_run_once_without_faults",
         tasks_run_once_without_faults,
@@ -39,6 +39,10 @@ const TESTS: [Test; 6] = [
     (
         "replicated_partitions_are_not_recomputed",
         replicated_partitions_are_not_recomputed,
+    ),
+    (
+        "replica_carries_the_updates_of_a_killed_task",
+        replica_carries_the_updates_of_a_killed_task,
     ),
 ];
 
@@ -109,6 +113,12 @@ fn replicated_partitions_are_not_recomputed() {
     assert_eq!(partitions_computed(2), 4);
 }
 
+/// The worker dies after it has written the replica, and before it has reported its task.
+fn replica_carries_the_updates_of_a_killed_task() {
+    let (counts, computed) = run(Some("keep-early"));
+    assert_eq!((counts.workers_lost, computed.len()), (1, 4));
+}
+
 /// Persists four partitions with `copies` replicas each, and kills a worker during the reduce
 /// stage. Returns the total number of partition computations.
 fn partitions_computed(copies: u8) -> usize {
@@ -165,9 +175,9 @@ fn build_sum_job(
     control_directory: PathBuf,
 ) -> (Rdd<(u64, u64)>, Accumulator<i64>) {
     let at_reduce = control_directory.clone();
-    let keep = [1, 2]
+    let keep = [("keep-1", 1), ("keep-2", 2), ("keep-early", 2)]
         .into_iter()
-        .find(|copies| control_directory.join(format!("keep-{copies}")).exists());
+        .find_map(|(sign, copies)| control_directory.join(sign).exists().then_some(copies));
     let mapped = context.counter();
     let in_tasks = mapped.clone();
     let mut pairs = context.parallelize(0..VALUE_COUNT, 4).map(move |n| {
@@ -189,6 +199,13 @@ fn build_sum_job(
     if let Some(copies) = keep {
         pairs = pairs.persist_copies(StorageLevel::MemoryOnly, copies);
     }
+    let pairs = pairs.with(&at_reduce).map(|control_directory, pair| {
+        let is_due = pair.1 == VALUE_COUNT - 1 && control_directory.join("keep-early").exists();
+        if is_due && claim_first_call(control_directory, "KILL") {
+            signal_self("KILL");
+        }
+        pair
+    });
     let sums = pairs.reduce_by_key(4, |a, b| a + b);
     let sums = sums
         .with((&at_reduce, &keep))

@@ -6,12 +6,11 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
+use crate::files::commit_logs::is_log_name;
 use crate::files::partition_columns::{self, PartitionColumn};
 
 /// The start of the name of a file that holds only the columns of an empty, partitioned result.
 pub(crate) const PLACEHOLDER_PREFIX: &str = "empty-";
-
-const COMMIT_LOGS: [&str; 3] = ["_delta_log", ".hoodie", "_spark_metadata"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) enum SaveMode {
@@ -54,7 +53,7 @@ impl SaveMode {
         };
         let (kept, replaced): (Vec<_>, _) = old.into_iter().partition(is_kept);
         let mut tops = kept.iter().filter_map(|name| name.split('/').next());
-        if let Some(log) = tops.find(|top| COMMIT_LOGS.contains(top)) {
+        if let Some(log) = tops.find(|top| is_log_name(top)) {
             return Err(io::Error::other(format!(
                 "it has the commit log {log}, whose readers would ignore new files: save elsewhere"
             )));

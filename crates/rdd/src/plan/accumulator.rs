@@ -202,14 +202,20 @@ impl Accumulators {
 
     /// Adds the output of [`TaskUpdates::encode`]. Amounts for dropped accumulators are ignored.
     pub(crate) fn add(&self, counts: &[u8]) -> Result<(), BlockError> {
+        self.decode(counts).map(TaskUpdates::apply)
+    }
+
+    /// Reverses [`TaskUpdates::encode`], except for the amounts of dropped accumulators.
+    pub(crate) fn decode(&self, counts: &[u8]) -> Result<TaskUpdates, BlockError> {
         let registered = locked(&self.0).clone();
+        let mut updates = TaskUpdates::default();
         for (number, amount) in decode::<EncodedUpdate>(counts)? {
             let total = registered.get(number).ok_or(BlockError::OtherType)?;
             if let Some(total) = total.upgrade() {
-                total.add_encoded(&amount)?;
+                total.decode_into(&amount, &mut updates)?;
             }
         }
-        Ok(())
+        Ok(updates)
     }
 }
 
@@ -256,7 +262,11 @@ impl<T: Data> AnyUpdate for Update<T> {
 
 trait AnyAccumulator: Send + Sync {
     fn take_direct_update(&self) -> bool;
-    fn add_encoded(&self, amount: &[u8]) -> Result<(), BlockError>;
+    fn decode_into(
+        self: Arc<Self>,
+        amount: &[u8],
+        updates: &mut TaskUpdates,
+    ) -> Result<(), BlockError>;
 }
 
 impl<T: Data> AnyAccumulator for AccumulatorState<T> {
@@ -264,10 +274,14 @@ impl<T: Data> AnyAccumulator for AccumulatorState<T> {
         self.has_direct_update.swap(false, Ordering::Relaxed)
     }
 
-    fn add_encoded(&self, amount: &[u8]) -> Result<(), BlockError> {
-        decode(amount)?
-            .into_iter()
-            .for_each(|amount| self.add(amount));
+    fn decode_into(
+        self: Arc<Self>,
+        amount: &[u8],
+        updates: &mut TaskUpdates,
+    ) -> Result<(), BlockError> {
+        for amount in decode(amount)? {
+            updates.add(&self, amount);
+        }
         Ok(())
     }
 }

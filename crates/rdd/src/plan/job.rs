@@ -437,6 +437,21 @@ impl Job {
         self.persisted_updates.clear();
     }
 
+    /// Returns the updates that a replica of a partition which `task` has persisted must carry.
+    pub(crate) fn export_persisted_updates(&self, task: (StageId, usize)) -> Vec<u8> {
+        self.persisted_updates.export(task)
+    }
+
+    /// Lets `task` inherit the updates that a replica carries. Returns `None` if they are damaged.
+    pub(crate) fn import_persisted_updates(
+        &self,
+        task: (StageId, usize),
+        bytes: &[u8],
+    ) -> Option<()> {
+        let totals = self.context.accumulators();
+        self.persisted_updates.import(task, bytes, totals)
+    }
+
     pub(crate) fn has_accumulators_of(&self, updates: &TaskUpdates) -> bool {
         self.context.accumulators().contains_all(updates)
     }

@@ -2,20 +2,24 @@
 //!
 //! A persisted partition survives even if the attempt that computed it fails, is overtaken by a
 //! backup, or is rolled back. The task's next attempt reads the partition instead of computing it,
-//! so it must inherit the updates, or they would be lost.
+//! so it must inherit the updates, or they would be lost. A replica that another process can read
+//! therefore carries them.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use crate::data::RddId;
-use crate::plan::accumulator::{TaskUpdates, capture_updates};
+use crate::plan::accumulator::{Accumulators, TaskUpdates, capture_updates};
 use crate::scheduler::StageId;
+use crate::storage::block::{decode, encode};
 use crate::storage::task::Halt;
 use crate::sync::locked;
 
 type TaskId = (StageId, usize);
 type PartitionId = (RddId, usize);
+/// A dataset's number, a partition, and its encoded updates.
+type Exported = (u64, usize, Vec<u8>);
 
 /// The updates of one job in this process.
 #[derive(Clone, Default)]
@@ -71,6 +75,35 @@ impl PersistedUpdates {
             .into_iter()
             .for_each(TaskUpdates::add_to_task);
         result
+    }
+
+    /// Encodes the updates of the partitions that `task` has persisted in this process.
+    pub(crate) fn export(&self, task: TaskId) -> Vec<u8> {
+        let state = locked(&self.0);
+        let partitions = state.updates.get(&task).into_iter().flatten();
+        let exported: Vec<Exported> = partitions
+            .map(|((rdd, partition), updates)| (rdd.0, *partition, updates.encode()))
+            .collect();
+        encode(&[(task.0.0, task.1, exported)])
+    }
+
+    /// Takes over what another process has exported, if that was for `task`. Returns `None` if the
+    /// bytes are damaged.
+    pub(crate) fn import(&self, task: TaskId, bytes: &[u8], totals: &Accumulators) -> Option<()> {
+        let (stage, index, exported): (usize, usize, Vec<Exported>) = decode(bytes).ok()?.pop()?;
+        if (StageId(stage), index) != task {
+            return Some(());
+        }
+        for (rdd, partition, updates) in exported {
+            let partition = (RddId(rdd), partition);
+            let updates = totals.decode(&updates).ok()?;
+            let mut state = locked(&self.0);
+            if *state.owners.entry(partition).or_insert(task) == task {
+                let of_task = state.updates.entry(task).or_default();
+                of_task.entry(partition).or_insert(updates);
+            }
+        }
+        Some(())
     }
 
     pub(crate) fn clear(&self) {

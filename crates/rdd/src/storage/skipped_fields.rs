@@ -65,8 +65,7 @@ pub(crate) fn check_offsets_in_text<T: Data>(row: &T) -> io::Result<()> {
 
 #[inline]
 fn check_offset<T: Data>(value: &T, is_for_text: bool) -> io::Result<()> {
-    // Only this feature provides the type to look for.
-    if cfg!(feature = "chrono") && Recorder::finds_offset_seconds(value, is_for_text) {
+    if Recorder::finds_offset_seconds(value, is_for_text) {
         let message = "chrono would round an offset to whole minutes: convert the time to UTC";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }

@@ -89,6 +89,9 @@ impl Class {
         } else if cfg!(feature = "chrono") && name == "chrono::naive::date::NaiveDate" {
             // Blocks have a fast parser for it.
             Self::Scalar
+        } else if name == "chrono::datetime::DateTime<chrono::offset::local::Local>" {
+            // Its text has a rounded offset, which shows when the value is read back.
+            Self::Other
         } else if starts_with!("chrono::" | "rust_decimal::" | "uuid::")
             || starts_with!("serde_bytes::" | "serde_json::")
         {

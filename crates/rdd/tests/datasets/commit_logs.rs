@@ -47,3 +47,28 @@ fn link_into_a_table_is_refused() {
         "Delta",
     );
 }
+
+/// Without a user of the host, the process has no capability over the files.
+#[cfg(target_os = "linux")]
+#[test]
+fn log_that_cannot_be_listed_is_refused() {
+    use std::os::unix::fs::PermissionsExt;
+
+    test_support::run_in_namespaces("-U", "true", || {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["table/_delta_log", "table/day=1"] {
+            std::fs::create_dir_all(path(name)).unwrap();
+            std::fs::write(path(name).join("0.json"), "1").unwrap();
+        }
+        let set_mode = |mode| {
+            let permissions = std::fs::Permissions::from_mode(mode);
+            std::fs::set_permissions(path("table/_delta_log"), permissions).unwrap();
+        };
+        set_mode(0);
+        assert!(std::fs::read_dir(path("table/_delta_log")).is_err());
+        let rows = Format::JsonLines.read::<Sale>(path("table/day=1").into());
+        set_mode(0o700);
+        assert_fails(rows, "Delta");
+    });
+}

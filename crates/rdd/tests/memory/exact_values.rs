@@ -74,6 +74,17 @@ fn skipped_fields_are_kept() {
     assert_unchanged(|n| (n == 599).then(|| row(n)));
 }
 
+/// The feature `chrono` must not matter, because a program can use that crate without it.
+#[test]
+fn offset_with_seconds_is_refused_with_any_features() {
+    let old_berlin = chrono::FixedOffset::east_opt(3_208).unwrap();
+    let time = chrono::DateTime::UNIX_EPOCH.with_timezone(&old_berlin);
+    let rows = with_budget(1 << 30).parallelize([time], 1);
+    let directory = tempfile::tempdir().unwrap();
+    let saved = rows.save_as_json_lines(directory.path().join("a"));
+    crate::datasets::assert_fails(saved, "whole minutes");
+}
+
 /// The feature provides the two crates.
 #[cfg(feature = "parquet")]
 mod dates_and_decimals {

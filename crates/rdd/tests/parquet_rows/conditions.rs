@@ -256,3 +256,14 @@ fn text_constant_takes_the_type_of_the_column() {
         assert_eq!(select(&directory, Condition::eq("x", text)), Ok(vec![0]));
     }
 }
+
+#[test]
+fn directory_of_the_same_name_precedes_a_column_in_another_spelling() {
+    let directory = tempfile::tempdir().unwrap();
+    let partition = directory.path().join("ID=7");
+    std::fs::create_dir(&partition).unwrap();
+    let rows = file("n", array(UInt64Array::from(vec![5, 6])));
+    std::fs::write(partition.join("a.parquet"), rows).unwrap();
+    assert_eq!(select(&directory, Condition::eq("ID", 7)).unwrap(), [0, 1]);
+    assert_eq!(select(&directory, Condition::eq("id", 1)).unwrap(), [1]);
+}

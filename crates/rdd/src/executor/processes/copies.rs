@@ -1,18 +1,24 @@
 //! Replicas of persisted partitions, stored as files in other workers' directories. A replica is
-//! lost with its worker.
+//! lost with its worker. It holds the length of the accumulator updates, those, and the block.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use crate::data::RddId;
 
-/// Writes `block` to the directories of up to `copies` other workers.
+pub(super) struct Replica {
+    /// The accumulator updates of the task that computed the partition.
+    pub(super) updates: Vec<u8>,
+    pub(super) block: Vec<u8>,
+}
+
+/// Writes `replica` to the directories of up to `copies` other workers.
 pub(super) fn write(
     own_directory: &Path,
     (rdd, partition): (RddId, usize),
     copies: usize,
-    block: &[u8],
+    replica: &Replica,
 ) -> io::Result<()> {
     let others = peer_dirs(own_directory)?;
     // Starts with the worker after this one and wraps around, so that copies are distributed
@@ -27,7 +33,11 @@ pub(super) fn write(
         let path = path(directory, rdd, partition);
         let temporary = path.with_extension(format!("by-{}", std::process::id()));
         // Rename the file once it is complete, so that readers never see a partial file.
-        fs::write(&temporary, block)?;
+        let mut file = fs::File::create(&temporary)?;
+        file.write_all(&replica.updates.len().to_le_bytes())?;
+        file.write_all(&replica.updates)?;
+        file.write_all(&replica.block)?;
+        drop(file);
         fs::rename(&temporary, &path)?;
     }
     Ok(())
@@ -35,10 +45,16 @@ pub(super) fn write(
 
 /// Reads a replica from any worker's directory. Its integrity is checked later, when the block is
 /// decoded.
-pub(super) fn read(own_directory: &Path, rdd: RddId, partition: usize) -> Option<Vec<u8>> {
+pub(super) fn read(own_directory: &Path, rdd: RddId, partition: usize) -> Option<Replica> {
     let others = peer_dirs(own_directory).unwrap_or_default();
     let mut all = std::iter::once(own_directory).chain(others.iter().map(PathBuf::as_path));
-    all.find_map(|directory| fs::read(path(directory, rdd, partition)).ok())
+    let bytes = all.find_map(|directory| fs::read(path(directory, rdd, partition)).ok())?;
+    let (length, rest) = bytes.split_first_chunk()?;
+    let (updates, block) = rest.split_at_checked(usize::from_le_bytes(*length))?;
+    Some(Replica {
+        updates: updates.into(),
+        block: block.into(),
+    })
 }
 
 fn path(directory: &Path, rdd: RddId, partition: usize) -> PathBuf {
@@ -78,8 +94,14 @@ mod tests {
         let directories = ["worker-0", "worker-1", "worker-2", "worker-10", "other"]
             .map(|name| root.path().join(name));
         directories.iter().try_for_each(fs::create_dir).unwrap();
-        write(&directories[2], (RddId(1), 3), 2, b"block").unwrap();
-        assert_eq!(read(&directories[1], RddId(1), 3).unwrap(), b"block");
+        let replica = Replica {
+            updates: b"updates".into(),
+            block: b"block".into(),
+        };
+        write(&directories[2], (RddId(1), 3), 2, &replica).unwrap();
+        let found = read(&directories[1], RddId(1), 3).unwrap();
+        assert_eq!(found.updates, replica.updates);
+        assert_eq!(found.block, replica.block);
         let has_copy = directories.map(|directory| directory.join("kept-1-3").exists());
         assert_eq!(has_copy, [true, false, false, true, false]);
     }

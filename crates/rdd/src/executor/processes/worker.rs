@@ -16,7 +16,7 @@ use crate::executor::{buffer_bytes, simulate_straggler};
 use crate::plan::context::{Context, Runner};
 use crate::plan::job::{Job, JobError};
 use crate::plan::value_log::ReceivedValues;
-use crate::scheduler::{AttemptId, StageId};
+use crate::scheduler::AttemptId;
 use crate::storage::block::Block;
 use crate::storage::output::Output;
 use crate::storage::store::BlockStore;
@@ -120,8 +120,7 @@ impl Worker<'_> {
                 Err(source) => Err(TaskError::Spill { path, source }),
             }
         };
-        let id = (StageId(task.stage), task.partition);
-        let outcome = TaskReport::run(self.job, id, task.input_version, &env, store);
+        let outcome = TaskReport::run(self.job, task.id(), task.input_version, &env, store);
         self.reports.send(&FromWorker::Ended {
             attempt: task.attempt,
             records: env.records.get(),
@@ -162,8 +161,10 @@ impl TaskEnv for Env<'_> {
     fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
         let key = RddId(*self.task.cache_keys.get(&rdd.0)?);
         self.worker.store.cached(key, partition).or_else(|| {
-            let bytes = copies::read(self.worker.directory, key, partition)?;
-            Some(Block::Bytes(bytes.into()))
+            let replica = copies::read(self.worker.directory, key, partition)?;
+            let job = self.worker.job;
+            job.import_persisted_updates(self.task.id(), &replica.updates)?;
+            Some(Block::Bytes(replica.block.into()))
         })
     }
 
@@ -183,12 +184,16 @@ impl TaskEnv for Env<'_> {
         };
         let key = (RddId(*key), partition);
         if copies > 1 {
+            let replica = copies::Replica {
+                updates: self.worker.job.export_persisted_updates(self.task.id()),
+                block: values.bytes(),
+            };
             // If no copies can be written, the partition is recomputed when its worker is lost.
             let _ = copies::write(
                 self.worker.directory,
                 key,
                 usize::from(copies) - 1,
-                &values.bytes(),
+                &replica,
             );
         }
         self.worker.store.cache(key, level, &values, vec![0]);

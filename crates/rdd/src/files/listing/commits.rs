@@ -4,18 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use crate::files::commit_logs::{COMMIT_LOGS, ICEBERG_LOG};
 use crate::files::file_system::{
-    FileSystem, INCOMPLETE_MARKER, SUCCESS_MARKER, invalid_data, map_concurrently, with_path,
+    Entry, FileSystem, INCOMPLETE_MARKER, SUCCESS_MARKER, invalid_data, map_concurrently, with_path,
 };
-
-const ICEBERG_LOG: &str = "metadata";
-/// The directory of each kind of commit log, and what it governs.
-const COMMIT_LOGS: [(&str, &str); 4] = [
-    ("_delta_log", "a Delta table"),
-    (ICEBERG_LOG, "an Iceberg table"),
-    (".hoodie", "a Hudi table"),
-    ("_spark_metadata", "the output of a Spark stream"),
-];
 
 /// Fails if the directory holds the marker of an unfinished save. `has` tests whether the directory
 /// contains a given name.
@@ -84,16 +76,8 @@ pub(super) fn check_no_log(
         }
     }
     let checked = map_concurrently(&Vec::from_iter(suspects), &|&(table, log, kind)| {
-        let entries =
-            || if_visible(file_system.list(&table.join(log))).map(Option::unwrap_or_default);
-        let exists = if log == ICEBERG_LOG {
-            entries()?
-                .iter()
-                .any(|(name, _)| is_iceberg_metadata(&name.to_string_lossy()))
-        } else {
-            listed.contains_key(table) || !entries()?.is_empty()
-        };
-        if !exists {
+        let is_listed = log != ICEBERG_LOG && listed.contains_key(table);
+        if !is_listed && !is_log(file_system, &table.join(log))? {
             return Ok(());
         }
         let message = format!(
@@ -103,6 +87,23 @@ pub(super) fn check_no_log(
         Err(with_path(table, &invalid_data(message)))
     });
     checked.map(drop)
+}
+
+/// Returns whether `path`, which has the name of a commit log, may be one.
+fn is_log(file_system: &dyn FileSystem, path: &Path) -> io::Result<bool> {
+    let entries = match file_system.list(path) {
+        // A local directory can be seen without the right to list it.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            let entry = if_visible(file_system.entry(path))?;
+            return Ok(matches!(entry, Some(Entry::Directory(_))));
+        }
+        result => if_visible(result)?.unwrap_or_default(),
+    };
+    if !path.ends_with(ICEBERG_LOG) {
+        return Ok(!entries.is_empty());
+    }
+    let mut names = entries.iter().map(|(name, _)| name.to_string_lossy());
+    Ok(names.any(|name| is_iceberg_metadata(&name)))
 }
 
 /// Matches `v3.metadata.json` and `00003-<UUID>.metadata.json`, also with `.gz`.

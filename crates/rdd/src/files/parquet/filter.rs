@@ -42,7 +42,12 @@ impl<'a> Filter<'a> {
     ) -> io::Result<Self> {
         let mut columns = BTreeMap::new();
         let tree = bind(condition, &mut |test| {
-            let Some(index) = test.position(stored.iter().map(|column| &column.name)) else {
+            let index = test.position(stored.iter().map(|column| &column.name));
+            // A directory of just that name takes priority over a column in another spelling.
+            let mut directories = file.partition_columns.iter();
+            let names_directory = directories.any(|directory| directory.name == test.column);
+            let is_meant = |index: &usize| !names_directory || stored[*index].name == test.column;
+            let Some(index) = index.filter(is_meant) else {
                 let if_missing = matches!(test.predicate, Predicate::IsNull(true));
                 return Ok(Check::Fixed(
                     test.on_directories(file)?.unwrap_or(if_missing),

@@ -76,7 +76,6 @@ impl Recorder {
 
     #[inline]
     fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Result {
-        #[cfg(feature = "chrono")]
         if let Some(time) =
             known_types::downcast_element::<chrono::DateTime<chrono::FixedOffset>, T>(value)
         {
