@@ -241,6 +241,11 @@ fn rollback_that_would_break_exactly_once_output_is_refused() {
     resume("b", &output, true).unwrap();
     assert_eq!(lines().last().unwrap(), "1c");
 
+    // The last snapshot holds that line, and nothing shows any more whether it was sent.
+    output.delete_before(0, Offset::End);
+    let restart = copy(&input, &output, "1", directory.path(), false);
+    assert!(restart.unwrap_err().contains("allow_expired"));
+
     // Build an output that has the savepoint's length but different contents.
     output.recreate(1, &[]);
     KafkaOutput::new(&output.config, &output.name, 0)

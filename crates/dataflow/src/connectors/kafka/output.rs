@@ -90,8 +90,8 @@ impl KafkaOutput {
         }
     }
 
-    /// Resumes from a savepoint even if the broker has deleted all messages. Lines that were
-    /// written after the savepoint are then sent again. By default this is refused.
+    /// Resumes from a savepoint, or from a snapshot that holds lines, even if the broker has
+    /// deleted all messages. Lines may then be sent again. By default this is refused.
     #[must_use]
     pub fn allow_expired(self) -> Self {
         Self {
@@ -336,10 +336,13 @@ impl Output for KafkaOutput {
     fn check_resumption(&mut self, points: &[CommitPoint], is_rollback: bool) -> io::Result<()> {
         let written = points.last().map_or(0, |point| point.length);
         self.with_session(written, |this, session| {
-            if session.end.is_none() && is_rollback && !this.allows_expired {
+            // The lines after the first point may or may not be committed.
+            let has_lines = points.first().is_some_and(|first| first.length < written);
+            let may_repeat = is_rollback || has_lines;
+            if session.end.is_none() && may_repeat && !this.allows_expired {
                 return Err(io::Error::other(format!(
-                    "all messages of {this:?} were deleted, so lines after the savepoint may have \
-                     been sent already: accept that with KafkaOutput::allow_expired"
+                    "all messages of {this:?} were deleted, so lines of this snapshot or after it \
+                     may have been sent already: accept that with KafkaOutput::allow_expired"
                 )));
             }
             let first = points.first().copied().map(End::from);
