@@ -276,7 +276,7 @@ has_only_hidden_paths() {
 
 # Compares the APIs of the published crates with the last release.
 step_semver() {
-  local baseline=1c9822df crate report broken=()
+  local baseline=4f91dac4 crate report broken=()
   install_cargo_tool cargo-semver-checks
   git cat-file -e $baseline || fail "the last release is missing: run git fetch --unshallow"
   for crate in $(.ci/publish --list); do
