@@ -14,6 +14,7 @@ mod s3_server;
 mod objects {
     use std::sync::Arc;
 
+    use chandy_lamport::Storage;
     use chandy_lamport::storage::ObjectStorage;
     use object_store::local::LocalFileSystem;
     use object_store::memory::InMemory;
@@ -21,8 +22,6 @@ mod objects {
     #[cfg(feature = "s3")]
     #[test]
     fn object_stores_may_limit_requests_and_rights() {
-        use chandy_lamport::Storage;
-
         use super::s3_server::{Fault, Operation, Server};
 
         let server = Server::start();
@@ -43,6 +42,24 @@ mod objects {
         storage.put("next", &state).unwrap_err();
         assert_eq!(storage.names().unwrap(), ["state"]);
         assert_eq!(server.open_uploads(), 0);
+    }
+
+    #[test]
+    fn object_stores_stop_a_job_that_another_has_replaced() {
+        let mut first = ObjectStorage::new(Arc::new(InMemory::new()), "job".into());
+        let mut second = first.clone();
+        let first_lock = first.lock_for_job().unwrap();
+        first.put("state", b"first").unwrap();
+        let _second_lock = second.lock_for_job().unwrap();
+        second.put("state", b"second").unwrap();
+        for result in [first.put("state", b"late"), first.clone().delete("state")] {
+            let error = result.unwrap_err().to_string();
+            assert!(error.contains("another job has taken over"), "{error}");
+        }
+        assert_eq!(second.read("state").unwrap().unwrap(), b"second");
+        assert_eq!(second.names().unwrap(), ["state"]);
+        drop(first_lock);
+        first.put("savepoint", b"").unwrap();
     }
 
     #[test]

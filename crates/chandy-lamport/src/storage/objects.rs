@@ -1,24 +1,51 @@
 //! Snapshot storage in an object store.
 
+use alloc::format;
 use alloc::string::{String, ToString};
-use alloc::sync::Arc;
+use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 use blocking_store::{BlockingStore, RuntimeHandle, optional};
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, Result};
 
-use crate::Storage;
+use super::{Storage, StorageLock};
+
+/// Holds the token of the job that has locked the storage last.
+const OWNER_FILE: &str = ".job.owner";
 
 /// Stores snapshot files as objects directly under one prefix of an object store. Each write is
 /// atomic, and a request to a remote store carries at most 8 MiB.
 ///
 /// With `LocalFileSystem`, files survive a machine crash only if its `fsync` option is enabled.
 /// [`Directory`](crate::Directory) always syncs its files.
+///
+/// An object store cannot tell whether a job has ended, so [`Storage::lock_for_job`] always
+/// succeeds. An earlier job that is still running then fails at its next change.
 #[derive(Clone, Debug)]
 pub struct ObjectStorage {
     store: BlockingStore,
     prefix: Path,
+    token: Token,
+}
+
+/// The token of this job, while it holds the lock. A clone that locks again gets its own.
+#[derive(Debug, Default)]
+struct Token(Mutex<Weak<String>>);
+
+impl Token {
+    fn slot(&self) -> MutexGuard<'_, Weak<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Clone for Token {
+    fn clone(&self) -> Self {
+        Self(Mutex::new(self.slot().clone()))
+    }
 }
 
 impl ObjectStorage {
@@ -27,6 +54,7 @@ impl ObjectStorage {
         Self {
             store: BlockingStore::new(store),
             prefix,
+            token: Token::default(),
         }
     }
 
@@ -44,7 +72,12 @@ impl ObjectStorage {
         url: &str,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> std::io::Result<Self> {
-        BlockingStore::from_url_in(url, variables).map(|(store, prefix)| Self { store, prefix })
+        let (store, prefix) = BlockingStore::from_url_in(url, variables)?;
+        Ok(Self {
+            store,
+            prefix,
+            token: Token::default(),
+        })
     }
 
     /// Sets the runtime on which operations run. Stores that use the network require a runtime.
@@ -59,13 +92,35 @@ impl ObjectStorage {
     fn path(&self, name: &str) -> Path {
         self.prefix.clone().join(name)
     }
+
+    /// Fails if this job has locked the storage, and another one has done so since.
+    fn check_owner(&self) -> Result<()> {
+        let Some(token) = self.token.slot().upgrade() else {
+            return Ok(());
+        };
+        match self.read(OWNER_FILE)? {
+            Some(owner) if owner != token.as_bytes() => {}
+            _ => return Ok(()),
+        }
+        let text = format!(
+            "another job has taken over {}: stop one of them, or give each its own prefix",
+            self.prefix
+        );
+        Err(Error::Generic {
+            store: "snapshot",
+            source: text.into(),
+        })
+    }
 }
 
 impl Storage for ObjectStorage {
     type Error = Error;
 
     fn put(&mut self, name: &str, bytes: &[u8]) -> Result<()> {
-        self.store.put(&self.path(name), bytes)
+        self.check_owner()?;
+        self.store.put(&self.path(name), bytes)?;
+        // A job that has taken over meanwhile may not have seen this file, so it must not count.
+        self.check_owner()
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
@@ -76,10 +131,19 @@ impl Storage for ObjectStorage {
         let listed = self.store.list(&self.prefix)?;
         let paths = listed.objects.iter().map(|object| &object.location);
         let names = paths.filter_map(|path| path.filename().map(ToString::to_string));
-        Ok(names.collect())
+        Ok(names.filter(|name| name != OWNER_FILE).collect())
     }
 
     fn delete(&mut self, name: &str) -> Result<()> {
+        self.check_owner()?;
         optional(self.store.delete(&self.path(name))).map(drop)
+    }
+
+    fn lock_for_job(&self) -> Result<StorageLock> {
+        let random = RandomState::new().hash_one(SystemTime::now());
+        let token = Arc::new(format!("{random:016x}"));
+        self.store.put(&self.path(OWNER_FILE), token.as_bytes())?;
+        *self.token.slot() = Arc::downgrade(&token);
+        Ok(StorageLock::new(token))
     }
 }
