@@ -7,7 +7,7 @@ mod sources;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -157,7 +157,8 @@ impl KernelLog {
         for message in messages {
             self.silent_slices = 0;
             if let Some(Ok(file)) = &mut self.file
-                && let Err(error) = file.write_all(format!("{message}\n").as_bytes())
+                && let Err((error, _)) =
+                    output::write_all(&*file, format!("{message}\n").as_bytes())
             {
                 self.file = Some(Err(error));
             }

@@ -174,6 +174,19 @@ fn passing_lock_of_git_is_not_cached(account: &Account) {
     assert_eq!(ended.out, "0\n", "{ended:?}");
 }
 
+/// With few descriptors, `stat` makes the server close the files that the guest has seen before.
+fn replaced_files_stay_usable(account: &Account) {
+    require!(program "git");
+    let ended = account.succeed(&format!(
+        "{MEANWHILE}ulimit -n 256; git init -q; touch $(seq 100) same; git add .; echo old > recent
+        meanwhile 'stat .git/index same $(seq 100) recent > /dev/null' \\
+            'touch 1; git status > ../log; sed -i s/old/host/ recent; echo new > a; mv a same' \\
+            'grep -q old recent; echo new > same; git rm -qf 2'
+        git ls-files 2 3; rm -rf .git ./*"
+    ));
+    assert_eq!(ended.out, "0\n3\n", "{ended:?}");
+}
+
 /// Neither run may write to the whole directory of the write-back.
 fn interrupted_write_back_is_reported(account: &Account) {
     let ended = account.succeed(
@@ -205,6 +218,14 @@ fn stalled_reader_does_not_stretch_the_timeout(account: &Account) {
         rm kept ../unread",
     );
     assert_eq!(ended.out, "1\n", "{ended:?}");
+}
+
+fn flag_of_a_replaced_file_is_a_warning(account: &Account) {
+    require!(program "chattr");
+    let ended = account.succeed(
+        "echo old > file; chattr +d file; $RUN --private -- sh -c 'echo new > file'; rm file",
+    );
+    assert!(ended.errors.contains("flags of chattr"), "{ended:?}");
 }
 
 fn link_outside_the_share_is_a_warning(account: &Account) {
@@ -287,7 +308,7 @@ fn times_and_dropped_properties(account: &Account) {
         sleep 0.02; : > now; find . -newer now -type f; rm ./*",
     );
     assert_eq!(ended.out, "./chosen\n", "{ended:?}");
-    let dropped = r#"the host's "fixed", "reserved", "undumped" did not get"#;
+    let dropped = r#"the host's "fixed", "reserved", "undumped" lacks flags"#;
     assert!(ended.errors.contains(dropped), "{ended:?}");
 }
 
@@ -315,6 +336,8 @@ fn check(account: &Account) {
     passing_lock_of_git_is_not_cached(account);
     interrupted_write_back_is_reported(account);
     changes_through_two_names_are_undone(account);
+    replaced_files_stay_usable(account);
+    flag_of_a_replaced_file_is_a_warning(account);
     mounted_image_is_flushed(account);
     times_and_dropped_properties(account);
     git_works_beside_an_editor(account);

@@ -25,7 +25,9 @@ fn wedges() -> [String; 10] {
             dmsetup resume --nolockfs disk"#
         ),
         format!("{SILENT_FUSE}; (trap '' TERM; ls /tmp/fuse &); sleep 1"),
-        format!("{MOUNT}; mkswap -q $loop; {SUSPEND}; (swapon /dev/mapper/disk &); sleep 1"),
+        format!(
+            "{MOUNT}; umount /mnt; mkswap -q /dev/mapper/disk; {SUSPEND}; (swapon /dev/mapper/disk &); sleep 1"
+        ),
         // A process with a real-time priority takes the only processor from the supervisor.
         "echo -1 > /proc/sys/kernel/sched_rt_runtime_us
         (trap '' TERM; chrt -f 99 sh -c 'sleep 0.5; while :; do :; done' &); sleep 0.2"

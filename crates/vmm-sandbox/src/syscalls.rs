@@ -255,7 +255,11 @@ impl Calls {
                 FILES
             }
             Self::ChangeNames => CHANGE_NAMES,
-            Self::ChangeMetadata => CHANGE_METADATA,
+            Self::ChangeMetadata => {
+                // A program that replaces a file must find out which flags it had.
+                allow(SYS_ioctl, &[equal(1, FS_IOC_GETFLAGS as c_int)]);
+                CHANGE_METADATA
+            }
             Self::Streams => {
                 // Omit `TIOCSTI`, which could inject commands into the user's shell.
                 for request in [

@@ -14,6 +14,7 @@ use crate::signals;
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The agent sends at least this many bytes at a time, except at the end.
 const PROGRESS_MIN: u64 = 64 << 10;
+const ERRORS_MAX: usize = 20;
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -69,11 +70,22 @@ impl Session {
         let mut steps = 0;
         let errors = Directory::apply_all_changes(&directories, &mut || {
             steps += 1;
-            self.write_back.advance(steps, "steps done");
+            self.write_back.advance(steps, "of its steps");
         });
         for (errors, dir) in errors.iter().zip(&guest.files.dirs) {
-            for error in errors {
-                warn(format_args!("{}: {error}", dir.path.display()));
+            let dir = dir.path.display();
+            // The last one says where the changes are.
+            let omitted = ERRORS_MAX - 1..errors.len().saturating_sub(1);
+            for (index, error) in errors.iter().enumerate() {
+                let needs_action = matches!(error, WriteBackError::NotUndone(_));
+                if needs_action || !omitted.contains(&index) {
+                    warn(format_args!("{dir}: {error}"));
+                } else if index + 1 == omitted.end {
+                    warn(format_args!(
+                        "{dir}: and more, {} problems in all",
+                        errors.len()
+                    ));
+                }
             }
         }
         // Discard the swapped pages, which would otherwise be flushed like those of any disk. That
@@ -81,9 +93,17 @@ impl Session {
         if let Some(file) = &self.scratch_file {
             let _ = file.set_len(0);
         }
-        // All changes are in place then, and a caller that retries would apply them twice.
-        let is_warning = |error| matches!(error, &WriteBackError::OutsideLinks(_));
-        let has_failed = !errors.iter().flatten().all(is_warning);
-        has_failed.then(|| "its write-back has failed".to_owned())
+        // A caller that retries after changes were put in place would apply them twice.
+        let mut summary = None;
+        for error in errors.iter().flatten() {
+            match error {
+                WriteBackError::OutsideLinks(_) => {}
+                WriteBackError::Metadata(..) => {
+                    summary = Some("its changes were written back without some metadata");
+                }
+                _ => return Some("its write-back has failed".to_owned()),
+            }
+        }
+        summary.map(str::to_owned)
     }
 }

@@ -27,12 +27,14 @@ mod turns;
 mod unsynced;
 mod users;
 
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use host_directory::host;
-use rustix::fs::{FileType, SeekFrom, seek};
+use rustc_hash::FxHashSet;
+use rustix::fs::{FileType, SeekFrom, Statx, seek};
 use rustix::io::Errno;
 
 use super::Directory;
@@ -57,6 +59,8 @@ pub(super) use staging::is_temporary_name;
 /// The name and node ID of the file to which the agent writes the [records].
 const CHANNEL_NAME: &[u8] = b".virtio-fs-changes";
 const CHANNEL: u64 = u64::MAX;
+/// Each takes a descriptor, of which a process may have only 1,024.
+const PINNED_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Private {
@@ -66,6 +70,8 @@ pub(super) struct Private {
     /// Whether the agent has announced the transfer, which makes the channel exist.
     has_channel: bool,
     is_rejected: bool,
+    /// The nodes whose descriptors are never closed.
+    pinned: FxHashSet<u64>,
     stale_listings: Vec<PathBuf>,
     warnings: Vec<String>,
 }
@@ -89,6 +95,7 @@ impl Directory {
             receiver: Receiver::default(),
             has_channel: false,
             is_rejected: false,
+            pinned: FxHashSet::default(),
             stale_listings: Vec::new(),
             warnings,
         })));
@@ -257,15 +264,9 @@ impl Directory {
                 if metadata::is_overlays(fields.string()?) {
                     return Err(Errno::NODATA);
                 }
-                self.read_xattr(request, reply)?;
+                self.read_private_xattr(request, reply)?;
             }
-            wire::LISTXATTR => {
-                let file = self.nodes.descriptor(id)?;
-                self.private()?
-                    .baseline
-                    .note_xattrs(&self.nodes.export, id, &file)?;
-                self.read_xattr(request, reply)?;
-            }
+            wire::LISTXATTR => self.read_private_xattr(request, reply)?,
             wire::LSEEK => {
                 let position = match (fields.u64()?, fields.u64()?, fields.u32()?) {
                     (_, offset, SEEK_DATA) => SeekFrom::Data(offset),
@@ -297,6 +298,77 @@ impl Directory {
         Ok(())
     }
 
+    /// Returns the node of a name, or `None` if the guest may cache that it is missing.
+    fn find_private(&mut self, parent: u64, name: &[u8]) -> Result<Option<(u64, Statx)>> {
+        // Linux checks the target of a rename again, and overlayfs fails if that has changed.
+        let seen = self.private()?.baseline.find(Some(parent), name);
+        if let Some(id) = seen
+            && let Ok(status) = self.status(id)
+        {
+            return Ok(Some((id, status)));
+        }
+        let directory = self.nodes.directory(parent)?;
+        let file = match self.nodes.export.look_up(&directory, host::checked(name)?) {
+            Err(Errno::NOENT) => {
+                self.private()?.baseline.note_missing((parent, name));
+                return Ok(None);
+            }
+            file => file?,
+        };
+        let status = self.nodes.export.attributes(&file)?;
+        // The guest would cache this lock for ever. The write-back takes the real one.
+        if name == git_index::LOCK_NAME
+            && self.private()?.baseline.is_recent(&status)
+            && self.nodes.export.look_up(&directory, b"HEAD").is_ok()
+        {
+            return Err(Errno::NOENT);
+        }
+        let id = self.nodes.look_up((parent, name), &status)?;
+        self.private()?.baseline.note((parent, name), id, &status);
+        self.keep_open(id, name, file)?;
+        Ok(Some((id, status)))
+    }
+
+    /// The guest caches a name for ever, so its file should outlast a replacement by the host.
+    /// That holds for the files used last, and always for Git's index, which `git status` replaces.
+    fn keep_open(&mut self, id: u64, name: &[u8], file: File) -> Result<()> {
+        let file = Arc::new(file);
+        let is_pinned = name == git_index::NAME && {
+            let mut private = self.private()?;
+            let baseline = &mut private.baseline;
+            baseline.note_git_index(&self.nodes.export, id, &file);
+            let is_index = baseline.get(id)?.is_git_index();
+            let has_room = private.pinned.len() < PINNED_MAX;
+            is_index && has_room && private.pinned.insert(id)
+        };
+        match is_pinned {
+            true => self.nodes.get(id)?.open.push(file),
+            false => self.nodes.hold_descriptor(id, file),
+        }
+        Ok(())
+    }
+
+    /// A file that the host has replaced has no attributes any more. The guest may still replace
+    /// it too, and the write-back then compares both.
+    fn read_private_xattr(&mut self, request: Request<'_>, reply: &mut Vec<u8>) -> Result<()> {
+        let is_listing = request.opcode == wire::LISTXATTR;
+        let file = match self.nodes.descriptor(request.node) {
+            Err(Errno::STALE) if is_listing => {
+                if Fields(request.arguments).u32()? == 0 {
+                    append_u64s_then_u32s(reply, &[], &[0, 0]);
+                }
+                return Ok(());
+            }
+            Err(Errno::STALE) => return Err(Errno::NODATA),
+            file => file?,
+        };
+        if is_listing {
+            let baseline = &mut self.private()?.baseline;
+            baseline.note_xattrs(&self.nodes.export, request.node, &file)?;
+        }
+        self.read_xattr(request, reply)
+    }
+
     fn look_up_private(&mut self, parent: u64, name: &[u8], reply: &mut Vec<u8>) -> Result<()> {
         let put_header = |reply: &mut Vec<u8>, id| {
             append_u64s_then_u32s(
@@ -326,33 +398,14 @@ impl Directory {
                 put_channel_attributes(reply);
                 return Ok(());
             }
+            _ if is_temporary_name(name) => return Err(Errno::NOENT),
             _ => {
-                let directory = self.nodes.directory(parent)?;
-                let file = match self.nodes.export.look_up(&directory, host::checked(name)?) {
-                    _ if is_temporary_name(name) => return Err(Errno::NOENT),
-                    Err(Errno::NOENT) => {
-                        self.private()?.baseline.note_missing((parent, name));
-                        put_header(reply, 0);
-                        reply.resize(ENTRY_SIZE, 0);
-                        return Ok(());
-                    }
-                    file => file?,
+                let Some(found) = self.find_private(parent, name)? else {
+                    put_header(reply, 0);
+                    reply.resize(ENTRY_SIZE, 0);
+                    return Ok(());
                 };
-                let status = self.nodes.export.attributes(&file)?;
-                // The guest would cache this lock for ever. The write-back takes the real one.
-                if name == git_index::LOCK_NAME
-                    && self.private()?.baseline.is_recent(&status)
-                    && self.nodes.export.look_up(&directory, b"HEAD").is_ok()
-                {
-                    return Err(Errno::NOENT);
-                }
-                let id = self.nodes.look_up((parent, name), &status)?;
-                let baseline = &mut self.private()?.baseline;
-                baseline.note((parent, name), id, &status);
-                if name == git_index::NAME {
-                    baseline.note_git_index(&self.nodes.export, id, &file);
-                }
-                (id, status)
+                found
             }
         };
         put_header(reply, id);
@@ -400,8 +453,8 @@ fn warnings_after_commit(write_back: &mut WriteBack<'_>, mut stale: Vec<PathBuf>
     }
     if let Some(paths) = format_paths(&mut write_back.received.with_dropped_properties) {
         warnings.push(format!(
-            "the host's {paths} did not get the flags of chattr, or the space that fallocate has \
-             reserved: repeat those commands there if they matter"
+            "the host's {paths} lacks flags of chattr, privileged attributes, or space that \
+             fallocate has reserved: repeat those commands there if they matter"
         ));
     }
     if let Some(paths) = format_paths(&mut write_back.plan.possibly_in_use) {

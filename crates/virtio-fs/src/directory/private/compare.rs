@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use host_directory::{Export, host};
-use rustix::fs::{FileType, OFlags, SeekFrom, seek};
+use rustix::fs::{FileType, IFlags, OFlags, SeekFrom, flistxattr, ioctl_getflags, seek};
 use rustix::io::{Errno, Result};
 
 use super::metadata::Metadata;
@@ -27,6 +27,35 @@ pub(super) fn is_same_file(export: &Export, first: &File, second: &File) -> Resu
         FileType::Symlink => Ok(link_target(first)? == link_target(second)?),
         _ => Ok(false),
     }
+}
+
+/// Whether `new` lacks properties of `old` that the guest cannot see, and so has not copied.
+pub(super) fn lacks_hidden_properties(export: &Export, old: &File, new: &File) -> bool {
+    let Some((old_flags, old_names)) = hidden_properties(export, old) else {
+        return false;
+    };
+    if old_flags.is_empty() && old_names.is_empty() {
+        return false;
+    }
+    let (new_flags, new_names) = hidden_properties(export, new).unwrap_or((old_flags, Vec::new()));
+    !new_flags.contains(old_flags) || old_names.iter().any(|name| !new_names.contains(name))
+}
+
+/// A file's flags of `chattr`, and the names of its privileged attributes.
+fn hidden_properties(export: &Export, file: &File) -> Option<(IFlags, Vec<Vec<u8>>)> {
+    let file = export.reopen(file, OFlags::RDONLY).ok()?;
+    let flags = ioctl_getflags(&file).unwrap_or(IFlags::empty());
+    let chosen_by_users =
+        IFlags::COMPRESSED | IFlags::NOATIME | IFlags::NOCOW | IFlags::NODUMP | IFlags::SYNC;
+    let mut names = [0; 4096];
+    let length = flistxattr(&file, &mut names).unwrap_or(0);
+    let is_hidden = |name: &&[u8]| {
+        let is_privileged = name.starts_with(b"trusted.") || name.starts_with(b"security.");
+        // Any write removes a file's capabilities.
+        is_privileged && *name != b"security.capability"
+    };
+    let names = names[..length].split(|&byte| byte == 0).filter(is_hidden);
+    Some((flags & chosen_by_users, names.map(Vec::from).collect()))
 }
 
 /// Compares two regular files of this `size`, and skips the holes that both have.

@@ -54,7 +54,7 @@ pub enum WriteBackError {
     /// The host changed a path while the write-back was applied, so that could not be undone.
     #[error(
         "the host has changed {0:?} in the middle of a write-back, so it may have the guest's \
-         changes: compare it with the earlier version in \"guest-changes-N/host\""
+         changes: compare it with its earlier version, in \"host\" among the kept changes"
     )]
     NotUndone(PathBuf),
     /// The write-back in this directory could be neither completed nor undone.

@@ -113,6 +113,22 @@ pub(super) struct Put {
     pub(super) origin: Option<PathBuf>,
 }
 
+impl Put {
+    /// Whether `found` is the new file. The host may have changed the modes of a whole tree, so the
+    /// mode counts only if nothing else tells the two files apart.
+    pub(super) fn is_new(&self, found: Option<Stamp>) -> bool {
+        let is_like_new = |stamp: Stamp| {
+            let kind = |stamp: Stamp| FileType::from_raw_mode(stamp.mode);
+            let contents = |stamp: Stamp| (kind(stamp), stamp.size, stamp.mtime);
+            contents(stamp) == contents(self.new)
+        };
+        match self.replaced.is_some_and(is_like_new) {
+            true => found == Some(self.new),
+            false => found.is_some_and(is_like_new),
+        }
+    }
+}
+
 /// A change of metadata.
 #[derive(Debug)]
 pub(super) struct Setting {

@@ -76,7 +76,7 @@ fn keep_put(share: &Share<'_>, put: &Put, as_guests: &Path, as_hosts: &Path) -> 
         let Some((_, status)) = share.find(slot)? else {
             continue;
         };
-        let is_new = Stamp::of(&status) == put.new;
+        let is_new = put.is_new(Some(Stamp::of(&status)));
         // The slot has only another link to one of the host's files, or a copy of it.
         let is_redundant = put.origin.is_some() && (is_new || status.stx_nlink > 1);
         if !is_redundant {

@@ -13,7 +13,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, ftruncate};
 use rustix::io::Errno;
 
 use super::baseline::{Baseline, now};
-use super::compare::have_equal_contents;
+use super::compare::{have_equal_contents, lacks_hidden_properties};
 use super::error::{Result, WriteBackError, errno};
 use super::future_times::FutureTimes;
 use super::metadata::Metadata;
@@ -363,6 +363,9 @@ impl Receiver {
         self.write_metadata(export, baseline, &entry, &slot, &file)?;
         self.unsynced.add(export, &file)?;
         if let Some((id, origin)) = original {
+            if lacks_hidden_properties(export, &origin, &file) {
+                self.note_dropped_properties(baseline, &entry)?;
+            }
             let old = host::status(&origin)?;
             let new = host::status(&file)?;
             // Opening our own file or a set-ID file could change it, and so cause a conflict.

@@ -146,13 +146,13 @@ impl Steps<'_> {
         }
         let in_slot = Stamp::at(self.share, &put.slot)?;
         let was_taken = match put.replaced {
-            Some(_) => in_slot != Some(put.new),
+            Some(_) => !put.is_new(in_slot),
             None => in_slot.is_none(),
         };
         if !was_taken {
             return Ok(());
         }
-        if Stamp::at(self.share, path)? != Some(put.new) {
+        if !put.is_new(Stamp::at(self.share, path)?) {
             return Err(Errno::EXIST);
         }
         let swap = |from, to| match in_slot {
@@ -160,7 +160,7 @@ impl Steps<'_> {
             None => self.share.rename_to_new(from, to),
         };
         swap(path, &put.slot)?;
-        if Stamp::at(self.share, &put.slot)? == Some(put.new) {
+        if put.is_new(Stamp::at(self.share, &put.slot)?) {
             return Ok(());
         }
         // The host has saved the file just after the check, and its version must keep the name.
