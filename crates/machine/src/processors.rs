@@ -7,7 +7,7 @@ mod schedule;
 
 use apic::LocalApic;
 use native_programs::NativePrograms;
-use pc_board::Board;
+use pc_board::{Board, Chipset};
 use serde::{Deserialize, Serialize};
 use x86_dbt::debug::StopReason;
 use x86_dbt::nested::{SvmState, VmxState};
@@ -177,6 +177,13 @@ impl VcpuSet {
                 Activity::AwaitsStartUp => false,
             }),
         }
+    }
+
+    /// Whether only a reset could wake a halted machine. A masked interrupt may be pending.
+    pub(crate) fn has_halted_for_good(&self, board: &Board) -> bool {
+        let has_nmi = || board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi();
+        let has_event = || self.is_woken(board) && (self.all.len() > 1 || has_nmi());
+        !self.can_wake() && !has_event()
     }
 
     /// Skips idle time until a vCPU wakes. Returns `false` if nothing can wake the guest.

@@ -86,7 +86,7 @@ impl DbtEngine {
         }
         match exit {
             ExitReason::Shutdown => SliceOutcome::Ended(Stop::Shutdown),
-            ExitReason::Halt if !self.processors.can_wake() && !self.processors.is_woken(board) => {
+            ExitReason::Halt if self.processors.has_halted_for_good(board) => {
                 SliceOutcome::Ended(Stop::Halted)
             }
             ExitReason::Halt => SliceOutcome::Idle,
@@ -194,7 +194,7 @@ impl DbtEngine {
         match exit {
             ExitReason::Shutdown => Some(Stop::Shutdown),
             ExitReason::Halt => {
-                let ends = !self.processors.can_wake() && !self.processors.is_woken(board);
+                let ends = self.processors.has_halted_for_good(board);
                 (ends || !self.processors.skip_idle(board)).then_some(Stop::Halted)
             }
             _ => None,
