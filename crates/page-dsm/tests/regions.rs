@@ -307,7 +307,8 @@ fn no_snapshot_builds_on_a_missing_one() {
                 (1, 3) => std::fs::remove_dir(&obstacle).unwrap(),
                 _ => {}
             }
-            barrier(&region, 1, 2);
+            // A node may be a round ahead, so each round has its own word.
+            barrier(&region, 10 + number, 2);
             assert_eq!(region.snapshot().is_ok(), node == 0 || number == 1);
         }
         barrier(&region, 2, 2);
