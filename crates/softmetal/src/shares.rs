@@ -41,11 +41,16 @@ fn root_view(root: &HostRoot) -> View {
 /// Finishes the interrupted write-backs in the writable shares. The run reports any error.
 pub(crate) fn finish_write_backs(config: &Config) {
     for dir in config.shared_dirs().unwrap_or_default() {
-        if let Ok(directory) = share::open_virtio_fs(&dir.path, dir.read_only, None) {
-            let warnings = directory.finish_write_backs().unwrap_or_default();
-            warnings.into_iter().for_each(warn);
-        }
+        let _ = finish_write_backs_in(&dir);
     }
+}
+
+fn finish_write_backs_in(dir: &SharedDir) -> Result<()> {
+    // The caller reports a directory that cannot be opened.
+    if let Ok(directory) = share::open_virtio_fs(&dir.path, dir.read_only, None) {
+        directory.finish_write_backs()?.into_iter().for_each(warn);
+    }
+    Ok(())
 }
 
 /// A private share's changes are visible only below its own mount point.
@@ -93,6 +98,7 @@ impl Shares {
             .map(|guest| (ids(share::host_user()), ids(guest)));
         for (tag, dir) in mount_tags().zip(&files.dirs) {
             if !files.is_virtio_fs {
+                finish_write_backs_in(dir)?;
                 let mut directory = share::open(&dir.path, dir.read_only)?.with_caching_guest();
                 if files.is_9p_uncached {
                     directory = directory.with_uncached_guest();

@@ -191,7 +191,7 @@ fn replaced_files_stay_usable(account: &Account) {
 fn interrupted_write_back_is_reported(account: &Account) {
     let ended = account.succeed(
         "mkdir inner; : > .write-back-lock
-        (cd inner; $RUN -- true); $RUN --share .:ro -- true
+        (cd inner; $RUN -- true); $RUN --share .:ro --share-protocol 9p -- true
         rm -r inner .write-back-*",
     );
     for path in ["..", "."] {
@@ -226,6 +226,18 @@ fn flag_of_a_replaced_file_is_a_warning(account: &Account) {
         "echo old > file; chattr +d file; $RUN --private -- sh -c 'echo new > file'; rm file",
     );
     assert!(ended.errors.contains("flags of chattr"), "{ended:?}");
+}
+
+fn changes_that_keep_size_and_contents_or_mtime_are_warnings(account: &Account) {
+    let ended = account.succeed(&format!(
+        "{MEANWHILE}head -c 4M /dev/zero > zeros; echo 1 > input; touch -d @1 input
+        meanwhile 'grep -q 1 input; fallocate -d zeros' 'echo 2 > input; touch -d @1 input' :
+        rm ./*"
+    ));
+    assert_eq!(ended.out, "0\n", "{ended:?}");
+    for text in [r#"the host's "zeros" lacks"#, r#"changed "input""#] {
+        assert!(ended.errors.contains(text), "{ended:?}");
+    }
 }
 
 fn link_outside_the_share_is_a_warning(account: &Account) {
@@ -338,6 +350,7 @@ fn check(account: &Account) {
     changes_through_two_names_are_undone(account);
     replaced_files_stay_usable(account);
     flag_of_a_replaced_file_is_a_warning(account);
+    changes_that_keep_size_and_contents_or_mtime_are_warnings(account);
     mounted_image_is_flushed(account);
     times_and_dropped_properties(account);
     git_works_beside_an_editor(account);

@@ -453,8 +453,8 @@ fn warnings_after_commit(write_back: &mut WriteBack<'_>, mut stale: Vec<PathBuf>
     }
     if let Some(paths) = format_paths(&mut write_back.received.with_dropped_properties) {
         warnings.push(format!(
-            "the host's {paths} lacks flags of chattr, privileged attributes, or space that \
-             fallocate has reserved: repeat those commands there if they matter"
+            "the host's {paths} lacks flags of chattr, privileged attributes, or changes \
+             to its allocated space: repeat those commands there if they matter"
         ));
     }
     if let Some(paths) = format_paths(&mut write_back.plan.possibly_in_use) {

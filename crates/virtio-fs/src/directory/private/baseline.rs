@@ -40,8 +40,8 @@ pub(super) struct Seen {
     was_read: bool,
     /// A directory's mtime when the guest first listed it.
     listed: Option<Time>,
-    /// The size and mtime that the guest has cached.
-    cached: (u64, Time),
+    /// The version that the guest has cached.
+    cached: Version,
     /// `None` if the host had already changed the file during the run, or can do so unnoticed.
     version: Option<Version>,
 }
@@ -49,6 +49,16 @@ pub(super) struct Seen {
 impl Seen {
     pub(super) fn size(&self) -> u64 {
         self.cached.0
+    }
+
+    /// `cp -p` can rewrite a file and leave its size and mtime. Only the ctime shows that, but it
+    /// also changes with a link or a mode, so it counts only if the guest has read the contents.
+    fn is_outdated_by(&self, status: &Statx) -> bool {
+        let (size, _, mtime, ctime) = self.cached;
+        let (new_size, _, new_mtime, new_ctime) = version(status);
+        let has_other_status =
+            (self.identity, size, mtime) != (identity(status), new_size, new_mtime);
+        has_other_status || (self.was_read && ctime != new_ctime)
     }
 
     pub(super) fn is_git_index(&self) -> bool {
@@ -99,7 +109,7 @@ impl Baseline {
             has_xattrs: false,
             was_read: false,
             listed: None,
-            cached: size_and_mtime(status),
+            cached: version(status),
             version: (!is_changed).then(|| version(status)),
         });
     }
@@ -218,7 +228,7 @@ impl Baseline {
             .values()
             .filter(|seen| seen.kind.is_file() || seen.kind.is_symlink())
             .filter(|seen| !self.is_refreshed_git_index(export, seen))
-            .map(|seen| (&seen.name, Some((seen.identity, seen.cached))))
+            .map(|seen| (&seen.name, Some(seen)))
             .chain(self.missing.iter().map(|name| (name, None)))
             .collect();
         cached.sort_unstable_by_key(|(name, _)| name.0);
@@ -229,7 +239,7 @@ impl Baseline {
             };
             for ((directory, name), cached) in siblings {
                 let is_stale = match parent.as_ref().map(|it| host::entry_status(it, name)) {
-                    Some(Ok(now)) => *cached != Some((identity(&now), size_and_mtime(&now))),
+                    Some(Ok(now)) => cached.is_none_or(|seen| seen.is_outdated_by(&now)),
                     Some(Err(Errno::NOENT)) | None => cached.is_some(),
                     Some(Err(_)) => false,
                 };
@@ -278,10 +288,6 @@ impl Baseline {
         }
         Ok((identity(&host::status(&file)?) == self.get(id)?.identity).then_some(file))
     }
-}
-
-fn size_and_mtime(status: &Statx) -> (u64, Time) {
-    (status.stx_size, host::time(status.stx_mtime))
 }
 
 fn version(status: &Statx) -> Version {

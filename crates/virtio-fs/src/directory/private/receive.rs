@@ -25,6 +25,8 @@ use super::unsynced::{Unsynced, close};
 use crate::directory::nodes::{Identity, ROOT};
 
 const BLOCK: usize = 4096;
+/// File systems differ this much in the space that they give to the same contents.
+const ALLOCATION_SLACK: u64 = 1 << 20;
 
 /// What the guest has changed, apart from the names in its tree.
 #[derive(Debug, Default)]
@@ -358,6 +360,12 @@ impl Receiver {
             && have_equal_contents(export, origin, &file, entry.size)?
         {
             export.unlink(directory, slot_name(&slot), AtFlags::empty())?;
+            // The guest has punched or filled holes, unless overlayfs did so in its copy.
+            let was_written = entry.metadata.mtime != baseline.get(*id)?.metadata.mtime;
+            let allocated = host::status(origin)?.stx_blocks * 512;
+            if was_written && entry.allocated.abs_diff(allocated) > ALLOCATION_SLACK {
+                self.note_dropped_properties(baseline, &entry)?;
+            }
             return self.add_origin(baseline, entry, *id);
         }
         self.write_metadata(export, baseline, &entry, &slot, &file)?;
