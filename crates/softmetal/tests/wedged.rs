@@ -66,5 +66,30 @@ fn all_wedges(account: &Account) {
     }
 }
 
+/// `dmsetup` waits for udev if that is running. The host gets udev only in a namespace of the test.
+fn devices_with_udev(account: &Account) {
+    require!(program "dmsetup");
+    require!(program "apt-get");
+    require!("root", account.run("unshare -m true").code == Some(0));
+    let job = format!(
+        "{MOUNT}; umount /mnt; mke2fs -qF -L label /dev/mapper/disk
+        udevadm trigger --settle /dev/mapper/disk; test -b /dev/disk/by-label/label"
+    );
+    std::fs::write(account.path("job"), job).unwrap();
+    account.succeed(
+        r#"(cd ..; apt-get download -qq udev; dpkg -x udev_*.deb udev; mkdir -p udev/usr
+            mv udev/usr merged)
+        unshare -m sh -ec 'mount -t overlay -o lowerdir=../merged:../udev:/usr udev /usr
+            $RUN --timeout 200 -- sh -e job'"#,
+    );
+}
+
+for_each_account!(
+    devices_with_udev,
+    long_udev_as_root,
+    true,
+    "6.12",
+    "long test"
+);
 for_each_account!(suspended_device, as_user, false, "6.12", "system test");
 for_each_account!(all_wedges, long_as_root, true, "6.12", "long test");

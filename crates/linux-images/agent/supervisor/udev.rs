@@ -32,6 +32,8 @@ impl Udev {
             &QUEUE_BYTES,
             4
         )?;
+        // udev drops an event without its sender's credentials, and does not ask for them itself.
+        syscall!(SETSOCKOPT, events, SOL_SOCKET, SO_PASSCRED, &1_i32, 4)?;
         syscall!(BIND, events, &[AF_NETLINK as u32, 0, 1], 12)?;
         let control = syscall!(SOCKET, AF_UNIX, SOCK_SEQPACKET | flags)?;
         syscall!(SETSOCKOPT, control, SOL_SOCKET, SO_PASSCRED, &1_i32, 4)?;
