@@ -67,6 +67,7 @@ TESTED_BY_SHARDS = {
     "nested_fields_need_columns_and_conditions_are_exact",
     "object_stores_may_limit_requests_and_rights",
     "object_stores_satisfy_storage_contract",
+    "object_stores_stop_a_job_that_another_has_replaced",
     "offsets_with_seconds_are_kept_or_refused",
     "survive_processes",
     "survive_spills_without_a_schema",
