@@ -10,7 +10,7 @@ use core::ffi::CStr;
 use crate::linux::*;
 
 const PAGE_SIZE: usize = 4096;
-/// Changes below this fraction of a memory limit get no swap space, whose tables would take as much.
+/// Changes below this fraction of a limit get no swap space, whose tables would take as much.
 const NEGLIGIBLE_FRACTION: u64 = 32;
 /// No program fills memory faster, so the next check comes before the available memory is gone.
 const BYTES_PER_MS_MAX: u64 = 8 << 20;

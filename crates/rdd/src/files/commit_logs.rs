@@ -9,7 +9,7 @@ pub(super) const COMMIT_LOGS: [(&str, &str); 4] = [
     ("_spark_metadata", "the output of a Spark stream"),
 ];
 
-/// Returns whether a directory of this name is a commit log, whatever it holds.
+/// Returns whether the name alone identifies a commit log. Iceberg's also needs a listing.
 pub(super) fn is_log_name(name: &str) -> bool {
     name != ICEBERG_LOG && COMMIT_LOGS.iter().any(|(log, _)| *log == name)
 }

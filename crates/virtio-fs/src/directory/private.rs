@@ -103,8 +103,8 @@ impl Directory {
     }
 
     /// Completes or undoes the write-backs that a kill or a power cut has interrupted at the top of
-    /// this directory, and returns warnings for the user. It first waits ten seconds for one that is
-    /// running.
+    /// this directory, and returns warnings for the user. It first waits ten seconds for one that
+    /// is running.
     ///
     /// # Errors
     ///

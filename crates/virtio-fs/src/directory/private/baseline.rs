@@ -184,7 +184,7 @@ impl Baseline {
             .collect()
     }
 
-    /// Whether a file was made during the run, or so shortly before that its program may be running.
+    /// Whether a file's ctime is in the run, or so shortly before that its writer may be running.
     pub(super) fn is_recent(&self, status: &Statx) -> bool {
         status.stx_ctime.tv_sec >= self.started.0 - RECENT_SECONDS
     }

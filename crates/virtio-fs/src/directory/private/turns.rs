@@ -16,7 +16,7 @@ use super::steps::Steps;
 
 /// A run that holds its turn for ten minutes is probably stopped.
 pub(super) const WAIT_FOR_WRITING: Duration = Duration::from_secs(600);
-/// A run that is only starting has nothing to lose, and its user is waiting.
+/// A run that is starting has no staged changes, so it stops waiting for the lock sooner.
 pub(super) const WAIT_FOR_STARTING: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const POLLS_PER_PROGRESS: u128 = 100;
