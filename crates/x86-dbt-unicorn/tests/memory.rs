@@ -63,6 +63,22 @@ fn guest_and_host_read_a_device_in_parts() {
     assert_eq!(uc.read(0x2fff), 0x6100_4200_0000_04ee);
 }
 
+/// Unicorn 2.1.4 gives the same status and registers.
+#[test]
+fn the_guest_cannot_read_a_device_without_a_read_callback() {
+    extern "C" fn write(_: &Engine, _: u64, _: u32, _: u64, _: *mut c_void) {}
+    for address in [UNMAPPED, UNMAPPED + 3] {
+        let uc = Uc::new(LOAD_AND_INCREMENT);
+        let (handle, data) = (uc.handle(), null_mut());
+        let mapped = uc_mmio_map(handle, UNMAPPED, 0x1000, None, data, Some(write), data);
+        ok(mapped);
+        uc.set(RAX, 7);
+        uc.set(RBX, address);
+        assert_eq!(uc.run(), Status::ReadProtected);
+        assert_eq!((uc.get(RIP), uc.get(RAX)), (CODE, 7));
+    }
+}
+
 #[test]
 fn the_guest_writes_host_memory() {
     let mut page = vec![41_u128; 256];

@@ -5,6 +5,7 @@ use std::ops::{Range, RangeInclusive};
 use x86_dbt::emulator::{AccessKind, DeviceAccess, Error, PAGE_SIZE, Protection};
 
 use super::Active;
+use super::hooks::Event;
 use super::regions::{Device, Region};
 use crate::registers::{CR0_PG, get, put};
 use crate::status::{Result, Status, require};
@@ -143,9 +144,20 @@ impl Active<'_, '_> {
     pub(super) fn access_device(&mut self, access: &mut DeviceAccess) {
         let (address, size) = (access.address, access.size);
         let is_write = access.kind == AccessKind::Write;
+        let region = self.region(address);
+        // The processor has no write-only pages, but such a device has no value to give.
+        let is_refused = !is_write && region.is_some_and(|(_, it)| it.is_write_only_device());
+        if is_refused {
+            access.value = 0;
+            let event = Event::of_fault(AccessKind::Read, true);
+            if !self.on_fault(event, address, size as u32, 0) {
+                self.engine.fail(Status::ReadProtected);
+            }
+            return;
+        }
         // Most accesses consist of one part.
         if size == device_part_size(address, size)
-            && let Some((first, region)) = self.region(address)
+            && let Some((first, region)) = region
             && let Some(device) = region.device
         {
             match is_write {

@@ -27,6 +27,13 @@ pub(crate) struct Region {
     pub(super) device: Option<Device>,
 }
 
+impl Region {
+    pub(super) fn is_write_only_device(&self) -> bool {
+        let lacks_callback = self.device.is_some_and(|device| device.read.is_none());
+        lacks_callback && self.protection == Protection::WRITE
+    }
+}
+
 /// Regions by their first address. Clones share them until one changes.
 #[derive(Clone, Default)]
 pub(crate) struct Regions {
