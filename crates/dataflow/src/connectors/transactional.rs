@@ -18,6 +18,7 @@ use crate::body::{CapturedState, Emitter, RestoredState, TaskInfo};
 use crate::connectors::output_state::{
     Contents, FormerOutput, OutputState, Publication, SinkState,
 };
+use crate::error::warn;
 use crate::{Output, Record, RestoreError, Sink, TaskError, Time};
 
 /// A pseudo snapshot ID whose completion signals that the restore has succeeded.
@@ -325,7 +326,8 @@ impl Committer {
             return Err(RestoreError::UncheckedOutput(state.subtask.to_string()).into());
         };
         if !state.is_complete() {
-            let is_accepted = match self.length_at(&location)? {
+            let length = self.length_at(&location)?;
+            let is_accepted = match length {
                 Some(length) if length >= state.committed => length >= state.final_length(),
                 // The output was emptied or rolled back, so its pending commit can never be
                 // completed. This is acceptable only during a rollback, and not if the missing
@@ -337,6 +339,14 @@ impl Committer {
             };
             if !is_accepted {
                 return Err(RestoreError::UncommittedOutput(location).into());
+            }
+            let missing = state.final_length().saturating_sub(length.unwrap_or(0));
+            if missing > 0 {
+                warn(&format!(
+                    "the old output {location} lacks {missing} bytes that the savepoint had \
+                     committed, and they are not written again: restore an earlier savepoint if \
+                     you have no copy of them"
+                ));
             }
         }
         self.former.push(FormerOutput {
