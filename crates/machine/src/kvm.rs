@@ -28,6 +28,7 @@ use kvm_ioctls::{Kvm, VcpuFd, VmFd};
 use pc_board::{Board, Chipset};
 use x86_dbt::InterruptSource;
 
+use crate::processors::board_has_nmi;
 use crate::stop::{EngineError, Stop};
 pub use clusters::ClusterCounters;
 use clusters::Clusters;
@@ -365,11 +366,6 @@ impl KvmEngine {
         });
         thread::sleep(left.min(TICK));
     }
-}
-
-/// Whether an NMI is pending, which ends HLT regardless of RFLAGS.IF.
-fn board_has_nmi(board: &Board) -> bool {
-    board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi()
 }
 
 fn kvm_error_for_step(step: &'static str) -> impl Fn(kvm_ioctls::Error) -> EngineError {

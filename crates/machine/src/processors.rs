@@ -181,9 +181,13 @@ impl VcpuSet {
 
     /// Whether only a reset could wake a halted machine. A masked interrupt may be pending.
     pub(crate) fn has_halted_for_good(&self, board: &Board) -> bool {
-        let has_nmi = || board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi();
-        let has_event = || self.is_woken(board) && (self.all.len() > 1 || has_nmi());
-        !self.can_wake() && !has_event()
+        if self.can_wake() {
+            return false;
+        }
+        match self.all.len() {
+            1 => !board_has_nmi(board),
+            _ => !self.is_woken(board),
+        }
     }
 
     /// Skips idle time until a vCPU wakes. Returns `false` if nothing can wake the guest.
@@ -346,6 +350,11 @@ impl Vcpu {
     fn is_interruptible(&self) -> bool {
         self.cpu.vmm().is_interruptible()
     }
+}
+
+/// Whether an NMI is pending, which ends HLT regardless of RFLAGS.IF.
+pub(crate) fn board_has_nmi(board: &Board) -> bool {
+    board.chipset() == Chipset::Acpi && board.lapic(0).has_nmi()
 }
 
 #[cfg(test)]

@@ -135,11 +135,14 @@ impl DbtEngine {
             if let Some(outcome) = board.outcome() {
                 return Some(Stop::Outcome(outcome));
             }
+            let reached = self.processors.ticks() >= ticks;
             match exit {
                 ExitReason::Shutdown => return Some(Stop::Shutdown),
+                ExitReason::Halt if !reached && self.processors.has_halted_for_good(board) => {
+                    return Some(Stop::Halted);
+                }
                 ExitReason::Halt if self.processors.is_woken(board) => {}
                 ExitReason::Halt => {
-                    let reached = self.processors.ticks() >= ticks;
                     let deadline = board.next_deadline();
                     match deadline.filter(|&deadline| !reached || deadline <= ns) {
                         Some(deadline) if self.processors.can_wake() => {

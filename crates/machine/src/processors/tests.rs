@@ -204,6 +204,26 @@ fn install_handlers(ram: &Ram, vectors: &[u8]) {
 }
 
 #[test]
+fn a_masked_interrupt_does_not_keep_a_halted_guest_running() {
+    let code = assemble_code(64, BSP_ENTRY, |a| {
+        asm!(a; cli());
+        set_up(a);
+        send(a, 0, 0x4040);
+        end(a);
+    });
+    let ways: [fn(&mut Machine) -> Option<Stop>; 3] = [
+        |it| Some(it.run()),
+        |it| it.engine.run_for(&mut it.board, 1_000_000),
+        |it| it.engine.run_to(&mut it.board, (1_000_000, 0), false),
+    ];
+    for run in ways {
+        let mut machine = Machine::new(1, &code, &[]);
+        assert_eq!(run(&mut machine), Some(Stop::Halted));
+        assert!(machine.board.requests_interrupt());
+    }
+}
+
+#[test]
 fn aps_start_on_first_sipi_only() {
     let first = assemble_code(64, BSP_ENTRY, |a| {
         start_aps(a);
