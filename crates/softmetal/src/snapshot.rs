@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -220,8 +221,8 @@ pub(crate) fn run_until_idle(engine: &mut Engine, board: &mut Board) {
     }
 }
 
-/// Warns about each large disk image that was modified after the snapshot was taken. A restore
-/// compares only samples of such an image, so a change may go unnoticed.
+/// Warns about each large disk image that has changed since the snapshot, because a restore compares
+/// only samples of it. `cp -p` and `mv` keep the modification time, but not the ctime.
 fn warn_if_large_images_changed(saved: &StoredMachine<File>, disks: &[DiskConfig]) {
     let Some(saved_at) = saved.saved_at() else {
         return;
@@ -230,10 +231,13 @@ fn warn_if_large_images_changed(saved: &StoredMachine<File>, disks: &[DiskConfig
         let Ok(file) = disk.file.metadata() else {
             continue;
         };
-        let is_newer = file.modified().is_ok_and(|modified| modified > saved_at);
-        if is_newer && file.len() > FULLY_COMPARED_MAX {
+        let seconds = u64::try_from(file.ctime()).unwrap_or(0);
+        let nanoseconds = u32::try_from(file.ctime_nsec()).unwrap_or(0);
+        let changed_at = SystemTime::UNIX_EPOCH + Duration::new(seconds, nanoseconds);
+        if changed_at > saved_at && file.len() > FULLY_COMPARED_MAX {
             say(format_args!(
-                "warning: {} was copied or written after the snapshot was taken; the sampled parts are unchanged",
+                "warning: {} was copied, moved or written after the snapshot was taken, and only \
+                 samples of it were compared: make sure that it has the same contents",
                 disk.file.display()
             ));
         }

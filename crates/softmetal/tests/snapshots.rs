@@ -1,6 +1,8 @@
 //! Snapshot files and recordings.
 
+use std::fs::File;
 use std::io::{Read, Write};
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -22,6 +24,30 @@ fn run_with_console_input(arguments: &[&str], text: &str) -> RunOutput {
     input.write_all(text.as_bytes()).unwrap();
     let output: Output = child.wait_with_output().unwrap();
     output.into()
+}
+
+#[test]
+#[ignore = "system test"]
+fn restore_warns_about_a_large_image_that_was_changed_under_its_old_date() {
+    require!(program "apt-get");
+    let place = TempFile::new("m.vm", b"");
+    let image = TempFile::new("large.raw", &vec![0; 32 << 20]);
+    let disk = ["--disk", image.path()];
+    let saved = run(&[&disk[..], &["--save", place.path(), "--expect", ":/# "]].concat());
+    assert_eq!(saved.code, Some(0), "{}", saved.errors);
+    let restore_warns = || {
+        let arguments = [&disk[..], &["--restore", place.path()]].concat();
+        let restored = run_with_console_input(&arguments, "poweroff\n");
+        assert_eq!(restored.code, Some(0), "{}", restored.errors);
+        restored.errors.contains("only samples of it were compared")
+    };
+    assert!(!restore_warns());
+
+    let file = File::options().write(true).open(image.path()).unwrap();
+    let old_date = file.metadata().unwrap().modified().unwrap();
+    file.write_all_at(b"other", 9 << 20).unwrap();
+    file.set_modified(old_date).unwrap();
+    assert!(restore_warns());
 }
 
 #[test]

@@ -76,15 +76,14 @@ impl Session {
             let dir = dir.path.display();
             // The last one says where the changes are.
             let omitted = ERRORS_MAX - 1..errors.len().saturating_sub(1);
+            let total = errors.len();
             for (index, error) in errors.iter().enumerate() {
+                if index == omitted.end && !omitted.is_empty() {
+                    warn(format_args!("{dir}: and more, {total} problems in all"));
+                }
                 let needs_action = matches!(error, WriteBackError::NotUndone(_));
                 if needs_action || !omitted.contains(&index) {
                     warn(format_args!("{dir}: {error}"));
-                } else if index + 1 == omitted.end {
-                    warn(format_args!(
-                        "{dir}: and more, {} problems in all",
-                        errors.len()
-                    ));
                 }
             }
         }
