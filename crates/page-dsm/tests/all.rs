@@ -6,6 +6,7 @@ mod invalid_messages;
 mod joining;
 mod random_messages;
 mod regions;
+mod resets;
 mod schedules;
 mod signals;
 mod world;

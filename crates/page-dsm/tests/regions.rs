@@ -563,7 +563,7 @@ fn long_one_side_of_a_partition_continues() {
             } else {
                 assert_eq!(lost_pages, 4);
                 let error = format!("{:?}", region.leave().unwrap_err());
-                assert!(error.contains("[0] are silent"), "{error}");
+                assert!(error.contains("[0] are cut off"), "{error}");
             }
         });
     });

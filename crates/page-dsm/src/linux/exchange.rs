@@ -169,13 +169,17 @@ impl Service {
         }
         match (result, from) {
             (Ok(()), _) => self.queue_messages(),
-            (Err(error @ ProtocolError::Excluded(_)), _) => Err(RegionError::Excluded(error)),
+            (Err(error @ ProtocolError::Excluded(_)), _) => {
+                self.announce_own_loss();
+                Err(RegionError::Excluded(error))
+            }
             (Err(_), Some(from)) => self.disconnect_peer(from),
             (Err(error), None) => Err(RegionError::Memory(io::Error::other(error))),
         }
     }
 
     fn queue_messages(&mut self) -> Result<(), RegionError> {
+        self.notify_excluded_peers()?;
         // Snapshot markers are queued immediately, so these messages cannot overtake one.
         while let Some((to, message)) = self.node.next_message() {
             if matches!(message.body, Body::Request { .. }) {
@@ -186,6 +190,21 @@ impl Service {
         while let Some((to, message)) = self.release_node.next_message() {
             self.write(to, &Packet::Release(message))?;
         }
+        Ok(())
+    }
+
+    /// A node that another peer has lost may still be connected to this one. It stops at any message
+    /// that counts it as lost, but the protocol sends it none.
+    fn notify_excluded_peers(&mut self) -> Result<(), RegionError> {
+        let lost = self.node.lost_nodes();
+        for node in lost.minus(self.notified).iter() {
+            let link = self.links.get(usize::from(node.0)).and_then(Option::as_ref);
+            if link.is_some_and(Link::is_tcp) {
+                let body = Body::Heard;
+                self.write(node, &Packet::Sequential(Message { lost, body }))?;
+            }
+        }
+        self.notified = lost;
         Ok(())
     }
 
@@ -205,8 +224,12 @@ impl Service {
             return Ok(());
         };
         let is_graceful = self.node.is_expected_to_leave(node);
-        if !is_graceful && link.has_gone_silent() {
-            self.silent = self.silent.with(node);
+        let has_ended = link.close();
+        if !is_graceful {
+            if !has_ended {
+                self.cut_off = self.cut_off.with(node);
+            }
+            // Also after a crash, because the other side may have counted that node as well.
             self.check_majority()?;
         }
         // Drop the snapshots that can no longer complete. A snapshot can still complete only if the
@@ -229,23 +252,29 @@ impl Service {
         self.finish_input(result, None)
     }
 
-    /// Fails if the silent nodes may continue without this one. All its pages are then lost.
+    /// Fails if the nodes that are cut off may continue without this one.
     fn check_majority(&self) -> Result<(), RegionError> {
         let peers = (0..).map(NodeId).zip(&self.links);
         let peers = peers.filter_map(|(node, link)| link.is_some().then_some(node));
         let connected = peers.fold(NodeSet::EMPTY.with(self.me), NodeSet::with);
-        if may_continue(connected, self.silent) {
+        let supporters = connected.minus(self.node.lost_nodes());
+        if may_continue(supporters, self.cut_off) {
             return Ok(());
         }
-        let silent = Vec::from_iter(self.silent.iter());
-        self.shared.record_loss_of_all(&silent);
-        let silent = Vec::from_iter(silent.iter().map(|node| node.0));
+        self.announce_own_loss();
+        let cut_off = Vec::from_iter(self.cut_off.iter().map(|node| node.0));
         let text = format!(
-            "the nodes {silent:?} are silent, and may continue without this one: check them, or \
+            "the nodes {cut_off:?} are cut off, and may continue without this one: check them, or \
              restart all nodes from a snapshot"
         );
         let error = io::Error::new(io::ErrorKind::HostUnreachable, text);
         Err(RegionError::Memory(error))
+    }
+
+    /// Tells the application that this node stops, and thereby loses all pages.
+    fn announce_own_loss(&self) {
+        let nodes = Vec::from_iter(self.cut_off.iter());
+        self.shared.record_loss_of_all(&nodes);
     }
 
     /// Writes queued output to each socket until it would block.

@@ -15,7 +15,6 @@ use rustix::net::{RecvFlags, recv, sockopt};
 use tcp_mesh::{Acceptor, Inbox, frame};
 
 use super::frame::{Hello, PROTOCOL_NAME, Packet};
-use super::partition::time_since_acknowledgement;
 use super::peer_memory::{self, PeerMemory};
 use crate::ConfigError;
 
@@ -76,8 +75,8 @@ pub(super) struct Link {
     sent: usize,
     /// The socket's buffer is full.
     pub(super) is_full: bool,
-    /// The connection has ended because the peer did not answer.
-    has_timed_out: bool,
+    /// The first error. Linux reports a reset only once, and then acts as after an orderly close.
+    failure: Option<io::ErrorKind>,
     /// A handle for reading the peer's memory directly, if that is possible.
     pub(super) peer_memory: Option<PeerMemory>,
 }
@@ -382,8 +381,6 @@ const SOCKET_PATH_MAX: usize = 107;
 /// The idle time after which TCP keepalive probes begin.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
-/// A peer that answers does so more often. One that has given up has been silent for longer.
-const SILENCE_MIN: Duration = Duration::from_secs(15);
 
 impl Link {
     fn new(stream: Stream, greeting: Greeting, limit: usize) -> io::Result<Self> {
@@ -395,7 +392,7 @@ impl Link {
             outbox: Vec::new(),
             sent: 0,
             is_full: false,
-            has_timed_out: false,
+            failure: None,
             peer_memory: greeting.peer_memory,
         })
     }
@@ -405,14 +402,24 @@ impl Link {
         !matches!(peeked, Ok((_, 1..)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
-    /// Whether the connection has ended although the peer may be running. A peer that has timed out
-    /// first resets the connection when the network returns.
-    pub(super) fn has_gone_silent(&self) -> bool {
+    /// Whether a network could cut this connection.
+    pub(super) fn is_tcp(&self) -> bool {
+        matches!(self.stream, Stream::Tcp(_))
+    }
+
+    /// Ends the connection, and returns whether the peer is known to have ended. A peer that may
+    /// be running gets a reset, because it would take an orderly close for this node's end.
+    pub(super) fn close(self) -> bool {
         let Stream::Tcp(stream) = &self.stream else {
-            return false;
+            return true;
         };
-        let silence = time_since_acknowledgement(stream);
-        self.has_timed_out || silence.is_none_or(|silence| silence > SILENCE_MIN)
+        // This fails only for a descriptor that is no socket.
+        let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
+        // Linux gives `EPIPE` for a reset that follows an orderly close.
+        matches!(
+            self.failure,
+            Some(io::ErrorKind::UnexpectedEof | io::ErrorKind::BrokenPipe)
+        )
     }
 
     /// Decodes the next packet, or returns `None` if it has not fully arrived.
@@ -425,7 +432,7 @@ impl Link {
     pub(super) fn receive(&mut self, check_eof: bool) -> Received {
         let received = self.receive_once();
         // Only TCP needs a second read to detect EOF; Unix sockets report it with `EPOLLHUP`.
-        if received == Received::All && check_eof && matches!(self.stream, Stream::Tcp(_)) {
+        if received == Received::All && check_eof && self.is_tcp() {
             return match self.receive_once() {
                 Received::All => Received::Some,
                 next => next,
@@ -441,7 +448,7 @@ impl Link {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Received::Some,
             Err(error) if is_retryable(&error) => Received::Nothing,
             Err(error) => {
-                self.has_timed_out |= error.kind() == io::ErrorKind::TimedOut;
+                self.failure.get_or_insert(error.kind());
                 Received::End
             }
         }
@@ -454,7 +461,7 @@ impl Link {
                 Ok(count) => self.sent += count,
                 Err(error) if is_retryable(&error) => return Ok(()),
                 Err(error) => {
-                    self.has_timed_out |= error.kind() == io::ErrorKind::TimedOut;
+                    self.failure.get_or_insert(error.kind());
                     return Err(error);
                 }
             }

@@ -1,40 +1,18 @@
 //! Decides which side of a network partition continues.
 //!
-//! A node whose connection is closed has ended. One that goes silent may be running, and may count
-//! this node as lost. Both sides would then recover the same pages, and write to them.
-
-#![expect(unsafe_code, reason = "rustix has no TCP_INFO")]
-
-use std::net::TcpStream;
-use std::os::fd::AsRawFd;
-use std::time::Duration;
+//! A running node never closes a TCP connection in order, so only such a close proves that a node
+//! has ended. After a timeout or a reset, which a firewall may have sent, the node is *cut off*: it
+//! may be running, and may count this node as lost. Both sides would then recover the same pages,
+//! and write to them.
 
 use crate::NodeSet;
 
-/// Whether the nodes that reach each other continue without the `silent` ones. That holds for at
+/// Whether the nodes that reach each other continue without the `cut_off` ones. That holds for at
 /// most one side.
-pub(super) fn may_continue(connected: NodeSet, silent: NodeSet) -> bool {
-    let lowest = connected.union(silent).iter().next();
+pub(super) fn may_continue(connected: NodeSet, cut_off: NodeSet) -> bool {
+    let lowest = connected.union(cut_off).iter().next();
     let wins_tie = lowest.is_some_and(|node| connected.contains(node));
-    connected.len() > silent.len() || (connected.len() == silent.len() && wins_tie)
-}
-
-/// The time since the peer last acknowledged data or a keepalive probe.
-pub(super) fn time_since_acknowledgement(stream: &TcpStream) -> Option<Duration> {
-    // SAFETY: All fields of `tcp_info` are integers.
-    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let mut length = libc::socklen_t::try_from(size_of_val(&info)).ok()?;
-    // SAFETY: The descriptor is open, and Linux writes at most `length` bytes to `info`.
-    let result = unsafe {
-        libc::getsockopt(
-            stream.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            (&raw mut info).cast(),
-            &raw mut length,
-        )
-    };
-    (result == 0).then(|| Duration::from_millis(info.tcpi_last_ack_recv.into()))
+    connected.len() > cut_off.len() || (connected.len() == cut_off.len() && wins_tie)
 }
 
 #[cfg(test)]

@@ -53,8 +53,10 @@ pub(super) struct Service {
     pub(super) awaiting_reply: NodeSet,
     /// Peers that have hung up. Their sockets are read until EOF.
     pub(super) closing: NodeSet,
-    /// Lost peers that may still be running.
-    pub(super) silent: NodeSet,
+    /// Disconnected peers that may still be running.
+    pub(super) cut_off: NodeSet,
+    /// Lost peers that need no further notice of their exclusion.
+    pub(super) notified: NodeSet,
     commands: Receiver<Command>,
     releasing: Vec<Sender<()>>,
     acquiring: Vec<Sender<()>>,
@@ -113,7 +115,8 @@ impl Service {
             unread: NodeSet::EMPTY,
             awaiting_reply: NodeSet::EMPTY,
             closing: NodeSet::EMPTY,
-            silent: NodeSet::EMPTY,
+            cut_off: NodeSet::EMPTY,
+            notified: NodeSet::EMPTY,
             commands,
             releasing: Vec::new(),
             acquiring: Vec::new(),
