@@ -98,20 +98,21 @@ pub fn create<S: Storage>(
 ///
 /// # Errors
 ///
-/// If a job is running, the savepoint is missing or damaged, or the storage fails. The newest
-/// snapshot is then unchanged.
+/// If [a job holds the storage](Storage::lock_for_job), the savepoint is missing or damaged, or the
+/// storage fails. The newest snapshot is then unchanged.
 pub fn restore<S: Storage>(
     storage: &mut S,
     name: &str,
 ) -> Result<SnapshotId, SavepointError<S::Error>> {
     let source = manifest_name(name)?;
-    let _lock = storage.lock_for_job()?;
     let Some(bytes) = storage.read(&source)? else {
         return Err(SavepointError::NotFound(name.into()));
     };
     let Ok((mut manifest, notes)) = Manifest::from_bytes_with_notes(&bytes) else {
         return Err(SavepointError::Damaged(source));
     };
+    // In an object store this stops a running job, so a wrong name is refused before.
+    let _lock = storage.lock_for_job()?;
     // Never reuse the savepoint's original ID, so that a job can detect that it resumes from a
     // savepoint.
     let next = highest_snapshot_id(&storage.names()?).0 + 1;

@@ -14,8 +14,8 @@ mod s3_server;
 mod objects {
     use std::sync::Arc;
 
-    use chandy_lamport::Storage;
     use chandy_lamport::storage::ObjectStorage;
+    use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage, recover, savepoint};
     use object_store::local::LocalFileSystem;
     use object_store::memory::InMemory;
 
@@ -60,6 +60,36 @@ mod objects {
         assert_eq!(second.names().unwrap(), ["state"]);
         drop(first_lock);
         first.put("savepoint", b"").unwrap();
+    }
+
+    #[test]
+    fn object_stores_keep_a_late_write_from_the_files_of_the_next_job() {
+        let mut job = ObjectStorage::new(Arc::new(InMemory::new()), "job".into());
+        let (mut operator, mut network) = (job.clone(), job.clone());
+        let name = |id| Manifest::name(SnapshotId(id));
+        let bytes = |id, key_groups| {
+            let parts = Vec::new();
+            let manifest = Manifest {
+                id,
+                key_groups,
+                parts,
+            };
+            manifest.to_bytes()
+        };
+        let _lock = job.lock_for_job().unwrap();
+        job.put(&name(1), &bytes(1, 1)).unwrap();
+        savepoint::create(&mut operator, "old").unwrap();
+        assert!(savepoint::restore(&mut operator, "misspelt").is_err());
+
+        // The job has sent the manifest of snapshot 2, which arrives only after the restore.
+        job.put(&name(2), &bytes(2, 2)).unwrap();
+        network.delete(&name(2)).unwrap();
+        savepoint::restore(&mut operator, "old").unwrap();
+        network.put(&name(2), &bytes(2, 2)).unwrap();
+
+        let recovered = recover(&operator, &Schedule::every(1)).unwrap();
+        assert_eq!(recovered.manifest.unwrap().key_groups, 1);
+        assert_eq!(operator.names().unwrap().len(), 4);
     }
 
     #[test]

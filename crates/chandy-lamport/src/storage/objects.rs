@@ -1,5 +1,6 @@
 //! Snapshot storage in an object store.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::{Arc, Weak};
@@ -13,9 +14,14 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStore, Result};
 
 use super::{Storage, StorageLock};
+use crate::SnapshotId;
+use crate::name::FileKind;
+use crate::recovery::highest_snapshot_id;
 
 /// Holds the token of the job that has locked the storage last.
 const OWNER_FILE: &str = ".job.owner";
+/// Precedes the ID in the name of an empty object, which says that a job may write that snapshot.
+const RESERVATION_PREFIX: &str = ".job.reserved-";
 
 /// Stores snapshot files as objects directly under one prefix of an object store. Each write is
 /// atomic, and a request to a remote store carries at most 8 MiB.
@@ -32,12 +38,20 @@ pub struct ObjectStorage {
     token: Token,
 }
 
-/// The token of this job, while it holds the lock. A clone that locks again gets its own.
+/// The state of a job that has locked the storage.
+#[derive(Debug)]
+struct Owner {
+    token: String,
+    /// The reservations in the store.
+    reserved: Mutex<BTreeSet<SnapshotId>>,
+}
+
+/// This job, while it holds the lock. A clone that locks again gets its own.
 #[derive(Debug, Default)]
-struct Token(Mutex<Weak<String>>);
+struct Token(Mutex<Weak<Owner>>);
 
 impl Token {
-    fn slot(&self) -> MutexGuard<'_, Weak<String>> {
+    fn slot(&self) -> MutexGuard<'_, Weak<Owner>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -93,18 +107,64 @@ impl ObjectStorage {
         self.prefix.clone().join(name)
     }
 
+    fn reservation(&self, id: SnapshotId) -> Path {
+        self.path(&format!("{RESERVATION_PREFIX}{}", id.0))
+    }
+
+    /// Returns the names of the files, and the reservations.
+    fn list(&self) -> Result<(Vec<String>, BTreeSet<SnapshotId>)> {
+        let (mut names, mut reserved) = (Vec::new(), BTreeSet::new());
+        let listed = self.store.list(&self.prefix)?;
+        for name in listed
+            .objects
+            .iter()
+            .filter_map(|it| it.location.filename())
+        {
+            match name.strip_prefix(RESERVATION_PREFIX).map(str::parse) {
+                Some(Ok(id)) => _ = reserved.insert(SnapshotId(id)),
+                _ if name == OWNER_FILE => {}
+                _ => names.push(name.to_string()),
+            }
+        }
+        Ok((names, reserved))
+    }
+
+    /// A write can arrive long after its check of the owner. A job that takes over after that check
+    /// finds the earlier reservation and uses higher IDs, so the write replaces none of its files.
+    fn reserve_id_of(&self, name: &str) -> Result<()> {
+        let Some(owner) = self.token.slot().upgrade() else {
+            return Ok(());
+        };
+        if FileKind::parse(name).is_none() {
+            return Ok(());
+        }
+        let id = highest_snapshot_id(&[name.into()]);
+        let mut reserved = owner
+            .reserved
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if reserved.last() >= Some(&id) {
+            return Ok(());
+        }
+        self.store.put(&self.reservation(id), &[])?;
+        for lower in core::mem::replace(&mut *reserved, [id].into()) {
+            optional(self.store.delete(&self.reservation(lower)))?;
+        }
+        Ok(())
+    }
+
     /// Fails if this job has locked the storage, and another one has done so since.
     fn check_owner(&self) -> Result<()> {
-        let Some(token) = self.token.slot().upgrade() else {
+        let Some(owner) = self.token.slot().upgrade() else {
             return Ok(());
         };
         match self.read(OWNER_FILE)? {
-            Some(owner) if owner != token.as_bytes() => {}
+            Some(token) if token != owner.token.as_bytes() => {}
             _ => return Ok(()),
         }
         let text = format!(
-            "another job has taken over {}: stop one of them, or give each its own prefix",
-            self.prefix
+            "another job has taken over {:?}: stop one of them, or give each its own prefix",
+            self.prefix.as_ref()
         );
         Err(Error::Generic {
             store: "snapshot",
@@ -117,6 +177,7 @@ impl Storage for ObjectStorage {
     type Error = Error;
 
     fn put(&mut self, name: &str, bytes: &[u8]) -> Result<()> {
+        self.reserve_id_of(name)?;
         self.check_owner()?;
         self.store.put(&self.path(name), bytes)?;
         // A job that has taken over meanwhile may not have seen this file, so it must not count.
@@ -128,10 +189,13 @@ impl Storage for ObjectStorage {
     }
 
     fn names(&self) -> Result<Vec<String>> {
-        let listed = self.store.list(&self.prefix)?;
-        let paths = listed.objects.iter().map(|object| &object.location);
-        let names = paths.filter_map(|path| path.filename().map(ToString::to_string));
-        Ok(names.filter(|name| name != OWNER_FILE).collect())
+        let (mut names, reserved) = self.list()?;
+        // The IDs of new snapshots follow the highest number in these names.
+        let highest = highest_snapshot_id(&names);
+        if let Some(id) = reserved.last().filter(|id| **id > highest) {
+            names.push(format!("{RESERVATION_PREFIX}{}", id.0));
+        }
+        Ok(names)
     }
 
     fn delete(&mut self, name: &str) -> Result<()> {
@@ -141,9 +205,11 @@ impl Storage for ObjectStorage {
 
     fn lock_for_job(&self) -> Result<StorageLock> {
         let random = RandomState::new().hash_one(SystemTime::now());
-        let token = Arc::new(format!("{random:016x}"));
+        let token = format!("{random:016x}");
         self.store.put(&self.path(OWNER_FILE), token.as_bytes())?;
-        *self.token.slot() = Arc::downgrade(&token);
-        Ok(StorageLock::new(token))
+        let reserved = Mutex::new(self.list()?.1);
+        let owner = Arc::new(Owner { token, reserved });
+        *self.token.slot() = Arc::downgrade(&owner);
+        Ok(StorageLock::new(owner))
     }
 }
