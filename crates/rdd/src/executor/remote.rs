@@ -56,12 +56,7 @@ impl<B> TaskReport<B> {
             return Err(TaskFailure::Permanent(message.to_owned()));
         }
         // A skipped field only warns. It is often a cache, which the next process fills again.
-        if Output::have_skipped_fields(&outputs) {
-            outputs
-                .iter()
-                .try_for_each(Output::check_offsets)
-                .map_err(TaskError::encoding)?;
-        }
+        Output::have_skipped_fields(&outputs);
         let output = if let Some(shuffle) = job.shuffle(stage) {
             let (blocks, digest) = store(shuffle, &outputs)?;
             ReportedOutput::Shuffle(blocks, digest)

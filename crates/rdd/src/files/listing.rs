@@ -1,6 +1,6 @@
 //! Lists the input files of a dataset once, on the driver, and divides them among tasks.
 
-mod commits;
+pub(super) mod commits;
 mod walk;
 
 use std::ffi::OsString;

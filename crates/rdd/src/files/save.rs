@@ -20,6 +20,7 @@ use self::directories::{Directories, check_columns};
 use self::projection::{Columns, Projection};
 use crate::data::Data;
 use crate::files::file_system::{AttemptFile, Location, Part, Save, with_sharing_hint};
+use crate::files::listing::commits::check_accepts_files;
 use crate::files::row_type::{RowType, field_type, is_no_text};
 use crate::files::save_mode::{PLACEHOLDER_PREFIX, SaveMode};
 use crate::plan::context::Context;
@@ -221,6 +222,9 @@ impl Committer {
                 mode: saving.mode,
                 typed_columns,
             };
+            if matches!(save.mode, SaveMode::Append | SaveMode::ReplacePartitions) {
+                check_accepts_files(&*location.file_system, save.destination.as_ref())?;
+            }
             location.file_system.begin_save(&save)?;
             Ok(save)
         });

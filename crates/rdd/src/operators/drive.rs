@@ -7,7 +7,7 @@ use crate::operators::action::collect_job;
 use crate::plan::context::{Context, ContextId, Runner};
 use crate::plan::job::{Job, JobError};
 use crate::plan::rdd::Rdd;
-use crate::storage::block::{Block, decode, encode_for_workers};
+use crate::storage::block::{Block, decode, try_encode};
 
 impl Context {
     /// Like [`Self::on_driver`], but `f` can run jobs. It receives a function that sends an
@@ -62,10 +62,9 @@ impl Context {
                 // The number lets a worker distinguish two jobs with equal arguments.
                 count += 1;
                 let numbered = [(count, argument)];
-                let encoded =
-                    encode_for_workers(&numbered).map_err(|error| JobError::Executor {
-                        message: error.to_string(),
-                    })?;
+                let encoded = try_encode(&numbered).map_err(|error| JobError::Executor {
+                    message: error.to_string(),
+                })?;
                 let [(_, argument)] = numbered;
                 let (job, rdd) = plan(argument, encoded);
                 rdd.results(&job)

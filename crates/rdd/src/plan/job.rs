@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, Scope, ScopedJoinHandle};
 
-use crate::data::{Data, ShuffleId};
+use crate::data::{Data, RddId, ShuffleId};
 use crate::plan::accumulator::{TaskUpdates, capture_updates};
 use crate::plan::closure_check::ClosureChecks;
 use crate::plan::context::{Context, ContextId};
@@ -438,18 +438,18 @@ impl Job {
     }
 
     /// Returns the updates that a replica of a partition which `task` has persisted must carry.
-    pub(crate) fn export_persisted_updates(&self, task: (StageId, usize)) -> Vec<u8> {
-        self.persisted_updates.export(task)
+    pub(crate) fn export_persisted_updates(&self, partition: (RddId, usize)) -> Vec<u8> {
+        self.persisted_updates.export(partition)
     }
 
-    /// Lets `task` inherit the updates that a replica carries. Returns `None` if they are damaged.
+    /// Takes over the updates that a replica carries. Returns `None` if they are damaged.
     pub(crate) fn import_persisted_updates(
         &self,
-        task: (StageId, usize),
+        partition: (RddId, usize),
         bytes: &[u8],
     ) -> Option<()> {
         let totals = self.context.accumulators();
-        self.persisted_updates.import(task, bytes, totals)
+        self.persisted_updates.import(partition, bytes, totals)
     }
 
     pub(crate) fn has_accumulators_of(&self, updates: &TaskUpdates) -> bool {

@@ -7,7 +7,7 @@ use crate::data::Data;
 use crate::plan::context::Context;
 use crate::plan::lineage::{Dependency, Lineage};
 use crate::plan::partitioner::PartitionerId;
-use crate::plan::persisted_updates::record_updates;
+use crate::plan::persisted_updates::{record_read, record_updates};
 use crate::storage::batch::{CowSink, ElementSink, Reader, Sink};
 use crate::storage::block_reader::OpenBlock;
 use crate::storage::block_writer::BlockWriter;
@@ -242,6 +242,7 @@ impl<T: Data> Rdd<T> {
             && block.chunked().is_none_or(ChunkedBlock::is_intact)
             && let Ok(block) = OpenBlock::new(&block)
         {
+            record_read((self.lineage.id, partition));
             return Ok(block);
         }
         let mut writer = BlockWriter::new(task, 1);

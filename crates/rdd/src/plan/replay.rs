@@ -13,7 +13,7 @@ use twox_hash::XxHash3_64;
 use crate::data::Data;
 use crate::plan::context::Context;
 use crate::plan::job::Job;
-use crate::storage::block::{decode, encode_for_workers};
+use crate::storage::block::{decode, try_encode};
 
 /// Identifies the call that sent a value.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -69,9 +69,7 @@ impl Context {
     #[track_caller]
     pub fn on_driver<T: Data>(&self, f: impl FnOnce() -> T) -> T {
         let values = LazyCell::new(|| RefCell::new(vec![f()]));
-        match self.replay(type_name::<T>(), &mut || {
-            encode_for_workers(&values.borrow())
-        }) {
+        match self.replay(type_name::<T>(), &mut || try_encode(&values.borrow())) {
             Some(bytes) => decode(&bytes).expect(DECODE_PANIC_MESSAGE).remove(0),
             None => values.take().remove(0),
         }
@@ -86,8 +84,8 @@ impl Context {
     /// Like [`Self::send`], for several values.
     #[track_caller]
     pub(crate) fn send_all<T: Data>(&self, own: Vec<T>) -> Vec<T> {
-        match self.replay(type_name::<T>(), &mut || encode_for_workers(&own)) {
-            Some(bytes) if encode_for_workers(&own).ok().as_ref() != Some(&bytes) => {
+        match self.replay(type_name::<T>(), &mut || try_encode(&own)) {
+            Some(bytes) if try_encode(&own).ok().as_ref() != Some(&bytes) => {
                 decode(&bytes).expect(DECODE_PANIC_MESSAGE)
             }
             // Prefer the local values if they encode equally, because they still have their
@@ -104,9 +102,7 @@ impl Context {
         // Hash the postcard encoding, because the block encoding hides the iteration order of hash
         // tables.
         let order = || Some(XxHash3_64::oneshot(&postcard::to_stdvec(&value).ok()?));
-        let is_exact = match self.replay("the order of a value", &mut || {
-            encode_for_workers(&[order()])
-        }) {
+        let is_exact = match self.replay("the order of a value", &mut || try_encode(&[order()])) {
             Some(bytes) => order().is_some_and(|order| decode(&bytes) == Ok(vec![Some(order)])),
             None => !self.replay_log().is_some_and(ReplayLog::is_worker),
         };
@@ -116,7 +112,7 @@ impl Context {
     /// Returns the driver's number for a broadcast or accumulator of type `H`.
     #[track_caller]
     pub(crate) fn send_number<H>(&self, own: usize) -> usize {
-        let sent = self.replay(type_name::<H>(), &mut || encode_for_workers(&[own]));
+        let sent = self.replay(type_name::<H>(), &mut || try_encode(&[own]));
         sent.map_or(own, |bytes| decode(&bytes).expect(DECODE_PANIC_MESSAGE)[0])
     }
 

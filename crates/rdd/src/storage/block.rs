@@ -123,7 +123,6 @@ pub(crate) fn try_encode<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
 /// Like [`try_encode`], but with the schema of the values, so that a program whose type has changed
 /// can migrate or reject them.
 pub(crate) fn encode_checkpoint<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    check_offsets(values)?;
     encode_and_check(values, encode_with_schema)
 }
 
@@ -131,6 +130,7 @@ fn encode_and_check<T: Data>(
     values: &[T],
     encode: fn(&[T]) -> io::Result<Vec<u8>>,
 ) -> io::Result<Vec<u8>> {
+    check_offsets(values)?;
     let bytes = encode(values)?;
     let mut examiner = Examiner::new::<T>();
     let mut needs_check = false;
@@ -168,12 +168,6 @@ pub(crate) fn encode_unchecked<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
         return Ok(with_header(bytes, MAGIC_POSITIONAL, values.len()));
     }
     encode_with_schema(values)
-}
-
-/// Like [`try_encode`], for values that the driver sends to its workers.
-pub(crate) fn encode_for_workers<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {
-    check_offsets(values)?;
-    try_encode(values)
 }
 
 fn encode_with_schema<T: Data>(values: &[T]) -> io::Result<Vec<u8>> {

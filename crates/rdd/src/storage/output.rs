@@ -15,7 +15,7 @@ use crate::data::Data;
 use crate::storage::block::{Block, HEADER_BYTES, try_encode};
 use crate::storage::disk_block::{ChunkSink, ChunkedBlock, encode_chunks};
 use crate::storage::size::total_size;
-use crate::storage::skipped_fields::{SkippedFields, check_offsets};
+use crate::storage::skipped_fields::SkippedFields;
 
 /// The estimated fixed memory overhead of each stored output.
 const HANDLE_BYTES: usize = 256;
@@ -34,14 +34,6 @@ trait Contents: Send + Sync {
     fn for_each_chunk(&self, sink: ChunkSink<'_>) -> io::Result<()>;
     fn deep_size(&self) -> usize;
     fn has_skipped_fields(&self, fields: &mut SkippedFields) -> bool;
-    /// Encoded values pass, because a value that would fail is never spilled.
-    #[cfg_attr(
-        not(any(feature = "processes", all(unix, feature = "cluster"))),
-        expect(dead_code)
-    )]
-    fn check_offsets(&self) -> io::Result<()> {
-        Ok(())
-    }
     /// Returns the memory used by everything except decoded values, or `None` if the output is
     /// empty.
     fn overhead(&self) -> Option<usize>;
@@ -127,11 +119,6 @@ impl Output {
             .any(|output| output.contents.has_skipped_fields(&mut fields))
     }
 
-    #[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
-    pub(crate) fn check_offsets(&self) -> io::Result<()> {
-        self.contents.check_offsets()
-    }
-
     /// Returns the estimated in-memory size of the values, even if they are currently on disk.
     pub(crate) fn deep_size(&self) -> usize {
         self.contents.deep_size()
@@ -197,10 +184,6 @@ impl<T: Data> Contents for Values<T> {
         fields.are_in(&self.0)
     }
 
-    fn check_offsets(&self) -> io::Result<()> {
-        check_offsets(&self.0)
-    }
-
     fn overhead(&self) -> Option<usize> {
         (!self.0.is_empty()).then(|| vector_overhead(&self.0))
     }
@@ -234,10 +217,6 @@ impl<T: Data> Contents for Pieces<T> {
 
     fn has_skipped_fields(&self, fields: &mut SkippedFields) -> bool {
         self.0.iter().any(|piece| fields.are_in(piece))
-    }
-
-    fn check_offsets(&self) -> io::Result<()> {
-        self.0.iter().try_for_each(|piece| check_offsets(piece))
     }
 
     fn overhead(&self) -> Option<usize> {

@@ -21,6 +21,10 @@ pub(super) fn check_tables_are_refused(locate: LocateFn<'_>) {
         for inside in ["", "*/data", "/data/day=1", "/data/*/*.csv"] {
             assert_fails(read(&format!("{table}{inside}")), kind);
         }
+        for inside in ["data/day=1", "data/day=2"] {
+            let location = locate(&format!("lake/{table}/{inside}")).append();
+            assert_fails(rows.save_as_csv(location), "commit log");
+        }
         // One named file and the log itself are not taken for the table.
         for file in ["data/day=1/part-00000.csv", log] {
             assert_eq!(read(&format!("{table}/{file}")).unwrap().len(), 1);

@@ -85,6 +85,15 @@ fn offset_with_seconds_is_refused_with_any_features() {
     crate::datasets::assert_fails(saved, "whole minutes");
 }
 
+/// Results, replicas and the updates of accumulators all have this encoder.
+#[test]
+#[should_panic = "whole minutes"]
+fn offset_with_seconds_is_not_encoded_for_another_process() {
+    let old_berlin = chrono::FixedOffset::east_opt(3_208).unwrap();
+    let time = chrono::DateTime::UNIX_EPOCH.with_timezone(&old_berlin);
+    rdd::block::Output::of(vec![vec![time]]).bytes();
+}
+
 /// The feature provides the two crates.
 #[cfg(feature = "parquet")]
 mod dates_and_decimals {

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use crate::data::RddId;
 
 pub(super) struct Replica {
-    /// The accumulator updates of the task that computed the partition.
+    /// The accumulator updates that a reader of the partition skips.
     pub(super) updates: Vec<u8>,
     pub(super) block: Vec<u8>,
 }

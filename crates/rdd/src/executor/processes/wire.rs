@@ -11,7 +11,6 @@ use super::reports;
 use crate::executor::TaskFailure;
 use crate::executor::remote::TaskReport;
 use crate::plan::replay::DriverValue;
-use crate::scheduler::StageId;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ToWorker {
@@ -40,12 +39,6 @@ pub(super) struct TaskDescription {
     pub(super) map_files: BTreeMap<(u64, usize), PathBuf>,
     /// The cache key of each persisted dataset, by dataset ID.
     pub(super) cache_keys: BTreeMap<u64, u64>,
-}
-
-impl TaskDescription {
-    pub(super) fn id(&self) -> (StageId, usize) {
-        (StageId(self.stage), self.partition)
-    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -16,7 +16,7 @@ use crate::executor::{buffer_bytes, simulate_straggler};
 use crate::plan::context::{Context, Runner};
 use crate::plan::job::{Job, JobError};
 use crate::plan::value_log::ReceivedValues;
-use crate::scheduler::AttemptId;
+use crate::scheduler::{AttemptId, StageId};
 use crate::storage::block::Block;
 use crate::storage::output::Output;
 use crate::storage::store::BlockStore;
@@ -120,7 +120,8 @@ impl Worker<'_> {
                 Err(source) => Err(TaskError::Spill { path, source }),
             }
         };
-        let outcome = TaskReport::run(self.job, task.id(), task.input_version, &env, store);
+        let id = (StageId(task.stage), task.partition);
+        let outcome = TaskReport::run(self.job, id, task.input_version, &env, store);
         self.reports.send(&FromWorker::Ended {
             attempt: task.attempt,
             records: env.records.get(),
@@ -163,7 +164,7 @@ impl TaskEnv for Env<'_> {
         self.worker.store.cached(key, partition).or_else(|| {
             let replica = copies::read(self.worker.directory, key, partition)?;
             let job = self.worker.job;
-            job.import_persisted_updates(self.task.id(), &replica.updates)?;
+            job.import_persisted_updates((rdd, partition), &replica.updates)?;
             Some(Block::Bytes(replica.block.into()))
         })
     }
@@ -183,12 +184,12 @@ impl TaskEnv for Env<'_> {
             return;
         };
         let key = (RddId(*key), partition);
-        if copies > 1 {
-            let replica = copies::Replica {
-                updates: self.worker.job.export_persisted_updates(self.task.id()),
-                block: values.bytes(),
-            };
-            // If no copies can be written, the partition is recomputed when its worker is lost.
+        // Without copies, the partition is recomputed when its worker is lost.
+        if copies > 1
+            && let Ok(block) = values.try_bytes()
+        {
+            let updates = self.worker.job.export_persisted_updates((rdd, partition));
+            let replica = copies::Replica { updates, block };
             let _ = copies::write(
                 self.worker.directory,
                 key,

@@ -89,6 +89,23 @@ pub(super) fn check_no_log(
     checked.map(drop)
 }
 
+/// Fails if files that are added to the absolute path `dataset` would lie in a table with a log.
+pub(crate) fn check_accepts_files(file_system: &dyn FileSystem, dataset: &Path) -> io::Result<()> {
+    let canonical = dataset.ancestors().find_map(|existing| {
+        let Ok(Entry::Directory(canonical)) = file_system.entry(existing) else {
+            return None;
+        };
+        Some(canonical.join(dataset.strip_prefix(existing).ok()?))
+    });
+    match check_no_log(file_system, canonical.as_slice(), &HashMap::new()) {
+        Err(error) if error.kind() == ErrorKind::InvalidData => Err(io::Error::other(
+            "it belongs to a table with a commit log, whose readers would ignore new files: save \
+             elsewhere",
+        )),
+        result => result,
+    }
+}
+
 /// Returns whether `path`, which has the name of a commit log, may be one.
 fn is_log(file_system: &dyn FileSystem, path: &Path) -> io::Result<bool> {
     let entries = match file_system.list(path) {
