@@ -265,7 +265,7 @@ impl Output for KafkaOutput {
         let limit = length.max(self.starts.last_length());
         let send_next = |this: &mut Self, session: &mut Session| {
             // If all messages were deleted, the length is taken from the job's snapshot.
-            let end = *session.end.get_or_insert(End::from_length(offset));
+            let end = *session.end.get_or_insert_with(|| End::from_length(offset));
             match this.starts.unsent(offset, bytes, end) {
                 None => Err(this.divergence_error(offset, end.length)),
                 Some([]) => Ok(true),
@@ -279,7 +279,7 @@ impl Output for KafkaOutput {
     /// Only checks the length, because committed messages cannot be removed.
     fn truncate(&mut self, length: u64) -> io::Result<()> {
         let end = self.with_session(length, |_, session| {
-            Ok(*session.end.get_or_insert(End::from_length(length)))
+            Ok(*session.end.get_or_insert_with(|| End::from_length(length)))
         })?;
         if end.length == length {
             Ok(())
@@ -346,7 +346,7 @@ impl Output for KafkaOutput {
                 )));
             }
             let first = points.first().copied().map(End::from);
-            let found = session.end.or(first).unwrap_or(End::from_length(0));
+            let found = session.end.or(first).unwrap_or_else(|| End::from_length(0));
             let end = this.starts.resume(points, found);
             session.end = Some(end.ok_or_else(|| this.divergence_error(written, found.length))?);
             Ok(())

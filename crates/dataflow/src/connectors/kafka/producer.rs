@@ -204,7 +204,7 @@ impl TransactionalProducer {
         let fatal = self.producer.client().fatal_error().map(|(code, _)| code);
         // The coordinator ends a transaction that has timed out by fencing its producer.
         let has_timed_out = self.begun_at.elapsed() >= self.timeout;
-        match fatal.or(error.rdkafka_error_code()) {
+        match fatal.or_else(|| error.rdkafka_error_code()) {
             Some(Code::Fenced | Code::ProducerFenced) if !has_timed_out => {
                 io::Error::other(format!(
                     "a newer producer has fenced this one off from topic {}. Run the job only \
