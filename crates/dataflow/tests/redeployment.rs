@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use std::{fs, io, thread};
 
-use chandy_lamport::{Directory, KeyGroups, savepoint};
+use chandy_lamport::{Directory, KeyGroups, Manifest, savepoint};
 use dataflow::{
     Continuous, Durable, FileOutput, Generator, Job, MemoryOutput, MicroBatch, Output, Program,
     RestoreError, Stopper, Stream, TaskError, Windows,
@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::oracle::pseudo_random;
 use crate::outputs::sorted;
 use crate::processes::{process, two_addresses};
+use crate::warnings::assert_warns_once;
 
 const KEYS: u64 = 7;
 
@@ -662,6 +663,42 @@ impl Output for Minimal {
     fn output_location(&self) -> Option<String> {
         self.0.output_location()
     }
+}
+
+#[test]
+fn a_move_warns_only_if_the_old_output_has_other_records() {
+    assert_warns_once("has other records than the snapshot", || {
+        for label in ['a', 'b'] {
+            let deployment = Deployment::new(Runtime::Continuous);
+            deployment.deploy(release(10, 1)).unwrap();
+            deployment.save("early");
+            deployment.deploy(release(20, 1)).unwrap();
+            deployment.save("late");
+            deployment.restore("early");
+            deployment
+                .deploy(Release {
+                    label,
+                    ..release(20, 1)
+                })
+                .unwrap();
+            deployment.restore("late");
+            deployment.move_to("second", 30).unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_restored_savepoint_that_is_damaged_is_skipped_with_a_warning() {
+    assert_warns_once("restore it again", || {
+        let deployment = Deployment::new(Runtime::Continuous);
+        deployment.deploy(release(10, 1)).unwrap();
+        deployment.save("early");
+        deployment.deploy(release(20, 1)).unwrap();
+        let id = savepoint::restore(&mut deployment.storage(), "early").unwrap();
+        fs::write(deployment.path("snapshots").join(Manifest::name(id)), "").unwrap();
+        deployment.deploy(release(30, 1)).unwrap();
+        assert_eq!(deployment.lines("main"), expected_lines(0..30, 'a'));
+    });
 }
 
 #[test]

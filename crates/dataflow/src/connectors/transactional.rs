@@ -15,6 +15,8 @@ use chandy_lamport::SnapshotId;
 use crate::body::ports::Ports;
 use crate::body::push::Push;
 use crate::body::{CapturedState, Emitter, RestoredState, TaskInfo};
+#[cfg(feature = "files")]
+use crate::connectors::files::FileOutput;
 use crate::connectors::output_state::{
     Contents, FormerOutput, OutputState, Publication, SinkState,
 };
@@ -326,8 +328,7 @@ impl Committer {
             return Err(RestoreError::UncheckedOutput(state.subtask.to_string()).into());
         };
         if !state.is_complete() {
-            let length = self.length_at(&location)?;
-            let is_accepted = match length {
+            let is_accepted = match self.length_at(&location)? {
                 Some(length) if length >= state.committed => length >= state.final_length(),
                 // The output was emptied or rolled back, so its pending commit can never be
                 // completed. This is acceptable only during a rollback, and not if the missing
@@ -340,14 +341,12 @@ impl Committer {
             if !is_accepted {
                 return Err(RestoreError::UncommittedOutput(location).into());
             }
-            let missing = state.final_length().saturating_sub(length.unwrap_or(0));
-            if missing > 0 {
-                warn(&format!(
-                    "the old output {location} lacks {missing} bytes that the savepoint had \
-                     committed, and they are not written again: restore an earlier savepoint if \
-                     you have no copy of them"
-                ));
-            }
+        }
+        if self.has_other_records(state, &location) {
+            warn(&format!(
+                "the old output {location} has other records than the snapshot had committed, and \
+                 the new one continues after the snapshot's: check for missing or repeated records"
+            ));
         }
         self.former.push(FormerOutput {
             subtask: state.subtask,
@@ -355,6 +354,24 @@ impl Committer {
             length: state.final_length(),
         });
         Ok(())
+    }
+
+    /// Whether the old output at `location` is known to differ from `state`.
+    fn has_other_records(&self, state: &OutputState, location: &str) -> bool {
+        let is_file = path::Path::new(location).is_file();
+        // A job needs no other kind of output that is complete, whose server may be gone.
+        if !is_file && state.is_complete() {
+            return false;
+        }
+        let Ok(Some(length)) = self.output.length_at(location) else {
+            return false;
+        };
+        #[cfg(feature = "files")]
+        if is_file && length == state.final_length() {
+            let contents = state.compare(&mut FileOutput::new(location.as_ref()));
+            return contents.is_ok_and(|contents| contents != Contents::Consistent);
+        }
+        length != state.final_length()
     }
 
     /// Fails if a rolled-back run has changed an output that this task will not reset.

@@ -9,6 +9,7 @@ use chandy_lamport::recovery::{Recovered, SkipReason};
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage, recover};
 
 use crate::error::restore_error::RestoreError;
+use crate::error::warn;
 use crate::restore::identity::renumber_namesakes;
 use crate::restore::metadata::JobMetadata;
 use crate::restore::output_history::OutputHistory;
@@ -40,6 +41,13 @@ where
     }
     if recovered.manifest.is_none() {
         return Err(RestoreError::NoneUsable(recovered.skipped).into());
+    }
+    for (id, reason) in &recovered.skipped {
+        warn(&format!(
+            "snapshot {} is skipped ({reason}). The job resumes from an older one, so if \
+             you had restored a savepoint, restore it again",
+            id.0
+        ));
     }
     Ok(recovered)
 }
