@@ -56,8 +56,10 @@ impl Drop for Away {
     }
 }
 
+type EncodeFn = fn(&str) -> Vec<u8>;
+
 /// Returns an output of each kind with a topic of its own, and how it encodes a text.
-fn both_outputs(topic: &Topic) -> [(Topic, Box<dyn Output>, fn(&str) -> Vec<u8>); 2] {
+fn both_outputs(topic: &Topic) -> [(Topic, Box<dyn Output>, EncodeFn); 2] {
     fn message(text: &str) -> Vec<u8> {
         let mut bytes = Vec::new();
         let sink = KafkaSink::new(&Default::default(), "", "", KafkaMessage::clone);

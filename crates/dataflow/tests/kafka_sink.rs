@@ -415,7 +415,7 @@ fn restart_continues_inside_a_write_but_not_after_other_messages() {
                 false => of_records.encode(&KafkaMessage::new((first + n).to_string()), bytes),
             };
             job(4, |numbers| {
-                numbers.write_to(Parts(Arc::new(open), Arc::new(encode)))
+                numbers.write_to(Parts(Arc::new(open), Arc::new(encode)));
             })
         };
         if is_foreign {

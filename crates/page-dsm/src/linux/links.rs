@@ -448,7 +448,7 @@ impl Link {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Received::Some,
             Err(error) if is_retryable(&error) => Received::Nothing,
             Err(error) => {
-                self.failure.get_or_insert(error.kind());
+                self.failure.get_or_insert_with(|| error.kind());
                 Received::End
             }
         }
@@ -461,7 +461,7 @@ impl Link {
                 Ok(count) => self.sent += count,
                 Err(error) if is_retryable(&error) => return Ok(()),
                 Err(error) => {
-                    self.failure.get_or_insert(error.kind());
+                    self.failure.get_or_insert_with(|| error.kind());
                     return Err(error);
                 }
             }
