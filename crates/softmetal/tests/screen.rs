@@ -18,6 +18,8 @@ fn screenshot_shows_framebuffer() {
     // Clears the screen, hides the cursor, and draws two red cells of 8 by 16 pixels.
     let draw = r"printf '\033[2J\033[?25l\033[H\033[41m  \033[0m' > /dev/tty1";
     let mut command = Command::new(BOOT);
+    // In virtual time, a busy host cannot make the kernel print warnings on the screen.
+    command.arg("--icount");
     let command = command.arg("--screen").arg(&path).args(["--run", draw]);
     let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
