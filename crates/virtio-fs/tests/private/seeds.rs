@@ -300,10 +300,12 @@ fn check_seeds(kind: Kind, count: u64) {
     }
 }
 
-fn check_seeds_as_root(kind: Kind, count: u64) {
+/// A mount namespace that another program creates would keep a failed disk mounted at its restart,
+/// unless the disk is in a namespace of its own.
+fn run_with_own_mounts(test: fn()) {
     require!("root", rustix::process::geteuid().is_root());
     require!(program "mke2fs");
-    check_seeds(kind, count);
+    test_support::run_in_namespaces("-m", "true", test);
 }
 
 #[test]
@@ -314,17 +316,17 @@ fn write_back_is_all_or_nothing() {
 #[test]
 #[ignore = "system test"]
 fn write_back_is_all_or_nothing_on_ext4() {
-    check_seeds_as_root(Kind::Ext4, test_support::sized(30, 1000));
+    run_with_own_mounts(|| check_seeds(Kind::Ext4, test_support::sized(30, 1000)));
 }
 
 #[test]
 #[ignore = "system test"]
 fn write_back_is_all_or_nothing_on_overlayfs() {
-    check_seeds_as_root(Kind::Overlay, test_support::sized(30, 1000));
+    run_with_own_mounts(|| check_seeds(Kind::Overlay, test_support::sized(30, 1000)));
 }
 
 #[test]
 #[ignore = "system test"]
 fn write_back_is_all_or_nothing_across_volumes() {
-    check_seeds_as_root(Kind::TwoVolumes, test_support::sized(30, 1000));
+    run_with_own_mounts(|| check_seeds(Kind::TwoVolumes, test_support::sized(30, 1000)));
 }
