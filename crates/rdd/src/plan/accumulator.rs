@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -13,8 +14,11 @@ use crate::sync::locked;
 
 /// A shared variable that tasks add to and the driver reads: see [`Context::accumulator`].
 ///
-/// Each task's updates count once, even if it is retried. Updates made in a transformation count
-/// again if another job recomputes it.
+/// Each task's updates count once, even if it is retried, and so do those of a persisted partition.
+/// Updates made in a transformation count again if another job recomputes it.
+///
+/// An action that fails may drop its updates, but keep the partitions that it has persisted. Call
+/// `unpersist` before you repeat it, so that they are computed and counted.
 pub struct Accumulator<T>(Arc<AccumulatorState<T>>);
 
 struct AccumulatorState<T> {
@@ -148,9 +152,18 @@ impl TaskUpdates {
         Self(self.0.iter().map(|update| update.copy()).collect())
     }
 
-    /// Merges these updates into the updates of the task that is running on this thread.
-    pub(crate) fn add_to_task(self) {
-        self.0.into_iter().for_each(AnyUpdate::add_to_task);
+    /// Lets the task that is running on this thread report these updates of a persisted partition.
+    pub(crate) fn add_to_task(self, usage: Usage, counted: &CountedPartitions) {
+        let shared = Box::new(PartitionUpdates {
+            usage,
+            counted: counted.clone(),
+            updates: self,
+        });
+        TASK_UPDATES.with_borrow_mut(|task| {
+            if let Some(task) = task {
+                task.0.push(shared);
+            }
+        });
     }
 
     fn add<T: Data>(&mut self, total: &Arc<AccumulatorState<T>>, amount: T) {
@@ -176,6 +189,26 @@ impl std::fmt::Debug for TaskUpdates {
 
 /// An accumulator's index and the encoded amount to add to it.
 type EncodedUpdate = (usize, Vec<u8>);
+/// Takes the place of that index for [`PartitionUpdates`].
+const OF_PARTITION: usize = usize::MAX;
+
+/// A persisted dataset's number, and one of its partitions.
+type PartitionKey = (u64, usize);
+/// A stage's number, and one of its partitions.
+type TaskKey = (usize, usize);
+/// A persisted partition, and a task that has used it.
+pub(crate) type Usage = (PartitionKey, TaskKey);
+
+/// For each persisted partition of a job, the task whose report of its updates counts.
+#[derive(Clone, Default)]
+pub(crate) struct CountedPartitions(Arc<Mutex<BTreeMap<PartitionKey, TaskKey>>>);
+
+impl CountedPartitions {
+    /// Only the first task counts. It reports again only if an executor runs the job again.
+    fn counts(&self, (partition, task): Usage) -> bool {
+        *locked(&self.0).entry(partition).or_insert(task) == task
+    }
+}
 
 /// The accumulators of a context.
 #[derive(Clone, Default)]
@@ -200,16 +233,25 @@ impl Accumulators {
             .all(|update| update.is_for_one_of(&registered))
     }
 
-    /// Adds the output of [`TaskUpdates::encode`]. Amounts for dropped accumulators are ignored.
-    pub(crate) fn add(&self, counts: &[u8]) -> Result<(), BlockError> {
-        self.decode(counts).map(TaskUpdates::apply)
-    }
-
     /// Reverses [`TaskUpdates::encode`], except for the amounts of dropped accumulators.
-    pub(crate) fn decode(&self, counts: &[u8]) -> Result<TaskUpdates, BlockError> {
+    pub(crate) fn decode(
+        &self,
+        counts: &[u8],
+        counted: &CountedPartitions,
+    ) -> Result<TaskUpdates, BlockError> {
         let registered = locked(&self.0).clone();
         let mut updates = TaskUpdates::default();
         for (number, amount) in decode::<EncodedUpdate>(counts)? {
+            if number == OF_PARTITION {
+                for (usage, bytes) in decode::<(Usage, Vec<u8>)>(&amount)? {
+                    updates.0.push(Box::new(PartitionUpdates {
+                        usage,
+                        counted: counted.clone(),
+                        updates: self.decode(&bytes, counted)?,
+                    }));
+                }
+                continue;
+            }
             let total = registered.get(number).ok_or(BlockError::OtherType)?;
             if let Some(total) = total.upgrade() {
                 total.decode_into(&amount, &mut updates)?;
@@ -227,7 +269,6 @@ struct Update<T> {
 
 trait AnyUpdate: Any + Send {
     fn apply(self: Box<Self>);
-    fn add_to_task(self: Box<Self>);
     fn copy(&self) -> Box<dyn AnyUpdate>;
     fn is_for_one_of(&self, registered: &[Weak<dyn AnyAccumulator>]) -> bool;
     fn encode(&self) -> EncodedUpdate;
@@ -236,10 +277,6 @@ trait AnyUpdate: Any + Send {
 impl<T: Data> AnyUpdate for Update<T> {
     fn apply(self: Box<Self>) {
         self.total.add(self.amount);
-    }
-
-    fn add_to_task(self: Box<Self>) {
-        Accumulator(self.total).add(self.amount);
     }
 
     fn copy(&self) -> Box<dyn AnyUpdate> {
@@ -257,6 +294,38 @@ impl<T: Data> AnyUpdate for Update<T> {
             self.total.number,
             bytes.unwrap_or_else(|error| panic!("{error}")),
         )
+    }
+}
+
+/// The updates of a persisted partition, as one of the tasks that have used it reports them.
+struct PartitionUpdates {
+    usage: Usage,
+    counted: CountedPartitions,
+    updates: TaskUpdates,
+}
+
+impl AnyUpdate for PartitionUpdates {
+    fn apply(self: Box<Self>) {
+        if self.counted.counts(self.usage) {
+            self.updates.apply();
+        }
+    }
+
+    fn copy(&self) -> Box<dyn AnyUpdate> {
+        Box::new(Self {
+            usage: self.usage,
+            counted: self.counted.clone(),
+            updates: self.updates.copy(),
+        })
+    }
+
+    fn is_for_one_of(&self, registered: &[Weak<dyn AnyAccumulator>]) -> bool {
+        let mut updates = self.updates.0.iter();
+        updates.all(|update| update.is_for_one_of(registered))
+    }
+
+    fn encode(&self) -> EncodedUpdate {
+        (OF_PARTITION, encode(&[(self.usage, self.updates.encode())]))
     }
 }
 

@@ -220,7 +220,10 @@ impl Job {
     /// [`BlockError`] if the bytes are damaged, or the other process created different
     /// accumulators.
     pub fn apply_updates(&self, counts: &[u8]) -> Result<(), BlockError> {
-        self.context.accumulators().add(counts)
+        let totals = self.context.accumulators();
+        let updates = self.persisted_updates.decode(counts, totals)?;
+        updates.apply();
+        Ok(())
     }
 
     /// Returns the shuffle that a stage writes, or `None` for the result stage.
@@ -437,7 +440,7 @@ impl Job {
         self.persisted_updates.clear();
     }
 
-    /// Returns the updates that a replica of a partition which `task` has persisted must carry.
+    /// Returns the updates that a replica of `partition` must carry.
     pub(crate) fn export_persisted_updates(&self, partition: (RddId, usize)) -> Vec<u8> {
         self.persisted_updates.export(partition)
     }
