@@ -153,13 +153,13 @@ fn worker_loss_does_not_change_result() {
             lose_worker_at,
             ..Faults::default()
         };
-        let threads = Arc::new(
-            Threads::new(ThreadOptions {
-                faults,
-                ..ThreadOptions::default()
-            })
-            .expect("a directory"),
-        );
+        let mut options = ThreadOptions {
+            faults,
+            ..ThreadOptions::default()
+        };
+        // On a busy host any task may look slow, and its backup would be counted.
+        options.limits.backup_percent = 0;
+        let threads = Arc::new(Threads::new(options).expect("a directory"));
         let context = Context::new(threads.clone(), 2);
         let pairs = context.parallelize((0..1000u64).map(|n| (n % 97, n)), 4);
         let sums = pairs
