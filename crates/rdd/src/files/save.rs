@@ -222,7 +222,7 @@ impl Committer {
                 mode: saving.mode,
                 typed_columns,
             };
-            if matches!(save.mode, SaveMode::Append | SaveMode::ReplacePartitions) {
+            if save.mode != SaveMode::Create {
                 check_accepts_files(&*location.file_system, save.destination.as_ref())?;
             }
             location.file_system.begin_save(&save)?;

@@ -51,13 +51,13 @@ impl SaveMode {
                 directory_of(name).is_empty() || !new_directories.contains(&values_of(name))
             }
         };
-        let (kept, replaced): (Vec<_>, _) = old.into_iter().partition(is_kept);
-        let mut tops = kept.iter().filter_map(|name| name.split('/').next());
-        if let Some(log) = tops.find(|top| is_log_name(top)) {
+        let mut parts = old.iter().flat_map(|name| name.split('/'));
+        if let Some(log) = parts.find(|part| is_log_name(part)) {
             return Err(io::Error::other(format!(
                 "it has the commit log {log}, whose readers would ignore new files: save elsewhere"
             )));
         }
+        let (kept, replaced): (Vec<_>, _) = old.into_iter().partition(is_kept);
         if let Some(new) = new.first().filter(|_| has_rows)
             && let Some(other) = kept
                 .iter()
@@ -91,7 +91,8 @@ fn is_placeholder(name: &str) -> bool {
 }
 
 fn is_data(name: &str) -> bool {
-    let is_hidden = |part: &str| part.starts_with(['.', '_']) && !part.contains('=');
+    let is_hidden =
+        |part: &str| part.starts_with('.') || (part.starts_with('_') && !part.contains('='));
     !name.split('/').any(is_hidden)
 }
 
