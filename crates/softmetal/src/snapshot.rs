@@ -221,8 +221,8 @@ pub(crate) fn run_until_idle(engine: &mut Engine, board: &mut Board) {
     }
 }
 
-/// Warns about each large disk image that has changed since the snapshot, because a restore compares
-/// only samples of it. `cp -p` and `mv` keep the modification time, but not the ctime.
+/// Warns about each large disk image that has changed since the snapshot, because a restore
+/// compares only samples. `cp -p` and `mv` keep the modification time, but not the ctime.
 fn warn_if_large_images_changed(saved: &StoredMachine<File>, disks: &[DiskConfig]) {
     let Some(saved_at) = saved.saved_at() else {
         return;

@@ -193,11 +193,20 @@ impl Service {
         Ok(())
     }
 
-    /// A node that another peer has lost may still be connected to this one. It stops at any message
-    /// that counts it as lost, but the protocol sends it none.
+    /// A node that another peer has lost may still be connected to this one. It stops at any
+    /// message that counts it as lost, but the protocol sends it none.
     fn notify_excluded_peers(&mut self) -> Result<(), RegionError> {
         let lost = self.node.lost_nodes();
-        for node in lost.minus(self.notified).iter() {
+        if lost == self.notified {
+            return Ok(());
+        }
+        // This precedes the reports, so that a minority cannot finish its recovery.
+        let newly_lost = lost.minus(self.notified);
+        let is_graceful = |node| self.node.is_expected_to_leave(node);
+        if !newly_lost.iter().all(is_graceful) {
+            self.check_majority()?;
+        }
+        for node in newly_lost.iter() {
             let link = self.links.get(usize::from(node.0)).and_then(Option::as_ref);
             if link.is_some_and(Link::is_tcp) {
                 let body = Body::Heard;
@@ -258,11 +267,13 @@ impl Service {
         let peers = peers.filter_map(|(node, link)| link.is_some().then_some(node));
         let connected = peers.fold(NodeSet::EMPTY.with(self.me), NodeSet::with);
         let supporters = connected.minus(self.node.lost_nodes());
-        if may_continue(supporters, self.cut_off) {
+        // A node that only a peer has lost may be cut off from this one too, without a timeout yet.
+        let doubtful = self.cut_off.union(connected.minus(supporters));
+        if self.cut_off.is_empty() || may_continue(supporters, doubtful) {
             return Ok(());
         }
         self.announce_own_loss();
-        let cut_off = Vec::from_iter(self.cut_off.iter().map(|node| node.0));
+        let cut_off = Vec::from_iter(doubtful.iter().map(|node| node.0));
         let text = format!(
             "the nodes {cut_off:?} are cut off, and may continue without this one: check them, or \
              restart all nodes from a snapshot"
