@@ -65,7 +65,8 @@ mod objects {
     #[test]
     fn object_stores_keep_a_late_write_from_the_files_of_the_next_job() {
         let mut job = ObjectStorage::new(Arc::new(InMemory::new()), "job".into());
-        let (mut operator, mut network) = (job.clone(), job.clone());
+        let mut operator = job.clone();
+        let mut network = job.clone();
         let name = |id| Manifest::name(SnapshotId(id));
         let bytes = |id, key_groups| {
             let parts = Vec::new();

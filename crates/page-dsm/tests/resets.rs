@@ -29,7 +29,8 @@ impl Relay {
         let streams = [caller, callee].map(Arc::new);
         let is_resetting = Arc::new(AtomicBool::new(false));
         let copiers = [(0, 1), (1, 0)].map(|(from, to)| {
-            let (from, to) = (Arc::clone(&streams[from]), Arc::clone(&streams[to]));
+            let from = Arc::clone(&streams[from]);
+            let to = Arc::clone(&streams[to]);
             let is_resetting = Arc::clone(&is_resetting);
             thread::spawn(move || {
                 let _ = copy(&from, &to);

@@ -69,7 +69,8 @@ fn the_guest_cannot_read_a_device_without_a_read_callback() {
     extern "C" fn write(_: &Engine, _: u64, _: u32, _: u64, _: *mut c_void) {}
     for address in [UNMAPPED, UNMAPPED + 3] {
         let uc = Uc::new(LOAD_AND_INCREMENT);
-        let (handle, data) = (uc.handle(), null_mut());
+        let handle = uc.handle();
+        let data = null_mut();
         let mapped = uc_mmio_map(handle, UNMAPPED, 0x1000, None, data, Some(write), data);
         ok(mapped);
         uc.set(RAX, 7);

@@ -107,13 +107,10 @@ impl ObjectStorage {
         self.prefix.clone().join(name)
     }
 
-    fn reservation(&self, id: SnapshotId) -> Path {
-        self.path(&format!("{RESERVATION_PREFIX}{}", id.0))
-    }
-
     /// Returns the names of the files, and the reservations.
     fn list(&self) -> Result<(Vec<String>, BTreeSet<SnapshotId>)> {
-        let (mut names, mut reserved) = (Vec::new(), BTreeSet::new());
+        let mut names = Vec::new();
+        let mut reserved = BTreeSet::new();
         let listed = self.store.list(&self.prefix)?;
         for name in listed
             .objects
@@ -146,9 +143,9 @@ impl ObjectStorage {
         if reserved.last() >= Some(&id) {
             return Ok(());
         }
-        self.store.put(&self.reservation(id), &[])?;
+        self.store.put(&self.path(&reservation_name(id)), &[])?;
         for lower in core::mem::replace(&mut *reserved, [id].into()) {
-            optional(self.store.delete(&self.reservation(lower)))?;
+            optional(self.store.delete(&self.path(&reservation_name(lower))))?;
         }
         Ok(())
     }
@@ -173,6 +170,10 @@ impl ObjectStorage {
     }
 }
 
+fn reservation_name(id: SnapshotId) -> String {
+    format!("{RESERVATION_PREFIX}{}", id.0)
+}
+
 impl Storage for ObjectStorage {
     type Error = Error;
 
@@ -193,7 +194,7 @@ impl Storage for ObjectStorage {
         // The IDs of new snapshots follow the highest number in these names.
         let highest = highest_snapshot_id(&names);
         if let Some(id) = reserved.last().filter(|id| **id > highest) {
-            names.push(format!("{RESERVATION_PREFIX}{}", id.0));
+            names.push(reservation_name(*id));
         }
         Ok(names)
     }

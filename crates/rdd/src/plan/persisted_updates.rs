@@ -164,7 +164,8 @@ mod tests {
     fn each_partition_counts_once_whichever_attempts_are_dropped() {
         for dropped in 0..1_usize << (CHAIN - 1) {
             let context = Context::local(1).unwrap();
-            let (counter, totals) = (context.counter(), context.accumulators());
+            let counter = context.counter();
+            let totals = context.accumulators();
             let driver = PersistedUpdates::default();
             let partition = |number: usize| (RddId(number as u64), 0);
             let mut replica: Option<Vec<u8>> = None;
