@@ -65,6 +65,7 @@ TESTED_BY_SHARDS = {
     "kafka_settings_that_a_source_does_not_use",
     "long_peers_read_equal_rows",
     "nested_fields_need_columns_and_conditions_are_exact",
+    "object_stores_keep_a_late_write_from_the_files_of_the_next_job",
     "object_stores_may_limit_requests_and_rights",
     "object_stores_satisfy_storage_contract",
     "object_stores_stop_a_job_that_another_has_replaced",
