@@ -268,3 +268,19 @@ fn retry_counts_the_updates_of_partitions_that_its_task_has_persisted() {
         assert_eq!((rows.count(), calls.value()), (Ok(8), 16));
     }
 }
+
+#[test]
+fn partitions_that_a_failed_action_has_persisted_count_once() {
+    for failing_row in 0..8 {
+        let context = threads(None).1;
+        let calls = context.counter();
+        let rows = context.parallelize(0..8, 4).with(&calls).map(|calls, n| {
+            calls.add(1);
+            n
+        });
+        let rows = rows.cache();
+        let checked = rows.map(move |n| assert_ne!(n, failing_row));
+        assert!(checked.count().is_err());
+        assert_eq!((rows.count(), calls.value()), (Ok(8), 8), "{failing_row}");
+    }
+}

@@ -146,7 +146,7 @@ impl<'a, B> ActiveJob<'a, B> {
         tracker: &'a MapOutputTracker<B>,
         stats: &'a ExecutorStats,
     ) -> Self {
-        job.clear_persisted_updates();
+        job.end_earlier_run();
         let mut active = Self {
             job,
             tracker,

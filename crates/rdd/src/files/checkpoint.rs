@@ -126,7 +126,7 @@ impl<T: Data> Rdd<T> {
                 .map_err(|source| TaskError::Storage { name: part, source })?;
             Ok(Output::of(vec![digest]))
         };
-        let outputs = self.context.runner().run(&Job::new(self, Box::new(write)));
+        let outputs = Job::new(self, Box::new(write)).submit();
         self.context.on_driver(|| {
             // A leftover marker does not affect the checkpoint.
             if let Some(marker) = marker

@@ -262,7 +262,7 @@ impl<T: Data> Rdd<T> {
     }
 
     pub(crate) fn results<U: Data>(&self, job: &Job) -> Result<Vec<U>, JobError> {
-        let outputs = self.context.runner().run(job)?;
+        let outputs = job.submit()?;
         let mut all = Vec::new();
         for output in outputs {
             crate::plan::rdd::append(&mut all, into_values(values(output)?));

@@ -17,8 +17,8 @@ use crate::sync::locked;
 /// Each task's updates count once, even if it is retried, and so do those of a persisted partition.
 /// Updates made in a transformation count again if another job recomputes it.
 ///
-/// An action that fails may drop its updates, but keep the partitions that it has persisted. Call
-/// `unpersist` before you repeat it, so that they are computed and counted.
+/// After an action has failed, the total has the updates of the tasks that had finished, and of the
+/// partitions that stay persisted.
 pub struct Accumulator<T>(Arc<AccumulatorState<T>>);
 
 struct AccumulatorState<T> {
@@ -207,6 +207,10 @@ impl CountedPartitions {
     /// Only the first task counts. It reports again only if an executor runs the job again.
     fn counts(&self, (partition, task): Usage) -> bool {
         *locked(&self.0).entry(partition).or_insert(task) == task
+    }
+
+    pub(crate) fn contains(&self, partition: PartitionKey) -> bool {
+        locked(&self.0).contains_key(&partition)
     }
 }
 

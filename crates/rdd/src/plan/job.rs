@@ -14,7 +14,7 @@ use crate::plan::lineage::{Dependency, Lineage, Shuffle};
 use crate::plan::persisted_updates::PersistedUpdates;
 use crate::plan::rdd::Rdd;
 use crate::scheduler::{Failure, StageId, StagePlan};
-use crate::storage::block::BlockError;
+use crate::storage::block::{Block, BlockError};
 use crate::storage::output::Output;
 use crate::storage::shared::SharedValues;
 use crate::storage::task::{Halt, TaskContext, TaskEnv, TaskError};
@@ -434,10 +434,16 @@ impl Job {
         pinned.is_none_or(|pinned| *pinned.get_or_init(|| version) == version)
     }
 
-    /// Clears the updates recorded for persisted partitions, so that a rerun of this job does not
-    /// count them again.
-    pub(crate) fn clear_persisted_updates(&self) {
-        self.persisted_updates.clear();
+    /// Runs this job on the executor of its context.
+    pub(crate) fn submit(&self) -> Result<Vec<Block>, JobError> {
+        let outputs = self.context.runner().run(self);
+        outputs.inspect_err(|_| self.end_earlier_run())
+    }
+
+    /// Counts what an earlier run of this job has persisted, so that a rerun neither misses nor
+    /// repeats its updates.
+    pub(crate) fn end_earlier_run(&self) {
+        self.persisted_updates.end_run();
     }
 
     /// Returns the updates that a replica of `partition` must carry.

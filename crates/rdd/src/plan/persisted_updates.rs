@@ -112,8 +112,15 @@ impl PersistedUpdates {
         Some(())
     }
 
-    pub(crate) fn clear(&self) {
-        *locked(&self.0) = State::default();
+    /// Ends a run of the job, and counts the partitions that no task has reported. After a failure
+    /// they stay persisted, so no later job would compute them.
+    pub(crate) fn end_run(&self) {
+        let state = take(&mut *locked(&self.0));
+        for ((rdd, partition), updates) in state.updates {
+            if !state.counted.contains((rdd.0, partition)) {
+                updates.apply();
+            }
+        }
     }
 }
 
