@@ -9,7 +9,24 @@ pub(super) const COMMIT_LOGS: [(&str, &str); 4] = [
     ("_spark_metadata", "the output of a Spark stream"),
 ];
 
-/// Returns whether the name alone identifies a commit log. Iceberg's also needs a listing.
-pub(super) fn is_log_name(name: &str) -> bool {
-    name != ICEBERG_LOG && COMMIT_LOGS.iter().any(|(log, _)| *log == name)
+/// Returns whether an entry with this `name` shows that its `directory` is a commit log.
+pub(super) fn is_log_entry(directory: &str, name: &str) -> bool {
+    match directory {
+        // Other programs use this name too.
+        ICEBERG_LOG => is_iceberg_metadata(name),
+        _ => COMMIT_LOGS.iter().any(|(log, _)| *log == directory),
+    }
+}
+
+/// Matches `v3.metadata.json` and `00003-<UUID>.metadata.json`, also with `.gz`.
+fn is_iceberg_metadata(name: &str) -> bool {
+    let is_number = |text: &str| text.parse::<u64>().is_ok();
+    let name = name.trim_end_matches(".gz").strip_suffix(".metadata.json");
+    name.map(|name| name.trim_end_matches(".gz"))
+        .is_some_and(|name| {
+            name.strip_prefix('v').is_some_and(is_number)
+                || name
+                    .split_once('-')
+                    .is_some_and(|(version, id)| is_number(version) && id.len() == 36)
+        })
 }

@@ -66,7 +66,7 @@ fn innermost_braces(text: &str) -> Option<(&str, &str, &str)> {
 
 /// Returns whether to skip a file name. As in Spark, `_day=1` is a partition directory and is not
 /// skipped.
-fn is_hidden(name: &str) -> bool {
+pub(super) fn is_hidden(name: &str) -> bool {
     name.starts_with('.')
         || (name.starts_with('_') && !name.contains('='))
         || name.ends_with("._COPYING_")

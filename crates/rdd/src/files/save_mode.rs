@@ -6,8 +6,9 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::files::commit_logs::is_log_name;
+use crate::files::commit_logs::is_log_entry;
 use crate::files::partition_columns::{self, PartitionColumn};
+use crate::files::pattern::is_hidden;
 
 /// The start of the name of a file that holds only the columns of an empty, partitioned result.
 pub(crate) const PLACEHOLDER_PREFIX: &str = "empty-";
@@ -51,8 +52,7 @@ impl SaveMode {
                 directory_of(name).is_empty() || !new_directories.contains(&values_of(name))
             }
         };
-        let mut parts = old.iter().flat_map(|name| name.split('/'));
-        if let Some(log) = parts.find(|part| is_log_name(part)) {
+        if let Some(log) = old.iter().find_map(|name| commit_log_of(name)) {
             return Err(io::Error::other(format!(
                 "it has the commit log {log}, whose readers would ignore new files: save elsewhere"
             )));
@@ -91,9 +91,14 @@ fn is_placeholder(name: &str) -> bool {
 }
 
 fn is_data(name: &str) -> bool {
-    let is_hidden =
-        |part: &str| part.starts_with('.') || (part.starts_with('_') && !part.contains('='));
     !name.split('/').any(is_hidden)
+}
+
+/// Returns the commit log that contains a file.
+fn commit_log_of(name: &str) -> Option<&str> {
+    let mut entries = name.split('/').zip(name.split('/').skip(1));
+    let (log, _) = entries.find(|(directory, entry)| is_log_entry(directory, entry))?;
+    Some(log)
 }
 
 fn directory_of(name: &str) -> &str {

@@ -202,9 +202,16 @@ fn an_append_that_would_not_fit_is_refused() {
     fs::create_dir(directory.path().join("text/_delta_log")).unwrap();
     fs::write(directory.path().join("text/_delta_log/0.json"), "").unwrap();
     assert_fails(daily("a", 1, 3).save_as_csv(location), "commit log");
-    fs::write(directory.path().join("_SUCCESS"), "").unwrap();
-    let parent = Location::from(directory.path()).overwrite();
-    assert_fails(daily("a", 1, 3).save_as_csv(parent), "commit log");
+    for (log, entry) in [("_delta_log", "0.json"), ("metadata", "v1.metadata.json")] {
+        let parent = tempdir().unwrap();
+        let log = parent.path().join("table").join(log);
+        fs::create_dir_all(&log).unwrap();
+        fs::write(log.join(entry), "").unwrap();
+        fs::write(parent.path().join("_SUCCESS"), "").unwrap();
+        let location = Location::from(parent.path()).overwrite();
+        assert_fails(daily("a", 1, 3).save_as_csv(location), "commit log");
+        assert!(log.join(entry).exists());
+    }
 
     // The last part is empty, and so shows nothing.
     let location = Location::from(directory.path().join("headless")).append();

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use crate::files::commit_logs::{COMMIT_LOGS, ICEBERG_LOG};
+use crate::files::commit_logs::{COMMIT_LOGS, ICEBERG_LOG, is_log_entry};
 use crate::files::file_system::{
     Entry, FileSystem, INCOMPLETE_MARKER, SUCCESS_MARKER, invalid_data, map_concurrently, with_path,
 };
@@ -116,24 +116,9 @@ fn is_log(file_system: &dyn FileSystem, path: &Path) -> io::Result<bool> {
         }
         result => if_visible(result)?.unwrap_or_default(),
     };
-    if !path.ends_with(ICEBERG_LOG) {
-        return Ok(!entries.is_empty());
-    }
+    let directory = path.file_name().unwrap_or_default().to_string_lossy();
     let mut names = entries.iter().map(|(name, _)| name.to_string_lossy());
-    Ok(names.any(|name| is_iceberg_metadata(&name)))
-}
-
-/// Matches `v3.metadata.json` and `00003-<UUID>.metadata.json`, also with `.gz`.
-fn is_iceberg_metadata(name: &str) -> bool {
-    let is_number = |text: &str| text.parse::<u64>().is_ok();
-    let name = name.trim_end_matches(".gz").strip_suffix(".metadata.json");
-    name.map(|name| name.trim_end_matches(".gz"))
-        .is_some_and(|name| {
-            name.strip_prefix('v').is_some_and(is_number)
-                || name
-                    .split_once('-')
-                    .is_some_and(|(version, id)| is_number(version) && id.len() == 36)
-        })
+    Ok(names.any(|name| is_log_entry(&directory, &name)))
 }
 
 fn is_partition(path: &Path) -> bool {
