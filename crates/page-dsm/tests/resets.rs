@@ -1,6 +1,6 @@
 //! A relay between each pair of nodes resets some of the connections, as a firewall may.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::AtomicBool;
@@ -20,6 +20,8 @@ struct Relay {
     streams: [Arc<TcpStream>; 2],
     copiers: [JoinHandle<()>; 2],
     is_resetting: Arc<AtomicBool>,
+    /// Whether the relay drops all bytes.
+    is_silent: Arc<AtomicBool>,
 }
 
 impl Relay {
@@ -28,12 +30,14 @@ impl Relay {
         let callee = tcp_mesh::retry(|| false, || TcpStream::connect(target)).unwrap();
         let streams = [caller, callee].map(Arc::new);
         let is_resetting = Arc::new(AtomicBool::new(false));
+        let is_silent = Arc::new(AtomicBool::new(false));
         let copiers = [(0, 1), (1, 0)].map(|(from, to)| {
             let from = Arc::clone(&streams[from]);
             let to = Arc::clone(&streams[to]);
             let is_resetting = Arc::clone(&is_resetting);
+            let is_silent = Arc::clone(&is_silent);
             thread::spawn(move || {
-                let _ = copy(&from, &to);
+                let _ = copy(&from, &to, &is_silent);
                 if !is_resetting.load(SeqCst) {
                     let _ = to.shutdown(Shutdown::Write);
                 }
@@ -43,6 +47,7 @@ impl Relay {
             streams,
             copiers,
             is_resetting,
+            is_silent,
         }
     }
 
@@ -60,11 +65,13 @@ impl Relay {
 }
 
 /// `io::copy` would splice, and wait with the socket locked.
-fn copy(mut from: &TcpStream, mut to: &TcpStream) -> io::Result<()> {
+fn copy(mut from: &TcpStream, mut to: &TcpStream, is_silent: &AtomicBool) -> io::Result<()> {
     to.set_nodelay(true)?;
     let mut bytes = [0; 8192];
     while let count @ 1.. = from.read(&mut bytes)? {
-        to.write_all(&bytes[..count])?;
+        if !is_silent.load(SeqCst) {
+            to.write_all(&bytes[..count])?;
+        }
     }
     Ok(())
 }
@@ -165,6 +172,37 @@ fn at_most_one_side_continues_after_any_set_of_resets() {
             let survivors = survivors_of(cluster, nodes, &cut);
             if nodes == 2 {
                 assert_eq!(survivors, [0].into());
+            }
+        }
+    }
+}
+
+/// Nodes 1 and 2 are cut off from 0 and 3, but each of them notices only one of its two losses.
+#[test]
+fn two_nodes_that_combine_their_losses_do_not_recover_as_a_minority() {
+    let cluster = match start(4) {
+        Err(JoinError::Memory(error)) => return test_support::skip("userfaultfd", error),
+        cluster => cluster.unwrap(),
+    };
+    let mut relays = BTreeMap::from_iter(pairs(4).zip(cluster.relays));
+    for pair in [(1, 0), (2, 0), (3, 1), (3, 2)] {
+        relays[&pair].is_silent.store(true, SeqCst);
+    }
+    for pair in [(2, 0), (3, 1)] {
+        relays.remove(&pair).unwrap().reset();
+    }
+
+    let mut minority = BTreeSet::from([1, 2]);
+    while !minority.is_empty() {
+        let (node, loss) = cluster.losses.recv_timeout(PATIENCE).unwrap();
+        if minority.remove(&node) {
+            assert_eq!(loss.words.len(), PAGES as usize, "node {node} continues");
+            // The other node may wait for a timeout, which a relay's acknowledgements prevent.
+            for relay in [(1, 0), (3, 2)]
+                .iter()
+                .filter_map(|pair| relays.remove(pair))
+            {
+                relay.reset();
             }
         }
     }
