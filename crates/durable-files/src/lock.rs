@@ -75,6 +75,25 @@ impl FileLock {
         Self::new(open_lock_file(path)?, FlockOperation::LockExclusive)
     }
 
+    /// Locks the file at `path`, blocking until the lock is available.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be opened, or this platform has no locks.
+    #[cfg(not(unix))]
+    pub fn acquire(path: &Path) -> io::Result<Self> {
+        // Windows cannot wait until a file may be opened.
+        const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_millis(10);
+        loop {
+            match Self::try_acquire(path) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+                locked => return locked,
+            }
+        }
+    }
+
     /// Returns whether the locked file has been deleted or replaced, in which case another process
     /// can lock a new file at the same path. Always returns `false` on Windows, where a locked file
     /// cannot be deleted or replaced.
