@@ -245,3 +245,34 @@ fn an_append_that_would_not_fit_is_refused() {
         assert_fails(save(4), "column cents is Decimal(9, 2)");
     }
 }
+
+#[test]
+fn update_of_a_dataset_keeps_what_is_saved_in_its_directories_meanwhile() {
+    const TOWNS: i64 = 40;
+    let directory = tempdir().unwrap();
+    let path = directory.path().join("sales");
+    let by_town = Location::from(path.clone()).partition_by(["town"]);
+    let sales = (0..TOWNS).map(|town| sale(&town.to_string(), town));
+    let all = Context::local(1).unwrap().parallelize(sales, 1);
+    all.save_as_csv(by_town.clone()).unwrap();
+    let saved = std::thread::scope(|scope| {
+        let updates = scope.spawn(|| {
+            for _ in 0..8 {
+                let location = by_town.clone().replace_partitions();
+                rows(&[("0", 0)]).save_as_csv(location).unwrap();
+            }
+        });
+        let mut saved = Vec::new();
+        for town in (TOWNS..2 * TOWNS).take_while(|_| !updates.is_finished()) {
+            let inner = path.join(format!("town={town}"));
+            // The update may take the staging directory away, which fails the save.
+            if rows(&[("new", town)]).save_as_csv(&inner).is_ok() {
+                saved.push(inner);
+            }
+        }
+        saved
+    });
+    for inner in saved {
+        assert!(inner.join("part-00000.csv").exists(), "{inner:?}");
+    }
+}

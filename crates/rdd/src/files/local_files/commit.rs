@@ -17,6 +17,8 @@ use crate::files::file_system::{
 use crate::files::save_mode::{SaveMode, no_dataset_error};
 use crate::warning::warn_once;
 
+const STAGING_PREFIX: &str = ".rdd-staging-";
+
 pub(super) struct LocalSave<'a> {
     save: &'a Save,
     destination: PathBuf,
@@ -34,7 +36,7 @@ impl<'a> LocalSave<'a> {
         };
         Self {
             save,
-            staging: destination.with_file_name(format!(".rdd-staging-{}", save.id)),
+            staging: destination.with_file_name(format!("{STAGING_PREFIX}{}", save.id)),
             destination,
         }
     }
@@ -50,11 +52,12 @@ impl<'a> LocalSave<'a> {
     }
 
     pub(super) fn commit(&self, parts: &mut Vec<Part>) -> io::Result<()> {
+        let _outer_locks = self.lock_outer_datasets()?;
         if self.save.mode == SaveMode::Create {
             return self.create(&self.build(parts, &[])?);
         }
         // Without the lock, one of two appends would drop the other's files.
-        let _lock = FileLock::acquire(&self.sibling("lock"))?;
+        let _lock = FileLock::acquire(&sibling(&self.destination, "lock"))?;
         self.recover()?;
         if !self.has_dataset()? {
             return self.create(&self.build(parts, &[])?);
@@ -64,6 +67,18 @@ impl<'a> LocalSave<'a> {
         old.retain(|name| name != SUCCESS_MARKER);
         let kept = self.save.update(old, parts)?.kept;
         self.replace(&self.build(parts, &kept)?)
+    }
+
+    /// Locks the datasets that contain the destination, because an update of one of them drops
+    /// what is published in it meanwhile. All saves lock from the outside in.
+    fn lock_outer_datasets(&self) -> io::Result<Vec<FileLock>> {
+        let staging = self.staging.canonicalize()?;
+        let outer = Vec::from_iter(staging.ancestors().skip(1));
+        let is_dataset = |path: &&Path| path.join(SUCCESS_MARKER).exists();
+        let datasets = outer.into_iter().rev().filter(is_dataset);
+        // A save needs no rights outside its own directory, and a plain one needs no locks.
+        let try_lock = |dataset| FileLock::acquire(&sibling(dataset, "lock")).ok();
+        Ok(datasets.filter_map(try_lock).collect())
     }
 
     /// Returns whether there is a dataset to update, and fails if something else is in its place.
@@ -95,7 +110,14 @@ impl<'a> LocalSave<'a> {
         }
         for name in kept {
             let old = self.destination.join(name);
-            link_or_copy(&old, &dataset.join(name)).map_err(|error| with_path(&old, &error))?;
+            let new = dataset.join(name);
+            if is_staged(name) {
+                // Another save may be writing this file, so a copy could be incomplete. That save
+                // fails if the file is missing.
+                let _ = fs::hard_link(&old, &new);
+            } else {
+                link_or_copy(&old, &new).map_err(|error| with_path(&old, &error))?;
+            }
         }
         File::create(dataset.join(SUCCESS_MARKER))?.sync_all()?;
         for directory in directories {
@@ -142,11 +164,11 @@ impl<'a> LocalSave<'a> {
             Err(error) => return Err(error),
         }
         // NFS and Windows cannot exchange two names, so the destination is missing for a moment.
-        fs::rename(&self.destination, self.sibling("old"))?;
+        fs::rename(&self.destination, sibling(&self.destination, "old"))?;
         let created = self.create(dataset);
         // The next save tries again, and a failure here does not change which version is published.
         if let Err(error) = self.recover() {
-            let old = self.sibling("old");
+            let old = sibling(&self.destination, "old");
             warn_once(format!(
                 "the old version is left in {} ({error})",
                 old.display()
@@ -158,7 +180,7 @@ impl<'a> LocalSave<'a> {
     /// Completes two renames that replace the destination. If only the first has happened, the old
     /// version returns.
     fn recover(&self) -> io::Result<()> {
-        let old = self.sibling("old");
+        let old = sibling(&self.destination, "old");
         if !old.exists() {
             Ok(())
         } else if self.destination.exists() {
@@ -169,13 +191,18 @@ impl<'a> LocalSave<'a> {
             self.create(&old)
         }
     }
+}
 
-    /// Returns a hidden path beside the destination, which is the same for all its saves.
-    fn sibling(&self, purpose: &str) -> PathBuf {
-        let mut name = OsString::from(format!(".rdd-{purpose}-"));
-        name.push(self.destination.file_name().unwrap_or_default());
-        self.destination.with_file_name(name)
-    }
+/// Returns a hidden path beside a dataset, which is the same for all its saves.
+fn sibling(dataset: &Path, purpose: &str) -> PathBuf {
+    let mut name = OsString::from(format!(".rdd-{purpose}-"));
+    name.push(dataset.file_name().unwrap_or_default());
+    dataset.with_file_name(name)
+}
+
+/// Returns whether a path belongs to a save into one of the dataset's directories.
+fn is_staged(path: &str) -> bool {
+    path.split('/').any(|name| name.starts_with(STAGING_PREFIX))
 }
 
 /// Adds the paths of all files below `directory`, each after `prefix`. A link counts as a file.
@@ -187,7 +214,12 @@ fn list_files(directory: &Path, prefix: &str, files: &mut Vec<String>) -> io::Re
             return Err(with_path(&entry.path(), &error));
         };
         if entry.file_type()?.is_dir() {
-            list_files(&entry.path(), &format!("{prefix}{name}/"), files)?;
+            let prefix = format!("{prefix}{name}/");
+            match list_files(&entry.path(), &prefix, files) {
+                // The other save has ended.
+                Err(error) if error.kind() == ErrorKind::NotFound && is_staged(&prefix) => {}
+                listed => listed?,
+            }
         } else {
             files.push(format!("{prefix}{name}"));
         }
