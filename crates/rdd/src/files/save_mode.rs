@@ -4,11 +4,13 @@ use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::io;
 
+use chrono::{DateTime, FixedOffset};
 use serde::{Deserialize, Serialize};
 
 use crate::files::commit_logs::is_log_entry;
 use crate::files::partition_columns::{self, PartitionColumn};
 use crate::files::pattern::is_hidden;
+use crate::files::spelling::standard_timestamp;
 
 /// The start of the name of a file that holds only the columns of an empty, partitioned result.
 pub(crate) const PLACEHOLDER_PREFIX: &str = "empty-";
@@ -123,7 +125,10 @@ fn normal_spelling(text: &str) -> Option<String> {
     if matches!(text, "" | "NULL") {
         return None;
     }
-    let mut text = text.to_ascii_lowercase();
+    let mut text = match standard_timestamp(text).parse::<DateTime<FixedOffset>>() {
+        Ok(time) => time.naive_utc().to_string(),
+        Err(_) => text.to_ascii_lowercase(),
+    };
     match text.as_str() {
         "true" | "t" => return Some("1".into()),
         "false" | "f" => return Some(String::new()),
@@ -170,7 +175,13 @@ mod tests {
             &["-1.5"],
             &["150"],
             &["2026-01-02", "2026-1-2", "2026-01-02 00:00:00.000"],
-            &["2026-01-02T03:00:00Z", "2026-01-02 03:00:00+00"],
+            &[
+                "2026-01-02T03:00:00Z",
+                "2026-01-02 03:00:00+00",
+                "2026-01-01T22:30:00-04:30",
+                "2026-01-02 04:00+01",
+                "2026-01-02T04:00:00.0+0100",
+            ],
             &["2026-01-02T00:03:00Z"],
             &["03:00:00", "03:00"],
             &["03:00:00.05"],
