@@ -18,7 +18,7 @@ use crate::sync::locked;
 /// Updates made in a transformation count again if another job recomputes it.
 ///
 /// After an action has failed, the total has the updates of the tasks that had finished, and of the
-/// partitions that stay persisted.
+/// partitions that it has computed for `persist`.
 pub struct Accumulator<T>(Arc<AccumulatorState<T>>);
 
 struct AccumulatorState<T> {

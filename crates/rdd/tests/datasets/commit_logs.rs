@@ -21,7 +21,7 @@ pub(super) fn check_tables_are_refused(locate: LocateFn<'_>) {
         for inside in ["", "*/data", "/data/day=1", "/data/*/*.csv"] {
             assert_fails(read(&format!("{table}{inside}")), kind);
         }
-        for inside in ["data/day=1", "data/day=2"] {
+        for inside in ["data/day=1", "data/day=2", "import"] {
             let location = locate(&format!("lake/{table}/{inside}")).append();
             assert_fails(rows.save_as_csv(location), "commit log");
         }
@@ -50,6 +50,26 @@ fn link_into_a_table_is_refused() {
         Format::JsonLines.read::<Sale>(path("input").into()),
         "Delta",
     );
+}
+
+#[cfg(unix)]
+#[test]
+fn table_whose_files_or_log_are_behind_a_link_is_refused() {
+    let rows = Context::local(1).unwrap().parallelize([sale("Bonn", 1)], 1);
+    for (link, destination) in [("data", "table/data"), ("metadata", "table")] {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        rows.save_as_csv(path("table/data")).unwrap();
+        std::fs::create_dir(path("table/metadata")).unwrap();
+        for name in ["table/metadata/v1.metadata.json", "table/_SUCCESS"] {
+            std::fs::write(path(name), "").unwrap();
+        }
+        std::fs::rename(path("table").join(link), path("elsewhere")).unwrap();
+        std::os::unix::fs::symlink(path("elsewhere"), path("table").join(link)).unwrap();
+        let location = rdd::Location::from(path(destination));
+        assert_fails(Format::Csv.read::<Sale>(location.clone()), "Iceberg");
+        assert_fails(rows.save_as_csv(location.overwrite()), "commit log");
+    }
 }
 
 /// Without a user of the host, the process has no capability over the files.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use crate::files::commit_logs::{COMMIT_LOGS, ICEBERG_LOG, is_log_entry};
 use crate::files::file_system::{
@@ -48,22 +48,35 @@ pub(super) fn log_names(has: &dyn Fn(&str) -> bool) -> Vec<&'static str> {
         .collect()
 }
 
+/// Returns the paths whose ancestors may be the table of a directory. They differ if the path that
+/// `named` it leads through a symbolic link.
+pub(super) fn spellings(named: &Path, canonical: PathBuf) -> Vec<PathBuf> {
+    let leaves_ancestor = named.components().any(|part| part == Component::ParentDir);
+    if named == canonical || leaves_ancestor {
+        vec![canonical]
+    } else {
+        vec![canonical, named.to_owned()]
+    }
+}
+
 /// Fails if a commit log governs one of `directories`. `listed` has the [`log_names`] of the
-/// directories whose entries are known. All paths are canonical.
+/// directories whose entries are known. A save has none, and passes `None`.
 pub(super) fn check_no_log(
     file_system: &dyn FileSystem,
     directories: &[PathBuf],
-    listed: &HashMap<PathBuf, Vec<&str>>,
+    listed: Option<&HashMap<PathBuf, Vec<&str>>>,
 ) -> io::Result<()> {
+    let is_save = listed.is_none();
+    let logs_in = |directory: &Path| listed?.get(directory);
     let mut suspects = BTreeSet::new();
     for directory in directories {
         let mut child = Path::new("");
         for table in directory.ancestors() {
-            // Any directory may have a large `metadata`, so look only where Iceberg keeps files.
-            let suits_iceberg = child.ends_with("data") || is_partition(child);
+            // Any directory may have a large `metadata`, so a read looks only where Iceberg keeps
+            // its own files.
+            let suits_iceberg = is_save || child.ends_with("data") || is_partition(child);
             for (log, kind) in COMMIT_LOGS {
-                let may_exist = listed
-                    .get(table)
+                let may_exist = logs_in(table)
                     .map_or(log != ICEBERG_LOG || suits_iceberg, |names| {
                         names.contains(&log)
                     });
@@ -76,7 +89,7 @@ pub(super) fn check_no_log(
         }
     }
     let checked = map_concurrently(&Vec::from_iter(suspects), &|&(table, log, kind)| {
-        let is_listed = log != ICEBERG_LOG && listed.contains_key(table);
+        let is_listed = log != ICEBERG_LOG && logs_in(table).is_some();
         if !is_listed && !is_log(file_system, &table.join(log))? {
             return Ok(());
         }
@@ -97,7 +110,8 @@ pub(crate) fn check_accepts_files(file_system: &dyn FileSystem, dataset: &Path) 
         };
         Some(canonical.join(dataset.strip_prefix(existing).ok()?))
     });
-    match check_no_log(file_system, canonical.as_slice(), &HashMap::new()) {
+    let paths = canonical.map_or_else(Vec::new, |canonical| spellings(dataset, canonical));
+    match check_no_log(file_system, &paths, None) {
         Err(error) if error.kind() == ErrorKind::InvalidData => Err(io::Error::other(
             "it belongs to a table with a commit log, whose readers would ignore new files: save \
              elsewhere",

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
-use super::commits::{check_finished, check_no_log, log_names};
+use super::commits::{check_finished, check_no_log, log_names, spellings};
 use crate::files::file_system::{Entry, FileSystem, Version, map_concurrently, with_path};
 use crate::files::pattern::{Selection, Selector};
 
@@ -27,15 +27,17 @@ pub(super) fn walk(
         let found = map_concurrently(&level, &|directory| visit(file_system, selector, directory))?;
         for (mut directory, found) in level.into_iter().zip(found) {
             let canonical = directory.canonical.pop().expect("a directory has its own");
-            if !found.files.is_empty() {
-                with_files.push(canonical.clone());
+            for path in spellings(&directory.path, canonical) {
+                if !found.files.is_empty() {
+                    with_files.push(path.clone());
+                }
+                logs.insert(path, found.logs.clone());
             }
-            logs.insert(canonical, found.logs);
             all.files.extend(found.files);
             all.directories.extend(found.directories);
         }
     }
-    check_no_log(file_system, &with_files, &logs)?;
+    check_no_log(file_system, &with_files, Some(&logs))?;
     all.files.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(all.files)
 }
