@@ -323,6 +323,38 @@ fn no_snapshot_builds_on_a_missing_one() {
     }
 }
 
+#[test]
+fn no_snapshot_builds_on_one_of_another_run() {
+    let directories = [1, 2].map(|last| {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = |options: &mut Options| options.snapshots = Some(directory.path().into());
+        // The second snapshot is taken after a restart.
+        for _ in 0..last {
+            run_with(1, SERVICE, snapshots, |_, region| {
+                region[0].store(last, SeqCst);
+                region.snapshot().unwrap();
+                region.leave().unwrap();
+            });
+        }
+        directory
+    });
+    let [backup, mixed] = directories.each_ref().map(|it| it.path());
+    let join = || {
+        let mut options = Options::new(0, 1, Peers::Folder(mixed.into()), 8);
+        options.snapshots = Some(mixed.into());
+        Region::join(options).map(|region| region[0].load(SeqCst))
+    };
+    match join() {
+        Err(JoinError::Memory(error)) => return test_support::skip("userfaultfd", error),
+        joined => assert_eq!(joined.unwrap(), 2),
+    }
+    std::fs::copy(backup.join("1-0.pages"), mixed.join("1-0.pages")).unwrap();
+    match join() {
+        Err(JoinError::Snapshot(error)) => assert!(error.to_string().contains("mixes two runs")),
+        other => panic!("{other:?}"),
+    }
+}
+
 /// Starting with the wrong node count must not delete existing snapshots.
 #[test]
 fn join_with_wrong_node_count_fails_and_keeps_snapshots() {

@@ -23,7 +23,7 @@ use super::peer_memory;
 use super::service::{Command, Service};
 use super::signals::SigbusRegistration;
 use super::statistics::{AccessEvent, Counters, Statistics};
-use super::store::{self, Joining};
+use super::store::{self, Checksum, Joining};
 use super::view::{Mapping, PAGE_SIZE};
 use crate::{NodeId, PageId, ProtocolError};
 
@@ -128,6 +128,8 @@ struct Snapshots {
     directory: PathBuf,
     node: u8,
     last: AtomicU64,
+    /// The checksum of this node's last file.
+    checksum: AtomicU64,
     /// The first snapshot whose file this node has failed to write.
     failed: OnceLock<u64>,
     _lock: Option<FileLock>,
@@ -214,16 +216,20 @@ impl Region {
             lost_nodes: AtomicUsize::new(0),
             on_loss: options.on_loss,
         });
+        let checksum = match &options.snapshots {
+            Some(directory) => {
+                load_snapshot(directory, &hello, &shared.view).map_err(JoinError::Snapshot)?
+            }
+            None => 0,
+        };
         let snapshots = options.snapshots.map(|directory| Snapshots {
             directory,
             node: options.node,
             last: AtomicU64::new(hello.snapshot),
+            checksum: AtomicU64::new(checksum),
             failed: OnceLock::new(),
             _lock: lock,
         });
-        if let Some(Snapshots { directory, .. }) = &snapshots {
-            load_snapshot(directory, &hello, &shared.view).map_err(JoinError::Snapshot)?;
-        }
         // Limit the frame size. The longest message is a recovery report with an entry for every
         // page.
         let mut limit = 4 * PAGE_SIZE + 64 * pages * usize::from(options.parts);
@@ -322,6 +328,7 @@ impl Region {
             directory,
             node,
             last,
+            checksum,
             failed,
             ..
         } = self.snapshots.as_ref().ok_or(RegionError::NoSnapshot)?;
@@ -339,10 +346,12 @@ impl Region {
                 "it builds on snapshot {failed}, which was not written: restart all nodes"
             ))));
         }
-        let saved = store::save(directory, number, *node, &pages);
-        saved
+        let saved = store::save(directory, number, *node, checksum.load(SeqCst), &pages);
+        let (size, new_checksum) = saved
             .inspect_err(|_| _ = failed.set(number))
-            .map_err(RegionError::Write)
+            .map_err(RegionError::Write)?;
+        checksum.store(new_checksum, SeqCst);
+        Ok(size)
     }
 
     /// Returns this node's counts of faults, messages and transferred pages.
@@ -403,9 +412,11 @@ impl Region {
 }
 
 /// Loads the snapshot into this node's memory, so that all nodes start with identical pages.
-fn load_snapshot(directory: &Path, hello: &Hello, view: &Mapping) -> io::Result<()> {
+/// Returns the checksum of this node's file.
+fn load_snapshot(directory: &Path, hello: &Hello, view: &Mapping) -> io::Result<Checksum> {
     let words = PAGE_SIZE / size_of::<AtomicU64>() / usize::from(hello.parts);
-    for saved in store::load(directory, hello.snapshot, hello.sequential.nodes)? {
+    let (pages, checksums) = store::load(directory, hello.snapshot, hello.sequential.nodes)?;
+    for saved in pages {
         let start = usize::try_from(saved.page.0)
             .unwrap_or(usize::MAX)
             .saturating_mul(words);
@@ -421,7 +432,7 @@ fn load_snapshot(directory: &Path, hello: &Hello, view: &Mapping) -> io::Result<
             word.store(u64::from_le_bytes(*value), SeqCst);
         }
     }
-    Ok(())
+    Ok(checksums[usize::from(hello.node)])
 }
 
 impl Index<usize> for Region {

@@ -2,6 +2,9 @@
 //!
 //! A snapshot is complete once every node's file exists. Snapshots are incremental, so each depends
 //! on all earlier snapshots.
+//!
+//! A file has the magic text, the pages, the checksum of the node's previous file, and its own
+//! checksum. Releases up to 0.1.2 omit the previous checksum, and ignore it.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -48,17 +51,23 @@ pub(super) fn lock(directory: &Path, node: u8, timeout: Duration) -> io::Result<
     })
 }
 
-/// Writes one node's part. Returns its size in bytes.
+/// The checksum of a file, by which the node's next file names it.
+pub(super) type Checksum = u64;
+
+/// Writes one node's part. Returns its size in bytes, and its checksum.
 pub(super) fn save(
     directory: &Path,
     number: u64,
     node: u8,
+    previous: Checksum,
     pages: &[SavedPage<ByteBuf>],
-) -> io::Result<u64> {
+) -> io::Result<(u64, Checksum)> {
     let mut bytes = postcard::to_io(pages, MAGIC.to_vec()).map_err(io::Error::other)?;
-    bytes.extend(XxHash3_64::oneshot(&bytes).to_le_bytes());
+    bytes.extend(previous.to_le_bytes());
+    let checksum = XxHash3_64::oneshot(&bytes);
+    bytes.extend(checksum.to_le_bytes());
     write_atomically(directory, node, &path(directory, number, node), &bytes)?;
-    Ok(u64::try_from(bytes.len()).unwrap_or(u64::MAX))
+    Ok((u64::try_from(bytes.len()).unwrap_or(u64::MAX), checksum))
 }
 
 /// Writes a file atomically. The contents are synced before the rename, so that a power failure
@@ -219,17 +228,29 @@ fn resume_from(directory: &Path, number: u64, node: u8, nodes: u8) -> io::Result
     }
 }
 
-/// Loads all pages of snapshot `number`, in no particular order.
+/// Loads all pages of snapshot `number`, in no particular order. Also returns the checksum of
+/// each node's last file, which is 0 if there is none.
 pub(super) fn load(
     directory: &Path,
     number: u64,
     nodes: u8,
-) -> io::Result<Vec<SavedPage<ByteBuf>>> {
+) -> io::Result<(Vec<SavedPage<ByteBuf>>, Vec<Checksum>)> {
+    let mut checksums = vec![0; nodes.into()];
     let mut snapshots = Vec::new();
     for number in 1..=number {
         let mut saved = Vec::new();
-        for node in 0..nodes {
-            saved.extend(read_snapshot_file(&path(directory, number, node))?);
+        for (node, checksum) in (0..).zip(&mut checksums) {
+            let path = path(directory, number, node);
+            let file = read_snapshot_file(&path)?;
+            if file.previous.is_some_and(|previous| previous != *checksum) {
+                return Err(io::Error::other(format!(
+                    "{} does not build on the file before it, so the directory mixes two runs: \
+                     keep only the files of one",
+                    path.display()
+                )));
+            }
+            *checksum = file.checksum;
+            saved.extend(file.pages);
         }
         // Within a snapshot, the highest version of a page wins. Across snapshots, the later
         // snapshot wins.
@@ -239,13 +260,17 @@ pub(super) fn load(
         earlier.extend(later);
         earlier
     });
-    Ok(snapshots
-        .into_iter()
-        .flat_map(|pages| pages.into_values())
-        .collect())
+    let pages = snapshots.into_iter().flat_map(|pages| pages.into_values());
+    Ok((pages.collect(), checksums))
 }
 
-fn read_snapshot_file(path: &Path) -> io::Result<Vec<SavedPage<ByteBuf>>> {
+struct SnapshotFile {
+    pages: Vec<SavedPage<ByteBuf>>,
+    previous: Option<Checksum>,
+    checksum: Checksum,
+}
+
+fn read_snapshot_file(path: &Path) -> io::Result<SnapshotFile> {
     let corrupt = || {
         io::Error::new(
             io::ErrorKind::InvalidData,
@@ -258,7 +283,12 @@ fn read_snapshot_file(path: &Path) -> io::Result<Vec<SavedPage<ByteBuf>>> {
         return Err(corrupt());
     }
     let pages = bytes.strip_prefix(MAGIC).ok_or_else(corrupt)?;
-    postcard::from_bytes(pages).map_err(|_| corrupt())
+    let (pages, rest) = postcard::take_from_bytes(pages).map_err(|_| corrupt())?;
+    Ok(SnapshotFile {
+        pages,
+        previous: rest.first_chunk().copied().map(u64::from_le_bytes),
+        checksum: u64::from_le_bytes(*sum),
+    })
 }
 
 fn path(directory: &Path, number: u64, node: u8) -> PathBuf {
