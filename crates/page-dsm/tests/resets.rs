@@ -20,8 +20,8 @@ struct Relay {
     streams: [Arc<TcpStream>; 2],
     copiers: [JoinHandle<()>; 2],
     is_resetting: Arc<AtomicBool>,
-    /// Whether the relay drops all bytes.
-    is_silent: Arc<AtomicBool>,
+    /// Whether the relay drops all bytes of the higher node, and of the lower one.
+    is_silent: [Arc<AtomicBool>; 2],
 }
 
 impl Relay {
@@ -30,12 +30,12 @@ impl Relay {
         let callee = tcp_mesh::retry(|| false, || TcpStream::connect(target)).unwrap();
         let streams = [caller, callee].map(Arc::new);
         let is_resetting = Arc::new(AtomicBool::new(false));
-        let is_silent = Arc::new(AtomicBool::new(false));
+        let is_silent = [false; 2].map(|it| Arc::new(AtomicBool::new(it)));
         let copiers = [(0, 1), (1, 0)].map(|(from, to)| {
+            let is_silent = Arc::clone(&is_silent[from]);
             let from = Arc::clone(&streams[from]);
             let to = Arc::clone(&streams[to]);
             let is_resetting = Arc::clone(&is_resetting);
-            let is_silent = Arc::clone(&is_silent);
             thread::spawn(move || {
                 let _ = copy(&from, &to, &is_silent);
                 if !is_resetting.load(SeqCst) {
@@ -48,6 +48,12 @@ impl Relay {
             copiers,
             is_resetting,
             is_silent,
+        }
+    }
+
+    fn silence(&self) {
+        for is_silent in &self.is_silent {
+            is_silent.store(true, SeqCst);
         }
     }
 
@@ -186,7 +192,7 @@ fn two_nodes_that_combine_their_losses_do_not_recover_as_a_minority() {
     };
     let mut relays = BTreeMap::from_iter(pairs(4).zip(cluster.relays));
     for pair in [(1, 0), (2, 0), (3, 1), (3, 2)] {
-        relays[&pair].is_silent.store(true, SeqCst);
+        relays[&pair].silence();
     }
     for pair in [(2, 0), (3, 1)] {
         relays.remove(&pair).unwrap().reset();
@@ -206,4 +212,30 @@ fn two_nodes_that_combine_their_losses_do_not_recover_as_a_minority() {
             }
         }
     }
+}
+
+/// Node 1 continues with the support of node 2, of which node 0 only knows that it is leaving.
+#[test]
+fn node_that_has_not_finished_leaving_counts_for_the_other_side() {
+    let mut cluster = match start(3) {
+        Err(JoinError::Memory(error)) => return test_support::skip("userfaultfd", error),
+        cluster => cluster.unwrap(),
+    };
+    let mut relays = BTreeMap::from_iter(pairs(3).zip(cluster.relays));
+    relays[&(1, 0)].silence();
+    relays[&(2, 0)].is_silent[1].store(true, SeqCst);
+    let leaver = cluster.regions.pop().unwrap();
+    let sent_by_node_0 = || cluster.regions[0].statistics().messages;
+    let sent_before = sent_by_node_0();
+    let leaving = thread::spawn(|| leaver.leave());
+    while sent_by_node_0() == sent_before {
+        thread::yield_now();
+    }
+    relays.remove(&(2, 0)).unwrap().reset();
+    leaving.join().unwrap().unwrap();
+    relays.remove(&(1, 0)).unwrap().reset();
+
+    let mut losses = std::iter::from_fn(|| cluster.losses.recv_timeout(PATIENCE).ok());
+    let (_, loss) = losses.find(|(node, _)| *node == 0).unwrap();
+    assert_eq!(loss.words.len(), PAGES as usize);
 }

@@ -234,11 +234,14 @@ impl Service {
         };
         let is_graceful = self.node.is_expected_to_leave(node);
         let has_ended = link.close();
-        if !is_graceful {
-            if !has_ended {
-                self.cut_off = self.cut_off.with(node);
-            }
-            // Also after a crash, because the other side may have counted that node as well.
+        // This includes a node that was leaving, because the other side may count it until it has.
+        if !has_ended {
+            self.cut_off = self.cut_off.with(node);
+        }
+        // A node that has crashed, or has left before it confirmed a loss, may have been counted by
+        // both sides.
+        let has_unconfirmed_loss = !self.lost.is_empty();
+        if !is_graceful || has_unconfirmed_loss {
             self.check_majority()?;
         }
         // Drop the snapshots that can no longer complete. A snapshot can still complete only if the

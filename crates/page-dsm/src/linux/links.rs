@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -405,6 +405,14 @@ impl Link {
     /// Whether a network could cut this connection.
     pub(super) fn is_tcp(&self) -> bool {
         matches!(self.stream, Stream::Tcp(_))
+    }
+
+    /// Tells the peer that this node has ended. Closing alone sends a reset if input is unread.
+    pub(super) fn announce_end(&self) {
+        if let Stream::Tcp(stream) = &self.stream {
+            // This fails only if the connection has ended already.
+            let _ = stream.shutdown(Shutdown::Write);
+        }
     }
 
     /// Ends the connection, and returns whether the peer is known to have ended. A peer that may

@@ -37,7 +37,8 @@ pub struct Options {
     /// The replication factor, which is the number of nodes that store a write before others can
     /// read it. A value of 1 disables replication. Release-consistent pages are never replicated.
     ///
-    /// Pages survive `copies - 1` node failures. Nodes that have left count towards this limit.
+    /// Pages survive `copies - 1` node failures. Nodes that have left count towards this limit. A
+    /// lost node's writes after the last one that another node has read may be undone.
     pub copies: u8,
     /// The timeout for connecting to all other nodes, and then again for finding them in the
     /// snapshot directory.

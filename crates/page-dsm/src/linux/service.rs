@@ -376,6 +376,7 @@ impl Service {
             && !self.has_output()
             && let Some(done) = self.leaving.take()
         {
+            self.links.iter().flatten().for_each(Link::announce_end);
             self.is_stopped = true;
             let _ = done.send(());
         }
