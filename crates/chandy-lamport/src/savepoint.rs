@@ -59,7 +59,7 @@ impl<E> From<E> for SavepointError<E> {
 }
 
 /// Copies the newest complete snapshot to the savepoint `name`, and returns the snapshot's ID. The
-/// job may keep running during the copy.
+/// job may keep running during the copy. A damaged snapshot is skipped, as in [`recover`].
 ///
 /// # Errors
 ///

@@ -217,6 +217,8 @@ impl Job {
     ///
     /// This applies if none of the job's snapshots can be read, or if there is no snapshot but an
     /// output is not empty. It has no effect if a valid snapshot exists.
+    ///
+    /// The job changes only the outputs that it opens, so delete those of former tasks and sinks.
     #[must_use]
     pub fn allow_fresh_start(mut self) -> Self {
         self.allows_fresh_start = true;

@@ -117,6 +117,7 @@ impl Program {
                 operator: self.vertices.borrow().len().try_into().unwrap_or(u32::MAX),
                 name: name.into(),
                 tasks,
+                may_delete_splits: source.may_delete_splits(),
                 list: Arc::new(move || Ok(source.clone().list()?.into_keys().collect())),
             });
         }

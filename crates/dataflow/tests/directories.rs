@@ -453,3 +453,21 @@ fn finished_files_can_be_deleted_at_once() {
         assert_eq!(left.count(), 0, "{runtime:?}");
     }
 }
+
+#[test]
+fn job_that_deletes_its_input_does_not_fall_back_to_an_older_snapshot() {
+    let (mut inbox, [local, ..]) = (Inbox::new(), Runtime::with_storage());
+    let files = inbox.files().allow_empty();
+    let job = inbox.job(files.on_finished(|path| fs::remove_file(path).unwrap()));
+    for name in ["a", "b"] {
+        inbox.deliver(name, &format!("{name}\n"));
+        assert!(local.run(&job, &inbox.storage).is_empty());
+    }
+    let names = inbox.storage.names().unwrap();
+    let newest = names.iter().filter_map(|name| Manifest::id_of(name)).max();
+    let newest = Manifest::name(newest.unwrap());
+    inbox.storage.put(&newest, b"damaged").unwrap();
+    let errors = format!("{:?}", local.run(&job, &inbox.storage));
+    assert!(errors.contains("DeletedInput"), "{errors}");
+    assert_eq!(inbox.copied(), "a b");
+}

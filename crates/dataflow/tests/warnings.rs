@@ -7,8 +7,11 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{env, fs, thread};
 
+use chandy_lamport::Storage;
 use dataflow::lines::DirectoryLines;
-use dataflow::{Continuous, Generator, MicroBatch, Stopper, Time, Timing, Windows};
+use dataflow::{
+    Continuous, FileOutput, Generator, Job, MicroBatch, Stopper, Time, Timing, Windows,
+};
 
 use crate::oracle::program;
 use crate::ordered_input::{Input, KILLED};
@@ -152,6 +155,46 @@ fn kafka_settings_that_a_source_does_not_use() {
             let mut config = ClientConfig::new();
             config.set("auto.offset.reset", value);
             drop(KafkaSource::follow(&config, "a", KafkaMessage::copy_of));
+        }
+    });
+}
+
+fn copy_to_file(input: &Path, output: &Path) -> Job {
+    let program = program();
+    let output = output.to_owned();
+    let lines = program.split_source("files", 1, 4, DirectoryLines::of(input).allow_empty());
+    lines.sink(
+        move |_| FileOutput::new(&output),
+        |line, bytes| bytes.extend(line.bytes()),
+    );
+    program.job()
+}
+
+#[test]
+fn storage_of_a_job_with_another_empty_output() {
+    assert_warns_once("uses its own storage", || {
+        let [input, outputs] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [local, ..] = Runtime::with_storage();
+        let storage = SharedStorage::default();
+        for name in ["a", "a", "b"] {
+            let job = copy_to_file(input.path(), &outputs.path().join(name));
+            assert!(local.run(&job, &storage).is_empty());
+        }
+    });
+}
+
+#[test]
+fn fresh_start_after_damaged_snapshots() {
+    assert_warns_once("starts from scratch", || {
+        let [input, outputs] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [local, ..] = Runtime::with_storage();
+        let mut storage = SharedStorage::default();
+        let job = copy_to_file(input.path(), &outputs.path().join("a")).allow_fresh_start();
+        for _ in 0..2 {
+            assert!(local.run(&job, &storage).is_empty());
+            for name in storage.names().unwrap() {
+                storage.put(&name, b"damaged").unwrap();
+            }
         }
     });
 }

@@ -37,6 +37,7 @@ pub(crate) struct ListingCheck {
         allow(dead_code, reason = "only processes have shares")
     )]
     pub(crate) tasks: u32,
+    pub(crate) may_delete_splits: bool,
     pub(crate) list: Arc<dyn Fn() -> Result<Vec<String>, TaskError> + Send + Sync>,
 }
 

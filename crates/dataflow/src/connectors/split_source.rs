@@ -106,6 +106,12 @@ pub trait SplitSource: Send {
     /// job no longer needs it. After a restart, a split may be reported again.
     fn split_finished(&mut self, _name: &str) {}
 
+    /// Returns whether [finished](Self::split_finished) splits may be deleted. The job then does
+    /// not fall back to an older snapshot if the newest is damaged.
+    fn may_delete_splits(&self) -> bool {
+        false
+    }
+
     /// Reports the cursors that a completed snapshot holds for the task's growing splits, for
     /// example to publish them for monitors. A cursor may be reported several times, or not at all.
     fn snapshot_completed(&mut self, _cursors: &BTreeMap<String, Vec<u8>>) {}

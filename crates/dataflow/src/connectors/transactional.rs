@@ -264,6 +264,7 @@ impl Committer {
         // committed bytes, because an empty output may then simply have missed its first commit.
         if has_moved && (state.location.is_some() || state.committed > 0) {
             if state.is_empty() {
+                self.warn_of_unannounced_move(&state);
                 return self.init_new_output();
             }
             // Treat the output as new only if it is empty. The default `begin` would truncate an
@@ -287,6 +288,18 @@ impl Committer {
             }));
         }
         self.check_and_schedule_reset(state, None, is_rollback || has_moved)
+    }
+
+    /// An output without records cannot show whether it has moved, or belongs to another job.
+    fn warn_of_unannounced_move(&self, old: &OutputState) {
+        let is_expected = self.ports.allows_new_outputs || self.ports.has_checked_outputs;
+        if let Some(old) = old.location.as_ref().filter(|_| !is_expected) {
+            warn(&format!(
+                "the snapshot is of a job that writes to {old}, and this one writes to {}: make \
+                 sure that it uses its own storage",
+                self.output_name()
+            ));
+        }
     }
 
     fn output_name(&self) -> String {

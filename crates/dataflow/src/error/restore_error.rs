@@ -205,6 +205,20 @@ pub enum RestoreError {
          sink write to the same location, or give them up with Job::discard_state(\"{0}\")"
     )]
     Sink(String),
+    /// The newest snapshot is damaged, and an older one needs input that a source
+    /// [may have deleted](crate::SplitSource::may_delete_splits).
+    #[error(
+        "source \"{input}\" may have deleted input that only a damaged snapshot holds ({}). \
+         Restore its files from a backup. Or put that input back, and move the manifest away to \
+         resume from the previous snapshot",
+        format_skipped(.skipped)
+    )]
+    DeletedInput {
+        /// The name of the source.
+        input: String,
+        /// The snapshots that cannot be read.
+        skipped: Vec<(SnapshotId, SkipReason)>,
+    },
 }
 
 impl RestoreError {

@@ -30,7 +30,14 @@ where
     S::Error: Display,
 {
     let recovered = recover(storage, schedule).map_err(storage_error)?;
-    if recovered.skipped.is_empty() || (recovered.manifest.is_none() && job.starts_fresh()) {
+    if recovered.skipped.is_empty() {
+        return Ok(recovered);
+    }
+    if recovered.manifest.is_none() && job.starts_fresh() {
+        warn(
+            "no snapshot can be read, so the job starts from scratch. Delete the outputs of tasks \
+             and sinks that it no longer has, because their records are written again",
+        );
         return Ok(recovered);
     }
     // Falling back past a snapshot of a newer release would silently undo that release's progress.
@@ -41,6 +48,13 @@ where
     }
     if recovered.manifest.is_none() {
         return Err(RestoreError::NoneUsable(recovered.skipped).into());
+    }
+    // A rollback would cut records out of the outputs that cannot be read again.
+    let mut sources = job.listing_checks.0.iter();
+    if let Some(source) = sources.find(|source| source.may_delete_splits) {
+        let input = source.name.clone();
+        let skipped = recovered.skipped;
+        return Err(RestoreError::DeletedInput { input, skipped }.into());
     }
     for (id, reason) in &recovered.skipped {
         warn(&format!(

@@ -147,7 +147,8 @@ impl DirectoryLines {
     }
 
     /// Calls `callback` for each file once a completed snapshot holds all its lines. The file may
-    /// then be deleted, unless it will grow or you will return to an earlier savepoint.
+    /// then be deleted, unless it will grow or you will return to an earlier snapshot. The job
+    /// therefore fails if its newest snapshot is damaged, instead of using an older one.
     ///
     /// After a restart, a file may be reported again. `MicroBatch` reports it in the next batch,
     /// which may belong to the next run. A file with several names is reported under one of them.
@@ -271,6 +272,10 @@ impl SplitSource for DirectoryLines {
         if let Some(callback) = &self.on_finished {
             callback(&self.path.join(name));
         }
+    }
+
+    fn may_delete_splits(&self) -> bool {
+        self.on_finished.is_some()
     }
 
     fn skips_vanished(&self) -> bool {
