@@ -207,7 +207,8 @@ def scripts() -> Iterator[str]:
     mypy = "mypy --disallow-untyped-defs --follow-imports=silent --scripts-are-modules"
     for command, paths in [
         ("shellcheck --external-sources", shell),
-        ("ruff check --no-cache", python),
+        # SIM905 would spread each list of words over many lines.
+        ("ruff check --no-cache --ignore=SIM905", python),
         (f"{mypy} --cache-dir={os.devnull}", typed),
     ]:
         if subprocess.call([*command.split(), *paths]):

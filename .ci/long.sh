@@ -124,7 +124,7 @@ step_unicorn() {
   # The package gcc-multilib would remove the cross compiler of the shard `aarch64`.
   cc -m32 -print-libgcc-file-name | grep -q /32/ ||
     install_packages "gcc-$(gcc -dumpversion)-multilib"
-  install_python_packages qiling==1.4.6 speakeasy-emulator==2.0.0b9 unicorn==2.1.4
+  install_python_packages qiling==1.4.6 speakeasy-emulator==2.2.0 unicorn==2.1.4
   local PATH=$python_environment/bin:$PATH
   crates/x86-dbt-unicorn/install.sh "$prefix"
   # These pin other versions of Unicorn's and Capstone's packages. angr fails with later parsers.
@@ -164,42 +164,23 @@ test_with_sanitizer() {
     test_device_cores x86_64-unknown-linux-gnu "${@:2}"
 }
 
-# Prints the directory of the standard library's source, which it installs if necessary.
-install_rust_source() {
-  local version prefix library=lib/rustlib/src/rust/library
-  version=$(rustc -V | cut -d ' ' -f 2)
-  prefix=$(rustc --print sysroot)
-  if [ ! -d "$prefix/$library" ] && command -v micromamba > /dev/null; then
-    prefix=$tools/rust-src-$version
-    [ -d "$prefix" ] || micromamba create --yes --quiet --no-deps --prefix "$prefix" \
-      --channel conda-forge "rust-src=$version" >&2
-  elif [ ! -d "$prefix/$library" ]; then
-    rustup component add rust-src >&2
-  fi
-  [ -d "$prefix/$library" ] || fail "rust-src $version is missing: install it with rustup"
-  echo "$prefix/$library"
-}
-
 step_sanitizers() {
-  local source
   install_programs llvm-symbolizer:llvm
-  source=$(install_rust_source)
+  rustup component add rust-src
   # The standard library must be instrumented too. Otherwise the thread sanitizer does not see a
-  # contended mutex being locked, and reports everything that the mutex protects. The variable is
-  # cargo's only way to use a source outside the toolchain.
-  __CARGO_TESTS_ONLY_SRC_ROOT=$source test_with_sanitizer thread -Zbuild-std
+  # contended mutex being locked, and reports everything that the mutex protects.
+  test_with_sanitizer thread -Zbuild-std
   test_with_sanitizer address
 }
 
 # This finds assumptions about page sizes, types and instructions. It finds no weak memory
 # orderings, because QEMU keeps the stronger order of an x86 host.
 step_aarch64() {
-  local target=aarch64-unknown-linux-gnu rustc
+  local target=aarch64-unknown-linux-gnu
   install_programs aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu qemu-aarch64:qemu-user
   [ -e /usr/aarch64-linux-gnu/lib/libc.so ] || install_packages libc6-dev-arm64-cross
-  rustc=$(cd .ci && python3 -Bc "from platforms import CROSS_VERSION, install_rustc
-print(install_rustc(CROSS_VERSION, '$target'))" | tail -n 1)
-  RUSTC=$rustc CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/platforms \
+  rustup target add $target
+  CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-target}/platforms \
     CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \
     CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -L /usr/aarch64-linux-gnu" \
     test_device_cores $target
@@ -341,10 +322,9 @@ step_publish() { .ci/publish; }
 
 # The installable archive runs in an empty environment.
 step_packages() {
-  local directory=target/package llvm
+  local directory=target/package
   rm -rf $directory
-  llvm=$(rustc -vV | grep -oP 'LLVM version: \K\d+')
-  (install_packages "llvm-$llvm") || echo "soft-kvm is built without profile-guided optimization"
+  rustup component add llvm-tools
   crates/softmetal/package.sh $directory
   tar -C $directory -xJf $directory/*.tar.xz
   env -i $directory/*/boot --guest embedded

@@ -9,7 +9,6 @@ usage: platforms.py readmes|targets|versions...
 import json
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections import defaultdict
@@ -25,15 +24,11 @@ TARGETS = {
     "Linux": [ARM_LINUX],
     "Linux on x86-64": [],
 }
-# conda-forge has this version's standard library for all of the targets.
-CROSS_VERSION = "1.94"
-STATEMENT = re.compile(
-    r"^Platforms: ([^.]+)\. Minimum Rust: (\d+\.\d+)( without default features)?", re.MULTILINE
-)
+STATEMENT = re.compile(r"^Platforms: ([^.]+)\. Minimum Rust: (\d+\.\d+)", re.MULTILINE)
 
 
-def statements() -> dict[str, tuple[str, str, bool]]:
-    """Each crate's platforms, minimum Rust version, and whether these cover default features."""
+def statements() -> dict[str, tuple[str, str]]:
+    """Each crate's platforms and minimum Rust version."""
     metadata = subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"])
     found = {}
     for package in json.loads(metadata)["packages"]:
@@ -44,26 +39,16 @@ def statements() -> dict[str, tuple[str, str, bool]]:
         if not match or match[1] not in TARGETS or match[2] != version:
             line = f"Platforms: {'|'.join(TARGETS)}. Minimum Rust: {version}."
             sys.exit(f"{readme} does not agree with its manifest: it needs the line '{line}'")
-        found[package["name"]] = (match[1], version, not match[3])
+        found[package["name"]] = (match[1], version)
     return found
 
 
 def install_rustc(version: str, target: str) -> str:
-    """Installs a compiler from conda-forge, or else with rustup, and returns its path."""
-    if not shutil.which("micromamba"):
-        install = ["rustup", "toolchain", "install", "--profile=minimal", "--no-self-update"]
-        subprocess.check_call([*install, f"--target={target}", version])
-        which = ["rustup", "which", f"--toolchain={version}", "rustc"]
-        return subprocess.check_output(which, text=True).strip()
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    prefix = cache / "softmetal-tools" / f"rust-{version}"
-    if not (prefix / "lib/rustlib" / target).exists():
-        action = "install" if prefix.exists() else "create"
-        options = ["--yes", "--quiet", "--no-deps", "--channel=conda-forge", f"--prefix={prefix}"]
-        names = {"rust", f"rust-std-{HOST}", f"rust-std-{target}"}
-        packages = [f"{name}={version}.0" for name in sorted(names)]
-        subprocess.check_call(["micromamba", action, *options, *packages])
-    return str(prefix / "bin/rustc")
+    """Installs a compiler with rustup, and returns its path."""
+    install = ["rustup", "toolchain", "install", "--profile=minimal", "--no-self-update"]
+    subprocess.check_call([*install, f"--target={target}", version])
+    which = ["rustup", "which", f"--toolchain={version}", "rustc"]
+    return subprocess.check_output(which, text=True).strip()
 
 
 def main() -> None:
@@ -72,20 +57,19 @@ def main() -> None:
     if not parts or not parts <= {"readmes", "targets", "versions"}:
         sys.exit(__doc__)
     builds = defaultdict(list)
-    for name, (platforms, version, has_defaults) in statements().items():
+    for name, (platforms, version) in statements().items():
         if "versions" in parts:
-            builds[version, HOST, has_defaults].append(name)
+            builds[version, HOST].append(name)
         if "targets" in parts:
             for target in TARGETS[platforms]:
-                builds[CROSS_VERSION, target, has_defaults].append(name)
+                builds[version, target].append(name)
     failed = []
-    for (version, target, has_defaults), names in sorted(builds.items()):
+    for (version, target), names in sorted(builds.items()):
         print(f"Rust {version}, {target}: {len(names)} crates", flush=True)
         command = ["cargo", "check", "--quiet", "--locked", "--keep-going", f"--target={target}"]
         command += ["--target-dir=target/platforms", *(f"--package={name}" for name in names)]
         # Skips the build script of ring, which would need a C compiler for the target.
         command.append(f"--config=target.{target}.ring_core_0_17_14_.rustc-link-lib=[]")
-        command += [] if has_defaults else ["--no-default-features"]
         if subprocess.call(command, env=os.environ | {"RUSTC": install_rustc(version, target)}):
             failed.append(f"Rust {version}, {target} fails: fix the crate, or correct its README")
     if failed:

@@ -89,8 +89,8 @@ fn keyed_state(criterion: &mut Criterion) {
     group.throughput(Throughput::Elements(KEYS));
 
     group.bench_function("snapshot/ours", |b| b.iter(|| state.to_bytes()));
-    group.bench_function("snapshot/limit", |b| b.iter(|| postcard::to_allocvec(&map)));
-    let (ours, plain) = (state.to_bytes(), postcard::to_allocvec(&map).unwrap());
+    group.bench_function("snapshot/limit", |b| b.iter(|| postcard::to_vec(&map)));
+    let (ours, plain) = (state.to_bytes(), postcard::to_vec(&map).unwrap());
     group.bench_function("restore/ours", |b| {
         b.iter(|| empty().restore(&ours).unwrap());
     });

@@ -26,7 +26,7 @@ IDLE_LOAD = 0.15
 
 
 def shell(command: str) -> str:
-    done = subprocess.run(command, shell=True, stdout=subprocess.PIPE, text=True)
+    done = subprocess.run(command, shell=True, stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
         sys.exit(f"{done.stdout}error: this failed: {command}\nFix it, then pass --resume.")
     return done.stdout

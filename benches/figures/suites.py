@@ -127,7 +127,7 @@ BUILD_VMM = "cargo build --release -p boot -p soft-kvm -p softmetal"
 BUILD_RDD = "cargo build --release -p benches --no-default-features -F rdd,rdd-tables"
 # A bench's file name contains a hash.
 RDD_BENCH = (
-    f"""{BUILD_RDD} --bench rdd --message-format json | grep -oP '[^"]+/deps/rdd-\\w+(?=")'"""
+    f"""{BUILD_RDD} --bench rdd --message-format json | grep -oP '[^"]+/out/rdd-\\w+(?=")'"""
 )
 PEERS = "--release --manifest-path benches/peers/Cargo.toml --no-default-features"
 RAFT_DURABLE = "--release --manifest-path benches/peers/raft_durable/Cargo.toml"
@@ -185,8 +185,10 @@ SUITES = {
     "spark": Suite(
         [
             f"{BUILD_RDD} --bins --bench rdd",
-            f"java -cp {SPARK_JARS}/'*' scala.tools.nsc.Main -usejavacp -d {WORK}"
-            " benches/peers/spark/Jobs.scala",
+            (
+                f"java -cp {SPARK_JARS}/'*' scala.tools.nsc.Main -usejavacp -d {WORK}"
+                " benches/peers/spark/Jobs.scala"
+            ),
         ],
         f'{PYTHON} benches/peers/spark/compare.py "$({RDD_BENCH} | tail -n 1)" {SPARK_JARS} {WORK}'
         " --rounds 1",

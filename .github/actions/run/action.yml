@@ -7,7 +7,7 @@ inputs:
     default: ""
   image:
     description: The container, which determines the version of Rust.
-    default: rust:1.95.0-bookworm
+    default: rust:1.100.1-bookworm
 
 runs:
   using: composite

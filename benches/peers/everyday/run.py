@@ -105,7 +105,8 @@ def report(names: list[str], engines: list[str], rounds: int) -> bool:
     print("job", "host, s", *(f"{engine} / host" for engine in engines), sep=" | ")
     rows, has_failed = [], False
     for name in names:
-        if subprocess.run(JOBS[name].probe, shell=True, capture_output=True).returncode:
+        probe = subprocess.run(JOBS[name].probe, shell=True, capture_output=True, check=False)
+        if probe.returncode:
             print(f"{name} | skipped, because `{JOBS[name].probe}` fails")
             continue
         chosen = ["host", "ours"] if JOBS[name].device else ["host", *engines]

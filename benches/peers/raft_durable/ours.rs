@@ -80,7 +80,7 @@ impl StateMachine for Map {
         // Without a schema, as on openraft's side.
         output.write_pair(
             &[],
-            &postcard::to_stdvec(&*self.lock_for_snapshot()).map_err(io::Error::other)?,
+            &postcard::to_vec(&*self.lock_for_snapshot()).map_err(io::Error::other)?,
         )
     }
 

@@ -134,7 +134,7 @@ impl Manifest {
     pub fn to_bytes(&self) -> Vec<u8> {
         // Encoding cannot fail, because the output is a vector and all sequence lengths are known.
         encode_with_checksum(VERSION, |bytes| {
-            postcard::to_extend(self, bytes).unwrap_or_default()
+            postcard::serialize_with_flavor(self, bytes).unwrap_or_default()
         })
     }
 
@@ -142,7 +142,7 @@ impl Manifest {
     #[must_use]
     pub fn to_bytes_with_notes(&self, notes: &[u8]) -> Vec<u8> {
         encode_with_checksum(VERSION_WITH_NOTES, |bytes| {
-            postcard::to_extend(&(self, notes), bytes).unwrap_or_default()
+            postcard::serialize_with_flavor(&(self, notes), bytes).unwrap_or_default()
         })
     }
 

@@ -9,7 +9,7 @@ use dataflow::{Continuous, Job, Program, RollingFiles, Stopper};
 
 pub(crate) fn job(input: DirectoryLines, output: &Path, tasks: u32) -> Job {
     let files = RollingFiles::new(output, |line: &String, bytes| {
-        bytes.extend(line.bytes().chain([b'\n']));
+        bytes.extend(line.bytes().chain(*b"\n"));
     });
     let program = Program::new(KeyGroups::new(128).expect("1 to 32,768"));
     program

@@ -166,7 +166,7 @@ fn expect_bytes(stream: &mut TcpStream, expected: &[u8]) {
 /// The first frame of follower 1 in run 1, as releases 0.1.1 and 0.1.2 send it.
 fn hello(job: &Job) -> Vec<u8> {
     let operators = chandy_lamport::state::stable_hash(&job.operators().collect::<Vec<_>>());
-    let message = &postcard::to_stdvec(&(1u64, operators, 0u8, 1u8)).unwrap()[..];
+    let message = &postcard::to_vec(&(1u64, operators, 0u8, 1u8)).unwrap()[..];
     let (colour, mut hello) = (SnapshotId(0), Vec::new());
     frame::encode(&Envelope::Data { colour, message }, &mut hello);
     hello

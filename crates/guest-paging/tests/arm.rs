@@ -194,8 +194,10 @@ fn run(seed: u64) -> u32 {
     let mut held = vec![0; bytes.len()];
     memory.read_slice(&mut held, GuestAddress(0)).unwrap();
     let held = held
-        .chunks_exact(8)
-        .map(|word| u64::from_le_bytes(word.try_into().unwrap()));
+        .as_chunks::<8>()
+        .0
+        .iter()
+        .map(|word| u64::from_le_bytes(*word));
     assert!(held.eq(words), "flags differ");
     mapped
 }

@@ -100,7 +100,7 @@ const TSS_SELECTOR: u16 = 0x28;
 /// Adds the guest's code, stack and descriptor tables, and maps them in the PML4.
 fn add_system_pages(image: &mut Image) {
     for (_, bytes) in &mut image.0 {
-        for table in bytes.chunks_exact_mut(0x1000) {
+        for table in bytes.as_chunks_mut::<0x1000>().0 {
             table[0xff8..].copy_from_slice(&(system::PDPT | 0x67).to_le_bytes());
         }
     }

@@ -143,7 +143,7 @@ proptest! {
         }
         let mut bytes = vec![0; words.len() * 8];
         memory.read_slice(&mut bytes, GuestAddress(0)).unwrap();
-        let held = bytes.chunks_exact(8).map(|word| u64::from_le_bytes(word.try_into().unwrap()));
+        let held = bytes.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word));
         prop_assert!(held.eq(words), "flags differ");
     }
 }

@@ -25,7 +25,6 @@ const ASAN_OPTIONS: &str = "ASAN_OPTIONS";
 ///
 /// Returns only after printing an error, prefixed with `command`. The exit code is 2 for an invalid
 /// setting, 126 if the program cannot run, and 127 if it is not found.
-#[must_use]
 pub fn exec(
     command: &str,
     program: &OsStr,

@@ -48,7 +48,7 @@ fn library_from_environment() -> io::Result<Option<PathBuf>> {
 fn find_installed_library() -> Option<PathBuf> {
     let executable = env::current_exe().ok()?.canonicalize().ok()?;
     let dir = executable.parent()?;
-    let candidates = ["", "deps", "../lib/softmetal"].map(|name| dir.join(name).join(LIBRARY));
+    let candidates = ["", "../lib/softmetal"].map(|name| dir.join(name).join(LIBRARY));
     candidates.into_iter().find(|path| path.is_file())
 }
 

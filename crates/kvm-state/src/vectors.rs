@@ -35,7 +35,7 @@ pub fn encode(fx: &[u8; 512], vectors: &VectorState, has_avx: bool) -> Area {
     area[HEADER..HEADER + 8].copy_from_slice(&components.to_le_bytes());
     if has_avx {
         let words = vectors.ymm_upper.as_flattened();
-        for (bytes, word) in area[YMM_UPPER].chunks_exact_mut(8).zip(words) {
+        for (bytes, word) in area[YMM_UPPER].as_chunks_mut::<8>().0.iter_mut().zip(words) {
             bytes.copy_from_slice(&word.to_le_bytes());
         }
     }

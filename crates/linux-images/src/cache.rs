@@ -150,11 +150,12 @@ fn read_or_derive(file: &Path, derive: impl FnOnce() -> Result<String>) -> Resul
 }
 
 pub(crate) fn short_hash(bytes: &[u8]) -> String {
+    sha256_hex(bytes)[..24].to_owned()
+}
+
+pub(crate) fn sha256_hex(bytes: &[u8]) -> String {
     let hash = Sha256::digest(bytes);
-    hash[..12]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The lock file that serializes package lookups.

@@ -100,7 +100,7 @@ pub fn pdpte(random: &mut Random) -> u64 {
 pub fn plant_pdptes(random: &mut Random, image: &mut Image, at: u64, allowed: u64) {
     let (base, bytes) = image.0.iter_mut().rfind(|(base, _)| *base <= at).unwrap();
     let offset = (at - *base) as usize;
-    for pdpte in bytes[offset..offset + 32].chunks_exact_mut(8) {
+    for pdpte in bytes[offset..offset + 32].as_chunks_mut::<8>().0 {
         pdpte.copy_from_slice(&(self::pdpte(random) & allowed).to_le_bytes());
     }
 }

@@ -187,8 +187,8 @@ impl MsixTable {
     /// Writes to the table, with the same rules as [`read_table`](Self::read_table).
     pub fn write_table(&mut self, offset: u64, data: &[u8]) {
         let words = aligned_words(offset, data.len(), self.s.entries.len() * 4);
-        for (word, bytes) in words.zip(data.chunks_exact(4)) {
-            let value = u32::from_le_bytes(bytes.try_into().expect("chunks of four"));
+        for (word, bytes) in words.zip(data.as_chunks::<4>().0) {
+            let value = u32::from_le_bytes(*bytes);
             let writable = match word % 4 {
                 0 => !3,
                 3 => ENTRY_MASKED,
@@ -252,7 +252,7 @@ fn aligned_words(offset: u64, length: usize, words: usize) -> std::ops::Range<us
 
 fn read_words(words: std::ops::Range<usize>, data: &mut [u8], word: impl Fn(usize) -> u32) {
     data.fill(0);
-    for (index, bytes) in words.zip(data.chunks_exact_mut(4)) {
+    for (index, bytes) in words.zip(data.as_chunks_mut::<4>().0) {
         bytes.copy_from_slice(&word(index).to_le_bytes());
     }
 }

@@ -81,7 +81,7 @@ impl Types {
         match kind {
             STRUCTURE | UNION => {
                 new.size = size;
-                for field in payload.chunks_exact(12) {
+                for field in payload.as_chunks::<12>().0 {
                     let bit_offset = read_u32(field, 8)?;
                     new.fields.push(Field {
                         name: read_string(names, read_u32(field, 0)?)?,
@@ -101,7 +101,7 @@ impl Types {
                     .or_insert(number);
             }
             ENUM => {
-                for value in payload.chunks_exact(8) {
+                for value in payload.as_chunks::<8>().0 {
                     let name = read_string(names, read_u32(value, 0)?)?;
                     self.enumerators.insert(name, read_u32(value, 4)?.into());
                 }

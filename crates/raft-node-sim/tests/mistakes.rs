@@ -80,7 +80,7 @@ impl<const VERSION: u32> Shop<VERSION> {
             .create(true)
             .append(true)
             .open(self.directory.join("db"))?;
-        file.write_all(&postcard::to_stdvec(&postcard::to_stdvec(&self.tables).unwrap()).unwrap())?;
+        file.write_all(&postcard::to_vec(&postcard::to_vec(&self.tables).unwrap()).unwrap())?;
         if needs_sync && self.bug != Bug::NoSync {
             file.sync_data()
         } else {

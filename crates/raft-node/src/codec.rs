@@ -2,6 +2,7 @@
 
 use std::any::{Any, type_name};
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::ops::Deref;
 
 use schema_codec::MessageCodec;
@@ -103,15 +104,17 @@ struct Append<'a>(&'a mut Vec<u8>);
 
 impl postcard::ser_flavors::Flavor for Append<'_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.push(byte);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         match bytes.len() {
             ..=4 => bytes.iter().for_each(|byte| self.0.push(*byte)),
             _ => self.0.extend_from_slice(bytes),
@@ -119,7 +122,7 @@ impl postcard::ser_flavors::Flavor for Append<'_> {
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }

@@ -30,7 +30,7 @@ pub enum FrameError {
 pub fn push<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), FrameError> {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);
-    if postcard::to_io(value, &mut *out).is_err() {
+    if postcard::serialize_with_flavor(value, &mut *out).is_err() {
         out.truncate(start);
         return Err(FrameError::Payload);
     }

@@ -142,7 +142,7 @@ mod tests {
             "050b",
         ];
         let hex = |body| {
-            let bytes = postcard::to_allocvec(&Envelope(Message { term: 5, body })).unwrap();
+            let bytes = postcard::to_vec(&Envelope(Message { term: 5, body })).unwrap();
             bytes
                 .iter()
                 .map(|byte| format!("{byte:02x}"))

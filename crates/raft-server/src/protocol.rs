@@ -55,7 +55,7 @@ const CONDITIONAL_PREFIX: u64 = 0xc0_4d17;
 
 /// Returns the request ID that makes a membership change conditional on these current members.
 pub(crate) fn conditional_id(voters: &BTreeSet<NodeId>, learners: &BTreeSet<NodeId>) -> u64 {
-    let members = postcard::to_allocvec(&(voters, learners)).unwrap_or_default();
+    let members = postcard::to_vec(&(voters, learners)).unwrap_or_default();
     CONDITIONAL_PREFIX << 40 | XxHash3_64::oneshot(&members) >> 24
 }
 

@@ -117,8 +117,7 @@ pub fn digest_value<T: Serialize + DeserializeOwned>(value: &T) -> Option<u64> {
 pub(crate) fn encode_checked<T: Serialize + DeserializeOwned>(
     value: &T,
 ) -> Result<Vec<u8>, String> {
-    let bytes =
-        postcard::to_allocvec(value).map_err(|_| unsupported_type_message(type_name::<T>()))?;
+    let bytes = postcard::to_vec(value).map_err(|_| unsupported_type_message(type_name::<T>()))?;
     decode_with_error_message::<T>(&bytes)?;
     Ok(bytes)
 }
@@ -226,5 +225,5 @@ impl<M: StateMachine> Instance for Encoded<M> {
 /// If encoding fails or panics, returns no bytes, so that the client fails to decode them and
 /// reports the type's name. Returning an error instead would stop every server at the same entry.
 fn encode_result(result: &impl Serialize) -> Vec<u8> {
-    contain(|| postcard::to_allocvec(result).unwrap_or_default()).unwrap_or_default()
+    contain(|| postcard::to_vec(result).unwrap_or_default()).unwrap_or_default()
 }

@@ -7,7 +7,7 @@ use raft_server::protocol::Currency::{self, *};
 #[test]
 fn read_consistency_variants_encode_the_same_through_deprecated_alias() {
     let levels: [Currency; 3] = [Linearizable, Lease, Stale];
-    let bytes = postcard::to_allocvec(&levels).unwrap();
+    let bytes = postcard::to_vec(&levels).unwrap();
     assert_eq!(bytes, [0, 1, 2]);
 }
 

@@ -252,8 +252,7 @@ impl Encoder {
 
     /// Appends the [`Schema`] of all values so far, for [`take_positional`].
     pub fn write_schema(&self, out: &mut Vec<u8>) {
-        // Writing to a vector does not fail, and all lengths are known.
-        *out = postcard::to_extend(&self.schema, core::mem::take(out)).unwrap_or_default();
+        postcard::to_extend(&self.schema, out).expect("all lengths in a schema are known");
     }
 }
 

@@ -24,7 +24,7 @@ proptest! {
     ) {
         let list = vec![Ok(300), Err('é')];
         let row: Row = (number >> shift, text, Some(-7), list, [(1, ())].into(), number);
-        let whole = postcard::to_allocvec(&row).unwrap();
+        let whole = postcard::to_vec(&row).unwrap();
         let mut damaged = whole.clone();
         *at.get_mut(&mut damaged) = byte;
         for bytes in [&whole, &damaged, &whole[..at.index(whole.len())]] {

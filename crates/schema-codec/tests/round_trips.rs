@@ -31,7 +31,7 @@ proptest! {
     fn positional_form_equals_postcard(value: (Scalars, BTreeMap<u8, Result<Option<i64>, ()>>)) {
         let mut bytes = Vec::new();
         prop_assert!(RowEncoder::new().append_positional(&value, &mut bytes));
-        prop_assert_eq!(bytes, postcard::to_allocvec(&value).unwrap());
+        prop_assert_eq!(bytes, postcard::to_vec(&value).unwrap());
     }
 }
 

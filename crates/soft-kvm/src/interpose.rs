@@ -3,6 +3,10 @@
 //!
 //! Calls that do not concern KVM go to the kernel unchanged.
 
+// `open` and `close` have libc's calling convention, although their types differ: `C-unwind` passes
+// arguments like `C`, and x86-64 passes a variadic integer such as the mode like a fixed one.
+#![expect(invalid_runtime_symbol_definitions)]
+
 mod descriptors;
 mod memory;
 mod presence;

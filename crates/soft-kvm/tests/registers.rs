@@ -18,7 +18,7 @@ fn catch_exceptions(guest: &mut Guest) {
     let mut sregs = guest.vcpu.get_sregs().unwrap();
     sregs.idt.base = 0x2000;
     guest.vcpu.set_sregs(&sregs).unwrap();
-    for entry in guest.memory.0[0x1000..0x1080].chunks_exact_mut(4) {
+    for entry in guest.memory.0[0x1000..0x1080].as_chunks_mut::<4>().0 {
         entry.copy_from_slice(&[0x00, 0x18, 0, 0]);
     }
     guest.memory.0[0x800] = 0xf4;

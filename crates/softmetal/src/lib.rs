@@ -63,13 +63,11 @@ use config::Config;
 use invocation::warn;
 
 /// Runs the `softmetal` command. `kvm_library` is the embedded `libsoft_kvm.so`, if any.
-#[must_use]
 pub fn main(kvm_library: Option<&[u8]>) -> ExitCode {
     execute(cli::parse_softmetal_args(), kvm_library)
 }
 
 /// Runs the `boot` command.
-#[must_use]
 pub fn boot_main() -> ExitCode {
     execute(cli::parse_boot_args(), None)
 }

@@ -191,7 +191,7 @@ fn serve_request(socket: &UnixStream, network: &mut Outside, request: Request) -
 }
 
 fn send(mut socket: &UnixStream, message: &impl Serialize) -> Result<()> {
-    let bytes = postcard::to_allocvec(message)?;
+    let bytes = postcard::to_vec(message)?;
     let length = u32::try_from(bytes.len())?.to_le_bytes();
     Ok(socket.write_all(&[&length[..], &bytes].concat())?)
 }
@@ -203,5 +203,5 @@ fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> Result<T> {
     ensure!(length <= MESSAGE_MAX, "a message has {length} bytes");
     let mut bytes = vec![0; length as usize];
     socket.read_exact(&mut bytes)?;
-    Ok(postcard::from_bytes(&bytes)?)
+    postcard::from_bytes(&bytes).context("a message cannot be decoded")
 }

@@ -26,14 +26,14 @@ fn screenshot_shows_framebuffer() {
 
     let ((width, height), points) = picture(&path);
     assert_eq!((width, height), (1024, 768));
-    for (place, colour) in points.chunks_exact(3).enumerate() {
+    for (place, colour) in points.as_chunks::<3>().0.iter().enumerate() {
         let (x, y) = (place % 1024, place / 1024);
         // Skip the rest of the first text row, which shows the kernel's final message.
         if x >= 16 && y < 16 {
             continue;
         }
         let expected = if y < 16 { [0xaa, 0, 0] } else { [0; 3] };
-        assert_eq!(colour, expected, "{x}, {y}");
+        assert_eq!(*colour, expected, "{x}, {y}");
     }
 }
 

@@ -12,7 +12,7 @@ pub const HEADER_BYTES: usize = 4;
 pub fn encode(value: &impl Serialize, out: &mut Vec<u8>) -> io::Result<()> {
     let start = out.len();
     out.extend([0; HEADER_BYTES]);
-    postcard::to_io(value, &mut *out).map_err(io::Error::other)?;
+    postcard::serialize_with_flavor(value, &mut *out).map_err(io::Error::other)?;
     let (header, body) = out[start..].split_at_mut(HEADER_BYTES);
     let length = u32::try_from(body.len()).map_err(io::Error::other)?;
     header.copy_from_slice(&length.to_le_bytes());

@@ -110,7 +110,7 @@ pub(crate) fn acpi_tables() -> impl Iterator<Item = &'static [u8]> {
     let list = pointer.and_then(|pointer| acpi_table_at(read_le(&pointer[24..])));
     let list = list.filter(|list| list.starts_with(b"XSDT"));
     let addresses = list.unwrap_or_default().get(36..).unwrap_or_default();
-    addresses.chunks_exact(8).flat_map(|address| {
+    addresses.as_chunks::<8>().0.iter().flat_map(|address| {
         let found = acpi_table_at(read_le(address));
         // ACPI 6.5, 5.2.9: the FADT has a 32-bit DSDT address and, since ACPI 2, a 64-bit one.
         let fadt = found.filter(|table| table.starts_with(b"FACP"));

@@ -103,7 +103,7 @@ pub(crate) fn image(parent: u32, files: usize) -> Image {
 pub(crate) fn encode_syscall(number: u64, arguments: [u64; 6], answer: u64) -> [u8; CALL as usize] {
     let mut bytes = [0; CALL as usize];
     let words = std::iter::once(number).chain(arguments).chain([answer]);
-    for (place, word) in bytes.chunks_exact_mut(8).zip(words) {
+    for (place, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
         place.copy_from_slice(&word.to_le_bytes());
     }
     bytes

@@ -117,7 +117,7 @@ proptest! {
             }
             if matches!(step, Step::Migrate) {
                 let state = queue.state().unwrap().unwrap();
-                let saved = postcard::to_stdvec(&state).unwrap();
+                let saved = postcard::to_vec(&state).unwrap();
                 let loaded: AsyncQueueState = postcard::from_bytes(&saved).unwrap();
                 let ring = |config: &_| HostRing::new(config, &memory);
                 queue = loaded.resume(ring, || sleeps = false).unwrap();

@@ -211,7 +211,7 @@ impl Unit {
             return;
         }
         self.complete_commands();
-        for (at, word) in (offset..).step_by(4).zip(data.chunks_exact_mut(4)) {
+        for (at, word) in (offset..).step_by(4).zip(data.as_chunks_mut::<4>().0) {
             word.copy_from_slice(&self.read_word(at).to_le_bytes());
         }
     }

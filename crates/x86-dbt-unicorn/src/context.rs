@@ -104,8 +104,8 @@ impl Context {
     #[inline]
     pub(crate) fn load_fpu(&self, fpu: &mut FxState) {
         fpu.set_image(&self.fx);
-        for index in 0..16 {
-            fpu.set_ymm_upper(index, self.ymm_upper[index]);
+        for (index, upper) in self.ymm_upper.into_iter().enumerate() {
+            fpu.set_ymm_upper(index, upper);
         }
     }
 

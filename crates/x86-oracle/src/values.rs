@@ -120,7 +120,7 @@ pub(crate) fn random_fxsave_image(rng: &mut Rng) -> [u8; 512] {
 pub(crate) fn random_ymm_upper(rng: &mut Rng) -> [u8; 256] {
     let mut upper = [0; 256];
     if !rng.chance(10) {
-        for half in upper.chunks_exact_mut(16) {
+        for half in upper.as_chunks_mut::<16>().0 {
             half.copy_from_slice(&random_vector(rng));
         }
     }

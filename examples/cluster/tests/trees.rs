@@ -60,7 +60,7 @@ fn write_forever(directory: &Path) -> ! {
     let trees = Trees::open(directory.join("state"), 1 << 20).unwrap();
     let mut state = KeyedTree::new(&trees, groups(), 0..GROUPS).unwrap();
     let acknowledgements = File::create(directory.join("acknowledged")).unwrap();
-    for number in 1u64.. {
+    for number in 1..=u64::MAX {
         tree.insert(number.to_be_bytes(), value(number)).unwrap();
         database.persist(PersistMode::SyncAll).unwrap();
         state

@@ -15,8 +15,13 @@ impl Seen {
     pub(crate) fn add(&mut self, edges: &[u8; 1 << 16]) -> bool {
         let mut is_new = false;
         // Most counts are 0, so eight are checked at a time.
-        for (edges, seen) in edges.chunks_exact(8).zip(self.0.chunks_exact_mut(8)) {
-            if edges == [0; 8] {
+        for (edges, seen) in edges
+            .as_chunks::<8>()
+            .0
+            .iter()
+            .zip(self.0.as_chunks_mut::<8>().0)
+        {
+            if *edges == [0; 8] {
                 continue;
             }
             for (&count, seen) in edges.iter().zip(seen) {

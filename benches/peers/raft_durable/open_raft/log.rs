@@ -98,15 +98,15 @@ fn write(engine: &Engine, queue: &Receiver<Change>) -> Result<()> {
                     records.resize_with(records.len().max(entries.len()), BytesValue::new);
                     for (record, entry) in records.iter_mut().zip(entries) {
                         record.value.clear();
-                        postcard::to_io(&(entry.log_id.index + 1, entry), &mut record.value)?;
+                        postcard::to_extend(&(entry.log_id.index + 1, entry), &mut record.value)?;
                     }
                     batch.add_entries::<Record>(GROUP, &records[..entries.len()])?;
                 }
                 Change::Vote(vote, _) => {
-                    batch.put(GROUP, b"vote".into(), postcard::to_allocvec(vote)?)?
+                    batch.put(GROUP, b"vote".into(), postcard::to_vec(vote)?)?
                 }
                 Change::Purge(last) => {
-                    batch.put(GROUP, b"purged".into(), postcard::to_allocvec(last)?)?;
+                    batch.put(GROUP, b"purged".into(), postcard::to_vec(last)?)?;
                     batch.add_command(
                         GROUP,
                         Command::Compact {

@@ -52,7 +52,7 @@ impl SnapshotFile {
         }
         let write = move || {
             let mut file = File::create(dir.join("new"))?;
-            file.write_all(&postcard::to_allocvec(&snapshot.meta).map_err(io::Error::other)?)?;
+            file.write_all(&postcard::to_vec(&snapshot.meta).map_err(io::Error::other)?)?;
             file.write_all(&snapshot.snapshot)?;
             file.sync_data()?;
             fs::rename(dir.join("new"), dir.join("snapshot"))?;
@@ -110,7 +110,7 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let snapshot =
-            postcard::to_allocvec(&*self.map.lock_for_snapshot()).expect("a map can be encoded");
+            postcard::to_vec(&*self.map.lock_for_snapshot()).expect("a map can be encoded");
         Builder(
             self.file.clone(),
             Snapshot {

@@ -416,7 +416,9 @@ fn decode(bytes: &[u8]) -> Vec<(u64, u64)> {
     let (words, _) = bytes.as_chunks();
     let words: Vec<_> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
     words
-        .chunks_exact(2)
+        .as_chunks::<2>()
+        .0
+        .iter()
         .map(|pair| (pair[0], pair[1]))
         .collect()
 }

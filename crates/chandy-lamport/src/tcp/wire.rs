@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind, Write};
 use std::net::{Shutdown, TcpStream};
 
+use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
@@ -40,7 +41,7 @@ pub(super) struct Hello {
 }
 
 pub(super) fn write_packet(stream: &TcpStream, packet: &Packet) -> io::Result<()> {
-    let message = &postcard::to_allocvec(packet).map_err(invalid)?[..];
+    let message = &postcard::to_vec(packet).map_err(invalid)?[..];
     let colour = SnapshotId::default();
     write_frame(stream, &Envelope::Data { colour, message })
 }
@@ -64,7 +65,8 @@ pub(super) fn read_frame(stream: &TcpStream, inbox: &mut Inbox) -> io::Result<En
     let decode = |bytes: &[u8]| frame::decode(bytes, BODY_MAX).map_err(invalid);
     Ok(match inbox.receive(stream, decode)? {
         Envelope::Data { colour, message } => {
-            let message = postcard::from_bytes(&message).map_err(invalid)?;
+            let message = postcard::from_bytes(&message)
+                .map_err(|error| invalid(format!("a message cannot be decoded: {error}")))?;
             if let Packet::Hello(hello) = &message {
                 check_id(hello.inventory.last)?;
             }

@@ -151,7 +151,7 @@ pub(crate) fn records<T: Record>(batch: Arc<dyn Batch>) -> Result<Vec<T>, TaskEr
 }
 
 pub(crate) fn to_bytes<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("a type that serde can write without names")
+    postcard::to_vec(value).expect("a type that serde can write without names")
 }
 
 pub(crate) fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TaskError> {

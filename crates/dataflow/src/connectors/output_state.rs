@@ -212,7 +212,7 @@ impl OutputState {
 
 /// Returns `magic` followed by `value`, without a second copy of the transactions.
 fn append(magic: &[u8], value: &impl Serialize) -> Vec<u8> {
-    postcard::to_io(value, magic.to_vec()).expect("a vector takes any bytes")
+    postcard::serialize_with_flavor(value, magic.to_vec()).expect("a vector takes any bytes")
 }
 
 /// In postcard, this gives the same bytes as the derived code, which writes them one at a time.

@@ -106,7 +106,7 @@ impl Format {
             _ => return None,
         };
         let machine = super::u16_at(bytes, 18)?;
-        if !matches!(machine, elf::EM_386 | elf::EM_X86_64) {
+        if !matches!(elf::Machine(machine), elf::EM_386 | elf::EM_X86_64) {
             return Some(Self::ForeignElf);
         }
         if is_dynamic {

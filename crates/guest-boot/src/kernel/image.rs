@@ -64,7 +64,7 @@ fn read<H: FileHeader<Endian = LittleEndian>>(bytes: &[u8]) -> Option<Image> {
         // Translate the entry point to a physical address. It is a virtual address, but the kernel
         // starts with paging off or with an identity mapping.
         let start: u64 = segment.p_vaddr(LittleEndian).into();
-        let is_code = segment.p_flags(LittleEndian) & elf::PF_X != 0;
+        let is_code = segment.p_flags(LittleEndian).contains(elf::PF_X);
         let own: u64 = header.e_entry(LittleEndian).into();
         if is_code && own.checked_sub(start).is_some_and(|at| at < piece.size) {
             entry = piece.address.wrapping_add(own - start);
@@ -104,4 +104,4 @@ impl Notes {
 }
 
 /// The type of the ELF note that holds the PVH entry point (`XEN_ELFNOTE_PHYS32_ENTRY`).
-const PHYS32_ENTRY: u32 = 18;
+const PHYS32_ENTRY: elf::NoteType = elf::NoteType(18);

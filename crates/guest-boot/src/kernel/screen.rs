@@ -52,7 +52,9 @@ impl Screen {
         ram.read_slice(&mut points, start)?;
         // Convert to RGB. The framebuffer stores each pixel as blue, green, red and an unused byte.
         let colours = points
-            .chunks_exact(4)
+            .as_chunks::<4>()
+            .0
+            .iter()
             .flat_map(|point| [point[2], point[1], point[0]]);
         Ok(colours.collect())
     }

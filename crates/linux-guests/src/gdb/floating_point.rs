@@ -6,11 +6,11 @@ use gdbstub_arch::x86::reg::X86_64CoreRegs;
 pub(super) fn fxsave_to_gdb(image: &[u8; 512], to: &mut X86_64CoreRegs) {
     let word = |at: usize| u32::from(u16::from_le_bytes([image[at], image[at + 1]]));
     let double = |at: usize| word(at) | word(at + 2) << 16;
-    for (register, bytes) in to.st.iter_mut().zip(image[ST].chunks_exact(16)) {
+    for (register, bytes) in to.st.iter_mut().zip(image[ST].as_chunks::<16>().0) {
         register.copy_from_slice(&bytes[..10]);
     }
-    for (register, bytes) in to.xmm.iter_mut().zip(image[XMM].chunks_exact(16)) {
-        *register = u128::from_le_bytes(bytes.try_into().expect("16 bytes"));
+    for (register, bytes) in to.xmm.iter_mut().zip(image[XMM].as_chunks::<16>().0) {
+        *register = u128::from_le_bytes(*bytes);
     }
     let fpu = &mut to.fpu;
     (fpu.fctrl, fpu.fstat, fpu.fop) = (word(0), word(2), word(6) & 0x7ff);
@@ -28,10 +28,10 @@ pub(super) fn fxsave_to_gdb(image: &[u8; 512], to: &mut X86_64CoreRegs) {
 }
 
 pub(super) fn gdb_to_fxsave(from: &X86_64CoreRegs, image: &mut [u8; 512]) {
-    for (bytes, register) in image[ST].chunks_exact_mut(16).zip(&from.st) {
+    for (bytes, register) in image[ST].as_chunks_mut::<16>().0.iter_mut().zip(&from.st) {
         bytes[..10].copy_from_slice(register);
     }
-    for (bytes, register) in image[XMM].chunks_exact_mut(16).zip(from.xmm) {
+    for (bytes, register) in image[XMM].as_chunks_mut::<16>().0.iter_mut().zip(from.xmm) {
         bytes.copy_from_slice(&register.to_le_bytes());
     }
     let fpu = &from.fpu;
@@ -85,7 +85,7 @@ mod tests {
             image[at] = 0;
         }
         image[7] &= 7;
-        for register in image[ST].chunks_exact_mut(16) {
+        for register in image[ST].as_chunks_mut::<16>().0 {
             register[10..].fill(0);
         }
         let mut registers = X86_64CoreRegs::default();

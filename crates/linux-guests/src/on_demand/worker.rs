@@ -152,7 +152,7 @@ impl Worker {
         let limit = self.policy.guests;
         let more = |count| (count < limit).then_some(count + 1);
         let has_room = guests
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .is_ok();
         let why = if has_room {
             let free = self.guests.iter().position(Option::is_none);

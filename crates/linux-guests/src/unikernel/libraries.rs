@@ -93,7 +93,7 @@ fn needed_libraries(program: &[u8]) -> Result<Vec<String>, object::Error> {
         let strings = sections.strings(endian, program, strings)?;
         for entry in entries
             .iter()
-            .filter(|entry| entry.tag32(endian) == Some(DT_NEEDED))
+            .filter(|entry| entry.d_tag(endian) == DT_NEEDED)
         {
             let name = entry.string(endian, strings)?;
             needed.push(String::from_utf8_lossy(name).into_owned());

@@ -146,9 +146,8 @@ fn source(mirror: &str, suite: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use sha2::{Digest, Sha256};
-
     use super::*;
+    use crate::cache::sha256_hex;
 
     #[test]
     fn apt_suite_without_signature_is_refused() {
@@ -158,8 +157,8 @@ mod tests {
         let (index, packages) = ("main/binary-amd64/Packages", "Package: a\nVersion: 1\n");
         fs::create_dir_all(suite.join("main/binary-amd64")).unwrap();
         fs::write(suite.join(index), packages).unwrap();
-        let (sum, size) = (Sha256::digest(packages), packages.len());
-        let release = format!("Suite: unstable\nSHA256:\n {sum:x} {size} {index}\n");
+        let (sum, size) = (sha256_hex(packages.as_ref()), packages.len());
+        let release = format!("Suite: unstable\nSHA256:\n {sum} {size} {index}\n");
         fs::write(suite.join("Release"), release).unwrap();
         let source = source(&format!("file:{}", mirror.path().display()), "unstable");
         let apt = Apt::with_source(cache.path().to_owned(), source).unwrap();

@@ -68,7 +68,11 @@ const WORD: usize = 8;
 pub(super) fn encode(old: &[u8], new: &[u8], max: usize, out: &mut Vec<u8>) -> bool {
     let start = out.len();
     out.extend_from_slice(&XxHash3_64::oneshot(new).to_le_bytes());
-    let words = old.chunks_exact(WORD).zip(new.chunks_exact(WORD));
+    let words = old
+        .as_chunks::<WORD>()
+        .0
+        .iter()
+        .zip(new.as_chunks::<WORD>().0);
     let mut equal = 0;
     let mut other: Vec<u8> = Vec::new();
     let flush = |equal: u64, other: &mut Vec<u8>, out: &mut Vec<u8>| {

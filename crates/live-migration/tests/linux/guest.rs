@@ -122,8 +122,8 @@ impl Processor {
     }
 
     fn load(bytes: &[u8]) -> Self {
-        let words = bytes.chunks_exact(8);
-        let mut words = words.map(|word| u64::from_le_bytes(word.try_into().unwrap()));
+        let words = bytes.as_chunks::<8>().0.iter();
+        let mut words = words.map(|word| u64::from_le_bytes(*word));
         Self {
             random: words.next().unwrap(),
             versions: words.collect(),

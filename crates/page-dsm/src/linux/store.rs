@@ -62,7 +62,8 @@ pub(super) fn save(
     previous: Checksum,
     pages: &[SavedPage<ByteBuf>],
 ) -> io::Result<(u64, Checksum)> {
-    let mut bytes = postcard::to_io(pages, MAGIC.to_vec()).map_err(io::Error::other)?;
+    let mut bytes = MAGIC.to_vec();
+    postcard::to_extend(pages, &mut bytes).map_err(io::Error::other)?;
     bytes.extend(previous.to_le_bytes());
     let checksum = XxHash3_64::oneshot(&bytes);
     bytes.extend(checksum.to_le_bytes());

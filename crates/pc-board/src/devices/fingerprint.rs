@@ -36,7 +36,7 @@ pub(super) fn hash(
         let there = usize::try_from((sectors - first).min(SECTORS)).ok()?;
         let there = &mut bytes[..there * SECTOR];
         read(first, there).ok()?;
-        for (sector, bytes) in (first..).zip(there.chunks_exact_mut(SECTOR)) {
+        for (sector, bytes) in (first..).zip(there.as_chunks_mut::<SECTOR>().0) {
             if is_written(sector) {
                 bytes.fill(0);
             }

@@ -102,7 +102,7 @@ impl Assigned {
         let AssignedConfig { mut device, ram } = config;
         let memory = socket.memory(&ram);
         let mut bytes = [0; 256];
-        for (number, word) in bytes.chunks_exact_mut(4).enumerate() {
+        for (number, word) in bytes.as_chunks_mut::<4>().0.iter_mut().enumerate() {
             device.read(CONFIGURATION, number as u64 * 4, word, &NoMemory)?;
         }
         let mut space = config_space_from_header(&bytes)?;

@@ -20,7 +20,7 @@ pub(crate) struct Command {
 
 impl Command {
     pub(crate) fn encode(self) -> Arc<[u8]> {
-        let expected = self.expected.map_or(u64::MAX, |value| value);
+        let expected = self.expected.unwrap_or(u64::MAX);
         let words = [self.client, self.sequence, self.key, self.value, expected];
         words.iter().flat_map(|word| word.to_le_bytes()).collect()
     }

@@ -120,7 +120,7 @@ impl Header {
             self.payload_checksum,
         ];
         let mut bytes = [0; HEADER_BYTES];
-        for (slot, word) in bytes.chunks_exact_mut(8).zip(words) {
+        for (slot, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
             slot.copy_from_slice(&word.to_le_bytes());
         }
         let sum = checksum(&bytes[..HEADER_BYTES - 8]);
@@ -133,8 +133,8 @@ impl Header {
         let start = usize::try_from(offset).ok()?;
         let bytes = file.get(start..start.checked_add(HEADER_BYTES)?)?;
         let mut words = [0; FIELD_COUNT];
-        for (word, bytes) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-            *word = u64::from_le_bytes(bytes.try_into().ok()?);
+        for (word, bytes) in words.iter_mut().zip(bytes.as_chunks::<8>().0) {
+            *word = u64::from_le_bytes(*bytes);
         }
         if words[0] != MAGIC || words[FIELD_COUNT - 1] != checksum(&bytes[..HEADER_BYTES - 8]) {
             return None;

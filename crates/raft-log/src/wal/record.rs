@@ -153,7 +153,9 @@ fn decode_set(bytes: &[u8]) -> Option<(BTreeSet<NodeId>, &[u8])> {
     }
     let (ids, rest) = rest.split_at_checked(8 * size)?;
     let ids = ids
-        .chunks_exact(8)
-        .map(|id| id.try_into().map(u64::from_le_bytes));
-    Some((ids.collect::<Result<_, _>>().ok()?, rest))
+        .as_chunks::<8>()
+        .0
+        .iter()
+        .map(|id| u64::from_le_bytes(*id));
+    Some((ids.collect(), rest))
 }

@@ -75,7 +75,7 @@ impl Connection {
                 None => Self::new(configure(socket)?),
             };
             let (protocol, theirs, role): (String, String, _) = connection.reader.decode().await?;
-            let role = Some(role).filter(|_| protocol == PROTOCOL && theirs == cluster);
+            let role = (protocol == PROTOCOL && theirs == cluster).then_some(role);
             Ok((
                 connection,
                 role.ok_or_else(|| {

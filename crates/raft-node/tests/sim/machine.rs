@@ -295,7 +295,7 @@ impl<const VERSION: u32> StateMachine for Batched<VERSION> {
             ..Engine::default()
         };
         let scratch = Machine::opener(Arc::new(Mutex::new(scratch)))(self.0.group)?;
-        Ok(Some(Self(scratch)).filter(|_| !engine.lacks_scratch))
+        Ok((!engine.lacks_scratch).then_some(Self(scratch)))
     }
 
     fn destroy(self) -> io::Result<()> {

@@ -46,7 +46,7 @@ impl Backup {
         waker: &Arc<Waker>,
     ) -> Result<Self> {
         let (sender, chunks) = mpsc::sync_channel(1);
-        sender.send(postcard::to_allocvec(header)?)?;
+        sender.send(postcard::to_vec(header)?)?;
         let mut output = BufWriter::with_capacity(CHUNK_BYTES, ChunkSender(sender, waker.clone()));
         let task = Task::spawn(waker, move |_| {
             view.write(&mut output)?;

@@ -59,7 +59,7 @@ impl Clients {
         millis: impl FnOnce() -> u64,
     ) -> bool {
         if self.batch.is_empty() {
-            postcard::to_io(&millis(), &mut self.batch).expect("a Vec takes any number");
+            postcard::to_extend(&millis(), &mut self.batch).expect("a Vec takes any number");
         }
         self.batch.extend_from_slice(command);
         self.waiters.push(reply_to);

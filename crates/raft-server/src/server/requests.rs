@@ -340,7 +340,7 @@ impl<P: Program> Server<P> {
 /// Encodes a command for the log, if the result can be decoded. No server could apply a committed
 /// entry that cannot, nor any later one.
 fn encode_command<P: Program>(command: &Command<'_, P::Operation<'_>>) -> Option<Vec<u8>> {
-    let bytes = postcard::to_allocvec(command).ok()?;
+    let bytes = postcard::to_vec(command).ok()?;
     let is_decodable = frame::decode::<Command<'_, P::Operation<'_>>>(&bytes).is_ok();
     is_decodable.then_some(bytes)
 }

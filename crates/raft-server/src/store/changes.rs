@@ -56,7 +56,7 @@ impl ChangeTracker {
         *digest = digest.wrapping_add(new.digest).wrapping_sub(old.digest);
         *bytes = (*bytes + new.bytes).saturating_sub(old.bytes);
         self.keys.take_if(|(_, keys)| {
-            keys.len() > KEY_BYTES_MAX || postcard::to_io(Bytes::new(key), keys).is_err()
+            keys.len() > KEY_BYTES_MAX || postcard::to_extend(Bytes::new(key), keys).is_err()
         });
     }
 

@@ -7,7 +7,7 @@
 //! A delta is `DELTA_HEADER` and the same sequence, but of the values it has only those that
 //! changed: each as a key, a flag, and the value unless it was removed.
 
-use std::io::{BufRead, Read, Write};
+use std::io::{self, BufRead, Read, Write};
 
 use raft_log::{Index, NodeId, Position};
 use redb::{ReadTransaction, ReadableTable, ReadableTableMetadata, WriteTransaction};
@@ -259,7 +259,7 @@ fn read_table(
 /// Writes a value in postcard's encoding. The value is encoded in memory first, because postcard
 /// would hide the cause of an I/O error.
 fn write_value(value: &impl Serialize, output: &mut dyn Write) -> Result<(), StoreError> {
-    Ok(output.write_all(&postcard::to_allocvec(value).map_err(|_| MALFORMED)?)?)
+    Ok(output.write_all(&postcard::to_vec(value).map_err(|_| MALFORMED)?)?)
 }
 
 fn write_length(length: u64, output: &mut dyn Write) -> Result<(), StoreError> {
@@ -271,11 +271,34 @@ fn write_bytes(bytes: &[u8], output: &mut dyn Write) -> Result<(), StoreError> {
     Ok(output.write_all(bytes)?)
 }
 
-/// Reads a postcard-encoded value. The value must not contain strings, because the decoder is given
-/// no scratch buffer.
+/// Reads a postcard-encoded value. The value must not contain strings or floats, because postcard
+/// borrows those from its input.
 fn read_value<T: DeserializeOwned>(input: &mut dyn BufRead) -> Result<T, StoreError> {
-    let (value, _) = postcard::from_io((input, &mut [])).map_err(|_| MALFORMED)?;
-    Ok(value)
+    let mut decoder = postcard::Deserializer::from_flavor(SingleBytes(input));
+    T::deserialize(&mut decoder).map_err(|_| MALFORMED)
+}
+
+/// A postcard input that reads from a stream, and has no buffer to lend.
+struct SingleBytes<'a>(&'a mut dyn BufRead);
+
+impl<'de> postcard::de_flavors::Flavor<'de> for SingleBytes<'_> {
+    type Remainder = ();
+    type PopError = io::Error;
+    type FinalizeError = io::Error;
+
+    fn pop(&mut self) -> io::Result<u8> {
+        let mut byte = [0];
+        self.0.read_exact(&mut byte)?;
+        Ok(byte[0])
+    }
+
+    fn try_take_n(&mut self, _length: usize) -> io::Result<&'de [u8]> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn finalize(self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 fn read_or_default<T: Default + DeserializeOwned>(

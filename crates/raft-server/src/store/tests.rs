@@ -33,9 +33,9 @@ type Command = crate::protocol::Command<'static, &'static str>;
 
 /// Encodes an entry as the leader does: a timestamp, then the commands.
 fn entry(index: u64, clock: u64, commands: &[impl Serialize]) -> Entry {
-    let mut bytes = postcard::to_allocvec(&clock).unwrap();
+    let mut bytes = postcard::to_vec(&clock).unwrap();
     for command in commands {
-        bytes = postcard::to_extend(command, bytes).unwrap();
+        postcard::to_extend(command, &mut bytes).unwrap();
     }
     Entry {
         at: Position { term: 1, index },
@@ -145,8 +145,8 @@ fn snapshot_with_old_command_deltas_is_restored() {
     let mut store = Store::open(&dir.path().join("state")).unwrap();
     run(&mut store, entry(1, 1, &[Command::Open, append(1, 1)]));
     let base = store.snapshot().unwrap()().unwrap();
-    let command = postcard::to_allocvec(&entry(2, 1, &[append(1, 2)])).unwrap();
-    let delta = postcard::to_allocvec(&command).unwrap();
+    let command = postcard::to_vec(&entry(2, 1, &[append(1, 2)])).unwrap();
+    let delta = postcard::to_vec(&command).unwrap();
     let mut storage = Files::new(dir.path());
     let files = [(1, base), (2, delta)].map(|(index, bytes)| {
         let mut writer = FileWriter::new(&mut storage, index, Position { term: 1, index }, 100);

@@ -101,7 +101,7 @@ impl Context {
         let value = self.send(value);
         // Hash the postcard encoding, because the block encoding hides the iteration order of hash
         // tables.
-        let order = || Some(XxHash3_64::oneshot(&postcard::to_stdvec(&value).ok()?));
+        let order = || Some(XxHash3_64::oneshot(&postcard::to_vec(&value).ok()?));
         let is_exact = match self.replay("the order of a value", &mut || try_encode(&[order()])) {
             Some(bytes) => order().is_some_and(|order| decode(&bytes) == Ok(vec![Some(order)])),
             None => !self.replay_log().is_some_and(ReplayLog::is_worker),

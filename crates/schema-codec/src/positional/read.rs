@@ -1,14 +1,18 @@
 //! Reads postcard's encoding. Unlike postcard's deserializer, this one lets a program convert
 //! text, and has short paths for small numbers and ASCII.
 
+use core::convert::Infallible;
 use core::marker::PhantomData;
 
 use ascii::AsciiStr;
-use postcard::{Error, Result};
+use postcard::{DeserializerError, UnexpectedEnd};
 use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visitor};
 use serde::{Deserialize, Deserializer};
 
 use crate::FormatError;
+
+type Error = DeserializerError<UnexpectedEnd, Infallible>;
+type Result<T> = core::result::Result<T, Error>;
 
 /// How [`take_positional_with`] reads types that write themselves as text, such as decimals. The
 /// implementation for `()` has postcard's behaviour.
@@ -133,7 +137,7 @@ impl<'de, X: TextTypes> Deserializer<'de> for &mut Reader<'de, X> {
         deserialize_any() => if X::is_text::<V>() {
             self.deserialize_str(visitor)
         } else {
-            Err(Error::WontImplement)
+            Err(Error::UnsupportedDeserAny)
         };
         deserialize_u64() => visitor.visit_u64(self.unsigned()?);
         deserialize_str() => X::visit(self.text()?, visitor);

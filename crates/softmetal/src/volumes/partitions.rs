@@ -39,10 +39,8 @@ fn parse_gpt_entries(table: &[u8], size: usize) -> Vec<Partition> {
     let entries = (1..).zip(table.chunks_exact(size));
     let used = entries.filter(|(_, entry)| entry[..16] != [0; 16]);
     used.map(|(number, entry)| {
-        let units = entry[56..128].chunks_exact(2);
-        let units: Vec<u16> = units
-            .map(|unit| u16::from_le_bytes([unit[0], unit[1]]))
-            .collect();
+        let units = entry[56..128].as_chunks::<2>().0.iter();
+        let units: Vec<u16> = units.map(|unit| u16::from_le_bytes(*unit)).collect();
         let label = String::from_utf16_lossy(&units);
         Partition {
             number,
@@ -57,8 +55,8 @@ fn parse_gpt_entries(table: &[u8], size: usize) -> Vec<Partition> {
 /// Reads the four primary MBR entries. Logical partitions are ignored.
 fn parse_mbr_entries(boot: &[u8]) -> Vec<Partition> {
     let disk = u32_at(boot, 0x1b8);
-    let entries = (1..).zip(boot[0x1be..0x1fe].chunks_exact(16));
-    let used = entries.filter(|(_, entry)| entry[4] != 0 && u32_at(entry, 12) != 0);
+    let entries = (1..).zip(boot[0x1be..0x1fe].as_chunks::<16>().0);
+    let used = entries.filter(|&(_, entry)| entry[4] != 0 && u32_at(entry, 12) != 0);
     used.map(|(number, entry)| Partition {
         number,
         start: u32_at(entry, 8).into(),

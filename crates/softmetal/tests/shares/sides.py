@@ -65,7 +65,7 @@ def serve() -> None:
         scope["value"] = None
         code = "value = " * isinstance(last, ast.Expr) + ast.unparse(last)
         try:
-            exec("\n".join([*map(ast.unparse, first), code]), scope)
+            exec("\n".join([*map(ast.unparse, first), code]), scope)  # noqa: S102
         except OSError as error:
             scope["value"] = errno.errorcode[error.errno or 0]
         print(repr(scope["value"]), flush=True)
@@ -203,8 +203,7 @@ def count(call: str, is_mapped: bool, rounds: int) -> None:
 
 def append(mark: int) -> None:
     with open("log", "ab", 0) as log:
-        for _ in range(500):
-            log.write(b"%d" % mark * 999 + b"\n")
+        log.writelines(b"%d" % mark * 999 + b"\n" for _ in range(500))
 
 
 def appends(sides: list[Side]) -> None:

@@ -69,8 +69,8 @@ impl Blocks {
         let end = start + length;
         self.start = start;
         let mut bits = 0;
-        for order in MIN_ORDER..ORDERS {
-            self.bitmap_offsets[order] = bits;
+        for (order, offset) in self.bitmap_offsets.iter_mut().enumerate().skip(MIN_ORDER) {
+            *offset = bits;
             bits += (end >> (order + 1)) - (start >> (order + 1)) + 1;
         }
         let used = bits.div_ceil(8).next_multiple_of(1 << MIN_ORDER);

@@ -196,9 +196,9 @@ impl File {
             if page_offset != offset % PAGE || file_size > end - address {
                 return Err(damaged());
             }
-            let protection = match segment.p_flags(LE) & PF_W {
-                0 => PROT_READ | PROT_EXEC,
-                _ => PROT_READ | PROT_WRITE | PROT_EXEC,
+            let protection = match segment.p_flags(LE).contains(PF_W) {
+                false => PROT_READ | PROT_EXEC,
+                true => PROT_READ | PROT_WRITE | PROT_EXEC,
             };
             let first = address - page_offset;
             let end = end.next_multiple_of(PAGE);

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use machine::vm_replay::{Ack, Pos, Progress};
 use raft_log::{
     Action, Entry, Membership, NodeId, Options, Payload, PersistentState, Position, Raft,
@@ -180,7 +180,7 @@ impl Consensus {
                 self.commands.push(Command::Acknowledge(at));
             }
             MachineReport::Segment(segment) => {
-                let command = postcard::to_stdvec(&segment)?;
+                let command = postcard::to_vec(&segment)?;
                 // The VM has already executed this segment. If Raft rejects it, the VM no longer
                 // matches the log and must be reset.
                 if self.raft.propose(now, [command.into()]).is_err() {
@@ -295,7 +295,8 @@ impl Consensus {
     fn apply(&mut self, entry: &Entry) -> Result<()> {
         let term = entry.at.term;
         if let Payload::Command(command) = &entry.payload {
-            let segment: LogPart = postcard::from_bytes(command)?;
+            let segment: LogPart =
+                postcard::from_bytes(command).context("a log entry cannot be decoded")?;
             if self.positions.len() == POSITIONS_MAX {
                 self.positions.pop_front();
             }

@@ -18,7 +18,7 @@ def run_script(script: Path) -> None:
     module = ModuleType("__main__")
     module.__file__ = str(script.absolute())
     sys.modules["__main__"] = module
-    exec(compile(script.read_bytes(), module.__file__, "exec"), vars(module))
+    exec(compile(script.read_bytes(), module.__file__, "exec"), vars(module))  # noqa: S102
 
 
 def main() -> None:

@@ -11,8 +11,8 @@ from qiling import Qiling
 from qiling.const import QL_VERBOSE
 
 with tempfile.TemporaryDirectory() as root:
-    libraries = subprocess.run(["ldd", sys.argv[1]], capture_output=True, text=True).stdout
-    for library in re.findall(r"/\S+", libraries):
+    ldd = subprocess.run(["ldd", sys.argv[1]], capture_output=True, text=True, check=False)
+    for library in re.findall(r"/\S+", ldd.stdout):
         Path(root + library).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(library, root + library)
     qiling = Qiling([shutil.copy(sys.argv[1], root)], root, verbose=QL_VERBOSE.OFF)

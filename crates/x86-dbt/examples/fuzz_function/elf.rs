@@ -21,7 +21,7 @@ pub(crate) const IMPORTS: u64 = 0x6000_0000_0000;
 /// Returns whether `symbol` is an IFUNC. Its address then points to a resolver, not to the function
 /// itself.
 fn is_ifunc(symbol: &object::Symbol<'_, '_>) -> bool {
-    matches!(symbol.flags(), SymbolFlags::Elf { st_info, .. } if st_info & 0xf == STT_GNU_IFUNC)
+    matches!(symbol.flags(), SymbolFlags::Elf { st_info, .. } if st_info.st_type() == STT_GNU_IFUNC)
 }
 
 /// Loads the library into `guest`, and returns the addresses of its exported and imported symbols.
@@ -36,8 +36,7 @@ pub(crate) fn load(
     let table = file.dynamic_symbol_table().filter(|_| is_supported);
     let table = table.ok_or("not an x86-64 shared library with plain relocations")?;
     for segment in file.segments() {
-        let has =
-            |flag| matches!(segment.flags(), SegmentFlags::Elf { p_flags } if p_flags & flag != 0);
+        let has = |flag| matches!(segment.flags(), SegmentFlags::Elf { p_flags, .. } if p_flags.contains(flag));
         let mut protection = Protection::READ;
         protection.set(Protection::WRITE, has(PF_W));
         protection.set(Protection::EXECUTE, has(PF_X));

@@ -56,8 +56,8 @@ impl NativeSubject {
         }
         check(state, instruction, op, address)?;
         if let NativeMemory::Read(size) = op.memory {
-            for i in 0..usize::from(size) {
-                io.memory[i] = byte_at(state, address + i as u64);
+            for (i, byte) in io.memory[..usize::from(size)].iter_mut().enumerate() {
+                *byte = byte_at(state, address + i as u64);
             }
         }
         let result = self.unit.execute(op, &mut fx, &mut io);

@@ -97,7 +97,7 @@ fn server(number: u8, filter: &[u8]) -> Result<Vec<u8>, IcedError> {
     let mut a = CodeAssembler::new(64)?;
     for program in [&ENDLESS, filter] {
         a.mov(rbx, DATA)?;
-        for (word, place) in program.chunks_exact(8).zip((0..).step_by(8)) {
+        for (word, place) in program.as_chunks::<8>().0.iter().zip((0..).step_by(8)) {
             let word = word
                 .iter()
                 .rev()

@@ -99,7 +99,7 @@ impl GuestConfig {
 /// Derives a seed for the guest's random numbers.
 fn random(seed: u64) -> [u8; 32] {
     let mut bytes = [0; 32];
-    for (part, number) in bytes.chunks_exact_mut(8).zip(1_u64..) {
+    for (part, number) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(1_u64..) {
         // The guest holds no secrets, so this need not be secure.
         part.copy_from_slice(&seed.wrapping_mul(number).to_le_bytes());
     }

@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(far.wait().unwrap(), messages[0]);
         assert_eq!(far.wait().unwrap(), messages[1]);
         // An incomplete message is not returned.
-        let end = postcard::to_allocvec(&Message::End).unwrap();
+        let end = postcard::to_vec(&Message::End).unwrap();
         near.stream.write_all(&[1]).unwrap();
         assert_eq!(far.poll().unwrap(), None);
         near.stream.write_all(&end).unwrap();

@@ -177,7 +177,7 @@ pub(crate) fn wrong(words: u64, vocabulary: u32, outputs: &[MemoryOutput; 2]) ->
     let mut updates: BTreeMap<(u32, u64), u64> = BTreeMap::new();
     for output in outputs {
         let bytes = output.bytes();
-        for update in bytes.chunks_exact(12) {
+        for update in bytes.as_chunks::<12>().0 {
             let (word, count) = update.split_at(4);
             let word = u32::from_le_bytes(word.try_into().unwrap_or_default());
             let count = u64::from_le_bytes(count.try_into().unwrap_or_default());

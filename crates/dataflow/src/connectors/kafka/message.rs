@@ -83,7 +83,7 @@ impl KafkaMessage {
             self.value.as_deref().map(Bytes::new),
             headers.collect(),
         );
-        postcard::to_io(&stored, bytes).expect("a vector takes any bytes");
+        postcard::to_extend(&stored, bytes).expect("a vector takes any bytes");
     }
 }
 

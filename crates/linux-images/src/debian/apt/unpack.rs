@@ -3,9 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
-
 use super::Apt;
+use crate::cache::sha256_hex;
 use crate::debian::commands::run;
 use crate::debian::record::Record;
 use crate::error::ErrorContext;
@@ -118,7 +117,7 @@ fn find_package_archive<'a>(package: &str, archives: &'a [PathBuf]) -> Result<&'
 }
 
 fn unpack(record: &Record<'_>, archive: &Path, directory: &Path) -> Result<()> {
-    let sum = format!("{:x}", Sha256::digest(fs::read(archive).at(archive)?));
+    let sum = sha256_hex(&fs::read(archive).at(archive)?);
     let Record { name, sha256, .. } = *record;
     if sum != sha256 {
         let reason = format!("sha256 is {sum}, the index says {sha256}");

@@ -149,7 +149,7 @@ pub fn parse_address(address: &str) -> io::Result<&str> {
 ///
 /// If the value cannot be serialized.
 pub fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(value).map_err(io::Error::other)
+    postcard::to_vec(value).map_err(io::Error::other)
 }
 
 /// Decodes a message or blob.
@@ -158,7 +158,8 @@ pub fn to_bytes(value: &impl Serialize) -> io::Result<Vec<u8>> {
 ///
 /// If the bytes do not encode a `T`.
 pub fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(bytes).map_err(io::Error::other)
+    postcard::from_bytes(bytes)
+        .map_err(|error| io::Error::other(format!("a message cannot be decoded: {error}")))
 }
 
 /// Writes one message.

@@ -59,7 +59,7 @@ pub(super) enum FromWorker {
 }
 
 pub(super) fn send(to: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
-    let bytes = postcard::to_stdvec(message).map_err(io::Error::other)?;
+    let bytes = postcard::to_vec(message).map_err(io::Error::other)?;
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     to.write_all(&length.to_le_bytes())?;
     to.write_all(&bytes)?;
@@ -79,5 +79,5 @@ pub(super) fn receive<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<O
     from.take(length).read_to_end(&mut bytes)?;
     postcard::from_bytes(&bytes)
         .map(Some)
-        .map_err(io::Error::other)
+        .map_err(|error| io::Error::other(format!("a message cannot be decoded: {error}")))
 }

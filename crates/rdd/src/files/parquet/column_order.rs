@@ -36,7 +36,11 @@ impl<W: Write> WithTypeOrder<W> {
     }
 
     pub(crate) fn finish(mut self) -> io::Result<()> {
-        let orders = self.tail.chunks_exact_mut(TYPE_ORDER.len());
+        let orders = self
+            .tail
+            .as_chunks_mut::<{ TYPE_ORDER.len() }>()
+            .0
+            .iter_mut();
         for order in orders.take(self.columns) {
             if *order != TYPE_ORDER && *order != TOTAL_ORDER {
                 let message = "the crate parquet wrote an unknown footer: report this as a bug";

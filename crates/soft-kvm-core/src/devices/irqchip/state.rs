@@ -160,7 +160,7 @@ impl Irqchip {
             (page[ID], page[LDR]) = (register, (id as u32 / 16) << 16 | 1 << (id % 16));
         }
         let mut state = kvm_lapic_state::default();
-        for (to, register) in state.regs.chunks_exact_mut(16).zip(page) {
+        for (to, register) in state.regs.as_chunks_mut::<16>().0.iter_mut().zip(page) {
             to[..4].copy_from_slice(&register.to_le_bytes().map(u8::cast_signed));
         }
         Ok(state)

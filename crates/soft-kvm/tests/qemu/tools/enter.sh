@@ -17,7 +17,9 @@ mkdir -m 1777 dev/pts dev/shm
 mount -t devpts -o ptmxmode=666 none dev/pts
 ln -s pts/ptmx /proc/self/fd dev
 cp -P /dev/stdin /dev/stdout /dev/stderr dev
-install "$2" "$(dirname "$2")/deps/libsoft_kvm.so" "$scripts"/* usr/local/bin
+install "$2" "$scripts"/* usr/local/bin
+# Other users cannot read the copy that the launcher extracts.
+install "$("$2" printenv LD_PRELOAD)" usr/local/bin/libsoft_kvm.so
 install -d -o 1000 -g 1000 -m 700 tmp/home run/user/1000
 # After chroot, the tools could not create user namespaces.
 pivot_root . mnt

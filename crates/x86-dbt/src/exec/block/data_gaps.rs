@@ -43,7 +43,7 @@ impl PageBlocks {
         let used = self.blocks.iter().fold(0, |all, (_, lines)| all | lines);
         let (below, above) = (used & (own - 1), used & !(own | (own - 1)));
         let previous = below.checked_ilog2().map_or(0, |line| 1 << line);
-        let near = previous | own | above & above.wrapping_neg();
+        let near = previous | own | above.isolate_lowest_one();
         let blocks = self.blocks.iter().filter(|(_, lines)| lines & near != 0);
         let mut gap = 0..PAGE;
         for (start, len) in blocks.flat_map(|(block, _)| block.ranges_on(gpa & PAGE_MASK)) {

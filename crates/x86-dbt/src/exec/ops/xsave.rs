@@ -304,7 +304,7 @@ impl Cpu {
             to[..4].copy_from_slice(&self.system.pkru.to_le_bytes());
             return;
         }
-        for (i, to) in to.chunks_exact_mut(16).enumerate() {
+        for (i, to) in to.as_chunks_mut::<16>().0.iter_mut().enumerate() {
             to.copy_from_slice(&self.fx.ymm_upper(i).to_le_bytes());
         }
     }
@@ -314,8 +314,8 @@ impl Cpu {
             let pkru = u32::from_le_bytes(from[..4].try_into().expect("four bytes"));
             return self.set_pkru(pkru);
         }
-        for (i, from) in from.chunks_exact(16).enumerate().take(registers) {
-            let value = u128::from_le_bytes(from.try_into().expect("16 bytes"));
+        for (i, from) in from.as_chunks::<16>().0.iter().enumerate().take(registers) {
+            let value = u128::from_le_bytes(*from);
             self.fx.set_ymm_upper(i, value);
         }
     }
