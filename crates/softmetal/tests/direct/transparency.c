@@ -36,7 +36,8 @@ PROBE(rdtscp, "rdtscp; mov %ecx, %eax");
 PROBE(rdrand, "rdrand %eax; xor %eax, %eax");
 PROBE(lsl, "mov $0x7a, %eax; inc %eax; lsl %eax, %eax");
 PROBE(sidt, "sidt (%rdi); mov (%rdi), %rax");
-PROBE(smsw, "smsw %eax");
+/* Linux emulates it without clearing the upper half of RAX, which may hold a random address. */
+PROBE(smsw, "xor %eax, %eax; smsw %eax");
 
 /* As `brand`. */
 static const char CPUID[] = "\x53\xb8\x02\0\0\x80\x0f\xa2\x5b\xc3";
