@@ -10,7 +10,11 @@ use object::elf::FileHeader64;
 use object::read::elf::{FileHeader, ProgramHeader};
 use rustix::fs::{MemfdFlags, memfd_create};
 
+/// glibc's list of the libraries in the directories of `/etc/ld.so.conf`.
+const LOADER_CACHE: &str = "/etc/ld.so.cache";
+
 /// The host paths and contents of a program's loader and libraries; empty for a static program.
+/// The loader's cache is included if the loader needs it to find these libraries.
 pub(crate) fn read_loader_and_libraries(program: &[u8]) -> io::Result<Vec<(String, Vec<u8>)>> {
     let Some(loader) = loader(program) else {
         return Ok(Vec::new());
@@ -26,6 +30,13 @@ pub(crate) fn read_loader_and_libraries(program: &[u8]) -> io::Result<Vec<(Strin
         return Err(io::Error::other(text));
     }
     let mut paths = parse_library_paths(&String::from_utf8_lossy(&listed.stdout));
+    let uncached = Command::new(&loader)
+        .args(["--inhibit-cache", "--list", &path])
+        .output()?;
+    let needs_cache = parse_library_paths(&String::from_utf8_lossy(&uncached.stdout)) != paths;
+    if needs_cache && fs::exists(LOADER_CACHE)? {
+        paths.push(LOADER_CACHE.to_owned());
+    }
     if !paths.contains(&loader) {
         paths.push(loader);
     }
@@ -70,6 +81,34 @@ mod tests {
         );
         let musl = "\t/lib/ld-musl-x86_64.so.1 (0x7f)\n\tlibc.musl-x86_64.so.1 => /lib/ld-musl-x86_64.so.1 (0x7f)\n";
         assert_eq!(parse_library_paths(musl), ["/lib/ld-musl-x86_64.so.1"]);
+    }
+
+    #[test]
+    fn program_runs_with_a_library_that_only_the_cache_names() {
+        test_support::require!(program "cc");
+        let setup = r#"PATH=$PATH:/usr/sbin:/sbin &&
+            echo 'int answer(void) { return 42; }' | cc -shared -x c - -o "$1/libanswer.so" &&
+            echo 'int answer(void); int main(void) { return answer(); }' |
+                cc -x c - -L "$1" -l answer -o "$1/program" &&
+            ldconfig -X -i -C "$1/cache" "$1" && mount --bind "$1/cache" /etc/ld.so.cache &&
+            export PROGRAM="$1/program""#;
+        test_support::run_in_namespaces("-rm", setup, || {
+            let program = std::env::var("PROGRAM").unwrap();
+            let root = tempfile::tempdir().unwrap();
+            let files = read_loader_and_libraries(&fs::read(&program).unwrap()).unwrap();
+            let paths = files.into_iter().map(|(path, _)| path);
+            let copied = Command::new("cp")
+                .args(["-L", "--parents", &program])
+                .args(paths)
+                .arg(root.path())
+                .status();
+            assert!(copied.unwrap().success());
+            let status = Command::new("chroot")
+                .arg(root.path())
+                .arg(program)
+                .status();
+            assert_eq!(status.unwrap().code(), Some(42));
+        });
     }
 
     #[test]
