@@ -113,19 +113,23 @@ step_flink() {
   PATH=$python_environment/bin:$PATH run_long_tests "$flink_tests"
 }
 
-install_with_unicorn_wheel() {
-  python_environment=$1 install_python_packages "${@:2}" crates/x86-dbt-unicorn
+# Installs packages into the environment $1, for peers that do not run on the current Python.
+install_with_debian_python() {
+  PATH=/usr/bin:$PATH python_environment=$1 install_python_packages "${@:2}"
 }
+
+install_with_unicorn_wheel() { install_with_debian_python "$@" crates/x86-dbt-unicorn; }
 
 step_unicorn() {
   local prefix=${CARGO_TARGET_DIR:-target}/unicorn
   install_programs gcc pkg-config:pkgconf i686-w64-mingw32-gcc:gcc-mingw-w64-i686-win32 \
     x86_64-w64-mingw32-gcc:gcc-mingw-w64-x86-64-win32
   # The package gcc-multilib would remove the cross compiler of the shard `aarch64`.
-  cc -m32 -print-libgcc-file-name | grep -q /32/ ||
-    install_packages "gcc-$(gcc -dumpversion)-multilib"
+  /usr/bin/gcc -m32 -print-libgcc-file-name | grep -q /32/ ||
+    install_packages "gcc-$(/usr/bin/gcc -dumpversion)-multilib"
   install_python_packages qiling==1.4.6 speakeasy-emulator==2.2.0 unicorn==2.1.4
-  local PATH=$python_environment/bin:$PATH
+  # The 32-bit libraries belong to Debian's compiler.
+  local PATH=$python_environment/bin:/usr/bin:$PATH
   crates/x86-dbt-unicorn/install.sh "$prefix"
   # These pin other versions of Unicorn's and Capstone's packages. angr fails with later parsers.
   install_with_unicorn_wheel "$prefix/angr" angr==9.2.213 bitstring==4.3.1 pycparser==3.0
@@ -203,8 +207,8 @@ step_parquet() {
   local test=(cargo test --profile system -p rdd -p blocking-store -F "csv,object-store,parquet")
   "${test[@]}" -- sources object datasets parquet settings blocking memory::exact_values rows:: \
     iso_dates
-  install_python_packages duckdb==1.1.3 polars==1.17.1 pyarrow==18.1.0
-  PATH=$python_environment/bin:$PATH "${test[@]}" -- --ignored long_tables_of_peers
+  install_with_debian_python "$tools/old-peers" duckdb==1.1.3 polars==1.17.1 pyarrow==18.1.0
+  PATH=$tools/old-peers/bin:$PATH "${test[@]}" -- --ignored long_tables_of_peers
   install_python_packages duckdb==2.0.1 polars==2.2.0 pyarrow==27.0.0
   PATH=$python_environment/bin:$PATH "${test[@]}" -- --ignored parquet_rows:: long_peers_read
   cargo test --profile system -p chandy-lamport --features object-store --test all \
