@@ -11,7 +11,7 @@ use openraft::alias::{SnapshotMetaOf, VoteOf};
 use openraft::error::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, VoteRequest,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendResult, VoteRequest,
     VoteResponse,
 };
 use raft_node::frame;
@@ -35,6 +35,11 @@ enum Request {
     Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Vec<u8>),
     /// The rest of the connection is a stream of appends.
     Pipeline,
+}
+
+/// Drops the hint of a conflict, which has no serde form. A run without failures has no conflicts.
+fn to_wire(result: AppendResult<Types>) -> StreamAppendResult<Types> {
+    result.map_err(Into::into)
 }
 
 struct Reader(OwnedReadHalf, Vec<u8>);
@@ -87,7 +92,10 @@ async fn answer(stream: TcpStream, raft: Raft) -> Result<()> {
     let (mut reader, mut writer) = split(stream)?;
     loop {
         match reader.receive().await? {
-            Request::Append(request) => writer.send(&[raft.append_entries(request).await?]).await?,
+            Request::Append(request) => {
+                let result = raft.append_entries(request).await?;
+                writer.send(&[to_wire(result)]).await?;
+            }
             Request::Vote(request) => writer.send(&[raft.vote(request).await?]).await?,
             Request::Snapshot(vote, meta, snapshot) => {
                 writer
@@ -104,6 +112,7 @@ async fn answer(stream: TcpStream, raft: Raft) -> Result<()> {
     });
     let mut results = pin!(
         raft.stream_append(requests)
+            .map_ok(to_wire)
             .try_ready_chunks(MESSAGES_PER_WRITE)
     );
     while let Some(results) = results.try_next().await? {
@@ -149,7 +158,7 @@ impl Pipeline {
     async fn next(
         &mut self,
         requests: &mut (impl Stream<Item = Vec<AppendEntriesRequest<Types>>> + Unpin),
-    ) -> Result<Option<StreamAppendResult<Types>>> {
+    ) -> Result<Option<AppendResult<Types>>> {
         loop {
             tokio::select! {
                 Some(requests) = requests.next() => {
@@ -160,7 +169,7 @@ impl Pipeline {
                     let result: StreamAppendResult<Types> = result?;
                     // A rejection ends the follower's stream, so the connection stays in use.
                     self.in_flight -= usize::from(result.is_ok());
-                    return Ok(Some(result));
+                    return Ok(Some(result.map_err(Into::into)));
                 }
                 else => return Ok(None),
             }
@@ -209,18 +218,19 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<Types>> {
-        Ok(self
+    ) -> RpcResult<AppendResult<Types>> {
+        let result: StreamAppendResult<Types> = self
             .call(Request::Append(request))
             .await
-            .map_err(unreachable)?)
+            .map_err(unreachable)?;
+        Ok(result.map_err(Into::into))
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<Types>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<Types>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
