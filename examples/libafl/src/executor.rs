@@ -7,7 +7,6 @@ use libafl::mutators::Tokens;
 use libafl::observers::StdMapObserver;
 use libafl::state::HasExecutions;
 use libafl::{Error, HasMetadata};
-use libafl_bolts::AsSlice;
 use libafl_bolts::tuples::RefIndexable;
 
 /// Records which pairs of basic blocks ran directly after each other, with one byte for each pair.
@@ -47,7 +46,7 @@ pub fn edges() -> Edges {
 
 /// Converts an input to a frame, which has 14 to 1,514 bytes.
 pub fn frame(input: &BytesInput) -> Vec<u8> {
-    let mut frame = input.target_bytes().as_slice().to_vec();
+    let mut frame = input.target_bytes().to_vec();
     frame.resize(frame.len().clamp(14, 1514), 0);
     frame
 }
