@@ -36,7 +36,10 @@ pub(crate) fn load(
     let table = file.dynamic_symbol_table().filter(|_| is_supported);
     let table = table.ok_or("not an x86-64 shared library with plain relocations")?;
     for segment in file.segments() {
-        let has = |flag| matches!(segment.flags(), SegmentFlags::Elf { p_flags, .. } if p_flags.contains(flag));
+        let has = |flag| match segment.flags() {
+            SegmentFlags::Elf { p_flags, .. } => p_flags.contains(flag),
+            _ => false,
+        };
         let mut protection = Protection::READ;
         protection.set(Protection::WRITE, has(PF_W));
         protection.set(Protection::EXECUTE, has(PF_X));
