@@ -43,12 +43,9 @@ def statements() -> dict[str, tuple[str, str]]:
     return found
 
 
-def install_rustc(version: str, target: str) -> str:
-    """Installs a compiler with rustup, and returns its path."""
+def install_toolchain(version: str, target: str) -> None:
     install = ["rustup", "toolchain", "install", "--profile=minimal", "--no-self-update"]
     subprocess.check_call([*install, f"--target={target}", version])
-    which = ["rustup", "which", f"--toolchain={version}", "rustc"]
-    return subprocess.check_output(which, text=True).strip()
 
 
 def main() -> None:
@@ -70,7 +67,8 @@ def main() -> None:
         command += ["--target-dir=target/platforms", *(f"--package={name}" for name in names)]
         # Skips the build script of ring, which would need a C compiler for the target.
         command.append(f"--config=target.{target}.ring_core_0_17_14_.rustc-link-lib=[]")
-        if subprocess.call(command, env=os.environ | {"RUSTC": install_rustc(version, target)}):
+        install_toolchain(version, target)
+        if subprocess.call(["rustup", "run", version, *command]):
             failed.append(f"Rust {version}, {target} fails: fix the crate, or correct its README")
     if failed:
         sys.exit("\n".join(failed))
