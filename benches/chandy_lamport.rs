@@ -90,7 +90,8 @@ fn keyed_state(criterion: &mut Criterion) {
 
     group.bench_function("snapshot/ours", |b| b.iter(|| state.to_bytes()));
     group.bench_function("snapshot/limit", |b| b.iter(|| postcard::to_vec(&map)));
-    let (ours, plain) = (state.to_bytes(), postcard::to_vec(&map).unwrap());
+    let ours = state.to_bytes();
+    let plain = postcard::to_vec(&map).unwrap();
     group.bench_function("restore/ours", |b| {
         b.iter(|| empty().restore(&ours).unwrap());
     });

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use guest_boot::kernel::{KernelImage, LoadError};
-use sha2::{Digest, Sha256};
 
 use crate::{cache, new_file};
 
@@ -65,9 +64,8 @@ fn cache_key(path: &Path) -> Option<PathBuf> {
         file.ctime(),
         file.ctime_nsec(),
     );
-    let sum = Sha256::digest(format!("{path:?} {at:?} {size} {changed:?}"));
-    let digits = sum.iter().take(12).map(|byte| format!("{byte:02x}"));
-    Some(digits.collect::<String>().into())
+    let identity = format!("{path:?} {at:?} {size} {changed:?}");
+    Some(cache::short_hash(identity.as_bytes()).into())
 }
 
 /// Maximum number of cached kernels, of about 50 MiB each.

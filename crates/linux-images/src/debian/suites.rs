@@ -157,7 +157,8 @@ mod tests {
         let (index, packages) = ("main/binary-amd64/Packages", "Package: a\nVersion: 1\n");
         fs::create_dir_all(suite.join("main/binary-amd64")).unwrap();
         fs::write(suite.join(index), packages).unwrap();
-        let (sum, size) = (sha256_hex(packages.as_ref()), packages.len());
+        let sum = sha256_hex(packages.as_ref());
+        let size = packages.len();
         let release = format!("Suite: unstable\nSHA256:\n {sum} {size} {index}\n");
         fs::write(suite.join("Release"), release).unwrap();
         let source = source(&format!("file:{}", mirror.path().display()), "unstable");
