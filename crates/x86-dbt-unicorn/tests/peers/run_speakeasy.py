@@ -1,4 +1,4 @@
-"""Runs a Windows program in Speakeasy, and prints the report of its entry points."""
+"""Runs a Windows program in Speakeasy, and prints the report of its runs."""
 
 import json
 import random
@@ -9,4 +9,4 @@ from speakeasy import Speakeasy
 random.seed(1)
 speakeasy = Speakeasy()
 speakeasy.run_module(speakeasy.load_module(sys.argv[1]))
-print(json.dumps(json.loads(speakeasy.get_json_report())["entry_points"], indent=1))
+print(json.dumps(json.loads(speakeasy.get_json_report())["runs"], indent=1))
