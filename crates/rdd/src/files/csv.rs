@@ -26,7 +26,7 @@ use crate::files::bad_rows::Place;
 use crate::files::buffered;
 use crate::files::cell::RowError;
 use crate::files::file_system::{Location, invalid_data, map_concurrently};
-use crate::files::kept_files::{check_kept_file, warn_of_other_columns};
+use crate::files::kept_files::{check_kept_files, warn_of_other_columns};
 use crate::files::listing::InputFile;
 use crate::files::row_type::{FieldInfo, RowType};
 use crate::files::rows::{FileSplit, ReadOptions, RowSink};
@@ -334,16 +334,19 @@ fn check_kept_header<T: Data>(
     location: &Location,
     file: &InputFile,
     format: &CsvFormat,
-) -> Option<Result<(), String>> {
+) -> Result<(), String> {
     let mut fields = FieldInfo::all::<T>();
     let partition_columns = &location.saving.partition_columns;
     fields.retain(|field| !partition_columns.iter().any(|name| field.has_name(name)));
     if fields.is_empty() {
-        return Some(Ok(()));
+        return Ok(());
     }
     let delimiter = format.delimiter.unwrap_or(b',');
     let dialect = format.clone().header(false).delimiter(delimiter);
-    let cells = open::<T>(file, &dialect).ok()??.first_row;
+    let Ok(Some(opened)) = open::<T>(file, &dialect) else {
+        return Ok(());
+    };
+    let cells = opened.first_row;
     let field_of = |cell: &str| fields.iter().position(|field| field.has_name(cell));
     let named = Vec::from_iter(cells.iter().filter_map(|cell| field_of(cell)));
     let problem = match format.header {
@@ -351,16 +354,16 @@ fn check_kept_header<T: Data>(
         true if !named.is_sorted() => "the columns have another order",
         false if named.len() == cells.len() => "the first row is a header",
         false if cells.len() != fields.len() => "the first row has another number of columns",
-        false => return Some(Ok(())),
+        false => return Ok(()),
         true => {
             let name = |cell| field_of(cell).map_or(cell, |index| fields[index].names[0]);
             let old = cells.iter().map(String::as_str).map(name);
             let new = fields.iter().map(|field| field.names[0]);
             warn_of_other_columns(location, &old.collect(), &new.collect());
-            return Some(Ok(()));
+            return Ok(());
         }
     };
-    Some(Err(problem.to_owned()))
+    Err(problem.to_owned())
 }
 
 fn open<'a, T: Data>(file: &'a InputFile, format: &CsvFormat) -> Result<Option<CsvFile<'a>>, Halt> {
@@ -469,7 +472,7 @@ impl<T: Data> Rdd<T> {
             let message = "also_null, date_format and number_format are for reading: omit them";
             return Err(write_error(&location, &message));
         }
-        check_kept_file(&self.context, &location, &|file| {
+        check_kept_files(&self.context, &location, &|file| {
             check_kept_header::<T>(&location, file, &format)
         })?;
         self.save_parts(&location, ".csv", move |rows, part, failed| {

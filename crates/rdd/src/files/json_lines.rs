@@ -16,7 +16,7 @@ use crate::files::bad_rows::Place;
 use crate::files::buffered;
 use crate::files::contract::Contract;
 use crate::files::file_system::{Location, map_concurrently};
-use crate::files::kept_files::{check_kept_file, warn_of_other_columns};
+use crate::files::kept_files::{check_kept_files, warn_of_other_columns};
 use crate::files::listing::InputFile;
 use crate::files::partition_columns::deserialize_row;
 use crate::files::row_type::{FieldInfo, RowType};
@@ -203,15 +203,15 @@ impl<T: Data> Rdd<T> {
     /// JSON cannot represent, such as NaN, an infinity or `Some(None)`.
     pub fn save_as_json_lines(&self, location: impl Into<Location>) -> Result<(), JobError> {
         let location = location.into();
-        check_kept_file(&self.context, &location, &|file| {
-            let rows = Some(leading_rows(file)).filter(|rows| !rows.is_empty())?;
+        check_kept_files(&self.context, &location, &|file| {
+            let rows = leading_rows(file);
             let fields = FieldInfo::all::<T>();
             // Rows may omit a key, so only the keys that no field has are certain to differ.
             let known = Vec::from_iter(fields.iter().flat_map(|field| &field.names));
             let mut dropped = BTreeSet::from_iter(rows.iter().flatten().map(String::as_str));
             dropped.retain(|key| !known.is_empty() && !known.contains(&key));
             warn_of_other_columns(&location, &dropped, &BTreeSet::new());
-            Some(Ok(()))
+            Ok(())
         })?;
         self.save_parts(&location, ".jsonl", |rows, part, failed| {
             rows.write_lines(part, failed, |value, line| {

@@ -1,8 +1,9 @@
 //! Checks that the files which a save adds to a dataset fit those that it keeps.
 
 use std::collections::BTreeSet;
+use std::io;
 
-use crate::files::file_system::{Location, SaveOptions};
+use crate::files::file_system::{Location, SaveOptions, map_concurrently};
 use crate::files::listing::{InputFile, Listing};
 use crate::files::save::write_error;
 use crate::files::save_mode::SaveMode;
@@ -10,13 +11,15 @@ use crate::plan::context::Context;
 use crate::plan::job::JobError;
 use crate::warning::warn_once;
 
-/// Calls `check` on the driver for one of the dataset's files, if the save may keep any. It returns
-/// why the new files would not fit. It returns `None` for a file that is empty, or that it cannot
-/// read because another save is replacing it, and then gets the next one.
-pub(crate) fn check_kept_file(
+/// Calls `check` on the driver for each of the dataset's files, if the save may keep any. One file
+/// cannot stand for the others, because it may lack some of their columns.
+///
+/// `check` returns why the new files would not fit. It accepts a file that is empty, or that it
+/// cannot read because another save is replacing it.
+pub(crate) fn check_kept_files(
     context: &Context,
     location: &Location,
-    check: &dyn Fn(&InputFile) -> Option<Result<(), String>>,
+    check: &(dyn Fn(&InputFile) -> Result<(), String> + Sync),
 ) -> Result<(), JobError> {
     let checked = context.on_driver(|| {
         if matches!(location.saving.mode, SaveMode::Create | SaveMode::Overwrite) {
@@ -29,14 +32,15 @@ pub(crate) fn check_kept_file(
         // The save itself reports a destination that is no dataset.
         let files = Listing::of_location(&dataset).map(|listing| listing.files);
         let files = files.unwrap_or_default();
-        let mut last_first = files.iter().rev();
-        let Some((file, result)) = last_first.find_map(|file| Some((file, check(file)?))) else {
-            return Ok(());
-        };
-        let path = file.path.display();
-        result.map_err(|problem| {
-            format!("in its file {path}, {problem}: save it as before, or overwrite it")
-        })
+        let checked = map_concurrently(&files, &|file| {
+            check(file).map_err(|problem| {
+                let path = file.path.display();
+                io::Error::other(format!(
+                    "in its file {path}, {problem}: save it as before, or overwrite it"
+                ))
+            })
+        });
+        checked.map(drop).map_err(|error| error.to_string())
     });
     checked.map_err(|message| write_error(location, &message))
 }

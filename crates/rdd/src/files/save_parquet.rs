@@ -9,7 +9,7 @@ use parquet::errors::ParquetError;
 
 use crate::data::Data;
 use crate::files::file_system::Location;
-use crate::files::kept_files::{check_kept_file, warn_of_other_columns};
+use crate::files::kept_files::{check_kept_files, warn_of_other_columns};
 use crate::files::parquet::builder::{Builder, OutputSchema, no_columns_error};
 use crate::files::parquet::chunks::io_error;
 use crate::files::parquet::format::ParquetFormat;
@@ -68,9 +68,11 @@ impl<T: Data> Rdd<T> {
         }
         let schema = OutputSchema::new(shape, format, is_derived_row::<T>())
             .map_err(|error| write_error(&location, &error))?;
-        check_kept_file(&self.context, &location, &|file| {
-            let old = ParquetInput::for_arrow(file).ok()?.plain_schema().ok()?;
-            Some(check_column_types(&location, &old, &schema.arrow()))
+        check_kept_files(&self.context, &location, &|file| {
+            let Ok(old) = ParquetInput::for_arrow(file).and_then(|it| it.plain_schema()) else {
+                return Ok(());
+            };
+            check_column_types(&location, &old, &schema.arrow())
         })?;
         self.save_parts(&location, PARQUET_SUFFIX, move |rows, part, failed| {
             let failed = |error: ParquetError| failed(io_error(error));

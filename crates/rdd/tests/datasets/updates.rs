@@ -246,6 +246,28 @@ fn an_append_that_would_not_fit_is_refused() {
     }
 }
 
+#[cfg(feature = "parquet")]
+#[test]
+fn append_compares_a_column_that_only_some_files_have() {
+    const TOWNS: [&str; 3] = ["a", "b", "c"];
+    for town_with_day in TOWNS {
+        let directory = tempdir().unwrap();
+        let location = Location::from(directory.path().join("sales"));
+        let location = location.partition_by(["town"]).append();
+        for town in TOWNS {
+            let saved = if town == town_with_day {
+                daily(town, 1, 1).save_as_parquet_rows(location.clone())
+            } else {
+                rows(&[(town, 1)]).save_as_parquet_rows(location.clone())
+            };
+            saved.unwrap();
+        }
+        let day_as_float = rdd::ParquetFormat::default().column("day", rdd::ColumnType::Float64);
+        let appended = daily("d", 1, 1).save_as_parquet_rows_with(location, &day_as_float);
+        assert_fails(appended, "and not Float64");
+    }
+}
+
 #[test]
 fn update_of_a_dataset_keeps_what_is_saved_in_its_directories_meanwhile() {
     const TOWNS: i64 = 40;
