@@ -355,6 +355,47 @@ fn no_snapshot_builds_on_one_of_another_run() {
     }
 }
 
+#[test]
+fn files_of_two_runs_do_not_form_a_snapshot() {
+    let directories = [1, 2].map(|value| {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = |options: &mut Options| options.snapshots = Some(directory.path().into());
+        run_with(2, SERVICE, snapshots, |node, region| {
+            region[usize::from(node) * 512].store(value, SeqCst);
+            barrier(&region, 1, 2);
+            region.snapshot().unwrap();
+            region.leave().unwrap();
+        });
+        directory
+    });
+    let [backup, mixed] = directories.each_ref().map(|it| it.path());
+    let copied = std::fs::copy(backup.join("1-1.pages"), mixed.join("1-1.pages"));
+    let mut options = Options::new(0, 2, Peers::Folder(mixed.into()), 8);
+    options.snapshots = Some(mixed.into());
+    match Region::join(options) {
+        Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
+        Err(JoinError::Snapshot(error)) => assert!(error.to_string().contains("mixes two runs")),
+        other => panic!("{other:?}, after a copy with the result {copied:?}"),
+    }
+}
+
+#[test]
+fn snapshot_fails_if_an_earlier_file_was_deleted() {
+    for deleted in ["1-0.pages", "2-0.pages", "3-0.pages"] {
+        let directory = tempfile::tempdir().unwrap();
+        let snapshots = |options: &mut Options| options.snapshots = Some(directory.path().into());
+        run_with(1, SERVICE, snapshots, |_, region| {
+            for _ in 0..3 {
+                region.snapshot().unwrap();
+            }
+            std::fs::remove_file(directory.path().join(deleted)).unwrap();
+            let error = format!("{:?}", region.snapshot().unwrap_err());
+            assert!(error.contains(deleted), "{error}");
+            region.leave().unwrap();
+        });
+    }
+}
+
 /// Starting with the wrong node count must not delete existing snapshots.
 #[test]
 fn join_with_wrong_node_count_fails_and_keeps_snapshots() {

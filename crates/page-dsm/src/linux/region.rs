@@ -23,7 +23,7 @@ use super::peer_memory;
 use super::service::{Command, Service};
 use super::signals::SigbusRegistration;
 use super::statistics::{AccessEvent, Counters, Statistics};
-use super::store::{self, Checksum, Joining};
+use super::store::{self, Checksum, Joining, RunId};
 use super::view::{Mapping, PAGE_SIZE};
 use crate::{NodeId, PageId, ProtocolError};
 
@@ -127,6 +127,7 @@ impl Shared {
 struct Snapshots {
     directory: PathBuf,
     node: u8,
+    run: RunId,
     last: AtomicU64,
     /// The checksum of this node's last file.
     checksum: AtomicU64,
@@ -222,14 +223,6 @@ impl Region {
             }
             None => 0,
         };
-        let snapshots = options.snapshots.map(|directory| Snapshots {
-            directory,
-            node: options.node,
-            last: AtomicU64::new(hello.snapshot),
-            checksum: AtomicU64::new(checksum),
-            failed: OnceLock::new(),
-            _lock: lock,
-        });
         // Limit the frame size. The longest message is a recovery report with an entry for every
         // page.
         let mut limit = 4 * PAGE_SIZE + 64 * pages * usize::from(options.parts);
@@ -238,15 +231,25 @@ impl Region {
             limit += pages * PAGE_SIZE;
         }
         let memory = shared.view.file();
-        let joining = snapshots
-            .as_ref()
-            .map(|it| Joining::new(&it.directory, options.nodes));
+        let directory = options.snapshots.as_deref();
+        let joining = directory.map(|it| Joining::new(it, options.node, options.nodes));
+        let joining = joining.transpose().map_err(JoinError::Snapshot)?;
         let mut links = links::connect(&options.peers, &hello, limit, options.patience, memory)?;
-        if let Some(joining) = joining {
-            joining
+        let run = match joining {
+            Some(joining) => joining
                 .finish(hello.snapshot, hello.node, options.nodes, options.patience)
-                .map_err(JoinError::Snapshot)?;
-        }
+                .map_err(JoinError::Snapshot)?,
+            None => 0,
+        };
+        let snapshots = options.snapshots.map(|directory| Snapshots {
+            directory,
+            node: options.node,
+            run,
+            last: AtomicU64::new(hello.snapshot),
+            checksum: AtomicU64::new(checksum),
+            failed: OnceLock::new(),
+            _lock: lock,
+        });
         peer_memory::require_or_close_descriptors(&mut links, faults)?;
         let (commands, queue) = mpsc::channel();
         let service = Service::new(Arc::clone(&shared), &hello, links, queue, options.records)?;
@@ -322,11 +325,13 @@ impl Region {
     ///
     /// # Errors
     ///
-    /// Fails if a node is lost, or if this file or an earlier one could not be written.
+    /// Fails if a node is lost, if this file could not be written, or if one of this node's earlier
+    /// files is missing.
     pub fn snapshot(&self) -> Result<u64, RegionError> {
         let Snapshots {
             directory,
             node,
+            run,
             last,
             checksum,
             failed,
@@ -346,7 +351,8 @@ impl Region {
                 "it builds on snapshot {failed}, which was not written: restart all nodes"
             ))));
         }
-        let saved = store::save(directory, number, *node, checksum.load(SeqCst), &pages);
+        let previous = checksum.load(SeqCst);
+        let saved = store::save(directory, number, *node, previous, *run, &pages);
         let (size, new_checksum) = saved
             .inspect_err(|_| _ = failed.set(number))
             .map_err(RegionError::Write)?;

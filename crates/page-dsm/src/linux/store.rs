@@ -3,12 +3,14 @@
 //! A snapshot is complete once every node's file exists. Snapshots are incremental, so each depends
 //! on all earlier snapshots.
 //!
-//! A file has the magic text, the pages, the checksum of the node's previous file, and its own
-//! checksum. Releases up to 0.1.2 omit the previous checksum, and ignore it.
+//! A file has the magic text, the pages, the checksum of the node's previous file, the ID of the
+//! run, and its own checksum. Releases up to 0.1.2 omit the previous checksum and the run's ID, and
+//! ignore them.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -24,6 +26,8 @@ use crate::protocol::{SavedPage, assemble};
 const MAGIC: &[u8] = b"page-dsm snapshot 1\n";
 /// The name of the file that records how many nodes wrote the snapshots.
 const NODES: &str = "nodes";
+/// The name of the file that has other contents for each start of the cluster.
+const RUN: &str = "run";
 /// How long a killed node may keep its lock, while the kernel frees its memory.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -54,17 +58,29 @@ pub(super) fn lock(directory: &Path, node: u8, timeout: Duration) -> io::Result<
 /// The checksum of a file, by which the node's next file names it.
 pub(super) type Checksum = u64;
 
+/// Identifies one start of the cluster. All files of a snapshot have the same.
+pub(super) type RunId = u64;
+
 /// Writes one node's part. Returns its size in bytes, and its checksum.
 pub(super) fn save(
     directory: &Path,
     number: u64,
     node: u8,
     previous: Checksum,
+    run: RunId,
     pages: &[SavedPage<ByteBuf>],
 ) -> io::Result<(u64, Checksum)> {
+    let parts = parts(directory)?;
+    if let Some(missing) = (1..number).find(|&earlier| !parts.contains(&(earlier, node))) {
+        return Err(io::Error::other(format!(
+            "it builds on {}, which is missing: restore the file, and restart all nodes",
+            path(directory, missing, node).display()
+        )));
+    }
     let mut bytes = MAGIC.to_vec();
     postcard::to_extend(pages, &mut bytes).map_err(io::Error::other)?;
     bytes.extend(previous.to_le_bytes());
+    bytes.extend(run.to_le_bytes());
     let checksum = XxHash3_64::oneshot(&bytes);
     bytes.extend(checksum.to_le_bytes());
     write_atomically(directory, node, &path(directory, number, node), &bytes)?;
@@ -154,18 +170,22 @@ pub(super) struct Joining<'a> {
 }
 
 impl<'a> Joining<'a> {
-    /// Call this before connecting, when no other node can have replaced `nodes` or created
-    /// its probe yet.
-    pub(super) fn new(directory: &'a Path, nodes: u8) -> Self {
+    /// Call this before connecting, when no other node can have replaced `nodes`, created its
+    /// probe or read the run's ID yet.
+    pub(super) fn new(directory: &'a Path, own: u8, nodes: u8) -> io::Result<Self> {
+        if own == 0 {
+            let random = format!("{:016x}\n", RandomState::new().hash_one(()));
+            write_atomically(directory, own, &directory.join(RUN), random.as_bytes())?;
+        }
         // A probe that a crash has left would admit a node of another cluster. Usually there is
         // none, and `finish` reports a directory that cannot be written.
         for node in 0..nodes {
             _ = fs::remove_file(directory.join(probe_name(node)));
         }
-        Self {
+        Ok(Self {
             directory,
             old_nodes: File::open(directory.join(NODES)).ok(),
-        }
+        })
     }
 
     /// Checks that all nodes use this directory, and prepares it for resuming from `number`.
@@ -175,7 +195,7 @@ impl<'a> Joining<'a> {
         node: u8,
         nodes: u8,
         timeout: Duration,
-    ) -> io::Result<()> {
+    ) -> io::Result<RunId> {
         let deadline = Instant::now() + timeout;
         let probe = self.directory.join(probe_name(node));
         File::create(&probe)?;
@@ -185,7 +205,12 @@ impl<'a> Joining<'a> {
         );
         let resumed = shared.and_then(|()| resume_from(self.directory, number, node, nodes));
         let removed = fs::remove_file(probe);
-        resumed.and(removed)
+        resumed.and(removed)?;
+        match fs::read(self.directory.join(RUN)) {
+            // Node 0 of an older release does not write this file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            contents => Ok(XxHash3_64::oneshot(&contents?)),
+        }
     }
 
     fn find_others(&self, own: u8, nodes: u8) -> io::Result<()> {
@@ -240,12 +265,15 @@ pub(super) fn load(
     let mut snapshots = Vec::new();
     for number in 1..=number {
         let mut saved = Vec::new();
+        let mut runs = BTreeSet::new();
         for (node, checksum) in (0..).zip(&mut checksums) {
             let path = path(directory, number, node);
             let file = read_snapshot_file(&path)?;
-            if file.previous.is_some_and(|previous| previous != *checksum) {
+            runs.extend(file.run);
+            let has_other_base = file.previous.is_some_and(|previous| previous != *checksum);
+            if has_other_base || runs.len() > 1 {
                 return Err(io::Error::other(format!(
-                    "{} does not build on the file before it, so the directory mixes two runs: \
+                    "{} does not belong to the files before it, so the directory mixes two runs: \
                      keep only the files of one",
                     path.display()
                 )));
@@ -268,6 +296,7 @@ pub(super) fn load(
 struct SnapshotFile {
     pages: Vec<SavedPage<ByteBuf>>,
     previous: Option<Checksum>,
+    run: Option<RunId>,
     checksum: Checksum,
 }
 
@@ -285,9 +314,11 @@ fn read_snapshot_file(path: &Path) -> io::Result<SnapshotFile> {
     }
     let pages = bytes.strip_prefix(MAGIC).ok_or_else(corrupt)?;
     let (pages, rest) = postcard::take_from_bytes(pages).map_err(|_| corrupt())?;
+    let (words, _) = rest.as_chunks();
     Ok(SnapshotFile {
         pages,
-        previous: rest.first_chunk().copied().map(u64::from_le_bytes),
+        previous: words.first().copied().map(u64::from_le_bytes),
+        run: words.get(1).copied().map(u64::from_le_bytes),
         checksum: u64::from_le_bytes(*sum),
     })
 }
