@@ -219,6 +219,8 @@ impl Job {
     /// output is not empty. It has no effect if a valid snapshot exists.
     ///
     /// The job changes only the outputs that it opens, so delete those of former tasks and sinks.
+    /// It overwrites none if a source [may have deleted](crate::SplitSource::may_delete_splits)
+    /// their input.
     #[must_use]
     pub fn allow_fresh_start(mut self) -> Self {
         self.allows_fresh_start = true;
@@ -283,6 +285,9 @@ impl Job {
     }
 
     pub(crate) fn with_listing_checks(mut self, listing_checks: ListingChecks) -> Self {
+        for node in &mut self.tasks {
+            node.ports.deleting_source = listing_checks.deleting_source();
+        }
         self.listing_checks = listing_checks;
         self
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
-use chandy_lamport::{Manifest, MemoryStorage, Storage};
+use chandy_lamport::{Manifest, MemoryStorage, Storage, savepoint};
 use dataflow::lines::DirectoryLines;
 use dataflow::{
     Fingerprint, Job, Lines, MemoryOutput, MicroBatch, SplitSource, Stopper, TaskError,
@@ -454,20 +454,87 @@ fn finished_files_can_be_deleted_at_once() {
     }
 }
 
+impl Inbox {
+    fn deleting_job(&self) -> Job {
+        let files = self.files().allow_empty();
+        self.job(files.on_finished(|path| fs::remove_file(path).unwrap()))
+    }
+
+    /// Delivers a file whose only line is its name, and lets the job copy and delete it.
+    fn consume(&self, runtime: &Runtime, name: &str) {
+        self.deliver(name, &format!("{name}\n"));
+        let errors = runtime.run(&self.deleting_job(), &self.storage);
+        assert!(errors.is_empty(), "{runtime:?}: {errors:?}");
+    }
+
+    #[track_caller]
+    fn assert_refuses_to_go_back(&self, runtime: &Runtime) {
+        let before = self.copied();
+        runtime.assert_fails(
+            &self.deleting_job(),
+            &self.storage,
+            "may have deleted input",
+        );
+        assert_eq!(self.copied(), before, "{runtime:?}");
+    }
+}
+
 #[test]
 fn job_that_deletes_its_input_does_not_fall_back_to_an_older_snapshot() {
     let (mut inbox, [local, ..]) = (Inbox::new(), Runtime::with_storage());
-    let files = inbox.files().allow_empty();
-    let job = inbox.job(files.on_finished(|path| fs::remove_file(path).unwrap()));
-    for name in ["a", "b"] {
-        inbox.deliver(name, &format!("{name}\n"));
-        assert!(local.run(&job, &inbox.storage).is_empty());
-    }
+    inbox.consume(&local, "a");
+    inbox.consume(&local, "b");
     let names = inbox.storage.names().unwrap();
     let newest = names.iter().filter_map(|name| Manifest::id_of(name)).max();
     let newest = Manifest::name(newest.unwrap());
     inbox.storage.put(&newest, b"damaged").unwrap();
-    let errors = format!("{:?}", local.run(&job, &inbox.storage));
-    assert!(errors.contains("DeletedInput"), "{errors}");
+    inbox.assert_refuses_to_go_back(&local);
     assert_eq!(inbox.copied(), "a b");
+}
+
+#[test]
+fn job_that_deletes_its_input_refuses_a_storage_that_is_behind_its_output() {
+    for runtime in Runtime::with_storage() {
+        let mut inbox = Inbox::new();
+        inbox.consume(&runtime, "a");
+        let mut backup = SharedStorage::default();
+        for name in inbox.storage.names().unwrap() {
+            let bytes = inbox.storage.read(&name).unwrap().unwrap();
+            backup.put(&name, &bytes).unwrap();
+        }
+        inbox.consume(&runtime, "b");
+        inbox.storage = backup;
+        inbox.assert_refuses_to_go_back(&runtime);
+
+        inbox.deliver("b", "b\n");
+        assert_eq!(inbox.run(&runtime), "a b");
+    }
+}
+
+#[test]
+fn job_that_deletes_its_input_accepts_only_a_savepoint_of_its_newest_state() {
+    let [with_snapshots @ .., _durable] = Runtime::with_storage();
+    for runtime in with_snapshots {
+        let mut inbox = Inbox::new();
+        inbox.consume(&runtime, "a");
+        savepoint::create(&mut inbox.storage, "earlier").unwrap();
+        // The output does not show this file, as it would not show the input of an open window.
+        inbox.deliver("empty", "");
+        let errors = runtime.run(&inbox.deleting_job(), &inbox.storage);
+        assert!(errors.is_empty(), "{runtime:?}: {errors:?}");
+        savepoint::create(&mut inbox.storage, "newest").unwrap();
+
+        savepoint::restore(&mut inbox.storage, "earlier").unwrap();
+        inbox.assert_refuses_to_go_back(&runtime);
+        savepoint::restore(&mut inbox.storage, "newest").unwrap();
+        inbox.consume(&runtime, "b");
+        assert_eq!(inbox.copied(), "a b");
+
+        savepoint::restore(&mut inbox.storage, "earlier").unwrap();
+        inbox.assert_refuses_to_go_back(&runtime);
+        inbox.deliver("b", "b\n");
+        assert_eq!(inbox.run(&runtime), "a b");
+        inbox.consume(&runtime, "c");
+        assert_eq!(inbox.copied(), "a b c");
+    }
 }

@@ -27,6 +27,8 @@ pub struct Ports {
     pub(crate) overwrites_outputs: bool,
     /// Whether a sink may resume into a new, empty output. See `Job::allow_new_outputs`.
     pub(crate) allows_new_outputs: bool,
+    /// A source of the job that may delete its input, so that no record can be produced again.
+    pub(crate) deleting_source: Option<String>,
     /// Whether the run has restored this sink before, as `MicroBatch` does for each commit.
     pub(crate) has_checked_outputs: bool,
     /// Whether windows and timers stay open when the sources end.

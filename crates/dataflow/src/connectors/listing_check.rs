@@ -58,6 +58,12 @@ impl fmt::Debug for ListingCheck {
 pub(crate) struct ListingChecks(pub(crate) Vec<ListingCheck>);
 
 impl ListingChecks {
+    /// Returns the name of a source that may delete the input that a completed snapshot holds.
+    pub(crate) fn deleting_source(&self) -> Option<String> {
+        let check = self.0.iter().find(|it| it.may_delete_splits)?;
+        Some(check.name.clone())
+    }
+
     /// In the coordinator, lists the sources that have a task with the index `subtask`.
     #[cfg(feature = "processes")]
     pub(crate) fn digests(&self, subtask: usize) -> Result<Digests, TaskError> {

@@ -106,8 +106,8 @@ pub trait SplitSource: Send {
     /// job no longer needs it. After a restart, a split may be reported again.
     fn split_finished(&mut self, _name: &str) {}
 
-    /// Returns whether [finished](Self::split_finished) splits may be deleted. The job then does
-    /// not fall back to an older snapshot if the newest is damaged.
+    /// Returns whether [finished](Self::split_finished) splits may be deleted. The job then
+    /// refuses to go back to an earlier snapshot or savepoint.
     fn may_delete_splits(&self) -> bool {
         false
     }

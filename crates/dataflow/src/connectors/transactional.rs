@@ -444,6 +444,13 @@ impl Committer {
                 output: location.unwrap_or_else(|| state.subtask.to_string()),
             }));
         }
+        // Only a later snapshot can have committed further bytes, even if its manifest is lost.
+        if let Some(input) = self.ports.deleting_source.clone()
+            && output.read_back(state.final_length(), &mut [0]).is_ok()
+        {
+            let skipped = Vec::new();
+            return Err(RestoreError::DeletedInput { input, skipped }.into());
+        }
         // Overwrite only at the original location: elsewhere, the bytes may be another program's.
         let overwrites = contents == Some(Contents::PreparedDiffer) && location == state.location;
         self.resets.push(Reset {

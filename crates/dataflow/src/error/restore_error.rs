@@ -205,18 +205,18 @@ pub enum RestoreError {
          sink write to the same location, or give them up with Job::discard_state(\"{0}\")"
     )]
     Sink(String),
-    /// The newest snapshot is damaged, and an older one needs input that a source
-    /// [may have deleted](crate::SplitSource::may_delete_splits).
+    /// The job would resume from a savepoint or snapshot that is not its newest, and that needs
+    /// input which a source [may have deleted](crate::SplitSource::may_delete_splits).
     #[error(
-        "source \"{input}\" may have deleted input that only a damaged snapshot holds ({}). \
-         Restore its files from a backup. Or put that input back, and move the manifest away to \
-         resume from the previous snapshot",
-        format_skipped(.skipped)
+        "source \"{input}\" may have deleted input that only a later snapshot holds ({}). Restore \
+         that snapshot. Or put the input back, and run the job once with a source that deletes \
+         nothing",
+        format_later_snapshot(.skipped)
     )]
     DeletedInput {
         /// The name of the source.
         input: String,
-        /// The snapshots that cannot be read.
+        /// The later snapshots that cannot be read, if there are any.
         skipped: Vec<(SnapshotId, SkipReason)>,
     },
 }
@@ -264,6 +264,13 @@ impl From<RestoreError> for TaskError {
         let source = io::Error::new(io::ErrorKind::InvalidData, error);
         Self::io("the job cannot resume from its snapshots")(source)
     }
+}
+
+fn format_later_snapshot(skipped: &[(SnapshotId, SkipReason)]) -> String {
+    if skipped.is_empty() {
+        return "it is missing, or a savepoint has replaced it".into();
+    }
+    format_skipped(skipped)
 }
 
 fn format_skipped(skipped: &[(SnapshotId, SkipReason)]) -> String {

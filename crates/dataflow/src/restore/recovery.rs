@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
 
-use chandy_lamport::manifest::ManifestError;
+use chandy_lamport::manifest::{File, ManifestError};
 use chandy_lamport::recovery::{Recovered, SkipReason};
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage, recover};
 
@@ -50,9 +50,7 @@ where
         return Err(RestoreError::NoneUsable(recovered.skipped).into());
     }
     // A rollback would cut records out of the outputs that cannot be read again.
-    let mut sources = job.listing_checks.0.iter();
-    if let Some(source) = sources.find(|source| source.may_delete_splits) {
-        let input = source.name.clone();
+    if let Some(input) = job.listing_checks.deleting_source() {
         let skipped = recovered.skipped;
         return Err(RestoreError::DeletedInput { input, skipped }.into());
     }
@@ -112,14 +110,25 @@ pub(crate) fn adapt_snapshot<S: Storage>(
     // Resuming from an older snapshot because a newer one is damaged also counts as a rollback.
     outputs.is_rollback |= ids.last() > Some(&own);
     let is_rollback = outputs.is_rollback;
+    let mut latest_taken = None;
     for id in ids.into_iter().rev().filter(|id| is_rollback && *id != own) {
         // Skip snapshots that lack operator names, because their outputs cannot be matched to
         // sinks.
         if let Some((other, notes)) = read(id)?
             && !notes.operators.is_empty()
         {
-            outputs.abandon(OutputHistory::from_snapshot(job, &other, &notes)?);
+            let history = OutputHistory::from_snapshot(job, &other, &notes)?;
+            // A restored savepoint does not show how far the job has read.
+            if !history.is_rollback {
+                latest_taken.get_or_insert(other);
+            }
+            outputs.abandon(history);
         }
+    }
+    let discards_progress = latest_taken.is_some_and(|latest| !has_same_state(&latest, manifest));
+    if discards_progress && let Some(input) = job.listing_checks.deleting_source() {
+        let skipped = Vec::new();
+        return Err(RestoreError::DeletedInput { input, skipped }.into());
     }
     let notes = outputs.assign(job, &mut adapted)?;
     Ok(AdaptedSnapshot {
@@ -127,6 +136,12 @@ pub(crate) fn adapt_snapshot<S: Storage>(
         notes,
         is_rollback,
     })
+}
+
+/// A savepoint's files are copies under other names, so this compares their checksums.
+fn has_same_state(first: &Manifest, second: &Manifest) -> bool {
+    let checksum = |file: &File| file.checksum;
+    first.files().map(checksum).eq(second.files().map(checksum))
 }
 
 pub(crate) fn storage_error<E: Display>(error: E) -> TaskError {

@@ -148,7 +148,8 @@ impl DirectoryLines {
 
     /// Calls `callback` for each file once a completed snapshot holds all its lines. The file may
     /// then be deleted, unless it will grow or you will return to an earlier snapshot. The job
-    /// therefore fails if its newest snapshot is damaged, instead of using an older one.
+    /// therefore refuses to go back to one, also if its newest snapshot is damaged. To go back, put
+    /// the files back, and run the job once without this callback.
     ///
     /// After a restart, a file may be reported again. `MicroBatch` reports it in the next batch,
     /// which may belong to the next run. A file with several names is reported under one of them.
