@@ -12,7 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use chandy_lamport::{Manifest, MemoryStorage, Storage, savepoint};
 use dataflow::lines::DirectoryLines;
 use dataflow::{
-    Fingerprint, Job, Lines, MemoryOutput, MicroBatch, SplitSource, Stopper, TaskError,
+    Fingerprint, Job, Lines, MemoryOutput, MicroBatch, RollingFiles, SplitSource, Stopper,
+    TaskError,
 };
 use tempfile::TempDir;
 
@@ -467,6 +468,15 @@ impl Inbox {
         assert!(errors.is_empty(), "{runtime:?}: {errors:?}");
     }
 
+    fn copy_of_storage(&self) -> SharedStorage {
+        let mut copy = SharedStorage::default();
+        for name in self.storage.names().unwrap() {
+            let bytes = self.storage.read(&name).unwrap().unwrap();
+            copy.put(&name, &bytes).unwrap();
+        }
+        copy
+    }
+
     #[track_caller]
     fn assert_refuses_to_go_back(&self, runtime: &Runtime) {
         let before = self.copied();
@@ -497,11 +507,7 @@ fn job_that_deletes_its_input_refuses_a_storage_that_is_behind_its_output() {
     for runtime in Runtime::with_storage() {
         let mut inbox = Inbox::new();
         inbox.consume(&runtime, "a");
-        let mut backup = SharedStorage::default();
-        for name in inbox.storage.names().unwrap() {
-            let bytes = inbox.storage.read(&name).unwrap().unwrap();
-            backup.put(&name, &bytes).unwrap();
-        }
+        let backup = inbox.copy_of_storage();
         inbox.consume(&runtime, "b");
         inbox.storage = backup;
         inbox.assert_refuses_to_go_back(&runtime);
@@ -509,6 +515,45 @@ fn job_that_deletes_its_input_refuses_a_storage_that_is_behind_its_output() {
         inbox.deliver("b", "b\n");
         assert_eq!(inbox.run(&runtime), "a b");
     }
+}
+
+#[test]
+fn job_that_deletes_its_input_keeps_the_unpublished_records_of_rolling_files() {
+    let inbox = Inbox::new();
+    let output = tempfile::tempdir().unwrap();
+    // A run that is stopped publishes nothing.
+    let run_one_batch = |storage: &SharedStorage| {
+        let stopper = Stopper::default();
+        let trigger = stopper.clone();
+        let sink = RollingFiles::new(output.path(), move |line: &String, bytes: &mut Vec<u8>| {
+            trigger.stop();
+            bytes.extend(line.bytes());
+        });
+        let files = inbox.followed_files().allow_empty();
+        let files = files.on_finished(|path| fs::remove_file(path).unwrap());
+        let program = program();
+        let lines = program.split_source("files", 1, 1, files);
+        lines.write_to(sink.roll_after(Duration::MAX));
+        let batches = MicroBatch {
+            context: rdd::Context::local(1).unwrap(),
+            interval: Duration::ZERO,
+            reads_max: 4,
+        };
+        batches.run_shared(&program.job(), storage.clone(), &stopper)
+    };
+    inbox.deliver("a", "a\n");
+    run_one_batch(&inbox.storage).unwrap();
+    let backup = inbox.copy_of_storage();
+    inbox.deliver("b", "b\n");
+    run_one_batch(&inbox.storage).unwrap();
+
+    inbox.deliver("c", "c\n");
+    let refusal = cause(run_one_batch(&backup));
+    assert!(refusal.contains("may have deleted input"), "{refusal}");
+    run_one_batch(&inbox.storage).unwrap();
+    let mut hidden = fs::read_dir(output.path().join(".in-progress")).unwrap();
+    let records = fs::read_to_string(hidden.next().unwrap().unwrap().path());
+    assert_eq!(records.unwrap(), "abc");
 }
 
 #[test]

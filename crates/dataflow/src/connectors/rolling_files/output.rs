@@ -280,11 +280,18 @@ impl Output for RollingOutput {
         }
     }
 
-    /// Published files may be gone, so nothing can be read. Accepting an empty buffer lets the job
-    /// refuse two sinks in one directory.
-    fn read_back(&mut self, _: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let is_empty = buffer.is_empty().then_some(());
-        is_empty.ok_or_else(|| ErrorKind::Unsupported.into())
+    /// Published files may be gone, so only the file that grows can be read. Accepting an empty
+    /// buffer lets the job refuse two sinks in one directory.
+    fn read_back(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if buffer.is_empty() {
+            return Ok(());
+        }
+        let (part, length) = self.newest_part()?;
+        let end = offset.saturating_add(buffer.len() as u64);
+        if offset < part.start || end > part.start + length {
+            return Err(ErrorKind::Unsupported.into());
+        }
+        File::open(self.hidden_path(part))?.read_exact_at(buffer, offset - part.start)
     }
 
     fn check_resumption(&mut self, points: &[CommitPoint], is_rollback: bool) -> io::Result<()> {
