@@ -187,16 +187,33 @@ fn file_traffic(process: &Server) -> u64 {
     counters.map(|(_, n)| n.parse::<u64>().unwrap()).sum()
 }
 
-#[test]
-#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
-fn traffic_of_the_driver_and_files_of_the_cluster_do_not_grow() {
-    const BATCHES: usize = 20;
-    let (cluster, address) = Server::cluster("127.0.0.1:0", "2");
-    let (proxy, network) = start_proxy(&address);
-    let mut job = Job::new();
-    let mut driver = job.start(&cluster, &proxy, &["--reads=30", "--tasks=2"]);
-    // Returns the driver's bytes per batch, and the bytes of state.
-    let mut measure = |keys| {
+/// A large state is written in full, and then as this many increments.
+const INCREMENTS: usize = 64;
+
+/// A job on a cluster of its own. The driver sends its listing of the input with each batch, so two
+/// jobs can be compared only if they have as many files.
+struct MeasuredJob {
+    driver: Server,
+    cluster: Server,
+    job: Job,
+    driver_bytes_per_batch: u64,
+    state_bytes: u64,
+}
+
+impl MeasuredJob {
+    fn with_keys(keys: usize) -> Self {
+        let (cluster, address) = Server::cluster("127.0.0.1:0", "2");
+        let (proxy, network) = start_proxy(&address);
+        let mut job = Job::new();
+        let mut driver = job.start(&cluster, &proxy, &["--reads=30", "--tasks=2"]);
+        let snapshots = job.path("output/snapshots");
+
+        // A small state has no increments, so the storage keeps the files of two batches at most.
+        job.add_file(0..2_000);
+        job.assert_complete(&mut driver);
+        job.await_batches(&mut driver, 10);
+        assert!(files(&snapshots, "*").len() < 15);
+
         job.add_file(job.counts.len()..keys);
         job.assert_complete(&mut driver);
         let traffic = |driver: &Server| network.load(Ordering::Relaxed) + file_traffic(driver);
@@ -205,29 +222,53 @@ fn traffic_of_the_driver_and_files_of_the_cluster_do_not_grow() {
             (snapshots.find(|id| *id > 0).unwrap(), traffic(driver))
         };
         let before = sample(&job, &driver);
-        for batch in 0..BATCHES {
+        for batch in 0..20 {
             job.add_file(batch * 10..batch * 10 + 10);
             job.await_batches(&mut driver, 1);
         }
+        // The driver handles the names of the increments, so the mean must cover a whole cycle.
+        let cycle_end = before.0 + INCREMENTS as u64 + 1;
+        wait_while_running(&mut driver, || job.snapshot() >= cycle_end);
         let after = sample(&job, &driver);
         job.assert_complete(&mut driver);
         // The counting tasks are operator 1. A listing may see their files of two snapshots.
-        let state = files(&job.path("output/snapshots"), "state-1.0-*");
+        let state = files(&snapshots, "state-1.0-*");
         let lengths = state
             .iter()
             .filter_map(|path| Some(path.metadata().ok()?.len()));
-        (
-            (after.1 - before.1) / (after.0 - before.0),
-            2 * lengths.max().unwrap_or(0),
-        )
-    };
-    let (small, large) = (measure(2_000), measure(20_000));
+        Self {
+            driver,
+            cluster,
+            job,
+            driver_bytes_per_batch: (after.1 - before.1) / (after.0 - before.0),
+            state_bytes: 2 * lengths.max().unwrap_or(0),
+        }
+    }
+
+    fn bytes(&self) -> (u64, u64) {
+        (self.driver_bytes_per_batch, self.state_bytes)
+    }
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "reads /proc")]
+fn traffic_of_the_driver_and_files_of_the_cluster_do_not_grow() {
+    // Both states are large enough for increments.
+    let small = MeasuredJob::with_keys(16_000).bytes();
+    let measured = MeasuredJob::with_keys(160_000);
+    let large = measured.bytes();
     eprintln!("bytes of the driver per batch, and of state: {small:?}, then {large:?}");
     assert!(large.1 > 9 * small.1 && large.1 > 10 * small.0);
     assert!(large.0 * 2 <= small.0 * 3);
 
-    // After more than 40 batches, there is nothing for a new worker to replay. A worker keeps the
-    // blocks of one batch, and the storage the files of two.
+    // After more than 100 batches, there is nothing for a new worker to replay. A worker keeps the
+    // blocks of one batch, and the storage one cycle of increments for each counting task.
+    let MeasuredJob {
+        mut driver,
+        cluster,
+        job,
+        ..
+    } = measured;
     assert_eq!(
         files(cluster.directory.path(), "**/Step*"),
         [""; 0].map(PathBuf::from)
@@ -235,7 +276,7 @@ fn traffic_of_the_driver_and_files_of_the_cluster_do_not_grow() {
     let mut blocks = files(cluster.directory.path(), "**/session-*/**/*.arrow");
     blocks.retain(|path| path.exists());
     assert!(blocks.len() <= 16, "{blocks:#?}");
-    assert!(files(&job.path("output/snapshots"), "*").len() < 15);
+    assert!(files(&job.path("output/snapshots"), "*").len() < 15 + 2 * INCREMENTS);
 
     // Ballista also writes an empty result for each task, and deletes it a minute after its stage
     // has succeeded. The stage that is running when the driver is killed does not count.
