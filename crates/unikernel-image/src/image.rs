@@ -83,13 +83,20 @@ impl Image {
             .output()
             .ok()?;
         let found = String::from_utf8(found.stdout).ok()?;
-        // The innermost frame comes first; frames of the standard library are skipped.
-        let frames = found
-            .lines()
-            .map(|line| line.trim_start_matches(" (inlined by) "));
-        let mut own = frames.filter(|line| !line.contains("/rustc/") && !line.contains("??"));
-        own.next().map(str::to_owned)
+        innermost_own_frame(&found).map(str::to_owned)
     }
+}
+
+/// The first frame in the output of `addr2line` that is known, and not in the standard library.
+fn innermost_own_frame(frames: &str) -> Option<&str> {
+    // The compiler records the second path if the toolchain has the component `rust-src`.
+    let is_in_standard_library =
+        |frame: &str| frame.contains("/rustc/") || frame.contains("/lib/rustlib/src/rust/");
+    frames
+        .lines()
+        .map(|line| line.trim_start_matches(" (inlined by) "))
+        .filter(|frame| !frame.contains("??"))
+        .find(|frame| !is_in_standard_library(frame))
 }
 
 /// Truncates an ELF file after its last segment, and drops its section table.
@@ -117,3 +124,19 @@ fn strip_elf(elf: &[u8]) -> Result<Vec<u8>> {
 
 const ELF_HEADER: usize = 64;
 const PROGRAM_HEADER: usize = 56;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn standard_library_is_skipped_with_and_without_its_sources() {
+        let own = "faults::main at /images/faults/src/main.rs:21";
+        for root in ["/rustc/20ddd0171", "/toolchain/lib/rustlib/src/rust"] {
+            let library = format!("read_volatile at {root}/library/core/src/ptr/mod.rs:2163");
+            let frames = format!("{library}\n (inlined by) {own}\n");
+            assert_eq!(innermost_own_frame(&frames), Some(own));
+            assert_eq!(innermost_own_frame(&library), None);
+        }
+    }
+}
