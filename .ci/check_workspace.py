@@ -60,6 +60,7 @@ TESTED_BY_SHARDS = {
     "crates/rdd/tests/sources.rs",
     "crates/fraud/tests/kafka.rs",
     "a_character_is_compared_with_its_saved_code",
+    "append_compares_a_column_that_only_some_files_have",
     "compressed_pages_round_trip",
     "decimals_keep_all_digits",
     "kafka_settings_that_a_source_does_not_use",
