@@ -7,7 +7,8 @@
 //! phase and kicks it.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering, fence};
+use std::thread;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -36,6 +37,8 @@ pub(crate) struct VcpuHandle {
     phase: AtomicU8,
     /// The vCPU was notified since its last check for events, so further kicks are redundant.
     is_notified: AtomicBool,
+    /// The number of threads that wait in [`Self::lock`].
+    waiters: AtomicUsize,
 }
 
 impl VcpuHandle {
@@ -46,19 +49,43 @@ impl VcpuHandle {
             page,
             phase: AtomicU8::new(ThreadPhase::OutsideGuest as u8),
             is_notified: AtomicBool::new(false),
+            waiters: AtomicUsize::new(0),
         }
     }
 
     /// Locks the vCPU, kicking it out of the guest if necessary.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Vcpu> {
-        let mut vcpu = self.vcpu.try_lock();
+        if let Some(vcpu) = self.vcpu.try_lock() {
+            return vcpu;
+        }
+        self.waiters.fetch_add(1, Ordering::SeqCst);
         loop {
-            if let Some(vcpu) = vcpu {
-                return vcpu;
-            }
             // Kick again after each timeout, because a kick can be lost.
             self.kicker.lock().kick();
-            vcpu = self.vcpu.try_lock_for(Duration::from_millis(2));
+            if let Some(vcpu) = self.vcpu.try_lock_for(Duration::from_millis(2)) {
+                self.waiters.fetch_sub(1, Ordering::SeqCst);
+                return vcpu;
+            }
+        }
+    }
+
+    /// Whether a thread waits in [`Self::lock`].
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.waiters.load(Ordering::SeqCst) > 0
+    }
+
+    /// Lets each waiting thread take the lock, and then takes it back.
+    ///
+    /// `bump` alone serves only parked threads. A waiter that shares a host core with the vCPU
+    /// yields until its timeout is over, and so is never parked while the vCPU runs.
+    pub(crate) fn serve_waiters(&self, vcpu: &mut MutexGuard<'_, Vcpu>) {
+        MutexGuard::bump(vcpu);
+        if self.has_waiters() {
+            MutexGuard::unlocked(vcpu, || {
+                while self.has_waiters() {
+                    thread::yield_now();
+                }
+            });
         }
     }
 

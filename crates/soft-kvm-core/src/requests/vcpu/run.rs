@@ -79,8 +79,7 @@ impl VcpuFile {
                 if let Some(result) = self.run_iteration(vcpu, &mut call)? {
                     return result;
                 }
-                // Hand the lock to any VMM thread that is waiting to access the vCPU.
-                MutexGuard::bump(vcpu);
+                self.handle.serve_waiters(vcpu);
             }
         })
     }

@@ -1,3 +1,5 @@
+use std::thread;
+
 use crate::devices::irqchip::Access;
 use crate::{CopiedArgument, RunPage, Vm, codes};
 
@@ -38,4 +40,24 @@ fn cpu_model_is_fixed_after_first_run() {
     vcpu.handle.lock().has_run = false;
     assert_eq!(vcpu.set_cpuid(&mut vcpu.handle.lock(), Vec::new()), Ok(0));
     assert_ne!(model(), first);
+}
+
+#[test]
+fn waiter_gets_the_vcpu_before_the_next_time_slice() {
+    let vm = Vm::new();
+    let file = vm.create_vcpu(0, RunPage::anonymous().unwrap()).unwrap();
+    let handle = &file.handle;
+    for _ in 0..100 {
+        thread::scope(|scope| {
+            let mut vcpu = handle.lock();
+            vcpu.has_run = false;
+            scope.spawn(|| handle.lock().has_run = true);
+            // The waiter has only just started to wait, so it is probably not parked yet.
+            while !handle.has_waiters() {
+                thread::yield_now();
+            }
+            handle.serve_waiters(&mut vcpu);
+            assert!(vcpu.has_run);
+        });
+    }
 }
