@@ -79,6 +79,7 @@ impl VcpuHandle {
     /// `bump` alone serves only parked threads. A waiter that shares a host core with the vCPU
     /// yields until its timeout is over, and so is never parked while the vCPU runs.
     pub(crate) fn serve_waiters(&self, vcpu: &mut MutexGuard<'_, Vcpu>) {
+        // A thread that takes the lock back after `MutexGuard::unlocked` is not in `waiters`.
         MutexGuard::bump(vcpu);
         if self.has_waiters() {
             MutexGuard::unlocked(vcpu, || {
