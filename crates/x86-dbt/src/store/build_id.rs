@@ -1,10 +1,13 @@
 //! Identifies the inputs of translation that are constant in a process: the build and the host.
 
+use std::arch::asm;
 use std::arch::x86_64::__cpuid_count;
 use std::ffi::{c_int, c_void};
 use std::{ptr, slice};
 
 use twox_hash::XxHash3_64;
+
+const CHUNK_SIZE: usize = 16 << 10;
 
 /// Returns a hash of the host's CPU features and of the executable or library that contains this
 /// crate.
@@ -66,11 +69,33 @@ unsafe extern "C" fn visit(object: *mut libc::dl_phdr_info, _: usize, hash: *mut
         Some(id) => XxHash3_64::oneshot(id),
         // Some linkers add no build ID. Hash the code and constants instead, which takes a few
         // milliseconds.
-        None => constant.map(bytes).fold(0, XxHash3_64::oneshot_with_seed),
+        None => constant.map(bytes).fold(0, hash_segment),
     };
     // SAFETY: `fingerprint` passes a pointer to its variable.
     unsafe { hash.cast::<u64>().write(found) };
     1
+}
+
+/// Hashes a segment of the running binary.
+///
+/// The address sanitizer ends a program that reads the padding between two constants. It does not
+/// check assembly, so the segment is copied with `rep movsb`, and the copy is hashed.
+fn hash_segment(seed: u64, segment: &[u8]) -> u64 {
+    let mut buffer = [0; CHUNK_SIZE];
+    segment.chunks(CHUNK_SIZE).fold(seed, |seed, chunk| {
+        let copy = &mut buffer[..chunk.len()];
+        // SAFETY: the slices have the same length, and `asm!` starts with the direction flag clear.
+        unsafe {
+            asm!(
+                "rep movsb",
+                inout("rsi") chunk.as_ptr() => _,
+                inout("rdi") copy.as_mut_ptr() => _,
+                inout("rcx") chunk.len() => _,
+                options(nostack, preserves_flags),
+            );
+        }
+        XxHash3_64::oneshot_with_seed(seed, copy)
+    })
 }
 
 fn gnu_build_id(mut notes: &[u8]) -> Option<&[u8]> {
@@ -102,5 +127,17 @@ mod tests {
             Some(id) => assert_eq!(hash, XxHash3_64::oneshot(id)),
             None => assert_ne!(hash, 0),
         }
+    }
+
+    #[test]
+    fn segment_hash_depends_on_both_ends_of_each_chunk() {
+        let segment = vec![0; CHUNK_SIZE + 100];
+        let original = hash_segment(0, &segment);
+        for offset in [0, CHUNK_SIZE - 1, CHUNK_SIZE, segment.len() - 1] {
+            let mut changed = segment.clone();
+            changed[offset] = 1;
+            assert_ne!(hash_segment(0, &changed), original, "offset {offset}");
+        }
+        assert_ne!(hash_segment(1, &segment), original);
     }
 }
