@@ -3,8 +3,10 @@
 #![expect(unsafe_code, reason = "`fork` has no safe interface")]
 
 use std::cell::Cell;
+use std::ffi::{c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
+use std::sync::Barrier;
 
 use iced_x86::code_asm::*;
 use x86_dbt::emulator::{Emulator, Mode, Protection};
@@ -263,6 +265,36 @@ fn children_create_one_store_at_the_same_time() {
         }
     };
     [(); 4].map(|()| spawn(open_all)).into_iter().for_each(join);
+}
+
+#[test]
+fn a_child_opens_a_store_although_another_thread_held_the_loaders_lock() {
+    unsafe extern "C" fn hold(_: *mut libc::dl_phdr_info, _: usize, barrier: *mut c_void) -> c_int {
+        // SAFETY: the test passes a pointer to its barrier.
+        let barrier = unsafe { &*barrier.cast::<Barrier>() };
+        barrier.wait();
+        barrier.wait();
+        1
+    }
+    let directory = tempfile::tempdir().unwrap();
+    TranslationStore::open(directory.path().join("parent")).unwrap();
+    let barrier = Barrier::new(2);
+    let child = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let argument = (&raw const barrier).cast_mut().cast();
+            // SAFETY: `hold` takes a pointer to a barrier, which outlives the call.
+            unsafe { libc::dl_iterate_phdr(Some(hold), argument) }
+        });
+        barrier.wait();
+        let child = spawn(|| {
+            // SAFETY: the call has no preconditions. The signal ends a child in a deadlock.
+            unsafe { libc::alarm(60) };
+            TranslationStore::open(directory.path().join("child")).unwrap();
+        });
+        barrier.wait();
+        child
+    });
+    join(child);
 }
 
 #[test]

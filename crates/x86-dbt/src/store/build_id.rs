@@ -3,8 +3,10 @@
 use std::arch::asm;
 use std::arch::x86_64::__cpuid_count;
 use std::ffi::{c_int, c_void};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::{ptr, slice};
 
+use libc::Elf64_Phdr;
 use twox_hash::XxHash3_64;
 
 const CHUNK_SIZE: usize = 16 << 10;
@@ -12,10 +14,7 @@ const CHUNK_SIZE: usize = 16 << 10;
 /// Returns a hash of the host's CPU features and of the executable or library that contains this
 /// crate.
 pub(super) fn fingerprint() -> u64 {
-    let mut build = 0_u64;
-    // SAFETY: `visit` takes a pointer to a `u64`, and keeps none of its arguments.
-    unsafe { libc::dl_iterate_phdr(Some(visit), (&raw mut build).cast()) };
-    XxHash3_64::oneshot_with_seed(build, host().map(u32::to_le_bytes).as_flattened())
+    XxHash3_64::oneshot_with_seed(build(), host().map(u32::to_le_bytes).as_flattened())
 }
 
 fn host() -> [u32; 9] {
@@ -39,41 +38,85 @@ fn host() -> [u32; 9] {
     ]
 }
 
-/// The callback for `dl_iterate_phdr`. If `object` is the binary that contains this code, writes
-/// the binary's hash to `hash` and ends the iteration.
-unsafe extern "C" fn visit(object: *mut libc::dl_phdr_info, _: usize, hash: *mut c_void) -> c_int {
+/// Returns the hash of the binary that contains this code.
+///
+/// It is computed only once, because `dl_iterate_phdr` takes a lock that glibc does not release in
+/// the child of a fork. A `OnceLock` could stay locked in a child, too.
+fn build() -> u64 {
+    const UNKNOWN: u64 = 0;
+    static HASH: AtomicU64 = AtomicU64::new(UNKNOWN);
+    let mut hash = HASH.load(Ordering::Relaxed);
+    if hash == UNKNOWN {
+        let mut own: Option<Binary> = None;
+        // SAFETY: `visit` takes a pointer to an `Option<Binary>`.
+        unsafe { libc::dl_iterate_phdr(Some(visit), (&raw mut own).cast()) };
+        hash = own.map_or(UNKNOWN, Binary::hash);
+        HASH.store(hash, Ordering::Relaxed);
+    }
+    hash
+}
+
+/// The callback for `dl_iterate_phdr`. If `object` is the binary that contains this code, writes it
+/// to `own` and ends the iteration.
+unsafe extern "C" fn visit(object: *mut libc::dl_phdr_info, _: usize, own: *mut c_void) -> c_int {
     // SAFETY: the C library passes a valid `dl_phdr_info`.
     let object = unsafe { &*object };
     if object.dlpi_phdr.is_null() {
         return 0;
     }
-    // SAFETY: `dlpi_phdr` points to `dlpi_phnum` program headers.
+    // SAFETY: `dlpi_phdr` points to `dlpi_phnum` program headers. Only those of our own binary are
+    // kept, which stays loaded while this code runs.
     let headers = unsafe { slice::from_raw_parts(object.dlpi_phdr, object.dlpi_phnum.into()) };
-    let start = |header: &libc::Elf64_Phdr| object.dlpi_addr.wrapping_add(header.p_vaddr);
-    let constant = headers
-        .iter()
-        .filter(|header| header.p_type == libc::PT_LOAD && header.p_flags & libc::PF_W == 0);
-    let contains = |address: u64| {
-        (constant.clone()).any(|header| address.wrapping_sub(start(header)) < header.p_filesz)
+    let binary = Binary {
+        base: object.dlpi_addr,
+        headers,
     };
-    if !contains((visit as *const ()).addr() as u64) {
+    if !binary.is_read_only((visit as *const ()).addr() as u64) {
         return 0;
     }
-    let bytes = |header: &libc::Elf64_Phdr| {
-        let start = ptr::with_exposed_provenance::<u8>(start(header) as usize);
-        // SAFETY: only called for parts of the read-only segments of the running object.
-        unsafe { slice::from_raw_parts(start, header.p_filesz as usize) }
-    };
-    let notes = (headers.iter()).filter(|it| it.p_type == libc::PT_NOTE && contains(start(it)));
-    let found = match notes.map(bytes).find_map(gnu_build_id) {
-        Some(id) => XxHash3_64::oneshot(id),
-        // Some linkers add no build ID. Hash the code and constants instead, which takes a few
-        // milliseconds.
-        None => constant.map(bytes).fold(0, hash_segment),
-    };
-    // SAFETY: `fingerprint` passes a pointer to its variable.
-    unsafe { hash.cast::<u64>().write(found) };
+    // SAFETY: `build` passes a pointer to its variable.
+    unsafe { own.cast::<Option<Binary>>().write(Some(binary)) };
     1
+}
+
+/// A loaded executable or library.
+#[derive(Clone, Copy)]
+struct Binary {
+    base: u64,
+    headers: &'static [Elf64_Phdr],
+}
+
+impl Binary {
+    fn start(self, header: &Elf64_Phdr) -> u64 {
+        self.base.wrapping_add(header.p_vaddr)
+    }
+
+    fn read_only_segments(self) -> impl Iterator<Item = &'static Elf64_Phdr> {
+        self.headers
+            .iter()
+            .filter(|header| header.p_type == libc::PT_LOAD && header.p_flags & libc::PF_W == 0)
+    }
+
+    fn is_read_only(self, address: u64) -> bool {
+        self.read_only_segments()
+            .any(|header| address.wrapping_sub(self.start(header)) < header.p_filesz)
+    }
+
+    fn hash(self) -> u64 {
+        let bytes = |header: &Elf64_Phdr| {
+            let start = ptr::with_exposed_provenance::<u8>(self.start(header) as usize);
+            // SAFETY: only called for parts of the read-only segments of the running binary.
+            unsafe { slice::from_raw_parts(start, header.p_filesz as usize) }
+        };
+        let notes = (self.headers.iter())
+            .filter(|it| it.p_type == libc::PT_NOTE && self.is_read_only(self.start(it)));
+        match notes.map(bytes).find_map(gnu_build_id) {
+            Some(id) => XxHash3_64::oneshot(id),
+            // Some linkers add no build ID. Hash the code and constants instead, which takes a few
+            // milliseconds.
+            None => self.read_only_segments().map(bytes).fold(0, hash_segment),
+        }
+    }
 }
 
 /// Hashes a segment of the running binary.
@@ -120,9 +163,7 @@ mod tests {
     #[test]
     fn fingerprint_uses_elf_build_id() {
         let program = std::fs::read(std::env::current_exe().unwrap()).unwrap();
-        let mut hash = 0_u64;
-        // SAFETY: as in `fingerprint`.
-        unsafe { libc::dl_iterate_phdr(Some(visit), (&raw mut hash).cast()) };
+        let hash = build();
         match object::File::parse(&*program).unwrap().build_id().unwrap() {
             Some(id) => assert_eq!(hash, XxHash3_64::oneshot(id)),
             None => assert_ne!(hash, 0),
