@@ -45,6 +45,9 @@ train() {
 }
 
 cargo build --locked --release -p boot
+# Download the guest first. Under the library, apt's processes would write to the profile too, and
+# one that is killed while it writes would leave it truncated.
+"$target/release/boot" --engine dbt --run true < /dev/null >&2
 build "-Cprofile-generate=$counts"
 # Build scripts have left counts of their own.
 rm -rf "$counts"
