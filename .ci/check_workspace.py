@@ -23,9 +23,6 @@ LAYERED_CRATES = ["dataflow"]
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
     "cli-output",
-    "example-fraud",
-    "example-migrate",
-    "example-raft-kv",
     "test-support",
     "unikernel",
     "workspace-hack",
@@ -40,8 +37,8 @@ TESTED_BY_SHARDS = {
     "crates/dataflow/tests/kafka_elections.rs",
     "crates/dataflow/tests/kafka_sink.rs",
     "crates/dataflow/tests/kafka_source.rs",
-    "crates/blocking-store/src/settings.rs",
-    "crates/blocking-store/src/upload.rs",
+    "crates/parts/internal/blocking-store/src/settings.rs",
+    "crates/parts/internal/blocking-store/src/upload.rs",
     "crates/chandy-lamport/examples/verify_snapshots.rs",
     "crates/rdd/examples/copy_lines.rs",
     "crates/rdd/src/iso_dates.rs",
@@ -58,7 +55,7 @@ TESTED_BY_SHARDS = {
     "crates/rdd/tests/parquet_rows/whole_columns.rs",
     "crates/rdd/tests/rows/typed.rs",
     "crates/rdd/tests/sources.rs",
-    "crates/fraud/tests/kafka.rs",
+    "examples/fraud/tests/kafka.rs",
     "a_character_is_compared_with_its_saved_code",
     "append_compares_a_column_that_only_some_files_have",
     "compressed_pages_round_trip",
@@ -120,7 +117,7 @@ def edges() -> Iterator[str]:
     users = {rule["crate"]: rule.get("wrappers", []) for rule in rules}
     for directory, package in packages().items():
         name = package["name"]
-        if directory.parent.name == "crates" and name not in users.keys() | WITHOUT_EDGE_RULE:
+        if directory.is_relative_to("crates") and name not in users.keys() | WITHOUT_EDGE_RULE:
             yield f"deny.toml has no rule for {name}: list the packages that may use it"
         for used in {dependency["name"] for dependency in package["dependencies"]}:
             if used in users and name not in users[used]:
@@ -138,7 +135,7 @@ def features() -> Iterator[str]:
     for core in cores():
         for build in sorted(builds(f"--package={core}") - together):
             others = [other for other in together if other.split()[:2] == build.split()[:2]]
-            yield f"{core} rebuilds {others} as {build}: add the features to crates/workspace-hack"
+            yield f"{core} rebuilds {others} as {build}: add the features to crates/parts/internal/workspace-hack"
 
 
 def layers() -> Iterator[str]:

@@ -304,7 +304,7 @@ step_features() {
 # Each package builds without the features that its neighbours enable.
 step_alone() {
   local manifest core
-  for manifest in {crates,examples,examples/course}/*/Cargo.toml; do
+  for manifest in {crates,crates/parts/*,examples,examples/course}/*/Cargo.toml; do
     [[ $manifest == */rdd-ballista/* ]] ||
       cargo check -q --manifest-path "$manifest" --no-default-features
   done

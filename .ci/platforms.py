@@ -32,8 +32,8 @@ def statements() -> dict[str, tuple[str, str]]:
     metadata = subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"])
     found = {}
     for package in json.loads(metadata)["packages"]:
-        readme = Path("crates", package["name"], "README.md")
-        if not readme.exists():
+        readme = Path(package["manifest_path"]).relative_to(Path.cwd()).with_name("README.md")
+        if not readme.is_relative_to("crates") or not readme.exists():
             continue
         match, version = STATEMENT.search(readme.read_text()), package["rust_version"]
         if not match or match[1] not in TARGETS or match[2] != version:

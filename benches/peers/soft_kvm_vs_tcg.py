@@ -3,7 +3,7 @@
 
 soft_kvm_vs_tcg.py [ROUNDS [tuned]]: needs gcc, qemu-system-x86_64, libstb-dev, and
 `cargo build --release -p boot -p soft-kvm`. With `tuned` it measures the library of the packages,
-which crates/soft-kvm/tune.sh builds.
+which crates/parts/kvm/soft-kvm/tune.sh builds.
 """
 
 import os

@@ -21,7 +21,7 @@ else
     built=$(cargo metadata --format-version 1 --no-deps | sed 's/.*"target_directory":"\([^"]*\)".*/\1/')
     program=$built/$target/release/boot
     # The preloaded library must share the VMM's libc, so it is built separately.
-    if ../../crates/soft-kvm/tune.sh >&2; then
+    if ../../crates/parts/kvm/soft-kvm/tune.sh >&2; then
         built=$built/tuned
     elif [ $? = 3 ]; then
         echo "softmetal-kvm is built without a profile, and needs more processor time" >&2
@@ -60,7 +60,7 @@ fi
 ln -s ../boot "$work/$name/qemu/qemu-system-x86_64"
 cp -r README.md doc "$work/$name/doc"
 mkdir "$work/$name/doc/softmetal-kvm"
-cp -r ../../crates/soft-kvm/README.md ../../crates/soft-kvm/doc "$work/$name/doc/softmetal-kvm"
+cp -r ../../crates/parts/kvm/soft-kvm/README.md ../../crates/parts/kvm/soft-kvm/doc "$work/$name/doc/softmetal-kvm"
 cp ../../LICENSE* "$work/$name/doc"
 tar -C "$work" --owner 0 --group 0 -cJf "$into/$name-x86_64.tar.xz" "$name"
 echo "$into/$name-x86_64.tar.xz"

@@ -7,7 +7,7 @@ use chandy_lamport::recovery::SkipReason;
 use chandy_lamport::{Directory, Manifest, Schedule, SnapshotId, Storage, recover};
 
 #[cfg(feature = "s3")]
-#[path = "../../blocking-store/tests/s3_server/mod.rs"]
+#[path = "../../parts/internal/blocking-store/tests/s3_server/mod.rs"]
 mod s3_server;
 
 #[cfg(feature = "object-store")]

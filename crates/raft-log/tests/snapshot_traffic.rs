@@ -8,7 +8,7 @@ use raft_log::{
     Snapshot, StateRole,
 };
 
-/// The election timeout in microseconds, as in `crates/raft-kv`.
+/// The election timeout in microseconds, as in `examples/raft-kv`.
 const ELECTION_TIMEOUT: u64 = 300_000;
 /// One gigabit per second.
 const BYTES_PER_MICROSECOND: u64 = 125;

@@ -182,7 +182,7 @@ fn main() {
 fn counts_cargo_benchmarks() {
     require!(program "apt-get");
     let given = TempFile::new("timed.rs", BENCH.as_bytes());
-    let markers = concat!(env!("CARGO_MANIFEST_DIR"), "/../count-all");
+    let markers = concat!(env!("CARGO_MANIFEST_DIR"), "/../parts/guests/count-all");
     let manifest = format!(
         "[package]\nname = 'mine'\nedition = '2021'\n[workspace]\n\
          [dependencies]\ncount-all = {{ path = {markers:?}, default-features = false }}\n\

@@ -18,7 +18,7 @@ mod memory;
 mod raft_node_cluster;
 // Linking `raft-node-sim` would replace the C library's `write` and clocks in every target.
 #[cfg(feature = "full")]
-#[path = "../../../crates/raft-node-sim/src/cluster/disk.rs"]
+#[path = "../../../crates/parts/distributed/raft-node-sim/src/cluster/disk.rs"]
 #[expect(unreachable_pub, reason = "the simulator's public module")]
 mod raft_node_disk;
 mod reached;

@@ -1,6 +1,6 @@
 //! Datasets in a store that denies requests, and delays or loses answers.
 
-#[path = "../../../blocking-store/tests/s3_server/mod.rs"]
+#[path = "../../../parts/internal/blocking-store/tests/s3_server/mod.rs"]
 mod s3_server;
 
 use std::sync::{Arc, Barrier};
