@@ -97,18 +97,10 @@ def source_files() -> list[Path]:
 
 
 def deprecations() -> Iterator[str]:
-    """No `#[deprecated]` is on a `use`, where the compiler ignores it."""
-    rest = r'(?:[^]"]|"(?:[^"\\]|\\.)*")*\]'
-    between = rf"(?:\s|//[^\n]*\n|#\[{rest})*"
-    on_use = re.compile(rf"#\[deprecated{rest}{between}(?:pub(?:\([^)]*\))?\s+)?use\b", re.DOTALL)
+    """No code stays only so that older programs compile."""
     for path in source_files():
-        text = path.read_text() if path.suffix == ".rs" else ""
-        for match in on_use.finditer(text):
-            line = text.count("\n", 0, match.start()) + 1
-            yield (
-                f"{path}:{line}: a deprecated `use` gives no warning: deprecate an alias or a "
-                "wrapper, or name the successor in a doc comment"
-            )
+        if path.suffix == ".rs" and re.search(r"#!?\[deprecated", path.read_text()):
+            yield f"{path} has a deprecated item: delete it, and add its upgrade step"
 
 
 def edges() -> Iterator[str]:

@@ -123,7 +123,7 @@ PYTHON = shlex.quote(sys.executable)
 # The wheels of Spark and Flink contain their jars, and Spark's the Scala compiler.
 SPARK_JARS = shlex.quote(f"{sysconfig.get_path('purelib')}/pyspark/jars")
 FLINK_JARS = shlex.quote(f"{sysconfig.get_path('purelib')}/pyflink/lib")
-BUILD_VMM = "cargo build --release -p boot -p soft-kvm -p softmetal"
+BUILD_VMM = "cargo build --release -p soft-kvm -p softmetal"
 BUILD_RDD = "cargo build --release -p benches --no-default-features -F rdd,rdd-tables"
 # A bench's file name contains a hash.
 RDD_BENCH = (

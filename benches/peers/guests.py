@@ -1,4 +1,4 @@
-"""Runs a shell script in `boot`, in QEMU over soft-kvm, or in QEMU's TCG, and times its parts."""
+"""Runs a shell script in softmetal, in QEMU over soft-kvm, or in QEMU's TCG, and times its parts."""
 
 import os
 import subprocess
@@ -7,18 +7,18 @@ import time
 from pathlib import Path
 
 TARGET = Path(__file__).resolve().parents[2] / "target"
-BOOT = TARGET / "release/boot"
+SOFTMETAL = TARGET / "release/softmetal"
 
 
 def require_programs():
-    if not BOOT.exists():
-        sys.exit("build the programs first: cargo build --release -p boot -p soft-kvm")
+    if not SOFTMETAL.exists():
+        sys.exit("build the programs first: cargo build --release -p softmetal -p soft-kvm")
 
 
 def boot(folder, processors, script, options=()):
     threads = ["--cpus", str(processors), "--threads"] if processors > 1 else []
     shared = ["-k", "6.1", "--memory", "1G", "--share", folder, "--host-tools"]
-    return [BOOT, "--engine", "dbt", *threads, *options, *shared, "--run", script]
+    return [SOFTMETAL, "run", "--engine", "dbt", *threads, *options, *shared, "--run", script]
 
 
 def launcher(profile):

@@ -11,8 +11,8 @@ use guest_paging::PinnedMemory;
 use guest_paging::x86::{Access, AccessKind, Pdptes, Privilege, Processor, Registers, Vendor};
 use unicorn_engine::{Arch, Mode, Prot, RegisterX86, Unicorn};
 
-use paging_model::arena::{self, Random};
-use paging_model::model::{Image, Outcome, WalkRequest};
+use guest_paging::model::arena::{self, Random};
+use guest_paging::model::rules::{Image, Outcome, WalkRequest};
 
 fn main() {
     let seed = std::env::args()

@@ -2,7 +2,7 @@
 """The same QEMU and guest over soft-kvm and with TCG, in turns, with one processor.
 
 soft_kvm_vs_tcg.py [ROUNDS [tuned]]: needs gcc, qemu-system-x86_64, libstb-dev, and
-`cargo build --release -p boot -p soft-kvm`. With `tuned` it measures the library of the packages,
+`cargo build --release -p softmetal -p soft-kvm`. With `tuned` it measures the library of the packages,
 which crates/parts/kvm/soft-kvm/tune.sh builds.
 """
 
@@ -15,7 +15,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from guests import BOOT, TARGET, launcher, qemu, require_programs, run
+from guests import SOFTMETAL, TARGET, launcher, qemu, require_programs, run
 
 HEADER = Path("/usr/include/stb/stb_truetype.h")
 NOTHING = "echo @@ done"
@@ -55,7 +55,7 @@ def measure(folder, rounds, profile):
     times = defaultdict(lambda: defaultdict(list))
     # Short runs vary more, so they are repeated more often.
     for row, script, repeats in ("boot", NOTHING, 5), ("boot and work", WORK, 3):
-        write = [BOOT, "-k", "6.12", "--run", script, "--write-initrd", Path(folder, "initrd")]
+        write = [SOFTMETAL, "run", "-k", "6.12", "--run", script, "--write-initrd", Path(folder, "initrd")]
         subprocess.run(write, check=True, capture_output=True)
         for accelerator in turns(row, rounds * repeats):
             user, system = processor_time(folder, accelerator, profile)

@@ -1,9 +1,9 @@
 #!/bin/sh
-# Installs softmetal, boot and softmetal-kvm from package.sh's archive, without Rust or root.
+# Installs softmetal and softmetal-kvm from package.sh's archive, without Rust or root.
 set -eu
 usage() {
     cat << END
-usage: install.sh [--prefix DIR] ARCHIVE    a file or URL of softmetal-boot-*-x86_64.tar.xz
+usage: install.sh [--prefix DIR] ARCHIVE    a file or URL of softmetal-*-x86_64.tar.xz
        install.sh [--prefix DIR] --remove
 All files go to DIR/lib/softmetal, with links in DIR/bin and DIR/share.
 DIR is ~/.local by default, and /usr/local for root.
@@ -17,8 +17,9 @@ fail() {
 # Lists the links that the unpacked archive $1 needs, relative to the prefix.
 links() (
     cd "$1"
-    for program in softmetal boot softmetal-kvm; do
-        [ ! -f $program ] || echo bin/$program
+    for program in *; do
+        case $program in *.sh | *.so) continue ;; esac
+        [ ! -f "$program" ] || echo "bin/$program"
     done
     [ ! -d share ] || find share -type f
 )
@@ -79,7 +80,8 @@ install() {
     tar -xJ --no-same-owner --strip-components 1 -C "$work/new" -f - < "$file" ||
         fail "cannot unpack $archive"
     [ -f "$work/new/install.sh" ] || fail "$archive is not an archive of package.sh"
-    version=$("$work/new/boot" --version) || fail "boot does not run in $prefix: is it mounted noexec?"
+    version=$("$work/new/softmetal" --version) ||
+        fail "softmetal does not run in $prefix: is it mounted noexec?"
     for link in $(links "$work/new"); do
         if [ -e "$prefix/$link" ] || [ -h "$prefix/$link" ]; then
             is_ours "$link" || fail "$prefix/$link exists: remove it, or use another --prefix"

@@ -33,7 +33,7 @@ pub(crate) fn run(runs: f64) {
 }
 
 struct Guest {
-    boot: PathBuf,
+    softmetal: PathBuf,
     kernel: PathBuf,
     /// Directory for the initial RAM disk.
     directory: PathBuf,
@@ -42,15 +42,15 @@ struct Guest {
 impl Guest {
     fn new() -> Self {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let boot = root.join("target/release/boot");
+        let softmetal = root.join("target/release/softmetal");
         assert!(
-            boot.exists(),
-            "build it first: cargo build --release -p boot"
+            softmetal.exists(),
+            "build it first: cargo build --release -p softmetal"
         );
         let directory = std::env::temp_dir().join(format!("tcg-boot-{}", std::process::id()));
         std::fs::create_dir_all(&directory).expect("a directory");
         let mut guest = Self {
-            boot,
+            softmetal,
             kernel: PathBuf::new(),
             directory,
         };
@@ -62,11 +62,12 @@ impl Guest {
 
     fn write_initrd(&self) -> PathBuf {
         let initrd = self.directory.join("initrd");
-        let mut write = Command::new(&self.boot);
+        let mut write = Command::new(&self.softmetal);
+        write.arg("run");
         write
             .args(["-k", "6.12", "--run", "true", "--write-initrd"])
             .arg(&initrd);
-        assert!(quiet(&mut write).status().expect("boot runs").success());
+        assert!(quiet(&mut write).status().expect("softmetal runs").success());
         initrd
     }
 
@@ -74,7 +75,8 @@ impl Guest {
     fn compare(&self, extra: &str, options: &[&str]) -> [f64; 2] {
         let initrd = self.write_initrd();
         let line = format!("console=ttyS0 quiet panic=-1 {extra}");
-        let mut ours = Command::new(&self.boot);
+        let mut ours = Command::new(&self.softmetal);
+        ours.arg("run");
         ours.args(options);
         ours.args(["--engine", "dbt", "--cmdline", &line, "--kernel"]);
         ours.arg(&self.kernel).arg("--initrd").arg(&initrd);
@@ -102,7 +104,7 @@ fn quiet(command: &mut Command) -> &mut Command {
 }
 
 fn kernel(guests: &Path) -> PathBuf {
-    let packages = std::fs::read_dir(guests).expect("packages that boot has fetched");
+    let packages = std::fs::read_dir(guests).expect("packages that softmetal has fetched");
     let cloud = packages
         .flatten()
         .filter(|entry| entry.file_name().to_string_lossy().contains("-6.12."))

@@ -37,10 +37,10 @@ struct Engine {
 
 /// Runs `runs` rounds of all jobs, or of those in `only`.
 pub(crate) fn run(runs: usize, only: &[String]) {
-    let boot = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/release/boot");
+    let softmetal = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/release/softmetal");
     assert!(
-        boot.exists(),
-        "build it first: cargo build --release -p boot"
+        softmetal.exists(),
+        "build it first: cargo build --release -p softmetal"
     );
     let named = |job: &&str| only.is_empty() || only.iter().any(|name| name == job);
     let jobs: Vec<_> = JOBS.into_iter().filter(named).collect();
@@ -50,7 +50,7 @@ pub(crate) fn run(runs: usize, only: &[String]) {
     );
 
     let input = Input::new(&jobs);
-    let engines = engines(&boot, &input);
+    let engines = engines(&softmetal, &input);
     let mut seconds: BTreeMap<(usize, String), Vec<f64>> = BTreeMap::new();
     for round in 0..runs.max(1) {
         let mut expected: Vec<Job> = Vec::new();
@@ -111,7 +111,7 @@ fn print(engines: &[Engine], jobs: &[&str], seconds: &mut BTreeMap<(usize, Strin
 }
 
 /// This host first, because the others are compared with it.
-fn engines(boot: &Path, input: &Input) -> Vec<Engine> {
+fn engines(softmetal: &Path, input: &Input) -> Vec<Engine> {
     let files = debian::obtain(Flavour::Full, None).expect("Debian's kernel and busybox");
     let mut native = Command::new("sh");
     native
@@ -122,7 +122,7 @@ fn engines(boot: &Path, input: &Input) -> Vec<Engine> {
         command: native,
     }];
     for (name, options) in [("translated", &["--direct=off"][..]), ("boot", &[])] {
-        let mut command = input.guest(boot);
+        let mut command = input.guest(softmetal);
         command.args(options);
         engines.push(Engine {
             name: name.to_owned(),
@@ -132,13 +132,13 @@ fn engines(boot: &Path, input: &Input) -> Vec<Engine> {
 
     let initrd = input.directory.join("initrd");
     let written = input
-        .guest(boot)
+        .guest(softmetal)
         .arg("--write-initrd")
         .arg(&initrd)
         .status();
     assert!(
-        written.expect("boot runs").success(),
-        "boot wrote no RAM disk"
+        written.expect("softmetal runs").success(),
+        "softmetal wrote no RAM disk"
     );
     engines.push(Engine {
         name: "QEMU".to_owned(),
@@ -182,8 +182,9 @@ impl Input {
         Self { directory, script }
     }
 
-    fn guest(&self, boot: &Path) -> Command {
-        let mut command = Command::new(boot);
+    fn guest(&self, softmetal: &Path) -> Command {
+        let mut command = Command::new(softmetal);
+        command.arg("run");
         command.args(["--memory", MEMORY, "--host-tools", "--run", &self.script]);
         command.args(["-k", "6.1", "--share"]).arg(&self.directory);
         command

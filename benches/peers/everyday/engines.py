@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 TARGET = Path(__file__).resolve().parents[3] / "target"
-BOOT = os.path.abspath(os.environ.get("BOOT", TARGET / "release/boot"))
+SOFTMETAL = os.path.abspath(os.environ.get("SOFTMETAL", TARGET / "release/softmetal"))
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ def ours(run: Run, *options: str) -> list[str]:
     devices = {"network": [f"--forward={run.port}:80"], "disk": ["--disk=disk.img,rw"], None: []}
     script = f"PORT=80 ADDRESS=0.0.0.0 DISK=/dev/vda\n{run.script}"
     options += ("--engine=dbt", "--memory=2G", *devices[run.device])
-    return [BOOT, *options, "--", "sh", "-ec", script]
+    return [SOFTMETAL, "run", *options, "--", "sh", "-ec", script]
 
 
 def gvisor(run: Run, access: str) -> list[str]:
@@ -75,7 +75,7 @@ sync; echo o > /proc/sysrq-trigger; sleep 60
 
 def tcg(run: Run) -> list[str]:
     guest = ["--kernel=6.1", "--share=.", "--host-tools", "--run", with_environment(run)]
-    subprocess.run([BOOT, *guest, "--write-initrd=initrd"], check=True, capture_output=True)
+    subprocess.run([SOFTMETAL, "run", *guest, "--write-initrd=initrd"], check=True, capture_output=True)
     kernels = TARGET.glob("guests/linux-image-6.1.*/boot/vmlinuz*")
     kernel = max(str(path) for path in kernels if "cloud" not in path.name)
     command = ["qemu-system-x86_64", "-accel", "tcg", "-cpu", "Nehalem", "-m", "2G", "-nographic"]
@@ -90,8 +90,8 @@ def tcg(run: Run) -> list[str]:
 # The program that each engine needs, and its command.
 ENGINES: dict[str, tuple[str, Callable[[Run], list[str]]]] = {
     "host": ("taskset", host),
-    "ours": (BOOT, ours),
-    "private": (BOOT, lambda run: ours(run, "--private")),
+    "ours": (SOFTMETAL, ours),
+    "private": (SOFTMETAL, lambda run: ours(run, "--private")),
     "gvisor-shared": ("runsc", lambda run: gvisor(run, "shared")),
     "gvisor": ("runsc", lambda run: gvisor(run, "exclusive")),
     "uml": ("linux.uml", user_mode_linux),

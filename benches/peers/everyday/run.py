@@ -3,7 +3,7 @@
 
 Times cover the whole process tree, start included. The engines alternate. `private` is our guest
 with --private, and `gvisor` has exclusive file access, unlike `gvisor-shared`. Needs
-`cargo build --release -p boot` (or BOOT=PROGRAM), and Debian 13's runsc, user-mode-linux and
+`cargo build --release -p softmetal` (or SOFTMETAL=PROGRAM), and Debian 13's runsc, user-mode-linux and
 qemu-system-x86. Jobs whose tools are missing are skipped. Exits with 1 if a run fails.
 """
 

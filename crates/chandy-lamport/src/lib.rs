@@ -16,7 +16,6 @@ extern crate alloc;
 extern crate std;
 
 mod aligned;
-mod compat;
 mod coordinator;
 mod cut;
 mod envelope;
@@ -43,7 +42,6 @@ pub mod storage;
 pub mod tcp;
 mod unaligned;
 
-pub use compat::root::*;
 pub use coordinator::{Action, Coordinator, Event};
 pub use envelope::{Channel, ChannelEnd, Envelope, Marker, SnapshotId, Time};
 pub use key_group::KeyGroups;

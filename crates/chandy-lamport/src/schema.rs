@@ -11,6 +11,3 @@
 //! ```
 
 pub use schema_codec::{SchemaError, from_bytes as restore, to_bytes};
-
-#[expect(deprecated, reason = "a released path")]
-pub use crate::compat::from_bytes;

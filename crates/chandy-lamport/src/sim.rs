@@ -24,5 +24,3 @@ pub use job::{JobOutcome, JobViolation, run_job};
 pub use program::{Item, Program, SequenceSet};
 pub use random::{Outcome, Random, Schedule, run};
 pub use world::{Part, Recording, Setup, Step, World};
-
-pub use crate::compat::sim::*;

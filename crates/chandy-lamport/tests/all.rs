@@ -1,7 +1,6 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod all_interleavings;
-mod compat;
 mod coordination;
 mod coordinator_steps;
 mod lai_yang;

@@ -4,7 +4,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod body;
-mod compat;
 mod connectors;
 mod error;
 mod input;
@@ -21,7 +20,6 @@ pub use body::Poll;
 pub use body::backend::Backend;
 pub use body::message::Record;
 pub use body::shares::InputShare;
-pub use compat::root::*;
 #[cfg(feature = "files")]
 pub use connectors::files::FileOutput;
 #[cfg(feature = "kafka")]

@@ -4,7 +4,6 @@ mod apache_kafka;
 mod broker;
 mod chains;
 mod clock;
-mod compat;
 mod designs;
 mod directories;
 mod durable;

@@ -235,15 +235,21 @@ fn line_output_refuses_merged_and_oversized_lines() {
 
 #[test]
 fn line_output_sends_each_line_of_a_record_as_a_message() {
-    #[expect(deprecated, reason = "released programs call it")]
-    let adjustments: [fn(KafkaOutput) -> KafkaOutput; 2] =
-        [|output| output, KafkaOutput::allow_several_lines];
-    for adjust in adjustments {
-        let topic = Topic::new(1);
-        let job = lines_job(&topic, |n| format!("{n}\n{}\n", n + 100), adjust);
-        run(&job, &snapshots()).unwrap();
-        assert_eq!(contents(&topic), numbers(200));
-    }
+    let topic = Topic::new(1);
+    let job = lines_job(
+        &topic,
+        |n| {
+            format!(
+                "{n}
+{}
+",
+                n + 100
+            )
+        },
+        |output| output,
+    );
+    run(&job, &snapshots()).unwrap();
+    assert_eq!(contents(&topic), numbers(200));
 }
 
 #[test]

@@ -5,7 +5,6 @@
 
 mod backend;
 mod bus;
-mod compat;
 pub mod counters;
 pub mod descriptor;
 mod device;
@@ -24,7 +23,6 @@ mod statistics;
 mod transmit;
 
 pub use backend::{Backend, Busy, FrameQueues, PollStatus};
-pub use compat::*;
 pub use counters::E1000Counters;
 pub use device::{Compat, E1000, E1000Config, E1000State, InvalidState};
 pub use receive::RxOutcome;

@@ -3,7 +3,6 @@
 mod backend;
 mod bursts;
 mod common;
-mod compat;
 mod descriptor;
 mod frames;
 mod hostile;

@@ -390,7 +390,3 @@ pub fn leaf_entry<M: TableMemory>(memory: &M, root: u64, gva: Gva) -> Option<Hpa
 /// global, ignored bits, and the protection key.
 const ALLOWED_FLAGS: u64 = PRESENT | WRITE | USER | 0xf78 | 0x7ff << 52 | NO_EXECUTE;
 const WRITABLE: u8 = 5;
-
-/// Deprecated: use `ValidationError`.
-#[doc(hidden)]
-pub use crate::compat::Refusal;

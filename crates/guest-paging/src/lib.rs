@@ -5,11 +5,13 @@
 mod address;
 pub mod arm;
 mod bits;
-mod compat;
 pub mod direct;
 pub mod ept;
 mod format;
 mod memory;
+#[cfg(feature = "model")]
+#[doc(hidden)]
+pub mod model;
 pub mod nested;
 pub mod npt;
 mod observer;
@@ -29,10 +31,6 @@ pub use paging::{Paging, probe, walk};
 pub use pinned::{PinError, PinnedMemory, PinnedRegion};
 pub use vm_memory;
 pub use walk::{RESTARTS_MAX, WalkError};
-
-/// Deprecated: use `RegionHint`.
-#[doc(hidden)]
-pub use crate::compat::Place;
 
 #[cfg(doctest)]
 #[doc = include_str!("../doc/guide.md")]

@@ -1,7 +1,6 @@
 //! Builds all integration tests as one binary, so that shared code is compiled once.
 
 mod arm;
-mod compat;
 mod composed;
 mod direct;
 mod el2;

@@ -1,10 +1,10 @@
 //! Compares Armv8 table walks with a reference model, for every granule size.
 
 use guest_paging::arm::{self, Access, Context, Fault, FaultKind, Granule, Registers, Stage};
+use guest_paging::model::arena::Random;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::AccessKind;
 use guest_paging::{Gpa, PinnedMemory, Reference, WalkError};
-use paging_model::arena::Random;
 use proptest::prelude::*;
 
 /// Memory size in 64 KiB pages.

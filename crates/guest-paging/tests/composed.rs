@@ -1,6 +1,7 @@
 //! Tests of shadow EPT, shadow NPT and VMCS merging for nested guests, and of watchpoints on guest
 //! physical pages.
 
+use guest_paging::model::arena::Random;
 use guest_paging::nested::{
     self, BackingMemory, Cause, Composed, ComposedEpt, ComposedNpt, ControlBlock, ControlBlocks,
     Layer, Operation, Purpose, Shadowing, Stage, StageAccess, StageFault, Traced,
@@ -9,7 +10,6 @@ use guest_paging::shadow::Trace;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{AccessKind, Processor, Registers, Vendor};
 use guest_paging::{Gpa, PinnedMemory, ept, npt};
-use paging_model::arena::Random;
 use proptest::prelude::*;
 
 pub(super) const CAPABILITIES: ept::Capabilities = ept::Capabilities {

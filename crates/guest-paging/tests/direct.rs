@@ -3,9 +3,9 @@
 use std::cell::Cell;
 
 use guest_paging::direct::{BatchError, Direct, FrameType, Update, ValidationError};
+use guest_paging::model::arena::Random;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::{Gva, Hpa, PinnedMemory, direct};
-use paging_model::arena::Random;
 use proptest::prelude::*;
 
 const FRAME_COUNT: u32 = 32;

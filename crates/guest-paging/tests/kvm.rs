@@ -6,9 +6,9 @@
 
 use crate::support::guest::Guest;
 use guest_paging::PinnedMemory;
+use guest_paging::model::arena::{self, Random};
+use guest_paging::model::rules::{Outcome, WalkRequest};
 use guest_paging::x86::{Access, AccessKind, Privilege, Registers};
-use paging_model::arena::{self, Random};
-use paging_model::model::{Outcome, WalkRequest};
 
 /// Number of cases on which KVM and the walker agreed.
 #[derive(Debug, Default)]

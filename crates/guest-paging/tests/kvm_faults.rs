@@ -12,11 +12,11 @@
 
 use crate::support::guest::Guest;
 use guest_paging::PinnedMemory;
+use guest_paging::model::arena::{self, Random};
+use guest_paging::model::rules::{Image, Mapped, Outcome, WalkRequest};
 use guest_paging::x86::{Access, AccessKind, Privilege, Processor, Registers};
 use kvm_bindings::{kvm_dtable, kvm_regs, kvm_segment};
 use kvm_ioctls::VcpuExit;
-use paging_model::arena::{self, Random};
-use paging_model::model::{Image, Mapped, Outcome, WalkRequest};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 /// The result of a guest's access.

@@ -5,6 +5,7 @@
 use std::cell::{Cell, RefCell};
 
 use crate::composed::{CAPABILITIES, four_levels};
+use guest_paging::model::arena::Random;
 use guest_paging::nested::{
     self, BackingMemory, Cause, Composed, ComposedEpt, Failure, Mapping, Stage, StageAccess,
     StageFault, Structures,
@@ -12,7 +13,6 @@ use guest_paging::nested::{
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::x86::{self, Access, AccessKind, Privilege, Vendor};
 use guest_paging::{Gpa, Gva, Observer, PinnedMemory, TableMemory, WalkError, ept};
-use paging_model::arena::Random;
 use proptest::prelude::*;
 
 /// Number of memory pages. The first [`EPT_PAGES`] pages hold both EPTs and are inaccessible to the

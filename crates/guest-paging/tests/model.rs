@@ -5,9 +5,9 @@
     reason = "random numbers are cut to size"
 )]
 
+use guest_paging::model::arena::{self, Random};
+use guest_paging::model::rules::{Image, Outcome, WalkRequest};
 use guest_paging::x86::{Access, Pdptes};
-use paging_model::arena::{self, Random};
-use paging_model::model::{Image, Outcome, WalkRequest};
 use proptest::prelude::*;
 
 /// Counts each kind of outcome, so that a test can check that all kinds occurred.

@@ -4,10 +4,10 @@
 //! The approach is inspired by the `access` test in kvm-unit-tests. The cases and expected results
 //! come from our own reference model.
 
+use guest_paging::model::arena;
+use guest_paging::model::rules::{Image, Outcome, WalkRequest};
 use guest_paging::x86::{Access, Pdptes, Processor, Registers, Vendor};
 use guest_paging::{Gva, PinnedMemory};
-use paging_model::arena;
-use paging_model::model::{Image, Outcome, WalkRequest};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 
 const PML4: u64 = 0x1000;

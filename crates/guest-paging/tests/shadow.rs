@@ -1,8 +1,8 @@
 //! Tests the shadow paging engine with random guest behavior under every policy.
 
+use guest_paging::model::arena::Random;
+use guest_paging::model::shadow_world::{EventCounts, FRAMES, Mode, World};
 use guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
-use paging_model::arena::Random;
-use paging_model::shadow_world::{EventCounts, FRAMES, Mode, World};
 use proptest::prelude::*;
 
 fn config() -> impl Strategy<Value = Config> {

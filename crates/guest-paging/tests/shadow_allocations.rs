@@ -4,8 +4,8 @@ use guest_paging::shadow::{Config, Guest};
 use guest_paging::x86::{Access, AccessKind, Privilege};
 use guest_paging::{Gpa, Gva};
 
-use paging_model::arena::Random;
-use paging_model::shadow_world::{FRAMES, Mode, World};
+use guest_paging::model::arena::Random;
+use guest_paging::model::shadow_world::{FRAMES, Mode, World};
 use test_support::AllocationCounter;
 
 #[global_allocator]

@@ -1,8 +1,8 @@
 //! Mutation tests that disable each step of the engine and expect the checker to notice.
 
+use guest_paging::model::arena::Random;
+use guest_paging::model::shadow_world::{FRAMES, Mode, World};
 use guest_paging::shadow::{Config, Step, Violation};
-use paging_model::arena::Random;
-use paging_model::shadow_world::{FRAMES, Mode, World};
 
 /// Runs random guests with `step` disabled, and returns whether any check fails. A panic in the
 /// model also counts as detection.

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use crate::support::tables::{EPT, Pages, Tree, X86};
+use guest_paging::model::arena::Random;
 use guest_paging::nested::{self, BackingMemory, Stage, Trace};
 use guest_paging::tlb::{Invept, Invpcid, Invvpid, StageCache, Tag, Tlb, TlbSize};
 use guest_paging::x86::{
@@ -10,7 +11,6 @@ use guest_paging::x86::{
     Vendor,
 };
 use guest_paging::{Exchange, Gpa, Gva, PinnedMemory, Reference, TableMemory, Unbacked, ept};
-use paging_model::arena::Random;
 use proptest::prelude::*;
 use vm_memory::{GuestAddress, GuestMemoryMmap};
 

@@ -2,6 +2,7 @@
 //! each stage.
 
 use guest_paging::arm::{self, Granule, Registers, Stage as ArmStage};
+use guest_paging::model::arena::Random;
 use guest_paging::nested::{
     self, BackingMemory, Cause, Failure, GuestPaging, Purpose, Stage, StageAccess, StageFault,
     Structures, Trace,
@@ -11,7 +12,6 @@ use guest_paging::x86::{Access, AccessKind, Privilege};
 use guest_paging::{
     Exchange, Gpa, Gva, Paging, PinnedMemory, Reference, TableMemory, Unbacked, WalkError, vtd,
 };
-use paging_model::arena::Random;
 use proptest::prelude::*;
 
 /// Number of pages in the backing memory; the upper half contains the tables of the lower stage.

@@ -1,11 +1,11 @@
 //! Compares VT-d second-stage walks with a reference model.
 
+use guest_paging::model::arena::Random;
 use guest_paging::nested::{BackingMemory, Layer, Purpose, Stage, StageAccess, StageFault};
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use guest_paging::vtd::{self, Capabilities, Context, Fault};
 use guest_paging::x86::AccessKind;
 use guest_paging::{Gpa, PinnedMemory, Reference, WalkError};
-use paging_model::arena::Random;
 use proptest::prelude::*;
 
 const PAGES: u64 = 32;

@@ -8,7 +8,6 @@
 // only from lower layers. `block`, `lineage`, `partitioner` and `runner` only re-export items.
 
 pub mod block;
-mod compat;
 mod data;
 mod derived;
 #[cfg(any(feature = "threads", feature = "processes"))]
@@ -45,7 +44,6 @@ pub use parquet;
 #[cfg(any(feature = "csv", feature = "parquet"))]
 pub use {arrow_array, arrow_schema};
 
-pub use compat::root::*;
 pub use data::{Data, Key};
 #[cfg(all(unix, feature = "cluster"))]
 #[doc(hidden)]

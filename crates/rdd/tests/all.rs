@@ -4,7 +4,6 @@ mod actions;
 mod captures;
 mod checkpoints;
 mod cluster;
-mod compat;
 mod conditions;
 mod csv_rows;
 mod datasets;

@@ -210,8 +210,7 @@ fn vocabulary_is_sent_or_refused() {
             .filter(|(number, word)| sent[*number] == **word)
             .count() as u64
     };
-    #[expect(deprecated, reason = "released programs use it")]
-    let unsent = context.broadcast(vocabulary);
+    let unsent = Arc::new(vocabulary);
     let numbers = words.flat_map(move |word| unsent.iter().position(|known| *known == word));
     // The second action must fail too, rather than return wrong numbers from the cache.
     let numbers = numbers.cache();

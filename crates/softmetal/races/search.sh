@@ -2,7 +2,7 @@
 # Searches unmodified modules of Debian's kernel with the system calls in calls/, group by group.
 #   search.sh FOLDER TIME [GROUP...]
 # Each group is searched for TIME, in a subfolder that keeps its log and its races. Needs gcc, and
-# `softmetal` on the PATH or `boot` in $BOOT.
+# `softmetal` on the PATH.
 set -eu
 [ $# -ge 2 ] || { echo "usage: $0 FOLDER TIME [GROUP...]" >&2; exit 2; }
 here=$(dirname "$(realpath "$0")")
@@ -12,7 +12,7 @@ time=$2
 shift 2
 gcc -O1 -static -w -o calls "$here"/calls/*.c
 [ $# -gt 0 ] || set -- $(./calls | cut -d'|' -f1 | uniq)
-search() { if [ -n "${BOOT:-}" ]; then "$BOOT" --races="$time" "$@"; else softmetal races --time "$time" "$@"; fi; }
+search() { softmetal races --time "$time" "$@"; }
 code=0
 for group; do
 	./calls | grep "^$group|" > list || { echo "there is no group $group" >&2; exit 2; }

@@ -1,6 +1,6 @@
-//! The command lines of `softmetal` and `boot`.
+//! The command line of `softmetal`.
 
-mod guest;
+pub(crate) mod guest;
 mod help;
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use clap::error::{ContextKind, ContextValue};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueHint, arg, value_parser};
 use clap_complete::Shell;
 
-use crate::config::{Config, Mode, with_check_race};
+use crate::config::{Config, Mode};
 use crate::{docker, invocation, network_process};
 
 /// A parsed command line.
@@ -35,8 +35,8 @@ pub(crate) enum Request {
     Man(PathBuf),
 }
 
-/// Parses this process's arguments as those of `softmetal`.
-pub(crate) fn parse_softmetal_args() -> Result<Request, clap::Error> {
+/// Parses this process's arguments.
+pub(crate) fn parse_process_args() -> Result<Request, clap::Error> {
     let line: Vec<_> = env::args_os().collect();
     if let Some(request) = request_from_program_name(&line) {
         return Ok(request);
@@ -45,30 +45,6 @@ pub(crate) fn parse_softmetal_args() -> Result<Request, clap::Error> {
         invocation::set_name(&format!("softmetal {}", subcommand.display()));
     }
     parse(&line)
-}
-
-/// Parses this process's arguments as those of `boot`.
-pub(crate) fn parse_boot_args() -> Result<Request, clap::Error> {
-    let line: Vec<_> = env::args_os().collect();
-    if let Some(request) = request_from_program_name(&line) {
-        return Ok(request);
-    }
-    invocation::set_name("boot");
-    let arguments = line.get(1..).unwrap_or_default();
-    if arguments.first().is_some_and(|word| word == "docker") {
-        let parser = docker_command("boot")
-            .name("boot docker")
-            .bin_name("boot docker");
-        return docker::DockerArgs::from_arg_matches(
-            &parser
-                .try_get_matches_from(arguments)
-                .map_err(|error| with_docker_advice(error, &line))?,
-        )
-        .map(Request::Docker);
-    }
-    let renamed = with_check_race(arguments.iter().cloned());
-    let config = Config::parse_with(Config::command(), renamed.as_deref().unwrap_or(arguments))?;
-    Ok(Request::Guest(Box::new(config)))
 }
 
 fn request_from_program_name(line: &[OsString]) -> Option<Request> {
@@ -169,8 +145,7 @@ fn with_docker_advice(mut error: clap::Error, line: &[OsString]) -> clap::Error 
         && line.get(1).is_some_and(|subcommand| subcommand == "docker")
     {
         let client = if word == "docker" { "" } else { "docker " };
-        let command = invocation::command_line_for("docker");
-        let advice = format!("a program follows --, as in '{command} -- {client}{word}'");
+        let advice = format!("a program follows --, as in 'softmetal docker -- {client}{word}'");
         error.insert(
             ContextKind::Suggested,
             ContextValue::StyledStrs(vec![advice.into()]),
@@ -231,22 +206,20 @@ fn command() -> Command {
         .arg_required_else_help(true)
         .subcommands([
             guest::command(Mode::Run),
-            help::with_help_all(docker_command("softmetal")),
+            help::with_help_all(docker_command()),
             guest::command(Mode::Count),
             guest::command(Mode::Races),
         ])
         .subcommands([qemu, kvm, kernels, doctor, completions, man])
 }
 
-fn docker_command(program: &str) -> Command {
+fn docker_command() -> Command {
     docker::DockerArgs::command()
         .name("docker")
         .about("Run a host command with a Docker daemon in a VM")
         .long_about(help::DOCKER)
-        .before_help(format!("Example: {program} docker -- docker compose up"))
-        .override_usage(format!(
-            "{program} docker [OPTIONS] (-- <PROGRAM>... | <COMMAND>)"
-        ))
+        .before_help("Example: softmetal docker -- docker compose up")
+        .override_usage("softmetal docker [OPTIONS] (-- <PROGRAM>... | <COMMAND>)")
 }
 
 /// Prints help or a usage error. Unlike clap's `exit`, fails if the help cannot be written.

@@ -54,18 +54,15 @@ pub(crate) use programs::ProgramArgs;
 pub(crate) use qemu_compat::{Bus, DiskConfig};
 pub(crate) use resolution::Resolution;
 pub(crate) use resolve::Mode;
-pub(crate) use search::{SearchArgs, SearchTime, with_check_race};
+pub(crate) use search::{SearchArgs, SearchTime};
 pub(crate) use share_protocol::virtio_fs_obstacle;
 pub(crate) use state::{StateArgs, log_path};
 pub(crate) use storage::{ShareProtocol, StorageArgs};
 pub(crate) use values::{DirectArg, Forward, RootArg, Tag, Threshold};
 
-/// Boots unmodified Linux without virtualization hardware, as in "boot -- make test".
-///
-/// Without options, Debian's cloud kernel boots to a busybox shell; Ctrl-A x quits. See also
-/// "boot docker --help". The command "softmetal" offers the same features as subcommands.
+/// The options of `run`, `count` and `races`. Each subcommand accepts some of them.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "boot", version)]
+#[command(name = "softmetal")]
 pub(crate) struct Config {
     #[command(flatten, next_help_heading = "Programs in the guest")]
     pub(crate) program: ProgramArgs,
@@ -119,11 +116,17 @@ impl Config {
         })
     }
 
-    /// Parses a command line of `boot`.
+    /// Parses a subcommand and its arguments, without checking that it accepts those options.
     #[cfg(test)]
     pub(crate) fn from_line(line: &str) -> Self {
         let arguments: Vec<_> = line.split(' ').skip(1).map(OsString::from).collect();
-        Self::parse_with(<Self as clap::CommandFactory>::command(), &arguments).unwrap()
+        let mode = match line.split(' ').next() {
+            Some("run") => Mode::Run,
+            Some("count") => Mode::Count,
+            Some("races") => Mode::Races,
+            _ => panic!("{line} names no subcommand"),
+        };
+        crate::cli::guest::parse(mode, &arguments).unwrap()
     }
 
     /// Whether the user gave `option`, rather than accepting its default.
@@ -222,6 +225,6 @@ mod tests {
 
     #[test]
     fn zero_memory_is_rejected() {
-        assert!(Config::try_parse_from(["boot", "--memory", "0"]).is_err());
+        assert!(Config::try_parse_from(["run", "--memory", "0"]).is_err());
     }
 }

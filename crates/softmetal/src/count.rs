@@ -195,7 +195,7 @@ fn run_once(config: &Config, pass: Option<Pass>) -> Result<Counted<PassResults>>
         warm::prepare(&config, &preparation)?.context("the warm snapshot is missing")?;
     let mut session = assembly::prepare(&guest, Some(saved))?;
     let Engine::Dbt(engine) = &mut session.engine else {
-        bail!("--count needs the dbt engine");
+        bail!("count needs the dbt engine");
     };
     session.counter = Some(Counter::new(engine, program));
     let code = session.run_in_place(&guest);

@@ -22,7 +22,7 @@ use linux_guests::size;
 use machine::Board;
 use serde::{Deserialize, Serialize};
 
-use crate::invocation::{self, inform};
+use crate::invocation::inform;
 use crate::os_text;
 use lease::{Lease, Purpose};
 use store::Store;
@@ -152,9 +152,8 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
             let script = export_script(&variables)?;
             join(Purpose::Keep)?.end()?;
             cli_output::print!("{script}");
-            let command = invocation::command_line_for("docker");
             say(format_args!(
-                "docker:  the daemon runs until \"{command} stop\""
+                "docker:  the daemon runs until \"softmetal docker stop\""
             ));
         }
         Some(Action::Stop) => lease::stop(&store)?,

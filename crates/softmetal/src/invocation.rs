@@ -12,7 +12,7 @@ pub(crate) fn set_name(name: &str) {
     NAME.get_or_init(|| name.to_owned());
 }
 
-/// The prefix of messages, such as `softmetal run` or `boot`.
+/// The prefix of messages, such as `softmetal run`.
 pub(crate) fn name() -> &'static str {
     NAME.get().map_or("softmetal", String::as_str)
 }
@@ -20,16 +20,6 @@ pub(crate) fn name() -> &'static str {
 /// The argument that must come first when this program starts itself again.
 pub(crate) fn subcommand() -> Option<&'static str> {
     name().strip_prefix("softmetal ")
-}
-
-/// Formats the command line for `subcommand`, using the program name that the user invoked.
-pub(crate) fn command_line_for(subcommand: &str) -> String {
-    match (name(), subcommand) {
-        ("boot", "run") => "boot".to_owned(),
-        ("boot", "docker") => "boot docker".to_owned(),
-        ("boot", _) => format!("boot --{subcommand}"),
-        _ => format!("softmetal {subcommand}"),
-    }
 }
 
 /// Prints a warning or an error, even in a quiet run.

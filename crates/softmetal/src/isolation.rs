@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn isolated_output_needs_its_own_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let line = format!("boot --isolate --record {}/run", dir.path().display());
+        let line = format!("run --isolate --record {}/run", dir.path().display());
         for (name, is_accepted) in [("run", true), ("run.log", true), ("private", false)] {
             fs::write(dir.path().join(name), "").unwrap();
             let checked = check_output_directories(&Config::from_line(&line));

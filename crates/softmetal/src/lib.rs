@@ -1,5 +1,5 @@
-//! The entry points of the `softmetal` and `boot` commands. To run VMs from Rust, use the crates
-//! `machine` and `linux-guests`.
+//! The entry point of the `softmetal` command. To run VMs from Rust, use the crates `machine` and
+//! `linux-guests`.
 #![deny(unsafe_code)]
 
 mod assembly;
@@ -64,16 +64,8 @@ use invocation::warn;
 
 /// Runs the `softmetal` command. `kvm_library` is the embedded `libsoft_kvm.so`, if any.
 pub fn main(kvm_library: Option<&[u8]>) -> ExitCode {
-    execute(cli::parse_softmetal_args(), kvm_library)
-}
-
-/// Runs the `boot` command.
-pub fn boot_main() -> ExitCode {
-    execute(cli::parse_boot_args(), None)
-}
-
-fn execute(request: Result<Request, clap::Error>, kvm_library: Option<&[u8]>) -> ExitCode {
-    env_log::init();
+    let request = cli::parse_process_args();
+    cli_output::logger::init();
     let result = match request {
         Ok(Request::Guest(config)) => {
             let code = run_guest(*config).unwrap_or_else(|error| fail_to_start(&error));

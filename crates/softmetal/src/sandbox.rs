@@ -135,7 +135,7 @@ mod tests {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = server.local_addr().unwrap();
         let line = format!(
-            "boot --host-tools --share {} {options}",
+            "run --host-tools --share {} {options}",
             share.path().display()
         );
         let mut config = Config::from_line(&line);

@@ -74,7 +74,7 @@ pub(crate) struct Session {
     /// For `--private`.
     pub(crate) scratch_file: Option<File>,
     pub(crate) write_back: WriteBack,
-    /// For `--count`.
+    /// For `count`.
     pub(crate) counter: Option<Counter>,
     pub(crate) stream_names: Option<StreamNames>,
 }
@@ -164,7 +164,7 @@ impl Session {
             verdict = format!("{verdict}, but lost data: {lost}");
             code = code.max(FAILURE);
         }
-        // With `--count`, do not report output lost through `/dev/stdout` or `/dev/stderr` here. It
+        // With `count`, do not report output lost through `/dev/stdout` or `/dev/stderr` here. It
         // does not invalidate the counts, so it is reported after them.
         let names = self
             .stream_names

@@ -120,7 +120,7 @@ pub(crate) fn open(file: File, given: Config) -> Result<(StoredMachine<File>, De
     let (saved, program) = SavedMachine::open(file)?;
     let options: Vec<String> = program.get(VERSION)?;
     hardware::reject_host_access_options(&options)?;
-    let line = std::iter::once("boot".to_owned()).chain(options.clone());
+    let line = std::iter::once("run".to_owned()).chain(options.clone());
     let built = Config::try_parse_from(line).map_err(|error| {
         let text = error.to_string();
         let text = text.lines().next().unwrap_or_default();

@@ -152,7 +152,7 @@ mod tests {
     #[test]
     fn warm_start_is_default_only_if_equivalent_to_cold_boot() {
         let is_warm = |options: &str| {
-            let config = Config::from_line(&format!("boot --direct=off --engine={options}"));
+            let config = Config::from_line(&format!("run --direct=off --engine={options}"));
             should_try_warm_start(&config.resolve().unwrap())
         };
         for options in ["dbt -- x", "dbt --timeout=5 --memory=1G -k6.1 -- x"] {

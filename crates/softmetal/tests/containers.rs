@@ -8,7 +8,7 @@ use test_support::require;
 
 use crate::common::RunOutput;
 
-use crate::common::BOOT;
+use crate::common::SOFTMETAL;
 
 fn command_succeeds(words: &[&str]) -> bool {
     let ended = Command::new(words[0]).args(&words[1..]).output();
@@ -36,7 +36,7 @@ fn long_make_gives_the_same_result_in_gvisor() {
         let mut sandboxed = Command::new(gvisor[0]);
         sandboxed
             .args(&gvisor[1..])
-            .args([BOOT, "--", "make", target]);
+            .args([SOFTMETAL, "run", "--", "make", target]);
         let ended = RunOutput::from(sandboxed.current_dir(dir.path()).output().unwrap());
         assert_eq!(
             (ended.code, &*ended.out),
@@ -62,7 +62,7 @@ fn long_unprivileged_container_runs_guest_and_reports_memory_limit() {
     require!("root", command_succeeds(&probe));
     // Run once outside the container to populate the package cache, because only the cache is
     // writable inside it.
-    assert!(command_succeeds(&[BOOT, "--", "true"]));
+    assert!(command_succeeds(&[SOFTMETAL, "run", "--", "true"]));
     let cache = linux_guests::cache::directory().unwrap();
     // Fake a cgroup memory limit with a file in this mount namespace. The kernel does not enforce
     // it.
@@ -79,7 +79,8 @@ fn long_unprivileged_container_runs_guest_and_reports_memory_limit() {
             .args(["--mount", "sh", "-ec", container])
             .arg(&cache);
         command.args([
-            BOOT,
+            SOFTMETAL,
+            "run",
             "--memory",
             memory,
             "--",

@@ -1,4 +1,4 @@
-//! `--count`: exact counts of programs. Skipped without apt or gcc.
+//! `softmetal count`: exact counts of programs. Skipped without apt or gcc.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use test_support::require;
 
-use crate::common::{RunOutput, TempFile, boot, compile, run};
+use crate::common::{RunOutput, TempFile, compile, count_command};
 
 const PROGRAM: &str = r#"
 #include <dirent.h>
@@ -51,7 +51,7 @@ int main(int count, char **words) {
 "#;
 
 fn count(dir: &Path, arguments: &[&str]) -> RunOutput {
-    let mut command = boot(&[&["--count", "--cpus=2"], arguments].concat());
+    let mut command = count_command(&[&["--cpus=2"], arguments].concat());
     let command = command.current_dir(dir);
     let command = command.env("OUTSIDE", arguments.join(" "));
     command.output().unwrap().into()
@@ -240,14 +240,7 @@ fn long_counts_whole_program_without_markers() {
 
     // Count a different program, which has no section in common with the baseline. Its standard
     // input is not forwarded.
-    let mut other = boot(&[
-        "--count",
-        "--cpus=2",
-        "--baseline=a",
-        "--results=b",
-        "--",
-        "wc",
-    ]);
+    let mut other = count_command(&["--cpus=2", "--baseline=a", "--results=b", "--", "wc"]);
     other
         .current_dir(&dir)
         .stdin(fs::File::open(dir.path().join("a")).unwrap());
@@ -263,25 +256,18 @@ fn invalid_input_fails_before_boot() {
     let other = TempFile::new("other.json", b"{}");
     let newer = TempFile::new("newer.json", b"\xef\xbb\xbf{\"format\": 2}\r\n");
     for (arguments, expected) in [
-        (&["--count"][..], "<PROGRAM>"),
-        (&["--count", "--", "./none"], "not an executable file"),
-        (&["--count", "--threshold=x", "--", "true"], "a percentage"),
-        (&["--count", "--env=NOT_SET_", "--", "true"], "not set here"),
+        (&[][..], "<PROGRAM>"),
+        (&["--", "./none"], "not an executable file"),
+        (&["--threshold=x", "--", "true"], "a percentage"),
+        (&["--env=NOT_SET_", "--", "true"], "not set here"),
+        (&["--baseline=none", "--", "true"], "cannot read none"),
+        (&["--results", other.path(), "--", "true"], "no results"),
         (
-            &["--count", "--baseline=none", "--", "true"],
-            "cannot read none",
+            &["--baseline", newer.path(), "--", "true"],
+            "update softmetal",
         ),
-        (
-            &["--count", "--results", other.path(), "--", "true"],
-            "no results",
-        ),
-        (
-            &["--count", "--baseline", newer.path(), "--", "true"],
-            "update boot",
-        ),
-        (&["--results=a", "--", "true"], "--count"),
     ] {
-        let ended = run(arguments);
+        let ended = RunOutput::from(count_command(arguments).output().unwrap());
         assert_eq!(ended.code, Some(2), "{ended:?}");
         assert!(ended.errors.contains(expected), "{ended:?}");
     }
@@ -302,8 +288,7 @@ fn overwritten_output_fails_run_but_keeps_counts() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("counts.json");
-        let ended = run(&[
-            "--count",
+        let mut command = count_command(&[
             "--results",
             file.to_str().unwrap(),
             "--",
@@ -311,6 +296,7 @@ fn overwritten_output_fails_run_but_keeps_counts() {
             "-c",
             script,
         ]);
+        let ended = RunOutput::from(command.output().unwrap());
         assert_eq!(ended.code, Some(i32::from(!error.is_empty())), "{ended:?}");
         assert!(ended.errors.contains(error), "{ended:?}");
         assert_eq!(ended.out == "Linux\n", error.is_empty(), "{ended:?}");

@@ -7,7 +7,7 @@ use std::process::Stdio;
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{BOOT, TempFile, boot, run};
+use crate::common::{SOFTMETAL, TempFile, boot, run};
 
 /// Whether the output has these lines consecutively.
 fn has_lines(out: &str, lines: &[&str]) -> bool {
@@ -200,12 +200,12 @@ fn long_a_guest_with_svm_runs_kvm() {
     require!(program "apt-get");
     // Download the packages on the host first, because the guest has no network.
     debian::obtain_preferred("6.12", Flavour::Cloud, None).unwrap();
-    let program = Path::new(BOOT);
-    // Share cargo's target directory, which holds the package cache of the inner `boot`.
+    let program = Path::new(SOFTMETAL);
+    // Share cargo's target directory, which holds the package cache of the inner run.
     let target = program.parent().and_then(Path::parent).unwrap();
     let inside = format!(
-        "grep -o -m1 npt /proc/cpuinfo; {0} --engine kvm --cpus 2 --run nproc; \
-         {0} --engine kvm --clusters --run 'uname -s'",
+        "grep -o -m1 npt /proc/cpuinfo; {0} run --engine kvm --cpus 2 --run nproc; \
+         {0} run --engine kvm --clusters --run 'uname -s'",
         program.display()
     );
     let host = ["--svm", "--memory", "1024", "--host-tools", "--share"];

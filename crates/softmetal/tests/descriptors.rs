@@ -9,7 +9,7 @@ use rustix::termios::{Winsize, tcgetattr, tcsetwinsize};
 use tempfile::TempDir;
 use test_support::require;
 
-use crate::common::{BOOT, run};
+use crate::common::{SOFTMETAL, run};
 use crate::terminal::terminal;
 
 /// Reports the kind of each descriptor, and uses all of them and the terminal.
@@ -53,8 +53,14 @@ impl Screen {
                 "-c",
                 script,
             ])
-            .env("BOOT", format!("{BOOT} --engine dbt --timeout 300"))
-            .env("RUN", format!("{BOOT} --engine dbt --timeout 300 --"))
+            .env(
+                "BOOT",
+                format!("{SOFTMETAL} run --engine dbt --timeout 300"),
+            )
+            .env(
+                "RUN",
+                format!("{SOFTMETAL} run --engine dbt --timeout 300 --"),
+            )
             .env("TERM", "vt100")
             .env("HISTFILE", "")
             .current_dir(&dir)
@@ -301,7 +307,7 @@ fn long_terminal_survives_snapshot_and_replay() {
     let mut screen = Screen::new(
         "$BOOT --save vm --expect waiting --run 'echo waiting; read a; echo got $a; exit 4'
         echo piped | $BOOT --restore vm; echo code $?
-        $BOOT --restore vm --record run; ${BOOT%% *} --replay run; echo code $?",
+        $BOOT --restore vm --record run; ${BOOT%% *} run --replay run; echo code $?",
     );
     screen.answer("got piped", "");
     screen.answer("code 4", "typed\r");

@@ -1,15 +1,15 @@
-//! Tests of `boot docker`. The images are built from Debian's busybox, so no registry is contacted.
+//! Tests of `softmetal docker`. The images are built from Debian's busybox, so no registry is contacted.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::common::{BOOT, RunOutput};
+use crate::common::{RunOutput, SOFTMETAL};
 
 /// Builds a `docker` subcommand that runs in the given directory and uses the test's own store.
 fn docker(store: &Path, dir: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(BOOT);
+    let mut command = Command::new(SOFTMETAL);
     command.args(["docker", "--store"]).arg(store);
     command.args(arguments).current_dir(dir);
     command.stdin(Stdio::null());

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-use crate::common::{BOOT, RunOutput, boot, run};
+use crate::common::{RunOutput, SOFTMETAL, boot, run};
 use linux_guests::{Flavour, Net, debian};
 use test_support::require;
 
@@ -56,9 +56,9 @@ fn long_running_guest_switches_from_emulator_to_kvm_and_back() {
 
     // Copy the program into the shared directory, because it may be under /tmp, which the guest
     // cannot see.
-    std::fs::copy(BOOT, file("boot")).unwrap();
+    std::fs::copy(SOFTMETAL, file("softmetal")).unwrap();
     let go_on = format!(
-        "printf '{CHECKS}; echo again-$((40+3))\\n' | ./boot --engine kvm --timeout 90 \
+        "printf '{CHECKS}; echo again-$((40+3))\\n' | ./softmetal run --engine kvm --timeout 90 \
          --restore first.vm --save last.vm --expect again-43 2>&1"
     );
     std::fs::write(file("go-on.sh"), go_on).unwrap();
@@ -101,11 +101,19 @@ fn recording_requires_emulator() {
     assert!(ended.errors.contains("--record"), "{}", ended.errors);
 }
 
-/// Builds a `boot` command that uses the KVM engine. It runs on `soft-kvm` if the host has no KVM.
+/// Builds a `softmetal run` that uses the KVM engine. It runs on `soft-kvm` if the host has no KVM.
 fn on_kvm(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_softmetal"));
+    let mut command = Command::new(SOFTMETAL);
     command
-        .args(["kvm", BOOT, "--engine", "kvm", "--timeout", "500"])
+        .args([
+            "kvm",
+            SOFTMETAL,
+            "run",
+            "--engine",
+            "kvm",
+            "--timeout",
+            "500",
+        ])
         .args(arguments);
     command
 }

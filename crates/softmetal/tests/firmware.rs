@@ -10,7 +10,7 @@ use linux_guests::{Flavour, Net, debian};
 use machine::boot::layout::NETWORK_MEMORY;
 use test_support::require;
 
-use crate::common::{BOOT, RunOutput, TempFile, boot, kernel, print};
+use crate::common::{RunOutput, SOFTMETAL, TempFile, boot, kernel, print};
 
 /// Runs `command`, and types each answer when its prompt appears. Returns the output up to the last
 /// prompt.
@@ -36,7 +36,7 @@ fn converse(command: &mut Command, dialogue: &[(&str, &str)]) -> String {
 
 fn as_qemu(given: &TempFile, arguments: &[&str]) -> Command {
     let name = given.dir().join("qemu-system-x86_64");
-    std::os::unix::fs::symlink(BOOT, &name).unwrap();
+    std::os::unix::fs::symlink(SOFTMETAL, &name).unwrap();
     let mut command = Command::new(name);
     let options = "-accel tcg -nographic -no-reboot -nic user,model=e1000,restrict=on";
     command.args(options.split(' ')).args(arguments);

@@ -4,9 +4,9 @@ use std::fs;
 
 use test_support::require;
 
+use crate::common::SOFTMETAL;
 use crate::common::account::Account;
 
-const SOFTMETAL: &str = env!("CARGO_BIN_EXE_softmetal");
 const MODULE: &str = r#"
 #include <linux/module.h>
 static int answer = 42;

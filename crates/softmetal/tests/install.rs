@@ -10,7 +10,7 @@ use std::thread;
 
 use test_support::require;
 
-use crate::common::{BOOT, RunOutput};
+use crate::common::{RunOutput, SOFTMETAL};
 
 fn run(program: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
     let mut command = Command::new(program);
@@ -20,9 +20,9 @@ fn run(program: &Path, dir: &Path, arguments: &[&str]) -> RunOutput {
 
 /// Runs `package.sh` to build the release files in `out`, and returns the archive's path.
 fn pack(here: &Path) -> String {
-    let wrapper = format!("#!/bin/sh\nexec '{}' \"$@\"\n", BOOT);
-    fs::write(here.join("boot"), wrapper).unwrap();
-    fs::set_permissions(here.join("boot"), fs::Permissions::from_mode(0o755)).unwrap();
+    let wrapper = format!("#!/bin/sh\nexec '{}' \"$@\"\n", SOFTMETAL);
+    fs::write(here.join("softmetal"), wrapper).unwrap();
+    fs::set_permissions(here.join("softmetal"), fs::Permissions::from_mode(0o755)).unwrap();
     for name in ["softmetal-kvm", "libsoft_kvm.so"] {
         fs::copy("/bin/true", here.join(name)).unwrap();
     }
@@ -35,7 +35,7 @@ fn pack(here: &Path) -> String {
 /// Answers one request on loopback, and returns its URL.
 fn serve(status: &'static str, body: Vec<u8>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}/boot.tar.xz", listener.local_addr().unwrap());
+    let url = format!("http://{}/softmetal.tar.xz", listener.local_addr().unwrap());
     thread::spawn(move || {
         let (mut client, _) = listener.accept().unwrap();
         let mut request = BufReader::new(&client).lines();
@@ -68,8 +68,8 @@ fn install_script_downloads_and_installs_the_archive() {
     assert!(missing.errors.contains("cannot download"), "{missing:?}");
     let installed = install(&serve("200 OK", archive));
     assert_eq!(installed.code, Some(0), "{installed:?}");
-    let version = run(&here.join("home/bin/boot"), here, &["--version"]);
-    assert!(version.out.starts_with("boot "), "{version:?}");
+    let version = run(&here.join("home/bin/softmetal"), here, &["--version"]);
+    assert!(version.out.starts_with("softmetal "), "{version:?}");
 }
 
 #[test]
@@ -87,12 +87,12 @@ fn install_script_installs_upgrades_and_uninstalls() {
             &["--prefix", "it's here", from],
         )
     };
-    let works = || run(&prefix.join("bin/boot"), here, &["--version"]).code == Some(0);
+    let works = || run(&prefix.join("bin/softmetal"), here, &["--version"]).code == Some(0);
     for _ in 0..2 {
         let installed = install(archive);
         assert!(installed.code == Some(0) && works(), "{installed:?}");
     }
-    for wrong in ["boot", "missing", "--what"] {
+    for wrong in ["softmetal", "missing", "--what"] {
         let refused = install(wrong);
         assert!(refused.code != Some(0) && works(), "{refused:?}");
         assert!(refused.errors.contains(wrong), "{refused:?}");
@@ -107,10 +107,10 @@ fn install_script_installs_upgrades_and_uninstalls() {
     for dir in ["bin", "lib"] {
         assert_eq!(fs::read_dir(prefix.join(dir)).unwrap().count(), 0);
     }
-    fs::write(prefix.join("bin/boot"), "another program").unwrap();
-    assert!(install(archive).errors.contains("bin/boot exists"));
+    fs::write(prefix.join("bin/softmetal"), "another program").unwrap();
+    assert!(install(archive).errors.contains("bin/softmetal exists"));
     assert_eq!(
-        fs::read(prefix.join("bin/boot")).unwrap(),
+        fs::read(prefix.join("bin/softmetal")).unwrap(),
         b"another program"
     );
 }

@@ -11,7 +11,7 @@ use vmm_sandbox::Landlock;
 use vmm_sandbox::bpf::Filter;
 
 use crate::common::account::{Account, for_each_account};
-use crate::common::{TempFile, boot, kernel, run};
+use crate::common::{TempFile, boot, count_command, kernel, run};
 
 /// A script that prints which host resources it can reach, and then waits. `host-files` is the
 /// export without the guest's mounts.
@@ -177,14 +177,14 @@ fn count_sandboxes_both_snapshot_boot_and_run() {
     };
     // Add a unique kernel argument to force the creation of a new snapshot.
     let append = format!("--append=test.id={}", std::process::id());
-    let mut count = boot(&["--count", &append, "--", "true"]).spawn().unwrap();
+    let mut count = count_command(&[&append, "--", "true"]).spawn().unwrap();
     let mut confined = std::collections::BTreeSet::new();
     while count.try_wait().unwrap().is_none() {
         for process in fs::read_dir("/proc").unwrap().flatten() {
             let pid = process.file_name().into_string().unwrap();
             let line = read(&pid, "cmdline").unwrap_or_default();
             if line.contains(&append) && filters(&pid) > filters("self") {
-                confined.extend(line.split('\0').nth(1).map(str::to_owned));
+                confined.extend(line.split('\0').nth(2).map(str::to_owned));
             }
         }
         std::thread::sleep(std::time::Duration::from_millis(50));

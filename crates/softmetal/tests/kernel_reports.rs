@@ -4,10 +4,10 @@ use std::fs;
 
 use test_support::require;
 
+use crate::common::SOFTMETAL;
 use crate::common::account::Account;
 use crate::common::{RunOutput, run};
 
-const SOFTMETAL: &str = env!("CARGO_BIN_EXE_softmetal");
 const PRELUDE: &str = "PATH=$PATH:/sbin; insmod faults.ko; \
     commit() { echo $1 > /sys/module/faults/parameters/commit; }";
 const OOPS: &[&str] = &[

@@ -1,4 +1,4 @@
-//! `boot -- COMMAND` gives the host's results, for root and for an ordinary user.
+//! `softmetal run -- COMMAND` gives the host's results, for root and for an ordinary user.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -12,7 +12,7 @@ use linux_guests::{Flavour, debian};
 use tempfile::TempDir;
 use test_support::require;
 
-use crate::common::{BOOT, RunOutput, TempFile, boot, compile, run, user_cache};
+use crate::common::{RunOutput, SOFTMETAL, TempFile, boot, compile, run, user_cache};
 
 const PROBE: &[u8] = include_bytes!("ordinary/probe.c");
 const ANYWHERE: &str = include_str!("ordinary/anywhere.sh");
@@ -86,7 +86,7 @@ impl Project {
     /// also runs `extra`, which must print `extra_output`.
     fn compare(&self, options: &[&str], extra: &str, extra_output: &str) {
         let (host, host_files) = self.run(&[], ANYWHERE);
-        let boot = [BOOT, "--engine=dbt", "--timeout=200"];
+        let boot = [SOFTMETAL, "run", "--engine=dbt", "--timeout=200"];
         let prefix = [&boot[..], options, &["--"]].concat();
         let (guest, guest_files) = self.run(&prefix, &format!("{ANYWHERE}{extra}"));
         assert_eq!(guest.out, host.out + extra_output);

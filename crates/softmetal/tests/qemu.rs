@@ -11,7 +11,7 @@ use iced_x86::code_asm::*;
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{BOOT, RunOutput, TempFile, boot, kernel, print, run};
+use crate::common::{RunOutput, SOFTMETAL, TempFile, boot, kernel, print, run};
 
 /// Prints B on COM1, and exits with code 3.
 const PRINTS_B: [u8; 11] = [
@@ -25,11 +25,11 @@ fn qemu(given: &TempFile, arguments: &[&str]) -> RunOutput {
     output.expect("it starts").into()
 }
 
-/// Runs `boot` through a link with QEMU's name.
+/// Runs `softmetal` through a link with QEMU's name.
 fn command_under_qemu_name(dir: &Path, arguments: &[&str]) -> Command {
     let name = dir.join("qemu-system-x86_64");
     if !name.exists() {
-        symlink(BOOT, &name).unwrap();
+        symlink(SOFTMETAL, &name).unwrap();
     }
     let mut command = Command::new(name);
     command.args(arguments).current_dir(dir);

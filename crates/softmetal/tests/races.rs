@@ -1,4 +1,4 @@
-//! `--races`, with a program that has an occasional race. Skipped without apt.
+//! `softmetal races`, with a program that has an occasional race. Skipped without apt.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -6,10 +6,10 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::{BOOT, RunOutput};
+use crate::common::{RunOutput, SOFTMETAL};
 
-fn races(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
-    let mut command = Command::new(BOOT);
+fn softmetal(dir: &tempfile::TempDir, arguments: &[&str]) -> RunOutput {
+    let mut command = Command::new(SOFTMETAL);
     command
         .current_dir(dir)
         .args(arguments)
@@ -31,10 +31,11 @@ fn lost_update_is_found_and_replayed() {
         "#!/bin/sh\necho 0 > count\n({add}) &\n(:); ({add})\nwait\necho added > /dev/stdout\n[ -p /dev/stdout ] || exit 8\nread n < count\n[ $n = 2 ] || exit 9\n"
     );
     std::fs::write(dir.path().join("both"), &script).unwrap();
-    let found = races(
+    let found = softmetal(
         &dir,
         &[
-            "--races=5m",
+            "races",
+            "--time=5m",
             "--max-races=1",
             "--report=out",
             "--run",
@@ -59,7 +60,7 @@ fn lost_update_is_found_and_replayed() {
     ] {
         assert!(report.contains(part), "{part}: {report}");
     }
-    let again = races(&dir, &["--replay", "race-1.vm"]);
+    let again = softmetal(&dir, &["run", "--replay", "race-1.vm"]);
     assert_eq!(again.code, Some(0), "{again:?}");
     let finding = "ends in a race: the program ended with code 9";
     assert!(again.errors.contains(finding), "{again:?}");
@@ -74,7 +75,10 @@ fn lost_update_is_found_and_replayed() {
 fn long_power_off_under_every_schedule_is_no_race() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
-    let ended = races(&dir, &["--races=5m", "--run", "sleep 1; poweroff -f"]);
+    let ended = softmetal(
+        &dir,
+        &["races", "--time=5m", "--run", "sleep 1; poweroff -f"],
+    );
     let reason = "the guest powered off, also under the default schedule";
     assert!(ended.errors.contains(reason), "{ended:?}");
 }
@@ -82,10 +86,13 @@ fn long_power_off_under_every_schedule_is_no_race() {
 #[test]
 fn invalid_race_search_options_are_rejected_with_reason() {
     let dir = tempfile::tempdir().unwrap();
-    let none = races(&dir, &["--races"]);
+    let none = softmetal(&dir, &["races"]);
     assert_eq!(none.code, Some(2));
-    assert!(none.errors.contains("--races needs a program"), "{none:?}");
-    let unknown = races(&dir, &["--races", "--", "./no-such-program"]);
+    assert!(
+        none.errors.contains("softmetal races needs a program"),
+        "{none:?}"
+    );
+    let unknown = softmetal(&dir, &["races", "--", "./no-such-program"]);
     assert_eq!(unknown.code, Some(2));
     assert!(
         unknown
@@ -93,7 +100,7 @@ fn invalid_race_search_options_are_rejected_with_reason() {
             .contains("there is no program ./no-such-program"),
         "{unknown:?}"
     );
-    let alone = races(&dir, &["--races", "--pairs"]);
+    let alone = softmetal(&dir, &["races", "--pairs"]);
     assert_eq!(alone.code, Some(2));
     assert!(alone.errors.contains("there is none"), "{alone:?}");
     std::fs::write(dir.path().join("positions"), "text").unwrap();
@@ -107,7 +114,7 @@ fn invalid_race_search_options_are_rejected_with_reason() {
         ("--report", "positions/out", "cannot create"),
         ("--source", "positions", "is not a directory"),
     ] {
-        let wrong = races(&dir, &["--races", option, value, "--run", "true"]);
+        let wrong = softmetal(&dir, &["races", option, value, "--run", "true"]);
         assert_eq!(wrong.code, Some(2));
         assert!(wrong.errors.contains(reason), "{wrong:?}");
     }
@@ -122,7 +129,10 @@ fn long_race_check_passes_only_if_all_code_locations_are_reached() {
         let positions = format!("\tvfs_write\tvfs_write\t\t0\t\n\t{function}\t{function}\t\t0\t\n");
         std::fs::write(dir.path().join("positions"), positions).unwrap();
         let program = "while :; do echo > /dev/null; done";
-        races(&dir, &["--races=30", "--check", ".", "--run", program])
+        softmetal(
+            &dir,
+            &["races", "--time=30", "--check", ".", "--run", program],
+        )
     };
     let passed = check("write_null");
     assert_eq!(passed.code, Some(0), "{passed:?}");
@@ -144,7 +154,7 @@ fn long_race_search_runs_every_program_in_directory() {
     std::fs::write(&program, "#!/bin/sh\necho c >&3\n").unwrap();
     std::fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
     let prepare = "exec 3> /proc/sysrq-trigger";
-    let found = races(&dir, &["--races=5", "--pairs", "--run", prepare]);
+    let found = softmetal(&dir, &["races", "--time=5", "--pairs", "--run", prepare]);
     assert_eq!(found.code, Some(1), "{found:?}");
     assert!(found.errors.contains("crash twice: panic"), "{found:?}");
     assert!(found.errors.contains("of 1 of 1 pairs"), "{found:?}");

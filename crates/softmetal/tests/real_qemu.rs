@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use linux_guests::{Flavour, debian};
 use test_support::require;
 
-use crate::common::{BOOT, run};
+use crate::common::{SOFTMETAL, run};
 
 /// Finds the real QEMU, not a link to this program.
 fn find_real_qemu() -> Option<PathBuf> {
@@ -44,7 +44,7 @@ fn long_results_match_real_qemu() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let own = dir.join(NAME);
-    symlink(BOOT, &own).unwrap();
+    symlink(SOFTMETAL, &own).unwrap();
     let kernel = debian::obtain(Flavour::Full, None).unwrap().kernel;
     symlink(kernel, dir.join("kernel")).unwrap();
     let initrd = dir.join("initrd");

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use test_support::require;
 
-use crate::common::{BOOT, RunOutput};
+use crate::common::{RunOutput, SOFTMETAL};
 
 #[test]
 #[ignore = "system test"]
@@ -17,9 +17,9 @@ fn screenshot_shows_framebuffer() {
     let path = dir.path().join("screen.png");
     // Clears the screen, hides the cursor, and draws two red cells of 8 by 16 pixels.
     let draw = r"printf '\033[2J\033[?25l\033[H\033[41m  \033[0m' > /dev/tty1";
-    let mut command = Command::new(BOOT);
+    let mut command = Command::new(SOFTMETAL);
     // In virtual time, a busy host cannot make the kernel print warnings on the screen.
-    command.arg("--icount");
+    command.args(["run", "--icount"]);
     let command = command.arg("--screen").arg(&path).args(["--run", draw]);
     let ended = RunOutput::from(command.output().unwrap());
     assert_eq!(ended.code, Some(0), "{ended:?}");
@@ -52,9 +52,11 @@ fn wav_contains_speaker_tone() {
     require!(program "apt-get");
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("sound.wav");
-    let mut command = Command::new(BOOT);
+    let mut command = Command::new(SOFTMETAL);
     let command = command
-        .args(["--icount", "--guest", "full", "--load", "pcspkr", "--sound"])
+        .args([
+            "run", "--icount", "--guest", "full", "--load", "pcspkr", "--sound",
+        ])
         .arg(&path);
     let command = command.args(["--run", r"printf '\a' > /dev/tty1; sleep 0.2"]);
     let ended = RunOutput::from(command.output().unwrap());

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use test_support::require;
 
 use crate::common::account::{Account, for_each_account};
-use crate::common::{BOOT, RunOutput, TempFile, boot, compile};
+use crate::common::{RunOutput, SOFTMETAL, TempFile, boot, compile};
 
 /// Compiles the probe program. Returns its directory, and a command that applies the shell commands
 /// `limits` and then runs the probe in a guest.
@@ -25,7 +25,7 @@ fn probe(kernel: &str, limits: &str) -> Option<(TempFile, Command)> {
     let mut command = Command::new("bash");
     command
         .args(["-c", &format!("{limits}; exec \"$@\""), "bash"])
-        .args([BOOT, "--engine=dbt", "--timeout=300"])
+        .args([SOFTMETAL, "run", "--engine=dbt", "--timeout=300"])
         .args(["-k", kernel, "--", "./program"])
         .current_dir(source.dir());
     Some((source, command))

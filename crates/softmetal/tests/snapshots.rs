@@ -147,7 +147,7 @@ fn hanging_kernel() -> TempFile {
     TempFile::new("hanging.elf", &image)
 }
 
-/// Records a hanging guest, and signals `boot` once `is_enough` accepts the log.
+/// Records a hanging guest, and signals the run once `is_enough` accepts the log.
 fn record_until(file: &str, signal: Signal, is_enough: impl Fn(u64) -> bool) {
     let guest = hanging_kernel();
     let mut child = boot(&["--kernel", guest.path(), "--record", file])

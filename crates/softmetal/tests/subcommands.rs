@@ -7,7 +7,7 @@ use std::process::Command;
 
 use test_support::require;
 
-const SOFTMETAL: &str = env!("CARGO_BIN_EXE_softmetal");
+use crate::common::SOFTMETAL;
 
 fn softmetal(line: &str) -> Command {
     let mut command = Command::new(SOFTMETAL);
@@ -123,7 +123,6 @@ fn package_installs_man_pages_and_completions() {
     let script = r#"
         printf '#!/bin/sh\nexec "%s" "$@"\n' "$0" > softmetal
         chmod +x softmetal
-        cp softmetal boot
         cp /bin/true softmetal-kvm
         cp /bin/true libsoft_kvm.so
         "$1" out .

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};
 
-use crate::common::{BOOT, TempFile, boot, kernel};
+use crate::common::{SOFTMETAL, TempFile, boot, kernel};
 use rustix::fs::{Mode, OFlags, open};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
@@ -111,11 +111,11 @@ fn ctrl_c_interrupts_boot() {
 fn vm_runs_as_background_job_of_a_shell_with_job_control() {
     require!(program "setsid");
     let (_user, terminal) = terminal();
-    // Start a shell with job control that owns the terminal, and let it run `boot` in the
+    // Start a shell with job control that owns the terminal, and let it run the VM in the
     // background.
-    let program = BOOT;
+    let program = SOFTMETAL;
     let job = format!(
-        "set -m; {program} --guest embedded --timeout 60 & wait $!; echo \"ended with $?\""
+        "set -m; {program} run --guest embedded --timeout 60 & wait $!; echo \"ended with $?\""
     );
     let mut shell = Command::new("setsid");
     let shell = shell.args(["--ctty", "--wait", "bash", "-c", &job]);

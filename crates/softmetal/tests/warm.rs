@@ -11,7 +11,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use test_support::require;
 
 use crate::common::account::Account;
-use crate::common::{BOOT, RunOutput, boot, run};
+use crate::common::{RunOutput, SOFTMETAL, boot, run};
 
 /// A script that prints everything that a command can observe about its start, except the time.
 const DESCRIBE: &str = "uname -a; env | sort; id; umask; ls /proc/self/fd /dev /run /sys/bus/pci/devices
@@ -326,8 +326,14 @@ fn timeout_during_boot_exits_with_the_timeout_code() {
         "--",
         "true",
     ];
-    for mode in ["--warm", "--count"] {
-        let ended = RunOutput::from(Command::new(BOOT).arg(mode).args(options).output().unwrap());
+    for mode in [&["run", "--warm"][..], &["count"]] {
+        let ended = RunOutput::from(
+            Command::new(SOFTMETAL)
+                .args(mode)
+                .args(options)
+                .output()
+                .unwrap(),
+        );
         assert_eq!(ended.code, Some(9), "{ended:?}");
         assert!(
             ended.errors.contains("while creating the snapshot"),

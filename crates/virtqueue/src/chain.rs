@@ -46,10 +46,6 @@ pub enum ChainError {
     /// A device-readable buffer follows a device-writable one.
     #[error("readable buffer after a writable one")]
     ReadableAfterWritable,
-    /// Never returned: descriptors of length 0 are skipped.
-    #[deprecated(since = "0.1.0", note = "descriptors of length 0 are accepted")]
-    #[error("buffer of length zero")]
-    Empty,
     /// The end of a buffer exceeds the address space.
     #[error("buffer at {address:#x} wraps around")]
     Wraps {

@@ -457,28 +457,6 @@ impl<R: Ring> DeviceQueue<R> {
         }
     }
 
-    /// Returns the number of chains (split queue) or descriptors (packed queue) that have been
-    /// completed but not yet flushed.
-    pub(crate) fn unpublished(&self) -> u16 {
-        match &self.side {
-            DeviceSide::Split(side) => side.unpublished(),
-            DeviceSide::Packed(side) => side.unpublished(),
-        }
-    }
-
-    /// Marks a chain from a saved state as in flight, and advances `next_avail` past it.
-    pub(crate) fn restore_in_flight(
-        &mut self,
-        id: u16,
-        slots: u16,
-        chain: &Chain,
-    ) -> Result<Head, QueueError> {
-        match &mut self.side {
-            DeviceSide::Split(side) => side.restore_in_flight(id, chain.writable_bytes()),
-            DeviceSide::Packed(side) => side.restore_in_flight(id, slots, chain.writable_bytes()),
-        }
-    }
-
     #[inline(always)]
     fn counters_mut(&mut self) -> &mut DeviceCounters {
         match &mut self.side {

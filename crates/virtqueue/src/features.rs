@@ -16,9 +16,8 @@ pub const ACCESS_PLATFORM: u64 = 1 << virtio_config::VIRTIO_F_ACCESS_PLATFORM;
 pub const RING_PACKED: u64 = 1 << virtio_config::VIRTIO_F_RING_PACKED;
 /// Buffers are used in order.
 pub const IN_ORDER: u64 = 1 << virtio_config::VIRTIO_F_IN_ORDER;
-/// The driver may reset a single queue. Offered by a transport that calls
-/// [`QueueSet::reset_queue`](crate::QueueSet::reset_queue) or
-/// [`AsyncQueue::reset`](crate::AsyncQueue::reset).
+/// The driver may reset a single queue. A transport offers this if its device
+/// [can reset queues](crate::VirtioDevice::can_reset_queues).
 pub const RING_RESET: u64 = 1 << virtio_config::VIRTIO_F_RING_RESET;
 
 /// Defines a feature set type with the listed device-specific bits and the device-independent bits

@@ -11,18 +11,16 @@ use crate::{Chain, DeviceQueue, Fault, Head, Notify, Pending, QueueError, Ring, 
 pub(crate) struct InFlight {
     /// Each chain is popped into this buffer and then copied to its record, so records need no
     /// storage for an indirect table.
-    pub(crate) scratch: Chain,
+    scratch: Chain,
     pub(crate) records: Vec<ChainRecord>,
-    // `free`, `order` and `restored` hold indexes into `records`.
+    // `free` and `order` hold indexes into `records`.
     free: Vec<usize>,
     /// With `VIRTIO_F_IN_ORDER`, the chains in flight, oldest first.
     order: VecDeque<usize>,
-    /// In-flight chains from a saved state that `pop` has yet to return, oldest first.
-    pub(crate) restored: VecDeque<usize>,
     next_sequence: u64,
     /// Set if a write to the ring has failed. A completion was then lost, so all later completions
     /// are rejected.
-    pub(crate) fault: Option<Fault>,
+    fault: Option<Fault>,
 }
 
 /// The queue's bookkeeping for one in-flight chain.
@@ -30,15 +28,13 @@ pub(crate) struct ChainRecord {
     pub(crate) shared: Arc<SharedChain>,
     /// The chain's head, or `None` if the record is free.
     pub(crate) head: Option<Head>,
-    /// The pop sequence number, which orders chains in a saved state.
+    /// The pop sequence number, which orders the chains.
     pub(crate) sequence: u64,
     /// With `VIRTIO_F_IN_ORDER`, the used length of a chain that completed before older ones.
-    pub(crate) written: Option<u32>,
+    written: Option<u32>,
 }
 
-/// The data shared between a [`ChainRecord`] and at most one [`OwnedChain`]. The address of this
-/// allocation identifies the chain, because the allocation cannot be reused while the `OwnedChain`
-/// exists, even after a reset.
+/// The data shared between a [`ChainRecord`] and at most one [`OwnedChain`].
 #[derive(Debug)]
 pub(crate) struct SharedChain {
     pub(crate) chain: Chain,
@@ -47,27 +43,13 @@ pub(crate) struct SharedChain {
 
 /// An in-flight descriptor chain that can be sent to another thread. It dereferences to [`Chain`].
 ///
-/// Always complete a chain, even if its request failed. A dropped chain stays in flight, which
-/// means that it appears in saved states but is never returned to the driver. With
-/// `VIRTIO_F_IN_ORDER`, it also blocks all later chains.
+/// A dropped chain stays in flight, and is never returned to the driver.
 #[must_use = "a chain that is not completed is lost to the driver"]
 #[derive(Debug)]
-pub struct OwnedChain {
+pub(crate) struct OwnedChain {
     shared: Arc<SharedChain>,
     record: usize,
     id: u16,
-}
-
-/// Why an [`OwnedChain`] was not completed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum CompleteError {
-    /// The chain was popped before a reset, or from another queue. The ring was not changed.
-    #[error("the chain is from before a reset, or from another queue; discard its result")]
-    Stale,
-    /// The used length is too large, or the ring is inaccessible.
-    #[error(transparent)]
-    Used(#[from] UsedError),
 }
 
 impl InFlight {
@@ -77,14 +59,9 @@ impl InFlight {
             records: Vec::new(),
             free: Vec::new(),
             order: VecDeque::new(),
-            restored: VecDeque::new(),
             next_sequence: 0,
             fault: None,
         }
-    }
-
-    pub(crate) fn len(&self) -> usize {
-        self.records.len() - self.free.len()
     }
 
     /// Pops the next chain. Kicks are disabled until this returns `None`.
@@ -93,9 +70,6 @@ impl InFlight {
         queue: &mut DeviceQueue<R>,
     ) -> Result<Option<OwnedChain>, QueueError> {
         queue.error().map_or(Ok(()), Err)?;
-        if let Some(record) = self.restored.pop_front() {
-            return Ok(Some(self.owned_chain(record)));
-        }
         // Disable kicks before popping, so that a failure here cannot lose a popped chain.
         if queue.kicks_enabled() {
             let disabled = queue.disable_kicks();
@@ -114,7 +88,7 @@ impl InFlight {
 
     /// Copies the chain in `scratch` into a record, marks it as in flight, and returns the record's
     /// index.
-    pub(crate) fn record(&mut self, head: Head, in_order: bool) -> usize {
+    fn record(&mut self, head: Head, in_order: bool) -> usize {
         let index = self.free.pop().unwrap_or_else(|| {
             self.records.push(ChainRecord::new());
             self.records.len() - 1
@@ -160,34 +134,24 @@ impl InFlight {
         self.next_sequence -= 1;
     }
 
+    /// Returns `chain` to the driver. It must not be cancelled, and `written` must fit its buffers.
     pub(crate) fn complete<R: Ring>(
         &mut self,
         queue: &mut DeviceQueue<R>,
         chain: OwnedChain,
         written: u32,
-    ) -> Result<(), CompleteError> {
-        let OwnedChain {
-            shared,
-            record: index,
-            ..
-        } = chain;
-        let record = self.records.get_mut(index);
-        // Record indexes restart after a reset, so the allocation's address identifies the chain.
-        let record = record.filter(|record| Arc::ptr_eq(&record.shared, &shared));
-        let record = record.ok_or(CompleteError::Stale)?;
+    ) -> Result<(), UsedError> {
+        let index = chain.record;
+        drop(chain);
         if let Some(fault) = self.fault {
-            return Err(UsedError::Ring(fault).into());
-        }
-        let writable = record.head.as_ref().map_or(0, |head| head.writable);
-        if written > writable {
-            return Err(UsedError::TooLong { written, writable }.into());
+            return Err(UsedError::Ring(fault));
         }
         if !queue.config().config().features.in_order {
-            return Ok(self.add_used(queue, index, written)?);
+            return self.add_used(queue, index, written);
         }
         // With `VIRTIO_F_IN_ORDER`, return chains oldest first and stop at the first unfinished
         // chain.
-        record.written = Some(written);
+        self.records[index].written = Some(written);
         while let Some(&oldest) = self.order.front()
             && let Some(written) = self.records[oldest].written.take()
         {
@@ -203,12 +167,11 @@ impl InFlight {
         flushed.inspect_err(|&fault| self.fail(queue, fault))
     }
 
-    /// Marks all chains as cancelled, and returns the data that they share with their owners.
-    pub(crate) fn cancel(self) -> impl Iterator<Item = Arc<SharedChain>> {
+    /// Marks all chains as cancelled.
+    pub(crate) fn cancel(self) {
         for record in &self.records {
             record.shared.is_cancelled.store(true, Ordering::Relaxed);
         }
-        self.records.into_iter().map(|record| record.shared)
     }
 
     fn add_used<R: Ring>(
@@ -250,17 +213,14 @@ impl ChainRecord {
 }
 
 impl OwnedChain {
-    /// Returns the chain's id (see [`Head::id`]). The id is unique among in-flight chains and is
-    /// preserved across a restore.
-    #[must_use]
-    pub fn id(&self) -> u16 {
+    /// Returns the chain's id (see [`Head::id`]). It is unique among the chains in flight.
+    pub(crate) fn id(&self) -> u16 {
         self.id
     }
 
     /// Returns whether the queue was reset or dropped. The device should then drop the chain
     /// without starting its request.
-    #[must_use]
-    pub fn is_cancelled(&self) -> bool {
+    pub(crate) fn is_cancelled(&self) -> bool {
         self.shared.is_cancelled.load(Ordering::Relaxed)
     }
 }

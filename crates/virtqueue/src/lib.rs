@@ -2,13 +2,10 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::missing_errors_doc)]
 
-pub mod async_queue;
 mod async_server;
-mod async_state;
 pub mod batch;
 mod chain;
 mod chain_io;
-mod compat;
 mod config;
 pub mod descriptor;
 mod device;
@@ -42,13 +39,9 @@ mod virtio_device;
 #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
 pub mod vring;
 
-#[doc(hidden)]
-#[expect(deprecated, reason = "a released path")]
-pub use async_queue::AsyncQueue;
 pub use async_server::{AsyncServer, ServeAsync};
 pub use chain::{Chain, ChainError, Segment};
 pub use chain_io::{ChainReader, ChainWriter};
-pub use compat::*;
 pub use config::{ActiveConfig, Config, ConfigError, Layout, RingFeatures};
 pub use device::{DeviceCounters, DeviceQueue, Head, QueueError, UsedError};
 #[doc(inline)]

@@ -104,18 +104,6 @@ impl<R: Ring> PackedDevice<R> {
         )))
     }
 
-    /// Marks a chain from a saved state as in flight, and advances `next_avail` past it.
-    pub(crate) fn restore_in_flight(
-        &mut self,
-        id: u16,
-        slots: u16,
-        writable: u64,
-    ) -> Result<Head, QueueError> {
-        let at = self.next_avail;
-        self.mark_in_flight(at, id, slots)?;
-        Ok(Head::new(id, at.slot(), slots, writable))
-    }
-
     /// Marks the chain at `at` as in flight, and advances `next_avail` past it.
     #[inline(always)]
     fn mark_in_flight(&mut self, at: Position, id: u16, slots: u16) -> Result<(), QueueError> {

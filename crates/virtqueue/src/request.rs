@@ -265,7 +265,7 @@ impl<M> RequestQueue<M> {
     /// Forgets all chains, and cancels the requests that the device holds.
     pub(crate) fn reset(&self) {
         let state = &mut *self.lock();
-        drop(mem::replace(&mut state.chains, InFlight::new()).cancel());
+        mem::replace(&mut state.chains, InFlight::new()).cancel();
         state.available.clear();
         state.completed.clear();
         state.cancelled += mem::take(&mut state.held);

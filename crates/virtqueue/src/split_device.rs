@@ -69,26 +69,6 @@ impl<R: Ring> SplitDevice<R> {
         self.signalled = SignalledUsedIdx::Earlier(signalled);
     }
 
-    /// Marks a chain from a saved state as in flight, and advances `next_avail` past it.
-    pub(crate) fn restore_in_flight(
-        &mut self,
-        head: u16,
-        writable: u64,
-    ) -> Result<Head, QueueError> {
-        match self.in_flight.get_mut(usize::from(head)) {
-            None => return Err(QueueError::HeadOutOfRange { head }),
-            Some(true) => return Err(QueueError::HeadInFlight { head }),
-            Some(in_flight) => *in_flight = true,
-        }
-        let position = self.positions.next_avail();
-        let next = position.wrapping_add(1);
-        self.positions = self
-            .positions
-            .with_next_avail(next)
-            .with_cached_avail_idx(next);
-        Ok(Head::new(head, position, 1, writable))
-    }
-
     #[inline(always)]
     pub(crate) fn pop(&mut self, chain: &mut Chain) -> Result<Option<Head>, QueueError> {
         let mut positions = self.positions;
@@ -483,13 +463,6 @@ impl<R: Ring> SplitDevice<R> {
     pub(crate) fn outstanding(&self) -> u16 {
         self.positions
             .next_avail()
-            .wrapping_sub(self.positions.published())
-    }
-
-    /// Returns the number of completed chains that have not been published yet.
-    pub(crate) fn unpublished(&self) -> u16 {
-        self.positions
-            .next_used()
             .wrapping_sub(self.positions.published())
     }
 

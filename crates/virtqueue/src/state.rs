@@ -4,9 +4,6 @@ use crate::device::{DeviceQueue, DeviceSide};
 use crate::packed_event::Position;
 use crate::{ActiveConfig, Config, ConfigError, Layout, Ring};
 
-#[expect(deprecated, reason = "released paths")]
-pub use crate::async_state::{AsyncQueueState, AsyncRestoreError, SavedChain};
-
 /// Saved state of a device queue with no chains in flight. It is treated as untrusted input, and
 /// [`restore`](Self::restore) validates it.
 ///

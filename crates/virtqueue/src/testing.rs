@@ -241,14 +241,3 @@ impl<R: fmt::Debug, F> fmt::Debug for Interleaved<R, F> {
         f.debug_tuple("Interleaved").field(&self.ring).finish()
     }
 }
-
-#[doc(hidden)]
-#[deprecated(since = "0.1.1", note = "use `driver_and_device`")]
-pub fn ends(
-    memory: &GuestMemoryMmap,
-    features: u64,
-    size: u16,
-    at: u64,
-) -> (DriverQueue<TestRing<'_>>, DeviceQueue<TestRing<'_>>) {
-    driver_and_device(memory, features, size, at)
-}

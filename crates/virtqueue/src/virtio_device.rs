@@ -73,10 +73,6 @@ impl Identity {
     /// The maximum number of queues of a device.
     pub const QUEUE_LIMIT: u16 = 1024;
 
-    /// The number of queues that have a [bit](Self::queue_bit) of their own.
-    #[deprecated(since = "0.1.3", note = "a device may have up to `QUEUE_LIMIT` queues")]
-    pub const MAX_QUEUES: u16 = 63;
-
     /// Returns the bit of queue `index` in a bitmask of queues. The queues from 63 on share the
     /// highest bit, so a transport serves all of them when that bit is set.
     #[must_use]

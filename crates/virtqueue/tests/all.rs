@@ -4,7 +4,6 @@ mod asynchronous;
 mod both_sides;
 mod chains;
 mod common;
-mod compat;
 mod conformance;
 mod dirty;
 mod hostile;

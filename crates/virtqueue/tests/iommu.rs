@@ -1,21 +1,19 @@
 //! Tests of queues behind an IOMMU, using `IommuMemory` from `vm-memory`.
-#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{RwLock, RwLockReadGuard};
 
-use virtqueue::async_queue::CompleteError;
 use virtqueue::iovec::IoVecs;
 use virtqueue::vm_memory::iommu::{Error, IotlbIterator, IovaRange};
 use virtqueue::vm_memory::{
     Bytes, GuestAddress, GuestMemoryMmap, Iommu, IommuMemory, Iotlb, Permissions,
 };
 use virtqueue::{
-    ActiveConfig, AsyncQueue, Chain, DeviceQueue, GuestRing, QueueServer, UsedError, features,
-    testing,
+    ActiveConfig, Chain, DeviceQueue, GuestRing, QueueError, QueueServer, features, testing,
 };
 
+use crate::common::owner::Requests;
 use crate::common::{BUFFERS, DESCRIPTORS, DEVICE_AREA, all_configs, driver, memory, segment};
 
 /// Base address of three IOMMU-mapped pages. The first is read-only, and the other two map to guest
@@ -137,37 +135,33 @@ fn request_costs_one_translation_for_each_access() {
 
 /// If writing a used entry fails, the queue must not publish a later chain in its place.
 #[test]
-fn async_queue_stops_when_its_ring_is_unmapped() {
+fn asynchronous_device_stops_when_its_ring_is_unmapped() {
     for config in all_configs(4) {
         let memory = memory();
         let translated = translated_memory(&memory);
         let mut driver = driver(&config, &memory);
-        let mut queue = AsyncQueue::new(device(&config, &translated));
+        let mut queue = device(&config, &translated);
+        let mut requests = Requests::new(&memory);
         let [first, second, last] = [(); 3].map(|()| {
             driver.add(&[], &[segment(IOVA, 4)]).unwrap();
             let _ = driver.publish().unwrap();
-            queue.pop().unwrap().unwrap()
+            let _ = requests.serve(&mut queue).unwrap();
+            requests.pop().unwrap()
         });
         let iotlb = || translated.iommu().iotlb.write().unwrap();
         for area in [DESCRIPTORS, DEVICE_AREA] {
             iotlb().invalidate_mapping(GuestAddress(area), 0x1000);
         }
-        // Ignore the results, because the layout and `VIRTIO_F_IN_ORDER` determine which call first
-        // writes to the ring and fails.
-        let _ = (queue.complete(first, 1), queue.complete(second, 1));
-        let fault = queue.flush().unwrap_err();
+        first.complete(1);
+        second.complete(1);
+        let error = requests.serve(&mut queue).unwrap_err();
+        assert!(matches!(error, QueueError::Ring(_)), "{error:?}");
         let start = GuestAddress(0);
         iotlb()
             .set_mapping(start, start, 0x4_0000, Permissions::ReadWrite)
             .unwrap();
-        assert_eq!(
-            queue.complete(last, 1),
-            Err(CompleteError::Used(UsedError::Ring(fault)))
-        );
-        assert_eq!(
-            (queue.flush(), queue.pop().err()),
-            (Err(fault), Some(fault.into()))
-        );
+        last.complete(1);
+        assert_eq!(requests.serve(&mut queue), Err(error));
         assert!(queue.state().is_err());
         assert_eq!(driver.take_used(), Ok(None));
     }

@@ -5,9 +5,8 @@
 //! Buffers and indirect tables are cells, whose unordered accesses `loom` reports. The queues use
 //! `SeqCst` only in fences, which is the only use that `loom` models.
 //!
-//! `HostRing` and `GuestRing` are not covered, nor are the types that use a mutex. `loom` does not
+//! `HostRing` and `GuestRing` are not covered, nor is contention on a mutex. `loom` does not
 //! try executions in which a load reads a store that is issued later (load buffering).
-#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -20,12 +19,13 @@ use loom::sync::atomic::{AtomicU64, fence};
 use loom::thread::{self, JoinHandle};
 use virtqueue::batch::{Batch, Immediate};
 use virtqueue::descriptor::RawDescriptor;
+use virtqueue::driver::IndirectTables;
 use virtqueue::ring::Area;
 use virtqueue::testing::{config, segment};
-use virtqueue::{
-    AsyncQueue, Chain, DeviceQueue, DriverQueue, Fault, IndirectTables, Notify, Pending,
-    QueueServer, Ring,
-};
+use virtqueue::vm_memory::GuestMemoryMmap;
+use virtqueue::{Chain, DeviceQueue, DriverQueue, Fault, Notify, Pending, QueueServer, Ring};
+
+use crate::common::owner::Requests;
 
 const INDIRECT_DESC: u64 = 1 << 28;
 const EVENT_IDX: u64 = 1 << 29;
@@ -159,7 +159,7 @@ enum Mode {
     Serve,
     /// Calls `QueueServer::serve`.
     Server,
-    /// Uses an `AsyncQueue`, saves it with chains in flight, and completes the chains newest first.
+    /// Uses an `AsyncServer`, and completes the requests newest first.
     Async,
 }
 
@@ -225,8 +225,8 @@ impl Driver {
 struct Device {
     mode: Mode,
     queue: DeviceQueue<LoomRing>,
-    /// Takes over from `queue` in [`Mode::Async`].
-    async_queue: Option<AsyncQueue<LoomRing>>,
+    /// Serves `queue` in [`Mode::Async`].
+    requests: Requests,
     chain: Chain,
     served: usize,
 }
@@ -252,7 +252,7 @@ impl Device {
                 let served = QueueServer::default().serve(&mut self.queue, handler);
                 notify(served.expect("stale data"));
             }
-            Mode::Async => notify(self.serve_newest_first(&ring)),
+            Mode::Async => self.serve_newest_first(&ring, notify),
             _ => self.pop_and_complete(&ring, notify),
         }
     }
@@ -290,22 +290,21 @@ impl Device {
         notify(last.unwrap());
     }
 
-    fn serve_newest_first(&mut self, ring: &LoomRing) -> Notify {
-        let take_over = || AsyncQueue::new(resumed(&self.queue));
-        let queue = self.async_queue.get_or_insert_with(take_over);
-        while queue.pop().expect("stale data").is_some() {}
-        let state = queue.state().unwrap().unwrap();
-        *queue = state.resume(|_| Ok(ring.clone()), || {}).unwrap();
-        let mut answered = Vec::new();
-        for _ in &state.in_flight {
-            let chain = queue.pop().unwrap().expect("it was in flight");
-            let written = answer(ring, &chain, &mut self.served);
-            answered.push((chain, written));
+    fn serve_newest_first(&mut self, ring: &LoomRing, notify: impl Fn(Notify)) {
+        loop {
+            notify(self.requests.serve(&mut self.queue).expect("stale data"));
+            let mut answered = Vec::new();
+            while let Some(request) = self.requests.pop() {
+                let written = answer(ring, &request, &mut self.served);
+                answered.push((request, written));
+            }
+            if answered.is_empty() {
+                return;
+            }
+            for (request, written) in answered.into_iter().rev() {
+                request.complete(written);
+            }
         }
-        for (chain, written) in answered.into_iter().rev() {
-            queue.complete(chain, written).unwrap();
-        }
-        queue.flush().unwrap()
     }
 
     /// Serves requests until it may sleep.
@@ -379,7 +378,7 @@ fn check(features: u64, mode: Mode, preemptions: Option<usize>, model: fn(Driver
         let mut device = Device {
             mode: Mode::Batched,
             queue: DeviceQueue::new(&config, ring),
-            async_queue: None,
+            requests: Requests::new(&GuestMemoryMmap::new()),
             chain: Chain::new(&config),
             served: 0,
         };

@@ -1,12 +1,11 @@
 //! Uses a counting allocator to check that processing chains does not allocate.
-#![expect(deprecated, reason = "`AsyncQueue` is released, and must keep working")]
 
 use std::io::Write;
 
 use test_support::AllocationCounter;
-use virtqueue::iovec::IoVecs;
-use virtqueue::{AsyncQueue, Layout, RingFeatures};
+use virtqueue::{Layout, RingFeatures};
 
+use crate::common::owner::Requests;
 use crate::common::{BUFFERS, all_configs, config, device, indirect_driver, memory, segment};
 
 #[global_allocator]
@@ -41,25 +40,25 @@ fn chains_cost_no_allocation() {
 }
 
 #[test]
-fn owned_chains_and_their_views_reuse_their_storage() {
+fn requests_and_their_views_reuse_their_storage() {
     let memory = memory();
     for config in all_configs(8) {
         let mut driver = crate::common::driver(&config, &memory);
-        let mut queue = AsyncQueue::new(device(&config, &memory).0);
-        let mut iovecs = IoVecs::default();
+        let mut queue = device(&config, &memory).0;
+        let mut requests = Requests::new(&memory);
         let mut round = || {
             for _ in 0..2 {
                 driver.add(&[], &[segment(BUFFERS, 4); 3]).unwrap();
             }
             let _ = driver.publish().unwrap();
-            let chains = [(); 2].map(|()| queue.pop().unwrap().unwrap());
-            for chain in chains.into_iter().rev() {
-                chain.writer(&memory).write_all(b"in two").unwrap();
-                chain.writer(&memory).map(&mut iovecs).unwrap();
-                iovecs.clear();
-                queue.complete(chain, 6).unwrap();
+            let _ = requests.serve(&mut queue).unwrap();
+            let popped = [(); 2].map(|()| requests.pop().unwrap());
+            for mut request in popped.into_iter().rev() {
+                request.writer().write_all(b"in two").unwrap();
+                request.map_writable(0..6).unwrap();
+                request.complete(6);
             }
-            let _ = queue.flush().unwrap();
+            let _ = requests.serve(&mut queue).unwrap();
             while driver.take_used().unwrap().is_some() {}
             ALLOCATIONS.count()
         };

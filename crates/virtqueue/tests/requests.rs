@@ -14,46 +14,14 @@ use virtqueue::vm_memory::{
     Bytes, GuestAddress, GuestAddressSpace, GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap,
 };
 use virtqueue::{
-    AsyncServer, DeviceQueue, DriverQueue, HostRing, Identity, Notify, QueueError, Request,
-    RequestQueue, Serve, ServeAsync, VirtioDevice,
+    AsyncServer, DeviceQueue, DriverQueue, HostRing, Notify, QueueError, Request, Serve,
+    VirtioDevice,
 };
+
+use crate::common::owner::Owner;
 
 type Map = GuestMemoryMmap<AtomicBitmap>;
 type Memory = GuestMemoryAtomic<Map>;
-
-/// A device that only keeps its queue.
-#[derive(Default)]
-struct Owner(Option<RequestQueue<Memory>>);
-
-impl VirtioDevice for Owner {
-    fn offered(&self) -> u64 {
-        0
-    }
-
-    fn negotiate(&mut self, _: u64) -> bool {
-        true
-    }
-
-    fn read_config(&self, _: u64, _: &mut [u8]) {}
-
-    fn reset(&mut self) {}
-}
-
-impl ServeAsync<Memory> for Owner {
-    fn identity(&self) -> Identity {
-        Identity {
-            device_type: 4,
-            class: [0xff, 0, 0],
-            queues: 1,
-            queue_size: 8,
-            config_length: 0,
-        }
-    }
-
-    fn notify(&mut self, _: u16, queue: &RequestQueue<Memory>) {
-        self.0 = Some(queue.clone());
-    }
-}
 
 #[derive(Default)]
 struct Wakes(AtomicUsize);
@@ -68,7 +36,7 @@ struct Setup {
     memory: Memory,
     driver: DriverQueue<HostRing<Arc<Map>>>,
     queue: DeviceQueue<HostRing<Arc<Map>>>,
-    server: AsyncServer<Owner, Memory>,
+    server: AsyncServer<Owner<Memory>, Memory>,
     wakes: Arc<Wakes>,
 }
 
@@ -81,7 +49,7 @@ impl Setup {
         let (memory, config) = (Memory::new(new_map()), testing::config(features, 8, 0x1000));
         let ring = || HostRing::new(&config, memory.memory().into_inner()).unwrap();
         let (mut server, wakes) = (
-            AsyncServer::new(Owner::default(), &memory),
+            AsyncServer::new(Owner(None), &memory),
             Arc::<Wakes>::default(),
         );
         server.set_waker(Arc::clone(&wakes).into());

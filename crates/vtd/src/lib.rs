@@ -5,7 +5,6 @@
 
 pub mod ats;
 mod capabilities;
-mod compat;
 mod context;
 mod context_cache;
 mod descriptor;
@@ -38,7 +37,6 @@ mod unit;
 mod walk;
 
 pub use capabilities::{Capabilities, Features};
-pub use compat::*;
 #[cfg(feature = "virtqueue")]
 pub use dma::pinned::PinnedDma;
 #[cfg(feature = "iommu")]

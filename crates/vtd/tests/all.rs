@@ -2,7 +2,6 @@
 
 mod capabilities;
 mod common;
-mod compat;
 mod dma;
 mod events;
 mod interrupts;

@@ -3,7 +3,6 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex};
 use std::thread;
 
 use proptest::prelude::*;
@@ -12,8 +11,7 @@ use vtd::format::{self, LARGE_PAGE, READ, WRITE};
 use vtd::registers::*;
 use vtd::vm_memory::bitmap::{AtomicBitmap, Bitmap};
 use vtd::vm_memory::{
-    Bytes, GuestAddress as At, GuestMemory, GuestMemoryMmap, GuestMemoryRegion, IommuMemory,
-    Permissions,
+    Bytes, GuestAddress as At, GuestMemory, GuestMemoryMmap, GuestMemoryRegion, Permissions,
 };
 use vtd::{Capabilities, DmaMemory, DomainId, Event, Iova, Message, SharedUnit, Unit};
 
@@ -131,26 +129,6 @@ fn writes_mark_guest_physical_pages() {
     vm.dma.write_obj([3_u64, 4], At(0xff8)).unwrap();
     assert_eq!(dirty_data_pages(&vm.ram), [true, true]);
     assert_eq!([vm.load(DATA + 0x1ff8), vm.load(DATA)], [3, 4]);
-}
-
-#[test]
-#[expect(deprecated, reason = "a compatibility test")]
-fn device_view_marks_pages_and_is_drained() {
-    let (unit, ram) = enabled_unit(Capabilities::legacy());
-    let unit = Arc::new(Mutex::new(unit));
-    let view = vtd::DeviceView::new(unit.clone(), ram.clone(), NIC);
-    let dma = IommuMemory::new(ram.clone(), view, true, AtomicBitmap::default());
-    dma.read_obj::<u8>(At(0x1000)).unwrap();
-    let slices = dma.get_slices(At(0), 1, Permissions::Write).unwrap();
-    ram.write_obj(format::invalidate_domain(DOMAIN), At(QUEUE))
-        .unwrap();
-    ram.write_obj(format::wait(STATUS, 1), At(QUEUE + 16))
-        .unwrap();
-    unit.lock().unwrap().write(&ram, IQT, &32_u32.to_le_bytes());
-    assert_eq!(ram.read_obj::<u32>(At(STATUS)).unwrap(), 0);
-    drop(slices);
-    assert_eq!(ram.read_obj::<u32>(At(STATUS)).unwrap(), 1);
-    assert_eq!(dirty_data_pages(&ram), [false, true]);
 }
 
 #[test]

@@ -14,10 +14,10 @@ compile_error!(
 mod budget;
 mod check;
 mod codegen;
-mod compat;
 mod cpu;
 pub mod emulator;
 mod exec;
+mod host;
 mod invalid_state;
 mod isolated;
 pub mod jit;
@@ -26,10 +26,7 @@ mod store;
 mod warm_up;
 
 use pc_platform as platform;
-use x86_native::{alu, arena, flags};
 
-#[doc(hidden)]
-pub use compat::*;
 pub use cpu::TableRegister;
 pub use cpu::cpuid::{Cpuid, Features, Vendor};
 pub use cpu::exception::{Exception, Vector};
@@ -78,9 +75,9 @@ pub mod mmu {
 }
 
 /// Native execution on the host CPU. [`Native`](native::Native) supports running whole user
-/// programs. The re-exports from [`x86_native`] run single x87 and vector instructions.
+/// programs. [`NativeUnit`](native::NativeUnit) runs single x87 and vector instructions.
 pub mod native {
-    pub use x86_native::{
+    pub use crate::host::{
         ARENA_BYTES, FCW_DEFAULT, FSW_B, FSW_ES, FxState, MXCSR_DEFAULT, MXCSR_FLAGS, MXCSR_MASK,
         NativeClass, NativeIo, NativeMemory, NativeOp, NativeOutcome, NativeUnit, NotNative,
         X87_EXCEPTIONS, host_supports, x87_opcode,

@@ -9,7 +9,6 @@ mod branches;
 mod checkpoints;
 mod cold_code;
 mod common;
-mod compat;
 mod exits;
 mod hints;
 mod layers;

@@ -240,22 +240,6 @@ fn parent_and_children_add_to_one_store() {
 }
 
 #[test]
-fn a_child_may_rewrite_a_large_arena() {
-    const BYTES: usize = 3 << 20;
-    let mut arena = x86_native::arena::Arena::new(8 << 20).unwrap();
-    let (mut code, at) = (vec![1; BYTES], arena.room(BYTES, 2).unwrap());
-    arena.push_parts(at, (code.clone(), vec![2, 3]));
-    join(spawn(|| {
-        for offset in (4095..BYTES - 1).step_by(4096) {
-            arena.patch(offset.try_into().unwrap(), &[7, 7]);
-            code[offset..][..2].fill(7);
-        }
-        assert!(arena.bytes(0, BYTES) == code && arena.bytes(at.cold, 2) == [2, 3]);
-    }));
-    assert!(arena.bytes(0, BYTES) == code);
-}
-
-#[test]
 fn children_create_one_store_at_the_same_time() {
     let directory = tempfile::tempdir().unwrap();
     TranslationStore::open(directory.path().join("parent")).unwrap();

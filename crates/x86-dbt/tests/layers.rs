@@ -4,16 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The layers, lowest first. Each may import only earlier ones.
-const LAYERS: [&str; 7] = ["memory", "codegen", "check", "store", "cpu", "exec", "jit"];
-/// Modules and re-exports that every layer may use.
-const BASE: [&str; 6] = [
-    "alu",
-    "arena",
-    "flags",
-    "invalid_state",
-    "platform",
-    "warm_up",
+const LAYERS: [&str; 8] = [
+    "host", "memory", "codegen", "check", "store", "cpu", "exec", "jit",
 ];
+/// Modules and re-exports that every layer may use.
+const BASE: [&str; 3] = ["invalid_state", "platform", "warm_up"];
 
 /// Returns the source files under `src/<directory>`, with comments and unit tests removed.
 fn sources(directory: impl AsRef<Path>) -> Vec<(PathBuf, String)> {

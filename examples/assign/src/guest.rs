@@ -115,7 +115,7 @@ impl Guest {
         }
         let board = machine.board();
         let mut exits = board.exits();
-        let windows = exits.find(|(device, _)| *device == machine::Device::Assigned);
+        let windows = exits.find(|(device, _)| *device == machine::devices::DeviceKind::Assigned);
         Ok(Report {
             printed: machine.console(),
             device: board.assigned().unwrap_or_default(),

@@ -2,5 +2,4 @@
 
 mod cli;
 mod peers;
-mod released;
 mod sriov;

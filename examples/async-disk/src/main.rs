@@ -38,7 +38,7 @@ struct Options {
 }
 
 fn main() -> Result<()> {
-    env_log::init();
+    cli_output::logger::init();
     let options = cli_output::arguments::<Options>();
     let image = File::options().read(true).write(true).open(&options.image);
     let image = image.with_context(|| format!("cannot open {}", options.image.display()))?;

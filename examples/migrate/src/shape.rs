@@ -67,8 +67,6 @@ impl GuestConfig {
         };
         let disks: Vec<_> = drives.disk_kinds_and_sizes().collect();
         let kinds = disks.iter().map(|&(kind, _)| kind).collect::<Vec<_>>();
-        // Leave the virtio-fs flag 0 for 9p, so that the fingerprint stays compatible with earlier
-        // releases, which support only 9p and fewer than 32 disks.
         let uses_virtio_fs = share != 0 && !self.storage.uses_9p;
         let sizes = disks.iter().flat_map(|&(_, sectors)| sectors.to_le_bytes());
         let sizes = sizes.collect::<Vec<_>>();
@@ -147,10 +145,8 @@ pub(crate) fn difference(source: &Layout, destination: &Layout) -> &'static str 
     let bits = source.machine ^ destination.machine;
     if bits == 1 << VIRTIO_FS_SHIFT {
         return match source.machine & bits {
-            0 => {
-                "the source shares over 9p, as earlier releases do: start the destination with --share-9p"
-            }
-            _ => "the source shares over virtio-fs: start a current destination without --share-9p",
+            0 => "the source shares over 9p: start the destination with --share-9p",
+            _ => "the source shares over virtio-fs: start the destination without --share-9p",
         };
     }
     let differs = |part: &&Part| bits >> part.shift & part.mask() != 0;

@@ -27,7 +27,7 @@ pub(crate) struct Storage {
     /// cannot change it.
     #[arg(long, value_name = "DIR[:ro]")]
     share: Option<String>,
-    /// Share the directory over 9p instead of virtio-fs, as a guest from an earlier release needs.
+    /// Share the directory over 9p instead of virtio-fs.
     #[arg(long = "share-9p", requires = "share")]
     pub(crate) uses_9p: bool,
 }

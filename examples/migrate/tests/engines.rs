@@ -38,7 +38,7 @@ fn enter_network() -> Result<(), String> {
 /// Starts a VM that provides KVM, receives a guest and migrates it onward. The VM configures its
 /// address only once it is listening, so that earlier connections wait. Huge pages are disabled,
 /// because their coarse dirty tracking would cause many rounds.
-fn host_with_kvm(boot: &str, folder: &str, on_to: &str) -> End {
+fn host_with_kvm(softmetal: &str, folder: &str, on_to: &str) -> End {
     let port = format!("{PORT:X}");
     let commands = format!(
         "echo never > /sys/kernel/mm/transparent_hugepage/enabled
@@ -48,16 +48,16 @@ fn host_with_kvm(boot: &str, folder: &str, on_to: &str) -> End {
     let host = ["--engine", "dbt", "--svm", "--memory", "768"];
     let network = ["--net", "virtio", "--net-tap", "tap0"];
     let files = ["--host-tools", "--share", folder, "--run", &commands];
-    End::start(boot, &[&host[..], &network, &files].concat())
+    End::start(softmetal, &[&["run"][..], &host, &network, &files].concat())
 }
 
-fn there_and_back(boot: &str, folder: &str) {
+fn there_and_back(softmetal: &str, folder: &str) {
     let memory = ["--memory", "128"];
     let listen = format!("{HERE}:{PORT}");
     let receive = ["receive", "--listen", &listen];
     let mut home = End::start(MIGRATE, &[&receive[..], &memory].concat());
     home.read_text_after("listens at ");
-    let mut away = host_with_kvm(boot, folder, &listen);
+    let mut away = host_with_kvm(softmetal, folder, &listen);
     let address = format!("{THERE}:{PORT}");
     let send = ["send", "--to", &address, "--strategy", "pre-copy"];
     let mut source = End::start(MIGRATE, &[&send[..], &memory].concat());
@@ -94,16 +94,20 @@ fn long_guest_migrates_to_kvm_and_back() {
     }
     require!(program "ip");
     let folder = Path::new(MIGRATE).parent().unwrap();
-    let boot = folder.join("boot");
-    if !boot.exists() {
-        return skip("boot", "run `cargo build -p boot` with the same profile");
+    let softmetal = folder.join("softmetal");
+    if !softmetal.exists() {
+        return skip(
+            "softmetal",
+            "run `cargo build -p softmetal` with the same profile",
+        );
     }
     // The namespace has no route to the package sources.
     let kernel = debian::obtain_preferred("6.12", Flavour::Full, None);
     require!("debian-packages", kernel);
-    let (boot, folder) = (boot.to_str().unwrap(), folder.to_str().unwrap());
+    let softmetal = softmetal.to_str().unwrap();
+    let folder = folder.to_str().unwrap();
     let done = std::thread::scope(|scope| {
-        let alone = scope.spawn(|| enter_network().map(|()| there_and_back(boot, folder)));
+        let alone = scope.spawn(|| enter_network().map(|()| there_and_back(softmetal, folder)));
         alone.join().unwrap()
     });
     require!("tun", done);

@@ -53,7 +53,7 @@ async fn main() -> Result<()> {
         // SAFETY: The program has started no other thread yet.
         unsafe { std::env::set_var("RUST_LOG", "warn") };
     }
-    env_log::init();
+    cli_output::logger::init();
     let addresses = nodes.iter().filter_map(|it| it.rsplit('=').next());
     let client = Client::<Database>::new(CLUSTER, addresses, None);
     let nodes = parse_nodes(&nodes)?;

@@ -5,10 +5,5 @@ pub mod device;
 pub mod driver;
 pub mod frames;
 pub mod layout;
-pub mod memory;
-pub mod served;
 pub mod server;
-pub mod socket;
 pub mod testpmd;
-
-pub use vhost_user::linux::config_space;

@@ -4,4 +4,3 @@ mod block;
 mod cli;
 mod dpdk;
 mod pair;
-mod released;

@@ -3,10 +3,10 @@
 
 use arbitrary::{Result, Unstructured};
 use guest_paging::SearchedMemory;
+use guest_paging::model::arena::{self, REGIONS, Random};
+use guest_paging::model::rules::{Image, Outcome, WalkRequest};
 use guest_paging::vm_memory::GuestMemoryMmap;
 use guest_paging::x86::{self, Access, Pdptes};
-use paging_model::arena::{self, REGIONS, Random};
-use paging_model::model::{Image, Outcome, WalkRequest};
 
 use crate::Reached;
 use crate::damage::rarely_damaged;

@@ -1,8 +1,8 @@
 //! A guest that writes what it likes to its tables: after each step the shadow must keep its rules.
 
 use arbitrary::{Result, Unstructured};
+use guest_paging::model::shadow_world::{FRAMES, Mode, World};
 use guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
-use paging_model::shadow_world::{FRAMES, Mode, World};
 
 use crate::Reached;
 

@@ -3,10 +3,12 @@
 
 mod tables;
 
+use ::vtd::ats::PageRequest;
 use ::vtd::registers::*;
+use ::vtd::shadow::Shadow;
 use ::vtd::{
-    AccessKind, Capabilities, DomainId, EVENTS_MAX, Event, Features, Iova, PageRequest, Pasid,
-    Request, Scope, Shadow, SourceId, Unit,
+    AccessKind, Capabilities, DomainId, EVENTS_MAX, Event, Features, Iova, Pasid, Request, Scope,
+    SourceId, Unit,
 };
 use arbitrary::{Result, Unstructured};
 

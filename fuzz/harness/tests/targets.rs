@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use fuzz_harness::Reached;
-use native_programs::user_stubs::Stub;
+use native_programs::stubs::Stub;
 
 type Target = fn(&[u8]);
 

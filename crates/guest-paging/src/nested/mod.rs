@@ -166,15 +166,3 @@ fn finish<L: Layer, C: GuestPaging>(
     let address = stack.descend(gpa, access)?;
     Ok(Nested { guest, address })
 }
-
-#[doc(hidden)]
-#[expect(deprecated)]
-pub use crate::compat::Ground;
-
-#[doc(hidden)]
-#[expect(deprecated)]
-pub use crate::compat::Part;
-
-#[doc(hidden)]
-#[expect(deprecated)]
-pub use crate::compat::Walked;

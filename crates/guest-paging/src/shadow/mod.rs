@@ -33,7 +33,3 @@ pub use policy::{Config, Counters, RootPolicy, SyncPolicy, TABLES_LIMIT, TABLES_
 pub use protection::{Trace, TraceError};
 pub use sink::{Flush, HostPage, MachineMap, ShadowSink};
 pub use store::TableId;
-
-#[doc(hidden)]
-#[expect(deprecated)]
-pub use crate::compat::Block;

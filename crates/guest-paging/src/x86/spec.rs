@@ -59,7 +59,3 @@ pub const ADDRESS_32: u32 = 0xffff_f000;
 pub const ADDRESS_4M: u32 = 0xffc0_0000;
 /// The bits of a 4 MiB PDE that hold physical address bits 39:32 (PSE-36).
 pub const ADDRESS_4M_HIGH: u32 = 0x001f_e000;
-
-#[doc(hidden)]
-#[expect(deprecated)]
-pub use crate::compat::EASY;

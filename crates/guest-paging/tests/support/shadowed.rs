@@ -1,6 +1,7 @@
 //! A test fixture that runs a small guest on the shadow paging engine and records the engine's
 //! output.
 
+use guest_paging::model::shadow_world::{FRAMES, Memory, Mode, World};
 use guest_paging::shadow::{
     Config, Flush, Guest, HostPage, MachineMap, Resolution, Shadow, ShadowEntry, ShadowSink,
     Switch, TableId,
@@ -9,7 +10,6 @@ use guest_paging::x86::{
     Access, AccessKind, Context, Pdptes, Privilege, Processor, Registers, Vendor,
 };
 use guest_paging::{Gpa, Gva, Hpa, Unbacked};
-use paging_model::shadow_world::{FRAMES, Memory, Mode, World};
 
 /// The host address of guest memory.
 pub(crate) const HOST_BASE: u64 = 1 << 32;

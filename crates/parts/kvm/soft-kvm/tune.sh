@@ -33,21 +33,21 @@ build() {
         cargo build --locked --profile tuned -p soft-kvm
 }
 
-# Boots Debian with these options of `boot`, and runs short programs and pipes.
+# Boots Debian with these options of `softmetal run`, and runs short programs and pipes.
 # -xdev avoids tracefs, whose pipes block their reader.
 # A confined VMM could not write the profile, nor start native execution.
 train() {
-    SOFT_KVM=soft "$target/tuned/softmetal-kvm" "$target/release/boot" --engine kvm "$@" \
+    SOFT_KVM=soft "$target/tuned/softmetal-kvm" "$target/release/softmetal" run --engine kvm "$@" \
         --no-sandbox --timeout 1200 --run '
         for f in $(find /sys/kernel -xdev -type f | head -n 150); do wc -c $f; done > /tmp/log 2>&1
         for round in 1 2 3 4; do cat /proc/kallsyms; done | md5sum
         sort /proc/kallsyms | bzip2 | wc -c' < /dev/null >&2
 }
 
-cargo build --locked --release -p boot
+cargo build --locked --release -p softmetal --no-default-features
 # Download the guest first. Under the library, apt's processes would write to the profile too, and
 # one that is killed while it writes would leave it truncated.
-"$target/release/boot" --engine dbt --run true < /dev/null >&2
+"$target/release/softmetal" run --engine dbt --run true < /dev/null >&2
 build "-Cprofile-generate=$counts"
 # Build scripts have left counts of their own.
 rm -rf "$counts"

@@ -43,12 +43,13 @@ impl<T: Data> Capture for &Broadcast<T> {
     type Value = Broadcast<T>;
 
     fn send(self, context: &Context, is_exact: &mut bool) -> Broadcast<T> {
-        let broadcast = match self.sent {
-            Some((sender, _)) if sender == context.id() => self.clone(),
-            _ => context.broadcast_value(T::clone(self)),
+        let broadcast = if self.sender == context.id() {
+            self.clone()
+        } else {
+            context.broadcast_value(T::clone(self))
         };
         context.assert_same_number::<Broadcast<T>>(broadcast.number);
-        *is_exact &= matches!(broadcast.sent, Some((_, true)));
+        *is_exact &= broadcast.is_exact;
         broadcast
     }
 }

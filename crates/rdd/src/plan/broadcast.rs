@@ -11,9 +11,10 @@ use crate::plan::context::{Context, ContextId};
 /// to the value.
 pub struct Broadcast<T> {
     value: Arc<T>,
-    /// The context that sent the value, and whether the local copy iterates in the same order as
-    /// the driver's copy.
-    pub(crate) sent: Option<(ContextId, bool)>,
+    /// The context that sent the value.
+    pub(crate) sender: ContextId,
+    /// Whether the local copy iterates in the same order as the driver's copy.
+    pub(crate) is_exact: bool,
     /// Identifies a sent value in all processes.
     pub(crate) number: usize,
 }
@@ -39,18 +40,9 @@ impl Context {
         let (value, is_exact) = self.send_capture(value);
         Broadcast {
             value: Arc::new(value),
-            sent: Some((self.id(), is_exact)),
+            sender: self.id(),
+            is_exact,
             number: self.send_number::<Broadcast<T>>(NEXT_NUMBER.fetch_add(1, Ordering::Relaxed)),
-        }
-    }
-}
-
-impl<T> Broadcast<T> {
-    pub(crate) fn unsent(value: T) -> Self {
-        Self {
-            value: Arc::new(value),
-            sent: None,
-            number: 0,
         }
     }
 }
@@ -59,7 +51,8 @@ impl<T> Clone for Broadcast<T> {
     fn clone(&self) -> Self {
         Self {
             value: self.value.clone(),
-            sent: self.sent,
+            sender: self.sender,
+            is_exact: self.is_exact,
             number: self.number,
         }
     }

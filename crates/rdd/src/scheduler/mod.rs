@@ -20,7 +20,6 @@ mod state;
 
 use std::collections::BTreeMap;
 
-pub use crate::compat::scheduler::*;
 pub use pool::{JobId, Pool, SchedulingMode};
 use state::{Attempt, Stage, Worker};
 

@@ -105,11 +105,11 @@ pub(super) fn command(mode: Mode) -> Command {
 
 /// Parses a subcommand's arguments into a configuration. The arguments must already have been
 /// validated with [`command`].
-pub(super) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Config, clap::Error> {
-    Config::parse_with(
-        full_definition(mode).override_usage(usage_line(mode)),
-        arguments,
-    )
+pub(crate) fn parse(mode: Mode, arguments: &[OsString]) -> Result<Config, clap::Error> {
+    let definition = full_definition(mode).override_usage(usage_line(mode));
+    let mut config = Config::parse_with(definition, arguments)?;
+    config.count.count = mode == Mode::Count;
+    Ok(config)
 }
 
 fn usage_line(mode: Mode) -> String {
@@ -121,20 +121,14 @@ fn usage_line(mode: Mode) -> String {
     format!("softmetal {} [OPTIONS] [--] {program}...", spec(mode).name)
 }
 
-/// Builds the complete option definition for `mode`. It matches that of `boot`, except that the
-/// subcommand replaces `--count` or `--races`.
+/// Builds the complete option definition for `mode`.
 fn full_definition(mode: Mode) -> Command {
     Config::command().mut_args(|option| match (mode, option.get_id().as_str()) {
         (_, "command") => configure_program_arg(option, mode),
-        (Mode::Count, "count") => option.default_value("true"),
-        (Mode::Races, "races") => configure_time_limit_arg(option),
+        (Mode::Races, "races") => option.default_value("auto"),
         // Rename the lockstep option, so that `--check` is free for the race check.
         (Mode::Races, "check") => option.long("check-engine"),
-        (Mode::Races, "check_race") => option.long("check").requires(Reset),
-        (Mode::Count, "results" | "baseline" | "threshold" | "sample" | "count_into")
-        | (Mode::Races, "max_races" | "pairs" | "data_races" | "report" | "source") => {
-            option.requires(Reset)
-        }
+        (Mode::Races, "check_race") => option.long("check"),
         _ => option,
     })
 }
@@ -149,16 +143,6 @@ fn configure_program_arg(option: Arg, mode: Mode) -> Arg {
         Mode::Count => option.long_help(None).required(true),
         Mode::Races => option.long_help(None),
     }
-}
-
-fn configure_time_limit_arg(option: Arg) -> Arg {
-    option
-        .long("time")
-        .num_args(1)
-        .require_equals(false)
-        .default_value("auto")
-        .help("Search this long, such as 10m")
-        .long_help("Search this long, such as 10m; auto is a minute, or 5 s after the last race.")
 }
 
 #[cfg(test)]
@@ -181,7 +165,7 @@ mod tests {
             .get_arguments()
             .filter(|option| !option.is_hide_set());
         let visible: BTreeSet<_> = visible.map(|option| option.get_id().as_str()).collect();
-        assert_eq!(&visible - &selected, ["count"].into());
+        assert_eq!(&visible - &selected, BTreeSet::new());
         assert_eq!(
             &selected - &visible,
             ["count_in", "count_into", "count_pass", "warm_into"].into()

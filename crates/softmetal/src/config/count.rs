@@ -6,30 +6,27 @@ use clap::Args;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CountArgs {
-    /// Count the instructions, system calls, page faults and allocations of the program after --,
-    /// with the same result in each run. Counts cover marked sections, each criterion benchmark, or
-    /// else the whole program. Cargo runs on the host, and the programs that it starts are counted.
-    #[arg(long, requires = "command",
-          conflicts_with_all = ["races", "direct", "threads", "clusters", "disk", "root", "install", "module", "save", "record", "check", "gdb", "net_tap", "net_outside", "forward", "expect", "qmp", "svm", "vmx"])]
+    /// Whether the subcommand is `count`.
+    #[arg(skip)]
     pub(crate) count: bool,
     /// Compare with this JSON file, then update it.
     ///
     /// The file is created if it is missing, and left unchanged if the comparison with it fails.
-    #[arg(long, value_name = "FILE", requires = "count")]
+    #[arg(long, value_name = "FILE")]
     pub(crate) results: Option<PathBuf>,
     /// Compare with this file instead of --results.
-    #[arg(long, value_name = "FILE", requires = "count")]
+    #[arg(long, value_name = "FILE")]
     pub(crate) baseline: Option<PathBuf>,
     /// Maximum allowed count increase.
     ///
     /// The run fails with exit code 1 if any instruction count grows by more than this percentage.
-    #[arg(long, value_name = "PERCENT", default_value = "1", value_parser = parse_percent, requires = "count")]
+    #[arg(long, value_name = "PERCENT", default_value = "1", value_parser = parse_percent)]
     pub(crate) threshold: f64,
     /// Let criterion take its samples and print its report, instead of counting iterations.
-    #[arg(long, requires = "count", conflicts_with_all = ["results", "baseline"])]
+    #[arg(long, conflicts_with_all = ["results", "baseline"])]
     pub(crate) sample: bool,
     /// Cargo has started this run, which appends its results to this file.
-    #[arg(long, hide = true, requires = "count")]
+    #[arg(long, hide = true)]
     pub(crate) count_into: Option<PathBuf>,
     /// The directory in which cargo runs the program.
     #[arg(long, hide = true, requires = "count_into")]

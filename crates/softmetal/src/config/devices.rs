@@ -27,14 +27,14 @@ pub(crate) struct DeviceArgs {
     pub(crate) gpu: Option<Resolution>,
     /// Write the final contents of the guest's screen to this PNG file. Without --gpu, Linux gets a
     /// framebuffer in memory, with /dev/tty1 and the kernel's messages.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["warm", "races", "check", "write_initrd"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["warm", "check", "write_initrd"])]
     pub(crate) screen: Option<PathBuf>,
     /// A sound card: AC'97, as in Intel's chipsets.
     #[arg(long, conflicts_with = "check")]
     pub(crate) ac97: bool,
     /// Record audio to this WAV file: from the sound card with --ac97, otherwise from the PC
     /// speaker.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["warm", "races", "check", "write_initrd"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["warm", "check", "write_initrd"])]
     pub(crate) sound: Option<PathBuf>,
     /// Add a VT-d IOMMU for DMA and interrupt remapping, and enable it in Linux. Selects the
     /// emulator, unless --engine is given.

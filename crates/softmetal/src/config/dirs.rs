@@ -88,7 +88,7 @@ mod tests {
             let texts = texts
                 .iter()
                 .map(|text| format!("--share={}/{text}", root.display()));
-            let line = std::iter::once("boot".to_owned()).chain(texts);
+            let line = std::iter::once("run".to_owned()).chain(texts);
             Config::try_parse_from(line).unwrap().shared_dirs()
         };
         let found = shared(&["a:ro", "b:ro", "c:/srv/c:rw"]).unwrap();
@@ -118,7 +118,7 @@ mod tests {
                 share.push(end);
                 share
             });
-            Config::try_parse_from(std::iter::once("boot".into()).chain(shares)).unwrap()
+            Config::try_parse_from(std::iter::once("run".into()).chain(shares)).unwrap()
         };
         let found = line(&["", ":/two:ro"]).shared_dirs().unwrap();
         assert_eq!(found[0].path, dir.canonicalize().unwrap());

@@ -103,26 +103,26 @@ mod tests {
 
     #[test]
     fn options_that_keep_the_distribution_kernel_give_their_reason() {
-        let reason = |options: &str| {
-            let config = Config::from_line(&format!("boot {options}"));
+        let reason = |line: &str| {
+            let config = Config::from_line(line);
             config
                 .with_setup_defaults()
                 .unwrap()
                 .distribution_kernel_reason()
         };
-        for options in ["-- x", "--run x", "--run x --save s"] {
-            assert_eq!(reason(options), None, "{options}");
+        for line in ["run -- x", "run --run x", "run --run x --save s"] {
+            assert_eq!(reason(line), None, "{line}");
         }
-        for (options, expected) in [
-            ("--icount --setup full", "deterministic"),
-            ("--count -- x", "deterministic"),
-            ("--races -- x", "deterministic"),
-            ("--record r", "--record"),
-            ("--gdb 1", "--gdb"),
-            ("--setup minimal", "minimal"),
-            ("--write-initrd i --setup full", "--write-initrd"),
+        for (line, expected) in [
+            ("run --icount --setup full", "deterministic"),
+            ("count -- x", "deterministic"),
+            ("races -- x", "deterministic"),
+            ("run --record r", "--record"),
+            ("run --gdb 1", "--gdb"),
+            ("run --setup minimal", "minimal"),
+            ("run --write-initrd i --setup full", "--write-initrd"),
         ] {
-            assert!(reason(options).unwrap().contains(expected), "{options}");
+            assert!(reason(line).unwrap().contains(expected), "{line}");
         }
     }
 

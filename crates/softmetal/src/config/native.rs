@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail};
 use linux_guests::output::say;
-use machine::engines::user_stubs;
+use machine::engines::stubs;
 use rustix::process::{Resource, getrlimit};
 use vmm_sandbox::Landlock;
 
@@ -49,7 +49,7 @@ fn conflicting_option_message(config: &Config) -> Option<String> {
         (config.state.gdb.is_some(), "--gdb"),
         (config.processor.svm, "--svm"),
         (config.processor.vmx, "--vmx"),
-        (config.search.races.is_some(), "--races"),
+        (config.search.races.is_some(), "races"),
         (config.processor.check.is_some(), "--check"),
         (config.payload.firmware.is_some(), "--firmware"),
         (config.processor.clusters.is_some(), "--clusters"),
@@ -98,7 +98,7 @@ pub(crate) fn host_obstacle() -> Option<String> {
     // Guest memory is backed by a file, so a file size limit would apply to it.
     match getrlimit(Resource::Fsize).current {
         Some(_) => Some("the size of files is limited (ulimit -f)".to_owned()),
-        None => user_stubs::Stub::new(&[])
+        None => stubs::Stub::new(&[])
             .err()
             .map(|error| format!("{:#}", anyhow::Error::from(error))),
     }

@@ -40,7 +40,7 @@ pub(crate) struct PayloadArgs {
     /// Add a Debian package to busybox; repeatable.
     ///
     /// Its dependencies are installed, too.
-    #[arg(long, value_name = "PACKAGE", conflicts_with_all = ["firmware", "initrd", "root", "host_tools", "restore", "replay", "races"])]
+    #[arg(long, value_name = "PACKAGE", conflicts_with_all = ["firmware", "initrd", "root", "host_tools", "restore", "replay"])]
     pub(crate) install: Vec<String>,
     /// Firmware to start instead of a kernel, such as SeaBIOS. Its debug console is shown.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["kernel", "initrd", "cmdline", "run", "write_initrd"])]

@@ -27,7 +27,7 @@ pub(crate) struct CpuArgs {
     /// Run each emulated vCPU on its own thread.
     ///
     /// This is faster on a multi-core host, but not deterministic.
-    #[arg(long, conflicts_with_all = ["record", "replay", "gdb", "races", "check", "icount", "svm", "vmx", "clusters"])]
+    #[arg(long, conflicts_with_all = ["record", "replay", "gdb", "check", "icount", "svm", "vmx", "clusters"])]
     pub(crate) threads: bool,
     /// The backend that executes vCPUs.
     #[arg(long, value_enum, default_value_t = EngineArg::Auto)]
@@ -62,7 +62,7 @@ pub(crate) struct CpuArgs {
     /// between them, by default 16. This uses a userspace irqchip, even with N = 0, which handles
     /// each exit separately.
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true, default_missing_value = "16", value_parser = clap::value_parser!(u8).range(..=100),
-          conflicts_with_all = ["save", "restore", "record", "replay", "gdb", "svm", "vmx", "races", "check", "icount", "iommu"])]
+          conflicts_with_all = ["save", "restore", "record", "replay", "gdb", "svm", "vmx", "check", "icount", "iommu"])]
     pub(crate) clusters: Option<u8>,
     /// The PC's set of devices. m0 has no APIC and no ACPI.
     #[arg(long, value_enum, default_value_t = MachineArg::M1)]

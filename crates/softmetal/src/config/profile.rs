@@ -83,7 +83,7 @@ mod tests {
             ("--svm --setup minimal", false),
             ("--svm --cpu max", false),
         ] {
-            let config = Config::from_line(&format!("boot --run x {options}"));
+            let config = Config::from_line(&format!("run --run x {options}"));
             let cpu = config
                 .with_setup_defaults()
                 .unwrap()
@@ -95,8 +95,8 @@ mod tests {
 
     #[test]
     fn guest_configuration_depends_on_profile_and_not_on_other_options() {
-        let guest = |options: &str| {
-            let config = Config::from_line(&format!("boot --run x {options}"));
+        let guest = |line: &str| {
+            let config = Config::from_line(&format!("{line} --run x"));
             let config = config.with_setup_defaults().unwrap().with_profile();
             (
                 config.processor.is_epyc,
@@ -112,10 +112,14 @@ mod tests {
             "--check lockstep",
             "-k ./k",
         ] {
-            assert_eq!(guest(options), (host_has_v3(), true, true), "{options}");
+            assert_eq!(
+                guest(&format!("run {options}")),
+                (host_has_v3(), true, true),
+                "{options}"
+            );
         }
-        for options in ["--icount", "--icount --warm", "--races"] {
-            assert_eq!(guest(options), (false, false, false), "{options}");
+        for line in ["run --icount", "run --icount --warm", "races"] {
+            assert_eq!(guest(line), (false, false, false), "{line}");
         }
     }
 }

@@ -27,18 +27,13 @@ pub(crate) struct ProgramArgs {
     ///
     /// NAME alone passes the current value. A program that is counted or isolated inherits no
     /// others.
-    #[arg(
-        long,
-        value_name = "NAME[=VALUE]",
-        requires = "command",
-        conflicts_with = "races"
-    )]
+    #[arg(long, value_name = "NAME[=VALUE]", requires = "command")]
     pub(crate) env: Vec<String>,
     /// Withhold your files, variables and local servers.
     ///
     /// The guest gets only system directories, --share and --env. The run fails if the host cannot
     /// confine the VMM.
-    #[arg(long, conflicts_with_all = ["count", "races", "net_tap", "write_initrd"])]
+    #[arg(long, conflicts_with_all = ["net_tap", "write_initrd"])]
     pub(crate) isolate: bool,
     /// Do not confine the VMM with Landlock and seccomp, as a profiler or preloaded library may
     /// need.
@@ -52,7 +47,7 @@ pub(crate) struct ProgramArgs {
     ///
     /// By default, an emulated guest runs a host program from a snapshot of its boot. The first run
     /// with each kernel and set of options creates that snapshot.
-    #[arg(long, conflicts_with_all = ["warm", "count"])]
+    #[arg(long, conflicts_with = "warm")]
     pub(crate) cold: bool,
     /// Use a cached snapshot even where the default is to boot, as with --run or --icount. This
     /// selects the emulator, unless --engine kvm is given.
@@ -71,19 +66,19 @@ pub(crate) struct ProgramArgs {
     #[arg(long, value_name = "CODE", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     pub(crate) timeout_code: u8,
     /// The time that the command has to clean up after a signal or --timeout, before it is killed.
-    #[arg(long, value_name = "TIME", default_value = "5", value_parser = parse_duration, conflicts_with_all = ["icount", "count", "races"])]
+    #[arg(long, value_name = "TIME", default_value = "5", value_parser = parse_duration, conflicts_with = "icount")]
     pub(crate) grace: u64,
     /// Fail if the kernel reports a warning.
     ///
     /// This includes hung tasks, lockups, and the reports of lockdep and the sanitizers. They are
     /// always printed, but by default only an oops fails the run.
-    #[arg(long, conflicts_with_all = ["count", "races", "restore", "replay", "write_initrd"])]
+    #[arg(long, conflicts_with_all = ["restore", "replay", "write_initrd"])]
     pub(crate) fail_on_warning: bool,
     /// Do not fail because of a kernel oops, as a test that provokes one needs.
-    #[arg(long, conflicts_with_all = ["races", "replay", "write_initrd"])]
+    #[arg(long, conflicts_with_all = ["replay", "write_initrd"])]
     pub(crate) allow_oops: bool,
     /// Write the kernel's whole log to this file, from the boot on.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["count", "races", "restore", "replay", "write_initrd"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["restore", "replay", "write_initrd"])]
     pub(crate) kernel_log: Option<PathBuf>,
     /// Show the description of the guest, and the kernel's own messages.
     #[arg(long)]

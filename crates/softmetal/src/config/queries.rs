@@ -78,15 +78,15 @@ mod tests {
 
     #[test]
     fn vm_with_host_side_effects_is_not_console_only() {
-        assert!(config("boot --kernel k").is_console_only());
-        assert!(config("boot --kernel k --disk d").is_console_only());
+        assert!(config("run --kernel k").is_console_only());
+        assert!(config("run --kernel k --disk d").is_console_only());
         for line in [
-            "boot --disk d,rw",
-            "boot --forward 2222:22",
-            "boot --share .",
-            "boot --expect x",
-            "boot --qmp s",
-            "boot --run x",
+            "run --disk d,rw",
+            "run --forward 2222:22",
+            "run --share .",
+            "run --expect x",
+            "run --qmp s",
+            "run --run x",
         ] {
             assert!(!config(line).is_console_only(), "{line}");
         }
@@ -94,14 +94,10 @@ mod tests {
 
     #[test]
     fn detects_generated_initramfs() {
-        for line in ["boot", "boot --kernel k --run x", "boot --root /dev/vda"] {
+        for line in ["run", "run --kernel k --run x", "run --root /dev/vda"] {
             assert!(config(line).has_generated_initramfs(), "{line}");
         }
-        for line in [
-            "boot --kernel k",
-            "boot --guest embedded",
-            "boot --firmware f",
-        ] {
+        for line in ["run --kernel k", "run --guest embedded", "run --firmware f"] {
             assert!(!config(line).has_generated_initramfs(), "{line}");
         }
     }

@@ -128,10 +128,10 @@ mod tests {
     #[test]
     fn deterministic_defaults_ignore_host() {
         for line in [
-            "boot --icount",
-            "boot --count -- x",
-            "boot --races -- x",
-            "boot --write-initrd x",
+            "run --icount",
+            "count -- x",
+            "races -- x",
+            "run --write-initrd x",
         ] {
             assert_eq!(
                 full_setup_and_memory_for(line).unwrap(),
@@ -140,11 +140,11 @@ mod tests {
             );
         }
         assert_eq!(
-            full_setup_and_memory_for("boot --icount --setup full").unwrap(),
+            full_setup_and_memory_for("run --icount --setup full").unwrap(),
             (true, 512)
         );
         assert_eq!(
-            full_setup_and_memory_for("boot --memory 512 -- x").unwrap(),
+            full_setup_and_memory_for("run --memory 512 -- x").unwrap(),
             (true, 512)
         );
     }
@@ -158,8 +158,8 @@ mod tests {
     #[test]
     fn unsupported_setup_is_rejected() {
         for (line, remedy) in [
-            ("boot --firmware x --setup full", "leave it out"),
-            ("boot --icount --user 7", "--setup full"),
+            ("run --firmware x --setup full", "leave it out"),
+            ("run --icount --user 7", "--setup full"),
         ] {
             assert!(
                 full_setup_and_memory_for(line)

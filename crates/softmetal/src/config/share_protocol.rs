@@ -41,18 +41,22 @@ mod tests {
 
     #[test]
     fn virtio_fs_is_refused_where_9p_is_needed() {
-        let check = |options| {
-            let line = format!("boot --share . --share-protocol virtio-fs {options}");
+        let check = |line: &str| {
+            let line = line.replacen(' ', " --share . --share-protocol virtio-fs ", 1);
             check_share_protocol(&Config::from_line(&line)).map_err(|error| error.to_string())
         };
-        for options in ["--run x --warm", "--run x --save s", "--verbose"] {
+        for options in [
+            "run --run x --warm",
+            "run --run x --save s",
+            "run --verbose",
+        ] {
             assert_eq!(check(options), Ok(()));
         }
         for (options, reason) in [
-            ("--run x --icount", "deterministic"),
-            ("--count -- x", "deterministic"),
-            ("--run x --gdb 1", "gdb"),
-            ("--run x --write-initrd i", "--write-initrd"),
+            ("run --run x --icount", "deterministic"),
+            ("count -- x", "deterministic"),
+            ("run --run x --gdb 1", "gdb"),
+            ("run --run x --write-initrd i", "--write-initrd"),
         ] {
             assert!(check(options).unwrap_err().contains(reason), "{options}");
         }

@@ -66,7 +66,7 @@ pub(crate) enum ShareProtocol {
     /// 9p without a cache. Shared writable mappings fail.
     #[value(name = "9p")]
     P9,
-    /// 9p with mmap support, as in earlier releases. Loses data if a file has several writers.
+    /// 9p with mmap support. Loses data if a file has several writers.
     #[value(name = "9p-mmap")]
     P9Mmap,
 }

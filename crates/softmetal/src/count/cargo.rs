@@ -1,4 +1,4 @@
-//! `--count -- cargo ...`: cargo compiles on the host, and starts this program again as the runner
+//! `count -- cargo ...`: cargo compiles on the host, and starts this program again as the runner
 //! of each program that it has built.
 
 use std::collections::BTreeMap;

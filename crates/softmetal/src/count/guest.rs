@@ -187,7 +187,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     Ok((config, setting.into(), preparation))
 }
 
-/// Formats the VM's hardware options, omitting those that are the same for every `--count` run.
+/// Formats the VM's hardware options, omitting those that are the same for every `count` run.
 fn describe_machine(config: &Config) -> String {
     let is_implied = |option: &String| {
         let implied = ["--icount", "--streams", "--late-interrupts", "--console"];

@@ -106,9 +106,8 @@ impl Results {
             serde_json::from_str(text.trim_start_matches('\u{feff}')).with_context(invalid)?;
         match value["format"].as_u64() {
             Some(format) if format > FORMAT.into() => {
-                let program = crate::invocation::name().trim_end_matches(" count");
                 bail!(
-                    "{name} has format {format}, which is newer than this program: update {program}"
+                    "{name} has format {format}, which is newer than this program: update softmetal"
                 )
             }
             _ => serde_json::from_value(value).with_context(invalid),

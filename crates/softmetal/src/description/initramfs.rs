@@ -187,7 +187,7 @@ pub(super) fn modules(config: &Config, files: &debian::Files) -> Result<Vec<Path
     if config.devices.ac97 {
         names.push("snd-intel8x0");
     }
-    // Load `vmgenid` for `--count` guests too. They do not need it, but removing it would change
+    // Load `vmgenid` for `count` guests too. They do not need it, but removing it would change
     // the counts that users have stored.
     let is_counted = config.program.awaits_commands && config.processor.icount;
     if (config.state.save.is_some() || is_counted) && files.modules(&["vmgenid"]).is_ok() {

@@ -8,7 +8,6 @@ use linux_guests::initramfs::{Descriptors, InputFile, Overlay, Shell};
 
 use crate::config::{Config, ConsoleArg, Profile, StreamsArg};
 use crate::descriptors::{self, TerminalSource};
-use crate::invocation;
 
 #[derive(Debug)]
 pub(crate) struct StreamSetup {
@@ -146,12 +145,9 @@ pub(super) fn plain_shell(config: &Config) -> Option<Shell> {
         && config.profile() == Profile::Ordinary
         && config.payload.write_initrd.is_none();
     is_plain.then(|| {
-        let greeting = format!(
-            "To leave, type exit or Ctrl-D. Ctrl-A x stops the VM at once.\n\
-             For your own files and programs, use: {} -- bash",
-            invocation::command_line_for("run")
-        );
-        Shell::new(greeting, descriptors::window_size(io::stdout()))
+        let greeting = "To leave, type exit or Ctrl-D. Ctrl-A x stops the VM at once.\n\
+             For your own files and programs, use: softmetal run -- bash";
+        Shell::new(greeting.to_owned(), descriptors::window_size(io::stdout()))
     })
 }
 

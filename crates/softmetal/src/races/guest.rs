@@ -44,10 +44,7 @@ pub(super) fn configure(config: &Config, searches: usize) -> Result<(Config, Opt
                 .collect();
             words?.into_iter().map(quoted).collect::<Vec<_>>().join(" ")
         }
-        (None, None) => {
-            let command = crate::invocation::command_line_for("races");
-            bail!("{command} needs a program: name it after --, or use --run")
-        }
+        (None, None) => bail!("softmetal races needs a program: name it after --, or use --run"),
     };
     let here = quoted(path_as_utf8(&here)?);
     let begin = format!("{STREAM_NAMES}mkdir -p {here}; cd {here} || exit\n");
@@ -119,7 +116,7 @@ pub(super) fn boot(
     let mut session = crate::assembly::prepare(&Description::of_boot(config)?, None)?;
     session.console.capture_output();
     let Engine::Dbt(mut engine) = session.engine else {
-        bail!("--races needs the dbt engine");
+        bail!("races needs the dbt engine");
     };
     let mut output = Vec::new();
     let (symbols, types) = loop {

@@ -170,10 +170,7 @@ impl Searcher<'_> {
             if self.default_failures < DEFAULT_FAILURES_MAX {
                 return Ok((machine, None));
             }
-            bail!(
-                "{what}, also under the default schedule: see why with \"{}\"",
-                crate::invocation::command_line_for("run")
-            );
+            bail!("{what}, also under the default schedule: see why with \"softmetal run\"");
         }
         let mut text = shrunk.found.finding.describe(&self.kernel, &line);
         text += &shrunk.describe_schedule(&self.kernel, search.injected_sleeps());
@@ -187,8 +184,7 @@ impl Searcher<'_> {
         }
         let kept = recordings::save(self.config, search, machine, (&shrunk, &text));
         let (machine, kept) = kept.with_context(|| format!("{text}\nwas found, but not saved"))?;
-        let run = crate::invocation::command_line_for("run");
-        text += &format!("\n  again: {run} --replay {kept} --gdb 1234{files}");
+        text += &format!("\n  again: softmetal run --replay {kept} --gdb 1234{files}");
         Ok((machine, Some(text)))
     }
 }

@@ -52,14 +52,14 @@ mod tests {
     #[test]
     fn explicit_search_time_disables_stopping_at_the_first_race() {
         for (line, searched, races, is_reached) in [
-            ("boot --races", 30, 1, true),
-            ("boot --races", 30, 0, false),
-            ("boot --races", 60, 0, true),
-            ("boot --races --pairs", 30, 1, false),
-            ("boot --races=60", 30, 1, false),
-            ("boot --races=5m", 300, 1, true),
-            ("boot --races=5m --max-races 2", 30, 1, false),
-            ("boot --races=5m --max-races 2", 30, 2, true),
+            ("races", 30, 1, true),
+            ("races", 30, 0, false),
+            ("races", 60, 0, true),
+            ("races --pairs", 30, 1, false),
+            ("races --time=60", 30, 1, false),
+            ("races --time=5m", 300, 1, true),
+            ("races --time=5m --max-races 2", 30, 1, false),
+            ("races --time=5m --max-races 2", 30, 2, true),
         ] {
             let stop_condition = StopCondition::new(&Config::parse_from(line.split(' ')).search);
             let quiet = (races > 0).then_some(Duration::from_secs(6));

@@ -18,7 +18,7 @@ pub(crate) struct StreamNames {
     created: Option<&'static str>,
     /// For each of [`NAMES`], whether the setup or the command has created it as a symbolic link.
     is_linked: [bool; 2],
-    /// Whether stdout and stderr are regular files, as they are with `--count`.
+    /// Whether stdout and stderr are regular files, as they are with `count`.
     are_files: bool,
     /// How often each stream has been opened for writing by name.
     reopened: [u64; 2],

@@ -157,13 +157,13 @@ mod tests {
     #[test]
     fn hardware_options_round_trip() {
         let config = parse_config(
-            "boot --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
+            "run --net virtio --net-delay 7 --net-intx --net-queues --iommu --test-device --svm --x86-64-v3 --icount --rng --balloon --gpu=800x600 --ac97 \
              --memory 77 --cpus 3 --cpu max --ns-per-instruction 3 --console virtio --streams apart --shown-owner 5:6 --epyc --supervisor --rdrand",
         );
         let saved = config.hardware_options();
         reject_host_access_options(&saved).unwrap();
-        let line = std::iter::once("boot".to_owned()).chain(saved.clone());
-        let merged = merge(parse_config("boot --timeout 5"), &Config::parse_from(line));
+        let line = std::iter::once("run".to_owned()).chain(saved.clone());
+        let merged = merge(parse_config("run --timeout 5"), &Config::parse_from(line));
         assert_eq!(merged.hardware_options(), saved);
         assert_eq!(merged.program.timeout, Some(5));
         assert!(reject_host_access_options(&["--share=/".to_owned()]).is_err());
@@ -171,13 +171,13 @@ mod tests {
 
     #[test]
     fn conflicting_option_is_rejected() {
-        let saved = parse_config("boot --memory 96").hardware_options();
+        let saved = parse_config("run --memory 96").hardware_options();
         let conflict = |line| conflict(&Config::from_line(line), &saved);
-        let text = conflict("boot --memory 512").unwrap();
+        let text = conflict("run --memory 512").unwrap();
         assert!(text.contains("has --memory 96, and keeps it: leave --memory out"));
-        let text = conflict("boot --net virtio").unwrap();
+        let text = conflict("run --net virtio").unwrap();
         assert!(text.contains("has no --net"), "{text}");
-        assert_eq!(conflict("boot --memory 96 --timeout 9"), None);
-        assert_eq!(conflict("boot --disk a,ro"), None);
+        assert_eq!(conflict("run --memory 96 --timeout 9"), None);
+        assert_eq!(conflict("run --disk a,ro"), None);
     }
 }

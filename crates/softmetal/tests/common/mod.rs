@@ -1,4 +1,4 @@
-//! Helpers that run `boot`, and build small guests.
+//! Helpers that run `softmetal`, and build small guests.
 
 pub(crate) mod account;
 pub(crate) mod user_cache;
@@ -11,12 +11,12 @@ use machine::boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use tempfile::TempDir;
 use test_support::skip;
 
-/// The path of this package's copy of the `boot` program.
-pub(crate) const BOOT: &str = env!("CARGO_BIN_EXE_boot-under-test");
+pub(crate) const SOFTMETAL: &str = env!("CARGO_BIN_EXE_softmetal");
 
-/// A `boot` command on the emulator, without input.
+/// A `softmetal run` on the emulator, without input.
 pub(crate) fn boot(arguments: &[&str]) -> Command {
-    let mut command = Command::new(BOOT);
+    let mut command = Command::new(SOFTMETAL);
+    command.arg("run");
     if !arguments.contains(&"--engine") {
         command.args(["--engine", "dbt"]);
     }
@@ -26,6 +26,14 @@ pub(crate) fn boot(arguments: &[&str]) -> Command {
         .args(["--timeout", "500"])
         .args(arguments)
         .stdin(Stdio::null());
+    command
+}
+
+/// A `softmetal count` without input.
+pub(crate) fn count_command(arguments: &[&str]) -> Command {
+    let mut command = Command::new(SOFTMETAL);
+    command.args(["count", "--timeout", "500"]).args(arguments);
+    command.stdin(Stdio::null());
     command
 }
 

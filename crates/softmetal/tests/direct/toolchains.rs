@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use test_support::{require, skip};
 
 use super::{NO_CPUID_FAULT, NO_MASKS, counter};
-use crate::common::{BOOT, RunOutput, TempFile};
+use crate::common::{RunOutput, SOFTMETAL, TempFile};
 
 /// The number of runs with CPUID faulting enabled. The same number of runs is made with it
 /// disabled.
@@ -27,8 +27,9 @@ fn assert_output_of_host(tool: &str, source: &TempFile, script: &str) {
     assert!(host.code == Some(0) && !host.out.is_empty(), "{host:?}");
     let repeated = format!("for run in $(seq {RUNS}); do {script}; done");
     for no_fault in ["0", "1"] {
-        let guest = run(Command::new(BOOT)
+        let guest = run(Command::new(SOFTMETAL)
             .args([
+                "run",
                 "--engine=dbt",
                 "--timeout=3000",
                 "--counters",

@@ -1,5 +1,7 @@
 //! Test fixtures that set up a small guest memory and both sides of one queue.
 
+pub(crate) mod owner;
+
 use virtqueue::driver::IndirectTables;
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use virtqueue::{

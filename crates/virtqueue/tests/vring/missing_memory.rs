@@ -2,7 +2,8 @@
 
 use std::io::Write;
 
-use virtqueue::{ChainError, Fault, IndirectTables, QueueError};
+use virtqueue::driver::IndirectTables;
+use virtqueue::{ChainError, Fault, QueueError};
 
 use super::*;
 

@@ -7,8 +7,8 @@
 use std::ops::Range;
 
 use super::{Checker, Level2, UncheckedUnit, Violation};
-use crate::arena::{Arena, Parts};
 use crate::codegen::unit::{Mode, UnitId};
+use crate::host::arena::{Arena, Parts};
 use crate::memory::entry_point::{CallEntry, JumpEntry};
 
 /// A link is two instructions of this length: [`NOP`], then a jump or call to the unit's exit.

@@ -1,10 +1,10 @@
 //! The properties of an instruction that do not depend on its displacement and immediate.
 
+use crate::host::allow_list::{RegisterFile, register_file};
 use iced_x86::{
     Code, ConditionCode, ConstantOffsets, EncodingKind, Instruction, InstructionInfo, Mnemonic,
     OpAccess, OpKind, Register,
 };
-use x86_native::allow_list::{RegisterFile, register_file};
 
 use super::Invariant;
 

@@ -6,8 +6,8 @@ mod mutations;
 use iced_x86::{Decoder, DecoderOptions, Mnemonic};
 
 use super::{Checker, CodeCache, Invariant, Level2, UncheckedUnit, decode};
-use crate::arena::Arena;
 use crate::codegen::unit::UnitId;
+use crate::host::arena::Arena;
 use corpus::{Generator, USER};
 
 /// The 64-bit guest code `jmp +0x1000`.

@@ -1,9 +1,9 @@
 //! Classifies instructions by how the translator handles them.
 
+use crate::host::{NativeClass, NativeMemory, NativeOp};
 use iced_x86::{
     Code, CodeSize, EncodingKind, FlowControl, Instruction, Mnemonic, OpKind, Register, RflagsBits,
 };
-use x86_native::{NativeClass, NativeMemory, NativeOp};
 
 use super::forms::is_remapped;
 use super::guest_code::InstructionDetail;
@@ -12,7 +12,7 @@ use super::stack::stack_word;
 use super::system::{System, system};
 use super::unit::Mode;
 use super::vex::vex_class;
-use crate::alu::has_counts;
+use crate::host::alu::has_counts;
 
 /// How an instruction is translated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,8 +11,8 @@ use super::lazy_flags::{flag_inputs, is_recomputable, is_zeroing, needs_header, 
 use super::lower::{Lowering, is_branch_to};
 use super::undefined::{UndefinedFlags, is_by_cl};
 use super::written::WrittenRegisters;
-use crate::alu::image;
-use crate::flags::{PF, ZF};
+use crate::host::alu::image;
+use crate::host::flags::{PF, ZF};
 use crate::memory::layout::Header;
 
 /// The current location of the guest's status flags. They can be in the host's flags, in the frame

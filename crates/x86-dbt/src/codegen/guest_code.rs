@@ -1,8 +1,8 @@
 //! The input of the code generator: a block of guest code as plain data, with no reference to a
 //! `Cpu`.
 
+use crate::host::NativeOp;
 use iced_x86::Instruction;
-use x86_native::NativeOp;
 
 use super::forms::is_remapped;
 use super::hooks::CodeHooks;

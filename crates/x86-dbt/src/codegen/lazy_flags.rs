@@ -7,8 +7,8 @@
 
 use core::mem::offset_of;
 
+use crate::host::undefined_flags;
 use iced_x86::{Code as Opcode, Instruction, Mnemonic, OpKind, Register};
-use x86_native::undefined_flags;
 
 use super::classify::{is_constant_shift, is_high_byte};
 use super::emit::*;

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::ShortVec;
 use super::emit::Code;
 use super::unit::Mode;
-use crate::arena::Parts;
+use crate::host::arena::Parts;
 
 /// Host code for one block, not yet installed.
 #[derive(Clone, Debug, PartialEq)]

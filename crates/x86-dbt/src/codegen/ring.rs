@@ -11,7 +11,7 @@ use super::emit::*;
 use super::lower::Lowering;
 use super::segments::segment_offset;
 use super::transfer::jump_cache;
-use crate::flags::{DF, FIXED, ID, IF, IOPL, NT, STATUS};
+use crate::host::flags::{DF, FIXED, ID, IF, IOPL, NT, STATUS};
 use crate::memory::layout::{Header, Jump, SegmentCache};
 
 const STATUS_FLAGS_OFFSET: usize = offset_of!(Header, flags);

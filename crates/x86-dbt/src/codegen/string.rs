@@ -10,7 +10,7 @@ use super::classify::RepString;
 use super::emit::*;
 use super::lower::Lowering;
 use super::unit::REP_SLICE_ITERATIONS;
-use crate::flags::DF;
+use crate::host::flags::DF;
 use crate::memory::layout::Header;
 
 const RSI: Reg = 6;

@@ -9,7 +9,7 @@ use super::emit::*;
 use super::lower::Lowering;
 use super::stack::stack_word;
 use super::unit::Mode;
-use crate::flags::{DF, IF};
+use crate::host::flags::{DF, IF};
 use crate::memory::layout::{Bank, Header};
 
 /// A system instruction that can be translated at the current privilege level.

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use super::lowered::{LinkKind, UncheckedUnit};
 use super::site::Site;
 use super::unit::{Mode, UnitId};
-use crate::arena::Parts;
+use crate::host::arena::Parts;
 use crate::memory::layout::UnitPages;
 
 /// A range of linear addresses within which guest code can move by whole pages and keep its

@@ -4,13 +4,13 @@
 
 use core::mem::offset_of;
 
+use crate::host::{rflags, undefined_flags};
 use iced_x86::{Instruction, Mnemonic, OpKind, Register};
-use x86_native::{rflags, undefined_flags};
 
 use super::emit::*;
 use super::forms::is_wide;
-use crate::alu::image;
-use crate::flags::{CF, OF};
+use crate::host::alu::image;
+use crate::host::flags::{CF, OF};
 use crate::memory::layout::Header;
 
 /// The host's flags that the guest must not see.

@@ -1,7 +1,7 @@
 //! Classifies VEX-encoded instructions for the translator.
 
+use crate::host::{NativeMemory, NativeOp, Vex};
 use iced_x86::{Instruction, Mnemonic};
-use x86_native::{NativeMemory, NativeOp, Vex};
 
 use super::classify::{Class, Passthrough, Registers, is_gpr};
 use super::emit::is_spilled;

@@ -7,7 +7,7 @@ use super::memory::parts;
 use super::processor::Processor;
 use super::{AccessKind, Emulator, Error, Exit, Guest, Mode, PAGE_SIZE, Protection, Register};
 use crate::cpu::segment::CS;
-use crate::flags::DF;
+use crate::host::flags::DF;
 
 /// The number of stopped calls that can wait for an inner one.
 const STOPPED_CALLS_MAX: usize = 16;

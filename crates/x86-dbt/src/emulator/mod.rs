@@ -6,7 +6,6 @@ mod call;
     reason = "the running processor calls back into its owner"
 )]
 mod callbacks;
-mod compat;
 #[expect(
     unsafe_code,
     reason = "shares the processor between a run and its hooks"
@@ -44,7 +43,6 @@ pub use crate::exec::hooks::event::{
 };
 pub use crate::memory::address_space::{Protection, Region};
 use crate::store::TranslationStore;
-pub use compat::GuestView;
 pub use error::Error;
 pub use exit::Exit;
 pub use guest::Guest;

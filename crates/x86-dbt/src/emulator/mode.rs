@@ -11,7 +11,7 @@ use crate::cpu::segment::{BIG, CODE, DPL_SHIFT, FS, GRANULAR, GS, LONG, Segment}
 use crate::cpu::state::{Registers, State};
 use crate::exec::Cpu;
 use crate::exec::hooks::{Hooks, SYSTEM_PAGE};
-use crate::flags::IF;
+use crate::host::flags::IF;
 use crate::memory::address_space::AddressSpace;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::Ram;

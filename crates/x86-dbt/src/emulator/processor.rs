@@ -1,6 +1,6 @@
 //! A copy of the processor's state.
 
-use x86_native::FxState;
+use crate::host::FxState;
 
 use crate::cpu::state::Registers;
 use crate::exec::Cpu;

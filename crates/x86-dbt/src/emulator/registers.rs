@@ -1,12 +1,12 @@
 //! The guest's registers, by name.
 
-use x86_native::FxState;
+use crate::host::FxState;
 
 use super::cpu_handle::Access;
 use super::mode::set_base;
 use super::{Guest, Mode};
 use crate::cpu::segment::{FS, GS};
-use crate::flags::{AC, DEFINED, DF, FIXED, ID, NT, STATUS, TF};
+use crate::host::flags::{AC, DEFINED, DF, FIXED, ID, NT, STATUS, TF};
 
 /// An integer register. In 32-bit mode, `Rax` is EAX and so on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -1,7 +1,6 @@
 //! Snapshots of registers, mappings and memory.
 
 use std::fmt;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::rc::Rc;
 
 use super::memory_history::{MemoryHistory, Version, restore_page};
@@ -25,11 +24,6 @@ pub struct Snapshot {
     /// A hook has taken the snapshot in an instruction that cannot be restarted.
     is_partly_done: bool,
 }
-
-// Released programs may rely on these. A snapshot's shared cells can only be read through its
-// emulator, which is not unwind safe.
-impl UnwindSafe for Snapshot {}
-impl RefUnwindSafe for Snapshot {}
 
 impl Emulator<'_> {
     /// Saves the registers, the mappings and the memory, but not the hooks. Pages are copied when

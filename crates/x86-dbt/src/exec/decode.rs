@@ -51,10 +51,10 @@ mod vendor;
 
 use std::rc::Rc;
 
+use crate::host::{NativeUnit, x87_opcode};
 use iced_x86::{
     Code, Decoder, DecoderError, DecoderOptions, EncodingKind, FlowControl, Instruction, Register,
 };
-use x86_native::{NativeUnit, x87_opcode};
 
 use super::block::INSTRUCTION_MAX;
 use super::op::{Handler, Op, falls_through};

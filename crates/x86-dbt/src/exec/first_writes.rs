@@ -2,9 +2,9 @@
 //! with a huge page. The host kernel does this automatically for anonymous memory, but not for file
 //! mappings.
 
-use crate::arena::HUGE_PAGE;
 use crate::exec::Cpu;
 use crate::exec::views::Mmu;
+use crate::host::arena::HUGE_PAGE;
 use crate::memory::page_set::PageSet;
 
 /// The VMM's first-write callback, and the huge pages that it was called for.

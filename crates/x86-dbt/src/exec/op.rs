@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
+use crate::host::NativeOp;
 use iced_x86::{FlowControl, Instruction};
-use x86_native::NativeOp;
 
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;

@@ -5,7 +5,7 @@ use crate::cpu::control::{CR0_CD, CR0_ET, CR0_NW, DR6_FIXED, DR7_FIXED};
 use crate::cpu::segment::{CS, Segment};
 use crate::exec::events::EVENT_POLL;
 use crate::exec::views::Vmm;
-use crate::flags;
+use crate::host::flags;
 
 impl Vmm {
     /// Delivers an INIT signal. This resets the vCPU but preserves CR0.CD, CR0.NW, the x87 and SSE

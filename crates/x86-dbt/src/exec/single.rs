@@ -18,7 +18,7 @@ use crate::cpu::exception::{Exception, GP0, UD, Vector};
 use crate::cpu::segment::{SS, Segment};
 use crate::cpu::state::Registers;
 use crate::exec::Cpu;
-use crate::flags;
+use crate::host::flags;
 use crate::memory::frame::Frame;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::Ram;

@@ -1,6 +1,6 @@
 //! Reads and replaces the architectural state.
 
-use x86_native::FxState;
+use crate::host::FxState;
 
 use crate::cpu::control::{
     CR0_ET, CR0_PE, CR0_PG, CR0_VALID_BITS, CR4_PAE, DR6_FIXED, DR7_FIXED, EFER_LMA, EFER_LME,
@@ -9,7 +9,7 @@ use crate::cpu::segment::{CS, LONG};
 use crate::cpu::state::{Registers, State};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_HALT, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
-use crate::flags;
+use crate::host::flags;
 
 impl Cpu {
     /// Returns the general registers, RIP and RFLAGS.

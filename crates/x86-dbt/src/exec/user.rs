@@ -29,7 +29,7 @@ use crate::cpu::state::Registers;
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::exec::views::{Mmu, Native};
-use crate::flags::TF;
+use crate::host::flags::TF;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
 use crate::platform::Platform;

@@ -5,7 +5,7 @@ pub(crate) mod fields;
 use std::fmt;
 use std::ops::AddAssign;
 
-use x86_native::{FxState, NativeUnit};
+use crate::host::{FxState, NativeUnit};
 
 use crate::cpu::Mode;
 use crate::cpu::control::{CR0_AM, CR0_PE, CR4_SMAP, EFER_LMA};
@@ -22,7 +22,7 @@ use crate::exec::vcpu::fields::{
 };
 use crate::exec::views::{Mmu, Profiler, Vmm};
 use crate::exec::vmx::Vmx;
-use crate::flags;
+use crate::host::flags;
 use crate::memory::device_pages::DevicePages;
 use crate::memory::frame::Frame;
 use crate::memory::kick::Kicker;

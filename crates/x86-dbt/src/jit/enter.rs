@@ -9,7 +9,7 @@ use core::mem::offset_of;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use x86_native::FxState;
+use crate::host::FxState;
 
 use super::tlb_miss::{REUSES_ENTRY, WRITES};
 use super::vectors::load_ymm;

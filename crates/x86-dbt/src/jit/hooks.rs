@@ -5,11 +5,11 @@ use core::arch::naked_asm;
 use core::mem::offset_of;
 use std::rc::Rc;
 
-use crate::alu::status;
 use crate::codegen::hooks::HookPoint;
 use crate::codegen::site::Site;
 use crate::exec::Cpu;
 use crate::exec::block::Block;
+use crate::host::alu::status;
 use crate::memory::layout::Header;
 
 /// Tells the trampoline how to continue after a hook.

@@ -7,7 +7,7 @@
 use core::arch::naked_asm;
 use core::mem::offset_of;
 
-use x86_native::FxState;
+use crate::host::FxState;
 
 use super::enter::{exit, interpret_entry, refill_entry};
 use crate::memory::layout::Header;

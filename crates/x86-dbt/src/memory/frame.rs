@@ -20,7 +20,7 @@ use super::layout::{
     RETURN_CACHES, ReturnCache, SIGNAL_STACK, TLB, TLB_PAGE, WAYS, call_cache,
 };
 use super::pages::PAGE;
-use crate::arena::{HUGE_PAGE, Mapping};
+use crate::host::arena::{HUGE_PAGE, Mapping};
 use shared::SharedMemory;
 
 /// Number of insertions into a pair of jump caches after which they and the TLB get huge pages.

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use super::layout::{Header, SIGNAL_STACK};
-use crate::arena::Mapping;
+use crate::host::arena::Mapping;
 
 /// A kick subtracts this from the instruction budget, so that the next budget check fails. It
 /// exceeds any budget and leaves the low 32 bits intact.

@@ -11,7 +11,7 @@
 //! ```
 
 use super::ram::HostPage;
-use crate::arena::HUGE_PAGE;
+use crate::host::arena::HUGE_PAGE;
 
 /// Number of sets per TLB bank. With 1,024 sets, busy servers have frequent conflict misses. Unused
 /// sets take no space in the host's caches.

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use durable_files::{Retention, evict};
 
 use super::file::{BYTES_MAX, StoreFile};
-use crate::arena::file_size_limit;
+use crate::host::arena::file_size_limit;
 
 const EXTENSION: &str = "dbtcode";
 

@@ -12,9 +12,9 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::host::fork::ForkEpoch;
 use twox_hash::XxHash3_64;
 use vm_memory::{Bytes, VolatileSlice};
-use x86_native::fork::ForkEpoch;
 
 /// The file size at which no more records are added.
 pub(super) const BYTES_MAX: u64 = 512 << 20;

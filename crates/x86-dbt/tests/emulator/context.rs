@@ -314,21 +314,3 @@ fn a_kick_ends_the_runs_that_wait_for_a_hook() {
         assert_eq!(emulator.run(1 << 20), Exit::Kicked);
     }
 }
-
-#[test]
-#[expect(deprecated, reason = "tests the released hooks")]
-fn released_hooks_borrow_mutably_from_a_shorter_lifetime() {
-    // mov eax, [rdi]; mov [rdi], eax; syscall; ret
-    let long: Emulator<'static> = emulator(Mode::Bits64, Some(0), b"\x8b\x07\x89\x07\x0f\x05\xc3");
-    let [mut addresses, mut blocks, mut reads, mut writes, mut calls] = [0; 5];
-    let mut emulator = long;
-    emulator.on_address(CODE, |_| addresses += 1);
-    emulator.on_block(.., |guest, _| blocks += guest.instructions());
-    emulator.on_read(.., |_, _| reads += 1);
-    emulator.on_write(.., |_, _| writes += 1);
-    emulator.on_system_call(|guest, _| calls += guest.view().register(Rip) - CODE);
-    emulator.on_memory_fault(|guest, _| guest.map(0, 0x1000, Protection::WRITE).unwrap());
-    emulator.call(CODE, &[0], 99).unwrap();
-    drop(emulator);
-    assert_eq!([addresses, blocks, reads, writes, calls], [1, 3, 2, 1, 6]);
-}

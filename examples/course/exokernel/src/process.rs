@@ -7,8 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use native_programs::stubs::{Context, Exit, Rights, Stub};
 use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
-use user_stubs::{Context, Exit, Rights, Stub};
 
 use crate::kernel::{App, BLOCK, Call, CallResult, Kernel, RefusalReason};
 

@@ -100,13 +100,6 @@ impl KafkaOutput {
         }
     }
 
-    /// Has no effect, because records of several lines are always accepted.
-    #[deprecated(since = "0.1.3", note = "records of several lines are always accepted")]
-    #[must_use]
-    pub fn allow_several_lines(self) -> Self {
-        self
-    }
-
     /// Like [`KafkaSink::replace_rejected`](super::KafkaSink::replace_rejected). Release 0.1.1 did
     /// not check lines, so its snapshots may hold one that is too large.
     #[must_use]

@@ -4,16 +4,10 @@
 #![cfg_attr(not(feature = "vm-memory"), forbid(unsafe_code))]
 #![cfg_attr(feature = "vm-memory", deny(unsafe_code))]
 
-#[cfg(target_os = "linux")]
-mod compat;
 mod disk;
 #[cfg(target_os = "linux")]
 mod files;
 
-#[cfg(target_os = "linux")]
-#[doc(hidden)]
-#[expect(deprecated)]
-pub use compat::OtherImage;
 pub use disk::Disk;
 #[cfg(target_os = "linux")]
 pub use files::{

@@ -1,7 +1,6 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod common;
-mod compat;
 #[cfg(feature = "vm-memory")]
 mod guest_memory;
 mod in_place;

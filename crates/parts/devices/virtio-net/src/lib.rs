@@ -23,11 +23,3 @@ pub use receive::RxOutcome;
 pub use state::{HeldChains, InvalidPairs, InvalidState, NetState, PairState, PairsState};
 pub use virtio::Cable;
 pub use virtqueue;
-
-/// The former name of [`NetCounters`].
-#[deprecated(since = "0.1.0", note = "renamed to `NetCounters`")]
-pub type NetCounts = NetCounters;
-
-/// The former name of [`InvalidState`].
-#[deprecated(since = "0.1.0", note = "renamed to `InvalidState`")]
-pub type NetStateError = InvalidState;

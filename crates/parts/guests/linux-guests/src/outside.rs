@@ -109,13 +109,6 @@ impl Outside {
         self
     }
 
-    /// The former name of [`allow_outbound`](Self::allow_outbound).
-    #[deprecated(since = "0.1.0", note = "use `allow_outbound`")]
-    #[must_use]
-    pub fn leading_out(self) -> Self {
-        self.allow_outbound()
-    }
-
     /// Resolves a name to the address at which the guest reaches this host.
     pub(crate) fn with_host_name(mut self, name: &'static str) -> Self {
         self.dns.add_name(name, self.nat.addresses().router());

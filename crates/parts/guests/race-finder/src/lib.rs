@@ -4,7 +4,6 @@
 
 mod access_pairs;
 mod bounds;
-mod compat;
 mod detectors;
 mod finding;
 mod freed;
@@ -20,7 +19,6 @@ mod symbols;
 mod tasks;
 mod types;
 
-pub use compat::root::*;
 pub use detectors::{Detectors, RunOutcome, Sleep};
 pub use finding::{Certainty, Fault, Finding};
 pub use kernel::{Kernel, KernelError};

@@ -1,7 +1,6 @@
 //! Combines all integration tests into one binary, so that their shared code is compiled only once.
 
 mod common;
-mod compat;
 mod data_races;
 mod detectors;
 mod lockups;

@@ -12,8 +12,6 @@ extern crate alloc;
 
 #[macro_use]
 mod console;
-#[cfg(feature = "paging")]
-mod compat;
 mod descriptors;
 mod exit;
 mod fault;

@@ -1,6 +1,8 @@
 #![doc = include_str!("../README.md")]
 #![forbid(unsafe_code)]
 
+pub mod logger;
+
 use std::fmt::Arguments;
 use std::io::{self, ErrorKind, Write};
 

@@ -65,7 +65,7 @@ impl Sandbox {
         self
     }
 
-    /// Configures the sandbox for a process whose stubs (the child processes of `user-stubs`) are
+    /// Configures the sandbox for a process whose stubs (the child processes of `native-programs`) are
     /// supervised by another process. The stubs stay in this process's process group. If Landlock
     /// cannot confine signals, `kill` sends no signal, and instead writes its two `i32` arguments
     /// to `socket`.
@@ -77,7 +77,7 @@ impl Sandbox {
     /// Confines all threads of this process, and its future children, permanently.
     ///
     /// Before Landlock version 8, every other thread is sent `SIGRTMAX` to make it confine itself.
-    /// Those threads cannot send signals to the child processes of `user-stubs` afterwards.
+    /// Those threads cannot send signals to the child processes of `native-programs` afterwards.
     ///
     /// # Errors
     ///

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use elf::Elf;
+pub use kvm_launcher_macro::include_cdylib;
 pub use library::library_path;
 use transport::Transport;
 pub use transport::{check_in_process, remember_transport};

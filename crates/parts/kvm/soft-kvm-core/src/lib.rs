@@ -4,9 +4,11 @@
     reason = "KVM's structures have lengths and numbers in words of many sizes"
 )]
 
-// The layers, from the top: `requests`, `vm`, `devices`, `sys`. Each imports only from those below.
+// The layers, from the top: `server`, `requests`, `vm`, `devices`, `sys`. Each imports only from
+// those below.
 mod devices;
 mod requests;
+pub mod server;
 mod sys;
 mod vm;
 

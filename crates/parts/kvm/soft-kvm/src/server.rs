@@ -47,7 +47,7 @@ unsafe extern "C" fn main(count: c_int, words: *const *const c_char) -> c_int {
         .map(|word| OsStr::from_bytes(word.to_bytes()))
         .collect();
     match words[..] {
-        [_, role] if role == "vm" => soft_kvm_server::serve_vm(),
+        [_, role] if role == "vm" => soft_kvm_core::server::serve_vm(),
         [library, role, path, name, ref arguments @ ..]
             if role == "require" || role == "prefer" =>
         {
@@ -71,7 +71,7 @@ unsafe extern "C" fn main(count: c_int, words: *const *const c_char) -> c_int {
 fn launch(command: &mut Command, library: &Path, is_required: bool) -> String {
     if !host_kvm::has_kvm() {
         // SAFETY: this process has started no thread.
-        match unsafe { soft_kvm_server::start_broker(library) } {
+        match unsafe { soft_kvm_core::server::start_broker(library) } {
             // Set `SOFT_KVM=host`, so that nested launchers and programs linked with this library
             // use the server too.
             Ok(()) => command.env("SOFT_KVM", "host"),

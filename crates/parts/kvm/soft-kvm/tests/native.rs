@@ -184,7 +184,7 @@ fn expect_with(program: &[u8], results: &[u8], after_exit: fn(&GuestMemoryMmap))
 
 #[test]
 fn programs_run_natively() {
-    let probe = native_programs::user_stubs::Stub::new(&[]).map(drop);
+    let probe = native_programs::stubs::Stub::new(&[]).map(drop);
     test_support::require!("native-execution", probe);
     for memory in ["anonymous", "shared"] {
         let output = linked_test_command(memory).output().unwrap();
@@ -218,7 +218,7 @@ fn server_test_command(memory: &str) -> Command {
 fn programs_run_natively_in_the_sandbox() {
     test_support::require!(
         "native-execution",
-        native_programs::user_stubs::Stub::new(&[]).map(drop)
+        native_programs::stubs::Stub::new(&[]).map(drop)
     );
     test_support::require!("kvm-server", server::probe());
     // SAFETY: this query of the version accesses no memory.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use user_stubs::Exit as StubExit;
+use crate::stubs::Exit as StubExit;
 use x86_dbt::debug::StopReason;
 use x86_dbt::native::UserContext;
 use x86_dbt::{Checkpoint, Cpu, ExitReason, Isolated, State, Vector};

@@ -1,6 +1,6 @@
 //! Converts user-mode registers between the emulator and a stub.
 
-use user_stubs::{Context, Selectors};
+use crate::stubs::{Context, Selectors};
 use x86_dbt::native::UserContext;
 
 pub(crate) fn to_stub(user: &UserContext) -> Context {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::time::Duration;
 
-use user_stubs::StubError;
+use crate::stubs::StubError;
 
 /// Why user code cannot run natively.
 #[derive(Debug, thiserror::Error)]
@@ -16,13 +16,6 @@ pub enum Error {
     /// Guest memory is not in files that a stub process can map.
     #[error("the guest's memory is not in files that a stub process could map")]
     Memory,
-    /// The host CPU has features that cannot be hidden from native code.
-    #[deprecated(
-        since = "0.1.0",
-        note = "never returned: guests with x86-64-v3 run natively on all hosts"
-    )]
-    #[error("programs of a guest with x86-64-v3 cannot run directly on a host with {0}")]
-    Features(&'static str),
     /// The host cannot run a stub process.
     #[error(transparent)]
     Stub(#[from] StubError),

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
-use user_stubs::FILES_MAX;
+use crate::stubs::FILES_MAX;
 use vm_memory::{FileOffset, GuestMemoryBackend, GuestMemoryRegion};
 
 use crate::LazyMemory;

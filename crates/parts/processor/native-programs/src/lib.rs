@@ -18,6 +18,7 @@ mod round_trip;
 mod scans;
 mod sensitive;
 mod space;
+pub mod stubs;
 
 pub use check::Checks;
 pub use counters::{Counters, Error};
@@ -25,4 +26,3 @@ pub use files::MemoryFile;
 pub use huge_pages::{HugePages, prepare_memory};
 pub use lazy_memory::LazyMemory;
 pub use programs::NativePrograms;
-pub use user_stubs;

@@ -8,8 +8,8 @@ mod execute;
 
 use std::time::{Duration, Instant};
 
+use crate::stubs::OneProcessor;
 use pc_platform::{NativeTime, Platform};
-use user_stubs::OneProcessor;
 use vm_memory::GuestMemoryMmap;
 use x86_dbt::native::{UserContext, UserStops, UserUnfit};
 use x86_dbt::{Cpu, ExitReason};
@@ -158,18 +158,6 @@ impl NativePrograms {
         P: Platform + NativeTime,
     {
         self.run_on(cpu, platform, budget)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.1.0", note = "use `resume`")]
-    #[expect(deprecated, reason = "the released signature")]
-    pub fn run<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> x86_dbt::Exit
-    where
-        P: Platform + NativeTime,
-    {
-        cpu.pending_exits().for_each(drop);
-        let first = self.resume(cpu, platform, budget);
-        cpu.vmm_mut().defer_debug_exits(first).0.into()
     }
 
     /// Not generic, so that it is compiled once, with this crate's optimization level.

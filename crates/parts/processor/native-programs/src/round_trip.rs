@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::stubs::{Context, Stub, StubError};
 use rustix::time::{ClockId, clock_gettime};
-use user_stubs::{Context, Stub, StubError};
 
 /// Measures the CPU time of one stub entry and exit, and returns the lowest average of several
 /// rounds. `stub` must have no mappings.

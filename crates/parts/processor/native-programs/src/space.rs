@@ -12,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use user_stubs::{FILES_MAX, Stub, StubError};
+use crate::stubs::{FILES_MAX, Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
 use x86_dbt::native::UserChanges;

@@ -249,7 +249,7 @@ impl DbtEngine {
     }
 
     /// Enables native execution: after `after` instructions (0: immediately), a CPU-bound guest
-    /// program moves to a sandboxed host process; see [`user_stubs`](crate::engines::user_stubs).
+    /// program moves to a sandboxed host process; see [`stubs`](crate::engines::stubs).
     /// Time is then no longer counted in instructions, so runs are not deterministic. Call before
     /// the first run.
     ///
@@ -484,12 +484,6 @@ impl DbtEngine {
     /// busy one does so slowly. Has no effect on a deterministic engine.
     pub fn advance_clock(&mut self, time: Duration) {
         self.started = self.started.checked_sub(time).unwrap_or(self.started);
-    }
-
-    /// The former name of [`advance_clock`](Self::advance_clock).
-    #[deprecated(since = "0.1.0", note = "use `advance_clock`")]
-    pub fn let_pass(&mut self, time: Duration) {
-        self.advance_clock(time);
     }
 
     /// Resumes after a pause, such as a debugger stop, without making the guest catch up.

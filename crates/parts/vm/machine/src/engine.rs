@@ -91,12 +91,6 @@ impl Engine {
         }
     }
 
-    /// The former name of [`advance_clock`](Self::advance_clock).
-    #[deprecated(since = "0.1.0", note = "use `advance_clock`")]
-    pub fn let_pass(&mut self, time: Duration) {
-        self.advance_clock(time);
-    }
-
     /// Saves vCPU and device state, without guest memory.
     ///
     /// # Errors

@@ -7,7 +7,6 @@
 
 mod acpi;
 mod choice;
-mod compat;
 mod dbt;
 mod engine;
 #[cfg_attr(not(feature = "kvm"), path = "kvm/absent.rs")]
@@ -25,8 +24,6 @@ pub mod snapshot;
 mod stop;
 
 pub use choice::EngineChoice;
-#[doc(hidden)]
-pub use compat::*;
 pub use guest_boot::{greeting, kernel};
 pub use machine::{
     BuildError, Machine, MachineBuilder, Progress, Reason, Running, RunningError, Unfinished,
@@ -72,7 +69,7 @@ pub mod devices {
 
 /// The engines that run the vCPUs, the emulator and KVM, with their settings and counters.
 pub mod engines {
-    pub use native_programs::{prepare_memory, user_stubs};
+    pub use native_programs::{prepare_memory, stubs};
     pub use pc_board::memory::ResidentMemory;
     pub use x86_dbt::mmu::PagingObserver;
 

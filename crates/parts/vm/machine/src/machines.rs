@@ -8,11 +8,10 @@ mod replace;
 #[cfg(feature = "replay")]
 mod reverse;
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
 use virtual_lan::{Arrival, Lan};
 
@@ -83,10 +82,6 @@ pub struct ClusterCheckpoint {
     status: Vec<NodeStatus>,
     frames: usize,
 }
-
-/// The former name of [`ClusterCheckpoint`].
-#[deprecated(since = "0.1.0", note = "use `ClusterCheckpoint`")]
-pub type CommonMoment = ClusterCheckpoint;
 
 impl ClusterCheckpoint {
     /// The checkpoint's cluster time, in nanoseconds.
@@ -258,8 +253,9 @@ impl Machines {
     /// them.
     ///
     /// ```
-    /// # use machine::{Machine, Machines, greeting};
-    /// # use machine::virtual_lan::{Lan, Link};
+    /// # use machine::{Machine, greeting};
+    /// # use machine::cluster::Machines;
+    /// # use machine::cluster::virtual_lan::{Lan, Link};
     /// # let lan = Lan::new(1, Link::default(), 0);
     /// # let greeting = |_| Machine::builder(greeting("one\ntwo\nthr"));
     /// # let mut machines = Machines::new(lan, 1, greeting)?;
@@ -346,16 +342,6 @@ impl Machines {
             status: self.status.clone(),
             frames,
         })
-    }
-
-    /// The former name of [`checkpoint`](Self::checkpoint).
-    ///
-    /// # Errors
-    ///
-    /// As `checkpoint`.
-    #[deprecated(since = "0.1.0", note = "use `checkpoint`")]
-    pub fn moment(&mut self) -> Result<ClusterCheckpoint, ClusterCheckpointError> {
-        self.checkpoint()
     }
 
     /// Rolls back to a checkpoint, which stays valid. Later checkpoints are discarded.

@@ -1,7 +1,6 @@
 //! Record and replay: logging a machine's external inputs, and reproducing the run from the log.
 
 mod bound;
-mod copies;
 mod output_queue;
 mod replay;
 mod replicated;
@@ -21,8 +20,6 @@ use crate::snapshot::{MachineStateError, SavedMachine};
 use crate::stop::Stop;
 
 pub use bound::WithMachine;
-#[expect(deprecated, reason = "released programs have them")]
-pub use copies::{MachineCopy, Placed, StateCopy};
 pub use output_queue::Output;
 pub use replay::{Replay, ReplayOutcome};
 pub use replicated::{Divergence, LogSegment, Replicated, RunOutcome, SyncPoint};

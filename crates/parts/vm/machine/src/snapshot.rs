@@ -34,8 +34,6 @@ use crate::engine::{DBT, KVM, MachineEngine};
 use crate::memory::{for_each_chunk, is_zero};
 use crate::stop::{EngineError, Stop};
 
-#[expect(deprecated, reason = "keeps the released name")]
-pub use checkpoint::Moment;
 pub use checkpoint::{Checkpoint, Undo};
 pub use error::{FileError, MachineStateError};
 pub use file::{FileMemory, StoredMachine};

@@ -11,9 +11,6 @@ mod virtio;
 mod virtio_net;
 
 pub use ata_disk::AtaDisk;
-#[cfg(feature = "boot")]
-#[expect(deprecated, reason = "programs of earlier releases use them")]
-pub use ata_disk::{DiskError, DiskImage};
 pub(crate) use ide::SouthBridge;
 pub(crate) use network::Network;
 pub use network::{Adapter, AdapterKind, NetworkConfig, Wire, e1000_function};

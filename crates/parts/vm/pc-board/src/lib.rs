@@ -19,9 +19,6 @@ pub use devices::{
     VirtioPorts, VirtioScsiDisks, VirtioShare, VirtioTerminal, Wire, e1000_function,
 };
 #[cfg(feature = "boot")]
-#[expect(deprecated, reason = "programs of earlier releases use them")]
-pub use devices::{DiskError, DiskImage};
-#[cfg(feature = "boot")]
 pub use guest_boot;
 #[cfg(feature = "boot")]
 pub use pc_chipset::describe;

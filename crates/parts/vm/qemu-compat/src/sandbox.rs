@@ -163,7 +163,7 @@ mod tests {
     use std::process::Command;
     use std::thread;
 
-    use machine::engines::user_stubs::Stub;
+    use machine::engines::stubs::Stub;
     use rustix::thread::{sched_getaffinity, sched_setaffinity};
     use test_support::require;
 

@@ -11,7 +11,3 @@ pub use fault::{Effect, Fault, InvalidFault, Links};
 pub use lan::{Arrival, Counters, Lan, NoSuchPort};
 pub use link::Link;
 pub use rng::SplitMix64;
-
-/// The former name of [`SplitMix64`].
-#[deprecated(since = "0.1.0", note = "renamed to `SplitMix64`")]
-pub type Luck = SplitMix64;

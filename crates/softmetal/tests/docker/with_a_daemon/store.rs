@@ -23,7 +23,7 @@ fn long_docker_image_survives_killing_the_vm() {
     assert_eq!(output, "works\n");
 }
 
-/// A script that leaves 8 MiB free and writes 100 MiB twice. Its arguments are `boot` and a
+/// A script that leaves 8 MiB free and writes 100 MiB twice. Its arguments are `softmetal` and a
 /// busybox.
 const FILL_AND_PRUNE: &str = r#"
 mkdir store; mount -t tmpfs -o size=1G none store
@@ -55,7 +55,7 @@ fn long_docker_reports_full_disk_and_recovers_after_prune() {
     require!("user-namespaces", probe.unwrap().status.success());
     let busybox = debian::obtain(Flavour::Full, None).unwrap().busybox;
     let mut command = in_namespace(FILL_AND_PRUNE);
-    command.arg(BOOT).arg(busybox);
+    command.arg(SOFTMETAL).arg(busybox);
     let ended = RunOutput::from(command.output().unwrap());
     let expected = "the store is full\nthe store is full\nworks\n";
     assert_eq!((ended.code, &*ended.out), (Some(0), expected), "{ended:?}");

@@ -1,9 +1,8 @@
 //! Generates pseudorandom guest blocks and translates them.
 
+use crate::host::NativeUnit;
 use iced_x86::{Decoder, DecoderOptions, FlowControl, Instruction, OpKind};
-use x86_native::NativeUnit;
 
-use crate::arena::Parts;
 use crate::codegen::entry_check::with_entry_check;
 use crate::codegen::guest_code::{GuestCode, InstructionDetail};
 use crate::codegen::hooks::{CodeHooks, HookPoint};
@@ -13,6 +12,7 @@ use crate::codegen::pin::HotPins;
 use crate::codegen::register_swap::RegisterSwaps;
 use crate::codegen::template::Instance;
 use crate::codegen::unit::{CodeModel, Mode, UnitId};
+use crate::host::arena::Parts;
 use crate::memory::layout::{Bank, FetchPageId, UnitPages};
 
 pub(super) const CACHE_BYTES: usize = 1 << 16;

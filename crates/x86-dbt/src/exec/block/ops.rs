@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::ops::Deref;
 use std::rc::Rc;
 
-use x86_native::NativeUnit;
+use crate::host::NativeUnit;
 
 use super::OPS_MAX;
 use crate::cpu::cpuid::Vendor;

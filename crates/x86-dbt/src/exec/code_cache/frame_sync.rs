@@ -1,7 +1,6 @@
 //! Synchronizes the `Cpu` with the frame header, where translated code keeps guest state. State is
 //! copied into the header before translated code runs, and copied back afterwards.
 
-use crate::alu::{image, status};
 use crate::codegen::unit::CodeModel;
 use crate::cpu::Mode as Operating;
 use crate::cpu::control::{CR4_FSGSBASE, CR4_TSD, EFER_SCE};
@@ -9,7 +8,8 @@ use crate::cpu::segment::{CS, DS, ES, FS, GS, PRESENT, SS, Segment};
 use crate::exec::Cpu;
 use crate::exec::hooks::HookKind;
 use crate::exec::svm::codes;
-use crate::flags::{AC, FIXED, STATUS};
+use crate::host::alu::{image, status};
+use crate::host::flags::{AC, FIXED, STATUS};
 use crate::memory::layout::{Bank, Header, SAME_RING};
 
 /// Value of [`Header::tsc_aux`] when RDTSCP is unavailable or intercepted.

@@ -1,10 +1,10 @@
 //! Two-operand and one-operand integer arithmetic and logic.
 
 use super::operand::{Destination, Source};
-use crate::alu::Width;
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::platform::Platform;
 
 /// A binary operation that stores its result in the first operand.
@@ -88,9 +88,9 @@ pub(crate) fn add_one_flag<T: Width, S: Source, const CARRY: bool>(
     op: &Op,
 ) -> Result {
     let flag = if CARRY {
-        crate::flags::CF
+        crate::host::flags::CF
     } else {
-        crate::flags::OF
+        crate::host::flags::OF
     };
     let b: T = S::get(cpu, p, op)?;
     let a: T = cpu.reg(op.r0);
@@ -99,7 +99,7 @@ pub(crate) fn add_one_flag<T: Width, S: Source, const CARRY: bool>(
     let sum = a.adc(b, &mut flags);
     cpu.set_reg(op.r0, sum);
     cpu.flags &= !flag;
-    if flags & crate::flags::CF != 0 {
+    if flags & crate::host::flags::CF != 0 {
         cpu.flags |= flag;
     }
     Ok(())
@@ -192,9 +192,9 @@ pub(crate) fn cmpxchg_pair<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, op: &O
             break (found, equal);
         }
     };
-    cpu.flags &= !crate::flags::ZF;
+    cpu.flags &= !crate::host::flags::ZF;
     if equal {
-        cpu.flags |= crate::flags::ZF;
+        cpu.flags |= crate::host::flags::ZF;
     } else {
         cpu.set_reg(0, found.0);
         cpu.set_reg(2, found.1);

@@ -3,7 +3,7 @@
 use crate::cpu::exception::{DE, Result};
 use crate::exec::Cpu;
 use crate::exec::op::Op;
-use crate::flags::{AF, CF, PF, SF, STATUS, ZF};
+use crate::host::flags::{AF, CF, PF, SF, STATUS, ZF};
 use crate::platform::Platform;
 
 /// AAA, or AAS if `SUBTRACT` is set.

@@ -1,11 +1,11 @@
 //! Bit tests and bit scans.
 
 use super::operand::{Destination, Source};
-use crate::alu::Width;
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
-use crate::flags::CF;
+use crate::host::alu::Width;
+use crate::host::flags::CF;
 use crate::platform::Platform;
 
 /// The change that BT, BTS, BTR and BTC make to the bit.

@@ -3,11 +3,11 @@
 use super::data::condition;
 use super::operand::Source;
 use super::stack::SP;
-use crate::alu::Width;
 use crate::cpu::exception::{GP0, Result};
 use crate::cpu::segment::{CS, SS};
 use crate::exec::op::Op;
 use crate::exec::{Call, Cpu};
+use crate::host::alu::Width;
 use crate::memory::target::Kind;
 use crate::platform::Platform;
 
@@ -126,7 +126,7 @@ pub(crate) fn loop_or_jcxz<T: Width, const KIND: u8>(
     } else {
         counter.wrapping_sub(1) & op.address_mask()
     };
-    let zf = cpu.flags & crate::flags::ZF != 0;
+    let zf = cpu.flags & crate::host::flags::ZF != 0;
     let taken = match KIND {
         LOOP => remaining != 0,
         LOOPE => remaining != 0 && zf,

@@ -1,11 +1,11 @@
 //! Moves, conversions, exchanges and conditional moves.
 
 use super::operand::{Destination, Source};
-use crate::alu::Width;
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
-use crate::flags::{CF, OF, PF, SF, ZF};
+use crate::host::alu::Width;
+use crate::host::flags::{CF, OF, PF, SF, ZF};
 use crate::platform::Platform;
 
 /// Returns whether condition `code` (the low four bits of Jcc's opcode) holds. Intel SDM volume 1,

@@ -3,7 +3,6 @@
 
 use super::selector::{is_null, null_stack, rpl, selector_error_code};
 use super::task::SwitchCause;
-use crate::alu::Width;
 use crate::cpu::exception::{GP0, Result, SS0, gp, np, ss, ts};
 use crate::cpu::segment::{
     BIG, CALL_GATE16, CALL_GATE32, CS, Descriptor, LONG, SS, Segment, TASK_GATE, TSS16_AVAILABLE,
@@ -12,6 +11,7 @@ use crate::cpu::segment::{
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::memory::target::Kind;
 use crate::platform::Platform;
 
@@ -392,7 +392,7 @@ impl Cpu {
             self.system.seg[usize::from(CS)].attributes |= LONG;
             self.system.seg[usize::from(CS)].attributes &= !BIG;
         }
-        self.flags &= !crate::flags::VM;
+        self.flags &= !crate::host::flags::VM;
         self.mode_changed();
         self.set_stack_pointer(sp);
     }

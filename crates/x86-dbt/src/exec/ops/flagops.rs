@@ -6,7 +6,7 @@ use crate::cpu::exception::{GP0, Result, UD};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_SHADOW};
 use crate::exec::op::Op;
-use crate::flags::{self, CF, DF, IF, VIF, VIP};
+use crate::host::flags::{self, CF, DF, IF, VIF, VIP};
 use crate::platform::Platform;
 
 pub(crate) fn clc(cpu: &mut Cpu, _: &mut dyn Platform, _: &Op) -> Result {

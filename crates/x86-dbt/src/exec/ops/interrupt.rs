@@ -16,7 +16,7 @@ use crate::exec::hooks::ExitDetail;
 use crate::exec::hooks::event::SystemCall;
 use crate::exec::op::Op;
 use crate::exec::svm::{EXIT, codes};
-use crate::flags::{self, IF, NT, OF, RF, TF, VM};
+use crate::host::flags::{self, IF, NT, OF, RF, TF, VM};
 use crate::platform::Platform;
 
 /// One event to deliver.

@@ -3,7 +3,6 @@
 use super::far::Size;
 use super::selector::{rpl, v86_segment};
 use super::task::SwitchCause;
-use crate::alu::Width;
 use crate::cpu::Mode;
 use crate::cpu::control::CR4_VME;
 use crate::cpu::exception::{GP0, Result};
@@ -12,7 +11,8 @@ use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
-use crate::flags::{self, AC, DF, ID, IF, IOPL, NT, RF, STATUS, TF, VIF, VIP, VM};
+use crate::host::alu::Width;
+use crate::host::flags::{self, AC, DF, ID, IF, IOPL, NT, RF, STATUS, TF, VIF, VIP, VM};
 use crate::platform::Platform;
 
 pub(crate) fn iret<T: Width>(cpu: &mut Cpu, p: &mut dyn Platform, _: &Op) -> Result {

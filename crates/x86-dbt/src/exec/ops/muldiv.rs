@@ -1,10 +1,10 @@
 //! Multiplication and division.
 
 use super::operand::{HIGH_BYTE, Source};
-use crate::alu::Width;
 use crate::cpu::exception::{DE, Result};
 use crate::exec::Cpu;
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::platform::Platform;
 
 /// MUL, or one-operand IMUL if `SIGNED` is set.

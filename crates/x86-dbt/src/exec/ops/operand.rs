@@ -1,9 +1,9 @@
 //! Marker types for register, immediate and memory operands. Handlers are generic over them.
 
-use crate::alu::Width;
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::platform::Platform;
 
 /// Flag in a register number that selects AH, CH, DH or BH.

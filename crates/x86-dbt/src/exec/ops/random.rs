@@ -2,12 +2,12 @@
 
 use siphasher::sip::SipHasher24;
 
-use crate::alu::Width;
 use crate::cpu::cpuid::RandomSource;
 use crate::cpu::exception::{Result, UD};
 use crate::exec::Cpu;
 use crate::exec::op::Op;
-use crate::flags::{CF, STATUS};
+use crate::host::alu::Width;
+use crate::host::flags::{CF, STATUS};
 use crate::platform::Platform;
 
 /// RDRAND and RDSEED. CF is set if the number is valid.

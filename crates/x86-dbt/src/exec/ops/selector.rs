@@ -1,13 +1,13 @@
 //! Descriptor lookup and validation, and the instructions that load or query segments.
 
 use super::operand::Source;
-use crate::alu::Width;
 use crate::cpu::Mode;
 use crate::cpu::exception::{Exception, GP0, Result, gp, np, ss};
 use crate::cpu::segment::{ACCESSED, CS, DS, Descriptor, ES, FS, GS, PRESENT, SS, Segment};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::platform::Platform;
 
 /// Converts a selector to an error code by clearing its RPL.
@@ -277,8 +277,8 @@ impl Cpu {
     }
 
     fn set_zf(&mut self, on: bool) {
-        self.flags &= !crate::flags::ZF;
-        self.flags |= if on { crate::flags::ZF } else { 0 };
+        self.flags &= !crate::host::flags::ZF;
+        self.flags |= if on { crate::host::flags::ZF } else { 0 };
     }
 }
 

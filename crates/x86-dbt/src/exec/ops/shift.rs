@@ -1,10 +1,10 @@
 //! Shifts and rotates.
 
 use super::operand::{Destination, Source};
-use crate::alu::Width;
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::platform::Platform;
 
 /// A shift or rotate by a count.

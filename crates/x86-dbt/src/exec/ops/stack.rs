@@ -1,7 +1,6 @@
 //! Stack instructions: all forms of PUSH and POP, PUSHF, POPF, ENTER and LEAVE.
 
 use super::operand::{Destination, R0, Source};
-use crate::alu::Width;
 use crate::cpu::Mode;
 use crate::cpu::control::CR4_VME;
 use crate::cpu::exception::{GP0, Result};
@@ -10,7 +9,8 @@ use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_SHADOW, EVENT_SHADOW_DEBUG};
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
-use crate::flags::{self, AC, DF, IF, IOPL, NT, RF, STATUS, TF, VIF, VIP, VM};
+use crate::host::alu::Width;
+use crate::host::flags::{self, AC, DF, IF, IOPL, NT, RF, STATUS, TF, VIF, VIP, VM};
 use crate::memory::target::Kind;
 use crate::platform::Platform;
 

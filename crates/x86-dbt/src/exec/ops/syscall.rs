@@ -1,6 +1,5 @@
 //! SYSCALL, SYSRET, SYSENTER, SYSEXIT. AMD APM volume 3; Intel SDM volume 2.
 
-use crate::alu::Width;
 use crate::cpu::Mode;
 use crate::cpu::control::{DR6_SINGLE_STEP, EFER_SCE};
 use crate::cpu::cpuid::Vendor;
@@ -10,7 +9,8 @@ use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
 use crate::exec::hooks::event::SystemCall;
 use crate::exec::op::Op;
-use crate::flags::{self, IF, RF, TF, VM};
+use crate::host::alu::Width;
+use crate::host::flags::{self, IF, RF, TF, VM};
 use crate::platform::Platform;
 
 const RCX: usize = 1;

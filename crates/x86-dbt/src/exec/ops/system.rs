@@ -5,7 +5,6 @@ use guest_paging::Gva;
 
 use super::operand::Source;
 use super::selector::require_protected;
-use crate::alu::Width;
 use crate::cpu::control::{
     CR0_AM, CR0_CD, CR0_EM, CR0_ET, CR0_MP, CR0_NE, CR0_NW, CR0_PE, CR0_PG, CR0_TS, CR0_WP, CR4_DE,
     CR4_FSGSBASE, CR4_LA57, CR4_PAE, CR4_PCE, CR4_PCIDE, CR4_TSD, CR4_UMIP, DR6_GENERAL_DETECT,
@@ -21,6 +20,7 @@ use crate::exec::hooks::HookKind;
 use crate::exec::hooks::event::{CpuidQuery, Event, TscRead};
 use crate::exec::op::Op;
 use crate::exec::svm::codes;
+use crate::host::alu::Width;
 use crate::platform::Platform;
 
 fn require_ring0(cpu: &Cpu) -> Result {

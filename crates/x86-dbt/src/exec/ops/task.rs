@@ -9,7 +9,7 @@ use crate::cpu::segment::{
 };
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL, EVENT_TRAP};
-use crate::flags::{self, NT, VM};
+use crate::host::flags::{self, NT, VM};
 use crate::platform::Platform;
 
 /// The cause of a task switch, which determines how the busy bits and the back link are updated.

@@ -1,16 +1,16 @@
 //! VEX-encoded instructions that access memory separately for each element: masked moves and
 //! gathers.
 
+use crate::host::Vex;
 use iced_x86::{EncodingKind, Instruction, Mnemonic, OpKind};
-use x86_native::Vex;
 
-use crate::alu::Width;
 use crate::cpu::ZERO;
 use crate::cpu::control::CR0_AM;
 use crate::cpu::exception::Result;
 use crate::exec::Cpu;
 use crate::exec::op::{Handler, Op};
-use crate::flags::AC;
+use crate::host::alu::Width;
+use crate::host::flags::AC;
 use crate::memory::target::Kind;
 use crate::platform::Platform;
 

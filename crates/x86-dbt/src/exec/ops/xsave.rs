@@ -2,8 +2,8 @@
 //!
 //! As on AMD processors, a state component counts as in use if it differs from its initial state.
 
+use crate::host::{FCW_DEFAULT, FxFormat, FxState, MXCSR_DEFAULT, MXCSR_MASK};
 use smallvec::SmallVec;
-use x86_native::{FCW_DEFAULT, FxFormat, FxState, MXCSR_DEFAULT, MXCSR_MASK};
 
 use crate::cpu::control::{CR0_TS, CR4_OSXSAVE};
 use crate::cpu::cpuid::{

@@ -1,7 +1,7 @@
 //! Classifies instructions by whether they can be emulated with user-level state alone.
 
+use crate::host::{NativeClass, NativeOp};
 use iced_x86::{EncodingKind, FlowControl, Instruction, Mnemonic, OpKind};
-use x86_native::{NativeClass, NativeOp};
 
 /// The CPU state that is needed to emulate an instruction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

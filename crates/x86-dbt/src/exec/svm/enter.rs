@@ -16,7 +16,7 @@ use crate::exec::events::{
     EVENT_BREAK, EVENT_INJECTION, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG,
 };
 use crate::exec::msr::is_valid_pat;
-use crate::flags::{self, RF, VM};
+use crate::host::flags::{self, RF, VM};
 
 /// The part of the host's state that #VMEXIT restores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use crate::exec::events::{
     EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_POLL, EVENT_SHADOW, EVENT_SHADOW_DEBUG,
     EVENT_SHUTDOWN, EVENT_TRAP,
 };
-use crate::flags::{TF, VM};
+use crate::host::flags::{TF, VM};
 use crate::platform::Platform;
 
 impl Cpu {

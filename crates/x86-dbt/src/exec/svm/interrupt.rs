@@ -6,7 +6,7 @@ use super::{ExitReason, codes};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
 use crate::exec::views::Vmm;
-use crate::flags::IF;
+use crate::host::flags::IF;
 use crate::platform::Platform;
 
 impl Vmm {

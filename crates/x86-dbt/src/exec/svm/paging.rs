@@ -10,7 +10,6 @@ use super::controls::Controls;
 use super::enter::Host;
 use super::intercept::EXIT;
 use super::{ExitReason, codes};
-use crate::alu::Width;
 use crate::cpu::control::{CR0_PG, CR0_WP, CR4_PKE, CR4_PKS, EFER_LMA, EFER_NXE};
 use crate::cpu::exception::{Exception, GP0, Result, Vector};
 use crate::exec::Cpu;
@@ -19,6 +18,7 @@ use crate::exec::nested_walk::{
     NestedWalkError, OpenBusMemory, mark_nested_tables, probe_nested_tables, walk_nested_tables,
 };
 use crate::exec::walk::{self, WalkedPage};
+use crate::host::alu::Width;
 use crate::memory::layout::Bank;
 use crate::memory::pages::{PAGE, split_by_page};
 use crate::memory::target::Kind;

@@ -9,7 +9,7 @@ use crate::exec::Cpu;
 use crate::exec::msr::is_valid_pat;
 use crate::exec::saved::SavedCpu;
 use crate::exec::views::Nested;
-use crate::flags;
+use crate::host::flags;
 use crate::invalid_state::InvalidState;
 use crate::memory::tlb::saved::SavedTlb;
 use crate::memory::tlb::{AsidContext, CACHED_ASIDS_MAX, InactiveAsid, Rights};

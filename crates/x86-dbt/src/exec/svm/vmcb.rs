@@ -1,10 +1,10 @@
 //! The virtual machine control block in memory. AMD APM volume 2, appendix B.
 
-use crate::alu::Width;
 use crate::cpu::TableRegister;
 use crate::cpu::exception::{GP0, Result};
 use crate::cpu::segment::Segment;
 use crate::exec::Cpu;
+use crate::host::alu::Width;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;
 

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
+use crate::host::NativeIo;
 use guest_paging::x86::{Context, Registers};
-use x86_native::NativeIo;
 
 use crate::codegen::unit::CodeModel;
 use crate::cpu::control::{CR0_CD, CR0_ET, CR0_NW, DR6_FIXED, DR7_FIXED};

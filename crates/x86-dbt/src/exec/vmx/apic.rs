@@ -11,7 +11,7 @@ use super::reasons;
 use crate::cpu::exception::{GP0, Result};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_POLL};
-use crate::flags::IF;
+use crate::host::flags::IF;
 use crate::memory::pages::PAGE;
 use crate::memory::target::{Kind, Target};
 use crate::platform::Platform;

@@ -11,7 +11,7 @@ use crate::cpu::control::{CR0_PE, CR0_PG, CR4_PAE, CR4_PCIDE, EFER_LMA, EFER_LME
 use crate::cpu::segment::{CS, SS};
 use crate::exec::Cpu;
 use crate::exec::msr::is_valid_pat;
-use crate::flags::{self, IF, TF, VM};
+use crate::host::flags::{self, IF, TF, VM};
 
 /// VM-instruction error numbers for invalid controls and invalid host state.
 const BAD_CONTROLS: u32 = 7;

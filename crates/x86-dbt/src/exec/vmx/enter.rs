@@ -15,7 +15,7 @@ use crate::exec::events::{
     EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_POLL, EVENT_SHADOW,
     EVENT_SHADOW_DEBUG, EVENT_TRAP,
 };
-use crate::flags;
+use crate::host::flags;
 use crate::platform::Platform;
 
 /// The host state to load on VM exit. It is read from the VMCS at VM entry.

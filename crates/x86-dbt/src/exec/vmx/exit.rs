@@ -17,7 +17,7 @@ use crate::exec::events::{
     EVENT_BREAK, EVENT_HALT, EVENT_INJECTION, EVENT_MONITOR_TRAP, EVENT_POLL, EVENT_SHADOW,
     EVENT_SHADOW_DEBUG, EVENT_SHUTDOWN, EVENT_TRAP,
 };
-use crate::flags::{self, RF};
+use crate::host::flags::{self, RF};
 use crate::memory::pages::PAGE;
 use crate::platform::Platform;
 

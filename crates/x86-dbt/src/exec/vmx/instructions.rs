@@ -12,7 +12,7 @@ use crate::cpu::{NEXT_RIP_REGISTER, ZERO};
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_SHADOW_DEBUG};
 use crate::exec::op::Op;
-use crate::flags::{CF, STATUS, ZF};
+use crate::host::flags::{CF, STATUS, ZF};
 use crate::platform::Platform;
 
 /// VM-instruction error numbers. Intel SDM volume 3, 30.4.

@@ -7,7 +7,7 @@ use super::exit::ExitReason;
 use super::reasons;
 use crate::exec::Cpu;
 use crate::exec::events::{EVENT_BREAK, EVENT_MONITOR_TRAP, EVENT_POLL};
-use crate::flags::IF;
+use crate::host::flags::IF;
 use crate::platform::Platform;
 
 impl Cpu {

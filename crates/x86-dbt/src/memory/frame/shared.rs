@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use iced_x86::Code;
 
 use super::empty_slot_key;
-use crate::arena::{HUGE_PAGE, Mapping, memfd};
+use crate::host::arena::{HUGE_PAGE, Mapping, memfd};
 use crate::memory::layout::{
     BYTES, JUMP_CACHE_BYTES, JUMP_CACHES, SIGNAL_STACK, STATE_END, TLB_PAGE,
 };

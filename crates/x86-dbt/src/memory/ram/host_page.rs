@@ -2,7 +2,7 @@
 
 use std::arch::asm;
 
-use crate::alu::Width;
+use crate::host::alu::Width;
 use crate::memory::pages::PAGE;
 
 /// A host page that backs a guest page. It belongs to a [`Ram`](super::Ram), or to the user of an

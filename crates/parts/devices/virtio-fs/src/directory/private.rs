@@ -69,7 +69,6 @@ pub(super) struct Private {
     receiver: Receiver,
     /// Whether the agent has announced the transfer, which makes the channel exist.
     has_channel: bool,
-    is_rejected: bool,
     /// The nodes whose descriptors are never closed.
     pinned: FxHashSet<u64>,
     stale_listings: Vec<PathBuf>,
@@ -94,7 +93,6 @@ impl Directory {
             decoder: Decoder::default(),
             receiver: Receiver::default(),
             has_channel: false,
-            is_rejected: false,
             pinned: FxHashSet::default(),
             stale_listings: Vec::new(),
             warnings,
@@ -160,23 +158,6 @@ impl Directory {
         self.private().map_or(0, |private| private.decoder.position)
     }
 
-    /// Whether this is a private directory that has not stored all of the guest's changes.
-    #[must_use]
-    #[deprecated(since = "0.1.3", note = "use `apply_all_changes`")]
-    pub fn lacks_changes(&self) -> bool {
-        self.private()
-            .is_ok_and(|private| !private.receiver.is_complete())
-    }
-
-    /// Makes [`apply_changes`](Self::apply_changes) change nothing. Call this if another directory
-    /// of the guest [lacks changes](Self::lacks_changes), because a file may have moved there.
-    #[deprecated(since = "0.1.3", note = "use `apply_all_changes`")]
-    pub fn reject_changes(&self) {
-        if let Ok(mut private) = self.private() {
-            private.is_rejected = true;
-        }
-    }
-
     /// Like [`apply_all_changes`](Self::apply_all_changes), for a guest with one private directory.
     #[must_use]
     pub fn apply_changes(&self, progress: &mut dyn FnMut()) -> Vec<WriteBackError> {
@@ -193,7 +174,6 @@ impl Directory {
         progress: &mut dyn FnMut(),
     ) -> Vec<Vec<WriteBackError>> {
         let mut privates: Vec<_> = directories.iter().map(|it| it.private().ok()).collect();
-        let is_rejected = privates.iter().flatten().any(|it| it.is_rejected);
         let mut write_backs = Vec::new();
         let mut reports = Vec::new();
         let mut errors = Vec::new();
@@ -209,7 +189,7 @@ impl Directory {
             write_backs.push(WriteBack::new(export, &mut private.baseline, receiver));
             reports.push((errors.len() - 1, stale, &mut private.warnings));
         }
-        apply::apply(&mut write_backs, is_rejected, progress);
+        apply::apply(&mut write_backs, progress);
         for (mut write_back, (index, stale, warnings)) in write_backs.into_iter().zip(reports) {
             warnings.append(&mut write_back.warnings);
             if write_back.is_committed {

@@ -66,7 +66,7 @@ pub fn disable(reason: &'static str) {
 
 /// Reads and caches the host's properties. Call before the process loses access to files.
 pub fn probe_host() {
-    let _ = native_programs::user_stubs::hides_cpuid();
+    let _ = native_programs::stubs::hides_cpuid();
 }
 
 fn native_execution_blocker() -> Option<&'static str> {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use kvm_bindings::{
     KVM_MEM_LOG_DIRTY_PAGES, KVM_MEM_READONLY, kvm_dirty_log, kvm_userspace_memory_region,
 };
-use native_programs::user_stubs::FILES_MAX;
+use native_programs::stubs::FILES_MAX;
 use rangemap::RangeSet;
 use vm_memory::bitmap::{AtomicBitmap, Bitmap, NewBitmap};
 use vm_memory::mmap::MmapRegionBuilder;

@@ -24,7 +24,7 @@ RUST_LOG=soft_kvm=debug logs each rejected ioctl.
 ";
 
 fn main() -> ExitCode {
-    env_log::init();
+    cli_output::logger::init();
     let mut arguments = env::args_os().skip(1).peekable();
     if arguments.next_if(|first| first == "--").is_none()
         && arguments
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
         return print_error(2, USAGE.trim_end());
     };
     let arguments: Vec<_> = arguments.collect();
-    let library = include_cdylib::include_cdylib!(soft_kvm);
+    let library = kvm_launcher::include_cdylib!(soft_kvm);
     kvm_launcher::exec("softmetal-kvm", &program, &arguments, library)
 }
 

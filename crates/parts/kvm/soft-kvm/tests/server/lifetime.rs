@@ -124,7 +124,7 @@ fn vm_process_is_confined_and_ends_with_its_vm() {
         let kinds = [
             "socket:",
             "/memfd:guest-memory",
-            "/memfd:x86-native",
+            "/memfd:x86-dbt",
             "anon_inode:[eventfd]",
         ];
         assert!(

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use user_stubs::{Context, Exit as StubExit, Selectors, StubError};
+use crate::stubs::{Context, Exit as StubExit, Selectors, StubError};
 use x86_dbt::native::{UserContext, UserUnfit};
 use x86_dbt::{Cpu, ExitReason};
 

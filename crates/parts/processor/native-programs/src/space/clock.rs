@@ -4,7 +4,7 @@
 //! is replaced by a jump to a trampoline, which converts the host's counter. Trampolines are in an
 //! execute-only page at an address that the guest has not mapped.
 
-use user_stubs::{Stub, StubError};
+use crate::stubs::{Stub, StubError};
 use x86_dbt::Cpu;
 
 use super::masked::MASKED;

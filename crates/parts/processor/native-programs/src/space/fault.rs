@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use user_stubs::{Rights, Stub, StubError};
+use crate::stubs::{Rights, Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, WRITE};
 

@@ -11,8 +11,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use crate::stubs::{Context, Exit, Stub, StubError};
 use rustix::fs::{MemfdFlags, memfd_create};
-use user_stubs::{Context, Exit, Stub, StubError};
 use x86_dbt::Cpu;
 
 use super::{AddressSpace, PAGE};

@@ -4,7 +4,7 @@
 //! translated. That is cheaper than a trap unless the page also holds hot code, such as
 //! `__tls_get_addr` in Debian 12.
 
-use user_stubs::{StubError, hides_cpuid};
+use crate::stubs::{StubError, hides_cpuid};
 
 use super::masked::MASKED;
 use super::{AddressSpace, PAGE};

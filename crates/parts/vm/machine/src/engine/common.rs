@@ -100,7 +100,7 @@ pub(super) mod private {
     #[expect(unnameable_types, reason = "nobody else implements it")]
     pub trait Sealed {}
 
-    impl Sealed for crate::DbtEngine {}
+    impl Sealed for crate::engines::DbtEngine {}
 }
 
 impl MachineEngine for DbtEngine {

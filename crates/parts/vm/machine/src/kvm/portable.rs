@@ -21,8 +21,7 @@ use super::ticker::Ticker;
 use super::{
     Controllers, ExitOutcome, Irqchip, KvmEngine, TICK, ioctls, kvm_error_for_step, model, vcpu,
 };
-use crate::dbt::V3Error;
-use crate::dbt::{CpuModel, DbtEngine};
+use crate::dbt::{CpuModel, DbtEngine, V3Error};
 use crate::snapshot::{MachineStateError, SavedState};
 use crate::stop::Stop;
 use kvm_state::controllers::{
@@ -370,7 +369,7 @@ impl KvmEngine {
             {
                 return Ok(());
             }
-            let _ticker = Ticker::start(TICK).map_err(crate::EngineError::Signal)?;
+            let _ticker = Ticker::start(TICK).map_err(crate::engines::EngineError::Signal)?;
             board.skip_idle_to(self.now());
             self.deliver_interrupts(board)?;
             if let ExitOutcome::Stopped(Stop::Shutdown) = self.enter(board)? {
@@ -392,7 +391,7 @@ fn read_pdptes(ram: &Ram, cpu: &SavedCpu) -> Result<Option<[u64; 4]>, MachineSta
     }
     let table = GuestAddress(cpu.state.cr3 & 0xffff_ffe0);
     let read = ram.read_obj::<[u64; 4]>(table);
-    Ok(Some(read.map_err(crate::EngineError::Memory)?))
+    Ok(Some(read.map_err(crate::engines::EngineError::Memory)?))
 }
 
 fn missing_pit_error() -> StateError {

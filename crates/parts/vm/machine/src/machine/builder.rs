@@ -15,9 +15,9 @@ use vtd::Capabilities;
 
 use super::output::ConsoleLog;
 use super::{Machine, MachineStateError};
+use crate::boot::describe;
 use crate::choice::EngineChoice;
 use crate::dbt::{CpuModel, DbtEngine, IdleTime, V3Error};
-use crate::describe;
 use crate::engine::{Engine, MachineEngine};
 use crate::kvm::KvmStateError;
 use crate::memory;
@@ -149,7 +149,9 @@ impl MachineBuilder {
     /// the builder's [vCPU count](Self::processors) and [CPU model](Self::cpu).
     ///
     /// ```
-    /// use machine::{Chipset, CpuModel, DbtEngine, Machine, greeting};
+    /// use machine::devices::Chipset;
+    /// use machine::engines::{CpuModel, DbtEngine};
+    /// use machine::{Machine, greeting};
     ///
     /// let interpreting = |ram: &_, start: &_| {
     ///     let model = CpuModel::Default;
@@ -291,7 +293,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
     #[cfg(feature = "network")]
     #[must_use]
     pub fn network(self) -> Self {
-        self.network_to(crate::UserNetwork::new())
+        self.network_to(crate::network::UserNetwork::new())
     }
 
     /// Adds a virtio NIC with `wire` as its backend.

@@ -16,16 +16,6 @@ impl Machine {
         Ok(checkpoint)
     }
 
-    /// The former name of [`checkpoint`](Self::checkpoint).
-    ///
-    /// # Errors
-    ///
-    /// As `checkpoint`.
-    #[deprecated(since = "0.1.0", note = "use `checkpoint`")]
-    pub fn moment(&mut self) -> Result<Checkpoint, MachineStateError> {
-        self.checkpoint()
-    }
-
     /// Rolls back to a checkpoint, which stays valid. Later checkpoints are discarded.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::Running;
-use crate::{HotCode, MachineEngine};
+use crate::engines::{HotCode, MachineEngine};
 
 /// Warms the translation cache at the destination of a migration, so that the guest resumes at
 /// full speed. The source supplies [`Machine::recent_code`](crate::Machine::recent_code) and

@@ -56,7 +56,9 @@ impl<E: MachineEngine> Machine<E> {
     /// must be empty; zero pages become holes.
     ///
     /// ```
-    /// use machine::{ForkPoint, Machine, Section, greeting};
+    /// use machine::snapshot::ForkPoint;
+    /// use machine::{Machine, greeting};
+    /// use machine::devices::Section;
     ///
     /// let describe = || Machine::builder(greeting("one two"));
     /// let mut machine = describe().build()?;

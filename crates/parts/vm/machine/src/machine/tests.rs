@@ -7,8 +7,10 @@ use guest_boot::greeting;
 use guest_boot::kernel::KernelImage;
 
 use super::*;
-use crate::snapshot::KeptMemory;
-use crate::{FileError, HotCode, SavedMachine, Section, StateError, Wire};
+use crate::devices::{Section, StateError};
+use crate::engines::HotCode;
+use crate::network::Wire;
+use crate::snapshot::{FileError, KeptMemory, SavedMachine};
 
 #[test]
 fn run_until_finds_text_and_reports_exit() {
@@ -336,7 +338,8 @@ fn read_until_consumes_output() {
 
 #[test]
 fn restore_rejects_different_disk_contents() {
-    use crate::{VirtioDisk, VirtioSlot, disk_image::DiskImage};
+    use crate::devices::disk_image::DiskImage;
+    use crate::devices::{VirtioDisk, VirtioSlot};
 
     let build = |byte: u8| {
         let builder = Machine::builder(greeting("one")).device(move |board, ram| {
@@ -365,7 +368,7 @@ fn error_chain_does_not_repeat_causes() {
         .unwrap()
         .save()
         .unwrap();
-    let error = crate::SaveError::Device {
+    let error = crate::devices::SaveError::Device {
         device: "CMOS clock".to_owned(),
         source: StateError::invalid("ram"),
     };
@@ -387,7 +390,8 @@ fn error_chain_does_not_repeat_causes() {
 
 #[test]
 fn builder_honours_engine_and_time_options() {
-    use crate::{Engine, EngineChoice, IdleTime};
+    use crate::EngineChoice;
+    use crate::engines::{Engine, IdleTime};
 
     let builder = || Machine::builder(greeting("one two three"));
     let chosen = |choice| builder().engine(choice).processors(2).svm();
@@ -469,7 +473,7 @@ fn snapshot_serializes_as_flat_map() {
     #[derive(serde::Serialize, serde::Deserialize)]
     struct Before {
         processors: Vec<crate::processors::SavedVcpu>,
-        board: crate::SavedBoard,
+        board: crate::devices::SavedBoard,
         memory: crate::snapshot::CopiedMemory,
         output: serde_bytes::ByteBuf,
         read: usize,

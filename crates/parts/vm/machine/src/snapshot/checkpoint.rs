@@ -10,10 +10,6 @@ use crate::processors::Round;
 /// taking a checkpoint saves only vCPU and device state.
 pub type Checkpoint = Snapshot<Undo>;
 
-/// The former name of [`Checkpoint`].
-#[deprecated(since = "0.1.0", note = "use `Checkpoint`")]
-pub type Moment = Checkpoint;
-
 /// A checkpoint's positions in the memory undo log, the vCPU schedule and the console log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Undo {

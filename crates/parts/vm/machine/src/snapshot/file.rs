@@ -44,7 +44,9 @@ impl SavedMachine {
     /// needs both files.
     ///
     /// ```
-    /// use machine::{Machine, SavedMachine, Section, greeting};
+    /// use machine::{Machine, greeting};
+    /// use machine::snapshot::SavedMachine;
+    /// use machine::devices::Section;
     ///
     /// let mut machine = Machine::builder(greeting("one two")).build()?;
     /// let program = Section::new(1, &"mine");
@@ -146,7 +148,9 @@ impl SavedMachine {
     /// Opens a snapshot file and returns it with the caller's metadata. Memory is read on restore.
     ///
     /// ```
-    /// use machine::{Machine, SavedMachine, Section, greeting};
+    /// use machine::{Machine, greeting};
+    /// use machine::snapshot::SavedMachine;
+    /// use machine::devices::Section;
     ///
     /// let build = || Machine::builder(greeting("one two")).build();
     /// let mut machine = build()?;
@@ -307,7 +311,7 @@ impl<S: ReadAt> KeptMemory for FileMemory<S> {
             let runs = successors(pages.next_data(0), |run| pages.next_data(run.end));
             let address = |page: u64| page.saturating_mul(PAGE as u64);
             let ranges = runs.map(|run| address(run.start)..address(run.end));
-            crate::prepare_memory(ram, &ranges.collect::<Vec<_>>());
+            crate::engines::prepare_memory(ram, &ranges.collect::<Vec<_>>());
         }
         let mut storage = Vec::new();
         let bytes = allocate_aligned_buffer(&mut storage);

@@ -135,18 +135,6 @@ impl Board {
             .and_then(|()| self.0.put_at(ide, 0, kind, |_| disk.with_claims()))
             .expect("the slot is reserved for the controller");
     }
-
-    /// Deprecated form of [`attach_ata`](Self::attach_ata).
-    ///
-    /// # Panics
-    ///
-    /// If the board already has an IDE controller.
-    #[cfg(feature = "boot")]
-    #[deprecated(since = "0.1.0", note = "use `attach_ata`")]
-    #[expect(deprecated, reason = "so is its argument")]
-    pub fn attach_disk(&mut self, disk: crate::DiskImage) {
-        self.attach_ata(AtaDisk::new(disk.0));
-    }
 }
 
 fn bdf_on_bus_0(device: u8, function: u8) -> Bdf {

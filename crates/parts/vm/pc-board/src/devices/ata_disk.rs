@@ -1,7 +1,5 @@
 //! The PCI IDE controller and the disks on its two ATA channels.
 
-#[cfg(feature = "boot")]
-mod compat;
 mod medium;
 #[cfg(test)]
 mod tests;
@@ -17,9 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use super::ide::{IdeTiming, ide_function};
 use super::image;
-#[cfg(feature = "boot")]
-#[expect(deprecated, reason = "programs of earlier releases use them")]
-pub use compat::{DiskError, DiskImage};
 use medium::{Medium, Writes};
 
 /// One to four ATA disks, which any guest can drive and firmware can boot from; see

@@ -32,14 +32,6 @@ pub enum Chipset {
     Acpi,
 }
 
-/// Aliases for the variant names of earlier releases.
-impl Chipset {
-    /// [`Legacy`](Self::Legacy).
-    pub const M0: Self = Self::Legacy;
-    /// [`Acpi`](Self::Acpi).
-    pub const M1: Self = Self::Acpi;
-}
-
 /// A board's configuration. Further devices are added with [`Board::plug`].
 #[non_exhaustive]
 pub struct BoardConfig {

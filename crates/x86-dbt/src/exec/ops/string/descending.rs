@@ -1,10 +1,10 @@
 //! Bulk execution of REP MOVS with DF set, as used by `memmove` and Linux's decompressor.
 
 use super::{DI, SI};
-use crate::alu::Width;
 use crate::cpu::segment::ES;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
+use crate::host::alu::Width;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;

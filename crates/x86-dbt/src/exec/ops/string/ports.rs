@@ -1,13 +1,13 @@
 //! INS and OUTS.
 
 use super::{DI, SI, StringInstruction};
-use crate::alu::Width;
 use crate::cpu::exception::Result;
 use crate::cpu::segment::ES;
 use crate::exec::Cpu;
 use crate::exec::op::Op;
 use crate::exec::svm::PortAccess;
-use crate::flags::DF;
+use crate::host::alu::Width;
+use crate::host::flags::DF;
 use crate::memory::layout::Bank;
 use crate::memory::pages::PAGE;
 use crate::memory::ram::HostPage;

@@ -41,12 +41,12 @@ pub(super) struct WriteBack<'a> {
     pub(super) is_committed: bool,
 }
 
-pub(super) fn apply(all: &mut [WriteBack<'_>], is_rejected: bool, progress: &mut dyn FnMut()) {
+pub(super) fn apply(all: &mut [WriteBack<'_>], progress: &mut dyn FnMut()) {
     take_turns(all, progress);
     for write_back in all.iter_mut() {
         write_back.prepare(progress);
     }
-    let mut has_failed = is_rejected || all.iter().any(WriteBack::has_failed);
+    let mut has_failed = all.iter().any(WriteBack::has_failed);
     for write_back in all.iter_mut() {
         if !has_failed {
             write_back.take_steps(progress);

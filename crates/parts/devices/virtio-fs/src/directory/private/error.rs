@@ -39,10 +39,6 @@ pub enum WriteBackError {
     /// A file was written back without some of its metadata.
     #[error("cannot store the extended attributes, owner, mode or times of {0:?}: {1}")]
     Metadata(PathBuf, io::Error),
-    /// A file could not get its new name, and has this old one.
-    #[deprecated(since = "0.1.3", note = "a failure now undoes all changes")]
-    #[error("{0:?} could not be moved, and keeps its old name")]
-    NotRenamed(PathBuf),
     /// A replaced file has hard links outside the directory.
     #[error("{0:?} was replaced, but its hard links outside the directory keep the old contents")]
     OutsideLinks(PathBuf),

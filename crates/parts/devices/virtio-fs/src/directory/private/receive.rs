@@ -68,10 +68,6 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    pub(super) fn is_complete(&self) -> bool {
-        self.root.is_some()
-    }
-
     pub(super) fn into_parts(
         self,
     ) -> (

@@ -303,25 +303,3 @@ fn backup_detects_output_divergence() {
     assert_eq!(part.outputs.len(), 1);
     assert_eq!(second.follow(&part), Err(Divergence::Output(expected)));
 }
-
-#[test]
-#[expect(deprecated, reason = "released programs call these")]
-fn deprecated_copy_api_joins_backup() {
-    use crate::{MachineCopy, StateCopy};
-
-    let mut first = Replica::with_counting_guest();
-    first.run(PART);
-    let copy = first.replicated.copy(&mut first.engine, &mut first.board);
-    let bytes = copy.unwrap().write(Vec::new()).unwrap();
-    let copy = MachineCopy::read(&bytes[..]).unwrap();
-    let mut second = Replica::new(&copy.allocate_ram().unwrap(), &StartState::reset());
-    let joined = (second.replicated).join(&mut second.engine, &mut second.board, &copy);
-    let at = joined.unwrap();
-    let state = first
-        .replicated
-        .copy_state(&mut first.engine, &mut first.board);
-    let state = StateCopy::from_bytes(&state.unwrap().bytes()).unwrap();
-    let joined = (second.replicated).join_state(&mut second.engine, &mut second.board, &state);
-    assert_eq!(joined.unwrap(), at);
-    assert_eq!(second.follow(&first.run(PART)), Ok(Vec::new()));
-}

@@ -10,8 +10,9 @@ use iced_x86::code_asm::*;
 use pc_board::{BoardConfig, Chipset, Claims, Context, Outcome, Place, SlotDevice};
 
 use super::*;
+use crate::Stop;
 use crate::dbt::{CpuModel, DbtEngine};
-use crate::{Controllers, KvmEngine, Stop};
+use crate::engines::{Controllers, KvmEngine};
 
 const CODE: u64 = 0x1_0000;
 const HANDLER: u64 = 0x1_8000;

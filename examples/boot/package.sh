@@ -1,1 +1,0 @@
-../../crates/softmetal/package.sh
