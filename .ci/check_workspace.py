@@ -208,9 +208,10 @@ def scripts() -> Iterator[str]:
 def tests() -> Iterator[str]:
     """No test is hidden by a feature, a missing `mod` or `test = false`, or is in two tiers."""
     command = ["cargo", "nextest", "list", "--tests", "--message-format=json"]
-    # The same two builds as in the step `system`: the cores, and all other packages.
+    # The same builds as in the step `system`: the cores, rdd for clusters, and all other packages.
     others = ["--cargo-profile=ci", *TESTED_PACKAGES, *(f"--exclude={core}" for core in cores())]
-    listings = [json.loads(output(*command, *selection)) for selection in ([], others)]
+    selections = [[], ["--package=rdd", "--features=cluster"], others]
+    listings = [json.loads(output(*command, *selection)) for selection in selections]
     built = defaultdict(set)
     for suite in chain(*(listing["rust-suites"].values() for listing in listings)):
         for name, case in suite["testcases"].items():

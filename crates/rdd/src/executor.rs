@@ -12,6 +12,8 @@
 )]
 
 mod active_job;
+#[cfg(feature = "threads")]
+pub(crate) mod address;
 #[cfg(all(unix, feature = "cluster"))]
 pub(crate) mod cluster;
 mod map_outputs;

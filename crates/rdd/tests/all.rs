@@ -1,6 +1,7 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod actions;
+mod addresses;
 mod captures;
 mod checkpoints;
 mod cluster;

@@ -13,19 +13,11 @@ use rdd::{Cluster, ClusterOptions, Context, Directory, StorageLevel};
 use crate::operators::context;
 
 #[test]
-fn address_selects_threads_or_is_refused() {
-    assert_eq!(Context::connect("local[3]").unwrap().parallelism(), 3);
-    assert_eq!(
-        Context::connect("local")
-            .unwrap()
-            .parallelize(0..5u64, 2)
-            .count(),
-        Ok(5)
-    );
-    for address in ["", "local[0]", "ballista://no-port", "threads"] {
-        let error = Context::connect(address).unwrap_err().to_string();
-        assert!(error.contains("invalid address"), "{error}");
-    }
+fn address_needs_a_port_and_a_gateway() {
+    let error = Context::connect("ballista://no-port")
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("invalid address"), "{error}");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("ballista://{}", listener.local_addr().unwrap());
     let server = std::thread::spawn(move || {

@@ -17,7 +17,6 @@ fn sorted<T: Ord>(mut values: Vec<T>) -> Vec<T> {
 }
 
 pub(crate) fn context() -> Context {
-    #[cfg(all(unix, feature = "cluster"))]
     if std::env::var_os("RDD_ADDRESS").is_some() {
         return Context::from_env().expect("a cluster");
     }

@@ -1,14 +1,12 @@
 //! Nondeterministically ordered outputs must not lose or duplicate rows when a worker is lost.
-#![cfg(all(unix, feature = "cluster", feature = "processes"))]
+#![cfg(all(unix, feature = "processes"))]
 
 use std::collections::HashSet;
-use std::path::PathBuf;
-use std::process::Command;
+use std::fs;
 use std::sync::{Arc, Barrier, LazyLock};
-use std::{env, fs};
 
 use rdd::executor::{ProcessOptions, Processes};
-use rdd::{Cluster, Context, JobError, Rdd, StorageLevel, ThreadOptions, Threads};
+use rdd::{Context, JobError, Rdd, StorageLevel, ThreadOptions, Threads};
 
 use crate::captures::SALT;
 use crate::workers::{collect_case, rerun_in_child_process};
@@ -109,27 +107,30 @@ fn seeded_lineages_survive_a_killed_process() {
 /// run it on a cluster.
 #[test]
 fn seeded_lineages_survive_a_killed_executor() {
-    let Ok(address) = env::var("RDD_ADDRESS") else {
-        for seed in 0..test_support::sized(20, 200) {
-            let (rows, tasks) = run_without_faults(seed);
-            // The worker may also be lost during the second job, which reuses the first job's
-            // shuffles.
-            let (_, context) = threads(Some(1 + seeded_rng::mix(seed) % (tasks + 2)));
-            let rdd = lineage(&context, seed, &|rows| rows);
-            for _ in 0..3 {
-                assert_eq!(sorted(rdd.collect().unwrap()), rows, "seed {seed}");
-            }
+    #[cfg(feature = "cluster")]
+    if let Ok(address) = std::env::var("RDD_ADDRESS") {
+        return survive_a_killed_executor_of(&address);
+    }
+    for seed in 0..test_support::sized(20, 200) {
+        let (rows, tasks) = run_without_faults(seed);
+        // The worker may also be lost during the second job, which reuses the first job's
+        // shuffles.
+        let (_, context) = threads(Some(1 + seeded_rng::mix(seed) % (tasks + 2)));
+        let rdd = lineage(&context, seed, &|rows| rows);
+        for _ in 0..3 {
+            assert_eq!(sorted(rdd.collect().unwrap()), rows, "seed {seed}");
         }
-        return;
-    };
-    let cluster = Cluster::connect(&address, Default::default()).unwrap();
-    let (context, directory) = (
-        cluster.context(),
-        LazyLock::new(|| tempfile::tempdir().unwrap()),
-    );
-    let first = env::var("RDD_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
+    }
+}
+
+#[cfg(feature = "cluster")]
+fn survive_a_killed_executor_of(address: &str) {
+    let cluster = rdd::Cluster::connect(address, Default::default()).unwrap();
+    let context = cluster.context();
+    let directory = LazyLock::new(|| tempfile::tempdir().unwrap());
+    let first = std::env::var("RDD_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
     for seed in first..first + 10 {
-        let mark: PathBuf = context.on_driver(|| directory.path().join(seed.to_string()));
+        let mark = context.on_driver(|| directory.path().join(seed.to_string()));
         let rdd = lineage(context, seed, &|rows| {
             let last = rows.num_partitions() - 1;
             rows.with((&mark, &last))
@@ -153,10 +154,14 @@ fn seeded_lineages_survive_a_killed_executor() {
 
 /// Kills this worker's executor. With the mock gateway in `gateway.rs`, exiting the worker is
 /// enough to simulate that.
+#[cfg(feature = "cluster")]
 fn kill_executor() {
     if env::var_os("RDD_TEST_KILLS_PARENT").is_some() {
         let script = format!("kill -KILL {}", std::os::unix::process::parent_id());
-        Command::new("sh").args(["-c", &script]).status().unwrap();
+        std::process::Command::new("sh")
+            .args(["-c", &script])
+            .status()
+            .unwrap();
     }
     std::process::exit(1);
 }

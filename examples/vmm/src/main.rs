@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use guest_boot::kernel::{ElfEntry, Guest, Loader, allocate_ram};
 use guest_boot::{PciRoot, StartState};
-use linux_images::initramfs::{Addressing, RamDisk, quoted};
+use linux_images::initramfs::{self, Addressing, quoted};
 use linux_images::{Flavour, debian, host, output};
 use pc_chipset::{Board, BoardConfig, IommuConfig, Outcome, SerialPort, TSC_HZ, VirtioSlot};
 use vm_memory::GuestMemoryMmap;
@@ -179,10 +179,8 @@ fn load_linux(args: &Args, input: Input, ram: &GuestMemoryMmap, acpi: &[u8]) -> 
          stty -F /dev/ttyS0 cs8
          printf %02x $status | xxd -r -p | dd of=/dev/port bs=1 seek=$((0xf4)) 2> /dev/null"
     );
-    let initramfs = RamDisk::new(&busybox, Addressing::Manual)
-        .with_network(&files.modules(&["e1000", "virtio_pci", "virtio-rng"])?)
-        .with_commands(Some(&script))
-        .build()?;
+    let modules = files.modules(&["e1000", "virtio_pci", "virtio-rng"])?;
+    let initramfs = initramfs::build(&busybox, Some(&script), &modules, Addressing::Manual)?;
     let guest = Guest {
         kernel: &linux_images::kernel::read(&files.kernel)?,
         initrd: Some(&initramfs),

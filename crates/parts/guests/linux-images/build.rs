@@ -6,6 +6,9 @@ use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=agent");
+    if !cfg!(feature = "full") {
+        return;
+    }
     let variable = |name| env::var_os(name).expect("cargo sets it");
     let mut rustc = Command::new(variable("RUSTC"));
     rustc

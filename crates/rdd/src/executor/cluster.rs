@@ -28,44 +28,6 @@ use driver::Driver;
 use records::Stored;
 use worker::Worker;
 
-impl Context {
-    /// Creates a context for an address:
-    ///
-    /// | address | jobs run on |
-    /// |---|---|
-    /// | `local` | one thread per processor |
-    /// | `local[N]` | N threads |
-    /// | `ballista://HOST:PORT` | a [`Cluster`], whose documentation lists rules for the program |
-    ///
-    /// # Errors
-    ///
-    /// If the address is none of these, or the executor cannot be started or reached.
-    pub fn connect(address: &str) -> io::Result<Self> {
-        if address == "local" {
-            let processors = std::thread::available_parallelism()?.get();
-            return Self::local(u32::try_from(processors).unwrap_or(1));
-        }
-        let threads = address
-            .strip_prefix("local[")
-            .and_then(|rest| rest.strip_suffix(']'));
-        match threads.map(str::parse) {
-            Some(Ok(threads @ 1..)) => Self::local(threads),
-            _ => Ok(Cluster::connect(address, ClusterOptions::default())?.context),
-        }
-    }
-
-    /// Like [`Self::connect`], but reads the address from the environment variable `RDD_ADDRESS`.
-    /// The default is `local`.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`Self::connect`].
-    pub fn from_env() -> io::Result<Self> {
-        let address = std::env::var_os(protocol::ADDRESS_VARIABLE);
-        Self::connect(&address.unwrap_or_else(|| "local".into()).to_string_lossy())
-    }
-}
-
 /// Options of a [`Cluster`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]

@@ -4,11 +4,15 @@
 mod apt;
 mod commands;
 mod dependencies;
+#[cfg(feature = "full")]
 mod headers;
 mod kernel_packages;
+#[cfg(feature = "full")]
 mod kmod;
+#[cfg(feature = "full")]
 mod module_index;
 pub(crate) mod modules;
+#[cfg(feature = "full")]
 mod preferred;
 mod record;
 mod suites;
@@ -22,7 +26,9 @@ use apt::Apt;
 use modules::Modules;
 use trees::kernel_in;
 
+#[cfg(feature = "full")]
 pub use module_index::ModuleIndex;
+#[cfg(feature = "full")]
 pub use preferred::obtain_preferred;
 pub use suites::{KernelSource, LATEST, kernel_sources};
 pub(crate) use trees::{kernels_in, release, release_of_build};

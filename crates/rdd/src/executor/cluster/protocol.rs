@@ -14,9 +14,9 @@ pub use serde_bytes::ByteBuf;
 
 pub use super::connection::{Connection, greet};
 pub use super::credentials::{Credentials, CredentialsDirectory};
+pub use crate::executor::address::ADDRESS_VARIABLE;
+use crate::executor::address::{CLUSTER_SCHEME, invalid_address};
 
-/// The environment variable from which `Context::from_env` reads the address.
-pub const ADDRESS_VARIABLE: &str = "RDD_ADDRESS";
 /// The environment variable that gives a worker the path of its executor's Unix socket.
 pub const WORKER_VARIABLE: &str = "RDD_CLUSTER_WORKER";
 /// The warning that is printed when a cluster runs without TLS.
@@ -135,12 +135,9 @@ pub fn parse_address(address: &str) -> io::Result<&str> {
             .is_some_and(|(_, port)| port.parse::<u16>().is_ok())
     };
     address
-        .strip_prefix("ballista://")
+        .strip_prefix(CLUSTER_SCHEME)
         .filter(has_port)
-        .ok_or_else(|| {
-            let message = format!("invalid address {address:?}: a cluster is ballista://HOST:PORT");
-            io::Error::new(io::ErrorKind::InvalidInput, message)
-        })
+        .ok_or_else(|| invalid_address(address))
 }
 
 /// Encodes a message or blob.

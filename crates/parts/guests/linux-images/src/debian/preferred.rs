@@ -1,10 +1,11 @@
 //! A kernel version that is wanted but not required.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use super::apt::Apt;
+use super::suites::unavailability_note;
 use super::{Files, busybox, kernel_in};
 use crate::output::{complain, say};
 use crate::{Flavour, Net, Result, cache};
@@ -31,10 +32,6 @@ pub fn obtain_preferred(version: &str, flavour: Flavour, net: Option<Net>) -> Re
         || apt.kernel_dir(flavour),
     )?;
     Files::new(kernel_in(&directory)?, busybox(&apt)?, net)
-}
-
-pub(super) fn unavailability_note(cache: &Path, version: &str, flavour: Flavour) -> PathBuf {
-    cache.join(format!("unavailable-{version}-{flavour:?}"))
 }
 
 /// Returns the result of `wanted`, or that of `fallback` if `wanted` fails or finds nothing. The

@@ -5,7 +5,6 @@ use std::{env, fs};
 
 use super::apt::Apt;
 use super::kernel_packages;
-use super::preferred::unavailability_note;
 use crate::error::ErrorContext;
 use crate::{Error, Flavour, Result, cache};
 
@@ -142,6 +141,10 @@ fn open(host: &Apt, suite: &str) -> Result<Apt> {
 fn source(mirror: &str, suite: &str) -> String {
     let checks = format!("signed-by={KEYRING} allow-insecure=no allow-weak=no");
     format!("deb [arch=amd64 target=Packages {checks}] {mirror} {suite} main\n")
+}
+
+pub(super) fn unavailability_note(cache: &Path, version: &str, flavour: Flavour) -> PathBuf {
+    cache.join(format!("unavailable-{version}-{flavour:?}"))
 }
 
 #[cfg(test)]

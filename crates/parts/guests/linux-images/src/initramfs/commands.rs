@@ -3,7 +3,7 @@
 use super::archive::{EXECUTABLE, FILE};
 use super::scripts::{self, ROOT};
 use super::shares::AGENT_PATH;
-use super::{FAILED, RamDisk, Streams, quoted, streams};
+use super::{FAILED, RamDisk, Streams, base, quoted, streams};
 
 impl RamDisk<'_> {
     pub(super) fn mount_tools(&self) -> String {
@@ -16,7 +16,7 @@ impl RamDisk<'_> {
 
     pub(super) fn mount_root(&self) -> String {
         if let Some(root) = self.shared_root {
-            return scripts::mount_shared_root(root);
+            return scripts::mount_shared_root(&root.tag, &root.options);
         }
         let root = self.root.map(|root| {
             let root_setup = match self.starts_system() {
@@ -123,16 +123,7 @@ impl RamDisk<'_> {
                 ("etc/inittab", FILE, streams.inittab()),
                 ("etc/streams", EXECUTABLE, self.streams_script(streams)),
             ],
-            _ => {
-                let inittab = match self.commands {
-                    Some(_) => scripts::INITTAB_RUN,
-                    None => scripts::INITTAB_SHELL,
-                };
-                vec![
-                    ("etc/inittab", FILE, inittab.to_owned()),
-                    ("etc/off", EXECUTABLE, scripts::OFF.to_owned()),
-                ]
-            }
+            _ => base::init_files(self.commands.is_some()),
         };
         files.extend(self.command_files());
         files
@@ -181,14 +172,16 @@ impl RamDisk<'_> {
 
     /// The script that runs the commands in their working directory.
     pub(super) fn script(&self, commands: &str) -> String {
-        let commands = format!("export LANG=C.UTF-8\n{commands}");
-        match (self.files, self.streams) {
-            (None, _) => format!("#!/bin/sh\n{commands}\n"),
-            (Some(files), Some(_)) => {
+        let Some(files) = self.files else {
+            return base::script(commands);
+        };
+        let commands = format!("{}\n{commands}", scripts::SET_LOCALE);
+        match self.streams {
+            Some(_) => {
                 format!("#!/bin/sh\ncd {} || exit\n{commands}\n", quoted(&files.at))
             }
             // Without a control port, report failure on the console.
-            (Some(files), None) => format!(
+            None => format!(
                 "#!/bin/sh\ncd {}\n(\n{commands}\n)\n\
                  status=$?\n[ $status = 0 ] || echo \"{FAILED}$status\"\n",
                 quoted(&files.at)

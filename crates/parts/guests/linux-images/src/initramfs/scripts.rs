@@ -1,6 +1,6 @@
 //! The guest's init scripts.
 
-use super::{CANNOT, READY, SharedRoot};
+use super::{CANNOT, READY};
 
 /// The boot script, including `setup`, which loads modules and mounts file systems.
 pub(super) fn rc(setup: &str) -> String {
@@ -48,8 +48,9 @@ pub(super) fn mount_root(root: &str) -> String {
 }
 
 /// Commands that mount a shared host directory at [`ROOT`].
-pub(super) fn mount_shared_root(root: &SharedRoot) -> String {
-    let (tag, options) = (quoted(&root.tag), quoted(&root.options));
+pub(super) fn mount_shared_root(tag: &str, options: &str) -> String {
+    let tag = quoted(tag);
+    let options = quoted(options);
     format!(
         "mkdir {ROOT}\nmount -t 9p -o {options} {tag} {ROOT} || cannot 'mount the folder that is the root'\n"
     )
@@ -245,6 +246,7 @@ pub(super) const FILES: [(&str, &str); 6] = [
         "export PS1='softmetal:\\w# ' HOME=/root LANG=C.UTF-8\n",
     ),
 ];
+pub(super) const SET_LOCALE: &str = "export LANG=C.UTF-8";
 pub(super) const UP: &str = "\
 ip link set eth0 up
 ";
