@@ -15,7 +15,7 @@ use criterion::{BatchSize, BenchmarkId, Criterion, Throughput};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 #[cfg(feature = "iommu")]
 use vm_memory::{Permissions, iommu::Iotlb as Peer};
-use vtd::iotlb::{Entry, Iotlb, Kind, Rights, Space};
+use vtd::internal::{Entry, Iotlb, Kind, Rights, Space};
 use vtd::shadow::{Mapping, MappingObserver, Shadow};
 use vtd::{AccessKind, Capabilities, DomainId, Iova, Request, Scope, SourceId, Unit, registers};
 

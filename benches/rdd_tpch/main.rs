@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rdd::executor::{ProcessOptions, Processes, serve_if_worker};
-use rdd::runner::collect_job;
+use rdd::internal::runner::collect_job;
 use rdd::{Context, Data, Rdd, ThreadOptions, Threads};
 
 use crate::tables::{Tables, WORKERS};

@@ -239,7 +239,7 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 /// The maximum length of a file name in bytes.
-pub const NAME_MAX: usize = 200;
+pub(crate) const NAME_MAX: usize = 200;
 const MAGIC: &[u8; 4] = b"CLMF";
 const VERSION: u8 = 1;
 /// The format version that adds application metadata (notes).

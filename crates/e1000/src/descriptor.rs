@@ -17,45 +17,45 @@
 pub use crate::offload::{ChecksumOptions, OffloadContext};
 
 /// Length of every descriptor in bytes.
-pub const DESCRIPTOR_LENGTH: u32 = 16;
+pub(crate) const DESCRIPTOR_LENGTH: u32 = 16;
 
 /// Transmit command: the last descriptor of a packet.
 pub const CMD_EOP: u8 = 1 << 0;
 /// Transmit command: append the frame check sequence. The model treats it as always set.
 pub const CMD_IFCS: u8 = 1 << 1;
 /// Command of a legacy descriptor: insert a checksum.
-pub const CMD_IC: u8 = 1 << 2;
+pub(crate) const CMD_IC: u8 = 1 << 2;
 /// Command of a context or data descriptor: segment the packet.
 pub const CMD_TSE: u8 = 1 << 2;
 /// Transmit command: set [`STATUS_DD`] on completion.
 pub const CMD_RS: u8 = 1 << 3;
 /// Transmit command: like [`CMD_RS`], but reports the status only after the packet has been sent.
-pub const CMD_RPS: u8 = 1 << 4;
+pub(crate) const CMD_RPS: u8 = 1 << 4;
 /// Transmit command: marks a context or data descriptor. The `to_bytes` methods of those two types
 /// set this bit automatically.
 pub const CMD_DEXT: u8 = 1 << 5;
 /// Transmit command: insert a VLAN tag, if CTRL.VME is set.
-pub const CMD_VLE: u8 = 1 << 6;
+pub(crate) const CMD_VLE: u8 = 1 << 6;
 /// Transmit command: delay the interrupt by TIDV.
-pub const CMD_IDE: u8 = 1 << 7;
+pub(crate) const CMD_IDE: u8 = 1 << 7;
 
 /// Receive and transmit status: the adapter is done with the descriptor.
 pub const STATUS_DD: u8 = 1 << 0;
 /// Receive status: the last descriptor of a frame.
 pub const STATUS_EOP: u8 = 1 << 1;
 /// Receive status: ignore the checksum bits.
-pub const STATUS_IXSM: u8 = 1 << 2;
+pub(crate) const STATUS_IXSM: u8 = 1 << 2;
 /// Receive status: a VLAN tag was stripped.
-pub const STATUS_VP: u8 = 1 << 3;
+pub(crate) const STATUS_VP: u8 = 1 << 3;
 /// Receive status: the TCP or UDP checksum was verified.
-pub const STATUS_TCPCS: u8 = 1 << 5;
+pub(crate) const STATUS_TCPCS: u8 = 1 << 5;
 /// Receive status: the IPv4 header checksum was verified.
-pub const STATUS_IPCS: u8 = 1 << 6;
+pub(crate) const STATUS_IPCS: u8 = 1 << 6;
 
 /// Receive error: wrong TCP or UDP checksum.
-pub const ERROR_TCPE: u8 = 1 << 5;
+pub(crate) const ERROR_TCPE: u8 = 1 << 5;
 /// Receive error: wrong IPv4 header checksum.
-pub const ERROR_IPE: u8 = 1 << 6;
+pub(crate) const ERROR_IPE: u8 = 1 << 6;
 /// Receive error: the data is invalid. The adapter sets this bit when it cannot write to a buffer.
 pub const ERROR_RXE: u8 = 1 << 7;
 

@@ -17,17 +17,17 @@ pub const CTRL_EXT: u32 = 0x0018;
 /// MDI control, for access to PHY registers.
 pub const MDIC: u32 = 0x0020;
 /// Flow control address, low half.
-pub const FCAL: u32 = 0x0028;
+pub(crate) const FCAL: u32 = 0x0028;
 /// Flow control address, high half.
-pub const FCAH: u32 = 0x002c;
+pub(crate) const FCAH: u32 = 0x002c;
 /// Flow control type.
-pub const FCT: u32 = 0x0030;
+pub(crate) const FCT: u32 = 0x0030;
 /// VLAN `EtherType`.
-pub const VET: u32 = 0x0038;
+pub(crate) const VET: u32 = 0x0038;
 /// LED control.
-pub const LEDCTL: u32 = 0x0e00;
+pub(crate) const LEDCTL: u32 = 0x0e00;
 /// Packet buffer allocation.
-pub const PBA: u32 = 0x1000;
+pub(crate) const PBA: u32 = 0x1000;
 // Interrupt registers.
 /// Interrupt cause read; reading clears it.
 pub const ICR: u32 = 0x00c0;
@@ -43,13 +43,13 @@ pub const IMC: u32 = 0x00d8;
 /// Receive control.
 pub const RCTL: u32 = 0x0100;
 /// Flow control transmit timer value.
-pub const FCTTV: u32 = 0x0170;
+pub(crate) const FCTTV: u32 = 0x0170;
 /// Transmit configuration word.
-pub const TXCW: u32 = 0x0178;
+pub(crate) const TXCW: u32 = 0x0178;
 /// Flow control receive threshold, low.
-pub const FCRTL: u32 = 0x2160;
+pub(crate) const FCRTL: u32 = 0x2160;
 /// Flow control receive threshold, high.
-pub const FCRTH: u32 = 0x2168;
+pub(crate) const FCRTH: u32 = 0x2168;
 /// Receive descriptor base address, low half.
 pub const RDBAL: u32 = 0x2800;
 /// Receive descriptor base address, high half.
@@ -63,11 +63,11 @@ pub const RDT: u32 = 0x2818;
 /// Receive interrupt delay, in units of 1.024 us.
 pub const RDTR: u32 = 0x2820;
 /// Receive descriptor control.
-pub const RXDCTL: u32 = 0x2828;
+pub(crate) const RXDCTL: u32 = 0x2828;
 /// Receive absolute interrupt delay, in units of 1.024 us.
 pub const RADV: u32 = 0x282c;
 /// Receive small packet detect size.
-pub const RSRPD: u32 = 0x2c00;
+pub(crate) const RSRPD: u32 = 0x2c00;
 /// Receive checksum control.
 pub const RXCSUM: u32 = 0x5000;
 /// Multicast table array: 128 words.
@@ -80,9 +80,9 @@ pub const VFTA: u32 = 0x5600;
 /// Transmit control.
 pub const TCTL: u32 = 0x0400;
 /// Transmit inter-packet gap.
-pub const TIPG: u32 = 0x0410;
+pub(crate) const TIPG: u32 = 0x0410;
 /// Adaptive inter-frame spacing throttle.
-pub const AIFS: u32 = 0x0458;
+pub(crate) const AIFS: u32 = 0x0458;
 /// Transmit descriptor base address, low half.
 pub const TDBAL: u32 = 0x3800;
 /// Transmit descriptor base address, high half.
@@ -96,42 +96,42 @@ pub const TDT: u32 = 0x3818;
 /// Transmit interrupt delay, in units of 1.024 us.
 pub const TIDV: u32 = 0x3820;
 /// Transmit descriptor control.
-pub const TXDCTL: u32 = 0x3828;
+pub(crate) const TXDCTL: u32 = 0x3828;
 /// Transmit absolute interrupt delay, in units of 1.024 us.
 pub const TADV: u32 = 0x382c;
 /// TCP segmentation pad and minimum threshold.
-pub const TSPMT: u32 = 0x3830;
+pub(crate) const TSPMT: u32 = 0x3830;
 // Wake-up and management.
 /// Wake-up control.
-pub const WUC: u32 = 0x5800;
+pub(crate) const WUC: u32 = 0x5800;
 /// Wake-up filter control.
-pub const WUFC: u32 = 0x5808;
+pub(crate) const WUFC: u32 = 0x5808;
 /// Wake-up status.
 pub const WUS: u32 = 0x5810;
 /// Management control.
-pub const MANC: u32 = 0x5820;
+pub(crate) const MANC: u32 = 0x5820;
 /// IP address valid.
-pub const IPAV: u32 = 0x5838;
+pub(crate) const IPAV: u32 = 0x5838;
 /// IPv4 address table.
-pub const IP4AT: u32 = 0x5840;
+pub(crate) const IP4AT: u32 = 0x5840;
 /// IPv6 address table.
-pub const IP6AT: u32 = 0x5880;
+pub(crate) const IP6AT: u32 = 0x5880;
 /// Wake-up packet memory.
-pub const WUPM: u32 = 0x5a00;
+pub(crate) const WUPM: u32 = 0x5a00;
 /// Flexible filter length table.
-pub const FFLT: u32 = 0x5f00;
+pub(crate) const FFLT: u32 = 0x5f00;
 /// Flexible filter mask table.
-pub const FFMT: u32 = 0x9000;
+pub(crate) const FFMT: u32 = 0x9000;
 /// Flexible filter value table.
 pub const FFVT: u32 = 0x9800;
 // SWSM exists only on newer adapters, but U-Boot's driver uses it on every model.
 /// Software semaphore.
-pub const SWSM: u32 = 0x5b50;
+pub(crate) const SWSM: u32 = 0x5b50;
 // Diagnostic registers. Each FIFO has five pointer registers, spaced 8 bytes apart.
 /// Receive data FIFO head.
-pub const RDFH: u32 = 0x2410;
+pub(crate) const RDFH: u32 = 0x2410;
 /// Transmit data FIFO head.
-pub const TDFH: u32 = 0x3410;
+pub(crate) const TDFH: u32 = 0x3410;
 /// Packet buffer memory.
 pub const PBM: u32 = 0x1_0000;
 
@@ -143,7 +143,7 @@ pub const CTRL_RST: u32 = 1 << 26;
 /// VLAN mode enable: insert and strip tags.
 pub const CTRL_VME: u32 = 1 << 30;
 /// PHY reset.
-pub const CTRL_PHY_RST: u32 = 1 << 31;
+pub(crate) const CTRL_PHY_RST: u32 = 1 << 31;
 // Bits of STATUS (manual, 13.4.2).
 /// Link up.
 pub const STATUS_LU: u32 = 1 << 1;
@@ -161,9 +161,7 @@ pub const ICR_RXO: u32 = 1 << 6;
 /// Receiver timer interrupt: a frame was received.
 pub const ICR_RXT0: u32 = 1 << 7;
 /// MDI access complete.
-pub const ICR_MDAC: u32 = 1 << 9;
-/// Transmit descriptor low threshold reached.
-pub const ICR_TXD_LOW: u32 = 1 << 15;
+pub(crate) const ICR_MDAC: u32 = 1 << 9;
 /// Mask of all interrupt causes. It includes the reserved bits 5 and 8, because software can set
 /// them and Linux's self-test does so.
 pub const ICR_CAUSES: u32 = 0x0001_f7ff;
@@ -179,21 +177,21 @@ pub const RCTL_MPE: u32 = 1 << 4;
 /// Long packet enable.
 pub const RCTL_LPE: u32 = 1 << 5;
 /// Position of the 2-bit loopback mode.
-pub const RCTL_LBM_SHIFT: u32 = 6;
+pub(crate) const RCTL_LBM_SHIFT: u32 = 6;
 /// Position of the 2-bit receive descriptor minimum threshold.
-pub const RCTL_RDMTS_SHIFT: u32 = 8;
+pub(crate) const RCTL_RDMTS_SHIFT: u32 = 8;
 /// Position of the 2-bit multicast offset, which selects the address bits to hash.
-pub const RCTL_MO_SHIFT: u32 = 12;
+pub(crate) const RCTL_MO_SHIFT: u32 = 12;
 /// Accept broadcasts.
 pub const RCTL_BAM: u32 = 1 << 15;
 /// Position of the 2-bit buffer size: 2048, 1024, 512 or 256 bytes.
-pub const RCTL_BSIZE_SHIFT: u32 = 16;
+pub(crate) const RCTL_BSIZE_SHIFT: u32 = 16;
 /// VLAN filter enable.
 pub const RCTL_VFE: u32 = 1 << 18;
 /// Filter by the canonical form indicator (CFI) of VLAN tags.
 pub const RCTL_CFIEN: u32 = 1 << 19;
 /// The CFI value to accept.
-pub const RCTL_CFI: u32 = 1 << 20;
+pub(crate) const RCTL_CFI: u32 = 1 << 20;
 /// Buffer size extension: multiplies the three smaller sizes by 16.
 pub const RCTL_BSEX: u32 = 1 << 25;
 /// Strip the Ethernet CRC.
@@ -213,23 +211,23 @@ pub const TCTL_PSP: u32 = 1 << 3;
 pub const RAH_AV: u32 = 1 << 31;
 // Bits of RDTR and TIDV (manual, 13.4.30 and 13.4.44).
 /// Writing this bit makes a running interrupt delay timer expire immediately. It always reads as 0.
-pub const FLUSH: u32 = 1 << 31;
+pub(crate) const FLUSH: u32 = 1 << 31;
 
 // Statistics registers (manual, 13.7). They are cleared on read and saturate instead of wrapping.
 /// Start of the statistics registers.
-pub const STATISTICS: u32 = 0x4000;
+pub(crate) const STATISTICS: u32 = 0x4000;
 /// End of the statistics registers, exclusive.
-pub const STATISTICS_END: u32 = 0x4100;
+pub(crate) const STATISTICS_END: u32 = 0x4100;
 /// Missed packets.
-pub const MPC: u32 = 0x4010;
+pub(crate) const MPC: u32 = 0x4010;
 /// Number of 64-byte packets received. The next five registers count larger size ranges.
-pub const PRC64: u32 = 0x405c;
+pub(crate) const PRC64: u32 = 0x405c;
 /// Good packets received.
-pub const GPRC: u32 = 0x4074;
+pub(crate) const GPRC: u32 = 0x4074;
 /// Broadcast packets received.
-pub const BPRC: u32 = 0x4078;
+pub(crate) const BPRC: u32 = 0x4078;
 /// Multicast packets received.
-pub const MPRC: u32 = 0x407c;
+pub(crate) const MPRC: u32 = 0x407c;
 /// Good packets transmitted.
 pub const GPTC: u32 = 0x4080;
 /// Good octets received, low half.
@@ -237,33 +235,33 @@ pub const GORCL: u32 = 0x4088;
 /// Good octets received, high half.
 pub const GORCH: u32 = 0x408c;
 /// Good octets transmitted, low half.
-pub const GOTCL: u32 = 0x4090;
+pub(crate) const GOTCL: u32 = 0x4090;
 /// Good octets transmitted, high half.
-pub const GOTCH: u32 = 0x4094;
+pub(crate) const GOTCH: u32 = 0x4094;
 /// Frames that arrived when no receive buffers were available.
-pub const RNBC: u32 = 0x40a0;
+pub(crate) const RNBC: u32 = 0x40a0;
 /// Undersized frames received.
-pub const RUC: u32 = 0x40a4;
+pub(crate) const RUC: u32 = 0x40a4;
 /// Oversized frames received.
-pub const ROC: u32 = 0x40ac;
+pub(crate) const ROC: u32 = 0x40ac;
 /// Total octets received, low half.
-pub const TORL: u32 = 0x40c0;
+pub(crate) const TORL: u32 = 0x40c0;
 /// Total octets received, high half.
-pub const TORH: u32 = 0x40c4;
+pub(crate) const TORH: u32 = 0x40c4;
 /// Total octets transmitted, low half.
 pub const TOTL: u32 = 0x40c8;
 /// Total octets transmitted, high half.
 pub const TOTH: u32 = 0x40cc;
 /// Total packets received.
-pub const TPR: u32 = 0x40d0;
+pub(crate) const TPR: u32 = 0x40d0;
 /// Total packets transmitted.
-pub const TPT: u32 = 0x40d4;
+pub(crate) const TPT: u32 = 0x40d4;
 /// Number of 64-byte packets transmitted. The next five registers count larger size ranges.
-pub const PTC64: u32 = 0x40d8;
+pub(crate) const PTC64: u32 = 0x40d8;
 /// Multicast packets transmitted.
-pub const MPTC: u32 = 0x40f0;
+pub(crate) const MPTC: u32 = 0x40f0;
 /// Broadcast packets transmitted.
-pub const BPTC: u32 = 0x40f4;
+pub(crate) const BPTC: u32 = 0x40f4;
 /// TCP segmentation contexts transmitted.
 pub const TSCTC: u32 = 0x40f8;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::common::registers::*;
 use crate::common::{EOP, Machine, RS, TSE, VLE, context, data, frame, legacy, tcp};
-use e1000::registers::*;
 use e1000::{Backend, Busy, Compat, E1000, FrameQueues};
 
 /// Creates a machine with three packets queued: a TSO packet, a two-buffer packet with VLAN and

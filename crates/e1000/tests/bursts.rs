@@ -1,9 +1,9 @@
 //! Drivers that write a tail register many times before the adapter is polled.
 
-use e1000::registers::*;
 use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, E1000, FrameQueues};
 
+use crate::common::registers::*;
 use crate::common::{EOP, Machine, RING_SIZE, RS, TX_RING, frame, legacy};
 
 /// Submits a frame of each length, with a write of TDT for each.

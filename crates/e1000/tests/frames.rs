@@ -1,10 +1,10 @@
 //! Sending and receiving: legacy and extended descriptors, checksums, segmentation, filters,
 //! loopback.
 
+use crate::common::registers::*;
 use crate::common::{
     EOP, IFCS, MAC, Machine, RING_SIZE, RS, TSE, VLE, context, data, frame, legacy, tcp,
 };
-use e1000::registers::*;
 use e1000::{Compat, RxOutcome};
 use proptest::prelude::*;
 

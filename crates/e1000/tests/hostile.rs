@@ -1,10 +1,10 @@
 //! Tests with invalid rings, descriptors, register accesses and saved states. They cover the
 //! threat model in `doc/reference.md`.
 
+use crate::common::registers::*;
 use crate::common::{
     EOP, Machine, RING_SIZE, RS, RX_RING, TSE, TX_RING, context, data, frame, legacy, tcp,
 };
-use e1000::registers::*;
 use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, E1000, PACKET_MAX, RxOutcome};
 

@@ -1,7 +1,7 @@
 //! Tests of the EEPROM interface, the PHY registers and link control.
 
 use crate::common::Machine;
-use e1000::registers::*;
+use crate::common::registers::*;
 use e1000::{Compat, E1000};
 
 /// Clocks the low `count` bits of `bits` into DI, and returns the bits from DO (manual, 13.4.3).

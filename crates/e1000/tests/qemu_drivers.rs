@@ -1,9 +1,9 @@
 //! Tests of driver behaviour that violates the manual but works under QEMU. `qemu_oracle` confirms
 //! the expected values.
 
+use crate::common::registers::*;
 use crate::common::{EOP, Machine, RING_SIZE, RS, TX_RING, frame, legacy};
 use e1000::descriptor::{STATUS_DD, STATUS_EOP};
-use e1000::registers::*;
 use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, E1000, RxOutcome};
 

@@ -11,11 +11,11 @@ mod registers;
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
+use crate::common::registers::*;
 use crate::common::{
     EOP, IFCS, MAC, Machine, RING_SIZE, RS, RX_RING, TSE, TX_BUFFERS, TX_RING, VLE, context, data,
     legacy, tcp,
 };
-use e1000::registers::*;
 use e1000::vm_memory::{Bytes, GuestAddress};
 use e1000::{Compat, RxOutcome};
 use test_support::Qtest;

@@ -1,8 +1,8 @@
 //! The receiver's limits: buffer sizes, free descriptors, frame lengths, filters and checksums.
 
+use crate::common::registers::*;
 use crate::common::{Machine, RING_SIZE, RX_RING, frame};
 use e1000::descriptor::{ERROR_RXE, STATUS_DD, STATUS_EOP};
-use e1000::registers::*;
 use e1000::vm_memory::bitmap::AtomicBitmap;
 use e1000::vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
 use e1000::{Compat, FrameQueues, RxOutcome};

@@ -1,8 +1,8 @@
 //! Tests of register values against the manual, and of interrupt moderation, the PHY and the
 //! EEPROM.
 
+use crate::common::registers::*;
 use crate::common::{EOP, IDE, MAC, Machine, RS, frame, legacy};
-use e1000::registers::*;
 use e1000::{Compat, E1000, E1000State, RxOutcome};
 
 /// Each register's name, offset, reset value, and value after writing all ones. Taken from table

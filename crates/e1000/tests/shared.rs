@@ -5,10 +5,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use crate::backend::Echo;
+use crate::common::registers::*;
 use crate::common::{
     EOP, IDE, Machine, RING_SIZE, RS, RX_BUFFERS, TX_BUFFERS, TX_RING, frame, legacy,
 };
-use e1000::registers::*;
 use e1000::vm_device::bus::{MmioAddress, PioAddress};
 use e1000::vm_device::{DeviceMmio, DevicePio};
 use e1000::vm_memory::{Bytes, GuestAddress};

@@ -1,7 +1,7 @@
 //! The statistics registers (manual, 13.7), and the counters for the VMM.
 
+use crate::common::registers::*;
 use crate::common::{EOP, MAC, Machine, frame, legacy};
-use e1000::registers::*;
 use e1000::{Compat, E1000};
 
 #[test]

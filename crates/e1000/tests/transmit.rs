@@ -1,7 +1,7 @@
 //! The transmitter's descriptor options and limits.
 
+use crate::common::registers::*;
 use crate::common::{ContextFields, EOP, Machine, RS, TSE, VLE, context, data, frame, legacy, tcp};
-use e1000::registers::*;
 use e1000::{Compat, PACKET_MAX};
 
 /// With IC set, the adapter checksums the bytes from offset CSS onward and stores the result at

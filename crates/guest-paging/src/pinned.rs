@@ -191,7 +191,7 @@ impl<'m, B: BitmapSlice> PinnedRegion<'m, B> {
 
     /// Returns whether the region contains the byte at `gpa`.
     #[inline]
-    pub fn contains(&self, gpa: Gpa) -> bool {
+    pub(crate) fn contains(&self, gpa: Gpa) -> bool {
         gpa.0.wrapping_sub(self.base.0) < self.len()
     }
 

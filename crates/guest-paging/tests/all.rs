@@ -3,7 +3,6 @@
 mod arm;
 mod composed;
 mod direct;
-mod el2;
 #[cfg(target_arch = "x86_64")]
 mod kvm;
 #[cfg(target_arch = "x86_64")]

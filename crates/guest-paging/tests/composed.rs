@@ -1,10 +1,10 @@
-//! Tests of shadow EPT, shadow NPT and VMCS merging for nested guests, and of watchpoints on guest
+//! Tests of shadow EPT and shadow NPT for nested guests, and of watchpoints on guest
 //! physical pages.
 
 use guest_paging::model::arena::Random;
 use guest_paging::nested::{
-    self, BackingMemory, Cause, Composed, ComposedEpt, ComposedNpt, ControlBlock, ControlBlocks,
-    Layer, Operation, Purpose, Shadowing, Stage, StageAccess, StageFault, Traced,
+    self, BackingMemory, Cause, Composed, ComposedEpt, ComposedNpt, Layer, Purpose, Stage,
+    StageAccess, StageFault, Traced,
 };
 use guest_paging::shadow::Trace;
 use guest_paging::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -360,58 +360,4 @@ fn large_page_with_a_trace_is_reported_as_small_pages() {
         assert_eq!([0x1000, 0x20_1000].map(bits), expected);
         assert!(traced.untrace(&range, Trace::Write));
     }
-}
-
-#[test]
-fn control_blocks_compose_and_reflect_exits() {
-    let own = ControlBlock {
-        guest_state: [1; 8],
-        host_state: [2; 8],
-        exits_on: 0b0011,
-        nested_root: 0x1000,
-        tsc_offset: 5,
-    };
-    let nested = ControlBlock {
-        guest_state: [3; 8],
-        host_state: [4; 8],
-        exits_on: 0b0110,
-        nested_root: 0x2000,
-        tsc_offset: 7,
-    };
-    let mut blocks = ControlBlocks::new(own, nested, Shadowing::Memory);
-    let hardware = ControlBlock {
-        guest_state: [3; 8],
-        host_state: [2; 8],
-        exits_on: 0b0111,
-        nested_root: 0x3000,
-        tsc_offset: 12,
-    };
-    assert_eq!(blocks.compose(0x3000), hardware);
-    assert_eq!(blocks.exit(0, [9; 8]), None, "level 0 alone asked for it");
-    assert_eq!(blocks.exit(2, [8; 8]), Some([4; 8]));
-    assert_eq!(blocks.compose(0x3000).guest_state, [8; 8]);
-    assert_eq!(
-        (blocks.counters().nested_exits, blocks.counters().reflected),
-        (2, 1)
-    );
-}
-
-#[test]
-fn vmcs_shadowing_reduces_exits() {
-    // Model an L1 handler for CPUID that accesses 11 VMCS fields. It costs 13 exits if the accesses
-    // trap, and 2 if they do not.
-    let operations = [Operation::Field; 11];
-    let exits = |shadowing| {
-        let block = ControlBlock {
-            exits_on: 1,
-            ..ControlBlock::default()
-        };
-        let mut blocks = ControlBlocks::new(ControlBlock::default(), block, shadowing);
-        assert!(blocks.exit(0, [0; 8]).is_some());
-        blocks.count_l1_exits(&operations);
-        blocks.counters().exits_per_nested_exit()
-    };
-    assert_eq!(exits(Shadowing::Trapping), 13);
-    assert_eq!(exits(Shadowing::ShadowVmcs), 2);
-    assert_eq!(exits(Shadowing::Memory), 2);
 }

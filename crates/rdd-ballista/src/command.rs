@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use rdd::cluster_protocol::{ADDRESS_VARIABLE, CredentialsDirectory};
+use rdd::internal::cluster_protocol::{ADDRESS_VARIABLE, CredentialsDirectory};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 use tonic::transport::server::TcpIncoming;

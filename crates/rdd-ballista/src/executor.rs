@@ -23,9 +23,7 @@ use ballista_executor::flight_service::BallistaFlightService;
 use ballista_executor::health::ExecutorHealth;
 use ballista_executor::metrics::LoggingMetricsCollector;
 use datafusion::execution::runtime_env::RuntimeEnv;
-use rdd::cluster_protocol::{
-    CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address,
-};
+use rdd::internal::cluster_protocol::{CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address};
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;

@@ -15,7 +15,7 @@ use ballista_core::execution_plans::create_shuffle_path;
 use ballista_core::serde::protobuf;
 use ballista_core::serde::scheduler::{Action, ByteRange, ShuffleFileKind, ShuffleLayout};
 use prost::Message;
-use rdd::cluster_protocol::{Credentials, Location};
+use rdd::internal::cluster_protocol::{Credentials, Location};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tonic::transport::Channel;

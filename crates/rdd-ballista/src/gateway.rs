@@ -9,7 +9,7 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use futures::{Stream, StreamExt};
-use rdd::cluster_protocol::{Blob, ByteBuf, Connection, Credentials, Request, receive, send};
+use rdd::internal::cluster_protocol::{Blob, ByteBuf, Connection, Credentials, Request, receive, send};
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::net::TcpStream;

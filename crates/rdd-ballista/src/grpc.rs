@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::ready;
 use futures::{Stream, StreamExt};
 use hyper_util::rt::TokioIo;
-use rdd::cluster_protocol::Credentials;
+use rdd::internal::cluster_protocol::Credentials;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};

@@ -10,7 +10,7 @@ mod work;
 use std::{io, thread};
 
 use futures::channel::oneshot;
-use rdd::cluster_protocol::CredentialsDirectory;
+use rdd::internal::cluster_protocol::CredentialsDirectory;
 
 /// This interface has no way to name credentials.
 const NO_CREDENTIALS: CredentialsDirectory = CredentialsDirectory {

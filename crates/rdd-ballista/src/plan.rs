@@ -21,7 +21,7 @@ use datafusion::physical_plan::{
 };
 use datafusion_proto::physical_plan::{PhysicalExtensionCodec, PhysicalProtoConverterExtension};
 use futures::TryStreamExt;
-use rdd::cluster_protocol::{from_bytes, to_bytes};
+use rdd::internal::cluster_protocol::{from_bytes, to_bytes};
 use serde::{Deserialize, Serialize};
 
 /// Prefix of a serialized node. No protobuf message starts with field number 0.

@@ -18,7 +18,7 @@ use ballista_scheduler::scheduler_server::SchedulerServer;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
 use futures::Stream;
-use rdd::cluster_protocol::{Credentials, Status};
+use rdd::internal::cluster_protocol::{Credentials, Status};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 

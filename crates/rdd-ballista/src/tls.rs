@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use durable_files::NewFile;
 use mutual_tls::Authority;
-use rdd::cluster_protocol::{Credentials, CredentialsDirectory, NO_TLS_WARNING};
+use rdd::internal::cluster_protocol::{Credentials, CredentialsDirectory, NO_TLS_WARNING};
 
 use crate::host::private_directory;
 

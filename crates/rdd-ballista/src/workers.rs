@@ -15,10 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use rdd::cluster_protocol::{
-    Blob, CredentialsDirectory, Gateway, Invocation, Location, Request, WORKER_VARIABLE,
-    WorkerRequest, WorkerSetup, from_bytes, receive, send, to_bytes,
-};
+use rdd::internal::cluster_protocol::{Blob, CredentialsDirectory, Gateway, Invocation, Location, Request, WORKER_VARIABLE, WorkerRequest, WorkerSetup, from_bytes, receive, send, to_bytes};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tempfile::NamedTempFile;
 

@@ -14,7 +14,7 @@ async fn union_and_coalesce_follow_shuffles() {
         let pairs = context.parallelize((0..40u64).map(|n| (n % 8, 1u64)), 3);
         let sums = || pairs.reduce_by_key(4, |a, b| a + b);
         let merged = sums().union(&sums()).coalesce(4);
-        rdd::runner::collect_job(&merged.reduce_by_key(4, |a, b| a + b).values())
+        rdd::internal::runner::collect_job(&merged.reduce_by_key(4, |a, b| a + b).values())
     }));
     // Find three consecutive free ports below the ephemeral range, from which other tests get their
     // ports.
@@ -53,15 +53,15 @@ async fn jobs_finish_fail_or_hang() {
             let joined = pairs(2)
                 .persist(StorageLevel::MemoryOnly)
                 .join(&pairs(3), 5);
-            rdd::runner::collect_job(&joined.map(|(_, (a, b))| a + b))
+            rdd::internal::runner::collect_job(&joined.map(|(_, (a, b))| a + b))
         })
         .with("panic", |context, _| {
             let numbers = context.parallelize([1u64], 1);
-            rdd::runner::collect_job(&numbers.map(|n| assert_eq!(n, 0, "planted")))
+            rdd::internal::runner::collect_job(&numbers.map(|n| assert_eq!(n, 0, "planted")))
         })
         .with("hang", |context, _| {
             let numbers = context.parallelize([1u64], 1);
-            rdd::runner::collect_job(&numbers.map(|_| *std::sync::OnceLock::<u64>::new().wait()))
+            rdd::internal::runner::collect_job(&numbers.map(|_| *std::sync::OnceLock::<u64>::new().wait()))
         });
     let registry = Arc::new(registry);
     let address = |port| SocketAddr::from(([127, 0, 0, 1], port));

@@ -5,7 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::Command;
 
-use rdd::cluster_protocol::{Blob, Connection, Request, Status, parse_address};
+use rdd::internal::cluster_protocol::{Blob, Connection, Request, Status, parse_address};
 
 use crate::support::{SERVER, Server, as_user, program, results, succeed, wait_until};
 

@@ -8,7 +8,7 @@ use std::{fs, io, thread};
 
 use http::Request;
 use mutual_tls::Authority;
-use rdd::cluster_protocol::{Connection, Credentials, CredentialsDirectory};
+use rdd::internal::cluster_protocol::{Connection, Credentials, CredentialsDirectory};
 use tempfile::TempDir;
 use tonic::service::Routes;
 use tonic::transport::server::TcpIncoming;

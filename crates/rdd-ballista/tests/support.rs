@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
-use rdd::cluster_protocol::{CredentialsDirectory, Gateway, parse_address};
+use rdd::internal::cluster_protocol::{CredentialsDirectory, Gateway, parse_address};
 use serde_json::Value;
 use tempfile::TempDir;
 

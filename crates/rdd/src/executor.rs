@@ -33,6 +33,7 @@ use twox_hash::XxHash3_64;
 
 use crate::plan::job::JobError;
 use crate::scheduler::Scheduler;
+pub use crate::scheduler::SchedulingMode;
 use crate::storage::output::Output;
 use crate::storage::task::TaskError;
 use crate::sync::locked;

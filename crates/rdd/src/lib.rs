@@ -5,35 +5,25 @@
 
 // The modules form five layers. From the bottom up, these are (1) `data`, `row` and `scheduler`,
 // (2) `storage`, (3) `plan`, (4) `operators` and `executor`, and (5) `files`. Each layer imports
-// only from lower layers. `block`, `lineage`, `partitioner` and `runner` only re-export items.
+// only from lower layers. `internal` and `partitioner` only re-export items.
 
-pub mod block;
 mod data;
 mod derived;
 #[cfg(any(feature = "threads", feature = "processes"))]
 pub mod executor;
 mod files;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "chrono")]
 mod iso_dates;
-pub mod lineage;
 pub mod operators;
 pub mod partitioner;
 mod plan;
 mod row;
-pub mod runner;
-pub mod scheduler;
+mod scheduler;
 mod storage;
 mod sync;
 mod warning;
-
-/// What the output of `#[derive(Row)]` uses. It is no part of the API.
-#[doc(hidden)]
-pub mod __derive {
-    pub use serde;
-
-    pub use crate::derived::deserialize_marked;
-    pub use crate::row::{Columns, serialize_marked};
-}
 
 #[cfg(feature = "csv")]
 pub use arrow_csv;
@@ -45,9 +35,6 @@ pub use parquet;
 pub use {arrow_array, arrow_schema};
 
 pub use data::{Data, Key};
-#[cfg(all(unix, feature = "cluster"))]
-#[doc(hidden)]
-pub use executor::cluster::protocol as cluster_protocol;
 #[cfg(all(unix, feature = "cluster"))]
 pub use executor::cluster::{Cluster, ClusterOptions};
 #[cfg(feature = "threads")]

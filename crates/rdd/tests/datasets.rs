@@ -13,9 +13,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Barrier};
 
-use rdd::block::Block;
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{Job, Runner};
+use rdd::internal::block::Block;
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{Job, Runner};
 use rdd::{Context, Data, JobError, Location, Rdd, ReadOptions, ThreadOptions, Threads};
 use serde::{Deserialize, Serialize};
 use tempfile::{TempDir, tempdir};

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::{env, fs, thread};
 
-use rdd::cluster_protocol::{
+use rdd::internal::cluster_protocol::{
     ADDRESS_VARIABLE, Blob, ByteBuf, Invocation, Location, Request, Status, WORKER_VARIABLE,
     WorkerRequest, WorkerSetup, from_bytes, greet, receive, send, to_bytes, write_frame,
 };

@@ -1,11 +1,11 @@
 //! Tests partitioners, and the inspection and rendering of lineages and jobs.
 #![cfg(feature = "threads")]
 
-use rdd::lineage::{Dependency, ShuffleId};
+use rdd::internal::lineage::{Dependency, ShuffleId};
+use rdd::internal::runner::collect_job;
+use rdd::internal::scheduler::StageId;
 use rdd::operators::Order;
 use rdd::partitioner::{Partitioner, RangePartitioner};
-use rdd::runner::collect_job;
-use rdd::scheduler::StageId;
 use rdd::{Context, Rdd};
 
 /// Returns the union of a cached source and a shuffled source.

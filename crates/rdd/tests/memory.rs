@@ -7,7 +7,7 @@ mod exact_values;
 use std::process::Command;
 use std::sync::Arc;
 
-use rdd::block::{decode, encode};
+use rdd::internal::block::{decode, encode};
 use rdd::operators::Order;
 use rdd::{Context, Data, Rdd, StorageLevel, ThreadOptions, Threads};
 use serde::{Deserialize, Serialize};
@@ -324,7 +324,10 @@ fn deep_lineages_run_print_and_drop() {
     let sums = (0..2_000).fold(one(7), |all, _| all.reduce_by_key(1, |a, b| a + b).cache());
     assert_eq!(sums.collect(), Ok(vec![(0, 7)]));
     let shuffles = (0..10_000).fold(one(0), |all, n| all.partition_by(1 + n % 2));
-    assert_eq!(rdd::runner::collect_job(&shuffles).plan().len(), 10_001);
+    assert_eq!(
+        rdd::internal::runner::collect_job(&shuffles).plan().len(),
+        10_001
+    );
     // Drop the dataset first, so that the bare lineage has to free the deep chain.
     let lineage = shuffles.lineage().clone();
     drop((shuffles, lineage));

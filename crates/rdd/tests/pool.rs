@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rdd::scheduler::{
-    Action, AttemptId, Event, Failure, JobId, Limits, Pool, Scheduler, SchedulingMode, StageId,
-    StagePlan, WorkerId,
+use rdd::executor::SchedulingMode;
+use rdd::internal::scheduler::{
+    Action, AttemptId, Event, Failure, JobId, Limits, Pool, Scheduler, StageId, StagePlan, WorkerId,
 };
 
 /// A job's submission time and the task counts of its two stages. The second stage depends on the

@@ -48,7 +48,9 @@ const TESTS: [Test; 7] = [
 
 fn main() {
     serve_if_worker(|context| {
-        rdd::runner::collect_job(&build_sum_job(context, control_directory(parent_id())).0)
+        rdd::internal::runner::collect_job(
+            &build_sum_job(context, control_directory(parent_id())).0,
+        )
     });
     let args: Vec<String> = std::env::args().skip(1).collect();
     let has = |flag: &str| args.iter().any(|arg| arg == flag);

@@ -87,7 +87,7 @@ fn seeded_lineages_survive_a_killed_process() {
     }
     let build = |context: &Context, seed| lineage(context, seed, &|rows| rows);
     rdd::executor::serve_if_worker(|context| {
-        rdd::runner::collect_job(&build(context, context.on_driver(|| 0)))
+        rdd::internal::runner::collect_job(&build(context, context.on_driver(|| 0)))
     });
     let mut rollbacks = 0;
     for seed in 0..test_support::sized(20, 200) {

@@ -1,6 +1,6 @@
 //! Tests the scheduler in isolation, one event at a time.
 
-use rdd::scheduler::{
+use rdd::internal::scheduler::{
     Action, AttemptId, Event, Failure, Limits, Scheduler, StageId, StagePlan, WorkerId,
 };
 

@@ -4,8 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 use std::thread;
 
-use rdd::executor::Faults;
-use rdd::scheduler::SchedulingMode;
+use rdd::executor::{Faults, SchedulingMode};
 use rdd::{Context, ThreadOptions, Threads};
 
 const TASKS_PER_JOB: usize = 20;

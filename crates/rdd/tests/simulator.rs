@@ -13,10 +13,10 @@ mod workers;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use rdd::block::Block;
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{Job, Runner};
-use rdd::scheduler::{Action, AttemptId, Event, Failure, Limits, Scheduler};
+use rdd::internal::block::Block;
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{Job, Runner};
+use rdd::internal::scheduler::{Action, AttemptId, Event, Failure, Limits, Scheduler};
 use rdd::{Context, JobError, Rdd};
 
 use workers::Workers;

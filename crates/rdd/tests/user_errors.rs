@@ -5,11 +5,11 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rdd::block::{Block, Output};
 use rdd::executor::Faults;
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{FetchError, TaskEnv, TaskError};
-use rdd::scheduler::StageId;
+use rdd::internal::block::{Block, Output};
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{FetchError, TaskEnv, TaskError};
+use rdd::internal::scheduler::StageId;
 use rdd::{Context, JobError, StorageLevel, ThreadOptions, Threads};
 
 #[test]
@@ -255,7 +255,7 @@ fn table_over_budget_fails_without_spill_directory() {
     let context = Context::local(2).expect("a directory");
     let job = |keys: u64| {
         let pairs = context.parallelize((0..100u64).map(|n| (n % keys, n)), 1);
-        rdd::runner::collect_job(&pairs.reduce_by_key(1, |a, b| a + b))
+        rdd::internal::runner::collect_job(&pairs.reduce_by_key(1, |a, b| a + b))
     };
     // The limit fits exactly ten entries of 16 bytes.
     assert!(job(10).run_task(StageId(0), 0, &NoSpillEnv).is_ok());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::{env, thread};
 
 use rdd::executor::{ProcessOptions, Processes, serve_if_worker};
-use rdd::runner::collect_job;
+use rdd::internal::runner::collect_job;
 use rdd::{Context, Data, JobError, Rdd};
 
 /// Reruns the current test alone in a child process. Returns the child's output in the parent, and

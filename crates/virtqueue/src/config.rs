@@ -162,7 +162,7 @@ impl ActiveConfig {
 
     /// Returns the guest physical address of `area`.
     #[must_use]
-    pub fn address(&self, area: Area) -> u64 {
+    pub(crate) fn address(&self, area: Area) -> u64 {
         match area {
             Area::Descriptors => self.0.descriptors,
             Area::Driver => self.0.driver,
@@ -185,7 +185,7 @@ impl ActiveConfig {
 
     /// Returns the required alignment of `area` in bytes.
     #[must_use]
-    pub fn alignment(&self, area: Area) -> u64 {
+    pub(crate) fn alignment(&self, area: Area) -> u64 {
         match (area, self.0.layout) {
             (Area::Descriptors, _) => VRING_DESC_ALIGN_SIZE.into(),
             (Area::Driver, Layout::Split) => VRING_AVAIL_ALIGN_SIZE.into(),

@@ -85,14 +85,14 @@ impl PackedDescriptor {
     /// Returns whether the descriptor is available, given the wrap counter (virtio 1.3, 2.8.1).
     #[must_use]
     #[inline(always)]
-    pub fn is_available(self, wrap: bool) -> bool {
+    pub(crate) fn is_available(self, wrap: bool) -> bool {
         (self.flags & AVAIL != 0) == wrap && (self.flags & USED != 0) != wrap
     }
 
     /// Returns whether the descriptor is used, given the wrap counter.
     #[must_use]
     #[inline(always)]
-    pub fn is_used(self, wrap: bool) -> bool {
+    pub(crate) fn is_used(self, wrap: bool) -> bool {
         (self.flags & AVAIL != 0) == wrap && (self.flags & USED != 0) == wrap
     }
 }
@@ -100,14 +100,14 @@ impl PackedDescriptor {
 /// Returns the `AVAIL` and `USED` bits of an available descriptor for this wrap counter.
 #[must_use]
 #[inline(always)]
-pub fn available_flags(wrap: bool) -> u16 {
+pub(crate) fn available_flags(wrap: bool) -> u16 {
     if wrap { AVAIL } else { USED }
 }
 
 /// Returns the `AVAIL` and `USED` bits of a used descriptor for this wrap counter.
 #[must_use]
 #[inline(always)]
-pub fn used_flags(wrap: bool) -> u16 {
+pub(crate) fn used_flags(wrap: bool) -> u16 {
     if wrap { AVAIL | USED } else { 0 }
 }
 

@@ -7,7 +7,7 @@ pub mod batch;
 mod chain;
 mod chain_io;
 mod config;
-pub mod descriptor;
+mod descriptor;
 mod device;
 pub mod driver;
 pub mod features;
@@ -50,7 +50,6 @@ pub use guest_ring::GuestRing;
 pub use host_ring::HostRing;
 #[doc(inline)]
 pub use notify::{Notify, Pending};
-pub use queue_set::QueueSet;
 pub use request::{Request, RequestQueue};
 pub use request_memory::RequestMemory;
 #[doc(inline)]
@@ -60,6 +59,15 @@ pub use server::QueueServer;
 pub use state::QueueState;
 pub use virtio_device::{Identity, Serve, VirtioDevice};
 pub use vm_memory;
+
+/// What only softmetal's own crates need. It carries no promise, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    /// The layouts and flags of descriptors.
+    pub mod descriptor {
+        pub use crate::descriptor::*;
+    }
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../doc/guide.md")]

@@ -6,21 +6,8 @@ use crate::{ActiveConfig, Config, ConfigError, DeviceQueue, Ring};
 ///
 /// A kick for a queue that is not running is ignored. The configuration of a running queue cannot
 /// be changed.
-///
-/// ```
-/// use virtqueue::{HostRing, QueueSet, testing};
-///
-/// let memory = testing::memory(0x1_0000);
-/// let mut queues = QueueSet::new(2);
-/// assert!(queues.configure(0, *testing::config(0, 8, 0x1000).config()));
-/// assert!(queues.running(0).is_none());
-///
-/// // The driver sets DRIVER_OK.
-/// queues.start(|config| HostRing::new(config, &memory)).unwrap();
-/// assert!(queues.running(0).is_some() && queues.running(1).is_none());
-/// ```
 #[derive(Debug)]
-pub struct QueueSet<R> {
+pub(crate) struct QueueSet<R> {
     slots: Vec<Slot<R>>,
 }
 
@@ -33,7 +20,7 @@ enum Slot<R> {
 impl<R: Ring> QueueSet<R> {
     /// Creates `count` queues in the reset state.
     #[must_use]
-    pub fn new(count: u16) -> Self {
+    pub(crate) fn new(count: u16) -> Self {
         Self {
             slots: (0..count).map(|_| Slot::Configuring(None)).collect(),
         }
@@ -42,7 +29,7 @@ impl<R: Ring> QueueSet<R> {
     /// Configures queue `index`. Returns `false`, without effect, if there is no such queue or it
     /// is already running.
     #[must_use]
-    pub fn configure(&mut self, index: u16, config: Config) -> bool {
+    pub(crate) fn configure(&mut self, index: u16, config: Config) -> bool {
         match self.slots.get_mut(usize::from(index)) {
             Some(Slot::Configuring(slot)) => {
                 *slot = Some(config);
@@ -58,7 +45,7 @@ impl<R: Ring> QueueSet<R> {
     /// # Errors
     ///
     /// Returns the index and error of the first invalid queue. Earlier queues stay running.
-    pub fn start(
+    pub(crate) fn start(
         &mut self,
         mut make_ring: impl FnMut(&ActiveConfig) -> Result<R, ConfigError>,
     ) -> Result<(), (u16, ConfigError)> {
@@ -77,7 +64,7 @@ impl<R: Ring> QueueSet<R> {
 
     /// Returns queue `index` if it exists and is running. The index can be taken directly from a
     /// driver's kick, without validation.
-    pub fn running(&mut self, index: u32) -> Option<&mut DeviceQueue<R>> {
+    pub(crate) fn running(&mut self, index: u32) -> Option<&mut DeviceQueue<R>> {
         match self.slots.get_mut(usize::try_from(index).ok()?)? {
             Slot::Running(queue) => Some(queue),
             Slot::Configuring(_) => None,
@@ -86,7 +73,7 @@ impl<R: Ring> QueueSet<R> {
 
     /// Returns a running queue for inspection.
     #[must_use]
-    pub fn get(&self, index: u16) -> Option<&DeviceQueue<R>> {
+    pub(crate) fn get(&self, index: u16) -> Option<&DeviceQueue<R>> {
         match self.slots.get(usize::from(index))? {
             Slot::Running(queue) => Some(queue),
             Slot::Configuring(_) => None,
@@ -96,7 +83,7 @@ impl<R: Ring> QueueSet<R> {
     /// Installs a restored queue at `index`. Does nothing if `index` is out of range. Process the
     /// queue once before waiting for a kick, as [`QueueState::restore`](crate::QueueState::restore)
     /// explains.
-    pub fn resume(&mut self, index: u16, queue: DeviceQueue<R>) {
+    pub(crate) fn resume(&mut self, index: u16, queue: DeviceQueue<R>) {
         if let Some(slot) = self.slots.get_mut(usize::from(index)) {
             *slot = Slot::Running(queue);
         }
@@ -114,27 +101,79 @@ impl<R: Ring> QueueSet<R> {
         }
     }
 
-    /// Returns the number of queues.
-    #[must_use]
-    pub fn count(&self) -> usize {
-        self.slots.len()
-    }
-
     /// Resets a single queue, as the [`RING_RESET`](crate::features::RING_RESET) feature allows
     /// (virtio 1.3, 2.6.1). Does nothing if `index` is out of range.
     ///
     /// The device must drop the queue's [`Head`](crate::Head)s. To enable the queue again, with any
     /// configuration, call [`configure`](Self::configure) and [`start`](Self::start).
-    pub fn reset_queue(&mut self, index: u16) {
+    pub(crate) fn reset_queue(&mut self, index: u16) {
         if let Some(slot) = self.slots.get_mut(usize::from(index)) {
             *slot = Slot::Configuring(None);
         }
     }
+}
 
-    /// Resets all queues. Call this when the device is reset.
-    pub fn reset(&mut self) {
-        for slot in &mut self.slots {
-            *slot = Slot::Configuring(None);
+#[cfg(test)]
+mod tests {
+    use vm_memory::{GuestAddress, GuestMemoryMmap};
+
+    use super::*;
+    use crate::{HostRing, testing};
+
+    fn memory() -> GuestMemoryMmap {
+        GuestMemoryMmap::from_ranges(&[(GuestAddress(0), 0x1_0000)]).unwrap()
+    }
+
+    fn config(size: u16) -> Config {
+        let valid = *testing::config(0, 4, 0x1000).config();
+        Config { size, ..valid }
+    }
+
+    #[test]
+    fn running_queue_keeps_its_config_until_it_is_reset() {
+        let memory = memory();
+        let ring = |config: &_| HostRing::new(config, &memory);
+        let mut set = QueueSet::new(2);
+        assert!(
+            set.configure(0, config(0)),
+            "the driver may change its mind"
+        );
+        assert!(set.configure(0, config(4)) && set.configure(1, config(4)));
+        set.start(ring).unwrap();
+        assert!(!set.configure(0, config(2)), "until it sets DRIVER_OK");
+        set.start(ring).unwrap();
+        assert_eq!(*set.get(0).unwrap().config().config(), config(4));
+
+        // The other queues keep running (virtio 1.3, 2.6.1).
+        set.reset_queue(0);
+        set.reset_queue(2);
+        assert!(set.running(0).is_none() && set.running(1).is_some());
+        assert!(set.configure(0, config(2)));
+        set.start(ring).unwrap();
+        assert_eq!(*set.get(0).unwrap().config().config(), config(2));
+    }
+
+    #[test]
+    fn only_configured_and_started_queues_run() {
+        let memory = memory();
+        let mut set = QueueSet::new(2);
+        assert!(set.configure(0, config(4)));
+        assert!(!set.configure(2, config(4)), "there is no such queue");
+        assert!(set.running(0).is_none(), "DRIVER_OK did not come");
+        set.start(|config| HostRing::new(config, &memory)).unwrap();
+        assert!(set.running(0).is_some());
+        for index in [1, 2, 65535, 65536, u32::MAX] {
+            assert!(set.running(index).is_none());
         }
+    }
+
+    #[test]
+    fn invalid_queue_does_not_activate() {
+        let memory = memory();
+        let mut set = QueueSet::new(1);
+        assert!(set.configure(0, config(3)));
+        let started = set.start(|config| HostRing::new(config, &memory));
+        assert_eq!(started, Err((0, ConfigError::Size { size: 3 })));
+        assert!(set.running(0).is_none());
     }
 }

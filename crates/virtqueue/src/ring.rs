@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use crate::descriptor::RawDescriptor;
+pub use crate::descriptor::RawDescriptor;
 
 pub use crate::config::Area;
 pub use crate::host_ring::MemoryHandle;

@@ -18,7 +18,7 @@
 //! To test a chain that [`DriverQueue`] cannot build, write its descriptors directly:
 //!
 //! ```
-//! use virtqueue::descriptor::{NEXT, SplitDescriptor, WRITE};
+//! use virtqueue::internal::descriptor::{NEXT, SplitDescriptor, WRITE};
 //! use virtqueue::{QueueServer, testing};
 //!
 //! let memory = testing::memory(0x1_0000);
@@ -42,8 +42,10 @@ use vm_memory::{GuestAddress, GuestMemory, GuestMemoryMmap};
 use crate::descriptor::RawDescriptor;
 use crate::ring::Area;
 use crate::split::{AVAIL_IDX, USED_IDX, avail_slot, used_id, used_length};
-use crate::{ActiveConfig, Fault, GuestRing, Ring, guest_ring};
-use crate::{Config, DeviceQueue, DriverQueue, HostRing, Layout, RingFeatures, Segment};
+use crate::{
+    ActiveConfig, Config, DeviceQueue, DriverQueue, Fault, GuestRing, HostRing, Layout, Ring,
+    RingFeatures, Segment, guest_ring,
+};
 
 /// The ring type of the queues that `driver_and_device` creates.
 pub type TestRing<'m> = HostRing<&'m GuestMemoryMmap>;

@@ -14,7 +14,8 @@ use std::fmt;
 pub use state::{InvalidState, SavedQueue, TransportState, Unsaved};
 
 use crate::features::{ACCESS_PLATFORM, RING_RESET};
-use crate::{ActiveConfig, ConfigError, Identity, QueueSet, Ring, VirtioDevice};
+use crate::queue_set::QueueSet;
+use crate::{ActiveConfig, ConfigError, Identity, Ring, VirtioDevice};
 use queue_bits::QueueBits;
 
 /// The status bit with which the driver acknowledges the device (2.1).

@@ -1,10 +1,10 @@
 //! Tests that the device accepts unusual descriptor chains.
 
 use testing::{make_available, used_elements, write_descriptors};
-use virtqueue::descriptor::RawDescriptor;
-use virtqueue::descriptor::{
+use virtqueue::internal::descriptor::{
     AVAIL, INDIRECT, NEXT, PackedDescriptor, SplitDescriptor, USED, WRITE,
 };
+use virtqueue::ring::RawDescriptor;
 use virtqueue::vm_memory::GuestMemoryMmap;
 use virtqueue::{ActiveConfig, Chain, Layout, QueueError, Ring, features, testing};
 
@@ -164,8 +164,8 @@ fn packed_buffer_ids_may_exceed_the_queue_size() {
 
 #[test]
 fn write_flags_in_packed_tables_are_ignored_on_request() {
-    use virtqueue::descriptor::{INDIRECT, PackedDescriptor, WRITE};
     use virtqueue::features::{INDIRECT_DESC, RING_PACKED};
+    use virtqueue::internal::descriptor::{INDIRECT, PackedDescriptor, WRITE};
     const AVAILABLE: u16 = 1 << 7;
 
     let descriptor = |address, length, flags| {

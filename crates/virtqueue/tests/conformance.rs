@@ -4,7 +4,9 @@
 use std::cell::RefCell;
 use std::fs;
 
-use virtqueue::descriptor::{INDIRECT, NEXT, PackedDescriptor, SplitDescriptor, USED, WRITE};
+use virtqueue::internal::descriptor::{
+    INDIRECT, NEXT, PackedDescriptor, SplitDescriptor, USED, WRITE,
+};
 use virtqueue::ring::Area;
 use virtqueue::testing::{Interleaved, used_elements};
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
@@ -28,7 +30,10 @@ fn conformance_document_names_existing_tests() {
         .collect();
     assert!(tests.len() > 50, "the table names tests as `module::test`");
     for (module, test) in tests {
-        let source = read(&format!("tests/{module}.rs")).unwrap();
+        let source = read(&format!("tests/{module}.rs"));
+        let source = source
+            .or_else(|_| read(&format!("src/{module}.rs")))
+            .unwrap();
         let (before, _) = source.split_once(&format!("fn {test}(")).expect(test);
         let attributes = before.rsplit("\n\n").next().unwrap();
         assert!(

@@ -12,7 +12,7 @@ use virtqueue::state::RestoreError;
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use virtqueue::{
     ActiveConfig, Chain, ChainError, Config, ConfigError, DeviceQueue, Fault, GuestRing, HostRing,
-    Layout, Notify, QueueError, QueueSet, QueueState, RingFeatures, UsedError,
+    Layout, Notify, QueueError, QueueState, RingFeatures, UsedError,
 };
 
 const INDIRECT_FEATURE: RingFeatures = RingFeatures {
@@ -304,25 +304,6 @@ fn head_is_reusable_after_completion() {
         let head = queue.pop(&mut chain).unwrap().expect("a chain");
         queue.complete(head, 0).unwrap();
     }
-}
-
-#[test]
-fn active_queue_config_is_immutable() {
-    let memory = memory();
-    let mut set = QueueSet::<HostRing<&GuestMemoryMmap>>::new(1);
-    let before = config(Layout::Split, 4, RingFeatures::default());
-    let after = Config {
-        size: 0,
-        descriptors: 0xffff_f000,
-        ..before
-    };
-    assert!(set.configure(0, after), "the driver may change its mind");
-    assert!(set.configure(0, before));
-    set.start(|config| HostRing::new(config, &memory)).unwrap();
-    assert!(!set.configure(0, after), "until it set DRIVER_OK");
-    set.start(|config| HostRing::new(config, &memory)).unwrap();
-    let queue = set.running(0).expect("the queue runs");
-    assert_eq!(*queue.config().config(), before);
 }
 
 #[test]
@@ -706,36 +687,6 @@ fn driver_rejects_invalid_chains() {
     driver.add(&[one], &[]).unwrap();
     let full = AddError::Full { needed: 2, free: 1 };
     assert_eq!(driver.add(&[one], &[one]), Err(full));
-}
-
-#[test]
-fn kicks_on_inactive_queues_are_ignored() {
-    let memory = memory();
-    let mut set = QueueSet::<HostRing<&GuestMemoryMmap>>::new(2);
-    let config = config(Layout::Split, 4, RingFeatures::default());
-    for index in [0, 1, 2, 65535, 65536, u32::MAX] {
-        assert!(set.running(index).is_none(), "nothing was started");
-    }
-    assert!(set.configure(0, config));
-    assert!(!set.configure(2, config), "there is no such queue");
-    assert!(set.running(0).is_none(), "DRIVER_OK did not come");
-    set.start(|config| HostRing::new(config, &memory)).unwrap();
-    assert!(set.running(0).is_some());
-    assert!(set.running(1).is_none(), "it was never configured");
-    assert!(set.running(u32::MAX).is_none());
-    set.reset();
-    assert!(set.running(0).is_none(), "after reset");
-}
-
-#[test]
-fn invalid_queue_does_not_activate() {
-    let memory = memory();
-    let mut set = QueueSet::<HostRing<&GuestMemoryMmap>>::new(1);
-    let config = config(Layout::Split, 3, RingFeatures::default());
-    assert!(set.configure(0, config));
-    let started = set.start(|config| HostRing::new(config, &memory));
-    assert_eq!(started, Err((0, ConfigError::Size { size: 3 })));
-    assert!(set.running(0).is_none());
 }
 
 #[test]

@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
-use virtqueue::descriptor::{SplitDescriptor, WRITE};
 use virtqueue::features::{EVENT_IDX, IN_ORDER, RING_PACKED};
+use virtqueue::internal::descriptor::{SplitDescriptor, WRITE};
 use virtqueue::recovery::{RecoverableRing, RecoveryError};
 use virtqueue::testing::{self, Interleaved, segment};
 use virtqueue::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};

@@ -1,4 +1,4 @@
-//! Tests of `QueueServer`, `QueueSet`, batching, and copying data to and from a chain.
+//! Tests of `QueueServer`, batching, and copying data to and from a chain.
 
 use std::cell::{Cell, RefCell};
 
@@ -9,7 +9,7 @@ use virtqueue::batch::{Batch, BatchPolicy, EveryChains, Window};
 use virtqueue::notify::NotifyCounters;
 use virtqueue::testing::Interleaved;
 use virtqueue::vm_memory::{Bytes, GuestAddress};
-use virtqueue::{DeviceCounters, Layout, Notify, QueueServer, QueueSet, RingFeatures};
+use virtqueue::{DeviceCounters, Layout, Notify, QueueServer, RingFeatures};
 use virtqueue::{DeviceQueue, HostRing, Pending};
 
 #[test]
@@ -100,18 +100,6 @@ fn served_length_must_fit_the_chain() {
 }
 
 #[test]
-fn queue_set_resumes_a_queue() {
-    let memory = memory();
-    let config = basic_config(Layout::Split, 4);
-    let mut set = QueueSet::new(2);
-    for index in [1, 2] {
-        set.resume(index, device(&config, &memory).0);
-    }
-    let found = [0, 1, 2].map(|index| set.get(index).map(|queue| *queue.config()));
-    assert_eq!((set.count(), found), (2, [None, Some(config), None]));
-}
-
-#[test]
 fn batch_window_starts_at_first_completion() {
     let mut batch = Batch::default();
     assert_eq!(Window(5).deadline(&batch), None);
@@ -196,40 +184,5 @@ fn resume_recovers_a_lost_kick() {
         state.config.size = 0;
         assert!(state.resume(ring, || kicks += 1).is_err());
         assert_eq!(kicks, 1);
-    }
-}
-
-/// A reset queue restarts with a new size while the other queues keep running (virtio 1.3, 2.6.1).
-#[test]
-fn one_queue_of_a_set_is_reset_and_enabled_again() {
-    let memory = memory();
-    let ring = |config: &_| HostRing::new(config, &memory);
-    for layout in [Layout::Split, Layout::Packed] {
-        let mut set = QueueSet::new(2);
-        set.resume(
-            1,
-            device(&virtqueue::testing::config(0, 4, 0x1000), &memory).0,
-        );
-        let mut server = QueueServer::default();
-        for size in [2, 16] {
-            let config = basic_config(layout, size);
-            let mut driver = driver(&config, &memory);
-            assert!(set.configure(0, *config.config()));
-            set.start(ring).unwrap();
-            let buffers = vec![segment(BUFFERS, 1); size.into()];
-            let id = driver.add(&[], &buffers).unwrap();
-            assert_eq!(driver.publish(), Ok(Notify::Send));
-            let served = server.serve(set.running(0).unwrap(), |chain| {
-                assert_eq!(chain.writable(), buffers);
-                1
-            });
-            assert_eq!(
-                (served, take_all(&mut driver)),
-                (Ok(Notify::Send), vec![(id, 1)])
-            );
-            set.reset_queue(0);
-            set.reset_queue(2);
-            assert!(set.running(0).is_none() && set.running(1).is_some());
-        }
     }
 }

@@ -7,7 +7,7 @@ use crate::common::{
 };
 use proptest::prelude::*;
 use virtio_queue::{Queue, QueueT};
-use virtqueue::descriptor::{INDIRECT, NEXT, SplitDescriptor, WRITE};
+use virtqueue::internal::descriptor::{INDIRECT, NEXT, SplitDescriptor, WRITE};
 use virtqueue::vm_memory::{GuestAddress, GuestMemoryMmap};
 use virtqueue::{
     Chain, DeviceQueue, DriverQueue, GuestRing, HostRing, Layout, RingFeatures, Segment, testing,

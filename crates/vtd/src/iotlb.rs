@@ -20,7 +20,7 @@ const GENERATION_BITS: u32 = 36;
 
 /// The largest number of pages that are invalidated individually. A larger page-selective
 /// invalidation drops the whole address space.
-pub const PRECISE_PAGES_MAX: u64 = 1024;
+pub(crate) const PRECISE_PAGES_MAX: u64 = 1024;
 
 /// A fixed-size cache of DMA translations.
 ///
@@ -29,14 +29,12 @@ pub const PRECISE_PAGES_MAX: u64 = 1024;
 /// used.
 ///
 /// ```
-/// use vtd::iotlb::{Entry, Iotlb, Kind, Rights, Space};
+/// use vtd::internal::{Entry, Iotlb, Kind, Rights, Space};
 ///
 /// let mut iotlb = Iotlb::new(64, 8);
 /// let space = Space { domain: 1, pasid: 0, kind: Kind::Second };
 /// iotlb.insert(space, 0x1000, Entry { page: 0x9000, inside_bits: 12, rights: Rights::READ });
 /// assert_eq!(iotlb.lookup(space, 0x1234).unwrap().translate(0x1234), 0x9234);
-/// iotlb.invalidate_domain(1);
-/// assert!(iotlb.lookup(space, 0x1234).is_none());
 /// ```
 #[derive(Clone, Debug)]
 pub struct Iotlb {
@@ -161,7 +159,7 @@ impl Iotlb {
 
     /// Returns the cumulative IOTLB counters.
     #[must_use]
-    pub fn counters(&self) -> IotlbCounters {
+    pub(crate) fn counters(&self) -> IotlbCounters {
         self.counters
     }
 
@@ -273,19 +271,19 @@ impl Iotlb {
     }
 
     /// Invalidates everything.
-    pub fn invalidate_all(&mut self) {
+    pub(crate) fn invalidate_all(&mut self) {
         self.counters.global_invalidations += 1;
         self.spaces.invalidate_all();
     }
 
     /// Invalidates all translations of a domain.
-    pub fn invalidate_domain(&mut self, domain: u16) {
+    pub(crate) fn invalidate_domain(&mut self, domain: u16) {
         self.counters.space_invalidations += 1;
         self.spaces.invalidate_domain(domain);
     }
 
     /// Invalidates the first-stage and nested translations of a PASID in a domain.
-    pub fn invalidate_pasid(&mut self, domain: u16, pasid: u32) {
+    pub(crate) fn invalidate_pasid(&mut self, domain: u16, pasid: u32) {
         self.counters.space_invalidations += 1;
         for kind in [Kind::First, Kind::Nested] {
             self.spaces.invalidate_space(Space {
@@ -303,7 +301,7 @@ impl Iotlb {
     /// up by second-stage address.
     ///
     /// For more than [`PRECISE_PAGES_MAX`] pages, invalidates the domain's whole second stage.
-    pub fn invalidate_second_pages(&mut self, domain: u16, iova: u64, mask: u8) {
+    pub(crate) fn invalidate_second_pages(&mut self, domain: u16, iova: u64, mask: u8) {
         self.counters.page_invalidations += 1;
         self.spaces.invalidate_nested(domain);
         for kind in [Kind::Second, Kind::SecondFlags] {
@@ -321,7 +319,7 @@ impl Iotlb {
 
     /// Like [`invalidate_second_pages`](Self::invalidate_second_pages), for the first-stage and
     /// nested translations of a PASID.
-    pub fn invalidate_first_pages(&mut self, domain: u16, pasid: u32, iova: u64, mask: u8) {
+    pub(crate) fn invalidate_first_pages(&mut self, domain: u16, pasid: u32, iova: u64, mask: u8) {
         self.counters.page_invalidations += 1;
         for kind in [Kind::First, Kind::Nested] {
             self.invalidate_pages(

@@ -20,7 +20,7 @@ mod ids;
 pub mod interrupt;
 mod interrupt_cache;
 mod invalidation;
-pub mod iotlb;
+mod iotlb;
 mod page_request;
 mod posted;
 mod probe;
@@ -44,12 +44,19 @@ pub use dma::{AccessGuard, DmaMemory};
 pub use event::{EVENTS_MAX, Event, Message, Scope};
 pub use fault::{AccessKind, Fault, Reason};
 pub use ids::{DomainId, InvalidPasid, Iova, Pasid, SourceId};
+pub use iotlb::IotlbCounters;
 #[cfg(feature = "iommu")]
 pub use shared::{EventHandler, SharedUnit};
 pub use state::{InvalidState, UnitState};
 pub use translate::{Request, Translation};
 pub use unit::{Counters, Unit};
 pub use vm_memory;
+
+/// What only softmetal's own crates need. It carries no promise, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::iotlb::{Entry, Iotlb, Kind, Rights, Space};
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../doc/guide.md")]

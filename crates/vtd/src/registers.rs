@@ -27,8 +27,6 @@ pub const FEDATA: u64 = 0x3c;
 pub const FEADDR: u64 = 0x40;
 /// Fault event upper address register.
 pub const FEUADDR: u64 = 0x44;
-/// Protected memory enable register; not implemented.
-pub const PMEN: u64 = 0x64;
 /// Invalidation queue head register.
 pub const IQH: u64 = 0x80;
 /// Invalidation queue tail register.
@@ -40,13 +38,13 @@ pub const ICS: u64 = 0x9c;
 /// Invalidation event control register.
 pub const IECTL: u64 = 0xa0;
 /// Invalidation event data register.
-pub const IEDATA: u64 = 0xa4;
+pub(crate) const IEDATA: u64 = 0xa4;
 /// Invalidation event address register.
-pub const IEADDR: u64 = 0xa8;
+pub(crate) const IEADDR: u64 = 0xa8;
 /// Invalidation event upper address register.
-pub const IEUADDR: u64 = 0xac;
+pub(crate) const IEUADDR: u64 = 0xac;
 /// Invalidation queue error record register.
-pub const IQERCD: u64 = 0xb0;
+pub(crate) const IQERCD: u64 = 0xb0;
 /// Interrupt remapping table address register.
 pub const IRTA: u64 = 0xb8;
 /// Page request queue head register.
@@ -60,11 +58,11 @@ pub const PRS: u64 = 0xdc;
 /// Page request event control register.
 pub const PECTL: u64 = 0xe0;
 /// Page request event data register.
-pub const PEDATA: u64 = 0xe4;
+pub(crate) const PEDATA: u64 = 0xe4;
 /// Page request event address register.
-pub const PEADDR: u64 = 0xe8;
+pub(crate) const PEADDR: u64 = 0xe8;
 /// Page request event upper address register.
-pub const PEUADDR: u64 = 0xec;
+pub(crate) const PEUADDR: u64 = 0xec;
 /// Invalidate address register, at the offset that ECAP.IRO reports.
 pub const IVA: u64 = 0xf0;
 /// IOTLB invalidate register.
@@ -77,8 +75,6 @@ pub const FRCD: u64 = 0x220;
 pub const TE: u32 = 1 << 31;
 /// GCMD and GSTS: set the root table pointer.
 pub const SRTP: u32 = 1 << 30;
-/// GCMD and GSTS: write buffer flush; not implemented.
-pub const WBF: u32 = 1 << 27;
 /// GCMD and GSTS: queued invalidation enable.
 pub const QIE: u32 = 1 << 26;
 /// GCMD and GSTS: interrupt remapping enable.
@@ -86,7 +82,7 @@ pub const IRE: u32 = 1 << 25;
 /// GCMD and GSTS: set the interrupt remapping table pointer.
 pub const SIRTP: u32 = 1 << 24;
 /// GCMD and GSTS: allow compatibility-format interrupts.
-pub const CFI: u32 = 1 << 23;
+pub(crate) const CFI: u32 = 1 << 23;
 
 /// CCMD: invalidate the context cache.
 pub const ICC: u64 = 1 << 63;
@@ -100,23 +96,23 @@ pub const FSTS_PPF: u32 = 1 << 1;
 /// Invalidation queue error.
 pub const FSTS_IQE: u32 = 1 << 4;
 /// Invalidation completion error.
-pub const FSTS_ICE: u32 = 1 << 5;
+pub(crate) const FSTS_ICE: u32 = 1 << 5;
 /// Invalidation time-out error.
-pub const FSTS_ITE: u32 = 1 << 6;
+pub(crate) const FSTS_ITE: u32 = 1 << 6;
 /// Bit position of the 8-bit fault record index (FSTS.FRI).
-pub const FSTS_FRI_SHIFT: u32 = 8;
+pub(crate) const FSTS_FRI_SHIFT: u32 = 8;
 
 /// FECTL, IECTL and PECTL: the message is masked.
 pub const INTERRUPT_MASK: u32 = 1 << 31;
 /// FECTL, IECTL and PECTL: a message is pending.
-pub const INTERRUPT_PENDING: u32 = 1 << 30;
+pub(crate) const INTERRUPT_PENDING: u32 = 1 << 30;
 
 /// Invalidation wait descriptor complete.
-pub const ICS_IWC: u32 = 1 << 0;
+pub(crate) const ICS_IWC: u32 = 1 << 0;
 /// Pending page request.
-pub const PRS_PPR: u32 = 1 << 0;
+pub(crate) const PRS_PPR: u32 = 1 << 0;
 /// Page request overflow.
-pub const PRS_PRO: u32 = 1 << 1;
+pub(crate) const PRS_PRO: u32 = 1 << 1;
 
 /// IQA.DW: descriptors of 256 bits.
 pub const IQA_DW: u64 = 1 << 11;

@@ -1,11 +1,11 @@
 //! Tests that each optional feature is advertised and usable only when it is enabled.
 
+use crate::common::registers::*;
 use crate::common::{Guest, NIC};
 use crate::scalable::{
     AW_48, DIRECTORY, NIC_CONTEXT, PGTT_FIRST_STAGE, PGTT_NESTED, PGTT_PASS_THROUGH,
     PGTT_SECOND_STAGE, pasid_entry, scalable_with,
 };
-use vtd::registers::*;
 use vtd::{Capabilities, Features, Unit};
 
 fn capabilities_without(features: Features) -> Capabilities {

@@ -8,13 +8,13 @@ use std::thread;
 use proptest::prelude::*;
 use test_support::AllocationCounter;
 use vtd::format::{self, LARGE_PAGE, READ, WRITE};
-use vtd::registers::*;
 use vtd::vm_memory::bitmap::{AtomicBitmap, Bitmap};
 use vtd::vm_memory::{
     Bytes, GuestAddress as At, GuestMemory, GuestMemoryMmap, GuestMemoryRegion, Permissions,
 };
 use vtd::{Capabilities, DmaMemory, DomainId, Event, Iova, Message, SharedUnit, Unit};
 
+use crate::common::registers::*;
 use crate::common::{CONTEXTS, NIC, QUEUE, ROOT, STATUS};
 
 pub(crate) type Ram = GuestMemoryMmap<AtomicBitmap>;

@@ -1,12 +1,12 @@
 //! Tests the encoding of descriptors, events and fault records, and the unit's counters.
 
+use crate::common::registers::*;
 use crate::common::{Guest, NIC, legacy};
 use crate::scalable::{
     PAGE_REQUEST_QUEUE, PASID_7, PGTT_PASS_THROUGH, page_request, pasid_entry, scalable,
     scalable_with, translate_request,
 };
 use vtd::ats::{DeviceTlbInvalidation, PageRequest, PageResponse, ResponseCode};
-use vtd::registers::*;
 use vtd::{
     AccessKind, Capabilities, DomainId, EVENTS_MAX, Event, Features, InvalidPasid, Iova, Pasid,
     Scope, SourceId,

@@ -1,8 +1,8 @@
 //! Interrupt remapping and posting.
 
+use crate::common::registers::*;
 use crate::common::{Guest, INTERRUPT_TABLE, NIC};
 use vtd::interrupt::{Notification, RemappedInterrupt, RemappedMessage};
-use vtd::registers::*;
 use vtd::{Capabilities, Features, SourceId};
 
 const DESCRIPTOR: u64 = 0x9000;

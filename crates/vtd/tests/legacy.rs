@@ -1,7 +1,7 @@
 //! Tests of legacy-mode table lookups, second-stage translation, invalidation and faults.
 
+use crate::common::registers::*;
 use crate::common::{CONTEXTS, Guest, NIC, ROOT, STATUS, legacy};
-use vtd::registers::*;
 use vtd::{AccessKind, Capabilities, DomainId, Event, Features, Message, Scope, SourceId};
 
 #[test]

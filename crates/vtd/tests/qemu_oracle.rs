@@ -15,9 +15,9 @@
 //! - The IQERCD register, which QEMU does not implement.
 //! - Register-based invalidation while the queue is enabled, which QEMU rejects.
 
+use crate::common::registers::*;
 use crate::common::{CONTEXTS, Guest, QUEUE, ROOT, STATUS};
 use test_support::Qtest;
-use vtd::registers::*;
 use vtd::{AccessKind, Capabilities, Features, SourceId};
 
 const UNIT: u64 = 0xfed9_0000;

@@ -1,7 +1,7 @@
 //! Tests of register reads and writes.
 
 use crate::common::Guest;
-use vtd::registers::*;
+use crate::common::registers::*;
 use vtd::{Capabilities, Features};
 
 #[test]

@@ -10,10 +10,10 @@ use virtqueue::{
     RequestQueue, Segment, Serve, ServeAsync, VirtioDevice,
 };
 use vtd::format::{self, LARGE_PAGE, READ};
-use vtd::registers::*;
 use vtd::vm_memory::{Bytes, GuestAddress as At, GuestMemory, Permissions};
 use vtd::{DmaMemory, DomainId, Iova, SharedUnit};
 
+use crate::common::registers::*;
 use crate::common::{CONTEXTS, NIC, QUEUE, STATUS};
 use crate::dma::{DATA, DIRECTORY, DOMAIN, PAGE_TABLE, RW, Ram, Vm, dirty_data_pages};
 use crate::scalable::{PASID_7, PGTT_FIRST_STAGE, map_first, pasid_entry, scalable};

@@ -1,8 +1,8 @@
 //! Tests the lookup and invalidation of interrupt routes that a hypervisor caches.
 
-use vtd::registers::*;
 use vtd::{Capabilities, Message, SourceId, format};
 
+use crate::common::registers::*;
 use crate::common::{Guest, INTERRUPT_TABLE, NIC, STATUS};
 
 fn remapping() -> Guest {

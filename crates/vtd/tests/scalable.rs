@@ -1,9 +1,9 @@
 //! Tests of scalable mode, covering PASID tables, first-stage and nested translation, device TLBs
 //! and page requests.
 
+use crate::common::registers::*;
 use crate::common::{Guest, NIC, ROOT, STATUS};
 use vtd::ats::{DeviceTlbInvalidation, PageRequest, PageResponse, ResponseCode};
-use vtd::registers::*;
 use vtd::{AccessKind, Capabilities, Event, Iova, Message, Pasid, Request, Translation};
 
 pub(crate) const CONTEXT: u64 = 0x8000;

@@ -1,8 +1,8 @@
 //! Tests that no stale translation is used once the guest's invalidation has completed.
 
+use crate::common::registers::*;
 use crate::common::{CONTEXTS, Guest, NIC};
 use proptest::prelude::*;
-use vtd::registers::*;
 use vtd::{AccessKind, Capabilities, Iova, Request, SourceId, Unit};
 
 fn small_iotlb_capabilities(entries: u32) -> Capabilities {

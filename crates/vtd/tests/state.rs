@@ -1,8 +1,8 @@
 //! Saved states.
 
+use crate::common::registers::*;
 use crate::common::{Guest, NIC, legacy};
 use vtd::ats::{DeviceTlbInvalidation, PageResponse, ResponseCode};
-use vtd::registers::*;
 use vtd::{Capabilities, DomainId, Event, InvalidState, Iova, Scope, Unit, UnitState};
 
 #[test]

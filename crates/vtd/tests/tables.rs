@@ -1,12 +1,12 @@
 //! Tests table indexing, reserved bits and permissions in legacy and scalable mode.
 
+use crate::common::registers::*;
 use crate::common::{CONTEXTS, Guest, NIC, ROOT, legacy};
 use crate::scalable::{
     AW_48, CONTEXT, DIRECTORY, NIC_CONTEXT, PASID_7, PASID_TABLE, PGTT_FIRST_STAGE, PGTT_NESTED,
     PGTT_PASS_THROUGH, PGTT_SECOND_STAGE, map_first, pasid_entry, scalable, translate_request,
 };
 use vtd::AccessKind::{Read, Write};
-use vtd::registers::*;
 use vtd::{Capabilities, Iova, Pasid, Request, SourceId};
 
 #[test]

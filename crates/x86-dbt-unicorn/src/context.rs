@@ -1,8 +1,7 @@
 //! Saved registers as bytes without pointers, which callers copy and store.
 
 use x86_dbt::emulator::{Register, SegmentRegister};
-use x86_dbt::native::FxState;
-use x86_dbt::{Msr, Registers, Segment, State, TableRegister};
+use x86_dbt::{FxState, Msr, Registers, Segment, State, TableRegister};
 use zerocopy::{Immutable, IntoBytes};
 
 use crate::registers::{RegisterFile, StackWrites, Width};

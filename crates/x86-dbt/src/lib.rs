@@ -38,6 +38,7 @@ pub use exec::send::SendCpu;
 pub use exec::vector_state::VectorState;
 pub use exec::{Counters, Cpu};
 pub use guest_paging;
+pub use host::FxState;
 pub use invalid_state::InvalidState;
 pub use isolated::Isolated;
 pub use memory::kick::Kicker;
@@ -51,8 +52,8 @@ pub use vm_memory;
 /// Feature bits, entries and errors of a [`Cpuid`].
 pub mod cpuid {
     pub use crate::cpu::cpuid::{
-        CRYSTAL_HZ, CpuidEntry, ECX_PCID, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, EDX_FXSR,
-        EDX_MTRR, EDX_SSE, EDX_VME, InvalidPhysicalBits, LacksV3, RandomSource,
+        CRYSTAL_HZ, CpuidEntry, ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, InvalidPhysicalBits,
+        LacksV3, RandomSource,
     };
 }
 
@@ -63,46 +64,6 @@ pub mod debug {
     pub use crate::exec::watchpoints::{WatchKind, WatchedAddress, Watchpoint};
 }
 
-/// The TLB, shadow paging, and externally written memory.
-pub mod mmu {
-    pub use crate::exec::observe::PagingObserver;
-    pub use crate::exec::shadow_paging::ShadowError;
-    pub use crate::exec::views::Mmu;
-    pub use crate::memory::ram::WriteNotice;
-    pub use crate::memory::remote_code::{CodeChanges, RemoteCode};
-    pub use crate::memory::tlb::TlbCounters;
-    pub use crate::memory::tlb::saved::{SavedSpace, SavedTlb, SavedTranslation};
-}
-
-/// Native execution on the host CPU. [`Native`](native::Native) supports running whole user
-/// programs. [`NativeUnit`](native::NativeUnit) runs single x87 and vector instructions.
-pub mod native {
-    pub use crate::host::{
-        ARENA_BYTES, FCW_DEFAULT, FSW_B, FSW_ES, FxState, MXCSR_DEFAULT, MXCSR_FLAGS, MXCSR_MASK,
-        NativeClass, NativeIo, NativeMemory, NativeOp, NativeOutcome, NativeUnit, NotNative,
-        X87_EXCEPTIONS, host_supports, x87_opcode,
-    };
-
-    pub use crate::exec::user::{UserContext, UserUnfit};
-    pub use crate::exec::user_changes::{UserChanges, UserStops};
-    pub use crate::exec::views::Native;
-}
-
-/// State and counters of nested virtualization: SVM and VMX.
-pub mod nested {
-    pub use crate::exec::svm::{
-        ExitCost, NestedWalkCounters, NestedWalks, SavedSvm, Sensitive, SvmCounters, SvmState,
-    };
-    pub use crate::exec::views::Nested;
-    pub use crate::exec::vmx::{SavedVmx, VmxState};
-}
-
-/// Instruction counts and edge coverage.
-pub mod profile {
-    pub use crate::exec::counting::InstructionCounts;
-    pub use crate::exec::views::Profiler;
-}
-
 /// For VMMs: event injection, real-time budgets, and emulation of single instructions.
 pub mod vmm {
     pub use crate::budget::RealTimeBudget;
@@ -111,6 +72,49 @@ pub mod vmm {
     pub use crate::exec::views::Vmm;
     pub use crate::exec::vmm::Interruptibility;
     pub use crate::warm_up::{grow_thread_heap, warm_up};
+}
+
+/// What only softmetal's own crates need. It carries no promise, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    /// The TLB, shadow paging, and externally written memory.
+    pub mod mmu {
+        pub use crate::exec::observe::PagingObserver;
+        pub use crate::exec::shadow_paging::ShadowError;
+        pub use crate::exec::views::Mmu;
+        pub use crate::memory::ram::WriteNotice;
+        pub use crate::memory::remote_code::{CodeChanges, RemoteCode};
+        pub use crate::memory::tlb::TlbCounters;
+        pub use crate::memory::tlb::saved::{SavedSpace, SavedTlb, SavedTranslation};
+    }
+
+    /// Native execution on the host CPU. [`Native`](native::Native) supports running whole user
+    /// programs. [`NativeUnit`](native::NativeUnit) runs single x87 and vector instructions.
+    pub mod native {
+        pub use crate::host::{
+            FSW_B, FSW_ES, MXCSR_MASK, NativeClass, NativeIo, NativeMemory, NativeOp,
+            NativeOutcome, NativeUnit, NotNative, x87_opcode,
+        };
+
+        pub use crate::exec::user::{UserContext, UserUnfit};
+        pub use crate::exec::user_changes::{UserChanges, UserStops};
+        pub use crate::exec::views::Native;
+    }
+
+    /// State and counters of nested virtualization: SVM and VMX.
+    pub mod nested {
+        pub use crate::exec::svm::{
+            ExitCost, NestedWalkCounters, NestedWalks, SavedSvm, Sensitive, SvmCounters, SvmState,
+        };
+        pub use crate::exec::views::Nested;
+        pub use crate::exec::vmx::{SavedVmx, VmxState};
+    }
+
+    /// Instruction counts and edge coverage.
+    pub mod profile {
+        pub use crate::exec::counting::InstructionCounts;
+        pub use crate::exec::views::Profiler;
+    }
 }
 
 #[cfg(doctest)]

@@ -8,7 +8,7 @@ use iced_x86::code_asm::*;
 use x86_dbt::ExitReason;
 use x86_dbt::guest_paging::Gva;
 use x86_dbt::guest_paging::x86::{Access, AccessKind, Context};
-use x86_dbt::mmu::PagingObserver;
+use x86_dbt::internal::mmu::PagingObserver;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PagingEvent {

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use x86_dbt::nested::{SvmState, VmxState};
+use x86_dbt::internal::nested::{SvmState, VmxState};
 use x86_dbt::{ExitReason, SavedCpu, State};
 
 use crate::common::Guest;

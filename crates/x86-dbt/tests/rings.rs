@@ -6,7 +6,7 @@ mod random;
 
 use iced_x86::code_asm::*;
 use x86_dbt::debug::StopReason;
-use x86_dbt::native::UserStops;
+use x86_dbt::internal::native::UserStops;
 use x86_dbt::{ExitReason, Msr, Segment};
 
 use self::guest::*;

@@ -3,7 +3,7 @@
 use crate::common::{CODE, Guest};
 use iced_x86::code_asm::*;
 use x86_dbt::guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
-use x86_dbt::mmu::ShadowError;
+use x86_dbt::internal::mmu::ShadowError;
 use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Vendor};
 
 /// The page table that maps `PAGE`. The entries `FIRST_PTE` and `SECOND_PTE` point to frames that

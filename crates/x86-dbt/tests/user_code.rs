@@ -3,7 +3,7 @@
 
 use crate::common::{CODE, Guest, assembled};
 use iced_x86::code_asm::*;
-use x86_dbt::native::{UserStops, UserUnfit};
+use x86_dbt::internal::native::{UserStops, UserUnfit};
 use x86_dbt::{ExitReason, Msr};
 
 const ROOT: u64 = 0x10_0000;

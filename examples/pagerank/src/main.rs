@@ -77,7 +77,7 @@ fn main() -> ExitCode {
     // In a worker process, this runs tasks and does not return.
     let program = args.clone();
     rdd::executor::serve_if_worker(move |context| {
-        rdd::runner::collect_job(
+        rdd::internal::runner::collect_job(
             &ranks(context, &program).expect("the driver has listed the input"),
         )
     });

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::{Parser, Subcommand};
 use example_support::demo::event;
 use rdd::executor::{ProcessOptions, Processes, serve_if_worker};
-use rdd::runner::collect_job;
+use rdd::internal::runner::collect_job;
 use rdd::{Context, Rdd};
 
 const WORKERS: u32 = 3;

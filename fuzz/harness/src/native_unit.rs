@@ -2,7 +2,8 @@
 
 use arbitrary::{Result, Unstructured};
 use iced_x86::{Decoder, DecoderOptions};
-use x86_dbt::native::{FSW_B, FSW_ES, FxState, MXCSR_MASK, NativeIo, NativeOutcome, NativeUnit};
+use x86_dbt::FxState;
+use x86_dbt::internal::native::{FSW_B, FSW_ES, MXCSR_MASK, NativeIo, NativeOutcome, NativeUnit};
 
 use crate::Reached;
 

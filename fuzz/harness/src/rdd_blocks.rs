@@ -4,8 +4,8 @@ use std::fmt::Debug;
 use std::path::PathBuf;
 
 use arbitrary::{Result, Unstructured};
-use rdd::block::{RunReader, decode, encode};
-use rdd::cluster_protocol::{
+use rdd::internal::block::{RunReader, decode, encode};
+use rdd::internal::cluster_protocol::{
     Invocation, Request, Status, WorkerRequest, WorkerSetup, receive, send, write_frame,
 };
 use serde::{Serialize, de::DeserializeOwned};

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use arbitrary::{Result, Unstructured};
-use rdd::block::Block;
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{Job, Runner};
+use rdd::internal::block::Block;
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{Job, Runner};
 use rdd::{Context, JobError, Rdd};
 
 use crate::Reached;

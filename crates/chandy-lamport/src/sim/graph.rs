@@ -99,7 +99,7 @@ impl Graph {
     ///
     /// If the link does not exist.
     #[must_use]
-    pub fn output_of(&self, link: usize) -> Channel {
+    pub(crate) fn output_of(&self, link: usize) -> Channel {
         let from = self.links[link].from;
         self.outputs(from)
             .take_while(|&other| other != link)
@@ -119,7 +119,7 @@ impl Graph {
 
     /// Returns whether the process has no forward input.
     #[must_use]
-    pub fn is_source(&self, process: usize) -> bool {
+    pub(crate) fn is_source(&self, process: usize) -> bool {
         !self
             .inputs(process)
             .any(|link| self.links[link].edge == Edge::Forward)
@@ -127,7 +127,7 @@ impl Graph {
 
     /// Returns whether there is a back edge.
     #[must_use]
-    pub fn has_cycle(&self) -> bool {
+    pub(crate) fn has_cycle(&self) -> bool {
         self.links.iter().any(|link| link.edge == Edge::Back)
     }
 }

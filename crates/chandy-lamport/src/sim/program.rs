@@ -43,7 +43,7 @@ pub struct SequenceSet {
 
 impl SequenceSet {
     /// Adds a number. Returns whether it is new.
-    pub fn add(&mut self, number: u64) -> bool {
+    pub(crate) fn add(&mut self, number: u64) -> bool {
         let new = number >= self.below && self.above.insert(number);
         while self.above.remove(&self.below) {
             self.below += 1;
@@ -53,7 +53,7 @@ impl SequenceSet {
 
     /// Returns whether the set consists of exactly the numbers below `end`.
     #[must_use]
-    pub fn is_below(&self, end: u64) -> bool {
+    pub(crate) fn is_below(&self, end: u64) -> bool {
         self.below == end && self.above.is_empty()
     }
 }
@@ -61,7 +61,7 @@ impl SequenceSet {
 impl Program {
     /// Creates the initial state of `process`.
     #[must_use]
-    pub fn new(graph: &Graph, process: usize) -> Self {
+    pub(crate) fn new(graph: &Graph, process: usize) -> Self {
         Self {
             cursor: 0,
             visits: 0,
@@ -73,7 +73,7 @@ impl Program {
 
     /// Processes an item. Returns the output channel and the item to forward, or `None` if the
     /// item's route ends here.
-    pub fn visit(&mut self, process: usize, value: u64, hops: u8) -> Option<(usize, Item)> {
+    pub(crate) fn visit(&mut self, process: usize, value: u64, hops: u8) -> Option<(usize, Item)> {
         self.visits += 1;
         self.digest = self.digest.wrapping_add(mix(value));
         let (output, value) = route(process, value, hops, self.sent.len())?;

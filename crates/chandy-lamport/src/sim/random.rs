@@ -15,7 +15,7 @@ impl Random {
     }
 
     /// Returns the next random number.
-    pub fn next_u64(&mut self) -> u64 {
+    pub(crate) fn next_u64(&mut self) -> u64 {
         seeded_rng::splitmix64(&mut self.0)
     }
 

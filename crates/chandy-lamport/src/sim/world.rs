@@ -122,15 +122,9 @@ impl World {
         world
     }
 
-    /// Returns the application state of each process, for checking the result of a run.
-    #[must_use]
-    pub fn programs(&self) -> &[Program] {
-        &self.programs
-    }
-
     /// Returns all possible next steps.
     #[must_use]
-    pub fn steps(&self) -> Vec<Step> {
+    pub(crate) fn steps(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         for (process_id, process) in self.processes.iter().enumerate() {
             if self.may_emit(process_id) {
@@ -198,7 +192,7 @@ impl World {
     /// # Errors
     ///
     /// If the step violates an invariant.
-    pub fn step(&mut self, step: Step) -> Result<(), Violation> {
+    pub(crate) fn step(&mut self, step: Step) -> Result<(), Violation> {
         match step {
             Step::Emit(process_id) => {
                 let cursor = self.programs[process_id].cursor;
@@ -424,7 +418,7 @@ impl World {
     ///
     /// If a snapshot never completed, or the result differs from the result of a run without
     /// failures.
-    pub fn check_final_state(&self) -> Result<(), Violation> {
+    pub(crate) fn check_final_state(&self) -> Result<(), Violation> {
         if let Some((&id, _)) = self.in_progress.iter().next() {
             return Err(Violation::Unfinished(id));
         }

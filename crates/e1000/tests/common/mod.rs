@@ -1,8 +1,11 @@
 //! A test fixture with an adapter, guest memory and a minimal driver.
 
-use e1000::registers::*;
+pub(crate) mod registers;
+
 use e1000::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use e1000::{Compat, E1000, E1000Config};
+
+use registers::*;
 
 pub(crate) const MAC: [u8; 6] = [0x52, 0x54, 0x00, 0x12, 0x34, 0x56];
 pub(crate) const TX_RING: u64 = 0x1000;

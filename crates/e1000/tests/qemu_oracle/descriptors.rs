@@ -2,9 +2,9 @@
 //! head or tail.
 
 use e1000::descriptor::*;
-use e1000::registers::*;
 
 use super::{LockstepPair, Qemu};
+use crate::common::registers::*;
 use crate::common::{RX_BUFFERS, RX_RING, TX_BUFFERS, TX_RING, legacy};
 
 /// Number of descriptors in memory. A ring may be shorter.

@@ -1,10 +1,10 @@
 //! Compares our adapter with QEMU on every register in BAR 0, every access width, the PHY and the
 //! EEPROM.
 
-use e1000::registers::*;
 use e1000::{Compat, E1000, E1000Config};
 
 use super::{BAR, LockstepPair, Qemu};
+use crate::common::registers::*;
 use crate::common::{MAC, Machine};
 
 const BAR_LENGTH: usize = 0x2_0000;

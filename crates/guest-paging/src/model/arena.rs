@@ -185,7 +185,7 @@ pub fn read_back(memory: &GuestMemoryMmap, like: &Image) -> Image {
 }
 
 /// Converts the walker's result to the model's type.
-pub fn outcome(walked: Result<Translation, WalkError<PageFault, Unbacked>>) -> Outcome {
+pub(crate) fn outcome(walked: Result<Translation, WalkError<PageFault, Unbacked>>) -> Outcome {
     match walked {
         Ok(Translation {
             gpa,

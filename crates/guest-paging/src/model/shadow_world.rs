@@ -542,7 +542,7 @@ impl World {
     }
 
     /// Loads the CR3 of a process.
-    pub fn switch(&mut self, process: u64, flush: bool) {
+    pub(crate) fn switch(&mut self, process: u64, flush: bool) {
         let cr3 = self.mode.cr3(process);
         if self.mode == Mode::Pae {
             let pdptes = self.pdptes(cr3);
@@ -586,7 +586,7 @@ impl World {
     }
 
     /// Executes INVLPG.
-    pub fn invlpg(&mut self, gva: u64) -> Result<(), Violation> {
+    pub(crate) fn invlpg(&mut self, gva: u64) -> Result<(), Violation> {
         let guest = Guest {
             memory: &self.memory,
             map: &self.machine,

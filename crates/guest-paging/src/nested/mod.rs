@@ -42,8 +42,6 @@
 //! ```
 
 mod composed;
-mod control;
-mod el2;
 mod failure;
 mod stage;
 mod trace;
@@ -52,10 +50,6 @@ mod traced;
 pub use composed::{
     Composable, Composed, ComposedCounters, ComposedEpt, ComposedNpt, ComposedTables, StageLeaf,
 };
-pub use control::{
-    ControlBlock, ControlBlocks, ControlCounters, Operation, STATE_WORDS, Shadowing,
-};
-pub use el2::{El2Access, El2Register, NestedSupport};
 pub use failure::{Cause, Failure, StageFault};
 pub use stage::{BackingMemory, Layer, Mapping, Purpose, Stage, StageAccess, Structures};
 pub use trace::Trace;

@@ -19,7 +19,7 @@ pub struct ShadowEntry(u64);
 
 impl ShadowEntry {
     /// Not present.
-    pub const ABSENT: Self = Self(0);
+    pub(crate) const ABSENT: Self = Self(0);
 
     pub(super) fn table(child: TableId, rights: u64) -> Self {
         Self(PRESENT | ACCESSED | rights & RIGHTS | u64::from(child.0) << 12)
@@ -60,37 +60,37 @@ impl ShadowEntry {
 
     /// Returns whether the entry is present.
     #[inline]
-    pub const fn is_present(self) -> bool {
+    pub(crate) const fn is_present(self) -> bool {
         self.0 & PRESENT != 0
     }
 
     /// Returns whether the entry maps a page, given that it is at `level`.
     #[inline]
-    pub const fn is_page(self, level: u8) -> bool {
+    pub(crate) const fn is_page(self, level: u8) -> bool {
         self.is_present() && (level == 1 || self.0 & PAGE_SIZE != 0)
     }
 
     /// Returns whether the entry permits writes.
     #[inline]
-    pub const fn is_writable(self) -> bool {
+    pub(crate) const fn is_writable(self) -> bool {
         self.0 & WRITE != 0
     }
 
     /// Returns whether the entry permits user-mode accesses.
     #[inline]
-    pub const fn is_user(self) -> bool {
+    pub(crate) const fn is_user(self) -> bool {
         self.0 & USER != 0
     }
 
     /// Returns whether the entry permits fetches.
     #[inline]
-    pub const fn is_executable(self) -> bool {
+    pub(crate) const fn is_executable(self) -> bool {
         self.0 & NO_EXECUTE == 0
     }
 
     /// Returns the protection key of a leaf entry.
     #[inline]
-    pub const fn key(self) -> u8 {
+    pub(crate) const fn key(self) -> u8 {
         (self.0 >> KEY_SHIFT & 15) as u8
     }
 
@@ -102,7 +102,7 @@ impl ShadowEntry {
 
     /// Returns the child table of a non-leaf entry.
     #[inline]
-    pub const fn child(self) -> TableId {
+    pub(crate) const fn child(self) -> TableId {
         TableId((self.0 >> 12 & 0xffff_ffff) as u32)
     }
 

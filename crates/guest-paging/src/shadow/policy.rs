@@ -133,4 +133,4 @@ impl Counters {
 /// fault.
 pub const TABLES_MIN: u32 = 16;
 /// Maximum number of shadow tables.
-pub const TABLES_LIMIT: u32 = 1 << 22;
+pub(crate) const TABLES_LIMIT: u32 = 1 << 22;

@@ -58,7 +58,7 @@ impl Access {
 
     /// Returns whether this is a user-mode access.
     #[inline(always)]
-    pub fn is_user(self) -> bool {
+    pub(crate) fn is_user(self) -> bool {
         self.privilege == Privilege::User
     }
 

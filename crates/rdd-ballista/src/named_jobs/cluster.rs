@@ -8,11 +8,9 @@ use std::time::{Duration, Instant};
 
 use datafusion::error::DataFusionError;
 use rdd::Data;
-use rdd::block::Block;
-use rdd::cluster_protocol::{
-    Blob, ByteBuf, Connection, Request, Status, from_bytes, receive, send, to_bytes,
-};
-use rdd::runner::Job;
+use rdd::internal::block::Block;
+use rdd::internal::cluster_protocol::{Blob, ByteBuf, Connection, Request, Status, from_bytes, receive, send, to_bytes};
+use rdd::internal::runner::Job;
 use serde::de::DeserializeOwned;
 use tonic::transport::Uri;
 
@@ -40,7 +38,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Runs a registered job that returns elements, such as one of `rdd::runner::collect_job`.
+    /// Runs a registered job that returns elements, such as one of `rdd::internal::runner::collect_job`.
     /// Returns all elements, partition by partition.
     ///
     /// # Errors

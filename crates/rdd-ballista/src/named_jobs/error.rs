@@ -42,7 +42,7 @@ pub enum Error {
         /// The partition.
         partition: usize,
         /// The cause.
-        source: rdd::runner::TaskError,
+        source: rdd::internal::runner::TaskError,
     },
     /// The job's results do not have the expected type.
     #[error("{what}")]

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use rdd::block::Block;
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{Job, Runner};
+use rdd::internal::block::Block;
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{Job, Runner};
 use rdd::{Context, JobError};
 
 use super::error::Error;

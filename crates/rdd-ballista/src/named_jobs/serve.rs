@@ -10,7 +10,7 @@ use std::{env, io, thread};
 use ballista_core::error::{BallistaError, Result};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use futures::channel::oneshot;
-use rdd::cluster_protocol::Gateway;
+use rdd::internal::cluster_protocol::Gateway;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};

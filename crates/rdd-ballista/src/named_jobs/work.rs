@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use rdd::block::{Block, Output};
-use rdd::cluster_protocol::{Blob, ByteBuf, Gateway, Request, from_bytes, to_bytes};
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{FetchError, Job, TaskEnv};
-use rdd::scheduler::StageId;
+use rdd::internal::block::{Block, Output};
+use rdd::internal::cluster_protocol::{Blob, ByteBuf, Gateway, Request, from_bytes, to_bytes};
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{FetchError, Job, TaskEnv};
+use rdd::internal::scheduler::StageId;
 use rdd::{Objects, Storage, StorageLevel};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;

@@ -65,7 +65,7 @@ impl Default for ProcessOptions {
 /// use std::sync::Arc;
 ///
 /// use rdd::executor::{ProcessOptions, Processes, serve_if_worker};
-/// use rdd::runner::collect_job;
+/// use rdd::internal::runner::collect_job;
 /// use rdd::{Context, Rdd};
 ///
 /// fn squares(context: &Context) -> Rdd<u64> {

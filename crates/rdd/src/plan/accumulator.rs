@@ -128,13 +128,13 @@ pub struct TaskUpdates(Vec<Box<dyn AnyUpdate>>);
 
 impl TaskUpdates {
     /// Adds the amounts to the accumulators. Executors must call this once per task.
-    pub fn apply(self) {
+    pub(crate) fn apply(self) {
         self.0.into_iter().for_each(AnyUpdate::apply);
     }
 
     /// Encodes the updates for the driver: see
-    /// [`Job::apply_updates`](crate::runner::Job::apply_updates).
-    pub fn encode(&self) -> Vec<u8> {
+    /// [`Job::apply_updates`](crate::internal::runner::Job::apply_updates).
+    pub(crate) fn encode(&self) -> Vec<u8> {
         encode(
             &self
                 .0

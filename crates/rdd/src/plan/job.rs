@@ -14,7 +14,7 @@ use crate::plan::lineage::{Dependency, Lineage, Shuffle};
 use crate::plan::persisted_updates::PersistedUpdates;
 use crate::plan::rdd::Rdd;
 use crate::scheduler::{Failure, StageId, StagePlan};
-use crate::storage::block::{Block, BlockError};
+use crate::storage::block::Block;
 use crate::storage::output::Output;
 use crate::storage::shared::SharedValues;
 use crate::storage::task::{Halt, TaskContext, TaskEnv, TaskError};
@@ -195,7 +195,7 @@ impl Job {
     }
 
     /// Returns the context of the job's datasets and shuffles.
-    pub fn context(&self) -> ContextId {
+    pub(crate) fn context(&self) -> ContextId {
         self.context.id()
     }
 
@@ -210,20 +210,6 @@ impl Job {
     /// Returns the lineage's fingerprint. A worker that rebuilt the lineage must get the same one.
     pub fn fingerprint(&self) -> u64 {
         self.fingerprint
-    }
-
-    /// Applies the accumulator updates of a task that ran in another process. `counts` is the
-    /// output of [`TaskUpdates::encode`]. Executors must call this once per task.
-    ///
-    /// # Errors
-    ///
-    /// [`BlockError`] if the bytes are damaged, or the other process created different
-    /// accumulators.
-    pub fn apply_updates(&self, counts: &[u8]) -> Result<(), BlockError> {
-        let totals = self.context.accumulators();
-        let updates = self.persisted_updates.decode(counts, totals)?;
-        updates.apply();
-        Ok(())
     }
 
     /// Returns the shuffle that a stage writes, or `None` for the result stage.
@@ -258,7 +244,7 @@ impl Job {
     /// # Panics
     ///
     /// If the job has no such stage.
-    pub fn name(&self, stage: StageId) -> &str {
+    pub(crate) fn name(&self, stage: StageId) -> &str {
         &self.stages[stage.0].name
     }
 
@@ -281,13 +267,28 @@ impl Job {
         }
     }
 
+    /// Applies the accumulator updates of a task that ran in another process. `counts` is the
+    /// output of [`TaskUpdates::encode`]. Executors must call this once per task.
+    /// It fails if the bytes are damaged, or the other process created different accumulators.
+    #[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
+    pub(crate) fn apply_updates(
+        &self,
+        counts: &[u8],
+    ) -> Result<(), crate::storage::block::BlockError> {
+        let totals = self.context.accumulators();
+        let updates = self.persisted_updates.decode(counts, totals)?;
+        updates.apply();
+        Ok(())
+    }
+
     /// Runs `f` on a thread whose stack is large enough for [`Self::run_task`], regardless of the
     /// number of operators in a stage.
     ///
     /// # Errors
     ///
     /// [`JobError::Executor`] if the thread cannot be started.
-    pub fn with_stack<R: Send>(&self, f: impl FnOnce() -> R + Send) -> Result<R, JobError> {
+    #[cfg(any(feature = "processes", all(unix, feature = "cluster")))]
+    pub(crate) fn with_stack<R: Send>(&self, f: impl FnOnce() -> R + Send) -> Result<R, JobError> {
         let result = thread::scope(|scope| self.spawn(scope, f).map(ScopedJoinHandle::join))?;
         Ok(result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
     }

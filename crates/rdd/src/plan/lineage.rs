@@ -135,7 +135,7 @@ impl Lineage {
 
     /// Returns a hash of the operators, element types, partition counts, partitioners and edges.
     /// Two processes can compare it to check that they built the same lineage.
-    pub fn fingerprint(self: &Arc<Self>) -> u64 {
+    pub(crate) fn fingerprint(self: &Arc<Self>) -> u64 {
         let mut text = String::new();
         for rdd in self.ancestry() {
             let _ = write!(
@@ -257,7 +257,7 @@ impl Shuffle {
     }
 
     /// Returns the number of map tasks.
-    pub fn maps(&self) -> usize {
+    pub(crate) fn maps(&self) -> usize {
         self.parent.partitions
     }
 

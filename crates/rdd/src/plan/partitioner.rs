@@ -163,7 +163,11 @@ impl<K: Data + Ord> RangePartitioner<K> {
     /// # Panics
     ///
     /// If `partitions` is 0.
-    pub fn of_weighted_sample(mut sample: Vec<(K, u64)>, partitions: usize, order: Order) -> Self {
+    pub(crate) fn of_weighted_sample(
+        mut sample: Vec<(K, u64)>,
+        partitions: usize,
+        order: Order,
+    ) -> Self {
         assert!(partitions > 0, "a dataset has at least one partition");
         sample.sort_by(|(a, _), (b, _)| a.cmp(b));
         Self::of_sorted_sample(&sample, partitions, order)

@@ -2,7 +2,7 @@
 //! [`Action`]s. Only authors of executors need it.
 //!
 //! ```
-//! use rdd::scheduler::{Action, Event, Limits, Scheduler, StagePlan, WorkerId};
+//! use rdd::internal::scheduler::{Action, Event, Limits, Scheduler, StagePlan, WorkerId};
 //!
 //! let mut scheduler = Scheduler::new(vec![StagePlan::new(1, vec![])], Limits::default(), 0);
 //! let mut actions = Vec::new();
@@ -305,7 +305,7 @@ impl Scheduler {
 
     /// Like [`Self::handle`], but neither launches tasks nor completes the job. An executor that
     /// receives several events at once records them, and then handles [`Event::Tick`].
-    pub fn record(&mut self, event: Event, now: u64, out: &mut Vec<Action>) {
+    pub(crate) fn record(&mut self, event: Event, now: u64, out: &mut Vec<Action>) {
         if self.is_finished {
             return;
         }
@@ -349,7 +349,7 @@ impl Scheduler {
     /// # Panics
     ///
     /// If the job has no such task.
-    pub fn set_digest(&mut self, stage: StageId, partition: usize, digest: u64) {
+    pub(crate) fn set_digest(&mut self, stage: StageId, partition: usize, digest: u64) {
         self.stages[stage.0].tasks[partition].digest = Some(digest);
     }
 
@@ -359,7 +359,8 @@ impl Scheduler {
     /// # Panics
     ///
     /// If the job has no such task.
-    pub fn lose_output(&mut self, stage: StageId, partition: usize) {
+    #[cfg(all(unix, feature = "cluster"))]
+    pub(crate) fn lose_output(&mut self, stage: StageId, partition: usize) {
         self.stages[stage.0].remove_output(partition);
     }
 
@@ -377,7 +378,7 @@ impl Scheduler {
     }
 
     /// Returns whether the job is complete or has failed.
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.is_finished
     }
 

@@ -93,13 +93,14 @@ impl Output {
     ///
     /// # Panics
     ///
-    /// In the same cases as [`encode`](crate::block::encode).
+    /// In the same cases as [`encode`](crate::internal::block::encode).
     pub fn bytes(&self) -> Vec<u8> {
         self.try_bytes().unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Returns the size of the values in memory, excluding data that they point to.
-    pub fn bytes_shallow(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn bytes_shallow(&self) -> usize {
         self.bytes_shallow
     }
 

@@ -91,7 +91,7 @@ fn offset_with_seconds_is_refused_with_any_features() {
 fn offset_with_seconds_is_not_encoded_for_another_process() {
     let old_berlin = chrono::FixedOffset::east_opt(3_208).unwrap();
     let time = chrono::DateTime::UNIX_EPOCH.with_timezone(&old_berlin);
-    rdd::block::Output::of(vec![vec![time]]).bytes();
+    rdd::internal::block::Output::of(vec![vec![time]]).bytes();
 }
 
 /// The feature provides the two crates.
@@ -132,7 +132,7 @@ mod dates_and_decimals {
     #[test]
     fn survive_spills_without_a_schema() {
         assert_unchanged(row);
-        assert!(rdd::block::encode(&[row(7)]).starts_with(b"RDB1"));
+        assert!(rdd::internal::block::encode(&[row(7)]).starts_with(b"RDB1"));
     }
 
     #[test]

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use rdd::StorageLevel;
-use rdd::block::{Block, Output, digest};
-use rdd::lineage::{RddId, ShuffleId};
-use rdd::runner::{FetchError, Job, TaskEnv, TaskError};
-use rdd::scheduler::{Action, AttemptId, Event, Failure, StageId, WorkerId};
+use rdd::internal::block::{Block, Output, digest};
+use rdd::internal::lineage::{RddId, ShuffleId};
+use rdd::internal::runner::{FetchError, Job, TaskEnv, TaskError};
+use rdd::internal::scheduler::{Action, AttemptId, Event, Failure, StageId, WorkerId};
 
 pub(crate) struct Attempt {
     pub(crate) id: AttemptId,

@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use count_all::marker;
 use machine::engines::DbtEngine;
 use machine::x86_dbt::debug::StopReason;
-use machine::x86_dbt::profile::InstructionCounts;
+use machine::x86_dbt::internal::profile::InstructionCounts;
 use machine::x86_dbt::{Registers, Vector};
 use syscalls::Sysno;
 

@@ -1,6 +1,6 @@
 //! Reports the VM exits of nested guests.
 
-use machine::x86_dbt::nested::SvmCounters;
+use machine::x86_dbt::internal::nested::SvmCounters;
 
 use super::rows::Rows;
 

@@ -2,8 +2,9 @@
 
 use super::{FEATURES_OK, Queue, QueueBits, QueueSettings, Transport};
 use crate::features::RING_RESET;
+use crate::queue_set::QueueSet;
 use crate::state::{RestoreError, Undrained};
-use crate::{ActiveConfig, ConfigError, DeviceQueue, QueueSet, QueueState, Ring};
+use crate::{ActiveConfig, ConfigError, DeviceQueue, QueueState, Ring};
 
 /// The number of bits for queues in a saved bitmask. The stored formats use the remaining bit.
 const SAVED_BITS: u16 = 63;

@@ -1,8 +1,11 @@
 //! A minimal guest driver that programs the IOMMU's tables, queue and registers.
 
-use vtd::registers::*;
+pub(crate) mod registers;
+
 use vtd::vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use vtd::{AccessKind, Capabilities, Event, Fault, Iova, Request, SourceId, Translation, Unit};
+
+use registers::*;
 
 pub(crate) const MEMORY_BYTES: usize = 16 << 20;
 pub(crate) const ROOT: u64 = 0x1000;

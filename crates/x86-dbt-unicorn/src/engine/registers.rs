@@ -1,8 +1,7 @@
 //! The registers of an engine.
 
 use x86_dbt::emulator::{Register, SegmentRegister};
-use x86_dbt::native::FxState;
-use x86_dbt::{Segment, State};
+use x86_dbt::{FxState, Segment, State};
 
 use super::{Active, Detour};
 use crate::registers::{CR0_ET, CR0_PE, EFER_LMA, RegisterFile, StackWrites, Width};

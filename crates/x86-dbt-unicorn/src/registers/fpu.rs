@@ -1,6 +1,6 @@
 //! The x87, MMX, SSE and AVX registers.
 
-use x86_dbt::native::FxState;
+use x86_dbt::FxState;
 use zerocopy::IntoBytes;
 
 use super::numbers::Fpu;

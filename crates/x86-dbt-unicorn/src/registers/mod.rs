@@ -7,9 +7,8 @@ mod tags;
 
 use std::sync::Once;
 
-use x86_dbt::State;
 use x86_dbt::emulator::{Register, SegmentRegister};
-use x86_dbt::native::FxState;
+use x86_dbt::{FxState, State};
 
 use crate::status::{Result, Status, require};
 pub(crate) use numbers::{Location, Width, locate};

@@ -3,7 +3,7 @@
 //! Unicorn ignores tags. Its users expect a register that they write to be an operand, but also
 //! expect to write back all eight without filling the stack.
 
-use x86_dbt::native::FxState;
+use x86_dbt::FxState;
 
 /// The host's writes since the guest last ran. The masks have a bit for each physical register.
 ///

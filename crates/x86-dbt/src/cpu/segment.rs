@@ -65,7 +65,7 @@ impl Segment {
 
     /// Returns the descriptor privilege level.
     #[must_use]
-    pub const fn dpl(self) -> u8 {
+    pub(crate) const fn dpl(self) -> u8 {
         ((self.attributes >> DPL_SHIFT) & 3) as u8
     }
 

@@ -14,7 +14,7 @@ use crate::exec::views::{Debugger, Profiler};
 const RSP: usize = 4;
 
 /// Counts of retired instructions in user, kernel and interrupt context. See
-/// [`set_counting`](crate::profile::Profiler::set_counting).
+/// [`set_counting`](crate::internal::profile::Profiler::set_counting).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InstructionCounts {

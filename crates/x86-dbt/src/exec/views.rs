@@ -121,7 +121,7 @@ view! {
     /// # let guest = include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/guest.rs"));
     /// # let mut cpu = guest(b"\x40\xeb\xfd");
     /// // The guest, at 0x7c00: inc ax; jmp 0x7c00
-    /// use x86_dbt::native::{UserStops, UserUnfit};
+    /// use x86_dbt::internal::native::{UserStops, UserUnfit};
     /// cpu.native_mut().set_address_spaces(UserStops::Always);
     /// // It never leaves ring 0, so there is no `ExitReason::UserMode`.
     /// assert_eq!(cpu.resume(&mut Isolated, 100), ExitReason::Deadline);

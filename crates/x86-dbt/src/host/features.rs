@@ -5,7 +5,7 @@ use iced_x86::CpuidFeature;
 /// Returns whether the host supports `feature`, for the instruction families that
 /// [`NativeUnit`](super::NativeUnit) runs. A guest's CPUID must not report more.
 #[must_use]
-pub fn host_supports(feature: CpuidFeature) -> bool {
+pub(crate) fn host_supports(feature: CpuidFeature) -> bool {
     match feature {
         // Part of x86-64.
         CpuidFeature::FPU

@@ -21,9 +21,9 @@ impl FxState {
     /// Offset of XMM0 in the image; the others follow.
     pub const XMM0: usize = XMM;
     /// Offset of MXCSR in the image.
-    pub const MXCSR_OFFSET: usize = MXCSR;
+    pub(crate) const MXCSR_OFFSET: usize = MXCSR;
     /// Offset of the upper half of YMM0 in this struct; the others follow.
-    pub const UPPER_OFFSET: usize = core::mem::offset_of!(Self, upper);
+    pub(crate) const UPPER_OFFSET: usize = core::mem::offset_of!(Self, upper);
 
     /// The state after power-on or RESET: FCW 0x40, every tag valid with +0.0, MXCSR 0x1f80
     /// (SDM volume 3, table 10-1).
@@ -42,7 +42,7 @@ impl FxState {
 
     /// FNINIT: FCW 0x37f, FSW 0, every register empty, pointers zero. The contents of the registers
     /// do not change.
-    pub fn fninit(&mut self) {
+    pub(crate) fn fninit(&mut self) {
         self.set_top(0);
         self.put_u16(FSW, 0);
         self.put_u16(FCW, FCW_DEFAULT);
@@ -213,7 +213,7 @@ impl FxState {
     }
 
     /// Changes the x87 state like every MMX instruction except EMMS: TOP 0, every tag valid.
-    pub fn enter_mmx(&mut self) {
+    pub(crate) fn enter_mmx(&mut self) {
         self.set_top(0);
         self.image[FTW] = 0xff;
     }
@@ -279,14 +279,14 @@ impl FxState {
 
     /// Pointer to the image. The upper halves of the YMM registers can be accessed through it too.
     #[inline]
-    pub fn as_mut_ptr(&mut self) -> *mut u8 {
+    pub(crate) fn as_mut_ptr(&mut self) -> *mut u8 {
         (&raw mut *self).cast()
     }
 
     /// Fixes up the image after the host's FXSAVE64 has written it. This resets `MXCSR_MASK`, FOP,
     /// FIP and FDP, whose stored values depend on the host's processor.
     #[inline]
-    pub fn adopt_host_image(&mut self, fop: u16, fip: u64, fdp: u64) {
+    pub(crate) fn adopt_host_image(&mut self, fop: u16, fip: u64, fdp: u64) {
         self.put_u32(MXCSR_MASK_FIELD, MXCSR_MASK);
         self.set_pointers(fop, fip, fdp);
     }
@@ -401,13 +401,13 @@ impl fmt::Debug for St {
 /// The defined bits of MXCSR on a processor with denormals-are-zeros.
 pub const MXCSR_MASK: u32 = 0xffff;
 /// MXCSR after reset: every exception masked, round to nearest.
-pub const MXCSR_DEFAULT: u32 = 0x1f80;
+pub(crate) const MXCSR_DEFAULT: u32 = 0x1f80;
 /// The six SIMD floating-point exception flags of MXCSR: IE DE ZE OE UE PE.
-pub const MXCSR_FLAGS: u32 = 0x3f;
+pub(crate) const MXCSR_FLAGS: u32 = 0x3f;
 /// FCW after FNINIT: every exception masked, 64-bit precision, round to nearest.
-pub const FCW_DEFAULT: u16 = 0x37f;
+pub(crate) const FCW_DEFAULT: u16 = 0x37f;
 /// The six x87 exception flags of FSW and masks of FCW.
-pub const X87_EXCEPTIONS: u16 = 0x3f;
+pub(crate) const X87_EXCEPTIONS: u16 = 0x3f;
 /// Exception summary.
 pub const FSW_ES: u16 = 1 << 7;
 /// Busy; the same as ES since the 387.

@@ -154,12 +154,12 @@ pub struct NativeOp {
 impl NativeOp {
     /// Returns whether the instruction accesses only the registers that it names and possibly
     /// MXCSR.
-    pub fn is_xmm(&self) -> bool {
+    pub(crate) fn is_xmm(&self) -> bool {
         matches!(self.run, Run::Xmm { .. })
     }
 
     /// Returns whether this is a VEX-encoded instruction whose result does not depend on the host.
-    pub fn is_kept_with_vex(&self) -> bool {
+    pub(crate) fn is_kept_with_vex(&self) -> bool {
         matches!(
             self.run,
             Run::Vex { .. } | Run::Soft(Soft::ZeroUpper(_) | Soft::ZeroAll(_))
@@ -168,7 +168,7 @@ impl NativeOp {
 
     /// Returns whether this is an instruction on MMX registers that the host runs on the whole
     /// state.
-    pub fn is_mmx(&self) -> bool {
+    pub(crate) fn is_mmx(&self) -> bool {
         matches!(
             self.run,
             Run::Fx {
@@ -179,7 +179,7 @@ impl NativeOp {
     }
 
     /// Returns whether this is an x87 instruction that the host runs on the whole state.
-    pub fn is_x87(&self) -> bool {
+    pub(crate) fn is_x87(&self) -> bool {
         matches!(
             self.run,
             Run::Fx {

@@ -43,11 +43,10 @@ use describe::{Description, Operands, Shape};
 use io::{FxKind, Run};
 use soft::Soft;
 
-pub use features::host_supports;
+pub(crate) use features::host_supports;
 pub(crate) use fx_image::FxFormat;
-pub use fx_state::{
-    FCW_DEFAULT, FSW_B, FSW_ES, FxState, MXCSR_DEFAULT, MXCSR_FLAGS, MXCSR_MASK, X87_EXCEPTIONS,
-};
+pub(crate) use fx_state::{FCW_DEFAULT, MXCSR_DEFAULT, MXCSR_FLAGS, X87_EXCEPTIONS};
+pub use fx_state::{FSW_B, FSW_ES, FxState, MXCSR_MASK};
 pub use io::{NativeClass, NativeIo, NativeMemory, NativeOp, NativeOutcome};
 pub(crate) use undefined::{rflags, undefined_flags};
 pub(crate) use vex::Vex;
@@ -171,7 +170,7 @@ impl NativeUnit {
     /// How many times the budget was used up. Operations prepared in an earlier generation are
     /// stale.
     #[must_use]
-    pub fn generation(&self) -> u32 {
+    pub(crate) fn generation(&self) -> u32 {
         self.arena.generation()
     }
 
@@ -328,7 +327,7 @@ fn store_suppressed(state: &FxState) -> bool {
 }
 
 /// The default size of a unit's stubs: 4 MiB, about 40,000 stubs.
-pub const ARENA_BYTES: usize = 4 << 20;
+pub(crate) const ARENA_BYTES: usize = 4 << 20;
 
 /// CF, PF, AF, ZF, SF and OF.
 const EFLAGS_ARITHMETIC: u64 = 0x8d5;

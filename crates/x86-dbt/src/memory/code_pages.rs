@@ -42,7 +42,7 @@ struct Shared {
     /// The pending notifications of each holder; `None` for a free slot.
     invalidations: Vec<Option<Invalidations>>,
     /// Bitmap of the holders that stand in for the vCPUs of other processes. See
-    /// [`crate::mmu::RemoteCode`].
+    /// [`crate::internal::mmu::RemoteCode`].
     remote: u64,
 }
 

@@ -122,7 +122,7 @@ impl Ram {
     /// [`Mmio::take_written`](crate::Mmio::take_written) or
     /// [`Cpu::memory_written`](crate::Cpu::memory_written). Together with
     /// [`with_outside_writes`](Self::with_outside_writes), a call of
-    /// [`revalidate_code`](crate::mmu::Mmu::revalidate_code) is enough.
+    /// [`revalidate_code`](crate::internal::mmu::Mmu::revalidate_code) is enough.
     #[must_use]
     pub fn with_reported_writes(mut self) -> Self {
         self.is_compared_each_run = false;
@@ -133,7 +133,7 @@ impl Ram {
     /// example by a VMM's devices.
     ///
     /// Decoded code is then compared with memory before it next runs after an interrupt, CPUID, a
-    /// page walk for its page, or [`revalidate_code`](crate::mmu::Mmu::revalidate_code).
+    /// page walk for its page, or [`revalidate_code`](crate::internal::mmu::Mmu::revalidate_code).
     ///
     /// This setting also lets vCPUs walk page tables speculatively, since external writes make runs
     /// nondeterministic anyway.
@@ -192,16 +192,6 @@ impl Ram {
             page.read(0, bytes);
         }
         page.is_some()
-    }
-
-    /// Returns whether the page of `gpa` is RAM and holds `bytes`.
-    ///
-    /// # Panics
-    ///
-    /// If `bytes` is not as long as a page.
-    #[must_use]
-    pub fn page_equals(&self, gpa: u64, bytes: &[u8]) -> bool {
-        self.page(gpa).is_some_and(|page| page.equals(bytes))
     }
 
     /// Registers a vCPU for code invalidations. `kicker` interrupts its runs.

@@ -2,8 +2,9 @@
 //! host. This adapter adds the memory access checks that apply to a user-mode program.
 
 use iced_x86::{Instruction, OpKind, Register};
-use x86_dbt::native::{
-    FxState, NativeIo, NativeMemory, NativeOp, NativeOutcome, NativeUnit, x87_opcode,
+use x86_dbt::FxState;
+use x86_dbt::internal::native::{
+    NativeIo, NativeMemory, NativeOp, NativeOutcome, NativeUnit, x87_opcode,
 };
 
 use x86_oracle::case::{CODE, DATA, Event, Mode, Outcome, PAGE, STACK, State, Subject};

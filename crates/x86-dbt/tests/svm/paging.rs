@@ -3,7 +3,7 @@
 use iced_x86::code_asm::*;
 
 use x86_dbt::Msr;
-use x86_dbt::nested::NestedWalks;
+use x86_dbt::internal::nested::NestedWalks;
 
 use super::*;
 use crate::common::CODE;

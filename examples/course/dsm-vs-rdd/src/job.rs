@@ -96,9 +96,9 @@ pub(crate) fn shuffles(size: Size) -> Result<(usize, usize)> {
         let start = links.map_values(|_| 1.0);
         let ranks =
             (0..size.rounds).fold(start, |ranks, _| round(links, &ranks, size.partitions()));
-        let wide = |rdd: &Arc<rdd::lineage::Lineage>| {
+        let wide = |rdd: &Arc<rdd::internal::lineage::Lineage>| {
             let all = rdd.dependencies().iter();
-            all.filter(|d| matches!(d, rdd::lineage::Dependency::Wide(_)))
+            all.filter(|d| matches!(d, rdd::internal::lineage::Dependency::Wide(_)))
                 .count()
         };
         ranks.lineage().ancestry().iter().map(wide).sum()

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, debian};
 use machine::Machine;
-use machine::x86_dbt::nested::{ExitCost, NestedWalkCounters, NestedWalks};
+use machine::x86_dbt::internal::nested::{ExitCost, NestedWalkCounters, NestedWalks};
 
 use crate::kinds::Kind;
 use crate::levels::CpuVendor;

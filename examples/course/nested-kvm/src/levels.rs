@@ -3,7 +3,7 @@
 //! kvm-intel (`arch/x86/kvm/vmx/vmx.c`) intercept.
 
 use clap::ValueEnum;
-use machine::x86_dbt::nested::Sensitive;
+use machine::x86_dbt::internal::nested::Sensitive;
 
 /// The CPU vendor, which determines the virtualization extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

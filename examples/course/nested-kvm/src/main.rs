@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
-use machine::x86_dbt::nested::NestedWalks;
+use machine::x86_dbt::internal::nested::NestedWalks;
 
 use guest::Hypervisor;
 use kinds::Kind;

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use comfy_table::{CellAlignment, Table, presets};
 use example_support::bars;
-use machine::x86_dbt::nested::{ExitCost, NestedWalkCounters, Sensitive};
+use machine::x86_dbt::internal::nested::{ExitCost, NestedWalkCounters, Sensitive};
 use serde::Serialize;
 
 use crate::kinds::Kind;

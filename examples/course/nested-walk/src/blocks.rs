@@ -3,7 +3,7 @@
 //! L0 is the hypervisor on the hardware, L1 the hypervisor that is its guest, and L2 L1's guest.
 
 use comfy_table::{Table, presets};
-use guest_paging::nested::{ControlBlock, ControlBlocks, STATE_WORDS, Shadowing};
+use nested_walk::control::{ControlBlock, ControlBlocks, STATE_WORDS, Shadowing};
 
 /// The events of the example, by their bit in [`ControlBlock::exits_on`].
 const EVENTS: [&str; 3] = ["interrupt", "CPUID", "HLT"];

@@ -1,7 +1,7 @@
 //! The cost of a nested hypervisor on Arm, by the registers that it uses: which accesses trap.
 
 use comfy_table::{CellAlignment, Table, presets};
-use guest_paging::nested::{El2Access, El2Register, NestedSupport};
+use nested_walk::el2::{El2Access, El2Register, NestedSupport};
 
 /// Register accesses for one exit of the nested hypervisor's guest, from the exit to the next
 /// entry. The hypervisor has separate tables for each guest and for itself.

@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use rdd::scheduler::{
-    Action, AttemptId, Event, JobId, Limits, Pool, Scheduler, SchedulingMode, StageId, StagePlan,
-    WorkerId,
+use rdd::executor::SchedulingMode;
+use rdd::internal::scheduler::{
+    Action, AttemptId, Event, JobId, Limits, Pool, Scheduler, StageId, StagePlan, WorkerId,
 };
 
 /// Number of jobs. They arrive at a rate that keeps four of five workers busy on average. One of

@@ -21,7 +21,7 @@ use comfy_table::{Table, presets};
 
 use distances::Distance;
 use jobs::{Job, Load};
-use rdd::scheduler::SchedulingMode;
+use rdd::executor::SchedulingMode;
 use simulation::Sum;
 use threads::Measured;
 

@@ -7,7 +7,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use rdd::scheduler::{Action, AttemptId, Event, Limits, Scheduler, StageId, StagePlan, WorkerId};
+use rdd::internal::scheduler::{
+    Action, AttemptId, Event, Limits, Scheduler, StageId, StagePlan, WorkerId,
+};
 
 /// The sum of `numbers` on a number of workers that is a power of two.
 #[derive(Clone, Copy, Debug)]

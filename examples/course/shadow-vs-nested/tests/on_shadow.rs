@@ -7,7 +7,7 @@ use guest_paging::shadow::Config;
 use linux_guests::debian::{self, Files};
 use linux_guests::{Flavour, initramfs};
 use machine::replay::Replay;
-use machine::x86_dbt::mmu::ShadowError;
+use machine::x86_dbt::internal::mmu::ShadowError;
 use machine::{Machine, greeting};
 use test_support::require;
 

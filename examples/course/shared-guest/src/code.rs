@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use machine::x86_dbt::Ram;
-use machine::x86_dbt::mmu::RemoteCode;
+use machine::x86_dbt::internal::mmu::RemoteCode;
 
 use crate::link::{Link, Message};
 

@@ -2,11 +2,10 @@
 
 use arbitrary::{Result, Unstructured};
 use rdd::JobError;
-use rdd::block::Block;
-use rdd::runner::Job;
-use rdd::scheduler::{
-    Action, Event, Failure, JobId, Limits, Pool, Scheduler, SchedulingMode, WorkerId,
-};
+use rdd::executor::SchedulingMode;
+use rdd::internal::block::Block;
+use rdd::internal::runner::Job;
+use rdd::internal::scheduler::{Action, Event, Failure, JobId, Limits, Pool, Scheduler, WorkerId};
 
 use super::workers::Workers;
 use crate::Reached;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use arbitrary::{Result, Unstructured};
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
-use x86_dbt::nested::NestedWalks;
+use x86_dbt::internal::nested::NestedWalks;
 use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, SavedCpu, State, Vendor};
 
 use super::Devices;

@@ -160,7 +160,7 @@ fn disk_works_as_trait_object() {
 /// A direct header, then a table that is longer than the queue and has empty buffers throughout.
 #[test]
 fn request_may_mix_descriptors_and_contain_empty_buffers() {
-    use virtio_blk::virtqueue::descriptor::{INDIRECT, NEXT, SplitDescriptor, WRITE};
+    use virtio_blk::virtqueue::internal::descriptor::{INDIRECT, NEXT, SplitDescriptor, WRITE};
     use virtio_blk::virtqueue::testing;
 
     const TABLE: u64 = 0x8000;

@@ -474,7 +474,7 @@ fn concurrent_control_command_is_executed_or_causes_a_new_kick() {
 
 #[test]
 fn empty_buffers_are_returned_without_a_frame() {
-    use virtio_net::virtqueue::descriptor::{SplitDescriptor, WRITE};
+    use virtio_net::virtqueue::internal::descriptor::{SplitDescriptor, WRITE};
     use virtio_net::virtqueue::testing;
 
     let memory = memory();

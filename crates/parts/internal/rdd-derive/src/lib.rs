@@ -43,7 +43,7 @@ fn expand(mut input: DeriveInput) -> Result<TokenStream> {
     let mut with_lifetime = input.generics.clone();
     with_lifetime.params.insert(0, parse_quote!('de));
     let (parameters_with_lifetime, ..) = with_lifetime.split_for_impl();
-    let serde = quote!(::rdd::__derive::serde);
+    let serde = quote!(::rdd::internal::derive::serde);
     let result = quote!(::core::result::Result);
     Ok(quote! {
         const _: () = {
@@ -78,7 +78,7 @@ fn expand(mut input: DeriveInput) -> Result<TokenStream> {
                     if #serde::Serializer::is_human_readable(&to) {
                         __InFile::serialize(self, to)
                     } else {
-                        ::rdd::__derive::serialize_marked(self, to)
+                        ::rdd::internal::derive::serialize_marked(self, to)
                     }
                 }
             }
@@ -93,7 +93,7 @@ fn expand(mut input: DeriveInput) -> Result<TokenStream> {
                     if #serde::Deserializer::is_human_readable(&from) {
                         __InFile::deserialize(from)
                     } else {
-                        ::rdd::__derive::deserialize_marked(from)
+                        ::rdd::internal::derive::deserialize_marked(from)
                     }
                 }
             }
@@ -114,7 +114,7 @@ fn for_each_column(data: &Data) -> Option<TokenStream> {
     Some(quote! {
         #[inline]
         fn for_each_column(
-            __columns: &mut impl ::rdd::__derive::Columns<Self>,
+            __columns: &mut impl ::rdd::internal::derive::Columns<Self>,
         ) -> ::core::option::Option<()> {
             #(__columns.next(|__row| &__row.#names, |__row| &mut __row.#names)?;)*
             ::core::option::Option::Some(())
@@ -135,10 +135,18 @@ fn remote_definition(input: &DeriveInput, form: Form) -> Result<DeriveInput> {
     };
     copy.attrs = vec![
         parse_quote!(
-            #[derive(::rdd::__derive::serde::Serialize, ::rdd::__derive::serde::Deserialize)]
+            #[derive(
+                ::rdd::internal::derive::serde::Serialize,
+                ::rdd::internal::derive::serde::Deserialize
+            )]
         ),
         parse_quote!(
-            #[serde(crate = "::rdd::__derive::serde", remote = #path, rename = #name, bound = "")]
+            #[serde(
+                crate = "::rdd::internal::derive::serde",
+                remote = #path,
+                rename = #name,
+                bound = ""
+            )]
         ),
     ];
     match &mut copy.data {

@@ -7,7 +7,7 @@ use kvm_bindings::{
     KVM_X86_SHADOW_INT_STI, kvm_debugregs, kvm_dtable, kvm_regs, kvm_segment, kvm_sregs,
     kvm_vcpu_events,
 };
-use x86_dbt::mmu::SavedTlb;
+use x86_dbt::internal::mmu::SavedTlb;
 use x86_dbt::{Msr, Registers, SavedCpu, Segment, State, TableRegister, VectorState};
 
 use crate::Foreign;

@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use crate::stubs::Exit as StubExit;
 use x86_dbt::debug::StopReason;
-use x86_dbt::native::UserContext;
+use x86_dbt::internal::native::UserContext;
 use x86_dbt::{Checkpoint, Cpu, ExitReason, Isolated, State, Vector};
 
 /// The results of comparing native runs with the emulator.

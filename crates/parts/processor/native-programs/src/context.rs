@@ -1,7 +1,7 @@
 //! Converts user-mode registers between the emulator and a stub.
 
 use crate::stubs::{Context, Selectors};
-use x86_dbt::native::UserContext;
+use x86_dbt::internal::native::UserContext;
 
 pub(crate) fn to_stub(user: &UserContext) -> Context {
     Context {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::stubs::OneProcessor;
 use pc_platform::{NativeTime, Platform};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::native::{UserContext, UserStops, UserUnfit};
+use x86_dbt::internal::native::{UserContext, UserStops, UserUnfit};
 use x86_dbt::{Cpu, ExitReason};
 
 use crate::backoff::{Backoffs, StackPage};
@@ -152,7 +152,7 @@ impl NativePrograms {
 
     /// Like [`Cpu::resume`], but runs programs natively where profitable. Such runs never repeat
     /// exactly, so this also turns on
-    /// [`set_speculative_walks`](x86_dbt::mmu::Mmu::set_speculative_walks).
+    /// [`set_speculative_walks`](x86_dbt::internal::mmu::Mmu::set_speculative_walks).
     pub fn resume<P>(&mut self, cpu: &mut Cpu, platform: &mut P, budget: u64) -> ExitReason
     where
         P: Platform + NativeTime,

@@ -15,7 +15,7 @@ use std::time::Instant;
 use crate::stubs::{FILES_MAX, Stub, StubError};
 use x86_dbt::Cpu;
 use x86_dbt::guest_paging::x86::spec::{ACCESSED, ADDRESS, DIRTY, NO_EXECUTE, PRESENT, WRITE};
-use x86_dbt::native::UserChanges;
+use x86_dbt::internal::native::UserChanges;
 
 use crate::cost::CostTracker;
 use crate::files::MemoryFiles;

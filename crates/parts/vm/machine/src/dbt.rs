@@ -12,12 +12,10 @@ use std::time::{Duration, Instant};
 
 use pc_board::{Board, Chipset, TSC_HZ};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::cpuid::RandomSource;
-use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC};
-use x86_dbt::jit::TranslationStore;
-use x86_dbt::jit::TranslatorCounters;
-use x86_dbt::mmu::{PagingObserver, TlbCounters};
-use x86_dbt::nested::SvmCounters;
+use x86_dbt::cpuid::{ECX_TSC_DEADLINE, ECX_X2APIC, EDX_APIC, RandomSource};
+use x86_dbt::internal::mmu::{PagingObserver, TlbCounters};
+use x86_dbt::internal::nested::SvmCounters;
+use x86_dbt::jit::{TranslationStore, TranslatorCounters};
 use x86_dbt::{Counters, Cpu, Cpuid, Features, Registers, Segment, State, TableRegister, Vendor};
 
 use crate::memory::for_each_chunk;
@@ -264,7 +262,11 @@ impl DbtEngine {
     /// If [shadow paging](Self::set_shadow_paging) is on.
     pub fn with_direct(mut self, after: u64) -> Result<Self, DirectError> {
         let shadow = self.processors.bsp_mut().mmu().shadow_config();
-        assert!(shadow.is_none(), "{}", x86_dbt::mmu::ShadowError::Native);
+        assert!(
+            shadow.is_none(),
+            "{}",
+            x86_dbt::internal::mmu::ShadowError::Native
+        );
         let plan = NativeConfig {
             memory: self.ram.clone(),
             has_v3: self.processors.bsp_mut().vector_state().is_some(),

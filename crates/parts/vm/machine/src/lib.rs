@@ -71,7 +71,7 @@ pub mod devices {
 pub mod engines {
     pub use native_programs::{prepare_memory, stubs};
     pub use pc_board::memory::ResidentMemory;
-    pub use x86_dbt::mmu::PagingObserver;
+    pub use x86_dbt::internal::mmu::PagingObserver;
 
     pub use crate::choice::Decision;
     pub use crate::dbt::{
@@ -95,7 +95,7 @@ pub mod iommu {
         AssignError, AssignedConfig, AssignedCounts, AssignedDevice, CONFIGURATION, DeviceMemory,
         DmaRange, IommuConfig, NoMemory, Signalling,
     };
-    pub use vtd::iotlb::IotlbCounters;
+    pub use vtd::IotlbCounters;
     pub use vtd::{Capabilities, Counters, Features};
 }
 

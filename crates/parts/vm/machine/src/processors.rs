@@ -10,7 +10,7 @@ use native_programs::NativePrograms;
 use pc_board::{Board, Chipset};
 use serde::{Deserialize, Serialize};
 use x86_dbt::debug::StopReason;
-use x86_dbt::nested::{SvmState, VmxState};
+use x86_dbt::internal::nested::{SvmState, VmxState};
 use x86_dbt::{Cpu, ExitReason, InvalidState, NativeTime, Platform, SavedCpu, State, VectorState};
 
 pub(crate) use parallel::Workers;

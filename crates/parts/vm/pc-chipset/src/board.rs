@@ -39,7 +39,7 @@ use pc_devices::{AcpiPm, BootTimer, Button, DebugConsole, DebugExit, Mc146818};
 #[cfg(doc)]
 use pc_platform::{Clock, Mmio};
 #[cfg(feature = "iommu")]
-use vtd::{Counters, iotlb::IotlbCounters};
+use vtd::{Counters, IotlbCounters};
 
 use crate::devices::Com1;
 #[cfg(feature = "iommu")]

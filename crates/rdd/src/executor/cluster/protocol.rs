@@ -250,7 +250,7 @@ impl Gateway {
     /// # Errors
     ///
     /// If the connection fails, or the gateway rejects the request.
-    pub fn attach(address: &str, session: u64) -> io::Result<Self> {
+    pub(crate) fn attach(address: &str, session: u64) -> io::Result<Self> {
         Self::connect(address)?.in_session(session)
     }
 

@@ -30,7 +30,7 @@ use crate::exec::views::Nested;
 use crate::memory::ram::Ram;
 
 /// The method that translates a nested guest's physical addresses while page walks are
-/// [measured](crate::nested::Nested::measure_walks).
+/// [measured](crate::internal::nested::Nested::measure_walks).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NestedWalks {

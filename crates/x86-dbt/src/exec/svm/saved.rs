@@ -67,7 +67,7 @@ impl SvmState {
 
     /// Returns the guest-physical address of the current guest's VMCB.
     #[must_use]
-    pub fn vmcb(&self) -> Option<u64> {
+    pub(crate) fn vmcb(&self) -> Option<u64> {
         self.guest.as_ref().map(|guest| guest.vmcb)
     }
 }

@@ -27,7 +27,7 @@ const READ_CR8: u32 = codes::READ_CR0 + 8;
 const WRITE_CR8: u32 = codes::WRITE_CR0 + 8;
 
 /// Instructions that would unconditionally exit to an L0 hypervisor, for
-/// [`SvmCounters`](crate::nested::SvmCounters).
+/// [`SvmCounters`](crate::internal::nested::SvmCounters).
 const UNCONDITIONAL_EXITS: [(u32, u32); 7] = [
     (codes::CPUID, reasons::CPUID),
     (codes::HLT, reasons::HLT),

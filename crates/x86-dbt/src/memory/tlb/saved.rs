@@ -41,13 +41,13 @@ pub struct SavedTranslation(u64, u64);
 impl SavedTranslation {
     /// Returns the linear page.
     #[must_use]
-    pub fn linear(self) -> u64 {
+    pub(crate) fn linear(self) -> u64 {
         self.0 & PAGE_MASK
     }
 
     /// Returns the guest-physical page.
     #[must_use]
-    pub fn gpa(self) -> u64 {
+    pub(crate) fn gpa(self) -> u64 {
         self.1 & PAGE_MASK
     }
 }

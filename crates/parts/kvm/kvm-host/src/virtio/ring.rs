@@ -7,8 +7,8 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use virtio_pci::virtqueue::descriptor::RawDescriptor;
 use virtio_pci::virtqueue::ring::Area;
+use virtio_pci::virtqueue::ring::RawDescriptor;
 use virtio_pci::virtqueue::{ActiveConfig, Fault, GuestRing, Layout, Ring};
 use vm_memory::GuestMemory;
 

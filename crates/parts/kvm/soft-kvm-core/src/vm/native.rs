@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use native_programs::{HugePages, NativePrograms};
 use vm_memory::GuestMemoryMmap;
-use x86_dbt::native::UserStops;
+use x86_dbt::internal::native::UserStops;
 use x86_dbt::{Cpu, ExitReason, InterruptSource, NativeTime};
 
 use crate::sys::clock::now;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::stubs::{Context, Exit as StubExit, Selectors, StubError};
-use x86_dbt::native::{UserContext, UserUnfit};
+use x86_dbt::internal::native::{UserContext, UserUnfit};
 use x86_dbt::{Cpu, ExitReason};
 
 use super::{NativePlatform, NativePrograms};

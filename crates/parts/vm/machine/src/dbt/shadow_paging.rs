@@ -1,12 +1,12 @@
 //! Running the guest on shadow page tables.
 
 use x86_dbt::guest_paging::shadow::Config;
-use x86_dbt::mmu::ShadowError;
+use x86_dbt::internal::mmu::ShadowError;
 
 use super::DbtEngine;
 
 impl DbtEngine {
-    /// Enables [shadow paging](x86_dbt::mmu::Mmu::set_shadow_paging) with `config`. With `None`,
+    /// Enables [shadow paging](x86_dbt::internal::mmu::Mmu::set_shadow_paging) with `config`. With `None`,
     /// the guest's page tables are used directly. This setting is not stored in snapshots, and
     /// restoring a snapshot does not change it.
     ///

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use x86_dbt::Cpu;
 use x86_dbt::debug::StopReason;
-use x86_dbt::nested::SvmCounters;
+use x86_dbt::internal::nested::SvmCounters;
 
 use super::Machine;
 use crate::dbt::{DbtCost, SliceOutcome};

@@ -17,7 +17,7 @@ use pc_chipset::{
 use pc_platform::{Clock, InterruptSource, Mmio, MsrAnswer, NativeTime, PortIo, SteadyTsc};
 use pci_config::MsiMessage;
 #[cfg(feature = "iommu")]
-use vtd::{Counters, iotlb::IotlbCounters};
+use vtd::{Counters, IotlbCounters};
 
 use super::Board;
 

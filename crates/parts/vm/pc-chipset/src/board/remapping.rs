@@ -52,7 +52,7 @@ impl Remapping {
         )
     }
 
-    pub(crate) fn counters(&self) -> (vtd::Counters, vtd::iotlb::IotlbCounters) {
+    pub(crate) fn counters(&self) -> (vtd::Counters, vtd::IotlbCounters) {
         self.unit
             .with_unit(|unit, _| (unit.counters(), unit.iotlb_counters()))
     }

@@ -4,8 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use virtqueue::descriptor::RawDescriptor;
-use virtqueue::ring::Area;
+use virtqueue::ring::{Area, RawDescriptor};
 use virtqueue::{ActiveConfig, ConfigError, Fault, GuestRing, HostRing, Ring};
 
 use super::bus_memory::BusMemory;

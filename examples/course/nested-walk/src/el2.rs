@@ -97,3 +97,20 @@ impl El2Register {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_backed_registers_reduce_traps() {
+        let trapping = |support| {
+            let all = El2Register::ALL.into_iter();
+            all.filter(move |register| register.access(support) == El2Access::Traps)
+                .count()
+        };
+        assert_eq!(trapping(NestedSupport::None), 0);
+        assert_eq!(trapping(NestedSupport::Traps), 9);
+        assert_eq!(trapping(NestedSupport::Memory), 2);
+    }
+}

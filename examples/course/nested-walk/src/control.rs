@@ -87,11 +87,6 @@ impl ControlBlocks {
         }
     }
 
-    /// Returns a mutable reference to L1's VMCS for L2 (VMCS1-2).
-    pub fn nested_mut(&mut self) -> &mut ControlBlock {
-        &mut self.nested
-    }
-
     /// Handles an L2 exit. `event` is a bit number in [`ControlBlock::exits_on`]. If L1 intercepts
     /// the event, returns the host state from VMCS1-2 with which L1 resumes.
     pub fn exit(
@@ -142,3 +137,62 @@ impl ControlCounters {
 
 /// Number of words in the guest state and in the host state of a `ControlBlock`.
 pub const STATE_WORDS: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_blocks_compose_and_reflect_exits() {
+        let own = ControlBlock {
+            guest_state: [1; 8],
+            host_state: [2; 8],
+            exits_on: 0b0011,
+            nested_root: 0x1000,
+            tsc_offset: 5,
+        };
+        let nested = ControlBlock {
+            guest_state: [3; 8],
+            host_state: [4; 8],
+            exits_on: 0b0110,
+            nested_root: 0x2000,
+            tsc_offset: 7,
+        };
+        let mut blocks = ControlBlocks::new(own, nested, Shadowing::Memory);
+        let hardware = ControlBlock {
+            guest_state: [3; 8],
+            host_state: [2; 8],
+            exits_on: 0b0111,
+            nested_root: 0x3000,
+            tsc_offset: 12,
+        };
+        assert_eq!(blocks.compose(0x3000), hardware);
+        assert_eq!(blocks.exit(0, [9; 8]), None, "level 0 alone asked for it");
+        assert_eq!(blocks.exit(2, [8; 8]), Some([4; 8]));
+        assert_eq!(blocks.compose(0x3000).guest_state, [8; 8]);
+        assert_eq!(
+            (blocks.counters().nested_exits, blocks.counters().reflected),
+            (2, 1)
+        );
+    }
+
+    #[test]
+    fn vmcs_shadowing_reduces_exits() {
+        // Model an L1 handler for CPUID that accesses 11 VMCS fields. It costs 13 exits if the
+        // accesses trap, and 2 if they do not.
+        let operations = [Operation::Field; 11];
+        let exits = |shadowing| {
+            let block = ControlBlock {
+                exits_on: 1,
+                ..ControlBlock::default()
+            };
+            let mut blocks = ControlBlocks::new(ControlBlock::default(), block, shadowing);
+            assert!(blocks.exit(0, [0; 8]).is_some());
+            blocks.count_l1_exits(&operations);
+            blocks.counters().exits_per_nested_exit()
+        };
+        assert_eq!(exits(Shadowing::Trapping), 13);
+        assert_eq!(exits(Shadowing::ShadowVmcs), 2);
+        assert_eq!(exits(Shadowing::Memory), 2);
+    }
+}
