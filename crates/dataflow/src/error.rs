@@ -4,7 +4,8 @@ pub(crate) mod restore_error;
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The failure of a task, which ends the run. The next run resumes from the last snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +78,7 @@ pub(crate) fn warn(text: &str) {
 pub(crate) fn warn_once(text: String) {
     const TEXTS_MAX: usize = 1_000;
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = PRINTED.lock();
     if printed.len() < TEXTS_MAX && !printed.contains(&text) {
         warn(&text);
         printed.insert(text);

@@ -10,9 +10,10 @@ pub(crate) mod recognition;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 use crate::error::warn_once;
@@ -132,24 +133,24 @@ impl SharedInput {
 
     /// Registers what a task has restored. All tasks do so before the first listing.
     pub(crate) fn join(&self, task: u32, splits: RestoredSplits, lister: impl FnOnce() -> Lister) {
-        lock(&self.restored).insert(task, splits);
+        self.restored.lock().insert(task, splits);
         if !self.is_remote {
-            lock(&self.lister).get_or_insert_with(lister);
+            self.lister.lock().get_or_insert_with(lister);
         }
     }
 
     pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
-        lock(&self.progress)
+        self.progress.lock()
     }
 
     /// Returns the newest listing. If the lister runs in this process, it first lists the splits
     /// unless it has done so before and its interval has not passed at `now`.
     pub(crate) fn listing(&self, now: Time) -> Result<Option<Arc<Listing>>, TaskError> {
-        let has_listing = lock(&self.listing).is_some();
+        let has_listing = self.listing.lock().is_some();
         let lister = if has_listing {
-            self.lister.try_lock().ok()
+            self.lister.try_lock()
         } else {
-            Some(lock(&self.lister))
+            Some(self.lister.lock())
         };
         if let Some(mut lister) = lister
             && let Some(lister) = lister.as_mut()
@@ -157,17 +158,17 @@ impl SharedInput {
         {
             self.list(lister)?;
         }
-        Ok(lock(&self.listing).clone())
+        Ok(self.listing.lock().clone())
     }
 
     fn list(&self, lister: &mut Lister) -> Result<(), TaskError> {
-        lister.restore(std::mem::take(&mut lock(&self.restored)));
+        lister.restore(std::mem::take(&mut self.restored.lock()));
         // This must be read before the listing begins. See `Listing::floor`.
         let floor = self.progress().latest;
         let listing = lister.list(floor)?;
         self.progress().has_several_splits |= listing.splits.len() > 1;
         let has_first_cursors = listing.number == 1 && listing.has_first_cursors();
-        *lock(&self.listing) = Some(Arc::new(listing));
+        *self.listing.lock() = Some(Arc::new(listing));
         self.has_first_cursors
             .fetch_or(has_first_cursors, Ordering::Relaxed);
         Ok(())
@@ -207,7 +208,7 @@ impl Inputs {
     /// Lists the splits of one source, whether or not that is due.
     pub(crate) fn list_source(&self, source: u32) -> Result<(), TaskError> {
         if let Some(input) = self.of(source)
-            && let Some(lister) = &mut *lock(&input.lister)
+            && let Some(lister) = &mut *input.lister.lock()
         {
             input.list(lister)?;
         }
@@ -219,7 +220,7 @@ impl Inputs {
         let mut news = News::new();
         for (source, input) in self.0.iter() {
             let progress = input.progress().clone();
-            let listing = lock(&input.listing).clone().filter(|_| !input.is_remote);
+            let listing = input.listing.lock().clone().filter(|_| !input.is_remote);
             let current = (progress.clone(), listing.as_ref().map(|it| it.number));
             let before = told.0.insert(*source, current.clone()).unwrap_or_default();
             if before != current {
@@ -237,7 +238,7 @@ impl Inputs {
             };
             input.progress().merge(progress);
             if let Some(listing) = listing {
-                *lock(&input.listing) = Some(Arc::new(listing));
+                *input.listing.lock() = Some(Arc::new(listing));
             }
         }
     }
@@ -245,7 +246,7 @@ impl Inputs {
     /// Removes and returns what the tasks of this process have restored.
     #[cfg(feature = "processes")]
     pub(crate) fn take_restored(&self) -> Restored {
-        let take = |input: &SharedInput| std::mem::take(&mut *lock(&input.restored));
+        let take = |input: &SharedInput| std::mem::take(&mut *input.restored.lock());
         let inputs = self.0.iter();
         inputs.map(|(source, it)| (*source, take(it))).collect()
     }
@@ -255,7 +256,7 @@ impl Inputs {
     pub(crate) fn add_restored(&self, restored: Restored) {
         for (source, tasks) in restored {
             if let Some(input) = self.of(source) {
-                lock(&input.restored).extend(tasks);
+                input.restored.lock().extend(tasks);
             }
         }
     }
@@ -265,9 +266,4 @@ impl fmt::Debug for SharedInput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.progress.fmt(f)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning can be ignored, because a panic ends the job.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,10 +3,11 @@
 mod descriptor;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use chandy_lamport::manifest::Task as TaskId;
 use chandy_lamport::{Channel, Edge, KeyGroups};
+use parking_lot::Mutex;
 use schema_codec::SchemaError;
 
 use crate::body::message::Message;

@@ -1,7 +1,6 @@
 //! A thread-safe wrapper for sharing an adapter between vCPU threads and an I/O thread.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use vm_memory::GuestMemory;
 
 use crate::backend::{Backend, PollStatus};
@@ -195,9 +194,7 @@ impl<H: Host> SharedE1000<H> {
     /// Locks the adapter and updates its clock, so that register writes start timers at the current
     /// time.
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Ignore poisoning: a panic in a VMM callback can corrupt a frame, but leaves the adapter
-        // usable.
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         inner.nic.advance(self.host.now());
         inner
     }

@@ -26,9 +26,9 @@ mod spill_directory;
 #[cfg(feature = "threads")]
 pub(crate) mod threads;
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 
 use crate::plan::job::JobError;
@@ -36,7 +36,6 @@ use crate::scheduler::Scheduler;
 pub use crate::scheduler::SchedulingMode;
 use crate::storage::output::Output;
 use crate::storage::task::TaskError;
-use crate::sync::locked;
 pub(crate) use active_job::{
     AccumulatorUpdates, ActiveJob, Command, Completion, Task, TaskFailure, TaskOutput,
 };
@@ -88,21 +87,21 @@ pub(crate) struct ExecutorStats {
 
 impl ExecutorStats {
     pub(crate) fn counters(&self) -> RunCounters {
-        *locked(&self.counts)
+        *self.counts.lock()
     }
 
     pub(crate) fn count(&self, change: impl FnOnce(&mut RunCounters)) {
-        change(&mut locked(&self.counts));
+        change(&mut self.counts.lock());
     }
 
     pub(crate) fn not_deterministic(&self) -> Vec<NotDeterministic> {
-        locked(&self.nondeterministic).clone()
+        self.nondeterministic.lock().clone()
     }
 
     /// Records that an output of `operator` differed when it was recomputed.
     pub(crate) fn record_nondeterministic(&self, operator: &str, partition: usize) {
         self.count(|counts| counts.not_deterministic += 1);
-        locked(&self.nondeterministic).push(NotDeterministic {
+        self.nondeterministic.lock().push(NotDeterministic {
             operator: operator.to_owned(),
             partition,
         });

@@ -22,7 +22,6 @@ mod plan;
 mod row;
 mod scheduler;
 mod storage;
-mod sync;
 mod warning;
 
 #[cfg(feature = "csv")]

@@ -2,11 +2,12 @@
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use indicatif::ProgressBar;
 use linux_guests::initramfs::READY;
 use linux_guests::output;
+use parking_lot::{Mutex, MutexGuard};
 use qemu_compat::Chardev;
 
 use crate::kernel_log::KernelMessages;
@@ -238,7 +239,7 @@ impl Console {
     }
 
     fn state(&self) -> MutexGuard<'_, ConsoleState> {
-        self.all.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock()
     }
 }
 

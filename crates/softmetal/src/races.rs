@@ -15,13 +15,13 @@ use std::collections::HashSet;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
 use indicatif::{ProgressBar, ProgressStyle};
 use linux_guests::output::{self, complain};
+use parking_lot::Mutex;
 use race_finder::{Finding, Kernel};
 
 use crate::config::Config;
@@ -85,7 +85,7 @@ impl Shared {
         if subjects.is_empty() {
             subjects.push(finding.key(kernel));
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let is_new = subjects.iter().all(|sign| !known.contains(sign));
         known.extend(subjects);
         is_new
@@ -93,7 +93,7 @@ impl Shared {
 
     /// Forgets a finding, so that it is reported if it occurs again.
     fn forget_finding(&self, finding: &Finding, kernel: &Kernel) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         known.remove(&finding.key(kernel));
     }
 
@@ -160,10 +160,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
                 shared.instructions.load(Ordering::Relaxed) as f64 / 1e9,
                 shared.cpu_time_us.load(Ordering::Relaxed) as f64 / 1e6
             ));
-            let coverage = shared
-                .coverage
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let coverage = shared.coverage.lock();
             if let Some(text) = coverage.describe() {
                 complain(text);
             }

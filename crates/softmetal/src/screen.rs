@@ -1,12 +1,13 @@
 //! `--screen`: a screenshot at the end of the run.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use machine::Board;
 use machine::devices::virtio_gpu;
 use machine::kernel::{Ram, Screen};
+use parking_lot::Mutex;
 use qemu_compat::write_png;
 
 use crate::description::DeviceSet;
@@ -36,11 +37,11 @@ impl Screenshot {
         };
         let screen = devices.framebuffer.map(|screen| (screen, ram.clone()));
         linux_guests::output::can_write(Some(&path))?;
-        let at_end = Arc::default();
+        let at_end = Arc::new(Mutex::new(None));
         let (kept, status) = (Arc::clone(&at_end), status.clone());
         board.watch_graphics(move |card| {
             if status.exit_code().is_some() {
-                let mut kept = lock(&kept);
+                let mut kept = kept.lock();
                 *kept = kept.take().or_else(|| card.last_picture());
             }
         });
@@ -53,7 +54,7 @@ impl Screenshot {
 
     pub(crate) fn write(&self, board: &Board) -> Result<()> {
         let Some((screen, ram)) = &self.screen else {
-            let picture = lock(&self.at_end).take();
+            let picture = self.at_end.lock().take();
             let now = || board.graphics()?.last_picture();
             let picture = picture.or_else(now);
             let picture = picture.context(
@@ -74,10 +75,4 @@ impl Screenshot {
             &pixels,
         )?)
     }
-}
-
-fn lock(
-    picture: &Mutex<Option<virtio_gpu::Picture>>,
-) -> std::sync::MutexGuard<'_, Option<virtio_gpu::Picture>> {
-    picture.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -5,10 +5,11 @@ use std::fs;
 use std::io;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 use signal_hook::iterator::{Signals, SignalsInfo};
@@ -83,7 +84,7 @@ pub(crate) fn postpone_deadline(until: Instant) {
 }
 
 fn postponed() -> MutexGuard<'static, Option<Instant>> {
-    POSTPONED.lock().unwrap_or_else(PoisonError::into_inner)
+    POSTPONED.lock()
 }
 
 /// Makes termination signals end the process immediately, until the next call of [`pending`].
@@ -159,7 +160,7 @@ fn typed() -> MutexGuard<'static, Typed> {
         last: None,
         is_pending: false,
     });
-    TYPED.lock().unwrap_or_else(PoisonError::into_inner)
+    TYPED.lock()
 }
 
 /// Starts the thread that handles signals. Only the first call has an effect.

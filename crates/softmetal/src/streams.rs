@@ -2,14 +2,15 @@
 //! status.
 
 use std::io::{self, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Result;
 use linux_guests::initramfs::Streams;
 use machine::Board;
 use machine::devices::{SerialPort, VirtioSlot, VirtioTerminal};
 use machine::kernel::Ram;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::config::{ConsoleArg, StreamsArg};
 use crate::console::{Channel, Console};
@@ -241,7 +242,7 @@ impl GuestStatus {
     }
 
     fn state(&self) -> MutexGuard<'_, StatusState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

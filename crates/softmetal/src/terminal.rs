@@ -8,11 +8,12 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use linux_guests::initramfs::{Streams, WindowSize};
 use linux_guests::output;
+use parking_lot::{Mutex, MutexGuard};
 use rustix::termios::{LocalModes, SpecialCodeIndex, tcgetattr};
 use signal_hook::consts::SIGINT;
 
@@ -146,7 +147,7 @@ impl Terminal {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

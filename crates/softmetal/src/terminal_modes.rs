@@ -4,8 +4,8 @@
 //! run's modes for those that it must restore.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
@@ -28,7 +28,7 @@ struct Change {
 /// Puts the terminal into `mode`, unless it is already. Returns `false` if the terminal belongs to
 /// another job or run.
 pub(crate) fn enter(terminal: impl AsFd, mode: RawMode) -> bool {
-    let mut change = lock();
+    let mut change = CHANGE.lock();
     let (true, Ok(current)) = (is_in_foreground(&terminal), tcgetattr(&terminal)) else {
         return false;
     };
@@ -62,7 +62,7 @@ pub(crate) fn restore() {
 
 /// Restores the modes, and keeps other threads from changing them until `action` returns.
 pub(crate) fn restore_during(action: impl FnOnce()) {
-    let mut change = lock();
+    let mut change = CHANGE.lock();
     // A shell that has moved this job to the background has set its own modes.
     if let Some(change) = change.take_if(|change| is_in_foreground(&change.terminal)) {
         let _ = tcsetattr(change.terminal, OptionalActions::Now, &change.original);
@@ -72,7 +72,8 @@ pub(crate) fn restore_during(action: impl FnOnce()) {
 
 /// Whether a line feed needs a carriage return before it.
 pub(crate) fn is_output_raw() -> bool {
-    lock()
+    CHANGE
+        .lock()
         .as_ref()
         .is_some_and(|change| !change.mode.translates_output)
 }
@@ -83,10 +84,7 @@ pub(crate) fn is_marked(modes: &Termios) -> bool {
         && !modes.local_modes.contains(LocalModes::ICANON)
 }
 
-fn lock() -> MutexGuard<'static, Option<Change>> {
-    static CHANGE: Mutex<Option<Change>> = Mutex::new(None);
-    CHANGE.lock().unwrap_or_else(PoisonError::into_inner)
-}
+static CHANGE: Mutex<Option<Change>> = Mutex::new(None);
 
 /// An end-of-line character that no keyboard sends. It has no effect without line editing.
 const MARK: u8 = 0xfe;

@@ -5,10 +5,11 @@
 
 use std::collections::VecDeque;
 use std::ops::{Deref, Range};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Waker;
 use std::{fmt, io, mem};
 
+use parking_lot::{Mutex, MutexGuard};
 use vm_memory::{GuestMemory, Permissions};
 
 use crate::chain::byte_ranges;
@@ -86,7 +87,7 @@ impl<M: RequestMemory> RequestQueue<M> {
         &self,
         accepts: impl FnOnce(&Chain, &M::Pinned) -> bool,
     ) -> Option<Request<M>> {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         if state.is_stopped || state.abandoned.is_some() {
             return None;
         }
@@ -117,13 +118,13 @@ impl<M> RequestQueue<M> {
         struct Batch<'q, M>(&'q RequestQueue<M>);
         impl<M> Drop for Batch<'_, M> {
             fn drop(&mut self) {
-                let mut state = self.0.lock();
+                let mut state = self.0.0.state.lock();
                 state.batches -= 1;
                 unlock_and_wake(state);
             }
         }
 
-        self.lock().batches += 1;
+        self.0.state.lock().batches += 1;
         let _batch = Batch(self);
         work()
     }
@@ -131,12 +132,8 @@ impl<M> RequestQueue<M> {
     /// Returns the number of requests that the device holds, including cancelled ones.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        let state = self.lock();
+        let state = self.0.state.lock();
         state.held + state.cancelled
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -162,12 +159,12 @@ impl<M> RequestQueue<M> {
     }
 
     pub(crate) fn set_waker(&self, waker: Waker) {
-        self.lock().waker = waker;
+        self.0.state.lock().waker = waker;
     }
 
     /// Cancels the requests of an earlier queue, if the transport has replaced it with `queue`.
     pub(crate) fn attach<R>(&self, queue: &DeviceQueue<R>) {
-        let earlier = self.lock().queue_serial.replace(queue.serial);
+        let earlier = self.0.state.lock().queue_serial.replace(queue.serial);
         if earlier != Some(queue.serial) {
             self.reset();
         }
@@ -176,7 +173,7 @@ impl<M> RequestQueue<M> {
     /// Makes the chains in the ring available to the device, and enables kicks. Returns whether the
     /// device can pop a request. This also ends a stop.
     pub(crate) fn fill<R: Ring>(&self, queue: &mut DeviceQueue<R>) -> Result<bool, QueueError> {
-        let state = &mut *self.lock();
+        let state = &mut *self.0.state.lock();
         state.is_stopped = false;
         // The loop is bounded by the queue size, because nothing is published while it runs.
         while let Some(chain) = state.chains.pop(queue)? {
@@ -190,7 +187,7 @@ impl<M> RequestQueue<M> {
         &self,
         queue: &mut DeviceQueue<R>,
     ) -> Result<Notify, QueueError> {
-        let state = &mut *self.lock();
+        let state = &mut *self.0.state.lock();
         state.is_publish_due = false;
         for (chain, written) in state.completed.drain(..) {
             // The chain and its length have been checked, and `flush` reports a fault of the ring.
@@ -212,20 +209,20 @@ impl<M> RequestQueue<M> {
 
     /// Returns whether there are completions that no batch defers, or a stop that must be ended.
     pub(crate) fn needs_serving(&self) -> bool {
-        let state = self.lock();
+        let state = self.0.state.lock();
         state.is_stopped || state.batches == 0 && state.is_publish_due
     }
 
     /// Keeps the device from popping requests until the next [`fill`](Self::fill).
     pub(crate) fn stop(&self) {
-        self.lock().is_stopped = true;
+        self.0.state.lock().is_stopped = true;
     }
 
     /// Stops the queue, returns the chains that the device has not popped to the ring, and
     /// publishes those that it has completed. To stop the queue's DMA, the transport calls this
     /// after each wake-up, while the queue [is draining](Self::is_draining).
     pub(crate) fn drain<R: Ring>(&self, queue: &mut DeviceQueue<R>) -> Result<Notify, QueueError> {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.is_stopped = true;
         while let Some(chain) = state.available.pop_back() {
             state.chains.put_back(queue, chain);
@@ -245,14 +242,14 @@ impl<M> RequestQueue<M> {
 
     /// Returns whether requests from before a reset or a stop may still access guest memory.
     pub(crate) fn is_draining(&self) -> bool {
-        let state = self.lock();
+        let state = self.0.state.lock();
         state.cancelled > 0 || state.is_stopped && state.held > 0
     }
 
     /// Returns the buffers of the requests that have been popped and not yet published.
     #[cfg(all(feature = "vhost-user-backend", target_os = "linux"))]
     pub(crate) fn popped_buffers(&self) -> Vec<crate::Segment> {
-        let state = self.lock();
+        let state = self.0.state.lock();
         let first_available = state.available.front();
         let end = first_available.map_or(u64::MAX, |chain| state.chains.sequence(chain));
         let records = state.chains.records.iter();
@@ -264,7 +261,7 @@ impl<M> RequestQueue<M> {
 
     /// Forgets all chains, and cancels the requests that the device holds.
     pub(crate) fn reset(&self) {
-        let state = &mut *self.lock();
+        let state = &mut *self.0.state.lock();
         mem::replace(&mut state.chains, InFlight::new()).cancel();
         state.available.clear();
         state.completed.clear();
@@ -354,7 +351,7 @@ impl<M: RequestMemory> Request<M> {
     /// Returns the request if a later one has been popped and not put back. Complete it instead.
     pub fn put_back(mut self) -> Result<(), Self> {
         let queue = self.queue.clone();
-        let mut state = queue.lock();
+        let mut state = queue.0.state.lock();
         if self.is_cancelled() {
             drop(state);
             return Ok(());
@@ -406,7 +403,7 @@ impl<M: RequestMemory> Drop for Request<M> {
         // Pages must be dirty, and the IOMMU released, before the transport can confirm a stop.
         self.iovecs.clear();
         self.queue.0.memory.release(pinned, chain.writable());
-        let mut state = self.queue.lock();
+        let mut state = self.queue.0.state.lock();
         state.spare_iovecs.push(mem::take(&mut self.iovecs));
         if chain.is_cancelled() {
             state.cancelled -= 1;

@@ -10,13 +10,12 @@ mod missing_memory;
 use std::fs::File;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{
-    Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLockReadGuard, RwLockWriteGuard, Weak,
-};
+use std::sync::{Arc, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 use std::{fmt, io, mem, thread};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use vhost_user_backend::{VringRwLock, VringState, VringStateGuard, VringStateMutGuard, VringT};
 use virtio_queue::Error as VirtioQueueError;
 use vm_memory::{GuestMemoryAtomic, GuestMemoryBackend, GuestMemoryMmap};
@@ -145,12 +144,12 @@ impl<B: VringBitmap> Vring<B> {
     #[must_use]
     pub fn pop(&self) -> Option<Request<B>> {
         if !self.0.is_ported.load(Ordering::Relaxed) {
-            let mut life_cycle = self.0.lock();
+            let mut life_cycle = self.0.life_cycle.lock();
             self.0.is_ported.store(true, Ordering::Relaxed);
             (life_cycle.error).take_if(|error| *error == VringError::IncompletePort);
         }
         self.0.pop_available().or_else(|| {
-            let has_requests = self.0.lock().fill();
+            let has_requests = self.0.life_cycle.lock().fill();
             has_requests.then(|| self.0.pop_available())?
         })
     }
@@ -168,7 +167,7 @@ impl<B: VringBitmap> Vring<B> {
     /// backend. Call this before `pop`, or the ring assumes neither `VIRTIO_F_RING_PACKED` nor
     /// `VIRTIO_F_IN_ORDER`, and logs a warning. Repeating the call has no effect.
     pub fn set_features(&self, features: u64) {
-        self.0.lock().set_features(features);
+        self.0.life_cycle.lock().set_features(features);
     }
 
     /// Returns whether the front end has disabled, stopped or left the ring, or the ring waits for
@@ -180,14 +179,14 @@ impl<B: VringBitmap> Vring<B> {
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.0.is_told_of_stops.store(true, Ordering::Relaxed);
-        self.0.lock().is_stopping()
+        self.0.life_cycle.lock().is_stopping()
     }
 
     /// If requests use memory that the front end is removing, waits until the device has returned
     /// all its requests. Call this in the backend's `update_memory`, whose return confirms the
     /// removal. First return the requests that wait for input or need the backend's lock.
     pub fn drain_removed_memory(&self) {
-        let mut life_cycle = self.0.lock();
+        let mut life_cycle = self.0.life_cycle.lock();
         if !life_cycle.take_removed_memory() {
             if life_cycle.is_active() {
                 // The driver does not kick for the requests that the device has just put back.
@@ -211,7 +210,7 @@ impl<B: VringBitmap> Vring<B> {
     /// the framework then only disables the ring. If the device still holds requests at that
     /// point, finish their I/O before returning.
     pub fn reset(&self) {
-        self.0.lock().forget_ring();
+        self.0.life_cycle.lock().forget_ring();
     }
 
     /// Returns the number of requests that the device holds, including cancelled ones.
@@ -223,16 +222,11 @@ impl<B: VringBitmap> Vring<B> {
     /// Returns the error that has stopped the ring, until the front end restarts it.
     #[must_use]
     pub fn error(&self) -> Option<VringError> {
-        self.0.lock().error
+        self.0.life_cycle.lock().error
     }
 }
 
 impl<B: VringBitmap> Shared<B> {
-    fn lock(&self) -> Locked<'_, B> {
-        let life_cycle = self.life_cycle.lock();
-        life_cycle.unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Pops the oldest available request, unless it must wait for the memory of its buffers.
     fn pop_available(&self) -> Option<Request<B>> {
         let request = self.requests.pop_if(|chain, map| {
@@ -248,10 +242,7 @@ impl<B: VringBitmap> Shared<B> {
     /// `false` if the device has returned none for `timeout`. The ring must not be active.
     fn drain<'s>(&self, mut life_cycle: Locked<'s, B>, timeout: Duration) -> (Locked<'s, B>, bool) {
         while !life_cycle.drain() {
-            let waited = self.returned.wait_timeout(life_cycle, timeout);
-            let result;
-            (life_cycle, result) = waited.unwrap_or_else(PoisonError::into_inner);
-            if result.timed_out() {
+            if self.returned.wait_for(&mut life_cycle, timeout).timed_out() {
                 let is_drained = life_cycle.drain();
                 return (life_cycle, is_drained);
             }
@@ -285,7 +276,7 @@ impl<B: VringBitmap> Shared<B> {
     }
 
     fn disable(&self) -> Locked<'_, B> {
-        let mut life_cycle = self.lock();
+        let mut life_cycle = self.life_cycle.lock();
         if !mem::replace(&mut life_cycle.is_enabled, false) {
             return life_cycle;
         }
@@ -313,7 +304,7 @@ impl<B: VringBitmap> Shared<B> {
 
 impl<B: VringBitmap> framework::ThreadEnd for Shared<B> {
     fn thread_ended(&self, thread: FrameworkThread) {
-        let mut life_cycle = self.lock();
+        let mut life_cycle = self.life_cycle.lock();
         match thread {
             FrameworkThread::Connection => life_cycle.disconnect(),
             FrameworkThread::Worker if life_cycle.is_disconnected => {}
@@ -328,7 +319,7 @@ struct Publisher<B: VringBitmap>(Weak<Shared<B>>);
 impl<B: VringBitmap> Wake for Publisher<B> {
     fn wake(self: Arc<Self>) {
         if let Some(shared) = self.0.upgrade() {
-            let mut life_cycle = shared.lock();
+            let mut life_cycle = shared.life_cycle.lock();
             // The front end may have copied the memory of a ring that is not active, so only a
             // message that it is still waiting for may publish there.
             if life_cycle.is_active() {
@@ -402,7 +393,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
 
     fn get_mut(&self) -> RwLockWriteGuard<'_, VringState<Memory<B>>> {
         // The framework never calls this, so the caller is a handler for `virtio-queue`.
-        let mut life_cycle = self.0.lock();
+        let mut life_cycle = self.0.life_cycle.lock();
         if !self.0.is_ported.load(Ordering::Relaxed) {
             life_cycle.fail(VringError::IncompletePort);
         }
@@ -424,7 +415,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     /// Returns whether a request can be popped.
     fn enable_notification(&self) -> Result<bool, VirtioQueueError> {
         // A handler that repeats until this is `false` would keep the missing memory from arriving.
-        Ok(self.0.lock().fill() && !self.0.missing_memory.is_retry_scheduled())
+        Ok(self.0.life_cycle.lock().fill() && !self.0.missing_memory.is_retry_scheduled())
     }
 
     /// Does nothing, because the ring disables kicks while it reads chains.
@@ -439,7 +430,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
 
     fn set_enabled(&self, enabled: bool) {
         if enabled {
-            self.0.enable(self.0.lock());
+            self.0.enable(self.0.life_cycle.lock());
         } else {
             drop(self.0.disable());
         }
@@ -448,14 +439,14 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
 
     fn set_queue_info(&self, table: u64, avail: u64, used: u64) -> Result<(), VirtioQueueError> {
         framework::check_addresses(&mut self.0.settings.get_mut(), [table, avail, used])?;
-        self.0.lock().set_addresses([table, avail, used]);
+        self.0.life_cycle.lock().set_addresses([table, avail, used]);
         Ok(())
     }
 
     /// Returns the ring's position. If the ring has been stopped, this first waits until the device
     /// has returned its requests.
     fn queue_next_avail(&self) -> u16 {
-        let mut life_cycle = self.0.lock();
+        let mut life_cycle = self.0.life_cycle.lock();
         if !life_cycle.is_ready {
             life_cycle = self.0.drain_fully(life_cycle);
             let base = life_cycle.next_avail();
@@ -466,7 +457,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
 
     fn set_queue_next_avail(&self, base: u16) {
         // A front end that reconnects to the same daemon has not stopped the ring.
-        self.0.lock().restart(base);
+        self.0.life_cycle.lock().restart(base);
         self.0.settings.set_queue_next_avail(base);
     }
 
@@ -477,12 +468,15 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn queue_used_idx(&self) -> Result<u16, VirtioQueueError> {
-        let area = self.0.lock().device_area();
+        let area = self.0.life_cycle.lock().device_area();
         framework::used_index(&self.0.memory, area.ok_or(VirtioQueueError::QueueNotReady)?)
     }
 
     fn set_queue_size(&self, size: u16) {
-        self.0.lock().configure(|config| config.size = size);
+        self.0
+            .life_cycle
+            .lock()
+            .configure(|config| config.size = size);
         // The size of a packed ring need not be a power of two, which `virtio-queue` would refuse.
         if size.is_power_of_two() {
             self.0.settings.set_queue_size(size);
@@ -490,19 +484,19 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn set_queue_event_idx(&self, enabled: bool) {
-        (self.0.lock()).configure(|config| config.features.event_idx = enabled);
+        (self.0.life_cycle.lock()).configure(|config| config.features.event_idx = enabled);
         self.0.settings.set_queue_event_idx(enabled);
     }
 
     fn set_queue_ready(&self, ready: bool) {
-        self.0.lock().set_ready(ready);
+        self.0.life_cycle.lock().set_ready(ready);
         self.0.settings.set_queue_ready(ready);
     }
 
     fn set_kick(&self, file: Option<File>) {
         // The earlier eventfd stays in the framework's `epoll` for as long as the front end has it,
         // so it must not stay readable. The kick keeps the read from blocking.
-        let is_reconnecting = self.0.lock().is_disconnected;
+        let is_reconnecting = self.0.life_cycle.lock().is_disconnected;
         if is_reconnecting && self.0.missing_memory.kick() {
             let _ = self.0.settings.read_kick();
         }
@@ -515,7 +509,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
                 Arc::<Shared<B>>::downgrade(&self.0),
             );
         }
-        self.0.lock().set_kick(file.is_some());
+        self.0.life_cycle.lock().set_kick(file.is_some());
         self.0.missing_memory.set_kick(duplicate(file.as_ref()));
         // The driver does not kick again for requests that are already in the ring.
         self.0.missing_memory.kick();
@@ -529,7 +523,7 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
                 Arc::<Shared<B>>::downgrade(&self.0),
             );
         }
-        if self.0.lock().is_disconnected {
+        if self.0.life_cycle.lock().is_disconnected {
             // The front end may have given the same eventfd to another daemon. It cannot be taken
             // out of the framework's `epoll`, which reports it until that daemon has read it.
             thread::park_timeout(FOREIGN_KICK_PAUSE);
@@ -544,12 +538,12 @@ impl<B: VringBitmap> VringT<Memory<B>> for Vring<B> {
     }
 
     fn set_call(&self, file: Option<File>) {
-        self.0.lock().set_call(duplicate(file.as_ref()));
+        self.0.life_cycle.lock().set_call(duplicate(file.as_ref()));
         self.0.settings.set_call(file);
     }
 
     fn set_err(&self, file: Option<File>) {
-        self.0.lock().error_eventfd = file;
+        self.0.life_cycle.lock().error_eventfd = file;
     }
 }
 

@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use vm_memory::GuestMemory;
 
 use crate::{DmaMemory, Event, InvalidState, Pasid, Scope, SourceId, Unit, UnitState};
@@ -96,7 +97,7 @@ impl<M: GuestMemory> SharedUnit<M> {
     where
         M: Clone,
     {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let requester = inner.unit.requesters.attach(source_id, pasid);
         DmaMemory::new(self.clone(), &inner.memory, requester)
     }
@@ -108,14 +109,14 @@ impl<M: GuestMemory> SharedUnit<M> {
     /// dropped. To free unplugged memory, replace the `DmaMemory` with a new one; a queue takes it
     /// with `set_ring`. The `DmaMemory` of an `AsyncServer` keeps only the map that it began with.
     pub fn set_memory(&self, memory: M) {
-        let inner = &mut *self.lock();
+        let inner = &mut *self.0.lock();
         inner.memory = memory;
         inner.unit.requesters.memory_replaced();
     }
 
     /// Reads registers; see [`Unit::read`].
     pub fn read(&self, offset: u64, data: &mut [u8]) {
-        self.lock().unit.read(offset, data);
+        self.0.lock().unit.read(offset, data);
     }
 
     /// Writes registers, and passes the resulting events to the handler; see [`Unit::write`].
@@ -133,7 +134,7 @@ impl<M: GuestMemory> SharedUnit<M> {
     /// access can complete an invalidation and change the state.
     #[must_use]
     pub fn state(&self) -> UnitState {
-        self.lock().unit.state()
+        self.0.lock().unit.state()
     }
 
     /// Restores a saved state. Guest memory must be restored first.
@@ -146,7 +147,7 @@ impl<M: GuestMemory> SharedUnit<M> {
     ///
     /// Fails for the same reasons as [`Unit::restore`]. On failure, the unit is unchanged.
     pub fn restore(&self, state: &UnitState) -> Result<(), InvalidState> {
-        let inner = &mut *self.lock();
+        let inner = &mut *self.0.lock();
         inner
             .unit
             .replace(Unit::restore(inner.unit.capabilities, state)?);
@@ -165,7 +166,7 @@ impl<M: GuestMemory> SharedUnit<M> {
     ///
     /// Panics if `work` replaces the unit, which would leave devices with stale translations.
     pub fn with_unit<T>(&self, work: impl FnOnce(&mut Unit, &M) -> T) -> T {
-        let inner = &mut *self.lock();
+        let inner = &mut *self.0.lock();
         let result = work(&mut inner.unit, &inner.memory);
         let is_same = inner.unit.requesters.is_shared;
         assert!(
@@ -180,10 +181,6 @@ impl<M: GuestMemory> SharedUnit<M> {
     #[cold]
     pub(crate) fn resume(&self) {
         self.with_unit(Unit::process);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner<M>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

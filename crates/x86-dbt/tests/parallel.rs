@@ -2,11 +2,11 @@
 //!
 //! The litmus tests use the standard names from the x86-TSO literature.
 
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use crate::common::{Guest, TestPlatform, assembled, long_mode_state};
 use iced_x86::code_asm::*;
+use parking_lot::Mutex;
 use vm_memory::{Bytes, GuestAddress, GuestMemoryMmap};
 use x86_dbt::{Cpu, Cpuid, ExitReason, Features, Ram, Vendor};
 
@@ -121,7 +121,7 @@ fn run_concurrently(engine: Engine, bodies: &[Body<'_>]) -> (GuestMemoryMmap, Ve
     // Run only one race at a time. The vCPUs spin at each barrier, and can only race if they are on
     // host cores simultaneously.
     static CORES: Mutex<()> = Mutex::new(());
-    let _cores = CORES.lock().unwrap_or_else(PoisonError::into_inner);
+    let _cores = CORES.lock();
     let time_slice = match engine {
         Engine::Translated => 20_000,
         Engine::Interpreted | Engine::Checked => 2_500,

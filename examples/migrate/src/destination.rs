@@ -3,7 +3,7 @@
 use std::io;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use linux_guests::output::say;
 use live_migration::linux::{Channel, DestinationVmm, End, GuestRam, Receiver};
 use live_migration::{Accepts, Config, Layout, Section};
 use machine::engines::{Engine, HotCode, Pretranslator};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::engine::EngineArg;
 use crate::guest::Guest;
@@ -38,7 +39,7 @@ struct DestinationSide {
 
 impl DestinationSide {
     fn report(&self) -> MutexGuard<'_, ReceiveReport> {
-        self.came.lock().unwrap_or_else(PoisonError::into_inner)
+        self.came.lock()
     }
 
     /// Announces the guest on the network, so that its frames are sent to this host. This takes a

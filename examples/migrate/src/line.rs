@@ -4,8 +4,8 @@ use std::fmt;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use clap::Args;
 use linux_guests::output::say;
 use live_migration::linux::Channel;
 use live_migration::sealed::Secret;
+use parking_lot::Mutex;
 use rustix::process::{Signal, getpid, kill_process};
 
 /// The faults that this side injects into its link. Positions are counted over all connections, in
@@ -144,7 +145,7 @@ impl Line {
         }
         if faults.cut_at == Some(Point::HandOver) && !self.0.is_cut.swap(true, Ordering::Relaxed) {
             say("the link is cut");
-            if let Some(stream) = &*lock(&self.0.stream) {
+            if let Some(stream) = &*self.0.stream.lock() {
                 // The connection may already be closed.
                 let _ = stream.shutdown(Shutdown::Both);
             }
@@ -152,7 +153,7 @@ impl Line {
     }
 
     fn counting_stream(&self, stream: &TcpStream) -> io::Result<Counted> {
-        *lock(&self.0.stream) = Some(stream.try_clone()?);
+        *self.0.stream.lock() = Some(stream.try_clone()?);
         Ok(Counted {
             stream: stream.try_clone()?,
             line: self.clone(),
@@ -166,7 +167,7 @@ impl Line {
             return length;
         };
         let length = length.min(PIECE);
-        let mut idle_at = lock(&self.0.idle_at);
+        let mut idle_at = self.0.idle_at.lock();
         let now = Instant::now();
         if let Some(wait) = idle_at.checked_duration_since(now) {
             thread::sleep(wait);
@@ -224,10 +225,6 @@ impl Read for Counted {
         let length = self.stream.read(bytes)?;
         self.line.admit_bytes_or_cut(&self.stream, length)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn channel(

@@ -10,13 +10,14 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
 use machine::devices::{Section, StateError};
 use machine::network::{Tap, Wire};
+use parking_lot::Mutex;
 
 /// Network options for the guest.
 #[derive(Clone, Debug, Default, Args)]
@@ -155,7 +156,7 @@ impl HostLink {
     /// dropped, because they were either meant for other hosts or also delivered to the guest at
     /// the source.
     pub(crate) fn announce(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.read();
         state.arrivals = Arrivals::default();
         state.announce(self.mac);
@@ -165,7 +166,7 @@ impl HostLink {
     /// Resumes the guest's network after a failed migration, and delivers the frames that arrived
     /// during the pause.
     pub(crate) fn resume_at_source(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.arrivals.is_known_elsewhere = false;
         state.announce(self.mac);
         state.repeats = REPEATS;
@@ -174,7 +175,7 @@ impl HostLink {
     /// The frames for the guest that arrived since it was paused, for
     /// [`inject_arrivals`](Self::inject_arrivals) at the destination.
     pub(crate) fn frames_since_pause(&self) -> Vec<u8> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for frame in state.read() {
             state.arrivals.keep_if_missed(frame, self.mac);
         }
@@ -183,11 +184,7 @@ impl HostLink {
 
     /// Delivers the frames that arrived at the source, before those that arrive here.
     pub(crate) fn inject_arrivals(&self, arrivals: &[u8]) {
-        self.lock().arrivals.extend_from_bytes(arrivals);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().arrivals.extend_from_bytes(arrivals);
     }
 }
 
@@ -253,11 +250,11 @@ impl Arrivals {
 
 impl Wire for HostLink {
     fn send(&mut self, frame: &[u8], now: u64) {
-        self.lock().tap.send(frame, now);
+        self.state.lock().tap.send(frame, now);
     }
 
     fn advance(&mut self, now: u64, frames: &mut VecDeque<Vec<u8>>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.repeats > 0 && Instant::now() >= state.repeat_at {
             state.announce(self.mac);
             state.repeats -= 1;
@@ -268,11 +265,11 @@ impl Wire for HostLink {
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        self.lock().tap.next_deadline()
+        self.state.lock().tap.next_deadline()
     }
 
     fn resume(&mut self, now: u64) {
-        self.lock().tap.resume(now);
+        self.state.lock().tap.resume(now);
     }
 
     /// Saves no state, because the destination has its own connection to the same network.

@@ -3,9 +3,9 @@
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use fjall::{UserKey, UserValue};
+use parking_lot::Mutex;
 
 /// The overwritten values that an incremental snapshot still needs. The thread that updates the
 /// tree saves them, and the thread that writes the snapshot files takes them.
@@ -28,14 +28,10 @@ impl OldValues {
         }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, SavedValues> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Removes and returns the value that `key` had when the snapshot was taken. Returns
     /// `Some(None)` if the key did not exist then, and `None` if its value may not have been saved.
     pub(super) fn take(&self, key: &[u8]) -> Option<Option<UserValue>> {
-        let mut values = self.lock();
+        let mut values = self.0.lock();
         match values.by_key.remove(key) {
             None if values.is_partial => None,
             Some(value) => {
@@ -47,7 +43,7 @@ impl OldValues {
     }
 
     fn save_old_value(&self, key: &UserKey, value: &[u8]) {
-        let mut values = self.lock();
+        let mut values = self.0.lock();
         match values.free_bytes.checked_sub(size(key, value)) {
             Some(free_bytes) => {
                 values.free_bytes = free_bytes;
@@ -104,7 +100,7 @@ impl OldValueSets {
             .iter()
             .filter_map(|increment| increment.values.upgrade())
         {
-            values.lock().is_partial = true;
+            values.0.lock().is_partial = true;
         }
     }
 }

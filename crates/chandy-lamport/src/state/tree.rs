@@ -10,10 +10,10 @@ use core::ops::Range;
 use core::sync::atomic::{AtomicU64, Ordering};
 use std::fs;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use durable_files::FileLock;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, UserKey};
+use parking_lot::{Mutex, MutexGuard};
 use schema_codec::Encoder;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -354,9 +354,7 @@ where
     }
 
     fn key_encoder(&self) -> MutexGuard<'_, Encoder> {
-        // Ignore poisoning, because the schema stays valid if a key's `Serialize` implementation
-        // panics.
-        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+        self.keys.lock()
     }
 
     /// Inserts an entry, and rotates a full memtable on this thread. fjall would queue the rotation

@@ -6,12 +6,12 @@ use alloc::string::{String, ToString};
 use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use blocking_store::{BlockingStore, RuntimeHandle, optional};
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, Result};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Storage, StorageLock};
 use crate::SnapshotId;
@@ -52,7 +52,7 @@ struct Token(Mutex<Weak<Owner>>);
 
 impl Token {
     fn slot(&self) -> MutexGuard<'_, Weak<Owner>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -136,10 +136,7 @@ impl ObjectStorage {
             return Ok(());
         }
         let id = highest_snapshot_id(&[name.into()]);
-        let mut reserved = owner
-            .reserved
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut reserved = owner.reserved.lock();
         if reserved.last() >= Some(&id) {
             return Ok(());
         }

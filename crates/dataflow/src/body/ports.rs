@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use chandy_lamport::Channel;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::body::shares::Shares;
 use crate::input::{Inputs, SharedInput};
@@ -62,7 +63,7 @@ impl Ports {
     /// Registers this task as the writer of the output at `location`. Returns `false` if another
     /// task has already claimed it.
     pub(crate) fn claim(&self, location: &str) -> bool {
-        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut writers = self.writers.lock();
         *writers.entry(location.into()).or_insert(self.task) == self.task
     }
 
@@ -108,7 +109,7 @@ impl Ports {
     }
 
     pub(crate) fn lock_shares(&self) -> MutexGuard<'_, Shares> {
-        self.shares.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shares.lock()
     }
 
     /// Returns the error for a source that the program has set up wrongly.

@@ -23,10 +23,11 @@ pub use source::{KafkaPartition, KafkaSource, KafkaStart};
 pub use topic::KafkaTopic;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::message::BorrowedMessage;
@@ -55,7 +56,7 @@ fn warn_if_unused(config: &ClientConfig, name: &str, harmless: &[&str], remedy: 
         return;
     };
     let text = format!("a Kafka connector does not use {name}={value}. {remedy}");
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = PRINTED.lock();
     if printed.insert(text.clone()) {
         warn(&text);
     }

@@ -2,9 +2,10 @@
 
 use std::fmt::Display;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use chandy_lamport::SnapshotId;
+use parking_lot::Mutex;
 
 use crate::body::push::Push;
 use crate::body::{CapturedState, Emitter, RestoredState};
@@ -168,25 +169,19 @@ impl MemoryOutput {
     /// Returns the committed bytes.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<u8>> {
-        // Poisoning can be ignored. Each change happens within one method call, so a panic
-        // elsewhere leaves the buffer consistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().clone()
     }
 }
 
 impl Output for MemoryOutput {
     fn read_back(&mut self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        io::Read::read_exact(&mut self.lock().get(offset..).unwrap_or_default(), buffer)
+        io::Read::read_exact(&mut self.0.lock().get(offset..).unwrap_or_default(), buffer)
     }
 
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let offset = usize::try_from(offset).map_err(io::Error::other)?;
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         if offset > all.len() {
             return Err(too_short(all.len(), offset));
         }
@@ -198,7 +193,7 @@ impl Output for MemoryOutput {
 
     fn truncate(&mut self, length: u64) -> io::Result<()> {
         let length = usize::try_from(length).map_err(io::Error::other)?;
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         if length > all.len() {
             return Err(too_short(all.len(), length));
         }

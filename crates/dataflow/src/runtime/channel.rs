@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use chandy_lamport::Envelope;
+use parking_lot::Mutex;
 
 #[cfg(feature = "processes")]
 use super::connection::{Incoming, Outgoing};
@@ -33,7 +33,7 @@ impl Endpoint {
         match self {
             Self::BoundedQueue(local_channel) => local_channel.has_capacity(),
             #[cfg(feature = "processes")]
-            Self::Outgoing(outgoing) => lock(outgoing).has_capacity(),
+            Self::Outgoing(outgoing) => outgoing.lock().has_capacity(),
             #[cfg(feature = "processes")]
             Self::Incoming(_) | Self::Remote => false,
         }
@@ -48,7 +48,7 @@ impl Endpoint {
                 Ok(1)
             }
             #[cfg(feature = "processes")]
-            Self::Outgoing(outgoing) => lock(outgoing).push(envelope),
+            Self::Outgoing(outgoing) => outgoing.lock().push(envelope),
             #[cfg(feature = "processes")]
             Self::Incoming(_) | Self::Remote => unreachable!("a task sends to its own outputs"),
         }
@@ -58,7 +58,7 @@ impl Endpoint {
         match self {
             Self::BoundedQueue(local_channel) => Ok(local_channel.pop()),
             #[cfg(feature = "processes")]
-            Self::Incoming(incoming) => lock(incoming).pop(),
+            Self::Incoming(incoming) => incoming.lock().pop(),
             #[cfg(feature = "processes")]
             Self::Outgoing(_) | Self::Remote => Ok(None),
         }
@@ -68,7 +68,7 @@ impl Endpoint {
     pub(super) fn flush(&self) -> io::Result<bool> {
         match self {
             #[cfg(feature = "processes")]
-            Self::Outgoing(outgoing) => lock(outgoing).flush(),
+            Self::Outgoing(outgoing) => outgoing.lock().flush(),
             _ => Ok(false),
         }
     }
@@ -98,7 +98,7 @@ impl<T> BoundedQueue<T> {
     }
 
     pub(super) fn push(&self, element: T) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         queue.push_back(element);
         self.length.store(queue.len(), Ordering::Release);
     }
@@ -107,7 +107,7 @@ impl<T> BoundedQueue<T> {
         if self.length.load(Ordering::Acquire) == 0 {
             return None;
         }
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         let element = queue.pop_front();
         self.length.store(queue.len(), Ordering::Release);
         element
@@ -122,9 +122,4 @@ pub(super) fn connection_error(error: io::Error) -> TaskError {
         _ => error,
     };
     TaskError::io("communicating with another process")(cause)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning can be ignored, because a panic ends the job.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,7 +2,9 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// A TLS session whose handshake is complete. Both methods append to `out`.
 pub(super) trait Session: Debug + Send {
@@ -22,7 +24,7 @@ impl Cipher {
             return Ok(());
         };
         let plain = bytes.split_off(start);
-        let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut session = session.lock();
         session.encrypt(&plain, bytes)
     }
 
@@ -32,7 +34,7 @@ impl Cipher {
             out.extend_from_slice(received);
             return Ok(());
         };
-        let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut session = session.lock();
         session.decrypt(received, out)
     }
 }

@@ -5,13 +5,14 @@
 //! depends only on the agreed reads, and no input can build up a backlog.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chandy_lamport::savepoint::SavepointError;
 use chandy_lamport::{Envelope, Options, Protocol};
+use parking_lot::Mutex;
 
 use super::Replicated;
 use super::activity::Activity;
@@ -168,11 +169,7 @@ impl Replica {
             // Pause reading until the slowest replica has caught up.
             return Ok(false);
         }
-        // Poisoning can be ignored, because a replica that panicked under this lock had not yet
-        // appended to the log.
-        let mut batch_log = self.replicas.batch_log[task.number]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut batch_log = self.replicas.batch_log[task.number].lock();
         // Drop the entries that every live replica has consumed.
         while batch_log.first_index < slowest {
             batch_log.batches.pop_front();

@@ -2,11 +2,11 @@
 
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use chandy_lamport::recovery::plan;
 use chandy_lamport::{Manifest, Options, Schedule, Storage};
+use parking_lot::Mutex;
 
 use crate::restore::recovery::adapt_snapshot;
 use crate::task::Task;
@@ -26,7 +26,7 @@ pub(super) fn restore_tasks<S: Storage + Send>(
     let restores = plan(&manifest, schedule, job.key_groups(), &job.parallelism())?;
     let storage = Mutex::new(storage);
     let read = |name: &str| {
-        let storage = storage.lock().unwrap_or_else(PoisonError::into_inner);
+        let storage = storage.lock();
         storage.read(name).ok().flatten()
     };
     let next = AtomicUsize::new(0);

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Time;
 
@@ -222,9 +224,7 @@ impl TimingCounters {
     }
 
     fn lock_dropped(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        // Poisoning can be ignored, because each change is a single addition.
-        let dropped = self.0.dropped.lock();
-        dropped.unwrap_or_else(PoisonError::into_inner)
+        self.0.dropped.lock()
     }
 }
 

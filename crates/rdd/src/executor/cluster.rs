@@ -15,7 +15,7 @@ mod worker;
 mod worker_task;
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use crate::data::{RddId, ShuffleId};
 use crate::executor::{ExecutorStats, RunCounters};
@@ -23,8 +23,8 @@ use crate::plan::context::{Context, ContextId, Runner};
 use crate::plan::job::{Job, JobError};
 use crate::plan::replay::ReplayLog;
 use crate::storage::block::Block;
-use crate::sync::locked;
 use driver::Driver;
+use parking_lot::Mutex;
 use records::Stored;
 use worker::Worker;
 
@@ -118,7 +118,7 @@ fn open(address: &str) -> io::Result<(Arc<dyn Role>, u64)> {
     static SESSION: Mutex<Option<Session>> = Mutex::new(None);
 
     let gateway = protocol::parse_address(address)?;
-    let mut session = locked(&SESSION);
+    let mut session = SESSION.lock();
     let session = match &mut *session {
         Some(session) => session,
         none => none.insert(Session {

@@ -6,14 +6,14 @@
 //! digests of its map outputs.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 
 use crate::data::ShuffleId;
 use crate::plan::context::ContextId;
 use crate::scheduler::WorkerId;
-use crate::sync::locked;
 
 /// The output of a map task. `B` is the executor-specific handle to its blocks.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl<B> MapOutputTracker<B> {
         maps: usize,
         input_version: u64,
     ) -> MapOutputs<B> {
-        let mut outputs = locked(&self.0).get(&shuffle).cloned().unwrap_or_default();
+        let mut outputs = self.0.lock().get(&shuffle).cloned().unwrap_or_default();
         outputs.resize(maps, None);
         for output in &mut outputs {
             output.take_if(|output| output.input_version != input_version);
@@ -85,7 +85,7 @@ impl<B> MapOutputTracker<B> {
         previous: Option<&MapOutput<B>>,
         output: MapOutput<B>,
     ) -> MapOutput<B> {
-        let mut shuffles = locked(&self.0);
+        let mut shuffles = self.0.lock();
         let outputs = shuffles.entry(shuffle).or_default();
         outputs.resize(outputs.len().max(map + 1), None);
         let address = |output: &MapOutput<B>| output.blocks.as_ref().map(Arc::as_ptr);
@@ -98,7 +98,7 @@ impl<B> MapOutputTracker<B> {
     }
 
     pub(super) fn remove_lost(&self, is_lost: IsLost<'_, B>) {
-        for output in locked(&self.0).values_mut().flatten().flatten() {
+        for output in self.0.lock().values_mut().flatten().flatten() {
             output.drop_blocks_if(is_lost);
         }
     }
@@ -106,7 +106,7 @@ impl<B> MapOutputTracker<B> {
     /// Removes a shuffle from `context`, or from all contexts if `context` is `None`.
     #[cfg(feature = "threads")]
     pub(crate) fn remove(&self, context: Option<ContextId>, shuffle: ShuffleId) {
-        let mut shuffles = locked(&self.0);
+        let mut shuffles = self.0.lock();
         match context {
             Some(context) => drop(shuffles.remove(&(context, shuffle))),
             None => shuffles.retain(|(_, id), _| *id != shuffle),

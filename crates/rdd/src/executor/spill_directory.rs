@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{LazyLock, Mutex};
+use std::sync::LazyLock;
 use std::{fs, io};
 
 use durable_files::FileLock;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use twox_hash::XxHash3_64;
-
-use crate::sync::locked;
 
 const PREFIX: &str = "rdd-";
 const DATA: &str = "data";
@@ -50,7 +49,7 @@ impl SpillDirectory {
             _lock: lock.ok(),
             root,
         };
-        if locked(&CLEANED).insert(parent.to_owned()) {
+        if CLEANED.lock().insert(parent.to_owned()) {
             for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
                 // Another process may be removing the same directory.
                 let _ = directory.remove_if_abandoned(&entry);

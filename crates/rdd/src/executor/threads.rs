@@ -8,9 +8,9 @@ mod worker;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 
 use crate::data::{RddId, ShuffleId};
 use crate::executor::{
@@ -22,9 +22,9 @@ use crate::plan::job::{Job, JobError};
 use crate::scheduler::{Limits, SchedulingMode};
 use crate::storage::block::Block;
 use crate::storage::store::{BlockStore, StoredBlock};
-use crate::sync::locked;
 use driver::Driver;
 use job_selection::{JobScheduling, SharedPool};
+use parking_lot::Mutex;
 use worker::Worker;
 
 /// Options of [`Threads`].
@@ -199,7 +199,7 @@ impl Threads {
 
     /// Drops a persisted dataset from `context`, or from all contexts if `context` is `None`.
     fn remove_persisted(&self, context: Option<ContextId>, rdd: RddId) {
-        locked(&self.persisted).retain(|(owner, id, key)| {
+        self.persisted.lock().retain(|(owner, id, key)| {
             let matches = *id == rdd && context.is_none_or(|context| context == *owner);
             if matches {
                 self.store.unpersist(*key);

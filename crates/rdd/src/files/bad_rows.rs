@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::files::file_system::invalid_data;
@@ -14,7 +15,6 @@ use crate::plan::accumulator::Accumulator;
 use crate::plan::context::Context;
 use crate::plan::rdd::Rdd;
 use crate::storage::task::Halt;
-use crate::sync::locked;
 
 /// Counts the rows that readers have skipped, and finds them again. A row is counted once, even if
 /// several jobs read it.
@@ -81,7 +81,7 @@ impl BadRows {
     /// Returns the bad rows of all datasets that have been created with this counter, to save or
     /// examine them. Its actions read the input again, so any number of rows may be bad.
     pub fn rows(&self) -> Rdd<BadRow> {
-        let readers = locked(&self.readers);
+        let readers = self.readers.lock();
         let datasets = readers.iter().map(|find| find(&self.context));
         let all = datasets.reduce(|all, next| all.union(&next));
         all.unwrap_or_else(|| self.context.parallelize([], 1))
@@ -89,7 +89,7 @@ impl BadRows {
 
     /// Registers a reader. Its tasks pass their partition and their count to the returned function.
     pub(super) fn add_reader(&self, find: FindBadRows) -> impl Fn(usize, u64) + use<> {
-        let mut readers = locked(&self.readers);
+        let mut readers = self.readers.lock();
         let (reader, counts) = (readers.len(), self.counts.clone());
         readers.push(find);
         move |partition, count| counts.add([((reader, partition), count)].into())

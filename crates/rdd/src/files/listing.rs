@@ -7,7 +7,9 @@ use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::files::file_system::{ByteStream, Entry, FileSystem, Location, SaveOptions, Version};
 use crate::files::partition_columns::{self, PartitionColumn};
@@ -129,7 +131,7 @@ impl DeferredListing {
     }
 
     pub(crate) fn get(&self) -> Result<Arc<Listing>, TaskError> {
-        let mut result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut result = self.result.lock();
         if result.is_err() && self.may_retry {
             *result = list(&self.location).map(|files| Listing::new(&self.location, files).into());
         }

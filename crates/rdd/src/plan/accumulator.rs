@@ -5,12 +5,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use crate::data::Data;
 use crate::plan::context::Context;
 use crate::storage::block::{BlockError, decode, encode, try_encode};
-use crate::sync::locked;
 
 /// A shared variable that tasks add to and the driver reads: see [`Context::accumulator`].
 ///
@@ -58,7 +59,7 @@ impl Context {
         zero: T,
         merge: impl Fn(&mut T, T) + Send + Sync + 'static,
     ) -> Accumulator<T> {
-        let mut registered = locked(&self.accumulators().0);
+        let mut registered = self.accumulators().0.lock();
         let total = Arc::new(AccumulatorState {
             number: registered.len(),
             merge: Box::new(merge),
@@ -98,7 +99,7 @@ impl<T: Data> Accumulator<T> {
     /// With the thread executor, the total also includes the finished tasks of a running job,
     /// unless they read a shuffle and could therefore still be rolled back.
     pub fn value(&self) -> T {
-        locked(&self.0.value).clone()
+        self.0.value.lock().clone()
     }
 }
 
@@ -111,14 +112,14 @@ impl<T> Clone for Accumulator<T> {
 impl<T: std::fmt::Debug> std::fmt::Debug for Accumulator<T> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Accumulator")
-            .field(&*locked(&self.0.value))
+            .field(&*self.0.value.lock())
             .finish()
     }
 }
 
 impl<T> AccumulatorState<T> {
     fn add(&self, amount: T) {
-        (self.merge)(&mut locked(&self.value), amount);
+        (self.merge)(&mut self.value.lock(), amount);
     }
 }
 
@@ -206,11 +207,11 @@ pub(crate) struct CountedPartitions(Arc<Mutex<BTreeMap<PartitionKey, TaskKey>>>)
 impl CountedPartitions {
     /// Only the first task counts. It reports again only if an executor runs the job again.
     fn counts(&self, (partition, task): Usage) -> bool {
-        *locked(&self.0).entry(partition).or_insert(task) == task
+        *self.0.lock().entry(partition).or_insert(task) == task
     }
 
     pub(crate) fn contains(&self, partition: PartitionKey) -> bool {
-        locked(&self.0).contains_key(&partition)
+        self.0.lock().contains_key(&partition)
     }
 }
 
@@ -222,7 +223,7 @@ impl Accumulators {
     /// Returns whether any accumulator was updated from outside a task's thread since the last
     /// call.
     pub(crate) fn take_direct_updates(&self) -> bool {
-        let registered = locked(&self.0);
+        let registered = self.0.lock();
         let totals = registered.iter().filter_map(Weak::upgrade);
         totals.fold(false, |any, total| any | total.take_direct_update())
     }
@@ -230,7 +231,7 @@ impl Accumulators {
     /// Returns whether all updates target accumulators of this context. This compares addresses,
     /// because other contexts use the same indexes.
     pub(crate) fn contains_all(&self, counts: &TaskUpdates) -> bool {
-        let registered = locked(&self.0);
+        let registered = self.0.lock();
         counts
             .0
             .iter()
@@ -243,7 +244,7 @@ impl Accumulators {
         counts: &[u8],
         counted: &CountedPartitions,
     ) -> Result<TaskUpdates, BlockError> {
-        let registered = locked(&self.0).clone();
+        let registered = self.0.lock().clone();
         let mut updates = TaskUpdates::default();
         for (number, amount) in decode::<EncodedUpdate>(counts)? {
             if number == OF_PARTITION {

@@ -10,9 +10,10 @@ mod wrappers;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, Location, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
@@ -21,7 +22,6 @@ use crate::plan::accumulator::capture_updates;
 use crate::plan::job::JobError;
 use crate::plan::lineage::Lineage;
 use crate::plan::replay::ReplayLog;
-use crate::sync::locked;
 use digest::ResultDigest;
 
 /// Setting this environment variable to `0` disables the check.
@@ -160,7 +160,7 @@ impl ClosureChecks {
             state: Mutex::default(),
             divergence: OnceLock::new(),
         });
-        let mut closures = locked(&self.closures);
+        let mut closures = self.closures.lock();
         let mut id = (dataset, signature.to_owned(), 0);
         while closures
             .get(&id)
@@ -174,7 +174,7 @@ impl ClosureChecks {
 
     /// Returns the live closures that match `filter`, and forgets closures that have been dropped.
     fn select_closures(&self, filter: fn(&Closure) -> bool) -> Vec<(ClosureId, Arc<Closure>)> {
-        let mut closures = locked(&self.closures);
+        let mut closures = self.closures.lock();
         closures.retain(|_, closure| closure.strong_count() > 0);
         let live = closures
             .iter()
@@ -205,7 +205,7 @@ impl ClosureChecks {
             calls,
         } in samples
         {
-            let Some(closure) = locked(&self.closures).get(closure).and_then(Weak::upgrade) else {
+            let Some(closure) = self.closures.lock().get(closure).and_then(Weak::upgrade) else {
                 self.warn(location, "the driver has no such closure");
                 continue;
             };
@@ -240,7 +240,7 @@ impl ClosureChecks {
     }
 
     fn warn(&self, location: &str, cause: &str) {
-        let mut warned = locked(&self.warned);
+        let mut warned = self.warned.lock();
         if !warned.iter().any(|other| other == location) {
             warned.push(location.to_owned());
             eprintln!(
@@ -266,7 +266,7 @@ impl Closure {
     }
 
     fn add_sample(&self, hash: u64, arguments: Option<Vec<u8>>) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.bytes += arguments.as_ref().map_or(SAMPLED_BYTES, Vec::len);
         state.arguments.extend(arguments.map(|bytes| (hash, bytes)));
         if state.bytes >= SAMPLED_BYTES {
@@ -289,7 +289,7 @@ impl Closure {
     /// be comparable, because the driver sees only decoded arguments, which lack `#[serde(skip)]`
     /// fields.
     fn evaluate_samples(&self) -> Vec<(ByteBuf, ResultDigest)> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let (start, mut calls) = (Instant::now(), Vec::new());
         for arguments in std::mem::take(&mut state.arguments).into_values() {
             calls.extend(
@@ -318,7 +318,7 @@ impl Closure {
         if calls.is_empty() {
             return Verdict::Unknown("its arguments are too large, or a call cannot be repeated");
         }
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         for (arguments, expected) in calls {
             if state.spent >= DRIVER_BUDGET {
                 break;

@@ -3,7 +3,9 @@
 use std::any::type_name;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
 
 use crate::data::{Data, RddId, ShuffleId};
 use crate::plan::accumulator::Accumulators;

@@ -3,8 +3,9 @@
 use std::any::Any;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
+use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 
 use crate::data::{RddId, ShuffleId};
@@ -225,11 +226,7 @@ impl Lineage {
     }
 
     pub(crate) fn label(&self) -> String {
-        match &*self
-            .name
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
-        {
+        match &*self.name.lock() {
             Some(name) => format!("{} \"{name}\"", self.operator),
             None => self.operator.to_owned(),
         }

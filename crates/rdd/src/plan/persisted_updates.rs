@@ -8,14 +8,15 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::data::RddId;
 use crate::plan::accumulator::{Accumulators, CountedPartitions, TaskUpdates, capture_updates};
 use crate::scheduler::StageId;
 use crate::storage::block::{BlockError, decode, encode};
 use crate::storage::task::Halt;
-use crate::sync::locked;
 
 type PartitionId = (RddId, usize);
 /// A dataset's number, a partition, and its encoded updates.
@@ -63,7 +64,7 @@ impl PersistedUpdates {
         let result = run();
         let attempt = CURRENT_ATTEMPT.take().expect("set above");
         for (rdd, partition) in attempt.used {
-            let state = locked(&self.0);
+            let state = self.0.lock();
             if let Some(updates) = state.updates.get(&(rdd, partition)) {
                 let usage = ((rdd.0, partition), (task.0.0, task.1));
                 updates.copy().add_to_task(usage, &state.counted);
@@ -78,13 +79,13 @@ impl PersistedUpdates {
         bytes: &[u8],
         totals: &Accumulators,
     ) -> Result<TaskUpdates, BlockError> {
-        let counted = locked(&self.0).counted.clone();
+        let counted = self.0.lock().counted.clone();
         totals.decode(bytes, &counted)
     }
 
     /// Encodes the updates that a reader of `partition` skips.
     pub(crate) fn export(&self, partition: PartitionId) -> Vec<u8> {
-        let state = locked(&self.0);
+        let state = self.0.lock();
         let export = |skipped: &PartitionId| {
             let updates = state.updates.get(skipped)?;
             Some((skipped.0.0, skipped.1, updates.encode()))
@@ -105,17 +106,17 @@ impl PersistedUpdates {
         for (rdd, index, updates) in decode::<Exported>(bytes).ok()? {
             let source = (RddId(rdd), index);
             let updates = self.decode(&updates, totals).ok()?;
-            locked(&self.0).updates.insert(source, updates);
+            self.0.lock().updates.insert(source, updates);
             skipped.insert(source);
         }
-        locked(&self.0).skipped.insert(partition, skipped);
+        self.0.lock().skipped.insert(partition, skipped);
         Some(())
     }
 
     /// Ends a run of the job, and counts the partitions that no task has reported. After a failure
     /// they stay persisted, so no later job would compute them.
     pub(crate) fn end_run(&self) {
-        let state = take(&mut *locked(&self.0));
+        let state = take(&mut *self.0.lock());
         for ((rdd, partition), updates) in state.updates {
             if !state.counted.contains((rdd.0, partition)) {
                 updates.apply();
@@ -128,7 +129,7 @@ impl PersistedUpdates {
 pub(crate) fn record_read(partition: PartitionId) {
     CURRENT_ATTEMPT.with_borrow_mut(|attempt| {
         if let Some(Attempt { job, used }) = attempt {
-            used.extend(locked(&job.0).skipped.get(&partition).into_iter().flatten());
+            used.extend(job.0.lock().skipped.get(&partition).into_iter().flatten());
         }
     });
 }
@@ -147,7 +148,7 @@ pub(crate) fn record_updates(
         let attempt = attempt.as_mut().expect("checked above");
         let mut skipped = replace(&mut attempt.used, used_before);
         result?;
-        let mut state = locked(&attempt.job.0);
+        let mut state = attempt.job.0.lock();
         if !updates.is_empty() {
             state.updates.insert(partition, updates);
             skipped.insert(partition);

@@ -95,11 +95,7 @@ impl<T: Data> Rdd<T> {
     /// Sets the name that identifies the dataset in error messages and lineage graphs.
     #[must_use]
     pub fn set_name(self, name: &str) -> Self {
-        *self
-            .lineage
-            .name
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner) = Some(name.to_owned());
+        *self.lineage.name.lock() = Some(name.to_owned());
         self
     }
 

@@ -1,10 +1,10 @@
 //! The log of driver values that each worker process receives at startup.
 
 use std::io;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::plan::replay::{DriverValue, ReplayLog, ValueSite};
-use crate::sync::locked;
 
 /// The driver's side of the log, which records values.
 #[derive(Default)]
@@ -21,12 +21,12 @@ impl ReplayLog for RecordedValues {
         make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
     ) -> Option<Vec<u8>> {
         let value = make().map(|bytes| (site, bytes.into()));
-        locked(&self.0).push(value.map_err(|error| error.to_string()));
+        self.0.lock().push(value.map_err(|error| error.to_string()));
         None
     }
 
     fn values(&self) -> io::Result<Vec<DriverValue>> {
-        let values: Result<_, _> = locked(&self.0).iter().cloned().collect();
+        let values: Result<_, _> = self.0.lock().iter().cloned().collect();
         values.map_err(io::Error::other)
     }
 }
@@ -42,7 +42,7 @@ impl ReplayLog for ReceivedValues {
     /// Finds the driver's value by dataset count and type. The source location only breaks ties,
     /// because the worker may build the lineage with separate code.
     fn step(&self, site: ValueSite, _: &mut dyn FnMut() -> io::Result<Vec<u8>>) -> Option<Vec<u8>> {
-        let mut values = locked(&self.0);
+        let mut values = self.0.lock();
         let (index, _) = (values.iter().map(|(other, _)| other).enumerate())
             .filter(|(_, other)| {
                 other.datasets == site.datasets && other.type_name == site.type_name

@@ -2,10 +2,11 @@
 
 use std::any::Any;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::data::RddId;
-use crate::sync::locked;
 
 type Slot = Mutex<Option<Arc<dyn Any + Send + Sync>>>;
 
@@ -21,8 +22,8 @@ impl SharedValues {
         key: (RddId, u64),
         build: impl FnOnce() -> Result<T, E>,
     ) -> Result<Arc<T>, E> {
-        let slot = locked(&self.0).entry(key).or_default().clone();
-        let mut slot = locked(&slot);
+        let slot = self.0.lock().entry(key).or_default().clone();
+        let mut slot = slot.lock();
         let value = match &*slot {
             Some(value) => value.clone(),
             None => slot.insert(Arc::new(build()?)).clone(),

@@ -5,9 +5,10 @@ use std::collections::HashMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tempfile::TempPath;
 
 use crate::data::RddId;
@@ -130,7 +131,7 @@ impl BlockStore {
     }
 
     pub(crate) fn cached(&self, rdd: RddId, partition: usize) -> Option<Block> {
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         cached.clock += 1;
         let clock = cached.clock;
         let entry = cached.entries.get_mut(&(rdd, partition))?;
@@ -162,7 +163,7 @@ impl BlockStore {
                 Err(_) => return,
             },
         };
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         cached.clock += 1;
         let used_at = cached.clock;
         cached.entries.insert(
@@ -179,21 +180,16 @@ impl BlockStore {
     pub(crate) fn unpersist(&self, rdd: RddId) {
         self.cached
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .entries
             .retain(|(other, _), _| *other != rdd);
     }
 
     /// Removes `thread` as a holder, and drops the blocks that have no holder left.
     pub(crate) fn remove_holder(&self, thread: usize) {
-        self.cached
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entries
-            .retain(|_, entry| {
-                entry.holders.retain(|holder| *holder != thread);
-                !entry.holders.is_empty()
-            });
+        self.cached.lock().entries.retain(|_, entry| {
+            entry.holders.retain(|holder| *holder != thread);
+            !entry.holders.is_empty()
+        });
     }
 
     /// Returns the number of bytes that stored blocks occupy in memory.
@@ -215,7 +211,7 @@ impl BlockStore {
     /// are exempt, because a scan would otherwise keep evicting its own partitions.
     fn evict(&self, bytes: usize, protected: RddId) {
         while !self.fits(bytes) {
-            let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cached = self.cached.lock();
             let oldest = cached
                 .entries
                 .iter()

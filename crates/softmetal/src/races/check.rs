@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::complain;
 use machine::Machine;
+use parking_lot::{Mutex, MutexGuard};
 use race_finder::{Kernel, Landmark, LandmarkCode, Sources};
 
 use super::report::POSITIONS;
@@ -48,7 +48,7 @@ impl Check {
     }
 
     fn positions(&self) -> MutexGuard<'_, Vec<Position>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Resolves each position to its instruction addresses in the kernel that `machine` runs.

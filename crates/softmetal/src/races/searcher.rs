@@ -1,8 +1,8 @@
 //! A search thread, with its own VM.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -129,11 +129,7 @@ impl Searcher<'_> {
             .cpu_time_us
             .fetch_add(cpu_time_us() - started, Ordering::Relaxed);
         let run = search.take_covered_functions(&mut machine);
-        let mut coverage = self
-            .shared
-            .coverage
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut coverage = self.shared.coverage.lock();
         coverage.add(self.kernel.symbols(), &run);
         if !self.kernel.can_inject_sleeps() {
             coverage.add_sleeps(search.sleeps());

@@ -6,8 +6,9 @@
 use std::cell::RefCell;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 
+use parking_lot::Mutex;
 use vhost_user_backend::bitmap::{
     AtomicBitmapMmap, BitmapMmapRegion, BitmapReplace, MemRegionBitmap, MmapLogReg,
 };
@@ -94,8 +95,7 @@ impl VringBitmap for DirtyLog {
 
     fn connect(region: &GuestRegionMmap<Self>) {
         let this = &(**region).bitmap().0;
-        let unconnected = this.unconnected.lock();
-        let mut unconnected = unconnected.unwrap_or_else(PoisonError::into_inner);
+        let mut unconnected = this.unconnected.lock();
         let Some(log) = unconnected.take() else {
             return;
         };
@@ -154,8 +154,7 @@ impl BitmapReplace for DirtyLog {
         let Some(bitmap) = bitmap else {
             return;
         };
-        let unconnected = self.0.unconnected.lock();
-        let mut unconnected = unconnected.unwrap_or_else(PoisonError::into_inner);
+        let mut unconnected = self.0.unconnected.lock();
         self.0.bitmap.replace(bitmap);
         self.0.has_log.store(true, Ordering::Release);
         if unconnected.take().is_some() {

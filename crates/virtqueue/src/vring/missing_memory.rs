@@ -9,10 +9,11 @@
 
 use std::fs::File;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use vm_memory::{GuestAddressSpace, GuestMemoryMmap};
 
 use super::{Map, Memory, VringBitmap, signal};
@@ -61,14 +62,14 @@ impl<B: VringBitmap> MissingMemory<B> {
     }
 
     pub(super) fn set_kick(&self, kick: Option<File>) {
-        self.lock().kick = kick;
+        self.state.lock().kick = kick;
         self.note_progress();
     }
 
     /// Makes the framework call the backend for this ring, as soon as the ring is enabled. Returns
     /// whether the eventfd has been signalled.
     pub(super) fn kick(&self) -> bool {
-        self.lock().kick()
+        self.state.lock().kick()
     }
 
     /// Gives the next missing address a timeout of its own.
@@ -78,13 +79,13 @@ impl<B: VringBitmap> MissingMemory<B> {
 
     /// Returns whether a kick for another attempt is still to come.
     pub(super) fn is_retry_scheduled(&self) -> bool {
-        self.lock().watched.is_some()
+        self.state.lock().watched.is_some()
     }
 
     /// Arranges a kick for another attempt, after an address was not found in `map`. Returns
     /// `false` if the address must be treated as invalid instead.
     pub(super) fn schedule_retry(self: &Arc<Self>, map: &Map<B>) -> bool {
-        let (mut state, map) = (self.lock(), Arc::downgrade(map));
+        let (mut state, map) = (self.state.lock(), Arc::downgrade(map));
         if state.kick.is_none() || state.timed_out.ptr_eq(&map) {
             return false;
         }
@@ -114,7 +115,7 @@ impl<B: VringBitmap> MissingMemory<B> {
         let mut state = loop {
             // Unlike `sleep`, this needs only `futex`, which every daemon's seccomp filter allows.
             thread::park_timeout(POLL_INTERVAL);
-            let (state, current) = (self.lock(), self.memory.memory());
+            let (state, current) = (self.state.lock(), self.memory.memory());
             let is_current = |map: &Weak<_>| std::ptr::eq(map.as_ptr(), &*current);
             if !state.watched.as_ref().is_some_and(is_current) || Instant::now() >= state.deadline {
                 break state;
@@ -122,9 +123,5 @@ impl<B: VringBitmap> MissingMemory<B> {
         };
         state.watched = None;
         state.kick();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<B>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

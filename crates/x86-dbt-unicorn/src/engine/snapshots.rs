@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use x86_dbt::emulator::{Register, Snapshot};
 
 use super::regions::Regions;
@@ -49,7 +49,7 @@ impl Snapshots {
 
 /// Releases the snapshot that the context at `address` owns, if any.
 pub(crate) fn release_snapshot(address: usize) {
-    let mut owners = OWNERS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut owners = OWNERS.lock();
     if let Some((number, engine)) = owners.remove(&address) {
         // A closed engine has dropped its snapshots already.
         _ = engine.send(number);
@@ -84,7 +84,7 @@ impl Active<'_, '_> {
         snapshots
             .by_number
             .insert(number, (self.emulator.snapshot(), regions));
-        let mut owners = OWNERS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owners = OWNERS.lock();
         owners.insert(address, (number, snapshots.released.0.clone()));
         number
     }

@@ -1,8 +1,9 @@
 //! A set of guest-physical pages that all vCPUs of a machine can read without a lock.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 
 use super::pages::PAGE;
@@ -75,9 +76,7 @@ impl AtomicPageSet {
     }
 
     fn high_pages(&self) -> MutexGuard<'_, FxHashSet<u64>> {
-        self.high_pages
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.high_pages.lock()
     }
 }
 

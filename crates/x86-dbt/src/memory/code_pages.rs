@@ -10,9 +10,10 @@
 //! overwritten that code in the meantime.
 
 use std::cell::RefCell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::atomic_page_set::AtomicPageSet;
@@ -108,7 +109,7 @@ impl Default for CodePages {
 
 impl CodePages {
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Returns whether any vCPU has decoded code from the page of `gpa`, so that writes need the

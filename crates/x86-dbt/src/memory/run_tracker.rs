@@ -5,8 +5,9 @@
 
 use std::hint::spin_loop;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::kick::Kicker;
 
@@ -63,6 +64,6 @@ impl RunTracker {
     }
 
     fn kicker(&self) -> MutexGuard<'_, Option<Kicker>> {
-        self.kicker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.kicker.lock()
     }
 }

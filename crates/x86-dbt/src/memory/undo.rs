@@ -7,8 +7,8 @@
 //! fuzzer that writes the same pages in every run therefore takes the slow path only once per page.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 
 use super::page_copy_pool::PageCopyPool;
@@ -113,7 +113,7 @@ impl UndoLog {
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 
     fn word(&self, gpa: u64) -> Option<(&AtomicU64, u64)> {

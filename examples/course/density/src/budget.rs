@@ -1,6 +1,6 @@
 //! Limits the host memory that guests can use beyond their idle footprint.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 /// A guest is always given all the memory that it can use: two guests with half of it each could
 /// wait for each other forever.
@@ -47,7 +47,7 @@ impl Budget {
     }
 
     pub(crate) fn account(&self) -> MutexGuard<'_, Account> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

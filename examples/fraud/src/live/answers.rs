@@ -2,10 +2,11 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use dataflow::{FileOutput, Stopper, Stream};
+use parking_lot::Mutex;
 
 /// The destination of the answers. They are printed immediately, unless each must appear exactly
 /// once, in which case they are written to a file.
@@ -41,7 +42,7 @@ impl Answers {
     }
 
     fn print(&self, answers: &[String]) {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.lock();
         if failed.is_some() || answers.is_empty() {
             return;
         }
@@ -55,7 +56,7 @@ impl Answers {
 
     /// Succeeds if all answers were printed, or if the reader closed the pipe.
     pub(crate) fn check_printed(&self) -> Result<()> {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.lock();
         match failed.take() {
             Some(error) if error.kind() != ErrorKind::BrokenPipe => {
                 Err(error).context("the answers cannot be printed")

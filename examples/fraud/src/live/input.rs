@@ -4,12 +4,13 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use dataflow::{
     Lines as FileLines, PipedLines, Program, Record, Source, Stream, TcpLines, Time, Timing,
 };
+use parking_lot::Mutex;
 use plain_lines::Unpacked;
 use tempfile::TempDir;
 
@@ -177,7 +178,7 @@ impl Input {
             Origin::Pipe(from) => {
                 let from = from.clone();
                 program.source("lines", 1, 256, move |_| {
-                    let from = from.lock().unwrap_or_else(PoisonError::into_inner).take();
+                    let from = from.lock().take();
                     PipedLines::new(from.unwrap_or_else(|| Box::new(io::empty())))
                 })
             }

@@ -2,9 +2,10 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use dataflow::{Stream, Time, Windows};
+use parking_lot::Mutex;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
 
@@ -97,7 +98,7 @@ pub(crate) fn rank_topics(
     // counts through.
     let current = Arc::new(Mutex::new((0, Ranking::new())));
     let counts = counts.filter(move |(topic, start, count)| {
-        let mut current = current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = current.lock();
         if current.0 != *start {
             *current = (*start, Ranking::new());
         }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
 use metrics::Gauge;
+use parking_lot::Mutex;
 use rdkafka::Offset;
 
 use super::BROKER_TIMEOUT;
@@ -60,7 +61,7 @@ impl Lags {
     }
 
     pub(super) fn note_read(&self, partition: i32, next: i64) {
-        if let Some(lag) = lock(&self.partitions).get_mut(&partition) {
+        if let Some(lag) = self.partitions.lock().get_mut(&partition) {
             lag.next = next;
             lag.publish();
         }
@@ -77,7 +78,7 @@ fn ask_for_ends(probe: &Weak<Probe>, partitions: &Mutex<BTreeMap<i32, Lag>>) {
     let Some(probe) = probe.upgrade() else {
         return;
     };
-    let asked = Vec::from_iter(lock(partitions).keys().copied());
+    let asked = Vec::from_iter(partitions.lock().keys().copied());
     // The task reports the errors that matter.
     if let Ok(ends) = probe.offsets_at(asked.into_iter(), Offset::End, BROKER_TIMEOUT) {
         set_ends(partitions, &ends);
@@ -85,13 +86,8 @@ fn ask_for_ends(probe: &Weak<Probe>, partitions: &Mutex<BTreeMap<i32, Lag>>) {
 }
 
 fn set_ends(partitions: &Mutex<BTreeMap<i32, Lag>>, ends: &BTreeMap<i32, i64>) {
-    for (partition, lag) in lock(partitions).iter_mut() {
+    for (partition, lag) in partitions.lock().iter_mut() {
         lag.end = ends.get(partition).copied().unwrap_or(lag.end);
         lag.publish();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning can be ignored, because only gauges depend on the values.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

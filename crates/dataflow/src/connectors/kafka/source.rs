@@ -1,9 +1,10 @@
 //! A source whose splits are the partitions of a Kafka topic.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use rdkafka::error::KafkaResult;
 use rdkafka::message::BorrowedMessage;
 use rdkafka::{ClientConfig, Offset};
@@ -91,7 +92,7 @@ impl<F> KafkaSource<F> {
     /// show the job's lag. A failed commit is only logged, because a restart uses the snapshot.
     #[must_use]
     pub fn group(self, name: &str) -> Self {
-        let mut reader = lock(&self.reader);
+        let mut reader = self.reader.lock();
         reader.settings.config.set("group.id", name);
         reader.settings.group = Some(name.into());
         drop(reader);
@@ -102,7 +103,7 @@ impl<F> KafkaSource<F> {
     /// example by retention. By default, this situation is an error.
     #[must_use]
     pub fn skip_deleted(self) -> Self {
-        lock(&self.reader).settings.skips_deleted = true;
+        self.reader.lock().settings.skips_deleted = true;
         self
     }
 }
@@ -172,7 +173,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Clone + Send> SplitSource for Kafk
     fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError> {
         // Unchanged offsets are committed again from time to time, because brokers let them expire.
         self.committed.clear();
-        let partitions = lock(&self.reader).list()?.into_iter();
+        let partitions = self.reader.lock().list()?.into_iter();
         Ok(partitions
             .map(|partition| (partition.to_string(), String::new()))
             .collect())
@@ -181,7 +182,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Clone + Send> SplitSource for Kafk
     fn open(&mut self, name: &str) -> Result<Self::Reader, TaskError> {
         let partition = name.parse().map_err(|_| TaskError::Snapshot)?;
         // The partitions that the job has found at its start have cursors.
-        lock(&self.reader).add(partition, true);
+        self.reader.lock().add(partition, true);
         Ok(KafkaPartition {
             reader: self.reader.clone(),
             partition,
@@ -190,7 +191,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Clone + Send> SplitSource for Kafk
     }
 
     fn listing_interval(&self) -> Option<Time> {
-        let interval = lock(&self.reader).settings.listing_interval()?;
+        let interval = self.reader.lock().settings.listing_interval()?;
         Some(interval.as_millis().try_into().unwrap_or(Time::MAX))
     }
 
@@ -199,11 +200,11 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Clone + Send> SplitSource for Kafk
     }
 
     fn has_moving_ends(&self) -> bool {
-        lock(&self.reader).settings.until == ReadLimit::Now
+        self.reader.lock().settings.until == ReadLimit::Now
     }
 
     fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError> {
-        let mut reader = lock(&self.reader);
+        let mut reader = self.reader.lock();
         let partitions = match self.start {
             KafkaStart::Committed if reader.settings.group.is_none() => {
                 let text = "KafkaStart::Committed needs a group. Call KafkaSource::group";
@@ -228,12 +229,12 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Clone + Send> SplitSource for Kafk
         if format.is_some_and(|format| format != CURSOR_FORMAT) {
             return Ok(None);
         }
-        let topic = &lock(&self.reader).settings.topic;
+        let topic = &self.reader.lock().settings.topic;
         Ok(Some(split_cursors(topic, cursor::decode(topic, cursor)?)))
     }
 
     fn snapshot_completed(&mut self, cursors: &BTreeMap<String, Vec<u8>>) {
-        let mut reader = lock(&self.reader);
+        let mut reader = self.reader.lock();
         if reader.settings.group.is_none() {
             return;
         }
@@ -271,14 +272,14 @@ fn split_cursors(
 /// A clone has its own connection and positions.
 impl<F: Clone> Clone for KafkaSource<F> {
     fn clone(&self) -> Self {
-        let settings = lock(&self.reader).settings.clone();
+        let settings = self.reader.lock().settings.clone();
         Self::new(settings, self.decode.clone()).start_at(self.start)
     }
 }
 
 impl<F> fmt::Debug for KafkaSource<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        lock(&self.reader).fmt(f)
+        self.reader.lock().fmt(f)
     }
 }
 
@@ -293,17 +294,17 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaPartition<F>
     type Item = T;
 
     fn read(&mut self, records: &mut Vec<T>, max: usize) -> Result<Poll, TaskError> {
-        lock(&self.reader).read(self.partition, max, |message| {
+        self.reader.lock().read(self.partition, max, |message| {
             records.push((self.decode)(message));
         })
     }
 
     fn cursor(&self) -> Vec<u8> {
-        lock(&self.reader).cursor(self.partition..=self.partition)
+        self.reader.lock().cursor(self.partition..=self.partition)
     }
 
     fn delayed_splits(&self) -> Vec<u32> {
-        lock(&self.reader).delayed(self.partition..=self.partition)
+        self.reader.lock().delayed(self.partition..=self.partition)
     }
 
     fn cursor_format(&self) -> Option<&str> {
@@ -311,7 +312,7 @@ impl<T, F: FnMut(&BorrowedMessage<'_>) -> T + Send> Source for KafkaPartition<F>
     }
 
     fn seek(&mut self, cursor: &[u8]) -> Result<(), TaskError> {
-        let mut reader = lock(&self.reader);
+        let mut reader = self.reader.lock();
         let progress = cursor::decode(&reader.settings.topic, cursor)?.remove(&self.partition);
         reader.seek(self.partition, progress.unwrap_or_default());
         Ok(())
@@ -324,12 +325,7 @@ impl<F> fmt::Debug for KafkaPartition<F> {
             f,
             "partition {} of {:?}",
             self.partition,
-            lock(&self.reader)
+            self.reader.lock()
         )
     }
-}
-
-/// Poisoning can be ignored, because a panic ends the only task that uses the reader.
-fn lock(reader: &Mutex<TopicReader>) -> MutexGuard<'_, TopicReader> {
-    reader.lock().unwrap_or_else(PoisonError::into_inner)
 }

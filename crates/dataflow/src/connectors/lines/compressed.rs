@@ -2,8 +2,8 @@
 
 use std::fs::File;
 use std::io::{self, Cursor, Read};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use plain_lines::{HEAD_BYTES, Unpacked};
 
 /// A reader for the decompressed contents of a file.
@@ -41,6 +41,6 @@ impl Compressed {
 impl Read for Compressed {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let rest = self.rest.get_mut();
-        rest.unwrap_or_else(PoisonError::into_inner).read(buffer)
+        rest.read(buffer)
     }
 }

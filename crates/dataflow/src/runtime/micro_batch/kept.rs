@@ -3,9 +3,9 @@
 //! This is only a cache. A task that is missing or out of date is loaded from its files.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use chandy_lamport::SnapshotId;
+use parking_lot::Mutex;
 
 use crate::body::Body;
 use crate::input::Inputs;
@@ -70,23 +70,18 @@ impl KeptTasks {
     /// Removes and returns a task for the batch that ends with the snapshot `next`. Also drops the
     /// attempts that have lost, and the tasks that have moved to another process.
     pub(super) fn take(&self, attempt: Option<u64>, next: SnapshotId) -> Option<KeptTask> {
-        let mut tasks = self.lock();
+        let mut tasks = self.0.lock();
         tasks.retain(|_, kept| kept.snapshot.0 + 1 >= next.0);
         tasks.remove(&attempt?)
     }
 
     /// Keeps a task if there is room for it.
     pub(super) fn keep(&self, kept: KeptTask) {
-        let mut tasks = self.lock();
+        let mut tasks = self.0.lock();
         let bytes: u64 = tasks.values().map(|other| other.sizes.bytes()).sum();
         if bytes + kept.sizes.bytes() <= KEPT_BYTES_MAX {
             tasks.insert(kept.attempt, kept);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, KeptTask>> {
-        // Poisoning can be ignored, because each entry is checked before its use.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,11 +5,11 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use chandy_lamport::state::stable_hash;
+use parking_lot::Mutex;
 use tcp_mesh::Acceptor;
 
 use super::handshake::{ConnectionKind, Expected, Handshake, StartTls};
@@ -165,7 +165,7 @@ impl<'a> Rendezvous<'a> {
             let accepted = self.handshake.accept(stream, expected);
             accepted.inspect_err(|error| report_refusal(peer, error, refused))
         };
-        let mut acceptor = self.acceptor.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut acceptor = self.acceptor.lock();
         let accepted = tcp_mesh::retry(|| self.gives_up(since), || acceptor.try_accept(&mut greet));
         let (_, _, peer) = accepted.map_err(|error| {
             let cause = match refused.take() {

@@ -3,10 +3,11 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, TcpStream};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use chandy_lamport::Storage;
 use mutual_tls::Tls;
+use parking_lot::Mutex;
 use rustls::{ClientConnection, Connection, ServerConnection};
 
 use super::Processes;
@@ -56,7 +57,7 @@ fn start_session(tls: &Tls, server: Option<IpAddr>) -> io::Result<TlsHandshake> 
     };
     let shared = Arc::new(Mutex::new(session.map_err(|error| tls_error(&error))?));
     Ok(Box::new(move |stream: &mut TcpStream| {
-        let mut session = shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut session = shared.lock();
         while session.is_handshaking() || session.wants_write() {
             session.complete_io(stream).map_err(|error| {
                 let cause = error.get_ref().and_then(|cause| cause.downcast_ref());

@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::sync::atomic::Ordering;
-use std::sync::{MutexGuard, PoisonError};
 
+use parking_lot::MutexGuard;
 use rustix::fs::{Dir, FileType, FlockOperation, OFlags, Statx, XattrFlags, flock, lgetxattr};
 use rustix::io::{Errno, Result};
 
@@ -81,7 +81,7 @@ impl Export {
     }
 
     pub(crate) fn lock_memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock()
     }
 
     /// Returns whether the file belongs to the mapped host user. Overrides on other users' files

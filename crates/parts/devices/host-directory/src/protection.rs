@@ -13,7 +13,6 @@ use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use rustix::io::{Errno, Result};
@@ -141,7 +140,7 @@ impl Export {
             Err(Errno::NAMETOOLONG) => None,
             location => Some(location?),
         };
-        let mut outside = self.outside.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outside = self.outside.lock();
         outside.revalidate(&self.protected);
         let mut key = location.as_ref().and_then(|path| outside.key(file, path));
         if key.as_ref().is_some_and(|key| outside.keys.contains(key)) {

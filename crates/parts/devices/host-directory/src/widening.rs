@@ -7,8 +7,9 @@ use std::fs::File;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use rustix::fs::Statx;
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::io::Result;
@@ -69,7 +70,7 @@ impl Widening {
             return call();
         };
         let call = || self.run(others, sets_attributes, call);
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || self.idle.lock();
         let path = host::location(file).unwrap_or_default();
         let inotify = idle()
             .pop()

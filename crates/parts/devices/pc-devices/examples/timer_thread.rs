@@ -6,10 +6,11 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use pc_devices::I8254;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
@@ -28,7 +29,7 @@ impl Shared {
     /// time until the next deadline.
     fn advance(&self) -> io::Result<Option<Duration>> {
         let now = u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timer = self.timer.lock();
         // Step through each deadline, so that a late thread misses no edge.
         while let Some(deadline) = timer.next_deadline().filter(|&at| at <= now) {
             let was_high = timer.irq();
@@ -45,7 +46,7 @@ impl Shared {
     /// Handles a vCPU's exit for a port write.
     fn write_port(&self, port: u16, value: u8) -> io::Result<()> {
         self.advance()?;
-        let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut timer = self.timer.lock();
         timer.write(port, &[value]);
         signal(&self.programmed)
     }

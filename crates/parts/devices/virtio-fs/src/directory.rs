@@ -28,10 +28,11 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
 use host_directory::{Export, View, host};
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use rustix::fs::{AtFlags, FileType, fsync, readlinkat};
 use rustix::io::{Errno, Result};

@@ -1,7 +1,7 @@
 //! A deterministic Debian guest that runs a script and powers off, for measurements.
 
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use linux_images::internal::ErrorContext;
@@ -11,6 +11,7 @@ use machine::kernel::Ram;
 use machine::kernel::{self, ElfEntry, Guest, KernelImage, Loader};
 use machine::network::AdapterKind;
 use machine::{Board, Machine, Outcome, Stop};
+use parking_lot::Mutex;
 
 use crate::initramfs::{Addressing, RamDisk};
 use crate::{Error, Result};
@@ -219,14 +220,14 @@ impl Console {
     /// The guest's output so far.
     #[must_use]
     pub fn text(&self) -> String {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let kept = self.kept.lock();
         String::from_utf8_lossy(&kept).into_owned()
     }
 }
 
 impl Write for Console {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         kept.extend_from_slice(bytes);
         if self.shown {
             // A closed stdout must not stop the guest.

@@ -79,7 +79,7 @@ fn answer_all(shared: &Shared, mut stream: impl Read + Write) -> Result<()> {
         };
         let expects_answer = dispatch(shared, api, call, &mut is_authenticated)?;
         shared.changed.notify_all();
-        let mut state = shared.lock();
+        let mut state = shared.state.lock();
         if let Some(index) = state
             .faults
             .iter()
@@ -118,7 +118,7 @@ fn dispatch(
     mut call: Call<'_>,
     is_authenticated: &mut bool,
 ) -> Result<bool> {
-    let mut guard = shared.lock();
+    let mut guard = shared.state.lock();
     let State {
         topics,
         coordinator,

@@ -9,12 +9,13 @@ mod topics;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::{fmt, io};
 
 pub use kafka_protocol::ResponseError;
 pub use kafka_protocol::messages::ApiKey;
+use parking_lot::{Condvar, Mutex};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 
@@ -67,12 +68,6 @@ impl State {
         for connection in self.connections.values() {
             _ = connection.shutdown(Shutdown::Both);
         }
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -135,34 +130,34 @@ impl Broker {
 
     /// Replaces the broker's faults.
     pub fn set_faults(&self, faults: &[Fault]) {
-        self.shared.lock().faults = faults.into();
+        self.shared.state.lock().faults = faults.into();
     }
 
     /// Returns the faults that still apply.
     pub fn faults(&self) -> Vec<Fault> {
-        self.shared.lock().faults.clone()
+        self.shared.state.lock().faults.clone()
     }
 
     /// Closes all connections, and accepts new ones.
     pub fn close_connections(&self) {
-        self.shared.lock().close_connections();
+        self.shared.state.lock().close_connections();
     }
 
     /// Forgets the offsets of all consumer groups, as `offsets.retention.minutes` does.
     pub fn expire_offsets(&self) {
-        self.shared.lock().coordinator.expire_offsets();
+        self.shared.state.lock().coordinator.expire_offsets();
     }
 
     /// Returns the size of all record batches that consumers have fetched.
     pub fn fetched_bytes(&self) -> u64 {
-        self.shared.lock().fetched_bytes
+        self.shared.state.lock().fetched_bytes
     }
 }
 
 fn accept(shared: &Shared, listener: &TcpListener) {
     thread::scope(|scope| {
         while let Ok((stream, peer)) = listener.accept() {
-            let mut state = shared.lock();
+            let mut state = shared.state.lock();
             if state.has_stopped {
                 return;
             }
@@ -176,7 +171,7 @@ fn accept(shared: &Shared, listener: &TcpListener) {
                 {
                     eprintln!("the test broker has closed a connection: {error:#}");
                 }
-                shared.lock().connections.remove(&peer);
+                shared.state.lock().connections.remove(&peer);
             });
         }
     });
@@ -184,7 +179,7 @@ fn accept(shared: &Shared, listener: &TcpListener) {
 
 impl Drop for Broker {
     fn drop(&mut self) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         state.has_stopped = true;
         state.close_connections();
         drop(state);

@@ -1,6 +1,5 @@
 //! The requests that write, read, find and delete records.
 
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -77,7 +76,7 @@ pub(crate) fn produce(
 pub(crate) fn fetch(shared: &Shared, request: &FetchRequest) -> FetchResponse {
     let deadline =
         Instant::now() + Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0));
-    let mut state = shared.lock();
+    let mut state = shared.state.lock();
     loop {
         let (mut bytes, mut has_error) = (0, false);
         let topics = request.topics.iter().map(|topic| {
@@ -101,8 +100,7 @@ pub(crate) fn fetch(shared: &Shared, request: &FetchRequest) -> FetchResponse {
             state.fetched_bytes += bytes as u64;
             return response;
         }
-        let woken = shared.changed.wait_timeout(state, left);
-        state = woken.unwrap_or_else(PoisonError::into_inner).0;
+        shared.changed.wait_for(&mut state, left);
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::io::{self, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::{fmt, mem};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::{CertificateError, ClientConfig, ServerConfig};
 
 use crate::config::{Configs, describe_error};
@@ -89,7 +90,7 @@ impl Tls {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn renew_and_lock_state(&self) -> MutexGuard<'_, State> {

@@ -4,10 +4,11 @@
 //! Locks are taken in this order: a device's, the IOMMU's, the router's.
 
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use apic::{IoApic, IoApicState};
 use kvm_ioctls::VmFd;
+use parking_lot::Mutex;
 use pc_platform::layout::pci_interrupt;
 use pci_config::MsiMessage;
 use vm_device::DeviceMmio;
@@ -16,7 +17,7 @@ use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 use vtd::{Event, EventHandler, Message, SharedUnit, SourceId, Unit};
 
 use crate::routing::{enable_split_irqchip, set_msi_routes, signal_msi};
-use crate::{Error, Ram, kvm_error_for_step, lock};
+use crate::{Error, Ram, kvm_error_for_step};
 
 /// The maximum number of irqfds. The guest chooses the messages, and any beyond this number take
 /// the slow path.
@@ -100,12 +101,12 @@ impl SplitIrqchip {
     /// entry.
     pub fn send_msi(&self, source_id: SourceId, MsiMessage { address, data }: MsiMessage) {
         let message = Message { address, data };
-        if lock(&self.router).write_irqfd((source_id, message)) {
+        if self.router.lock().write_irqfd((source_id, message)) {
             return;
         }
         // Take the slow path through the IOMMU, which can record a fault or post the interrupt.
         self.iommu.with_unit(|unit, ram| {
-            let mut router = lock(&self.router);
+            let mut router = self.router.lock();
             if let Some(remapped) = unit.send_msi(ram, source_id, message) {
                 router.signal(remapped);
                 // Try to add an irqfd for next time. If that fails, for example for lack of file
@@ -130,7 +131,7 @@ impl SplitIrqchip {
     /// these calls.
     pub(crate) fn set_intx(&self, slot: u8, level: bool) {
         let (bit, level) = (1 << slot, u32::from(level) << slot);
-        let router = lock(&self.router);
+        let router = self.router.lock();
         if router.known_intx & bit != 0 && router.intx & bit == level {
             return;
         }
@@ -153,7 +154,7 @@ impl SplitIrqchip {
     /// The I/O APIC's state, for a snapshot. After a restore, each device sets its level again.
     #[must_use]
     pub fn ioapic_state(&self) -> IoApicState {
-        lock(&self.router).ioapic.state()
+        self.router.lock().ioapic.state()
     }
 
     /// Checks that no interrupt was lost. [`VcpuThreads`](crate::VcpuThreads) calls this.
@@ -162,12 +163,12 @@ impl SplitIrqchip {
     ///
     /// Returns the first system call that has failed.
     pub fn check(&self) -> Result<(), Error> {
-        lock(&self.router).error.clone().map_or(Ok(()), Err)
+        self.router.lock().error.clone().map_or(Ok(()), Err)
     }
 
     fn with_ioapic(&self, change: impl FnOnce(&mut Router)) {
         self.iommu.with_unit(|unit, ram| {
-            let router = &mut *lock(&self.router);
+            let router = &mut *self.router.lock();
             change(router);
             // Update the routes first, because KVM reports EOIs only for vectors that have a route.
             router.update_routes(unit, ram);
@@ -185,7 +186,7 @@ impl SplitIrqchip {
 
 impl DeviceMmio for SplitIrqchip {
     fn mmio_read(&self, _: MmioAddress, offset: u64, data: &mut [u8]) {
-        lock(&self.router).ioapic.read(offset, data);
+        self.router.lock().ioapic.read(offset, data);
     }
 
     fn mmio_write(&self, _: MmioAddress, offset: u64, data: &[u8]) {
@@ -260,12 +261,12 @@ impl EventHandler<Ram> for IommuEvents {
         // Handle only interrupt messages. The other events are for devices that cache translations,
         // which `DmaMemory` does not.
         if let Event::Message(message) = event {
-            lock(&self.0).signal(message);
+            self.0.lock().signal(message);
         }
     }
 
     fn interrupt_routes_changed(&mut self, unit: &Unit, ram: &Ram, _: RangeInclusive<u16>) {
-        lock(&self.0).update_routes(unit, ram);
+        self.0.lock().update_routes(unit, ram);
     }
 }
 

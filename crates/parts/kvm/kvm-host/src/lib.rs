@@ -13,8 +13,6 @@ mod vcpu_threads;
 #[cfg(feature = "virtio")]
 mod virtio;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use irqchip::SplitIrqchip;
 pub use memory::{MemorySlots, Ram};
 #[cfg(feature = "e1000")]
@@ -59,8 +57,4 @@ fn kvm_error_for_step<E: Into<kvm_ioctls::Error>>(step: &'static str) -> impl Fn
         step,
         source: source.into(),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

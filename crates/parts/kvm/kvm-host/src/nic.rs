@@ -1,9 +1,9 @@
 //! An e1000 as a PCI function with a level-triggered interrupt.
 
-use std::sync::Mutex;
 use std::time::Instant;
 
 use e1000::{Backend, E1000, Host, PollStatus, SharedE1000};
+use parking_lot::Mutex;
 use pci_config::{Bar, BarKind, Bdf, ConfigSpace, Header, InterruptPin};
 use vm_device::bus::{MmioAddress, PioAddress};
 use vm_device::{DeviceMmio, DevicePio};
@@ -11,7 +11,7 @@ use vmm_sys_util::eventfd::EventFd;
 use vtd::DmaMemory;
 
 use crate::slot::{PciSlot, nanoseconds_since};
-use crate::{Error, PciDevice, Ram, SplitIrqchip, lock};
+use crate::{Error, PciDevice, Ram, SplitIrqchip};
 
 const IO_BAR: usize = 1;
 
@@ -90,7 +90,7 @@ impl Wiring {
     /// Changes the configuration space and updates INTA#, which follows the adapter unless the
     /// command register disables it.
     fn change_config<T>(&self, change: impl FnOnce(&mut ConfigSpace) -> T) -> T {
-        let mut config = lock(&self.config);
+        let mut config = self.config.lock();
         let result = change(&mut config);
         self.slot.set_intx(config.intx());
         result
@@ -119,7 +119,7 @@ impl PciDevice for E1000Function {
     }
 
     fn read_config(&self, offset: u16, data: &mut [u8]) {
-        lock(&self.adapter.host().config).read(offset, data);
+        self.adapter.host().config.lock().read(offset, data);
     }
 
     fn write_config(&self, offset: u16, data: &[u8]) {
@@ -132,7 +132,7 @@ impl PciDevice for E1000Function {
     }
 
     fn bar(&self, index: usize) -> Option<Bar> {
-        lock(&self.adapter.host().config).bar(index)
+        self.adapter.host().config.lock().bar(index)
     }
 
     fn read_bar(&self, index: usize, offset: u64, data: &mut [u8]) {

@@ -1,9 +1,10 @@
 //! PCI bus 0 for concurrent vCPUs. BARs and their ioeventfds follow the guest's configuration.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use kvm_ioctls::{IoEventAddress, NoDatamatch, VmFd};
+use parking_lot::Mutex;
 use pc_platform::layout::{PCI_MEMORY, PCI_PORTS};
 use pci_config::{
     Bar, BarKind, Bdf, Bus, ConfigMechanism1, ConfigSpace, Function, Header, Occupied,
@@ -12,8 +13,6 @@ use vm_device::bus::{self, MmioAddress, MmioRange, PioAddress, PioRange};
 use vm_device::device_manager::{IoManager, MmioManager, PioManager};
 use vm_device::{DeviceMmio, DevicePio};
 use vmm_sys_util::eventfd::EventFd;
-
-use crate::lock;
 
 /// A PCI function that several threads access.
 pub trait PciDevice: Send + Sync {
@@ -109,7 +108,7 @@ impl PciHostBridge {
             bars: [None; 6],
             routed_write: None,
         };
-        let bus = &mut lock(&self.state).1;
+        let bus = &mut self.state.lock().1;
         bus.insert(bdf, Slot::Device(Box::new(plugged)))?;
         if let Some(Slot::Device(plugged)) = bus.function_mut(bdf) {
             plugged.update_bars();
@@ -137,7 +136,7 @@ impl PciHostBridge {
         address: u64,
         length: usize,
     ) -> Option<(Arc<dyn PciDevice>, usize, u64)> {
-        lock(&self.state).1.iter().find_map(|(_, slot)| {
+        self.state.lock().1.iter().find_map(|(_, slot)| {
             let Slot::Device(plugged) = slot else {
                 return None;
             };
@@ -153,7 +152,7 @@ impl PciHostBridge {
     /// Writes a port of the configuration mechanism. A function may wait for its device, so it
     /// receives the write without the lock, which the accesses to all other functions need.
     fn write_mechanism(&self, port: u16, data: &[u8]) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (mechanism, bus) = &mut *state;
         mechanism.write(bus, port, data);
         let is_routed = |slot: &Slot| matches!(slot, Slot::Device(to) if to.routed_write.is_some());
@@ -166,7 +165,7 @@ impl PciHostBridge {
             let device = Arc::clone(&plugged.device);
             drop(state);
             device.write_config(offset, &data);
-            state = lock(&self.state);
+            state = self.state.lock();
         }
         if let Some(Slot::Device(plugged)) = state.1.function_mut(bdf) {
             plugged.update_bars();
@@ -250,7 +249,7 @@ impl DevicePio for PciHostBridge {
         if PCI_PORTS.contains(&port) {
             return self.read(true, port.into(), data);
         }
-        let (mechanism, bus) = &mut *lock(&self.state);
+        let (mechanism, bus) = &mut *self.state.lock();
         mechanism.read(bus, port, data);
     }
 

@@ -10,11 +10,12 @@ mod pci;
 mod proxy;
 mod ring;
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use virtio_pci::virtqueue::serving::{self, Queues, observe, serve_queues};
 use virtio_pci::virtqueue::transport::Transport;
 use virtio_pci::virtqueue::{ActiveConfig, ConfigError, Pending, Serve};
@@ -22,7 +23,7 @@ use vm_memory::GuestMemory;
 use vmm_sys_util::eventfd::EventFd;
 
 use crate::slot::nanoseconds_since;
-use crate::{Error, kvm_error_for_step, lock};
+use crate::{Error, kvm_error_for_step};
 use memory::PinningMemory;
 pub use mmio::VirtioMmioDevice;
 pub use pci::VirtioFunction;
@@ -79,7 +80,7 @@ impl Wake for PollEvent {
     fn wake_by_ref(self: &Arc<Self>) {
         // This fails only if the count is at its maximum, and so already signalled.
         let _ = self.eventfd.write(1);
-        lock(&self.draining).iter().for_each(Thread::unpark);
+        self.draining.lock().iter().for_each(Thread::unpark);
     }
 }
 
@@ -123,7 +124,7 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
         // Clear the event first, so that a later signal causes another poll. This fails only if it
         // was not signalled.
         let _ = self.event.eventfd.read();
-        let mut locked = lock(&self.state);
+        let mut locked = self.state.lock();
         let state = &mut *locked;
         // This starts a queue that the driver has enabled while its reset was pending.
         state.registers.transport().poll_resets(&state.proxy);
@@ -152,11 +153,14 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
     /// Waits until no request accesses memory, or until the registers no longer need that.
     fn drain(&self, is_needed: impl Fn(&T) -> bool) {
         let this = thread::current();
-        lock(&self.event.draining).push(this.clone());
-        while is_needed(&lock(&self.state).registers) && !self.try_drain() {
+        self.event.draining.lock().push(this.clone());
+        while is_needed(&self.state.lock().registers) && !self.try_drain() {
             thread::park();
         }
-        lock(&self.event.draining).retain(|other| other.id() != this.id());
+        self.event
+            .draining
+            .lock()
+            .retain(|other| other.id() != this.id());
         // The driver does not kick for the chains that have been put back.
         self.event.wake_by_ref();
     }
@@ -164,14 +168,14 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
     /// Asks the device for its chains. Returns whether it has returned those that access memory.
     fn try_drain(&self) -> bool {
         serving::try_drain(
-            &mut self.borrow(lock(&self.state)),
+            &mut self.borrow(self.state.lock()),
             |borrowed| (0..borrowed.count()).for_each(|index| borrowed.drain(index)),
             |borrowed| borrowed.parts().0.resetting_queues(),
         )
     }
 
     fn with<U>(&self, work: impl FnOnce(&mut D, &mut B) -> U) -> U {
-        let mut borrowed = self.borrow(lock(&self.state));
+        let mut borrowed = self.borrow(self.state.lock());
         let (device, backend) = borrowed.parts_mut();
         work(device, backend)
     }
@@ -179,7 +183,7 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
     /// Runs a register access and then updates the interrupts, since any access can raise, unmask
     /// or acknowledge one.
     fn access<U>(&self, work: impl FnOnce(&mut T, &mut Proxy<D, B>) -> U) -> U {
-        let state = &mut *lock(&self.state);
+        let state = &mut *self.state.lock();
         let result = work(&mut state.registers, &mut state.proxy);
         state.registers.deliver_interrupts();
         result
@@ -188,7 +192,7 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
     /// Runs a register write and then wakes the I/O thread. Any write can be a kick, enable bus
     /// mastering, or start a device that has pending input.
     fn write<U>(&self, work: impl Fn(&mut T, &mut Proxy<D, B>) -> U) -> U {
-        let mut locked = lock(&self.state);
+        let mut locked = self.state.lock();
         let (result, wait) = loop {
             let state = &mut *locked;
             let result = work(&mut state.registers, &mut state.proxy);
@@ -220,8 +224,8 @@ impl<T: Registers, D: Serve<B>, B> Hosted<T, D, B> {
         is_done: impl Fn(&mut State<T, D, B>) -> bool,
     ) -> Locked<'h, T, D, B> {
         state.waiters += 1;
-        let waited = self.returned.wait_while(state, |state| !is_done(state));
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        self.returned
+            .wait_while(&mut state, |state| !is_done(state));
         state.waiters -= 1;
         state
     }
@@ -283,7 +287,7 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
     /// Passes the deferred operations to the device. Returns the lock, with none left.
     fn apply_deferred(&mut self) -> Locked<'h, T, D, B> {
         let hosted = self.hosted;
-        let mut state = lock(&hosted.state);
+        let mut state = hosted.state.lock();
         while state.proxy.has_deferred() {
             let operations = state.proxy.take_deferred();
             drop(state);
@@ -291,7 +295,7 @@ impl<'h, T: Registers, D: Serve<B>, B> Borrowed<'h, T, D, B> {
             for operation in operations {
                 operation.apply(device, backend);
             }
-            state = lock(&hosted.state);
+            state = hosted.state.lock();
             state.proxy.copy_from(device);
         }
         state

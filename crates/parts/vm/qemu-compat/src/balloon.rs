@@ -1,10 +1,10 @@
 //! The monitors' view of the memory balloon.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use machine::Board;
 use machine::devices::virtio_balloon::{Statistic, Statistics};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value, json};
 
 /// Balloon state that the VM's thread shares with the monitor threads.
@@ -91,7 +91,7 @@ impl Balloon {
     }
 
     fn state(&self) -> MutexGuard<'_, Option<BalloonState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,15 +3,16 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use linux_guests::output;
 use machine::devices::virtio_console::Terminal;
+use parking_lot::Mutex;
 use rustix::net::Shutdown;
 
 use super::chardev_config::{Backend, ChardevConfig, Socket};
@@ -260,16 +261,12 @@ impl Drop for Writer {
 impl Peer {
     fn connection(&self) -> Option<File> {
         let connection = self.connection.lock();
-        let connection = connection.unwrap_or_else(PoisonError::into_inner);
         connection.as_ref().and_then(|file| file.try_clone().ok())
     }
 
     fn set_connection(&self, file: Option<File>) {
         self.is_connected.store(file.is_some(), Ordering::Release);
-        *self
-            .connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = file;
+        *self.connection.lock() = file;
     }
 }
 

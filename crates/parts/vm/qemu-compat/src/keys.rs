@@ -1,9 +1,9 @@
 //! Implements `send-key` by translating QEMU's key names to PS/2 scan codes.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use machine::Board;
+use parking_lot::Mutex;
 use pc_devices::I8042;
 
 /// Scan codes that monitors have queued. Keys are rejected until the VM first accepts input.
@@ -21,7 +21,7 @@ impl Keys {
         if codes.len() > COMBINATION_MAX {
             return Err(format!("too many keys in one combination: {}", codes.len()));
         }
-        let mut queue = self.lock();
+        let mut queue = self.0.lock();
         let queue = queue.as_mut().ok_or(INPUT_DISABLED)?;
         if queue.len() > QUEUE_MAX {
             return Err("the guest does not read its keyboard".to_owned());
@@ -37,7 +37,7 @@ impl Keys {
         if !can_type {
             return;
         }
-        let mut queue = self.lock();
+        let mut queue = self.0.lock();
         let queue = queue.get_or_insert_default();
         if queue.is_empty() {
             return;
@@ -50,10 +50,6 @@ impl Keys {
                 queue.pop_front();
             }
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<VecDeque<Vec<u8>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

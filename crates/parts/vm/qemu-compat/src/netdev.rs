@@ -5,14 +5,15 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use linux_guests::output::{self, complain};
 use machine::network::Wire;
+use parking_lot::Mutex;
 use rustix::net::{Shutdown, sockopt};
 
 use super::chardev_config::{Address, Socket};
@@ -123,7 +124,7 @@ impl SocketNetdev {
         };
         thread::spawn(move || {
             for frame in outgoing {
-                let socket = peer.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let socket = peer.lock().clone();
                 let _ = socket.map(|socket| output::write_all(socket, &frame));
             }
         });
@@ -141,7 +142,7 @@ impl SocketNetdev {
 fn serve(socket: File, peer: &Peer, incoming: &SyncSender<Vec<u8>>) {
     let _ = sockopt::set_tcp_nodelay(&socket, true);
     let socket = Arc::new(socket);
-    let set = |socket| *peer.lock().unwrap_or_else(PoisonError::into_inner) = socket;
+    let set = |socket| *peer.lock() = socket;
     set(Some(Arc::clone(&socket)));
     let mut reader = BufReader::with_capacity(FRAME_MAX, &*socket);
     loop {

@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::io::BufWriter;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 use machine::Board;
+use parking_lot::Mutex;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -42,7 +42,7 @@ impl Screendumps {
         let (done, answer) = channel();
         let path = path.to_path_buf();
         let dump = PendingDump { path, format, done };
-        match &mut *self.lock() {
+        match &mut *self.0.lock() {
             Some(all) => all.push(dump),
             None => return Err(NO_SCREEN.to_owned()),
         }
@@ -52,16 +52,12 @@ impl Screendumps {
 
     /// Serves the pending requests.
     pub fn write(&self, board: &Board) {
-        let all = std::mem::take(self.lock().get_or_insert_default());
+        let all = std::mem::take(self.0.lock().get_or_insert_default());
         for dump in all {
             let written = write(board, &dump).map_err(|error| format!("{error:#}"));
             // The requester may have exited.
             let _ = dump.done.send(written);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Vec<PendingDump>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

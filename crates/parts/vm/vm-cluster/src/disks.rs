@@ -1,7 +1,7 @@
 //! Virtio disks that lose unflushed writes on a power failure.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use crash_disk::CrashDisk;
 use machine::Board;
@@ -10,6 +10,7 @@ use machine::devices::disk_image::{BLOCK, Disk, DiskImage};
 use machine::devices::virtio::{Backed, Backend};
 use machine::devices::{PlugError, Section, StateError, VirtioSlot};
 use machine::kernel::Ram;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use virtio_blk::{BlkConfig, BlkState, VirtioBlk};
@@ -44,37 +45,33 @@ impl LossyDisk {
 
     /// Simulates a power failure; `rng` decides which unflushed writes survive.
     pub(crate) fn lose_power(&self, mut rng: SplitMix64) -> io::Result<()> {
-        let mut disk = self.lock();
+        let mut disk = self.0.lock();
         let left = disk.draw(|| rng.draw());
         disk.lose_power(&left)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CrashDisk<DiskImage>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Disk for LossyDisk {
     fn sectors(&self) -> u64 {
-        Disk::sectors(&*self.lock())
+        Disk::sectors(&*self.0.lock())
     }
 
     fn read(&mut self, sector: u64, into: &mut [u8]) -> io::Result<()> {
-        self.lock().read(sector, into)
+        self.0.lock().read(sector, into)
     }
 
     fn write(&mut self, sector: u64, from: &[u8]) -> io::Result<()> {
-        self.lock().write(sector, from)
+        self.0.lock().write(sector, from)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.lock().flush()
+        self.0.lock().flush()
     }
 }
 
 impl Backend<VirtioBlk> for LossyDisk {
     fn save(&mut self, device: &VirtioBlk) -> Result<Section, StateError> {
-        let disk = self.lock();
+        let disk = self.0.lock();
         let durable = disk.below().overlay_blocks();
         let saved = Saved {
             device: device.state(),
@@ -92,7 +89,7 @@ impl Backend<VirtioBlk> for LossyDisk {
     fn restore(&mut self, device: &mut VirtioBlk, saved: &Section) -> Result<(), StateError> {
         let saved: Saved = saved.get(1)?;
         device.restore(&saved.device).map_err(StateError::invalid)?;
-        let mut disk = self.lock();
+        let mut disk = self.0.lock();
         let mut below = disk.below().fork().ok_or(StateError::Unsupported)?;
         let blocks = saved.durable.iter();
         let blocks =
@@ -134,7 +131,7 @@ mod tests {
         let whole = contents(&mut disk);
         let mut losses = Vec::new();
         for seed in [0, 1, 2, 3, 0] {
-            assert_eq!(disk.lock().at_risk().len(), 6);
+            assert_eq!(disk.0.lock().at_risk().len(), 6);
             disk.lose_power(SplitMix64::of([seed])).unwrap();
             losses.push(contents(&mut disk));
             disk.restore(&mut device, &saved).unwrap();

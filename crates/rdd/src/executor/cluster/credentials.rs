@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{self, Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{env, fmt, fs, io};
 
 use mutual_tls::Tls;
+use parking_lot::Mutex;
 use rustls::{ClientConfig, ServerConfig};
 
 /// A directory with the credentials of one host. It need not exist.
@@ -68,7 +69,7 @@ impl CredentialsDirectory {
     pub(super) fn load_or_previous(&self) -> io::Result<Credentials> {
         static LOADED: Mutex<BTreeMap<PathBuf, Tls>> = Mutex::new(BTreeMap::new());
         self.load_with(|directory| {
-            let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut loaded = LOADED.lock();
             if !loaded.contains_key(directory) {
                 loaded.insert(directory.to_owned(), read(directory)?);
             }

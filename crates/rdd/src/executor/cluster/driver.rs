@@ -2,9 +2,11 @@
 //! replay.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::OnceLock;
 use std::thread::{self, ThreadId};
 use std::{env, fs, io};
+
+use parking_lot::Mutex;
 
 use super::protocol::{
     Blob, ByteBuf, CredentialsDirectory, Gateway, Invocation, NO_TLS_WARNING, Request, Status,
@@ -18,7 +20,6 @@ use crate::plan::context::ContextId;
 use crate::plan::job::{Job, JobError};
 use crate::plan::replay::{ReplayLog, ValueSite};
 use crate::storage::block::Block;
-use crate::sync::locked;
 
 pub(super) struct Driver {
     thread: ThreadId,
@@ -101,7 +102,7 @@ impl Driver {
 
     fn record(&self, label: &str, bytes: io::Result<Vec<u8>>) {
         if self.check().is_ok()
-            && let Err(error) = bytes.and_then(|bytes| locked(&self.session).record(label, bytes))
+            && let Err(error) = bytes.and_then(|bytes| self.session.lock().record(label, bytes))
         {
             self.failure.get_or_init(|| executor_error(error));
         }
@@ -167,9 +168,9 @@ impl ReplayLog for Driver {
         site: ValueSite,
         make: &mut dyn FnMut() -> io::Result<Vec<u8>>,
     ) -> Option<Vec<u8>> {
-        let steps = locked(&self.session).steps;
+        let steps = self.session.lock().steps;
         let mut bytes = make();
-        if locked(&self.session).steps != steps {
+        if self.session.lock().steps != steps {
             bytes = Err(io::Error::other(
                 "the closure of on_driver uses the cluster: move that part out of it",
             ));
@@ -186,7 +187,7 @@ impl Role for Driver {
 
     fn run(&self, runner: &ClusterRunner, job: &Job) -> Result<Vec<Block>, JobError> {
         self.check()?;
-        let outcome = stages::run(runner, job, &mut locked(&self.session), &self.files);
+        let outcome = stages::run(runner, job, &mut self.session.lock(), &self.files);
         if job.argument().is_none() {
             self.record(&label(runner, job), to_bytes(&outcome));
         }
@@ -197,7 +198,9 @@ impl Role for Driver {
         match stored {
             Stored::Shuffle(id) => self.files.map_outputs.remove(Some(context), ShuffleId(id)),
             Stored::Persisted(id) => {
-                locked(&self.files.persisted)
+                self.files
+                    .persisted
+                    .lock()
                     .retain(|key, _| (key.0, key.1) != (context, RddId(id)));
             }
         }

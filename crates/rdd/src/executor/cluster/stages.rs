@@ -20,7 +20,6 @@ use crate::executor::{
 use crate::plan::job::{Job, JobError};
 use crate::scheduler::{Action, Event, Limits, Scheduler, StageId, WorkerId};
 use crate::storage::block::Block;
-use crate::sync::locked;
 
 /// The maximum number of concurrent submissions. Each needs a driver thread and a connection.
 const SUBMISSIONS_MAX: usize = 32;
@@ -153,7 +152,7 @@ impl JobDriver<'_> {
     /// Returns whether `task` should wait because a running stage is already computing a persisted
     /// dataset that it needs.
     fn awaits_persisted(&self, task: &Task<BlockFile>) -> bool {
-        let persisted = locked(&self.files.persisted);
+        let persisted = self.files.persisted.lock();
         self.job.datasets(task.stage).iter().any(|rdd| {
             task.inputs.cache_keys.get(&rdd.id).is_some_and(|key| {
                 let stored = persisted.get(&(self.job.context(), rdd.id, *key));
@@ -181,7 +180,7 @@ impl JobDriver<'_> {
         for (stage, partition) in self.active.remove_lost_outputs(&is_lost) {
             self.scheduler.lose_output(stage, partition);
         }
-        for files in locked(&self.files.persisted).values_mut() {
+        for files in self.files.persisted.lock().values_mut() {
             files.retain(|_, file| {
                 file.is_lost |= is_dead(file);
                 file.has_copy || !file.is_lost
@@ -195,7 +194,7 @@ impl JobDriver<'_> {
         for (shuffle, map, file) in task.inputs.map_outputs() {
             inputs.insert((Stored::Shuffle(shuffle.0), map), file.clone());
         }
-        let persisted = locked(&self.files.persisted);
+        let persisted = self.files.persisted.lock();
         for (rdd, key) in &task.inputs.cache_keys {
             let files = persisted.get(&(self.job.context(), *rdd, *key));
             for (partition, file) in files.into_iter().flatten() {
@@ -274,7 +273,7 @@ impl JobDriver<'_> {
         if let Err(error) = completion.verify(self.job) {
             self.active.fail(error);
         }
-        let mut persisted = locked(&self.files.persisted);
+        let mut persisted = self.files.persisted.lock();
         for ((rdd, partition), file) in report.persisted {
             if let Some(key) = task.inputs.cache_keys.get(&RddId(rdd)) {
                 let files = persisted.entry((self.job.context(), RddId(rdd), *key));

@@ -4,10 +4,11 @@
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex};
 use std::thread::{self, ThreadId};
 
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::protocol::{
@@ -21,7 +22,6 @@ use crate::plan::context::ContextId;
 use crate::plan::job::{Job, JobError};
 use crate::plan::replay::{ReplayLog, ValueSite};
 use crate::storage::block::Block;
-use crate::sync::locked;
 
 pub(super) struct Worker {
     thread: ThreadId,
@@ -82,7 +82,7 @@ impl Worker {
     }
 
     fn next_message(&self) -> io::Result<Vec<u8>> {
-        locked(&self.messages).recv().map_err(io::Error::other)
+        self.messages.lock().recv().map_err(io::Error::other)
     }
 
     /// Passes the tasks to `run` that belong to the current step or an earlier one. Returns when a
@@ -91,7 +91,7 @@ impl Worker {
         if thread::current().id() != self.thread {
             return Err(io::Error::other(WRONG_THREAD_ERROR));
         }
-        let mut progress = locked(&self.progress);
+        let mut progress = self.progress.lock();
         loop {
             let (number, partition) = match progress.pending.take() {
                 Some(task) => task,
@@ -99,7 +99,7 @@ impl Worker {
             };
             let submission = self.submission(&mut progress, number)?;
             let Submission::Stage(stage) = &*submission else {
-                for (_, path) in locked(&self.files).drain(..) {
+                for (_, path) in self.files.lock().drain(..) {
                     std::fs::remove_file(path)?;
                 }
                 return Err(io::Error::other("injected fault"));
@@ -110,7 +110,9 @@ impl Worker {
             }
             let index = usize::try_from(partition).map_err(io::Error::other)?;
             let report = run(stage, stage.step == progress.step, index)?;
-            locked(&self.gateway).put(Blob::Report(number, partition), report)?;
+            self.gateway
+                .lock()
+                .put(Blob::Report(number, partition), report)?;
             send(&mut &self.executor, &WorkerRequest::Done)?;
         }
     }
@@ -130,8 +132,8 @@ impl Worker {
                 .ok_or_else(|| divergence_error(label, &stage.label))?;
             self.run_task(job, stage, partition)
         })?;
-        let mut progress = locked(&self.progress);
-        let step = locked(&self.gateway).get(Blob::Step(progress.step))?;
+        let mut progress = self.progress.lock();
+        let step = self.gateway.lock().get(Blob::Step(progress.step))?;
         let (recorded, bytes): (String, ByteBuf) = from_bytes(&step)?;
         if recorded != label {
             return Err(divergence_error(label, &recorded));
@@ -146,7 +148,7 @@ impl Worker {
         {
             return Ok(submission.clone());
         }
-        let bytes = locked(&self.gateway).get(Blob::Stage(number))?;
+        let bytes = self.gateway.lock().get(Blob::Stage(number))?;
         let submission = Arc::new(from_bytes(&bytes)?);
         progress.submission = Some((number, Arc::clone(&submission)));
         Ok(submission)
@@ -213,7 +215,11 @@ impl Role for Worker {
     /// Deletes the files of `stored`. This is safe because the driver is always ahead of the
     /// worker, so it no longer refers to them.
     fn remove(&self, context: ContextId, stored: Stored) {
-        for (_, path) in locked(&self.files).extract_if(.., |(key, _)| *key == (context, stored)) {
+        for (_, path) in self
+            .files
+            .lock()
+            .extract_if(.., |(key, _)| *key == (context, stored))
+        {
             // Ignore errors. The executor deletes leftover files when the session ends.
             let _ = std::fs::remove_file(path);
         }

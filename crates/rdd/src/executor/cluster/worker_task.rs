@@ -21,7 +21,6 @@ use crate::storage::block::Block;
 use crate::storage::block_file;
 use crate::storage::output::Output;
 use crate::storage::task::{FetchError, StorageLevel, TaskEnv, TaskError};
-use crate::sync::locked;
 
 pub(super) fn run(worker: &Worker, job: &Job, stage: &Stage, partition: usize) -> Report {
     let env = Env {
@@ -67,10 +66,16 @@ impl Env<'_> {
         let mut file = NamedTempFile::new_in(&self.worker.directory)?;
         let (ends, digest) = write_blocks(&mut file, outputs)?;
         if has_copy {
-            locked(&self.worker.gateway).put(Blob::Copy(location.file), fs::read(&file)?)?;
+            self.worker
+                .gateway
+                .lock()
+                .put(Blob::Copy(location.file), fs::read(&file)?)?;
         }
         file.persist(&path)?;
-        locked(&self.worker.files).push(((self.context, stored), path));
+        self.worker
+            .files
+            .lock()
+            .push(((self.context, stored), path));
         let file = BlockFile {
             location,
             ends,
@@ -93,7 +98,10 @@ impl Env<'_> {
     }
 
     fn read_copy(&self, file: &BlockFile) -> Option<Block> {
-        let bytes = locked(&self.worker.gateway)
+        let bytes = self
+            .worker
+            .gateway
+            .lock()
             .get(Blob::Copy(file.location.file))
             .ok()?;
         let path = NamedTempFile::new_in(&self.worker.directory)

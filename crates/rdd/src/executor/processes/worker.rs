@@ -4,9 +4,11 @@ use std::cell::Cell;
 use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::wire::{FromWorker, Settings, TaskDescription, ToWorker, receive};
 use super::{copies, map_file, reports};
@@ -21,7 +23,6 @@ use crate::storage::block::Block;
 use crate::storage::output::Output;
 use crate::storage::store::BlockStore;
 use crate::storage::task::{FetchError, StorageLevel, TaskEnv, TaskError};
-use crate::sync::locked;
 
 /// If this process was started by [`super::Processes`], builds the job, runs its tasks and exits.
 /// Otherwise returns immediately.
@@ -82,7 +83,7 @@ fn serve(job: &Job, directory: &Path, settings: &Settings) -> io::Result<()> {
             match message {
                 ToWorker::Begin(_) => {}
                 ToWorker::Run(task) => _ = sender.send(task),
-                ToWorker::Cancel(attempt) => _ = locked(&cancelled).insert(attempt),
+                ToWorker::Cancel(attempt) => _ = cancelled.lock().insert(attempt),
             }
         }
         // The driver is gone: exit even if a task is running.
@@ -210,7 +211,7 @@ impl TaskEnv for Env<'_> {
     }
 
     fn cancelled(&self) -> bool {
-        locked(&self.worker.cancelled).contains(&self.task.attempt)
+        self.worker.cancelled.lock().contains(&self.task.attempt)
     }
 
     fn progress(&self, records: u64) {

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Sender;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::driver::DriverMessage;
 use crate::executor::Clock;
@@ -58,7 +59,12 @@ impl JobScheduling<'_> {
     pub(super) fn add_worker(&mut self, worker: WorkerId, thread: usize) {
         match self {
             Self::Exclusive { thread_of, .. } => thread_of.insert(worker, thread),
-            Self::Shared(membership) => membership.pool.lock().thread_of.insert(worker, thread),
+            Self::Shared(membership) => membership
+                .pool
+                .state
+                .lock()
+                .thread_of
+                .insert(worker, thread),
         };
     }
 
@@ -66,7 +72,9 @@ impl JobScheduling<'_> {
     pub(super) fn thread(&self, worker: WorkerId) -> Option<usize> {
         match self {
             Self::Exclusive { thread_of, .. } => thread_of.get(&worker).copied(),
-            Self::Shared(membership) => membership.pool.lock().thread_of.get(&worker).copied(),
+            Self::Shared(membership) => {
+                membership.pool.state.lock().thread_of.get(&worker).copied()
+            }
         }
     }
 
@@ -74,7 +82,7 @@ impl JobScheduling<'_> {
     pub(super) fn pop_worker(&mut self) -> Option<(WorkerId, usize)> {
         match self {
             Self::Exclusive { thread_of, .. } => thread_of.pop_first(),
-            Self::Shared(membership) => membership.pool.lock().thread_of.pop_first(),
+            Self::Shared(membership) => membership.pool.state.lock().thread_of.pop_first(),
         }
     }
 }
@@ -111,7 +119,7 @@ impl SharedPool {
 
     /// Returns the number of jobs in progress.
     pub(super) fn jobs(&self) -> usize {
-        self.lock().pool.jobs()
+        self.state.lock().pool.jobs()
     }
 
     /// Adds a job to the pool. The job's actions are sent to `driver`.
@@ -120,15 +128,11 @@ impl SharedPool {
         scheduler: Scheduler,
         driver: Sender<DriverMessage>,
     ) -> PoolMembership<'_> {
-        let (mut state, mut actions) = (self.lock(), Vec::new());
+        let (mut state, mut actions) = (self.state.lock(), Vec::new());
         let job = state.pool.submit(scheduler, self.clock.now(), &mut actions);
         state.drivers.insert(job, driver);
         state.dispatch(actions);
         PoolMembership { pool: self, job }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -154,7 +158,7 @@ pub(super) struct PoolMembership<'a> {
 
 impl PoolMembership<'_> {
     fn handle(&self, event: Event) {
-        let (mut state, mut actions) = (self.pool.lock(), Vec::new());
+        let (mut state, mut actions) = (self.pool.state.lock(), Vec::new());
         let (now, pool) = (self.pool.clock.now(), &mut state.pool);
         match event {
             Event::WorkerJoined { worker, slots, .. } => {
@@ -170,7 +174,7 @@ impl PoolMembership<'_> {
 
 impl Drop for PoolMembership<'_> {
     fn drop(&mut self) {
-        let (mut state, mut actions) = (self.pool.lock(), Vec::new());
+        let (mut state, mut actions) = (self.pool.state.lock(), Vec::new());
         state.drivers.remove(&self.job);
         let now = self.pool.clock.now();
         state.pool.remove_job(self.job, now, &mut actions);

@@ -17,7 +17,6 @@ use crate::plan::job::Job;
 use crate::storage::block::Block;
 use crate::storage::output::Output;
 use crate::storage::task::{FetchError, StorageLevel, TaskEnv, TaskError};
-use crate::sync::locked;
 
 pub(super) struct Worker<'a> {
     pub(super) threads: &'a Threads,
@@ -124,7 +123,9 @@ impl TaskEnv for Env<'_> {
             .map(|thread| thread % threads)
             .take(threads.min(copies.into()));
         store.cache((key, partition), level, &values, holders.collect());
-        locked(persisted).insert((self.worker.job.context(), rdd, key));
+        persisted
+            .lock()
+            .insert((self.worker.job.context(), rdd, key));
     }
 
     fn cancelled(&self) -> bool {

@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use arrow_array::RecordBatch;
+use parking_lot::Mutex;
 use parquet::arrow::arrow_reader::{ParquetRecordBatchReader, RowGroups};
 use parquet::arrow::{FieldLevels, ProjectionMask};
 use parquet::column::page::{Page, PageIterator, PageMetadata, PageReader};
@@ -21,7 +22,6 @@ use parquet::file::serialized_reader::SerializedPageReader;
 use super::chunks::{Chunks, io_error};
 use crate::files::file_system::invalid_data;
 use crate::files::listing::InputFile;
-use crate::sync::locked;
 
 /// The intended size of a batch of average rows.
 const TARGET_BYTES: u64 = 1 << 20;
@@ -77,11 +77,11 @@ impl<'a> Batches<'a> {
 
     fn decode(&mut self) -> io::Result<Option<RecordBatch>> {
         loop {
-            locked(&self.group.meter).start_batch(self.batch_rows);
+            self.group.meter.lock().start_batch(self.batch_rows);
             // The decoder panics on some damaged pages. It is not used after an error.
             let result = catch_unwind(AssertUnwindSafe(|| self.reader.next().transpose()))
                 .map_err(|_| invalid_data("a page cannot be decoded: the file is damaged"))?;
-            let interruption = locked(&self.group.meter).interruption.take();
+            let interruption = self.group.meter.lock().interruption.take();
             match interruption {
                 None => return result.map_err(invalid_data),
                 Some(Interruption::Failed(error)) => return Err(error),
@@ -266,7 +266,7 @@ impl Pages {
         }
         f(&mut self.reader).map_err(io_error).map_err(|error| {
             let error = io::Error::new(error.kind(), format!("column {}: {error}", self.name));
-            locked(&self.meter).interrupt(Interruption::Failed(error))
+            self.meter.lock().interrupt(Interruption::Failed(error))
         })
     }
 }
@@ -277,7 +277,7 @@ impl PageReader for Pages {
         if let Some(page) = page.as_ref().filter(|page| page.is_data_page()) {
             let values = u64::from(page.num_values());
             self.values_left = self.values_left.map(|left| left.saturating_sub(values));
-            let mut meter = locked(&self.meter);
+            let mut meter = self.meter.lock();
             if std::mem::replace(&mut self.last_batch, meter.batch) == meter.batch {
                 let bytes = page.buffer().len() as u64 + values * VALUE_BYTES;
                 let left = meter.bytes_left.checked_sub(bytes);

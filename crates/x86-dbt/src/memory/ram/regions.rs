@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use vm_memory::bitmap::Bitmap;
 use vm_memory::{GuestAddress, GuestMemoryBackend, GuestMemoryRegion};
@@ -135,7 +136,7 @@ impl Regions {
 
     /// Marks the page that starts at `gpa` in the dirty bitmap.
     pub(super) fn mark_dirty(&self, gpa: u64) {
-        let memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let memory = self.memory.lock();
         memory.mark_dirty(gpa);
     }
 
@@ -233,7 +234,7 @@ impl Regions {
     }
 
     fn host_pages(&self) -> MutexGuard<'_, HostPages> {
-        (self.host_pages.lock()).unwrap_or_else(PoisonError::into_inner)
+        self.host_pages.lock()
     }
 }
 

@@ -1,7 +1,9 @@
 //! A disk image that can be detached while its VM migrates to another host.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::image::{Access, DiskImage};
 use crate::Disk;
@@ -96,7 +98,7 @@ impl MovableImage {
     /// Returns whether the image is attached.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.lock().is_some()
+        self.image.lock().is_some()
     }
 
     /// Attaches an image after another machine has closed it.
@@ -114,7 +116,7 @@ impl MovableImage {
                 access: self.access,
             });
         }
-        *self.lock() = Some(image);
+        *self.image.lock() = Some(image);
         Ok(())
     }
 
@@ -132,7 +134,7 @@ impl MovableImage {
     /// [flushed](Self::flush) since the last write.
     pub fn close(&self) {
         // Release the mutex before closing the file, which may write cached data.
-        let image = self.lock().take();
+        let image = self.image.lock().take();
         drop(image);
     }
 
@@ -146,14 +148,10 @@ impl MovableImage {
         &self,
         operation: impl FnOnce(&mut DiskImage) -> io::Result<T>,
     ) -> io::Result<T> {
-        match &mut *self.lock() {
+        match &mut *self.image.lock() {
             Some(image) => operation(image),
             None => Err(io::Error::new(io::ErrorKind::NotConnected, IMAGE_DETACHED)),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<DiskImage>> {
-        self.image.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::header::Header;
 
@@ -51,7 +52,7 @@ impl MetadataTracker {
             .metadata()?
             .len()
             .div_ceil(self.refcount_block_coverage);
-        let mut flushed = self.flushed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flushed = self.flushed.lock();
         let mut is_new = refcount_blocks != flushed.refcount_blocks;
         flushed.refcount_blocks = refcount_blocks;
         // `imago` does not report allocations, so assume that the first write to the range of each

@@ -1,8 +1,8 @@
 //! Helpers that create temporary disk images.
 
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 
 /// A directory that is deleted after the test.
@@ -31,7 +31,7 @@ fn exclude_other_tests() {
     static MUTEX: Mutex<()> = Mutex::new(());
     thread_local! {
         static GUARD: MutexGuard<'static, ()> =
-            MUTEX.lock().unwrap_or_else(PoisonError::into_inner);
+            MUTEX.lock();
     }
     GUARD.with(|_| ());
 }

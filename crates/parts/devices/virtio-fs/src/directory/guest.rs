@@ -1,8 +1,9 @@
 //! The state that all servers of one guest share.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
 use super::Directory;
@@ -46,7 +47,7 @@ impl Guest {
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, GuestState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::collections::hash_map::Entry;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use host_directory::{Export, FileLocks, Lock, LockClass, LockKind};
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use rustix::io::{Errno, Result};
 
@@ -113,7 +114,7 @@ impl LockWaiters {
 
     /// Locks the map that records whether each waiter was interrupted.
     fn interrupt_flags(&self) -> MutexGuard<'_, BTreeMap<LockWaiter, bool>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

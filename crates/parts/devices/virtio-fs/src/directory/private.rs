@@ -30,9 +30,10 @@ mod users;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use host_directory::host;
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 use rustix::fs::{FileType, SeekFrom, Statx, seek};
 use rustix::io::Errno;
@@ -208,7 +209,7 @@ impl Directory {
 
     fn private(&self) -> Result<MutexGuard<'_, Private>> {
         let private = self.private.as_ref().ok_or(Errno::OPNOTSUPP)?;
-        Ok(private.lock().unwrap_or_else(PoisonError::into_inner))
+        Ok(private.lock())
     }
 
     pub(super) fn open_channel(&self) -> Result<()> {

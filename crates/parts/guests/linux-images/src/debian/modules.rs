@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use guest_boot::kernel::KernelImage;
+use parking_lot::Mutex;
 
 use crate::error::ErrorContext;
 use crate::skipped::SkippedFiles;
@@ -23,7 +24,7 @@ impl Modules {
     /// modules.
     pub(super) fn scan_tree(tree: &Path) -> Result<Arc<Self>> {
         static KNOWN: Mutex<BTreeMap<PathBuf, Arc<Modules>>> = Mutex::new(BTreeMap::new());
-        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = KNOWN.lock();
         if let Some(modules) = known.get(tree) {
             return Ok(Arc::clone(modules));
         }

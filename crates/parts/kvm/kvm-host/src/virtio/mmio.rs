@@ -16,7 +16,7 @@ use vmm_sys_util::eventfd::{EFD_CLOEXEC, EFD_NONBLOCK, EventFd};
 
 use super::ring::OrderedRing;
 use super::{HostTransport, Hosted, MakeRing, Registers};
-use crate::{Error, Ram, SplitIrqchip, kvm_error_for_step, lock};
+use crate::{Error, Ram, SplitIrqchip, kvm_error_for_step};
 
 /// The virtio device `D` with its backend `B`, on the MMIO transport. Its addresses are
 /// guest-physical, so the IOMMU does not confine it.
@@ -80,7 +80,7 @@ impl<D: Serve<B>, B> VirtioMmioDevice<D, B> {
 
     /// The number of bytes that the registers and the device configuration occupy.
     pub fn length(&self) -> u64 {
-        lock(&self.hosted.state).registers.mmio.length()
+        self.hosted.state.lock().registers.mmio.length()
     }
 
     /// As [`VirtioFunction::eventfd`](crate::VirtioFunction::eventfd).
@@ -132,7 +132,7 @@ impl<D: Serve<B>, B> DeviceMmio for VirtioMmioDevice<D, B> {
         let hosted = &self.hosted;
         let outcome = hosted.write(|registers, device| registers.mmio.write(offset, data, device));
         if outcome == WriteOutcome::Resetting {
-            drop(hosted.wait(lock(&hosted.state), |state| {
+            drop(hosted.wait(hosted.state.lock(), |state| {
                 !state.registers.transport().poll_resets(&state.proxy)
             }));
         }

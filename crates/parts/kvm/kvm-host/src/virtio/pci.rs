@@ -13,7 +13,7 @@ use vtd::DmaMemory;
 
 use super::ring::OrderedRing;
 use super::{HostTransport, Hosted, MakeRing, Registers};
-use crate::{Doorbell, Error, PciDevice, PciSlot, Ram, SplitIrqchip, lock};
+use crate::{Doorbell, Error, PciDevice, PciSlot, Ram, SplitIrqchip};
 
 /// The virtio device `D` with its backend `B`, behind the IOMMU. It offers queue reset if the
 /// device supports it.
@@ -76,7 +76,7 @@ impl<D: Serve<B>, B> VirtioFunction<D, B> {
                 slot: Arc::clone(&slot),
             }
         })?;
-        let offset = |queue| lock(&hosted.state).registers.pci.notify_offset(queue);
+        let offset = |queue| hosted.state.lock().registers.pci.notify_offset(queue);
         let doorbells = (0..identity.queues)
             .map(|queue| slot.doorbell(0, offset(queue)))
             .collect::<Result<_, _>>()?;
@@ -157,7 +157,7 @@ impl<D: Serve<B> + Send, B: Send> PciDevice for VirtioFunction<D, B> {
     }
 
     fn bar(&self, index: usize) -> Option<Bar> {
-        lock(&self.hosted.state).registers.config.bar(index)
+        self.hosted.state.lock().registers.config.bar(index)
     }
 
     fn read_bar(&self, _: usize, offset: u64, data: &mut [u8]) {

@@ -1,15 +1,16 @@
 //! Pins a stub and its VMM to the same host CPU.
 
 use std::io;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_getcpu, sched_setaffinity};
 
 /// The processors to which threads of this process are pinned.
 static TAKEN: LazyLock<Mutex<CpuSet>> = LazyLock::new(|| Mutex::new(CpuSet::new()));
 
 fn lock_reserved_cpus() -> MutexGuard<'static, CpuSet> {
-    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
+    TAKEN.lock()
 }
 
 /// Pins this thread, and all stubs that it creates from now on, to one CPU. This makes stops

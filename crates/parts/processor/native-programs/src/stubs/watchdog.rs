@@ -3,9 +3,11 @@
 //! `ppoll` would start and cancel a timer for each stop. Consecutive entries mostly have the same
 //! deadline, the guest's next tick, so this thread rarely wakes.
 
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex};
 
 use crate::stubs::process::Remote;
 use crate::stubs::stub::BLOCKED_SIGNAL_CPU_TIME;
@@ -56,7 +58,7 @@ impl Watchdog {
 
     /// Signals the stub at `deadline`, and kills it if it does not stop within `grace`.
     pub(crate) fn arm(&self, deadline: Instant, grace: Duration) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.entry = Some(Entry {
             deadline,
             grace,
@@ -71,24 +73,20 @@ impl Watchdog {
     }
 
     pub(crate) fn disarm(&self) {
-        self.0.lock().entry = None;
+        self.0.state.lock().entry = None;
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.0.lock().is_dropped = true;
+        self.0.state.lock().is_dropped = true;
         self.0.changed.notify_one();
     }
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn run_watchdog(&self, process: &Remote) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while !state.is_dropped {
             let now = Instant::now();
             state.wakes_at = match &mut state.entry {
@@ -98,8 +96,7 @@ impl Shared {
                 None => state.wakes_at.filter(|&at| at > now),
             };
             let time = state.wakes_at.map_or(Duration::MAX, |at| at - now);
-            let woken = self.changed.wait_timeout(state, time);
-            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, time);
         }
     }
 }

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 
-use super::connection::{invalid_data_error, lock};
+use super::connection::invalid_data_error;
 use super::sys::{Faults, populated_pages};
 use super::{GuestRam, socket};
 use crate::{Body, PageBatch, PageRange, PageSet};
@@ -40,10 +41,10 @@ impl Memory {
     pub(super) fn predict_pages(&self, length: usize) -> Option<PageRange> {
         let count = length / self.page_size;
         let records = length % self.page_size;
-        if !RECORDS.contains(&records) || lock(&self.faults).is_some() {
+        if !RECORDS.contains(&records) || self.faults.lock().is_some() {
             return None;
         }
-        let due = lock(&self.due);
+        let due = self.due.lock();
         let (pages, first) = &*due;
         let range = PageRange {
             first: *first,
@@ -60,7 +61,7 @@ impl Memory {
         pages: PageRange,
         sum: &mut XxHash3_64,
     ) -> io::Result<()> {
-        lock(&self.touched).insert_range(pages);
+        self.touched.lock().insert_range(pages);
         socket::receive(socket, &self.ram, pages, sum)
     }
 
@@ -75,7 +76,7 @@ impl Memory {
 
     /// Records that these pages have arrived.
     pub(super) fn mark_received(&self, ranges: &[PageRange]) {
-        let mut due = lock(&self.due);
+        let mut due = self.due.lock();
         let (pages, next) = &mut *due;
         for &range in ranges {
             pages.remove_range(range);
@@ -86,7 +87,7 @@ impl Memory {
     /// Makes accesses to the pages in `missing` block until they arrive. The first call returns the
     /// source of fault events.
     pub(super) fn discard(&self, missing: &PageSet) -> io::Result<Option<Arc<Faults>>> {
-        let mut faults = lock(&self.faults);
+        let mut faults = self.faults.lock();
         let watched = match &*faults {
             Some(_) => None,
             None => Some(Arc::new(Faults::watch(&self.ram)?)),
@@ -97,7 +98,7 @@ impl Memory {
         // Discard all missing pages, even those never written here. With transparent huge pages, a
         // write to a neighbouring page may have populated them with zeros, and accesses to them
         // would then not fault.
-        let mut touched = lock(&self.touched);
+        let mut touched = self.touched.lock();
         for range in missing.ranges() {
             self.ram.discard(range)?;
             touched.remove_range(range);
@@ -106,7 +107,7 @@ impl Memory {
     }
 
     pub(super) fn wake(&self, page: u64) -> io::Result<()> {
-        match &*lock(&self.faults) {
+        match &*self.faults.lock() {
             Some(faults) => faults.wake(page),
             None => Ok(()),
         }
@@ -114,7 +115,7 @@ impl Memory {
 
     /// Stops handling page faults, because all pages have arrived or no more will.
     pub(super) fn stop_watching(&self) -> io::Result<()> {
-        match lock(&self.faults).take() {
+        match self.faults.lock().take() {
             Some(faults) => faults.stop(),
             None => Ok(()),
         }
@@ -128,7 +129,7 @@ impl Memory {
         wanted: &[PageRange],
         replace: bool,
     ) -> io::Result<()> {
-        let faults = lock(&self.faults).clone();
+        let faults = self.faults.lock().clone();
         let mut scratch = vec![0; self.page_size];
         if batch.ranges() == wanted {
             for (pages, body) in batch.runs() {
@@ -166,11 +167,11 @@ impl Memory {
                 }
             }
             (Body::Raw(bytes), None) => {
-                lock(&self.touched).insert_range(pages);
+                self.touched.lock().insert_range(pages);
                 self.ram.write(pages.first, bytes);
             }
             (Body::Raw(bytes), Some(faults)) => {
-                lock(&self.touched).insert_range(pages);
+                self.touched.lock().insert_range(pages);
                 self.fill_pages(pages.first, bytes, replace, faults)?;
             }
             (body, faults) => {
@@ -178,7 +179,7 @@ impl Memory {
                 let record = crate::Record { page, body };
                 let old = |bytes: &mut [u8]| self.ram.read(page, bytes);
                 let content = record.content(scratch, old).map_err(invalid_data_error)?;
-                lock(&self.touched).insert(page);
+                self.touched.lock().insert(page);
                 match faults {
                     None => self.ram.write(page, content),
                     Some(faults) => self.fill_pages(page, content, replace, faults)?,
@@ -190,7 +191,7 @@ impl Memory {
 
     /// Zeroes pages. Untouched memory is already zero, and is skipped so that it stays unallocated.
     fn put_zeros(&self, pages: PageRange, scratch: &mut [u8]) {
-        let touched = lock(&self.touched);
+        let touched = self.touched.lock();
         let mut old = touched.at_or_after(pages.first);
         while let Some(page) = old.filter(|&page| page < pages.end()) {
             scratch.fill(0);

@@ -4,14 +4,15 @@ use std::hash::Hasher;
 use std::io::{self, Read};
 use std::net::Shutdown;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use twox_hash::XxHash3_64;
 
 use super::channel::{Close, HANDSHAKE_TIMEOUT};
-use super::connection::{Clock, Writer, invalid_data_error, lock, read_frame, read_some};
+use super::connection::{Clock, Writer, invalid_data_error, read_frame, read_some};
 use super::memory::Memory;
 use super::sys::Faults;
 use super::{Channel, End, GuestRam};
@@ -128,7 +129,7 @@ impl<V: DestinationVmm> Receiver<V> {
 
     /// The current phase of the migration.
     pub fn phase(&self) -> DestinationPhase {
-        lock(&self.0.destination).phase()
+        self.0.destination.lock().phase()
     }
 
     /// The destination's VMM.
@@ -179,7 +180,7 @@ impl<V: DestinationVmm> Receiver<V> {
                 });
             }
         }
-        *lock(&shared.link) = link;
+        *shared.link.lock() = link;
         if hello.version == VERSION && hello.layout != shared.accepts.layout {
             shared
                 .vmm
@@ -205,10 +206,10 @@ impl<V: DestinationVmm> Receiver<V> {
             drop(over);
         });
         shared.handle_event(DestinationEvent::LinkDown, Pages::None);
-        *lock(&shared.link) = Link::default();
+        *shared.link.lock() = Link::default();
         Ok(match self.phase() {
             DestinationPhase::Failed(failure) => End::Finished(Err(failure)),
-            DestinationPhase::Running if lock(&shared.destination).missing().is_empty() => {
+            DestinationPhase::Running if shared.destination.lock().missing().is_empty() => {
                 End::Finished(Ok(()))
             }
             _ => End::LinkLost,
@@ -282,12 +283,12 @@ impl<V: DestinationVmm> Shared<V> {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
             let mut writes = Vec::new();
-            let mut destination = lock(&self.destination);
+            let mut destination = self.destination.lock();
             for action in destination.step(event, self.clock.now()) {
                 if self.perform(action, &destination, &mut writes).is_err() {
                     // Close the connection. The reader thread then sees the end of the stream and
                     // reports the lost connection.
-                    lock(&self.link).close(Shutdown::Both);
+                    self.link.lock().close(Shutdown::Both);
                 }
             }
             let ahead = destination.take_ahead();
@@ -308,9 +309,9 @@ impl<V: DestinationVmm> Shared<V> {
     }
 
     fn has_prepared(&self) {
-        let destination = lock(&self.destination);
+        let destination = self.destination.lock();
         if let Some(message) = destination.prepared_ahead()
-            && let Some(writer) = &mut lock(&self.link).writer
+            && let Some(writer) = &mut self.link.lock().writer
         {
             // If the connection is lost, the thread that reads from it notices that too.
             let _ = writer.send_message(&message);
@@ -328,7 +329,7 @@ impl<V: DestinationVmm> Shared<V> {
                 if let Message::Request(page) = message {
                     self.vmm.waits_for(page);
                 }
-                if let Some(writer) = &mut lock(&self.link).writer {
+                if let Some(writer) = &mut self.link.lock().writer {
                     writer.send_message(&message)?;
                 }
             }
@@ -367,10 +368,10 @@ impl<V: DestinationVmm> Shared<V> {
             }
             DestinationAction::Run => self.vmm.run(),
             DestinationAction::Wake(page) => self.memory.wake(page)?,
-            DestinationAction::Close(_) => lock(&self.link).close(Shutdown::Both),
+            DestinationAction::Close(_) => self.link.lock().close(Shutdown::Both),
             DestinationAction::Finished(_) => {
                 self.memory.stop_watching()?;
-                lock(&self.link).close(Shutdown::Write);
+                self.link.lock().close(Shutdown::Write);
             }
         }
         Ok(())
@@ -397,7 +398,7 @@ impl<V: DestinationVmm> Shared<V> {
             Pages::Of(batch) => self.memory.write(batch, &write.pages, write.replace),
         };
         if written.is_err() {
-            lock(&self.link).close(Shutdown::Both);
+            self.link.lock().close(Shutdown::Both);
             return None;
         }
         Some(DestinationEvent::Written {
@@ -440,7 +441,7 @@ impl<V: DestinationVmm> Shared<V> {
                 },
             };
             if result.is_err() {
-                return lock(&self.link).close(Shutdown::Both);
+                return self.link.lock().close(Shutdown::Both);
             }
         }
     }
@@ -513,7 +514,7 @@ impl<V: DestinationVmm> Shared<V> {
     /// Sends timer ticks to the state machine until the connection ends.
     fn run_timer(self: &Arc<Self>, is_over: &mpsc::Receiver<()>) {
         loop {
-            let deadline = lock(&self.destination).next_deadline();
+            let deadline = self.destination.lock().next_deadline();
             let now = self.clock.now();
             let wait = deadline.map_or(SECOND, |deadline| deadline.saturating_sub(now).min(SECOND));
             if is_over.recv_timeout(Duration::from_nanos(wait)) != Err(RecvTimeoutError::Timeout) {

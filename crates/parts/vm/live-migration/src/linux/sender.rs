@@ -2,13 +2,15 @@
 
 use std::io::{self, BufReader, Read, Write};
 use std::net::Shutdown;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::channel::Close;
-use super::connection::{Clock, Writer, invalid_data_error, lock, read_frame};
+use super::connection::{Clock, Writer, invalid_data_error, read_frame};
 use super::{Channel, End, GuestRam, socket};
 use crate::source::STATE_BYTES;
 use crate::wire::{FrameReader, FrameWriter, Holds};
@@ -147,7 +149,7 @@ impl Link<'_> {
     /// Sends the preparation data. Does nothing once the guest is paused, because the destination
     /// would mistake the data for device state.
     fn send_preparation_data(&self) -> io::Result<()> {
-        let writer = &mut lock(&self.first).0;
+        let writer = &mut self.first.lock().0;
         if self.ahead.is_empty() || self.has_switched.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -197,7 +199,6 @@ impl<V: SourceVmm> Sender<V> {
     #[must_use]
     pub fn with_arrivals(mut self) -> Self {
         let source = self.shared.source.into_inner();
-        let source = source.unwrap_or_else(PoisonError::into_inner);
         self.shared.source = Mutex::new(source.with_arrivals());
         self.shared.arrivals = true;
         self
@@ -220,19 +221,19 @@ impl<V: SourceVmm> Sender<V> {
 
     /// The current phase of the migration.
     pub fn phase(&self) -> SourcePhase {
-        lock(&self.shared.source).phase()
+        self.shared.source.lock().phase()
     }
 
     /// Takes the error of the last failed [`SourceVmm`] operation. It explains a
     /// [`Failure::Cancelled`](crate::Failure::Cancelled) that nobody requested.
     pub fn take_error(&mut self) -> Option<io::Error> {
-        lock(&self.shared.failed).take()
+        self.shared.failed.lock().take()
     }
 
     /// The VMM, after the end of the migration.
     pub fn into_vmm(self) -> V {
         let vmm = self.shared.vmm.into_inner();
-        vmm.unwrap_or_else(PoisonError::into_inner).vmm
+        vmm.vmm
     }
 
     /// Continues the migration over these streams until it is over or they end. The first is
@@ -249,7 +250,7 @@ impl<V: SourceVmm> Sender<V> {
         let (shared, orders, close) = (&self.shared, &mut self.orders, &close[..]);
         let count = u16::try_from(writers.len()).expect("few channels");
         assert!(count > 0, "a connection without a channel");
-        let epoch = lock(&shared.source).hello(0).epoch + 1;
+        let epoch = shared.source.lock().hello(0).epoch + 1;
         let mut writers = writers.into_iter().map(|(stream, socket)| Writer {
             stream,
             socket,
@@ -310,7 +311,7 @@ impl<V: SourceVmm> Sender<V> {
             if self.outcome() != End::LinkLost || now >= until {
                 return self.outcome();
             }
-            let deadline = lock(&self.shared.source).next_deadline();
+            let deadline = self.shared.source.lock().next_deadline();
             let next = deadline.map_or(until, |deadline| deadline.min(until));
             let time = Duration::from_nanos(next.saturating_sub(now));
             let order = self.orders.recv_timeout(time).ok().flatten();
@@ -355,7 +356,7 @@ impl<V: SourceVmm> Shared<V> {
     fn handle_event(&self, event: SourceEvent, link: &Link<'_>) {
         let mut events = vec![event];
         while let Some(event) = events.pop() {
-            let actions = lock(&self.source).step(event, self.clock.now());
+            let actions = self.source.lock().step(event, self.clock.now());
             for action in actions {
                 match self.perform(action, link) {
                     Ok(answer) => events.extend(answer),
@@ -372,13 +373,13 @@ impl<V: SourceVmm> Shared<V> {
             SourceAction::Send(message) => {
                 let mut arrivals = Vec::new();
                 if message == Message::Commit {
-                    let vmm = &mut lock(&self.vmm).vmm;
+                    let vmm = &mut self.vmm.lock().vmm;
                     vmm.give_away();
                     if self.arrivals {
                         arrivals = vmm.arrivals();
                     }
                 }
-                let writer = &mut lock(&link.first).0;
+                let writer = &mut link.first.lock().0;
                 for bytes in arrivals.chunks(STATE_BYTES) {
                     writer.send_message(&Message::State(bytes.to_vec()))?;
                 }
@@ -389,7 +390,7 @@ impl<V: SourceVmm> Shared<V> {
             }
             SourceAction::SendPages { channel, batch } => match usize::from(channel) {
                 0 => {
-                    let (writer, encoder) = &mut *lock(&link.first);
+                    let (writer, encoder) = &mut *link.first.lock();
                     self.send_pages(writer, encoder, &batch)?;
                 }
                 // Ignore a send error, which means that the channel's stream has failed and its
@@ -405,11 +406,11 @@ impl<V: SourceVmm> Shared<V> {
             | SourceAction::Pause
             | SourceAction::AskFence => {
                 // If a VMM operation fails, the migration is cancelled and the guest stays here.
-                let answer = lock(&self.vmm).perform_vmm_action(&action, &self.ram);
+                let answer = self.vmm.lock().perform_vmm_action(&action, &self.ram);
                 let is_quiescent = matches!(answer, Ok(Some(SourceEvent::Paused { .. })));
                 self.is_quiescent.fetch_or(is_quiescent, Ordering::Release);
                 return Ok(answer.unwrap_or_else(|error| {
-                    *lock(&self.failed) = Some(error);
+                    *self.failed.lock() = Some(error);
                     Some(SourceEvent::Cancel)
                 }));
             }
@@ -418,10 +419,10 @@ impl<V: SourceVmm> Shared<V> {
                 // become inconsistent. Usually the connection has already ended when the guest
                 // resumes.
                 self.is_quiescent.store(false, Ordering::Release);
-                lock(&self.vmm).vmm.resume();
+                self.vmm.lock().vmm.resume();
             }
-            SourceAction::Throttle(thousandths) => lock(&self.vmm).vmm.throttle(thousandths),
-            SourceAction::Report(round) => lock(&self.vmm).vmm.report(round),
+            SourceAction::Throttle(thousandths) => self.vmm.lock().vmm.throttle(thousandths),
+            SourceAction::Report(round) => self.vmm.lock().vmm.report(round),
             SourceAction::Close(_) => link.close(Shutdown::Both),
             // Close only the write side. The peer closes the connection after reading all messages.
             SourceAction::Finished(_) => link.close(Shutdown::Write),
@@ -458,7 +459,7 @@ impl<V: SourceVmm> Shared<V> {
         wanted: &mpsc::Receiver<Batch>,
         close: &[Close],
     ) {
-        let hello = Message::Hello(lock(&self.source).hello(channel));
+        let hello = Message::Hello(self.source.lock().hello(channel));
         let mut result = writer.send_message(&hello);
         while let (Ok(()), Ok(batch)) = (&result, wanted.recv()) {
             result = self.send_pages(&mut writer, &mut encoder, &batch);
@@ -485,16 +486,16 @@ impl<V: SourceVmm> Shared<V> {
     /// Collects the preparation data if there is a pre-copy phase, and prioritizes the pages it
     /// needs.
     fn collect_preparation_data(&self) -> Vec<u8> {
-        if !self.copies_live || lock(&self.source).phase() != SourcePhase::Live {
+        if !self.copies_live || self.source.lock().phase() != SourcePhase::Live {
             return Vec::new();
         }
-        let vmm = &mut lock(&self.vmm).vmm;
+        let vmm = &mut self.vmm.lock().vmm;
         let (ahead, first) = (section::encode(&vmm.ahead()), vmm.first());
         let mut pages = PageSet::new(self.ram.layout(0).pages);
         for page in first.into_iter().filter_map(|gpa| self.ram.page_of(gpa)) {
             pages.insert(page);
         }
-        let mut source = lock(&self.source);
+        let mut source = self.source.lock();
         source.send_first(pages);
         source.wait_for_preparation(if ahead.is_empty() {
             0
@@ -508,7 +509,7 @@ impl<V: SourceVmm> Shared<V> {
     fn run_timer(&self, is_over: &mpsc::Receiver<()>, link: &Link<'_>) {
         let mut last = false;
         loop {
-            let deadline = lock(&self.source).next_deadline();
+            let deadline = self.source.lock().next_deadline();
             let now = self.clock.now();
             // Cap the wait, because deadlines may be changed or added meanwhile.
             let wait = deadline.map_or(GRACE, |deadline| deadline.saturating_sub(now).min(GRACE));
@@ -526,7 +527,7 @@ impl<V: SourceVmm> Shared<V> {
     }
 
     fn outcome(&self) -> End {
-        match lock(&self.source).phase() {
+        match self.source.lock().phase() {
             SourcePhase::Done => End::Finished(Ok(())),
             SourcePhase::Failed(failure) => End::Finished(Err(failure)),
             _ => End::LinkLost,

@@ -4,14 +4,15 @@
 //! No vCPU is in guest mode between runs.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use kvm_bindings::{KVM_SYSTEM_EVENT_RESET, KVM_SYSTEM_EVENT_SHUTDOWN};
 use kvm_host::vcpu::{inject_extint, run};
 use kvm_ioctls::{VcpuExit, VcpuFd};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use pc_board::Board;
 use vmm_sys_util::signal::{Killable, SIGRTMIN};
 
@@ -207,7 +208,7 @@ impl Drop for VcpuThreads {
 
 impl PauseBarrier {
     fn state(&self) -> MutexGuard<'_, BarrierState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Signals a pending PIC interrupt to the BSP. The BSP can miss a signal, so every call kicks
@@ -247,8 +248,7 @@ impl PauseBarrier {
             if let Some(bsp) = &state.bsp {
                 let _ = bsp.kill(SIGRTMIN());
             }
-            let waited = self.changed.wait_timeout(state, backoff);
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.changed.wait_for(&mut state, backoff);
             backoff = (2 * backoff).min(MAX_KICK_INTERVAL);
         }
     }
@@ -258,8 +258,7 @@ impl PauseBarrier {
     fn try_enter_guest(&self, outlives_run: bool) -> bool {
         let mut state = self.state();
         while outlives_run && !state.is_open && !state.has_ended {
-            let waited = self.changed.wait(state);
-            state = waited.unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut state);
         }
         let enters = state.is_open && !state.has_ended;
         state.in_guest += usize::from(enters);

@@ -3,9 +3,10 @@
 use std::fmt;
 use std::io::{self, Write};
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex};
 use pc_board::Console;
 
 use super::unfinished::{Reason, Unfinished};
@@ -32,23 +33,23 @@ impl ConsoleLog {
     /// Creates a log that also writes to `mirror`.
     pub(super) fn new(mirror: Option<Console>) -> Self {
         let output = Self::default();
-        output.lock().mirror = mirror;
+        output.shared.0.lock().mirror = mirror;
         output
     }
 
     pub(crate) fn text(&self) -> String {
-        String::from_utf8_lossy(&self.lock().kept).into_owned()
+        String::from_utf8_lossy(&self.shared.0.lock().kept).into_owned()
     }
 
     /// Returns the end offset of the first match, if any.
     pub(crate) fn find(&self, wanted: &mut TextSearch<'_>) -> Option<usize> {
-        wanted.find_in(&self.lock())
+        wanted.find_in(&self.shared.0.lock())
     }
 
     /// Returns the complete lines from offset `from`, and advances `from` past them.
     #[cfg(feature = "network")]
     pub(crate) fn lines_from(&self, from: &mut usize) -> String {
-        let printed = self.lock();
+        let printed = self.shared.0.lock();
         let start = (*from).max(printed.dropped);
         let rest = printed.kept.get(start - printed.dropped..);
         let rest = rest.unwrap_or_default();
@@ -73,7 +74,7 @@ impl ConsoleLog {
     pub(super) fn wait_for(&self, text: &str, limit: Duration) -> Result<(), Reason> {
         let until = Instant::now() + limit;
         let mut wanted = TextSearch::new(text, 0);
-        let mut printed = self.lock();
+        let mut printed = self.shared.0.lock();
         loop {
             if wanted.find_in(&printed).is_some() {
                 return Ok(());
@@ -85,51 +86,46 @@ impl ConsoleLog {
             if left.is_zero() {
                 return Err(Reason::TimeLimit(limit));
             }
-            let waited = self.shared.1.wait_timeout(printed, left);
-            (printed, _) = waited.unwrap_or_else(PoisonError::into_inner);
+            self.shared.1.wait_for(&mut printed, left);
         }
     }
 
     /// Records why the guest can produce no more output, or clears that reason, and wakes all
     /// waiters.
     pub(super) fn set_end(&self, end: Option<Reason>) {
-        self.lock().end = end;
+        self.shared.0.lock().end = end;
         self.shared.1.notify_all();
     }
 
     /// Returns the retained part of `range`.
     pub(super) fn retained_text(&self, range: Range<usize>) -> String {
-        let printed = self.lock();
+        let printed = self.shared.0.lock();
         let [start, end] = [range.start, range.end].map(|at| at.saturating_sub(printed.dropped));
         String::from_utf8_lossy(printed.kept.get(start..end).unwrap_or_default()).into_owned()
     }
 
     /// Returns the retained bytes, and offset `at` relative to them.
     pub(super) fn retained_bytes_and_offset(&self, at: usize) -> (Vec<u8>, usize) {
-        let printed = self.lock();
+        let printed = self.shared.0.lock();
         (printed.kept.clone(), at.saturating_sub(printed.dropped))
     }
 
     pub(super) fn replace(&self, bytes: &[u8]) {
-        let mut printed = self.lock();
+        let mut printed = self.shared.0.lock();
         printed.kept.clear();
         printed.kept.extend_from_slice(bytes);
         printed.dropped = 0;
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().len()
+        self.shared.0.lock().len()
     }
 
     pub(crate) fn truncate(&self, length: usize) {
-        let mut printed = self.lock();
+        let mut printed = self.shared.0.lock();
         printed.dropped = printed.dropped.min(length);
         let kept = length - printed.dropped;
         printed.kept.truncate(kept);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ConsoleBuffer> {
-        self.shared.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -168,7 +164,7 @@ impl<'a> TextSearch<'a> {
 
 impl Write for ConsoleLog {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut printed = self.lock();
+        let mut printed = self.shared.0.lock();
         printed.kept.extend_from_slice(bytes);
         if printed.kept.len() > 2 * RETAINED_BYTES {
             let old = printed.kept.len() - RETAINED_BYTES;
@@ -184,7 +180,7 @@ impl Write for ConsoleLog {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if let Some(mirror) = &mut self.lock().mirror {
+        if let Some(mirror) = &mut self.shared.0.lock().mirror {
             let _ = mirror.flush();
         }
         Ok(())

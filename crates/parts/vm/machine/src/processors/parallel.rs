@@ -11,11 +11,11 @@ mod platform;
 mod workers;
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use native_programs::NativePrograms;
+use parking_lot::Mutex;
 use pc_board::Board;
 use x86_dbt::vmm::RealTimeBudget;
 use x86_dbt::{ExitReason, Kicker};
@@ -76,10 +76,6 @@ struct VcpuHandle {
     pending: AtomicU8,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl VcpuSet {
     /// Runs all vCPUs in parallel until the guest terminates or `end` passes. Returns the stop
     /// reason and the total execution time.
@@ -112,8 +108,8 @@ impl VcpuSet {
         workers.run_all_vcpus(&shared, &mut self.all);
         // Resynchronize the board's tick count, in case an instruction-counted run follows.
         board.switch_to(0, self.all[0].cpu.ticks(), 1);
-        let stop = lock(&shared.stop).take();
-        let busy = *lock(&shared.busy);
+        let stop = shared.stop.lock().take();
+        let busy = *shared.busy.lock();
         (stop.unwrap_or(Stop::TimeLimit), busy)
     }
 }
@@ -129,14 +125,14 @@ impl RunState {
     }
 
     fn end_run(&self, stop: Stop) {
-        lock(&self.stop).get_or_insert(stop);
+        self.stop.lock().get_or_insert(stop);
         self.is_over.store(true, Ordering::SeqCst);
         self.handles.iter().for_each(VcpuHandle::kick);
     }
 
     /// Locks the board, calls `act` on behalf of vCPU `number`, and publishes the resulting events.
     fn with_board<T>(&self, number: usize, act: impl FnOnce(&mut Board) -> T) -> T {
-        let mut board = lock(&self.board);
+        let mut board = self.board.lock();
         // SAFETY: `run_parallel` borrows the board for as long as `self` lives, and the lock is
         // held.
         let board = unsafe { &mut *board.0 };
@@ -257,7 +253,7 @@ impl RunState {
             pauses = 0;
         }
         handle.set_phase(OUTSIDE_GUEST);
-        *lock(&self.busy) += busy;
+        *self.busy.lock() += busy;
     }
 
     /// Parks the thread until a kick or the next device deadline. Ends the run if no vCPU can wake.

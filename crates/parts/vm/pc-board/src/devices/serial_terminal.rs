@@ -2,8 +2,9 @@
 
 use std::fmt;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use pc_chipset::{
     Claimed, Claims, Console, Context, Device, HostSide, Place, Saved, Section, SerialPort,
     StateError,
@@ -108,7 +109,7 @@ impl HostSide for SerialTerminal {
 
 impl OutputBuffer {
     fn bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

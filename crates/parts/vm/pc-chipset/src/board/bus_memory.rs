@@ -3,8 +3,9 @@
 
 use std::fmt;
 use std::iter::FusedIterator;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 #[cfg(feature = "virtio")]
 use virtqueue::{Config, Layout};
 use vm_memory::guest_memory::GuestMemorySliceIterator;
@@ -61,23 +62,23 @@ pub(crate) type WrittenRange = (u64, u64);
 impl DmaWriteLog {
     /// Removes and returns a logged range.
     pub(crate) fn take(&self) -> Option<WrittenRange> {
-        self.lock().written.pop()
+        self.0.lock().written.pop()
     }
 
     /// Clears the log.
     pub(crate) fn clear(&self) {
-        self.lock().written.clear();
+        self.0.lock().written.clear();
     }
 
     #[cfg(feature = "virtio")]
     fn run_hook(&self, start: u64, length: u64) {
-        if let Some(notice) = &self.lock().notice.0 {
+        if let Some(notice) = &self.0.lock().notice.0 {
             notice(start, length);
         }
     }
 
     pub(crate) fn log_write(&self, start: u64, length: u64) {
-        let mut log = self.lock();
+        let mut log = self.0.lock();
         if let Some(notice) = &log.notice.0 {
             notice(start, length);
         }
@@ -93,24 +94,20 @@ impl DmaWriteLog {
 
     /// Clears the log and stops logging.
     pub(crate) fn ignore(&self) {
-        let mut log = self.lock();
+        let mut log = self.0.lock();
         log.is_ignored = true;
         log.written.clear();
     }
 
     /// Registers `notice` to be called before each write.
     pub(crate) fn set_hook(&self, notice: Box<dyn Fn(u64, u64) + Send>) {
-        self.lock().notice = WriteHook(Some(notice));
+        self.0.lock().notice = WriteHook(Some(notice));
     }
 
     /// Keeps the balloon from releasing guest pages, which an assigned device may access directly.
     #[cfg(feature = "iommu")]
     pub(crate) fn pin(&self) {
-        self.lock().is_pinned = true;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Log> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().is_pinned = true;
     }
 }
 
@@ -170,7 +167,7 @@ impl BusMemory {
     /// If the range is not RAM.
     pub fn give_back(&self, reclaimer: &mut PageReclaimer, start: u64, length: u64) {
         self.log_write(start, length);
-        let is_pinned = self.physical.written.lock().is_pinned;
+        let is_pinned = self.physical.written.0.lock().is_pinned;
         let cleared = match is_pinned {
             true => clear(&self.physical.ram, start..start + length),
             false => reclaimer.add(&self.physical.ram, start, length),

@@ -1,8 +1,9 @@
 //! The VT-d IOMMU: DMA and interrupt remapping.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use pci_config::{Bdf, MsiMessage};
 use vtd::shadow::{MappingObserver, Shadow, ShadowError};
 use vtd::{
@@ -102,7 +103,7 @@ impl Remapping {
 
     /// Takes the invalidated scopes, for devices that shadow the mappings.
     pub(crate) fn take_changed(&self) -> Vec<Scope> {
-        let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changed = self.changed.lock();
         std::mem::take(&mut *changed)
     }
 
@@ -119,7 +120,7 @@ impl Remapping {
 
     /// Queues an invalidated scope. On overflow the queue collapses to `Scope::All`.
     fn note_changed(&self, scope: Scope) {
-        let mut changed = self.changed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changed = self.changed.lock();
         if changed.len() < SCOPES_MAX {
             changed.push(scope);
         } else {
