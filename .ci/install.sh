@@ -12,7 +12,6 @@ declare -A tool_versions=(
   [cargo-fuzz]=0.13.2
   [cargo-mutants]=27.1.0
   [cargo-nextest]=0.9.132
-  [cargo-semver-checks]=0.52.0
   [seaweedfs]=4.18
 )
 

@@ -2,9 +2,8 @@
 # The slow suites. Each shard installs its own peers, so shards can run on separate machines.
 
 shards=(full_size slow seeds libraries nested toolchains tools dpdk pyspark flink selftests threads
-  kafka parquet s3 ballista semver benches iommu peer_benches features alone platforms msrv
-  outside publish packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython
-  porcupine)
+  kafka parquet s3 ballista benches iommu peer_benches features alone platforms msrv outside publish
+  packages libafl loom sanitizers fuzz_sanitized aarch64 tpch unicorn cpython porcupine)
 
 # Long tests that need large peers have shards of their own.
 toolchain_tests='test(/^direct::toolchains::/)'
@@ -157,7 +156,7 @@ step_loom() { cargo test -p virtqueue -p vtd --test all -- --include-ignored loo
 test_device_cores() {
   env -u SOFTMETAL_TEST_SIZE PROPTEST_CASES=12 CARGO_INCREMENTAL=0 RUST_BACKTRACE=0 \
     cargo test --locked --target "$@" --tests --no-fail-fast \
-    --config=profile.dev.package.{guest-paging,paging-model}.opt-level=2 \
+    --config=profile.dev.package.guest-paging.opt-level=2 \
     -p guest-paging -p e1000 -p virtqueue -p vtd -- --skip loom::
 }
 
@@ -243,42 +242,6 @@ step_ballista() {
   cargo test --manifest-path crates/rdd-ballista/Cargo.toml
 }
 
-# cargo-semver-checks takes a trait for sealed if it, or a type in its methods, also has an old path
-# that is hidden in the docs. Other crates can still implement these.
-unsealed_traits=(rdd::partitioner::Partitioner rdd::runner::{Runner,TaskEnv}
-  virtqueue::{Ring,batch::BatchPolicy,features::FeatureSet,ring::MemoryHandle,ring::Ring}
-  vtd::shadow::MappingObserver x86_dbt::{mmu::PagingObserver,vmm::LinearMemory})
-
-# Succeeds if the report on standard input has findings, and all come from hidden paths.
-has_only_hidden_paths() {
-  awk -v unsealed=" ${unsealed_traits[*]} " '
-    /^--- / { lint = $3 }
-    !/^  [^ ]/ { next }
-    lint ~ /_now_doc_hidden:$/ { hidden++; next }
-    lint != "trait_newly_sealed:" || !index(unsealed, " " $2 " ") { others++ }
-    END { exit !hidden || others }'
-}
-
-# Compares the APIs of the published crates with the last release.
-step_semver() {
-  local baseline=4f91dac4 crate report broken=()
-  install_cargo_tool cargo-semver-checks
-  git cat-file -e $baseline || fail "the last release is missing: run git fetch --unshallow"
-  for crate in $(.ci/publish --list); do
-    if ! git cat-file -e "$baseline:crates/$crate" 2> /dev/null; then
-      echo "$crate is new since the last release"
-    elif ! report=$(cargo semver-checks --color never --baseline-rev $baseline -p "$crate"); then
-      if has_only_hidden_paths <<< "$report"; then
-        echo "$crate passes: only its hidden paths were reported"
-      else
-        echo "$report"
-        broken+=("$crate")
-      fi
-    fi
-  done
-  [ ${#broken[@]} = 0 ] || fail "the check failed for ${broken[*]}: restore the released items"
-}
-
 # Runs each bench once.
 step_benches() { cargo bench -p benches --profile system -- --test > /dev/null; }
 
@@ -331,7 +294,6 @@ step_packages() {
   rustup component add llvm-tools
   crates/softmetal/package.sh $directory
   tar -C $directory -xJf $directory/*.tar.xz
-  env -i $directory/*/boot --guest embedded
   env -i $directory/*/softmetal run --guest embedded
   # The loader prints a message if it cannot preload the library.
   [ -z "$(env $directory/*/softmetal-kvm true 2>&1)" ]

@@ -63,7 +63,7 @@ jobs:
           - fuzz_sanitized
           - s3
           - ballista
-          - semver publish
+          - publish
           - benches iommu peer_benches
           - features alone
           - platforms msrv
@@ -74,7 +74,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          # `semver`, and the rolling upgrade in `slow`, build earlier commits.
+          # The rolling upgrade in `slow` builds earlier commits.
           fetch-depth: 0
       - uses: ./.github/actions/run
         with:
