@@ -12,9 +12,8 @@ use clap::{Parser, Subcommand};
 use rdd::internal::cluster_protocol::{ADDRESS_VARIABLE, CredentialsDirectory};
 use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
-use tonic::transport::server::TcpIncoming;
 
-use crate::host::{listen, private_directory, slots_per_executor, url_host};
+use crate::host::{listen, private_directory, slots_per_executor};
 use crate::scheduler::Scheduler;
 use crate::{executor, gateway, tls};
 
@@ -132,16 +131,9 @@ async fn cluster(
         .map(|own| (CredentialsDirectory::VARIABLE, &own.directory));
     let address = format!("ballista://{}", listener.local_addr()?);
     let scheduler_address = SocketAddr::new(args.listen.ip(), next_port(args.listen.port())?);
-    let scheduler_listener = listen(scheduler_address)?;
-    let scheduler = Scheduler::start(
-        scheduler_listener.local_addr()?,
-        url_host(args.listen.ip()),
-        TcpIncoming::from(scheduler_listener),
-        credentials.as_ref(),
-    )
-    .await?;
+    let scheduler = Scheduler::start(listen(scheduler_address)?, credentials.as_ref()).await?;
     tokio::spawn(gateway::serve(
-        TcpIncoming::from(listener),
+        listener,
         scheduler.clone(),
         directory.to_owned(),
         credentials.clone(),

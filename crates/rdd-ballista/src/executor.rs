@@ -1,5 +1,5 @@
 //! Starts Ballista's executor. It polls the scheduler for tasks, because the port to which
-//! Ballista 55 would push them cannot have TLS.
+//! Ballista 56 would push them cannot have TLS.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -23,16 +23,16 @@ use ballista_executor::flight_service::BallistaFlightService;
 use ballista_executor::health::ExecutorHealth;
 use ballista_executor::metrics::LoggingMetricsCollector;
 use datafusion::execution::runtime_env::RuntimeEnv;
-use rdd::internal::cluster_protocol::{CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address};
-use tokio::net::TcpListener;
+use rdd::internal::cluster_protocol::{
+    CredentialsDirectory, Gateway, NO_TLS_WARNING, Request, Status, parse_address,
+};
 use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
-use tonic::transport::server::TcpIncoming;
 
 use crate::flight::BlockFiles;
 use crate::grpc;
 use crate::host::{listen, slots_per_executor, url_host};
-use crate::plan::{Codec, RunTask};
+use crate::plan::Codec;
 use crate::workers::Workers;
 
 #[derive(clap::Args)]
@@ -48,6 +48,7 @@ pub(crate) struct Args {
     slots: Option<NonZeroU16>,
 }
 
+/// Passes tasks to workers until the scheduler ends.
 pub(crate) async fn serve(
     args: &Args,
     directory: &Path,
@@ -64,39 +65,17 @@ pub(crate) async fn serve(
     let listener = listen(SocketAddr::new(own_ip, args.port))?;
     let own = listener.local_addr()?;
     let slots = slots_per_executor(args.slots, 1);
-    let executor = new_executor(url_host(own_ip), own.port(), directory, slots)?;
-    let files = BlockFiles::new(own, directory, credentials);
+    let executor = new_executor(own, directory, slots)?;
+    let files = BlockFiles::new(own, directory, credentials.clone());
     let workers = Workers::new(address, gateway.credentials_directory(), files);
     let scheduler = SocketAddr::new(scheduler_ip, status.scheduler_port);
-    run(
-        executor,
-        listener,
-        Arc::new(workers),
-        gateway,
-        address,
-        scheduler,
-    )
-    .await
-}
-
-/// Passes tasks to `workers` until the scheduler ends. `gateway` is connected to `address`, and
-/// `scheduler` is the address of Ballista's scheduler.
-pub(crate) async fn run(
-    executor: Executor,
-    listener: TcpListener,
-    workers: Arc<dyn RunTask>,
-    mut gateway: Gateway,
-    address: &str,
-    scheduler: SocketAddr,
-) -> Result<()> {
-    let credentials = gateway.credentials().cloned();
     let channel = grpc::connect(grpc::endpoint(scheduler)?, credentials.clone()).await;
     let channel = channel
         .with_context(|| format!("cannot connect to the scheduler's second port, {scheduler}"))?;
     let service = create_grpc_server(&GrpcServerConfig::default()).add_service(
         FlightServiceServer::new(BallistaFlightService::new(executor.work_dir.clone())),
     );
-    let flight = grpc::serve(service, TcpIncoming::from(listener), credentials);
+    let flight = grpc::serve(service, listener, credentials);
     let has_tasks = watch_tasks(Gateway::connect_with(
         address,
         &gateway.credentials_directory(),
@@ -104,7 +83,7 @@ pub(crate) async fn run(
     gateway.call::<()>(&Request::Register(executor.metadata.id.clone()))?;
     let codec: BallistaCodec = BallistaCodec::new(
         Arc::new(BallistaLogicalExtensionCodec::default()),
-        Arc::new(Codec::new(Some(workers))),
+        Arc::new(Codec::new(Some(Arc::new(workers)))),
     );
     let client = SchedulerGrpcClient::new(channel);
     let tasks = poll_loop(
@@ -136,19 +115,15 @@ fn watch_tasks(mut gateway: Gateway) -> Arc<Notify> {
     receiver
 }
 
-pub(crate) fn new_executor(
-    host: String,
-    port: u16,
-    directory: &Path,
-    slots: usize,
-) -> Result<Executor> {
+/// Creates an executor whose Arrow Flight service is at `address`.
+fn new_executor(address: SocketAddr, directory: &Path, slots: usize) -> Result<Executor> {
     let registration = ExecutorRegistration {
         id: uuid::Uuid::new_v4().to_string(),
-        host: Some(host),
-        port: port.into(),
+        host: Some(url_host(address.ip())),
+        port: address.port().into(),
         // Reuse the Flight port as the gRPC port. The scheduler sends only cancellations to it, and
         // ignores their failure.
-        grpc_port: port.into(),
+        grpc_port: address.port().into(),
         specification: Some(
             ExecutorSpecification::default()
                 .with_vcores(slots.try_into()?)

@@ -7,13 +7,13 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use anyhow::Result;
 use arrow_flight::flight_service_client::FlightServiceClient;
 use ballista_core::execution_plans::create_shuffle_path;
 use ballista_core::serde::protobuf;
 use ballista_core::serde::scheduler::{Action, ByteRange, ShuffleFileKind, ShuffleLayout};
+use parking_lot::Mutex;
 use prost::Message;
 use rdd::internal::cluster_protocol::{Credentials, Location};
 use tokio::runtime::Handle;
@@ -21,7 +21,6 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::grpc;
-use crate::host::locked;
 use crate::scheduler::EXECUTOR_TIMEOUT;
 
 /// The maximum message size to accept. Ballista sends messages of up to 8 MiB.
@@ -106,13 +105,13 @@ impl BlockFiles {
             Ok(())
         });
         if result.is_err() {
-            locked(&self.channels).remove(&location.executor);
+            self.channels.lock().remove(&location.executor);
         }
         result
     }
 
     fn channel(&self, executor: &str) -> Result<Channel> {
-        let mut channels = locked(&self.channels);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(executor) {
             return Ok(channel.clone());
         }

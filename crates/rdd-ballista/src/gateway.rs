@@ -3,20 +3,20 @@
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use futures::{Stream, StreamExt};
+use parking_lot::Mutex;
 use rdd::internal::cluster_protocol::{Blob, ByteBuf, Connection, Credentials, Request, receive, send};
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempDir};
-use tokio::net::TcpStream;
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::host::{locked, private_directory, random_number};
+use crate::host::{private_directory, random_number};
 use crate::plan::Submission;
 use crate::scheduler::Scheduler;
 
@@ -43,7 +43,7 @@ impl Session {
 }
 
 pub(crate) async fn serve(
-    mut sockets: impl Stream<Item = io::Result<TcpStream>> + Unpin,
+    listener: TcpListener,
     scheduler: Arc<Scheduler>,
     directory: PathBuf,
     credentials: Option<Credentials>,
@@ -55,8 +55,8 @@ pub(crate) async fn serve(
         directory,
         sessions: Mutex::default(),
     });
-    while let Some(accepted) = sockets.next().await {
-        let started = accepted.and_then(|stream| {
+    loop {
+        let started = listener.accept().await.and_then(|(stream, _)| {
             let (gateway, socket) = (gateway.clone(), stream.into_std()?);
             socket.set_nonblocking(false)?;
             thread::Builder::new().spawn(move || {
@@ -109,13 +109,13 @@ impl Client {
                     unreported: watch::Sender::default(),
                     ended: OnceLock::new(),
                 });
-                locked(&self.gateway.sessions).insert(number, session.clone());
+                self.gateway.sessions.lock().insert(number, session.clone());
                 (self.session, self.is_owner) = (Some(session), true);
                 self.reply(number)
             }
             Request::Attach(number) => {
                 ensure!(self.session.is_none(), "the connection has a session");
-                self.session = locked(&self.gateway.sessions).get(&number).cloned();
+                self.session = self.gateway.sessions.lock().get(&number).cloned();
                 self.session()?;
                 self.reply(())
             }
@@ -233,7 +233,7 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         if let Some(session) = self.session.as_ref().filter(|_| self.is_owner) {
-            locked(&self.gateway.sessions).remove(&session.number);
+            self.gateway.sessions.lock().remove(&session.number);
             session.ended.get_or_init(|| ());
         }
         if let Some(executor) = self.executor.take() {

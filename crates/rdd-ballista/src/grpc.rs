@@ -8,14 +8,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::future::ready;
-use futures::{Stream, StreamExt};
 use hyper_util::rt::TokioIo;
 use rdd::internal::cluster_protocol::Credentials;
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
-use tonic::transport::server::Router;
+use tonic::transport::server::{Router, TcpIncoming};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use tower::util::{BoxService, service_fn};
 
@@ -26,9 +26,10 @@ const ALPN_H2: &[u8] = b"h2";
 /// Serves `router`. With credentials, it refuses clients without a certificate of their CA.
 pub(crate) async fn serve(
     router: Router,
-    sockets: impl Stream<Item = io::Result<TcpStream>>,
+    listener: TcpListener,
     credentials: Option<Credentials>,
 ) -> Result<(), Error> {
+    let sockets = TcpIncoming::from(listener);
     let Some(credentials) = credentials else {
         return router.serve_with_incoming(sockets).await;
     };

@@ -4,7 +4,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result};
 use tokio::net::{TcpListener, TcpSocket};
@@ -42,10 +41,6 @@ pub(crate) fn private_directory(parent: &Path) -> Result<tempfile::TempDir> {
 /// Returns a random ID for a session or file, so that IDs do not repeat after a restart.
 pub(crate) fn random_number() -> u64 {
     uuid::Uuid::new_v4().as_u64_pair().1
-}
-
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(crate) fn url_host(ip: IpAddr) -> String {

@@ -24,6 +24,8 @@ use futures::TryStreamExt;
 use rdd::internal::cluster_protocol::{from_bytes, to_bytes};
 use serde::{Deserialize, Serialize};
 
+use crate::workers::Workers;
+
 /// Prefix of a serialized node. No protobuf message starts with field number 0.
 const MAGIC: &[u8] = b"\0rdd2";
 
@@ -32,13 +34,6 @@ const MAGIC: &[u8] = b"\0rdd2";
 pub(crate) struct Submission {
     pub(crate) session: u64,
     pub(crate) number: u64,
-}
-
-/// An executor's way to run a task.
-pub(crate) trait RunTask: fmt::Debug + Send + Sync {
-    /// Runs a task. A failure is reported to the driver and not to Ballista, which would abort the
-    /// whole stage.
-    fn run(self: Arc<Self>, submission: Submission, partition: u64);
 }
 
 impl Submission {
@@ -62,7 +57,7 @@ impl Submission {
     fn stage_node(
         self,
         inputs: &[Arc<dyn ExecutionPlan>],
-        workers: Option<Arc<dyn RunTask>>,
+        workers: Option<Arc<Workers>>,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         match inputs {
             [input] if input.schema().fields().len() == 1 => Ok(Arc::new(StageExec {
@@ -80,7 +75,7 @@ struct StageExec {
     submission: Submission,
     input: Arc<dyn ExecutionPlan>,
     /// The executor's workers; `None` in the scheduler.
-    workers: Option<Arc<dyn RunTask>>,
+    workers: Option<Arc<Workers>>,
 }
 
 impl DisplayAs for StageExec {
@@ -130,7 +125,7 @@ impl ExecutionPlan for StageExec {
             let workers = workers.clone();
             let task = tokio::task::spawn_blocking(move || {
                 for partition in as_uint64_array(batch.column(0))?.values() {
-                    workers.clone().run(submission, *partition);
+                    workers.run(submission, *partition);
                 }
                 Ok(None)
             });
@@ -146,12 +141,12 @@ impl ExecutionPlan for StageExec {
 /// Ballista's codec, extended by [`StageExec`].
 #[derive(Debug)]
 pub(crate) struct Codec {
-    workers: Option<Arc<dyn RunTask>>,
+    workers: Option<Arc<Workers>>,
     others: BallistaPhysicalExtensionCodec,
 }
 
 impl Codec {
-    pub(crate) fn new(workers: Option<Arc<dyn RunTask>>) -> Self {
+    pub(crate) fn new(workers: Option<Arc<Workers>>) -> Self {
         Self {
             workers,
             others: BallistaPhysicalExtensionCodec::default(),

@@ -1,7 +1,5 @@
 //! Ballista's scheduler, and the submission of a stage to it as a job.
 
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,12 +15,12 @@ use ballista_scheduler::scheduler_process::create_scheduler;
 use ballista_scheduler::scheduler_server::SchedulerServer;
 use datafusion::prelude::{SessionConfig, SessionContext};
 use datafusion_proto::protobuf::{LogicalPlanNode, PhysicalPlanNode};
-use futures::Stream;
 use rdd::internal::cluster_protocol::{Credentials, Status};
-use tokio::net::TcpStream;
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 use crate::grpc;
+use crate::host::url_host;
 use crate::plan::{Codec, Submission};
 
 /// An executor that sends no heartbeat for this long counts as dead.
@@ -40,19 +38,17 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Serves `sockets`, which are accepted at `address`. Others know this host as `host`.
     pub(crate) async fn start(
-        address: SocketAddr,
-        host: String,
-        sockets: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
+        listener: TcpListener,
         credentials: Option<&Credentials>,
     ) -> Result<Arc<Self>> {
+        let address = listener.local_addr()?;
         let wakeups = watch::Sender::new(0);
         let on_work = wakeups.clone();
         let config = Arc::new(SchedulerConfig {
             bind_host: address.ip().to_string(),
             bind_port: address.port(),
-            external_host: host,
+            external_host: url_host(address.ip()),
             scheduling_policy: TaskSchedulingPolicy::PullStaged,
             on_work_available: Some(Arc::new(move |_| on_work.send_modify(|count| *count += 1))),
             executor_termination_grace_period: 0,
@@ -67,7 +63,7 @@ impl Scheduler {
         let server = create_scheduler(cluster.clone(), config).await?;
         let service = create_grpc_server(&GrpcServerConfig::default())
             .add_service(SchedulerGrpcServer::new(server.clone()));
-        tokio::spawn(grpc::serve(service, sockets, credentials.cloned()));
+        tokio::spawn(grpc::serve(service, listener, credentials.cloned()));
         // Give each task a single partition. With several partitions per task, slots would idle
         // until the slowest task is done.
         let session = SessionConfig::new_with_ballista()

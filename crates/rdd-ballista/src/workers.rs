@@ -10,18 +10,22 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use rdd::internal::cluster_protocol::{Blob, CredentialsDirectory, Gateway, Invocation, Location, Request, WORKER_VARIABLE, WorkerRequest, WorkerSetup, from_bytes, receive, send, to_bytes};
+use parking_lot::Mutex;
+use rdd::internal::cluster_protocol::{
+    Blob, CredentialsDirectory, Gateway, Invocation, Location, Request, WORKER_VARIABLE,
+    WorkerRequest, WorkerSetup, from_bytes, receive, send, to_bytes,
+};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tempfile::NamedTempFile;
 
 use crate::flight::BlockFiles;
-use crate::host::{locked, private_directory, random_number};
-use crate::plan::{RunTask, Submission};
+use crate::host::{private_directory, random_number};
+use crate::plan::Submission;
 
 #[derive(Debug)]
 pub(crate) struct Workers {
@@ -46,7 +50,7 @@ struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        locked(&self.idle).clear();
+        self.idle.lock().clear();
         // Ignore errors, because leftover files are deleted together with the executor's directory.
         let _ = fs::remove_dir_all(&self.directory);
     }
@@ -75,8 +79,19 @@ impl Read for &Worker {
 /// The silence after which the executor checks whether a worker still runs.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-impl RunTask for Workers {
-    fn run(self: Arc<Self>, submission: Submission, partition: u64) {
+impl Workers {
+    pub(crate) fn new(gateway: &str, credentials: CredentialsDirectory, files: BlockFiles) -> Self {
+        Self {
+            gateway: gateway.to_owned(),
+            credentials,
+            files,
+            sessions: Mutex::default(),
+        }
+    }
+
+    /// Runs a task. A failure is reported to the driver and not to Ballista, which would abort the
+    /// whole stage.
+    pub(crate) fn run(self: &Arc<Self>, submission: Submission, partition: u64) {
         let Err(error) = self.try_run(submission, partition) else {
             return;
         };
@@ -93,17 +108,6 @@ impl RunTask for Workers {
             eprintln!("rdd-ballista: {message} (not reported: {error})");
         }
     }
-}
-
-impl Workers {
-    pub(crate) fn new(gateway: &str, credentials: CredentialsDirectory, files: BlockFiles) -> Self {
-        Self {
-            gateway: gateway.to_owned(),
-            credentials,
-            files,
-            sessions: Mutex::default(),
-        }
-    }
 
     fn connect(&self) -> io::Result<Gateway> {
         Gateway::connect_with(&self.gateway, &self.credentials)
@@ -113,12 +117,14 @@ impl Workers {
         let session = self.session(submission.session)?;
         // Skip a task that the driver is not waiting for. Ballista reruns the finished tasks of a
         // lost executor, but only the driver may decide to recompute them.
-        if !locked(&session.gateway)
+        if !session
+            .gateway
+            .lock()
             .call::<bool>(&Request::IsPending(submission.number, partition))?
         {
             return Ok(());
         }
-        let idle = std::iter::from_fn(|| locked(&session.idle).pop())
+        let idle = std::iter::from_fn(|| session.idle.lock().pop())
             .find(|worker| worker.process.is_running());
         let mut worker = idle.map_or_else(|| self.start_worker(&session), Ok)?;
         let (mut stream, mut downloads) = (&*worker.stream, None);
@@ -139,7 +145,7 @@ impl Workers {
                 Err(_) => return Err(worker.process.failure()?),
             };
         }
-        locked(&session.idle).push(worker);
+        session.idle.lock().push(worker);
         Ok(())
     }
 
@@ -165,7 +171,7 @@ impl Workers {
 
     /// Returns a session. The first call downloads its program.
     fn session(self: &Arc<Self>, number: u64) -> Result<Arc<Session>> {
-        let mut sessions = locked(&self.sessions);
+        let mut sessions = self.sessions.lock();
         if let Some(session) = sessions.get(&number) {
             return Ok(session.clone());
         }
@@ -187,8 +193,8 @@ impl Workers {
             // Wait for the session to end. An error means that the gateway is gone, which also ends
             // the session.
             let _ = gateway.call::<()>(&Request::AwaitEnd);
-            locked(&workers.sessions).remove(&number);
-            for stream in locked(&watched.streams).iter().filter_map(Weak::upgrade) {
+            workers.sessions.lock().remove(&number);
+            for stream in watched.streams.lock().iter().filter_map(Weak::upgrade) {
                 let _ = stream.shutdown(Shutdown::Both);
             }
         })?;
@@ -204,12 +210,12 @@ impl Workers {
         let listener = UnixListener::bind(&socket)?;
         listener.set_nonblocking(true)?;
         let mut process = {
-            let _sessions = locked(&self.sessions);
+            let _sessions = self.sessions.lock();
             Process::start(session, &socket, self.credentials.path.as_deref())?
         };
         loop {
             thread::sleep(Duration::from_millis(2));
-            let sessions = locked(&self.sessions);
+            let sessions = self.sessions.lock();
             ensure!(
                 sessions.contains_key(&session.number),
                 "the program has ended"
@@ -225,7 +231,7 @@ impl Workers {
                     };
                     send(&mut stream, &setup)?;
                     let stream = Arc::new(stream);
-                    locked(&session.streams).push(Arc::downgrade(&stream));
+                    session.streams.lock().push(Arc::downgrade(&stream));
                     return Ok(Worker { process, stream });
                 }
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error.into()),

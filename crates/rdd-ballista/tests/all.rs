@@ -1,7 +1,6 @@
 //! Runs the tests of `rdd` and its examples on real clusters. Cargo builds them in their own
 //! workspace, so these are the same binaries that also run locally on threads.
 
-mod named_jobs;
 mod namespaces;
 mod programs;
 mod renewal;

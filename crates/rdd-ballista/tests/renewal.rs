@@ -11,7 +11,6 @@ use mutual_tls::Authority;
 use rdd::internal::cluster_protocol::{Connection, Credentials, CredentialsDirectory};
 use tempfile::TempDir;
 use tonic::service::Routes;
-use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tower::ServiceExt;
 
@@ -84,11 +83,7 @@ async fn grpc_servers_and_channels_use_renewed_files() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Server::builder().add_routes(Routes::default());
-    tokio::spawn(grpc::serve(
-        router,
-        TcpIncoming::from(listener),
-        server.load(),
-    ));
+    tokio::spawn(grpc::serve(router, listener, server.load()));
     let _silent_client = TcpStream::connect(address).unwrap();
     let endpoint = grpc::endpoint(address).unwrap();
     let open = grpc::connect(endpoint.clone(), client.load())
