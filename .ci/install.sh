@@ -45,6 +45,15 @@ install_programs() {
   [ ${#missing[@]} = 0 ] || install_packages "${missing[@]}"
 }
 
+# Debian 12's releases of these languages are too old, so apt does not install them.
+require_languages() {
+  local program
+  for program; do
+    command -v "$program" > /dev/null ||
+      fail "$program is missing: install it, for example with .ci/install-languages /usr/local"
+  done
+}
+
 install_python_packages() {
   if [ ! -x "$python_environment/bin/pip" ]; then
     python3 -c 'import ensurepip' 2> /dev/null || install_packages python3-venv

@@ -16,10 +16,10 @@ runs:
       shell: bash
       run: .ci/prepare-runner
 
-    # With micromamba, .ci/run installs built tools instead of compiling them.
-    - uses: mamba-org/setup-micromamba@v2
+    # It installs the languages that Debian 12 has only in older versions, and built tools.
+    - uses: mamba-org/setup-micromamba@v3
       with:
-        micromamba-version: 2.3.2-0
+        micromamba-version: 2.9.0-0
         micromamba-binary-path: ${{ runner.temp }}/micromamba
         init-shell: none
 
@@ -37,4 +37,5 @@ runs:
           "$IMAGE" bash -euc '
             git config --global --add safe.directory "*"
             rustup component add clippy rustfmt
+            .ci/install-languages /usr/local
             .ci/run $STEPS'
