@@ -41,6 +41,8 @@ def build_wheel(
         f"Version: {package['version']}",
         f"Summary: {package['description']}",
         f"License-Expression: {package['license']}",
+        # Users of angr 9.2 have Python 3.10 or later.
+        "Requires-Python: >=3.10",
         "Requires-Dist: unicorn>=2.0.1,<2.2",
     )
     files[f"{information}/WHEEL"] = lines(

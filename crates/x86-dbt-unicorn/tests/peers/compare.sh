@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# usage: compare.sh PREFIX [c] [python] [qiling] [speakeasy] [angr] [dumpulator] [sequences]
+# usage: compare.sh PREFIX [c] [python] [old_python] [qiling] [speakeasy] [angr] [dumpulator]
+#        [sequences]
 # Runs programs on Unicorn and on the library in PREFIX, and requires the same output.
-# `.ci/run long unicorn` installs what they need. angr and dumpulator have environments of their
-# own in PREFIX, with the wheel.
+# `.ci/run long unicorn` installs what they need. The old Python, angr and dumpulator have
+# environments of their own in PREFIX, with the wheel.
 # shellcheck disable=SC2317 # The comparisons are called by name.
 set -euo pipefail
 prefix=$(realpath "$1")
@@ -13,6 +14,10 @@ theirs=$(python3 -c 'import unicorn; print(unicorn.__path__[0])')/lib
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 export PYTHONDONTWRITEBYTECODE=1 PKG_CONFIG_PATH=$ours/pkgconfig
+
+# Only Debian 12's GCC 12 has 32-bit libraries and targets Windows. It knows C23 only under the name
+# of its draft.
+debian_gcc() { "/usr/bin/$1" -std=gnu2x "${@:2}"; }
 
 with() { LIBUNICORN_PATH=$1 LD_LIBRARY_PATH=$1 "${@:2}"; }
 
@@ -35,8 +40,9 @@ require_equal() {
 }
 
 compare_c() {
-  pkg-config --cflags --libs unicorn | xargs cc -Wall -Werror -o "$work/shared" linked.c
-  pkg-config --static --cflags --libs unicorn | xargs cc -static -o "$work/static" linked.c
+  pkg-config --cflags --libs unicorn | xargs cc -std=gnu23 -Wall -Werror -o "$work/shared" linked.c
+  pkg-config --static --cflags --libs unicorn |
+    xargs cc -std=gnu23 -static -o "$work/static" linked.c
   compare "$work/shared"
   # Fuzzers limit the address space.
   (ulimit -v $((4 << 20)) && "$work/static") | diff -u "$work/unicorn.txt" -
@@ -54,6 +60,8 @@ compare_python() {
   compare python3 processes.py
 }
 
+compare_old_python() { compare_wheel old-python interface.py; }
+
 compare_sequences() {
   python3 sequences.py "$theirs/libunicorn.so.2" "$ours/libunicorn.so.2"
 }
@@ -63,7 +71,7 @@ compare_qiling() {
   for bits in 32 64; do
     for linking in static pie; do
       program=$work/linux-$bits-$linking
-      cc -O2 -m$bits -$linking -o "$program" linux.c -lm
+      debian_gcc gcc -O2 -m$bits -$linking -o "$program" linux.c -lm
       compare python3 run_qiling.py "$program"
       "$program" | diff -u - "$work/ours.txt"
     done
@@ -80,7 +88,8 @@ compare_qiling() {
 compare_speakeasy() {
   local target
   for target in i686 x86_64; do
-    $target-w64-mingw32-gcc -O2 -nostdlib -o "$work/$target.exe" windows.c -lkernel32 -luser32
+    debian_gcc $target-w64-mingw32-gcc -O2 -nostdlib -o "$work/$target.exe" windows.c \
+      -lkernel32 -luser32
     compare python3 run_speakeasy.py "$work/$target.exe"
     grep -q '1229 primes' "$work/ours.txt"
   done
@@ -93,7 +102,8 @@ compare_angr() {
   "$python" -c 'import unicorn; assert unicorn.uc_arch_supported(unicorn.UC_ARCH_ARM)'
   ("$python" -c 'import unicorn, x86_dbt_unicorn' 2>&1 || true) | grep -q '^ImportError: .*before'
   for bits in 32 64; do
-    cc -O1 -m$bits -static -nostdlib -fno-pie -e mix -o "$work/functions-$bits" functions.c
+    cc -std=gnu23 -O1 -m$bits -static -nostdlib -fno-pie -e mix \
+      -o "$work/functions-$bits" functions.c
     compare_wheel angr run_angr.py "$work/functions-$bits"
     grep -q '^<Unicorn' "$work/ours.txt"
   done
@@ -102,12 +112,12 @@ compare_angr() {
 compare_dumpulator() {
   local target
   for target in i686 x86_64; do
-    $target-w64-mingw32-gcc -O1 -shared -nostdlib -Wl,--entry=0,--image-base=0x10000000 \
-      -o "$work/$target.dll" ntdll.c
+    debian_gcc $target-w64-mingw32-gcc -O1 -shared -nostdlib \
+      -Wl,--entry=0,--image-base=0x10000000 -o "$work/$target.dll" ntdll.c
     compare_wheel dumpulator run_dumpulator.py "$work/$target.dll"
     grep -q 'gives 333833500' "$work/ours.txt"
   done
 }
 
-[ $# -gt 0 ] || set -- c python qiling speakeasy angr dumpulator sequences
+[ $# -gt 0 ] || set -- c python old_python qiling speakeasy angr dumpulator sequences
 for part; do "compare_$part"; done
