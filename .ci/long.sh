@@ -66,7 +66,8 @@ step_nested() {
 
 step_toolchains() {
   update_package_lists
-  install_programs javac:default-jdk-headless node:nodejs
+  require_languages javac
+  install_programs node:nodejs
   run_long_tests "$toolchain_tests"
 }
 
@@ -77,6 +78,7 @@ step_tools() {
   run_long_tests "$tool_tests"
 }
 
+# Debian's Python is the subject, because Debian also packages its tests.
 step_cpython() {
   update_package_lists
   /usr/bin/python3 -c 'import test.test_os' 2> /dev/null ||
@@ -89,7 +91,7 @@ step_cpython() {
 step_porcupine() {
   local histories
   histories=$(realpath -m "${CARGO_TARGET_DIR:-target}/tmp/rolling-upgrade")
-  install_programs go:golang-go
+  require_languages go
   rm -f "$histories"/*.history
   run_long_tests 'package(raft-node) and test(/^rolling_upgrade::/)'
   (cd crates/raft-node/tests/porcupine && go run . "$histories"/*.history)
@@ -101,23 +103,25 @@ step_dpdk() {
 }
 
 step_pyspark() {
-  install_programs java:default-jre-headless
+  require_languages java
   install_python_packages 'pyspark==4.*'
   PATH=$python_environment/bin:$PATH run_long_tests "$pyspark_tests"
 }
 
 step_flink() {
-  install_programs javac:default-jdk-headless
-  install_python_packages apache-flink-libraries==2.3.0
+  require_languages javac
+  install_python_packages apache-flink-libraries==2.4.0
   PATH=$python_environment/bin:$PATH run_long_tests "$flink_tests"
 }
 
-# Installs packages into the environment $1, for peers that do not run on the current Python.
+# Installs packages into the environment $1, with Debian 12's Python 3.11.
 install_with_debian_python() {
   PATH=/usr/bin:$PATH python_environment=$1 install_python_packages "${@:2}"
 }
 
-install_with_unicorn_wheel() { install_with_debian_python "$@" crates/x86-dbt-unicorn; }
+install_with_unicorn_wheel() {
+  python_environment=$1 install_python_packages "${@:2}" crates/x86-dbt-unicorn
+}
 
 step_unicorn() {
   local prefix=${CARGO_TARGET_DIR:-target}/unicorn
@@ -127,12 +131,14 @@ step_unicorn() {
   /usr/bin/gcc -m32 -print-libgcc-file-name | grep -q /32/ ||
     install_packages "gcc-$(/usr/bin/gcc -dumpversion)-multilib"
   install_python_packages qiling==1.4.6 speakeasy-emulator==2.2.0 unicorn==2.1.4
-  # The 32-bit libraries belong to Debian's compiler.
-  local PATH=$python_environment/bin:/usr/bin:$PATH
+  local PATH=$python_environment/bin:$PATH
   crates/x86-dbt-unicorn/install.sh "$prefix"
-  # These pin other versions of Unicorn's and Capstone's packages. angr fails with later parsers.
-  install_with_unicorn_wheel "$prefix/angr" angr==9.2.213 bitstring==4.3.1 pycparser==3.0
-  install_with_unicorn_wheel "$prefix/dumpulator" dumpulator==0.2.6 setuptools==65.5.0
+  # These pin other versions of Unicorn's and Capstone's packages. dumpulator's Unicorn 2.0 imports
+  # pkg_resources, which later releases of setuptools remove.
+  install_with_unicorn_wheel "$prefix/angr" angr==10.0.7
+  install_with_unicorn_wheel "$prefix/dumpulator" dumpulator==0.2.6 setuptools==80.10.2
+  # The wheel also accepts older Pythons.
+  install_with_debian_python "$prefix/old-python" crates/x86-dbt-unicorn
   crates/x86-dbt-unicorn/tests/peers/compare.sh "$prefix"
 }
 
@@ -193,7 +199,8 @@ step_kafka() {
   local features=dataflow/kafka-tls,example-fraud/kafka
   local test=(cargo test --profile system -p dataflow -p example-fraud --test all
     --example kafka_counts --features "$features" --)
-  install_programs c++:g++ make pkg-config:pkgconf java:default-jre-headless mvn:maven openssl
+  require_languages java mvn
+  install_programs c++:g++ make pkg-config:pkgconf openssl
   pkg-config --exists openssl || install_packages libssl-dev
   "${test[@]}" kafka broker
   # Only our own broker can be told to lose an answer.
@@ -206,6 +213,7 @@ step_parquet() {
   local test=(cargo test --profile system -p rdd -p blocking-store -F "csv,object-store,parquet")
   "${test[@]}" -- sources object datasets parquet settings blocking memory::exact_values rows:: \
     iso_dates
+  # Files of these old releases must stay readable. Two of them have no build for Python 3.15.
   install_with_debian_python "$tools/old-peers" duckdb==1.1.3 polars==1.17.1 pyarrow==18.1.0
   PATH=$tools/old-peers/bin:$PATH "${test[@]}" -- --ignored long_tables_of_peers
   install_python_packages duckdb==2.0.1 polars==2.2.0 pyarrow==27.0.0

@@ -123,6 +123,7 @@ PYTHON = shlex.quote(sys.executable)
 # The wheels of Spark and Flink contain their jars, and Spark's the Scala compiler.
 SPARK_JARS = shlex.quote(f"{sysconfig.get_path('purelib')}/pyspark/jars")
 FLINK_JARS = shlex.quote(f"{sysconfig.get_path('purelib')}/pyflink/lib")
+JAVAC = f"javac --release 25 -proc:none -cp {FLINK_JARS}/'*' -d {WORK}"
 BUILD_VMM = "cargo build --release -p soft-kvm -p softmetal"
 BUILD_RDD = "cargo build --release -p benches --no-default-features -F rdd,rdd-tables"
 # A bench's file name contains a hash.
@@ -199,12 +200,12 @@ SUITES = {
         " --add-opens=java.base/java.util=ALL-UNNAMED"
         f" --add-opens=java.base/java.lang=ALL-UNNAMED -cp {WORK}:{FLINK_JARS}/'*' Count",
         parse_streams,
-        f"javac -cp {FLINK_JARS}/'*' -d {WORK} benches/peers/flink/Count.java",
+        f"{JAVAC} benches/peers/flink/Count.java",
     ),
     "nexmark": Suite(
         [
             "cargo build --release -p example-nexmark",
-            f"javac -proc:none -cp {FLINK_JARS}/'*' -d {WORK} benches/peers/flink/Nexmark.java",
+            f"{JAVAC} benches/peers/flink/Nexmark.java",
         ],
         f"{PYTHON} -B benches/peers/flink/nexmark.py target/release/nexmark {WORK} {FLINK_JARS}",
         columns(r"(q\d+) # # \S+$", "ours", "Flink"),

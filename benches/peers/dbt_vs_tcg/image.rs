@@ -1,4 +1,4 @@
-//! The kernels' image: built by gcc, and executed natively, by x86-dbt and by QEMU.
+//! The kernels' image: built by cc, and executed natively, by x86-dbt and by QEMU.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -35,10 +35,10 @@ impl Image {
         let directory = std::env::temp_dir().join(format!("kernels-{}", std::process::id()));
         std::fs::create_dir_all(&directory).expect("a directory for the image");
         let image = directory.join("image.bin");
-        let gcc = |input: &str, output: &str| {
-            let flags = "-O2 -ffreestanding -fno-pie -fno-stack-protector -fcf-protection=none \
-                         -fno-asynchronous-unwind-tables -c -o";
-            let mut command = Command::new("gcc");
+        let cc = |input: &str, output: &str| {
+            let flags = "-std=gnu23 -O2 -ffreestanding -fno-pie -fno-stack-protector \
+                         -fcf-protection=none -fno-asynchronous-unwind-tables -c -o";
+            let mut command = Command::new("cc");
             command
                 .args(flags.split_whitespace())
                 .arg(directory.join(output));
@@ -46,12 +46,12 @@ impl Image {
                 command
                     .arg(source.join(input))
                     .status()
-                    .expect("gcc")
+                    .expect("cc")
                     .success()
             );
         };
-        gcc("start.S", "start.o");
-        gcc("kernels.c", "kernels.o");
+        cc("start.S", "start.o");
+        cc("kernels.c", "kernels.o");
         let linked = Command::new("ld")
             .args(["--oformat", "binary", "--no-warn-rwx-segments", "-T"])
             .arg(source.join("image.ld"))

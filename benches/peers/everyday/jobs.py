@@ -118,7 +118,7 @@ def transactions() -> None:
 @cache
 def small_program() -> None:
     source = Path(__file__).with_name("small.c")
-    subprocess.run(["cc", "-O2", "-pthread", source, "-o", "small"], check=True)
+    subprocess.run(["cc", "-std=gnu23", "-O2", "-pthread", source, "-o", "small"], check=True)
 
 
 COPY = "dd if=/dev/zero of={0} bs=64k count=8k conv=notrunc; dd if={0} of=/dev/null bs=64k"

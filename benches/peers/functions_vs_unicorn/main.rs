@@ -153,6 +153,7 @@ fn compile() -> Vec<u8> {
     std::fs::write(&source, include_str!("functions.c")).expect("a file");
     let status = Command::new("cc")
         .args([
+            "-std=gnu23",
             "-O2",
             "-nostdlib",
             "-static",

@@ -113,7 +113,7 @@ fn main() {
     let ours: fn() -> Command = || Command::new(env::current_exe().unwrap());
     let theirs = || {
         let mut command = java();
-        command.arg(concat!(
+        command.args(["--source", "25"]).arg(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/kafka_streams/Copy.java"
         ));

@@ -64,7 +64,7 @@ def main() -> None:
             inputs = [f"{HERE}/guest.c", "-static"]
             qiling = [sys.executable, f"{HERE}/run_qiling.py", program]
             cases = {case: [*qiling, case] for case in ("emulation", "whole process")}
-        subprocess.check_call(["cc", "-O2", "-o", program, *inputs])
+        subprocess.check_call(["cc", "-std=gnu23", "-O2", "-o", program, *inputs])
         for case, command in cases.items():
             compare(case, command, libraries, options.rounds)
 

@@ -10,7 +10,7 @@ mkdir -p "$1"
 cd "$1"
 time=$2
 shift 2
-gcc -O1 -static -w -o calls "$here"/calls/*.c
+gcc -std=gnu23 -O1 -static -w -o calls "$here"/calls/*.c
 [ $# -gt 0 ] || set -- $(./calls | cut -d'|' -f1 | uniq)
 search() { softmetal races --time "$time" "$@"; }
 code=0

@@ -63,6 +63,7 @@ fn fuzzer_example_finds_out_of_bounds_read() {
     );
     let mut cc = std::process::Command::new("cc");
     cc.args([
+        "-std=gnu23",
         "-O1",
         "-shared",
         "-fPIC",

@@ -1,4 +1,5 @@
-CFLAGS = -O2 -Wall
+# Debian 12's clang 14 and GCC 12 know C23 only under the name of its draft.
+CFLAGS = -std=gnu2x -O2 -Wall
 LDLIBS = -lbpf
 
 all: calls.bpf.o test

@@ -96,8 +96,8 @@ impl TempFile {
 pub(crate) fn compile(given: &TempFile, options: &[&str]) -> Option<PathBuf> {
     let gcc = |source: &str, program: &Path| {
         let mut command = Command::new("gcc");
-        command.arg("-w").arg("-o").arg(program).arg(source);
-        command.args(options).output()
+        command.args(["-std=gnu23", "-w", "-o"]).arg(program);
+        command.arg(source).args(options).output()
     };
     let program = given.dir().join("program");
     let least = TempFile::new("least.c", b"int main(void) { return 0; }");

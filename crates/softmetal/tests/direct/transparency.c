@@ -46,7 +46,7 @@ static sigjmp_buf back;
 static void caught(int signal) { siglongjmp(back, signal); }
 
 static unsigned long call(void *code) {
-    _Alignas(64) char buffer[4 * PAGE] = {0};
+    alignas(64) char buffer[4 * PAGE] = {0};
     /* Long enough to return from the translator. */
     for (volatile int i = 0; i < 200000; i++) {}
     return ((probe *)code)(buffer);

@@ -57,7 +57,8 @@ fn long_queries_match_flink_after_a_kill_and_a_rescale() {
 
     let class_path = format!(".:{}/*", jars.display());
     let mut compile = Command::new(javac);
-    compile.args(["-cp", &class_path, "-proc:none", "-d", "."]);
+    compile.args(["--release", "25", "-proc:none"]);
+    compile.args(["-cp", &class_path, "-d", "."]);
     compile.arg(format!("{SOURCES}/Nexmark.java"));
     let mut run = Command::new(java);
     // The jobs are too short for the optimizing compiler to pay off.

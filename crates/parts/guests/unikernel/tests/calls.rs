@@ -17,7 +17,8 @@ fn compare(name: &str, memory_mib: u64) {
     let directory = tempfile::tempdir().unwrap();
     let program = directory.path().join(name);
     let mut compiler = Command::new("cc");
-    compiler.args(["-O1", "-pthread", "-o"]).arg(&program);
+    compiler.args(["-std=gnu23", "-O1", "-pthread"]);
+    compiler.arg("-o").arg(&program);
     let compiled = compiler.arg(sources.join(format!("{name}.c"))).status();
     assert!(compiled.unwrap().success());
     let program = program.to_str().unwrap();

@@ -204,7 +204,7 @@ fn vmm_with_address_sanitizer_runs_and_is_checked() {
         directory.path().join("vmm"),
     );
     if !Command::new("cc")
-        .args(["-fsanitize=address", source, "-o"])
+        .args(["-std=gnu23", "-fsanitize=address", source, "-o"])
         .arg(&vmm)
         .status()
         .unwrap()
