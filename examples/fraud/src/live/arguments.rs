@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use crate::savepoints::Savepoint;
 use clap::{Args, Parser, Subcommand};
-use example_fraud::Savepoint;
 
-use crate::monitor;
-use crate::topic::Topic;
+use super::monitor;
+use super::topic::Topic;
 
 /// Run streaming queries over log lines.
 #[derive(Debug, Parser)]

@@ -2,8 +2,8 @@
 
 use dataflow::{Stream, Time, Windows};
 
-use crate::text::split_first_field;
-use crate::time::{format_time, parse_leading_time};
+use super::text::split_first_field;
+use super::time::{format_time, parse_leading_time};
 
 /// Parses a detector's report that a car is on a junction, such as
 /// `2026-12-21T10:00:00Z A7/B12 car-5120`. The same car may be reported repeatedly while it stays

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use dataflow::TimingCounters;
 
-use crate::arguments::Lines;
+use super::arguments::Lines;
 
 /// How many lines were events, and how many were ignored.
 #[derive(Clone, Debug, Default)]

@@ -14,11 +14,11 @@ use parking_lot::Mutex;
 use plain_lines::Unpacked;
 use tempfile::TempDir;
 
-use crate::arguments::Lines;
-use crate::counts::Counts;
-use crate::text::normalize_line;
-use crate::time::now;
-use crate::topic::Topic;
+use super::arguments::Lines;
+use super::counts::Counts;
+use super::text::normalize_line;
+use super::time::now;
+use super::topic::Topic;
 
 /// The source of the input lines, with counts of the parsed and the ignored lines.
 pub(crate) struct Input {

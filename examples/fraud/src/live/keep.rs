@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use chandy_lamport::{Directory, Storage};
 
-use crate::arguments::Lines;
+use super::arguments::Lines;
 
 /// Tracks the marker file that allows runs in this directory to leave unfinished windows open at
 /// the end of input. Holds the marker's path if it has yet to be created.

@@ -5,10 +5,10 @@ use anyhow::{Context, Result};
 use dataflow::{Joined, Stream, Time, Windows};
 use serde::{Deserialize, Serialize};
 
-use crate::input::Clock;
-use crate::report::{Report, parse_number};
-use crate::text::normalize_line;
-use crate::time::format_time;
+use super::input::Clock;
+use super::report::{Report, parse_number};
+use super::text::normalize_line;
+use super::time::format_time;
 
 /// An alert.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -3,8 +3,8 @@
 use dataflow::Time;
 use serde::{Deserialize, Serialize};
 
-use crate::text::split_first_field;
-use crate::time::parse_leading_time;
+use super::text::split_first_field;
+use super::time::parse_leading_time;
 
 /// One input line of `monitor`: a measurement from a machine, or a change made to it.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use anyhow::{Result, bail};
 use dataflow::{Program, Stream};
 
 #[cfg(not(feature = "kafka"))]
-use crate::arguments::Lines;
+use super::arguments::Lines;
 
 /// A topic, and its brokers.
 #[derive(Clone, Debug)]

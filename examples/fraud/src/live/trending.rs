@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
 
-use crate::time::{format_time, parse_leading_time};
+use super::time::{format_time, parse_leading_time};
 
 /// The topics of a post, without duplicates: `2026-12-21T10:00:00Z I like #rust`.
 pub(crate) fn parse_post(line: &str) -> Option<(Time, BTreeSet<String>)> {

@@ -6,7 +6,7 @@ use chrono::DateTime;
 use dataflow::{Stream, Time, Windows};
 use serde::{Deserialize, Serialize};
 
-use crate::time::format_time;
+use super::time::format_time;
 
 /// A visitor event that is counted in the per-minute summary.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use dataflow::rdkafka::message::{BorrowedMessage, Message};
 use dataflow::{KafkaSource, Program, Stream};
 
 use super::Topic;
-use crate::arguments::Lines;
+use crate::live::arguments::Lines;
 
 impl Topic {
     /// Checks that the topic can be read, before the job starts.

@@ -29,7 +29,8 @@ use arguments::{Arguments, Command, Lines, Question};
 use input::Input;
 use keep::Pauses;
 
-fn main() -> ExitCode {
+/// Runs the command `live`.
+pub fn main() -> ExitCode {
     let result = match cli_output::arguments::<Arguments>().command {
         Command::Question(question) => run_query(question),
         Command::Savepoint(savepoint) => savepoint.run(),

@@ -2,9 +2,6 @@
 //! The process is killed several times, and the list of rejected payments is still the same, byte
 //! for byte.
 
-#[macro_use]
-extern crate cli_output;
-
 mod cards;
 mod rule;
 
@@ -20,9 +17,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Directory, KeyGroups};
 use clap::{Parser, Subcommand};
+use cli_output::println;
 use dataflow::{Continuous, Ended, FileOutput, Generator, Job, Processes, Program, Stopper};
-use example_fraud::Savepoint;
 
+use crate::savepoints::Savepoint;
 use cards::Payment;
 use rule::{Reason, Recent};
 
@@ -66,7 +64,8 @@ enum Action {
     Savepoint(Savepoint),
 }
 
-fn main() -> ExitCode {
+/// Runs the command `fraud`.
+pub fn main() -> ExitCode {
     let args: Args = cli_output::arguments();
     let done = match (&args.action, &args.run_in) {
         (Some(Action::Savepoint(savepoint)), _) => savepoint.run(),
