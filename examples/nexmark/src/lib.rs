@@ -77,7 +77,8 @@ struct Run {
     metrics: Option<PathBuf>,
 }
 
-fn main() -> Result<()> {
+/// Runs the command `nexmark`. It is in a library, so that `released-data` can run it too.
+pub fn main() -> Result<()> {
     match cli_output::arguments() {
         Args::Generate(args) => {
             generate(&args).with_context(|| format!("cannot write {}", args.input.display()))
