@@ -1,7 +1,6 @@
 //! Integration tests that run servers as processes, and use the commands that talk to them.
 
 mod commands;
-mod compatibility;
 mod copies;
 mod failures;
 mod large_state;

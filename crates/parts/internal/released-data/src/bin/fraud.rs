@@ -1,0 +1,5 @@
+//! The command `fraud`.
+
+fn main() -> std::process::ExitCode {
+    example_fraud::payments::main()
+}

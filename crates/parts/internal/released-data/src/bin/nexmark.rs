@@ -1,0 +1,5 @@
+//! The command `nexmark`.
+
+fn main() -> anyhow::Result<()> {
+    example_nexmark::main()
+}

@@ -1,0 +1,37 @@
+//! Opens the data of each release. All tests are in one executable, which links the libraries once.
+
+mod applications;
+mod archive;
+mod bank;
+mod counts;
+mod datasets;
+mod docker_store;
+mod kafka;
+mod keyed_state;
+mod ledger;
+mod mounted_shares;
+mod numbers;
+mod object_storage;
+mod order_stream;
+mod output;
+mod pci;
+mod race_reports;
+mod raft_kv;
+mod raft_nodes;
+mod raft_servers;
+mod recordings;
+mod replicated_database;
+mod saved_vms;
+mod shared_memory;
+mod sinks;
+mod snapshot_chain;
+mod stateless_workers;
+mod stock;
+mod table_of_formats;
+mod tables;
+mod tool;
+mod trip_stream;
+mod unicorn_context;
+mod virtio_queues;
+mod volumes;
+mod write_back;
