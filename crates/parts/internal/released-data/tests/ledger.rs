@@ -14,7 +14,7 @@ use raft_server::server::Settings;
 use raft_server::state_machine::Replicated;
 
 use crate::archive::{Unpacked, unpack};
-use crate::raft_servers::{Running, TIMEOUT, ask_until, free_addresses};
+use crate::raft_servers::{Running, TIMEOUT, ask_until, reserve_addresses};
 use machine::{Command, Contents, Ledger, Query, Reply};
 
 type Bank = Client<Replicated<Ledger>>;
@@ -52,7 +52,7 @@ fn directory_is_recovered_as_a_new_cluster() {
 #[test]
 fn snapshot_files_are_sent_to_a_new_server() {
     for data in ledgers() {
-        let addresses = free_addresses(2);
+        let addresses = reserve_addresses(2);
         let (old_address, new_address) = addresses.split_at(1);
         let old = start(settings(1, old_address, &data.path("ledger")));
         let new = start(Settings {
@@ -116,7 +116,7 @@ fn add_second_voter(leader: &mut Bank, address: &str) {
 }
 
 fn assert_opens(directory: &Path) {
-    let address = free_addresses(1);
+    let address = reserve_addresses(1);
     let server = start(settings(1, &address, directory));
     assert_whole(&mut client(&address), ReadConsistency::Linearizable);
     server.stop();

@@ -17,7 +17,7 @@ use raft_server::{Outcome, Program, Values};
 
 use crate::archive::{unpack, unpack_all};
 use crate::output::assert_output;
-use crate::raft_servers::{Running, TIMEOUT, ask_until, free_addresses};
+use crate::raft_servers::{Running, TIMEOUT, ask_until, reserve_addresses};
 
 /// These directories have neither an ID of their own nor the cluster's.
 #[test]
@@ -138,7 +138,7 @@ struct Cluster {
 
 impl Cluster {
     fn start(name: &'static str, directory: PathBuf) -> Self {
-        let addresses = free_addresses(3);
+        let addresses = reserve_addresses(3);
         let mut cluster = Self {
             name,
             directory,

@@ -1,11 +1,12 @@
 //! Runs servers of `raft-server` on threads.
 
-use std::net::TcpListener;
+use std::mem;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use raft_server::server::{Server, Settings, Stopper};
 use raft_server::{Error, Program};
+use tokio::net::TcpSocket;
 
 /// This only ends a test that hangs.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,11 +33,21 @@ impl Running {
     }
 }
 
-pub(crate) fn free_addresses(count: usize) -> Vec<String> {
-    // All are bound at once, so that they differ.
-    let listeners = Vec::from_iter((0..count).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()));
-    let address = |listener: &TcpListener| listener.local_addr().unwrap().to_string();
-    listeners.iter().map(address).collect()
+/// Returns addresses that only this test's servers can bind.
+///
+/// A server cannot be given a listener, and a port that is released for it may be taken first. So
+/// each port stays bound until the process ends. With `SO_REUSEADDR` on both sockets, the server
+/// can still listen there.
+pub(crate) fn reserve_addresses(count: usize) -> Vec<String> {
+    let reserve = |_| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
+        mem::forget(socket);
+        address
+    };
+    (0..count).map(reserve).collect()
 }
 
 /// Repeats `request` until it returns `true`. Servers do not announce their progress.
