@@ -95,7 +95,9 @@ impl Cluster {
                     self.applied[number] = last.index;
                     server.applied(0, last.index);
                     if last.index >= server.log().base().index + limit {
-                        server.compact_unchecked(0, last, Arc::from([]), limit / 2);
+                        server
+                            .try_compact(0, last, Arc::from([]), limit / 2)
+                            .unwrap();
                     }
                 }
                 _ => {}

@@ -69,7 +69,7 @@ fn main() {
         checker.assert_properties();
         let (states, took) = (checker.unique_state_count(), began.elapsed());
         let began = Instant::now();
-        let explored = explore(bounds, usize::MAX);
+        let explored = explore(State::new(bounds), usize::MAX);
         assert!(explored.complete && explored.violation.is_none());
         assert_eq!(explored.states, states, "{bounds:?}");
         println!(

@@ -113,7 +113,8 @@ impl Server {
         self.raft.applied(0, last.index);
         if last.index >= self.raft.log().base().index + COMPACTED_AFTER {
             self.raft
-                .compact_unchecked(0, last, Arc::from([]), COMPACTED_AFTER / 2);
+                .try_compact(0, last, Arc::from([]), COMPACTED_AFTER / 2)
+                .expect("the snapshot is empty");
         }
     }
 }

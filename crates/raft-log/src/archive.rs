@@ -77,7 +77,7 @@ impl Raft {
             let paused = progress.is_paused(&self.options);
             match validate_supplied(prev, entries, base) {
                 Some((prev, entries)) => {
-                    let entries = if paused { Entries::new() } else { entries };
+                    let entries = if paused { Entries::default() } else { entries };
                     self.send_entries(to, prev, entries);
                 }
                 None => progress.needs_snapshot = true,
@@ -116,11 +116,11 @@ fn validate_supplied(
     if prev > 0 {
         // The entry at `prev` is read only for its term, which the consistency check needs.
         at = entries.first()?.at;
-        entries.remove(0);
+        entries.0.remove(0);
     }
     // Drop the entries after `base`, which are still in memory. The disk may hold stale entries at
     // those indexes until pending writes complete.
-    entries.retain(|entry| entry.at.index <= base.index);
+    entries.0.retain(|entry| entry.at.index <= base.index);
     let mut last = at;
     let follows = |entry: &Entry| {
         let follows = entry.at.index == last.index + 1 && entry.at.term >= last.term;

@@ -2,8 +2,6 @@
 
 use alloc::sync::Arc;
 
-use smallvec::SmallVec;
-
 use crate::Membership;
 
 /// The ID of a server. Any value is valid.
@@ -42,9 +40,6 @@ pub struct Entry {
     /// The entry's contents, such as a command.
     pub payload: Payload,
 }
-
-/// A batch of entries. A single entry, as is usual under light load, needs no allocation.
-pub type Entries = SmallVec<[Entry; 1]>;
 
 /// The contents of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

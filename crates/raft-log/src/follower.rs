@@ -25,7 +25,7 @@ impl Raft {
                 Ok(())
             }
             Body::Committed { last, index } => {
-                let response = self.handle_append(last, index, Entries::new())?;
+                let response = self.handle_append(last, index, Entries::default())?;
                 if matches!(response, Body::Rejected { .. }) {
                     self.send_when_durable(from, self.hard_state.term, response);
                 }
@@ -165,7 +165,7 @@ impl Raft {
         if matched == 0 && self.write.entries.is_empty() {
             self.write.entries = entries;
         } else {
-            self.write.entries.extend(entries.drain(matched..));
+            self.write.entries.extend(entries.0.drain(matched..));
         }
         Ok(self.restore_after_gap())
     }
@@ -196,7 +196,7 @@ impl Raft {
                 break;
             }
             self.log.push(entry.clone());
-            self.write.entries.push(entry);
+            self.write.entries.0.push(entry);
         }
         self.log.last() > filled
     }

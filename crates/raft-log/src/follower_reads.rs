@@ -10,15 +10,16 @@
 //! A read ends with [`Action::ReadReady`] or [`Action::ReadFailed`], as on the leader. If a message
 //! is lost, the read is never answered, so the driver needs a timeout. If a message is duplicated,
 //! the read is answered twice.
+//!
+//! The read IDs from 2^63 are reserved, so the driver must pass lower ones to [`Raft::read`].
 
 use alloc::collections::BTreeMap;
 
 use crate::error::ReadError;
 use crate::{Action, Index, NodeId, Raft, ReadMode, Time};
 
-/// The first read ID that is reserved for followers' reads. The driver must pass lower IDs to
-/// [`Raft::read`].
-pub const FIRST_RESERVED_ID: u64 = 1 << 63;
+/// The first read ID that is reserved for followers' reads.
+const FIRST_RESERVED_ID: u64 = 1 << 63;
 
 /// A request for a read index, or the response to one. The network may drop, duplicate or delay it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

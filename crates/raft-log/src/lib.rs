@@ -1,26 +1,24 @@
 #![doc = include_str!("../README.md")]
-#![no_std]
+#![cfg_attr(not(test), no_std)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![warn(clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
 extern crate alloc;
-#[cfg(any(feature = "model", feature = "sim", feature = "wal-files", test))]
+#[cfg(any(feature = "model", feature = "sim", feature = "wal-files"))]
 extern crate std;
 
 mod adaptive_timeout;
 pub mod archive;
-mod compat;
 mod election;
+mod entries;
 mod entry;
 pub mod error;
-#[cfg(feature = "model")]
-pub mod exam;
 mod follower;
 pub mod follower_reads;
 mod leader;
 mod log;
-pub mod membership;
+mod membership;
 mod message;
 #[cfg(feature = "model")]
 pub mod model;
@@ -44,14 +42,15 @@ pub mod sim;
 mod snapshot;
 #[cfg(feature = "wal")]
 pub mod snapshot_files;
+#[cfg(test)]
+mod tests;
 mod transfer;
 #[cfg(feature = "wal")]
 pub mod wal;
 
-pub use compat::root::*;
-pub use entry::{Entries, Entry, HardState, Index, NodeId, Payload, Position, Term, Time};
+pub use entries::{Entries, EntriesIntoIter};
+pub use entry::{Entry, HardState, Index, NodeId, Payload, Position, Term, Time};
 pub use log::Log;
-#[doc(inline)]
 pub use membership::Membership;
 pub use message::{Action, Body, Message, SnapshotId, Ticket, Write};
 pub use options::Options;
@@ -60,3 +59,10 @@ pub use raft::Raft;
 pub use read::ReadMode;
 pub use role::StateRole;
 pub use snapshot::Snapshot;
+
+/// What `raft-node` needs. It carries no promise, and may change in any release.
+#[cfg(feature = "wal")]
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::snapshot_files::download::{DiskResult, DiskWork, Downloader};
+}

@@ -79,7 +79,7 @@ impl Log {
     /// not in memory.
     pub fn slice(&self, first: Index, last: Index, bytes: u64) -> Entries {
         let Some(start) = self.offset_of(first).filter(|_| first <= last) else {
-            return Entries::new();
+            return Entries::default();
         };
         let mut remaining = bytes;
         let fits = |entry: &&Entry| {
@@ -90,7 +90,7 @@ impl Log {
         };
         let count = self.entries.range(start..).take_while(fits).count();
         if count == 1 {
-            return Entries::from_buf([self.entries[start].clone()]);
+            return Entries::from([self.entries[start].clone()]);
         }
         // Collect from an iterator of known length, so that memory is allocated once.
         self.entries.range(start..start + count).cloned().collect()

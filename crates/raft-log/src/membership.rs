@@ -13,14 +13,9 @@ use crate::{Index, NodeId};
 /// ```
 /// use raft_log::Membership;
 ///
-/// let old = Membership::of([1, 2, 3]);
-/// assert!(old.has_quorum(|id| id <= 2));
-///
-/// // `Raft::change_membership` takes these two steps automatically.
-/// let joint = old.enter_joint(&Membership::of([3, 4, 5]))?;
-/// assert!(!joint.has_quorum(|id| id <= 2));
-/// assert_eq!(joint.leave_joint(), Membership::of([3, 4, 5]));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// let members = Membership::of([1, 2, 3]);
+/// assert!(members.has_quorum(|id| id <= 2));
+/// assert!(!members.has_quorum(|id| id == 3));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -39,7 +34,7 @@ pub struct Membership {
 
 /// The outcome of an election, given the votes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VoteResult {
+pub(crate) enum VoteResult {
     /// A majority granted the vote. A joint membership needs a majority of both voter sets.
     Won,
     /// A majority is no longer possible.
@@ -71,12 +66,12 @@ impl Membership {
     }
 
     /// Returns whether `id` votes without storing commands.
-    pub fn is_witness(&self, id: NodeId) -> bool {
+    pub(crate) fn is_witness(&self, id: NodeId) -> bool {
         self.witnesses.contains(&id)
     }
 
     /// Returns whether `id` may be elected.
-    pub fn may_lead(&self, id: NodeId) -> bool {
+    pub(crate) fn may_lead(&self, id: NodeId) -> bool {
         self.is_voter(id) && !self.is_witness(id)
     }
 
@@ -123,16 +118,8 @@ impl Membership {
     ///
     /// # Errors
     ///
-    /// If either membership is joint, `target` is invalid, or a server would become or stop being a
+    /// If `target` is joint or invalid, or a server would become or stop being a
     /// witness.
-    pub fn enter_joint(&self, target: &Self) -> Result<Self, MembershipError> {
-        if self.is_joint() {
-            return Err(MembershipError::Joint);
-        }
-        self.transition_to(target)
-    }
-
-    /// Like `enter_joint`, but does not check whether a change is already in progress.
     pub(crate) fn transition_to(&self, target: &Self) -> Result<Self, MembershipError> {
         target.validate()?;
         if target.is_joint() {
@@ -159,7 +146,7 @@ impl Membership {
     }
 
     /// Returns this membership without its outgoing voters.
-    pub fn leave_joint(&self) -> Self {
+    pub(crate) fn leave_joint(&self) -> Self {
         Self {
             voters: self.voters.clone(),
             outgoing: BTreeSet::new(),
@@ -170,7 +157,7 @@ impl Membership {
 
     /// Returns the highest index that a quorum has reached, given each voter's index. A joint
     /// membership needs a majority of both voter sets.
-    pub fn quorum_index(&self, value: impl Fn(NodeId) -> u64) -> Index {
+    pub(crate) fn quorum_index(&self, value: impl Fn(NodeId) -> u64) -> Index {
         let incoming = majority_index(&self.voters, &value);
         if self.is_joint() {
             // With both majorities required, neither the old nor the new voters can decide alone
@@ -189,7 +176,7 @@ impl Membership {
 
     /// Counts the votes of an election. `vote` returns a server's vote, or `None` if the server has
     /// not responded.
-    pub fn tally(&self, vote: impl Fn(NodeId) -> Option<bool>) -> VoteResult {
+    pub(crate) fn tally(&self, vote: impl Fn(NodeId) -> Option<bool>) -> VoteResult {
         if self.has_quorum(|id| vote(id) == Some(true)) {
             VoteResult::Won
         } else if self.has_quorum(|id| vote(id) != Some(false)) {
@@ -203,7 +190,7 @@ impl Membership {
 /// Returns the highest value that a majority of `set` has reached, or 0 if the set is empty.
 fn majority_index(set: &BTreeSet<NodeId>, value: &impl Fn(NodeId) -> u64) -> u64 {
     // Insertion sort that keeps the largest `n / 2 + 1` values. The smallest of them is the result.
-    let mut highest: SmallVec<[u64; 8]> = SmallVec::new();
+    let mut highest: SmallVec<u64, 8> = SmallVec::new();
     highest.resize(set.len() / 2 + 1, 0);
     for id in set {
         let mut value = value(*id);
@@ -237,7 +224,7 @@ mod tests {
     #[test]
     fn joint_quorum_needs_both_majorities() {
         let old = Membership::of([1, 2, 3]);
-        let joint = old.enter_joint(&Membership::of([3, 4, 5])).unwrap();
+        let joint = old.transition_to(&Membership::of([3, 4, 5])).unwrap();
         assert!(joint.is_joint());
         assert!(!joint.has_quorum(|id| [1, 2].contains(&id)));
         assert!(!joint.has_quorum(|id| [4, 5].contains(&id)));
@@ -250,18 +237,27 @@ mod tests {
     }
 
     #[test]
+    fn outgoing_witness_stays_one_and_a_target_cannot_be_joint() {
+        let mut old = Membership::of([1, 2, 3]);
+        old.witnesses.insert(3);
+        let joint = old.transition_to(&Membership::of([1])).unwrap();
+        assert!(joint.is_witness(3));
+        assert_eq!(old.transition_to(&joint), Err(MembershipError::Joint));
+    }
+
+    #[test]
     fn invalid_memberships_are_rejected() {
         let three = Membership::of([1, 2, 3]);
         let mut overlapping = Membership::of([1]);
         overlapping.learners.insert(1);
         assert_eq!(
-            three.enter_joint(&overlapping),
+            three.transition_to(&overlapping),
             Err(MembershipError::VoterAndLearner(1))
         );
         let mut with_witness = three.clone();
         with_witness.witnesses.insert(3);
         assert_eq!(
-            three.enter_joint(&with_witness),
+            three.transition_to(&with_witness),
             Err(MembershipError::WitnessChangesRole(3))
         );
         with_witness.witnesses.insert(2);

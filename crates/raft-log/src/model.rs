@@ -12,9 +12,9 @@
 //! some elections, depending on the clock.
 //!
 //! ```
-//! use raft_log::model::{Bounds, explore};
+//! use raft_log::model::{Bounds, State, explore};
 //!
-//! let result = explore(Bounds::terms(1), 1_000);
+//! let result = explore(State::new(Bounds::terms(1)), 1_000);
 //! assert!(result.violation.is_none());
 //! ```
 
@@ -32,7 +32,6 @@ use core::hash::BuildHasherDefault;
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher};
 
-pub use crate::compat::model::*;
 pub use event::{Event, Packet};
 pub use scope::Scope;
 pub use state::State;
@@ -93,17 +92,12 @@ pub struct Exploration {
     pub violation: Option<(String, Vec<Event>)>,
 }
 
-/// Visits every state within `bounds`. Stops early at the first violated rule, or after
-/// `states_max` states.
+/// Visits every state that can follow `start` within its [`Scope`]. Stops early at the first
+/// violated rule, or after `states_max` states.
 ///
 /// Only a 64-bit hash of each state is stored. With 10^8 states, the probability of a collision is
 /// 3 in 10,000.
-pub fn explore(bounds: Bounds, states_max: usize) -> Exploration {
-    explore_from(State::new(bounds), states_max)
-}
-
-/// Like [`explore`], but visits every state that can follow `start` within its [`Scope`].
-pub fn explore_from(start: State, states_max: usize) -> Exploration {
+pub fn explore(start: State, states_max: usize) -> Exploration {
     if let Err(rule) = start.check() {
         return Exploration {
             states: 1,

@@ -266,26 +266,6 @@ impl Raft {
         self.flush();
     }
 
-    /// Like [`try_compact`](Self::try_compact), but does not check the snapshot's size. A follower
-    /// rejects a snapshot that exceeds its [`Options::snapshot_bytes`], and then cannot catch up.
-    ///
-    /// # Panics
-    ///
-    /// If `last` has not been applied, or the log entry at its index has a different term.
-    pub fn compact_unchecked(&mut self, now: Time, last: Position, data: Arc<[u8]>, keep: u64) {
-        assert!(
-            last.index <= self.applied,
-            "entry {} has not run",
-            last.index
-        );
-        self.advance_clock(now);
-        if last.index <= self.log.snapshot().last().index {
-            return;
-        }
-        assert!(self.log.has(last), "entry {} has another term", last.index);
-        self.store_snapshot(last, data, keep);
-    }
-
     /// Replaces the data of the latest snapshot with a different encoding of the same state, for
     /// example because the snapshot's files are corrupt. Unlike taking a new snapshot, this
     /// requires no newly committed entry, so it works without a quorum.
@@ -343,7 +323,16 @@ impl Raft {
         if size > limit {
             return Err(SnapshotTooLarge { size, limit });
         }
-        self.compact_unchecked(now, last, data, keep);
+        assert!(
+            last.index <= self.applied,
+            "entry {} has not run",
+            last.index
+        );
+        self.advance_clock(now);
+        if last.index > self.log.snapshot().last().index {
+            assert!(self.log.has(last), "entry {} has another term", last.index);
+            self.store_snapshot(last, data, keep);
+        }
         Ok(())
     }
 
@@ -490,7 +479,7 @@ impl Raft {
     /// Appends one entry to the log and to the next write.
     pub(crate) fn append(&mut self, entry: Entry) {
         self.log.push(entry.clone());
-        self.write.entries.push(entry);
+        self.write.entries.0.push(entry);
     }
 
     /// Sets the hard state and adds it to the next write.

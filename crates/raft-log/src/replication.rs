@@ -202,7 +202,7 @@ impl Raft {
             return false;
         };
         let entries = if paused {
-            Entries::new()
+            Entries::default()
         } else {
             let bytes = progress.append_bytes(&self.options);
             self.log.slice(progress.next, last, bytes)
@@ -220,9 +220,9 @@ impl Raft {
         mut entries: Entries,
     ) -> Index {
         if self.log.membership().is_witness(to) {
-            entries
-                .iter_mut()
-                .for_each(|entry| *entry = entry.without_command());
+            for entry in &mut entries.0 {
+                *entry = entry.without_command();
+            }
         }
         let sent_last = entries.last().map_or(prev.index, |entry| entry.at.index);
         if let Role::Leader(leader) = &mut self.role

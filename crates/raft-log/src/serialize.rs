@@ -80,6 +80,6 @@ pub(crate) mod entries {
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Entries, D::Error> {
-        Vec::deserialize(from).map(Entries::from_vec)
+        Vec::deserialize(from).map(Entries::from)
     }
 }

@@ -24,7 +24,6 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-pub use crate::compat::sim::*;
 use crate::rng::Rng;
 
 /// A kind of fault in a run.
@@ -57,7 +56,7 @@ pub enum Fault {
 }
 
 /// All kinds of faults.
-pub const FAULTS: [Fault; 12] = [
+pub(crate) const FAULTS: [Fault; 12] = [
     Fault::Lose,
     Fault::Repeat,
     Fault::Delay,
@@ -88,6 +87,9 @@ pub struct Scenario {
     /// Whether disks are simulated byte by byte under a [`Wal`](crate::wal::Wal), with torn writes
     /// and corruption.
     pub bytes: bool,
+    /// How many milliseconds each sync takes, with up to 25 % of jitter, or 0 for normal disks.
+    /// Syncs stay slow after the faults have ended. The election timeout is 150 ms.
+    pub sync: u64,
     /// How long faults are injected, in simulated milliseconds.
     pub duration: u64,
     /// The bug to inject into all servers.
@@ -108,6 +110,7 @@ impl Scenario {
             lease: rng.below(3) == 0,
             faults: FAULTS.into_iter().filter(|_| rng.below(2) == 0).collect(),
             bytes: false,
+            sync: 0,
             duration: 4_000 + rng.below(8_000),
             #[cfg(feature = "mutation")]
             mutation: None,
@@ -154,7 +157,8 @@ pub fn run(scenario: &Scenario) -> Outcome {
 
 /// How a server rejoins under its old node ID after its disk was wiped or rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Rejoin {
+#[cfg_attr(not(test), expect(dead_code, reason = "only tests lose disks"))]
+pub(crate) enum Rejoin {
     /// The server rejoins immediately. This violates the protocol, because it has lost votes and
     /// acknowledged entries.
     AtOnce,
@@ -165,34 +169,36 @@ pub enum Rejoin {
 
 /// Runs a scenario in which crashes may wipe one disk at a time, without bit rot or membership
 /// changes.
-pub fn run_with_wiped_disks(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
+#[cfg(test)]
+pub(crate) fn run_with_wiped_disks(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
     let copies = false;
     run_with_disk_loss(scenario, DiskLoss { rejoin, copies })
 }
 
 /// Like [`run_with_wiped_disks`], but a crash rolls the disk back to its contents at an earlier
 /// crash, as if a backup had been restored.
-pub fn run_with_restored_disks(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
+#[cfg(test)]
+pub(crate) fn run_with_restored_disks(scenario: &Scenario, rejoin: Rejoin) -> Outcome {
     let copies = true;
     run_with_disk_loss(scenario, DiskLoss { rejoin, copies })
 }
 
 /// Runs a scenario in which compacted entries stay on disk, and leaders read them for lagging
 /// followers. Returns the outcome and the number of entries read.
-pub fn run_with_archive(scenario: &Scenario) -> (Outcome, u64) {
+#[cfg(test)]
+pub(crate) fn run_with_archive(scenario: &Scenario) -> (Outcome, u64) {
     cluster::Cluster::with_history(scenario, None, true).run_counting_archive_reads()
 }
 
-/// Counts how often [`run_extended`] exercised follower reads and snapshot files.
+/// Counts how often a run exercised follower reads and snapshot files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Coverage {
+pub(crate) struct Coverage {
     /// Number of read indexes that followers received.
-    pub follower_reads: u64,
+    pub(crate) follower_reads: u64,
     /// Number of snapshots that were restored from downloaded files.
-    pub installations: u64,
+    pub(crate) installations: u64,
     /// Number of downloads that resumed in the middle of a file after a crash.
-    pub resumptions: u64,
+    pub(crate) resumptions: u64,
 }
 
 /// Runs a scenario with [follower reads](crate::follower_reads) and [snapshot
@@ -200,18 +206,13 @@ pub struct Coverage {
 ///
 /// If [`Scenario::bytes`] is set, [`Fault::Rot`] is not injected. A corrupt log may fall back to an
 /// earlier snapshot whose files have been removed, and handling that case is up to the driver.
-pub fn run_extended(scenario: &Scenario) -> (Outcome, Coverage) {
+#[cfg(test)]
+pub(crate) fn run_extended(scenario: &Scenario) -> (Outcome, Coverage) {
     let mut scenario = scenario.clone();
     scenario
         .faults
         .retain(|fault| !scenario.bytes || *fault != Fault::Rot);
     cluster::Cluster::new(&scenario, None).run_extended()
-}
-
-/// Runs a scenario in which each sync takes `sync` milliseconds, even after the faults have ended.
-/// The election timeout is 150 ms.
-pub fn run_with_slow_syncs(scenario: &Scenario, sync: u64) -> Outcome {
-    cluster::Cluster::new(scenario, None).run_with_slow_syncs(sync)
 }
 
 /// How crashes destroy the contents of disks, and how the affected servers rejoin.
@@ -222,6 +223,7 @@ struct DiskLoss {
     copies: bool,
 }
 
+#[cfg(test)]
 fn run_with_disk_loss(scenario: &Scenario, disk_loss: DiskLoss) -> Outcome {
     let mut scenario = scenario.clone();
     scenario.witness = false;

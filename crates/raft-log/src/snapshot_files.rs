@@ -11,8 +11,7 @@
 //! 5. removes the files that [`SnapshotFiles::unused`] lists.
 //!
 //! [`SnapshotFiles`] uses the disk on the caller's thread, and fetches one block for each round
-//! trip. A driver that must not block, or has distant followers, uses a [`Downloader`] and
-//! [`FileMessage::block`] instead.
+//! trip.
 //!
 //! ```rust
 //! use raft_log::Position;
@@ -30,7 +29,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-mod download;
+pub(crate) mod download;
 mod file;
 #[cfg(feature = "wal-files")]
 mod io;
@@ -43,7 +42,6 @@ use alloc::vec::Vec;
 use crate::error::StepError;
 use crate::snapshot::MANIFEST_MAGIC;
 use crate::wal::StorageError;
-pub use download::{DiskResult, DiskWork, Downloader};
 pub use file::{FileWriter, SnapshotFile};
 #[cfg(feature = "wal-files")]
 pub use io::FileReader;

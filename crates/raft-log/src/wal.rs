@@ -29,7 +29,6 @@ pub use recovery::{Damage, Recovery, SegmentReport};
 pub use segment::{RecordInfo, State};
 pub use storage::{Storage, StorageError};
 
-pub use crate::compat::wal::*;
 use crate::{HardState, PersistentState, Position, Ticket, Write};
 use header::{HEADER_BYTES, Header, VERSION, checksum};
 use history::{History, SegmentSummary};

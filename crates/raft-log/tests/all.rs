@@ -1,9 +1,6 @@
 //! All tests in one program, so that shared code is compiled once.
 
 mod cluster;
-mod compat;
-mod etcd_scripts;
-mod exam;
 mod extensions;
 mod file_transfer;
 mod model;
@@ -13,7 +10,6 @@ mod programs;
 mod replication;
 mod rules;
 mod scripts;
-mod simulation;
 mod snapshot_traffic;
 mod timers;
 mod validation;

@@ -1,11 +1,11 @@
 //! Model-checks a three-server cluster, with bounds that are small enough to run on every build.
-use raft_log::model::{Bounds, explore};
+use raft_log::model::{Bounds, State, explore};
 
 /// Asserts that no state within `bounds` violates a rule. A quick test run explores only part of
 /// the state space.
 fn assert_invariants(bounds: Bounds) {
     let (states_max, may_stop) = test_support::sized((3_000, true), (2_000_000, false));
-    let explored = explore(bounds, states_max);
+    let explored = explore(State::new(bounds), states_max);
     if let Some((violation, path)) = explored.violation {
         let path: Vec<_> = path.iter().map(ToString::to_string).collect();
         panic!("{violation} after\n{}", path.join("\n"));
@@ -101,7 +101,7 @@ fn assert_found(mutation: raft_log::mutation::Mutation, bounds: Bounds) {
         mutation: Some(mutation),
         ..bounds
     };
-    let explored = explore(bounds, 2_000_000);
+    let explored = explore(State::new(bounds), 2_000_000);
     let Some((violation, path)) = explored.violation else {
         panic!("{mutation:?} is not found in {} states", explored.states);
     };

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use raft_log::Membership;
-use raft_log::model::{Bounds, Scope, State, explore_from};
+use raft_log::model::{Bounds, Scope, State, explore};
 use raft_log::mutation::Mutation;
 
 /// One term, with a crash that can lose writes.
@@ -43,7 +43,7 @@ fn scope(bounds: Bounds, voters: u64, changes: &[Change], snapshots: u64) -> Sco
 fn state_after(scope: &Scope, events: &[&str]) -> State {
     events
         .iter()
-        .fold(State::with_scope(scope.clone()), |state, text| {
+        .fold(State::new(scope.clone()), |state, text| {
             let event = state
                 .events()
                 .into_iter()
@@ -57,7 +57,7 @@ fn state_after(scope: &Scope, events: &[&str]) -> State {
 /// run explores only part of the correct code's states.
 fn check_after(scope: &Scope, events: &[&str], bug: Mutation, may_stop: bool) {
     const STATES_MAX: usize = 20_000_000;
-    let explored = explore_from(
+    let explored = explore(
         state_after(scope, events),
         if may_stop { 2_000 } else { STATES_MAX },
     );
@@ -69,7 +69,7 @@ fn check_after(scope: &Scope, events: &[&str], bug: Mutation, may_stop: bool) {
 
     let mut broken = scope.clone();
     broken.bounds.mutation = Some(bug);
-    let found = explore_from(state_after(&broken, events), STATES_MAX);
+    let found = explore(state_after(&broken, events), STATES_MAX);
     let Some((violation, path)) = found.violation else {
         panic!("{bug:?} is not found in {scope:?}");
     };
@@ -86,7 +86,7 @@ fn check(scope: &Scope, bug: Mutation) {
 
 /// Returns the highest number of entries that any execution commits.
 fn most_committed(scope: Scope) -> usize {
-    let mut open = vec![State::with_scope(scope)];
+    let mut open = vec![State::new(scope)];
     let (mut seen, mut most) = (HashSet::new(), 0);
     while let Some(state) = open.pop() {
         most = most.max(state.progress().1);

@@ -61,7 +61,7 @@ fn inconsistent_persistent_state_is_rejected() {
 
 #[test]
 fn membership_limits_are_exact() {
-    use MembershipError::{Joint, NoVoter, TooMany, WitnessWithoutVote};
+    use MembershipError::{NoVoter, TooMany, WitnessWithoutVote};
     for (voters, learners, witnesses, expected) in [
         (0..127, 0..0, 0..0, Ok(())),
         (0..128, 0..0, 0..0, Err(TooMany)),
@@ -76,14 +76,6 @@ fn membership_limits_are_exact() {
         membership.witnesses.extend(witnesses);
         assert_eq!(membership.validate(), expected);
     }
-    let (mut old, new) = (Membership::of([1, 2, 3]), Membership::of([1]));
-    old.witnesses.insert(3);
-    let joint = old.enter_joint(&new).unwrap();
-    assert!(joint.is_witness(3));
-    assert_eq!(
-        (joint.enter_joint(&new), old.enter_joint(&joint)),
-        (Err(Joint), Err(Joint))
-    );
 }
 
 #[test]

@@ -165,7 +165,7 @@ fn next_write(u: &mut Unstructured<'_>, model: &mut PersistentState) -> Result<W
         5 => Payload::Membership(membership),
         _ => Payload::Command(vec![kind; u.int_in_range(0..=1000)?].into()),
     };
-    write.entries.push(Entry { at: next, payload });
+    write.entries.extend([Entry { at: next, payload }]);
     model.entries.extend(write.entries.clone());
     Ok(write)
 }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use raft_log::Membership;
-use raft_log::model::{Bounds, Event, Scope, State, explore_from};
+use raft_log::model::{Bounds, Event, Scope, State, explore};
 
 const USAGE: &str = "usage: raft-model terms=N [elections=N] [commands=N] [reads=N] [heartbeats=N] [crashes=N] [late] [voters=N] [change=VOTER,...[+LEARNER,...]]... [snapshots=N] [elected] [ordered] [states=MAX]";
 
@@ -20,8 +20,8 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let start = Instant::now();
-    let initial = State::with_scope(scope);
-    let explored = explore_from(initial.clone(), states_max);
+    let initial = State::new(scope);
+    let explored = explore(initial.clone(), states_max);
     println!(
         "{}: {} states, {} events, at most {} deep, {:.1} s",
         arguments.join(" "),

@@ -11,7 +11,7 @@ use std::env;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use raft_log::sim::{Fault, Outcome, Scenario, run, run_traced, run_with_slow_syncs, shrink};
+use raft_log::sim::{Fault, Outcome, Scenario, run, run_traced, shrink};
 
 const USAGE: &str = "usage: raft-sim --seed N [--bytes] [--trace] | raft-sim --runs N [--seed FIRST] [--bytes] [--sync MS]";
 
@@ -45,14 +45,11 @@ fn simulate(mut arguments: impl Iterator<Item = String>) -> Result<ExitCode, Str
         ..Scenario::from_seed(seed)
     };
     let run = |seed| match sync {
-        Some(ms) => {
-            let faults = vec![Fault::Crash];
-            let scenario = Scenario {
-                faults,
-                ..scenario(seed)
-            };
-            run_with_slow_syncs(&scenario, ms)
-        }
+        Some(sync) => run(&Scenario {
+            faults: vec![Fault::Crash],
+            sync,
+            ..scenario(seed)
+        }),
         None => run(&scenario(seed)),
     };
     match (seed, runs) {

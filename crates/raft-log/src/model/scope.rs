@@ -10,12 +10,12 @@ use crate::{Membership, NodeId};
 ///
 /// ```
 /// use raft_log::Membership;
-/// use raft_log::model::{Bounds, Scope, State, explore_from};
+/// use raft_log::model::{Bounds, Scope, State, explore};
 ///
 /// let mut scope = Scope::from(Bounds::terms(1));
 /// scope.changes.push(Membership::of([2, 3])); // removes the leader
 /// (scope.elected, scope.ordered) = (true, true);
-/// let result = explore_from(State::with_scope(scope), 1_000);
+/// let result = explore(State::new(scope), 1_000);
 /// assert!(result.violation.is_none());
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]

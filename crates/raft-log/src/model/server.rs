@@ -73,7 +73,8 @@ impl Server {
     pub(super) fn take_snapshot(&mut self) {
         let machine = self.machine;
         self.raft
-            .compact_unchecked(0, machine.last, machine.save(), 0);
+            .try_compact(0, machine.last, machine.save(), 0)
+            .expect("the model's states are small");
     }
 
     /// Completes the oldest write.

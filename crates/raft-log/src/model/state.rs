@@ -20,7 +20,7 @@ use crate::{Entry, Index, NodeId, ReadMode, Term};
 #[derive(Clone, Debug)]
 pub struct State {
     pub(super) scope: Arc<Scope>,
-    pub(super) servers: SmallVec<[Arc<HashedServer>; 4]>,
+    pub(super) servers: SmallVec<Arc<HashedServer>, 4>,
     /// The messages in the network, sorted by hash. In an ordered network, they are sorted by link,
     /// and then by age.
     network: Arc<Vec<Arc<Packet>>>,
@@ -70,18 +70,13 @@ pub(super) struct Step {
 }
 
 impl State {
-    /// Creates the initial state of three voters, in which all disks are empty and there is no
-    /// leader.
-    pub fn new(bounds: Bounds) -> Self {
-        Self::with_scope(bounds.into())
-    }
-
     /// Creates the initial state of `scope`.
     ///
     /// # Panics
     ///
     /// If the scope has a witness, or a server whose ID is 0 or above [`Scope::SERVERS_MAX`].
-    pub fn with_scope(scope: Scope) -> Self {
+    pub fn new(scope: impl Into<Scope>) -> Self {
+        let scope = scope.into();
         assert!(
             scope.changes.iter().all(|it| it.witnesses.is_empty()),
             "the model has no witnesses: use voters and learners"

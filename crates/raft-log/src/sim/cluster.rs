@@ -172,9 +172,6 @@ pub(crate) struct Cluster<'a> {
     limits: Limits,
     /// Whether compacted entries stay on the disks.
     has_archive: bool,
-    /// The duration of each sync in milliseconds, or 0 for normal disks. Syncs stay slow after the
-    /// faults have ended.
-    sync: u64,
     /// Number of entries read from archives.
     read: u64,
     /// Whether servers use follower reads and snapshot files.
@@ -212,7 +209,6 @@ impl<'a> Cluster<'a> {
             wipe_count: 0,
             unadmitted: None,
             has_archive,
-            sync: 0,
             read: 0,
             is_extended: false,
             coverage: Coverage::default(),
@@ -237,13 +233,8 @@ impl<'a> Cluster<'a> {
         self.run_event_loop(trace)
     }
 
-    /// Runs the scenario with disks whose syncs take `sync` milliseconds, plus up to 25% of jitter.
-    pub(super) fn run_with_slow_syncs(mut self, sync: u64) -> Outcome {
-        self.sync = sync;
-        self.run_event_loop(&mut |_| {})
-    }
-
     /// Runs the scenario, and also returns the number of entries read from archives.
+    #[cfg(test)]
     pub(super) fn run_counting_archive_reads(mut self) -> (Outcome, u64) {
         (self.run_event_loop(&mut |_| {}), self.read)
     }
@@ -517,15 +508,15 @@ impl<'a> Cluster<'a> {
                 } else {
                     self.rng.below(4)
                 };
-                let jitter = if self.sync > 0 {
-                    self.rng.below(self.sync / 4)
+                let jitter = if self.scenario.sync > 0 {
+                    self.rng.below(self.scenario.sync / 4)
                 } else {
                     0
                 };
                 let Some(server) = self.servers.get_mut(&node) else {
                     return Ok(());
                 };
-                let at = match self.sync {
+                let at = match self.scenario.sync {
                     0 => self.now + latency,
                     sync => server.syncs.write(self.now, sync + jitter),
                 };

@@ -4,7 +4,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use super::{Downloader, FileError, FileMessage, Manifest, SnapshotFile};
+use super::download::Downloader;
+use super::{FileError, FileMessage, Manifest, SnapshotFile};
 use crate::wal::Storage;
 use crate::{Index, NodeId, Raft, Time};
 

@@ -72,7 +72,7 @@ impl Kind {
     ];
 
     /// Returns whether the record is an entry.
-    pub fn is_entry(self) -> bool {
+    pub(crate) fn is_entry(self) -> bool {
         matches!(
             self,
             Self::Empty | Self::Command | Self::Membership | Self::Withheld

@@ -147,7 +147,7 @@ pub(super) fn message(u: &mut Unstructured<'_>, raft: &Raft) -> Result<Message> 
 }
 
 fn entries(u: &mut Unstructured<'_>, prev: Position) -> Result<Entries> {
-    let mut entries = Entries::new();
+    let mut entries = Vec::new();
     let mut at = prev;
     for _ in 0..u.int_in_range(0..=3)? {
         at.index = if u.ratio(1, 16)? {
@@ -164,5 +164,5 @@ fn entries(u: &mut Unstructured<'_>, prev: Position) -> Result<Entries> {
         };
         entries.push(Entry { at, payload });
     }
-    Ok(entries)
+    Ok(entries.into())
 }

@@ -111,7 +111,8 @@ impl Server {
             Arc::from(*b"state")
         };
         self.raft.applied(now, self.applied.index);
-        self.raft.compact_unchecked(now, self.applied, data, keep);
+        let compacted = self.raft.try_compact(now, self.applied, data, keep);
+        compacted.expect("the snapshot is small");
     }
 
     /// Executes actions until none is left.

@@ -9,7 +9,6 @@ use super::{Cluster, Event, Server};
 use crate::follower_reads::{FollowerReads, ReadMessage, Routed};
 use crate::rng::Rng;
 use crate::sim::machine::StateMachine;
-use crate::sim::{Coverage, Outcome};
 use crate::snapshot_files::{FileMessage, FileWriter, Manifest, SnapshotFiles};
 use crate::wal::{Memory, Storage};
 use crate::{Action, NodeId, Position, Snapshot};
@@ -94,7 +93,8 @@ impl Server {
 }
 
 impl Cluster<'_> {
-    pub(in crate::sim) fn run_extended(mut self) -> (Outcome, Coverage) {
+    #[cfg(test)]
+    pub(in crate::sim) fn run_extended(mut self) -> (crate::sim::Outcome, crate::sim::Coverage) {
         self.is_extended = true;
         (self.run_event_loop(&mut |_| {}), self.coverage)
     }

@@ -214,7 +214,8 @@ impl Cluster<'_> {
             // still be queued.
             raft.applied(clock, index);
             if let Some(term) = raft.log().term(index) {
-                raft.compact_unchecked(clock, Position { term, index }, state, keep);
+                raft.try_compact(clock, Position { term, index }, state, keep)
+                    .expect("the simulator's states are small");
             }
         })
     }
@@ -309,7 +310,7 @@ impl Cluster<'_> {
                 continue;
             };
             // Allow some lag, because entries that arrived during a sync have not been applied yet.
-            if server.applied_index + 20 + self.sync / 4 < leader.commit() {
+            if server.applied_index + 20 + self.scenario.sync / 4 < leader.commit() {
                 return Err(format!(
                     "member {member} is at {}, the leader at {}",
                     server.applied_index,

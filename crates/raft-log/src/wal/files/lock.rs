@@ -5,12 +5,13 @@
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use alloc::vec::Vec;
 
 use durable_files::FileLock;
+use parking_lot::Mutex;
 
 use crate::wal::StorageError;
 
@@ -27,10 +28,7 @@ struct Held {
     newest_id: Arc<AtomicU64>,
 }
 
-fn held_locks() -> MutexGuard<'static, Vec<Held>> {
-    static HELD: Mutex<Vec<Held>> = Mutex::new(Vec::new());
-    HELD.lock().unwrap_or_else(PoisonError::into_inner)
-}
+static HELD: Mutex<Vec<Held>> = Mutex::new(Vec::new());
 
 /// A share in this process's lock on a directory.
 #[derive(Debug)]
@@ -45,7 +43,7 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new(directory: &Path) -> Result<Self, StorageError> {
         let directory = directory.canonicalize()?;
-        let mut all = held_locks();
+        let mut all = HELD.lock();
         // The file is tried first, because a directory that is held may have been replaced.
         let lock = match FileLock::try_acquire(&directory.join(LOCK_FILE)) {
             Ok(lock) => Some(Arc::new(lock)),
@@ -99,7 +97,7 @@ impl Held {
 impl Drop for Writer {
     fn drop(&mut self) {
         // Unlock under the mutex, or a new writer could find the file locked and no share in it.
-        let mut all = held_locks();
+        let mut all = HELD.lock();
         self.lock = None;
         all.retain_mut(|held| {
             held.writers -= usize::from(Arc::ptr_eq(&held.newest_id, &self.newest_id));

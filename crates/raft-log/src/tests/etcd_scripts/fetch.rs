@@ -29,7 +29,8 @@ pub(crate) fn scripts(kind: &str) -> Vec<Script> {
 
 /// Downloads the scripts unless they are already cached. Tests may call this concurrently.
 fn download() -> Result<PathBuf, String> {
-    let base = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let program = env::current_exe().map_err(|error| error.to_string())?;
+    let base = program.parent().ok_or("the test has no directory")?;
     let done = base.join("etcd-scripts");
     if !done.exists() {
         let part = tempfile::tempdir_in(base).map_err(|error| error.to_string())?;

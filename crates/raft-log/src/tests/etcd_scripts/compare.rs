@@ -1,7 +1,7 @@
 //! Compares the state of our servers with etcd's.
 
-use raft_log::progress::Mode;
-use raft_log::{Index, NodeId, Payload, Raft, StateRole, Term};
+use crate::progress::Mode;
+use crate::{Index, NodeId, Payload, Raft, StateRole, Term};
 
 use super::cluster::Cluster;
 use super::reference::{EtcdPayload, EtcdState, Reference};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_log::{Membership, NodeId};
+use crate::{Membership, NodeId};
 
 use super::script::{Script, Step, number};
 
@@ -52,7 +52,7 @@ fn change(
             let target = apply_changes(current, &step.input);
             target.validate().map_err(|_| "removed all voters")?;
             let between = current
-                .enter_joint(&target)
+                .transition_to(&target)
                 .expect("a change to what is valid");
             Ok(NextMembership {
                 membership: between.leave_joint(),
@@ -66,7 +66,7 @@ fn change(
                 .map_err(|_| "can't make a zero-voter config joint")?;
             let target = apply_changes(current, &step.input);
             let membership = current
-                .enter_joint(&target)
+                .transition_to(&target)
                 .map_err(|_| "removed all voters")?;
             Ok(NextMembership {
                 membership,

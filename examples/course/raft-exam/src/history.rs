@@ -7,14 +7,12 @@
 //! prevented a server from granting a vote. The exception is the entry that a leader appends when
 //! it is elected.
 
-use alloc::collections::BTreeSet;
-use alloc::format;
-use alloc::string::{String, ToString};
-use alloc::vec::Vec;
-use core::fmt;
+use std::collections::BTreeSet;
+use std::fmt;
 
-use super::Question;
-use crate::Term;
+use raft_log::Term;
+
+use crate::Question;
 
 /// Whether the logs are possible.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use raft_log::{Action, Index, Position, Raft, Time};
+use crate::{Action, Index, Position, Raft, Time};
 
 /// The duration of one etcd tick. The heartbeat interval is one tick, and the election timeout is
 /// three ticks.
@@ -69,7 +69,7 @@ impl Server {
             Action::Apply(entries) => {
                 for entry in entries {
                     let mut state = self.state.values().next_back().cloned().unwrap_or_default();
-                    if let raft_log::Payload::Command(command) = &entry.payload {
+                    if let crate::Payload::Command(command) = &entry.payload {
                         state.extend_from_slice(command);
                     }
                     self.state.insert(entry.at.index, state);

@@ -1,7 +1,7 @@
 //! Simulates entire clusters under random faults.
-use raft_log::sim::{
+use crate::sim::{
     FAULTS, Fault, Rejoin, Scenario, run, run_extended, run_with_archive, run_with_restored_disks,
-    run_with_slow_syncs, run_with_wiped_disks,
+    run_with_wiped_disks,
 };
 
 /// Maximum number of seeds to try when a test searches for an expected violation.
@@ -169,7 +169,7 @@ fn leader_is_elected_despite_slow_disks() {
             let mut scenario = fault_free(seed);
             scenario.faults = vec![Fault::Crash];
             scenario.lease = seed % 2 == 0;
-            let outcome = run_with_slow_syncs(&scenario, sync);
+            let outcome = run(&Scenario { sync, ..scenario });
             assert_eq!(outcome.violation, None, "seed {seed}, {sync} ms");
             committed += outcome.committed;
         }

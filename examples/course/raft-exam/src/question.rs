@@ -1,11 +1,6 @@
 //! Parses the logs of an exam question, in several common notations.
 
-use alloc::borrow::ToOwned;
-use alloc::format;
-use alloc::string::String;
-use alloc::vec::Vec;
-
-use crate::Term;
+use raft_log::Term;
 
 /// The logs of several servers.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,14 +1,15 @@
 //! `raft-exam logs.txt` answers an exam question about the logs of several servers: are they
 //! possible, and who can win the next election?
+#![forbid(unsafe_code)]
 
 #[macro_use]
-mod stdout;
+extern crate cli_output;
 
 use std::io::Read;
 use std::process::ExitCode;
 use std::{env, fs, io};
 
-use raft_log::exam::{Answer, LeaderRule, Question, TermHistory};
+use raft_exam::{Answer, LeaderRule, Question, TermHistory};
 
 const USAGE: &str = "usage: raft-exam [FILE]
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use raft_log::membership::VoteResult;
-use raft_log::{Membership, NodeId};
+use crate::membership::VoteResult;
+use crate::{Membership, NodeId};
 
 use super::script::{Script, Step, number};
 

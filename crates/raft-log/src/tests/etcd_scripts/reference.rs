@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_log::{Index, NodeId, StateRole, Term};
+use crate::{Index, NodeId, StateRole, Term};
 
 use super::script::{Step, number};
 

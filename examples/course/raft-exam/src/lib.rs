@@ -2,13 +2,14 @@
 //! logs possible at all?
 //!
 //! ```
-//! use raft_log::exam::Question;
+//! use raft_exam::Question;
 //!
 //! let question = Question::parse("S1: 1 1 3\nS2: 1 1 3\nS3: 1 1 2 2")?;
 //! assert_eq!(question.votes_for(0), [0, 1, 2]);
 //! assert_eq!(question.votes_for(2), [2]); // the longest log, but an older last term
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+#![forbid(unsafe_code)]
 
 mod history;
 mod question;
@@ -16,12 +17,10 @@ mod question;
 pub use history::{Answer, LeaderRule, TermHistory};
 pub use question::{Question, QuestionError, Server};
 
-use alloc::sync::Arc;
-use alloc::vec::Vec;
+use std::sync::Arc;
 
-pub use crate::compat::exam::*;
-use crate::{
-    Action, Body, Entry, HardState, Membership, NodeId, Options, Payload, PersistentState,
+use raft_log::{
+    Action, Body, Entry, HardState, Membership, Message, NodeId, Options, Payload, PersistentState,
     Position, Raft, Term,
 };
 
@@ -97,7 +96,7 @@ impl Question {
 }
 
 /// Completes all pending writes, and returns the messages that the server sends.
-fn drain_messages(raft: &mut Raft) -> Vec<(NodeId, crate::Message)> {
+fn drain_messages(raft: &mut Raft) -> Vec<(NodeId, Message)> {
     let mut sent = Vec::new();
     loop {
         let actions: Vec<_> = raft.actions().collect();

@@ -1,8 +1,9 @@
 //! Tests the parser of exam questions, and compares the answers with an exhaustive search.
 
 use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
 
-use raft_log::exam::{Answer, LeaderRule, Question, QuestionError, Server};
+use raft_exam::{Answer, LeaderRule, Question, QuestionError, Server};
 
 fn question(text: &str) -> Question {
     Question::parse(text).expect("a question")
@@ -182,4 +183,87 @@ fn terms_beyond_the_search_limit_are_unknown() {
     for rule in [LeaderRule::AddAnEntry, LeaderRule::MayAddNothing] {
         assert_eq!(logs.can_happen(rule), Answer::Unknown);
     }
+}
+
+#[track_caller]
+fn assert_exit_code(code: i32, program: &str, arguments: &[&str]) {
+    let output = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .expect("it starts");
+    assert_eq!(
+        output.status.code(),
+        Some(code),
+        "{arguments:?}: {output:?}"
+    );
+}
+
+#[test]
+fn exam_tool_prints_answers() {
+    let program = env!("CARGO_BIN_EXE_raft-exam");
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("logs.txt");
+    let path = file.to_str().expect("text");
+    for (logs, code) in [
+        ("1 1 3\n1 1 3\n1 1 2 2", 0),
+        ("1 3\n1 2\n1 2", 1),
+        ("3 1", 2),
+    ] {
+        std::fs::write(&file, logs).expect("a file");
+        assert_exit_code(code, program, &[path]);
+    }
+    std::fs::write(&file, "S1: 1 1 1 3 x\nS2: 1 1 1 3\nS3: 1 1 1 2 2").expect("a file");
+    let text = Command::new(program).arg(path).output().expect("it starts");
+    let text = String::from_utf8_lossy(&text.stdout);
+    let drawn = [
+        "    1  2  3  4  5   index; a box has the term of its entry",
+        "S1 [1][1][1][3]     is down",
+        "S2 [1][1][1][3]     can win: votes of S2, S3",
+        "S3 [1][1][1][2][2]  cannot win: only votes of S3",
+    ];
+    assert!(text.starts_with(&drawn.join("\n")), "{text}");
+    // For impossible logs, the only output is the reason.
+    for (logs, reason) in [
+        (
+            "1 1 1 3\n1 1 1 2\n1 1 1 2\n1 1 1 2\n1 1 1",
+            "the leader of term 3 had 1 1 1 when it was elected; the logs of S2, S3, S4 are more up to date, so it had no majority",
+        ),
+        (
+            "3\n1\n1",
+            "the leader of term 3 had no entries when it was elected; the logs of S2, S3 are more up to date, so it had no majority",
+        ),
+        (
+            "1 1 1 2 3\n1 1 1 2 3\n1 1 1 3 3",
+            "the leader of term 3 had one log, but its entries follow other ones in S1 than in S3",
+        ),
+    ] {
+        std::fs::write(&file, logs).expect("a file");
+        let text = Command::new(program).arg(path).output().expect("it starts");
+        let text = String::from_utf8_lossy(&text.stdout);
+        assert_eq!(text, format!("there cannot be such logs: {reason}\n"));
+    }
+    assert_exit_code(2, program, &["no/such/file"]);
+}
+
+#[test]
+fn broken_pipe_is_ignored_but_full_disk_fails() {
+    let logs = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&logs, "1 1 3\n1 1 3\n1 1 2 2").expect("written");
+    let run = |stdout: Stdio| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-exam"));
+        let output = command.arg(logs.path()).stdout(stdout).output();
+        output.expect("it starts")
+    };
+    let (_, writer) = std::io::pipe().expect("a pipe");
+    let piped = run(writer.into());
+    assert!(
+        piped.status.success() && piped.stderr.is_empty(),
+        "{piped:?}"
+    );
+    let full = std::fs::File::options().write(true).open("/dev/full");
+    let failed = run(full.expect("/dev/full").into());
+    assert_eq!(failed.status.code(), Some(1));
+    let text = String::from_utf8_lossy(&failed.stderr);
+    assert!(text.contains("cannot write to standard output"), "{text}");
 }

@@ -6,8 +6,8 @@ use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use raft_log::error::ProposeError;
-use raft_log::{
+use crate::error::ProposeError;
+use crate::{
     Action, Body, EntriesAfterGap, HardState, Membership, Message, NodeId, Options,
     PersistentState, Position, Raft, Snapshot,
 };
