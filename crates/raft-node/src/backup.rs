@@ -1,6 +1,6 @@
 //! Self-contained copies of a group's state (`RAFTBAK` 1).
 //!
-//! A backup is a magic number and [frames](crate::frame): the snapshot's position and size, then
+//! A backup is a magic number and checksummed frames: the snapshot's position and size, then
 //! its numbered blocks. `Group::backup` and `Node::restore_group` are the usual entry points.
 
 use std::fmt;

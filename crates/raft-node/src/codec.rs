@@ -8,7 +8,7 @@ use std::ops::Deref;
 use schema_codec::MessageCodec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use smallvec::{Array, SmallVec};
+use smallvec::SmallVec;
 
 use crate::VALUE_MAX;
 
@@ -58,21 +58,21 @@ pub(crate) fn decode<T: Serialize + DeserializeOwned + 'static>(bytes: &[u8]) ->
 /// An encoded value, inline if it is short. Values cross threads, and freeing another thread's
 /// allocation costs more than a copy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Encoded<A: Array<Item = u8>>(SmallVec<A>);
+pub(crate) struct Encoded<const INLINE: usize>(SmallVec<u8, INLINE>);
 
-pub(crate) type EncodedCommand = Encoded<[u8; 64]>;
-pub(crate) type EncodedResult = Encoded<[u8; 32]>;
+pub(crate) type EncodedCommand = Encoded<64>;
+pub(crate) type EncodedResult = Encoded<32>;
 
-impl<A: Array<Item = u8>> From<Vec<u8>> for Encoded<A> {
+impl<const INLINE: usize> From<Vec<u8>> for Encoded<INLINE> {
     fn from(bytes: Vec<u8>) -> Self {
-        Self(match bytes.len() <= A::size() {
-            true => SmallVec::from_slice(&bytes),
+        Self(match bytes.len() <= INLINE {
+            true => SmallVec::from(bytes.as_slice()),
             false => SmallVec::from_vec(bytes),
         })
     }
 }
 
-impl<A: Array<Item = u8>> Deref for Encoded<A> {
+impl<const INLINE: usize> Deref for Encoded<INLINE> {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -80,13 +80,13 @@ impl<A: Array<Item = u8>> Deref for Encoded<A> {
     }
 }
 
-impl<A: Array<Item = u8>> Serialize for Encoded<A> {
+impl<const INLINE: usize> Serialize for Encoded<INLINE> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(self)
     }
 }
 
-impl<'de, A: Array<Item = u8>> Deserialize<'de> for Encoded<A> {
+impl<'de, const INLINE: usize> Deserialize<'de> for Encoded<INLINE> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         serde_bytes::deserialize::<Vec<u8>, D>(deserializer).map(Self::from)
     }

@@ -132,7 +132,7 @@ impl<P, R> Driver<P, R> {
             proposals: VecDeque::new(),
             reads: Reads::default(),
             snapshot: None,
-            entries: Entries::new(),
+            entries: Entries::default(),
             scheduled: boot.applied,
             health: Health::default(),
             role: (raft.term(), raft.role()),
@@ -241,7 +241,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// On the leader, whether a member is close to the commit index.
-    pub fn has_caught_up(&self, id: NodeId) -> bool {
+    pub(crate) fn has_caught_up(&self, id: NodeId) -> bool {
         self.raft.progress().any(|(node, progress)| {
             node == id
                 && progress.matched > 0
@@ -289,7 +289,7 @@ impl<P, R> Driver<P, R> {
                 }
             }
             Action::Restore(snapshot) => {
-                self.entries.clear();
+                self.entries.truncate(0);
                 self.scheduled = snapshot.last().index;
                 self.snapshot = Some(snapshot);
             }
@@ -350,7 +350,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Schedules the snapshot and the entries after it again, to rebuild a failed state machine.
-    pub fn replay(&mut self) {
+    pub(crate) fn replay(&mut self) {
         let (log, snapshot) = (self.raft.log(), self.raft.log().snapshot());
         // Skip the replay if the snapshot is ahead of the scheduled index. Raft has then just
         // received the snapshot, and will schedule it once it is durable.

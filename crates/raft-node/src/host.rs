@@ -59,7 +59,7 @@ pub enum Output {
     Send {
         /// The receiver's address.
         address: Arc<str>,
-        /// The packet, which is one [frame](crate::frame).
+        /// The packet, which is one frame: its length, a checksum and the payload.
         packet: Vec<u8>,
     },
     /// Run the job on any thread, and pass its result to [`Host::finish`].
@@ -775,11 +775,6 @@ impl Host {
             Message::Reset => {
                 self.shared.peers.introduce_to(from);
                 self.mark_dirty_where(|group, shared| group.link_changed(shared, from, true));
-            }
-            Message::Address(node, (protocol, address)) if node == from && address.is_empty() => {
-                if self.shared.peers.set_protocol(from, protocol) {
-                    self.mark_dirty_where(|group, _| group.report_health_again(from));
-                }
             }
             Message::Address(node, address) => self.shared.peers.learn_address(node, address),
             Message::Group(id, origin, message) => match self.get_and_mark_dirty(id) {

@@ -11,16 +11,18 @@ pub mod backup;
 mod codec;
 mod config;
 pub mod disk;
-pub mod driver;
+mod driver;
 #[doc = include_str!("../doc/engines.md")]
 pub mod engines {}
 mod error;
-pub mod frame;
+mod frame;
 pub mod host;
 mod identity;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "tokio")]
 mod node;
-pub mod release;
+mod release;
 mod replica;
 mod shared_log;
 mod snapshot;

@@ -35,7 +35,7 @@ impl Release {
     }
 
     /// Returns the highest release that both `self` and `other` cover.
-    pub fn intersection(self, other: Self) -> Self {
+    pub(crate) fn intersection(self, other: Self) -> Self {
         Self {
             version: self.version.min(other.version),
             variants: self.variants.min(other.variants),

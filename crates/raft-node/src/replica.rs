@@ -39,7 +39,7 @@ pub(crate) type Reader = Arc<dyn Fn(&[u8], &Context) -> Result<Vec<u8>, Error> +
 /// The application's own code, which reads the state machine.
 pub(crate) type Visitor = Arc<dyn Fn(&dyn Any) + Send + Sync>;
 /// The keys of the requests in one entry, in order.
-pub(crate) type Keys = smallvec::SmallVec<[u64; 2]>;
+pub(crate) type Keys = smallvec::SmallVec<u64, 2>;
 /// The key and query of a read. A read without a query only waits for its index.
 pub(crate) type Read = (u64, Option<Vec<u8>>);
 

@@ -22,7 +22,7 @@ use rustc_hash::FxHashMap;
 use crate::disk::{Disk, Prefixed};
 use crate::identity::Start;
 use crate::{Config, GroupId, NodeError};
-use records::{Commit, MAGIC_1, MAGIC_2, Record};
+use records::{Commit, MAGIC_2, Record};
 pub(crate) use records::{GroupLog, GroupMeta, NodeMeta, PeerMeta, Removal};
 pub(crate) use recovery::read;
 
@@ -312,10 +312,7 @@ impl SharedLog {
             .first()
             .map_or(number, |((oldest, _), _)| *oldest);
         let records = std::mem::take(&mut self.records);
-        let mut bytes = match self.contents.node.cluster_id {
-            Some(_) => MAGIC_2.to_vec(),
-            None => MAGIC_1.to_vec(),
-        };
+        let mut bytes = MAGIC_2.to_vec();
         crate::codec::append(
             &Commit {
                 first_needed,

@@ -218,8 +218,6 @@ pub struct Context {
     pub time: SystemTime,
     /// How long the group has had a leader, by the monotonic clock of each. It never decreases, and
     /// advances by no more than the real time between the acceptance of two commands.
-    ///
-    /// It stays zero until all members run a release of raft-node later than 0.1.2.
     pub elapsed: Duration,
     /// The term of the leader that accepted the command.
     pub term: u64,

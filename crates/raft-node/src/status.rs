@@ -57,8 +57,7 @@ impl fmt::Display for Health {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Follower {
-    /// The member's health. `None` if it is unreachable, has not reported yet, or runs raft-node
-    /// 0.1.1.
+    /// The member's health. `None` if it is unreachable, or has not reported yet.
     pub health: Option<Health>,
     /// The member's [`Status::outage`].
     pub outage: Option<String>,
@@ -96,8 +95,7 @@ pub struct Status {
     pub followers: BTreeMap<NodeId, Follower>,
     /// The node that has this replica.
     pub node: NodeId,
-    /// The random ID of the node's cluster. `None` until the first group of the node has begun, and
-    /// while each of its groups has a member that runs raft-node 0.1.2 or earlier.
+    /// The random ID of the node's cluster. `None` until the first group of the node has begun.
     pub cluster_id: Option<u64>,
     /// The members' addresses, as far as this node knows them.
     pub addresses: BTreeMap<NodeId, String>,

@@ -5,7 +5,6 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use mutual_tls::{describe_error, server_name};
 use rustls::{ClientConfig, ServerConfig};
 
 /// The certificate and key of one server or client, and the CA that it trusts.
@@ -38,16 +37,4 @@ impl Tls {
     pub fn server_config(&self) -> Arc<ServerConfig> {
         self.0.server_config()
     }
-}
-
-/// Returns a number from the operating system's secure random number generator.
-///
-/// # Errors
-///
-/// If the generator fails.
-pub fn random() -> io::Result<u64> {
-    let mut bytes = [0; 8];
-    let filled = mutual_tls::provider().secure_random.fill(&mut bytes);
-    filled.map_err(|_| io::Error::other("the system's random number generator failed"))?;
-    Ok(u64::from_le_bytes(bytes))
 }

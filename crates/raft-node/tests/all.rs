@@ -6,6 +6,7 @@ mod groups;
 mod health;
 mod members;
 mod operator;
+mod outdated_peers;
 mod random_faults;
 mod resources;
 mod rolling_upgrade;

@@ -1,4 +1,4 @@
-//! Processes of an earlier release and of the current crate form one cluster, under load.
+//! Processes of release 0.1.3 and of the current crate form one cluster, under load.
 
 mod clients;
 mod programs;
@@ -158,11 +158,7 @@ impl Drop for Cluster {
 #[ignore = "long test"]
 fn long_rolling_upgrade_is_linearizable_and_loses_nothing() {
     require!("git-history", programs::find_history());
-    programs::RELEASED.into_iter().for_each(upgrade_from);
-}
-
-fn upgrade_from(commit: &str) {
-    programs::build(commit);
+    programs::build();
     let mut cluster = Cluster::new();
     (1..=3).for_each(|node| cluster.start(node, Old));
     cluster.ask_groups(1, "create", &cluster.addresses[..3].join(" "));
@@ -199,7 +195,7 @@ fn upgrade_from(commit: &str) {
     cluster.elect(6);
     cluster.restart(&clients, 4, Stop::Shutdown, New);
 
-    // The cluster now has an ID, which its nodes read again.
+    // Each node has learned the cluster's ID, and reads it again.
     cluster.restart(&clients, 7, Stop::Kill, New);
     for node in [4, 6, 7] {
         let logs = cluster
@@ -212,7 +208,7 @@ fn upgrade_from(commit: &str) {
         );
     }
 
-    let writes = clients.finish(&programs::build_directory().join(format!("{commit}.history")));
+    let writes = clients.finish(&programs::build_directory().join("clients.history"));
     for node in [4, 6, 7] {
         assert_eq!(cluster.ask_groups(node, "local-count", ""), writes);
     }

@@ -264,8 +264,8 @@ pub(crate) fn frame_of(payload: &[u8]) -> Vec<u8> {
 /// Encodes a number as postcard does.
 pub(crate) fn varint(number: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    raft_node::frame::push(&number, &mut bytes).expect("a short value");
-    bytes.split_off(raft_node::frame::HEADER_BYTES)
+    raft_node::internal::frame::push(&number, &mut bytes).expect("a short value");
+    bytes.split_off(raft_node::internal::frame::HEADER_BYTES)
 }
 
 /// Damages a value in postcard's encoding. Mostly it replaces one number, so that the value can

@@ -7,7 +7,8 @@ use arbitrary::{Result, Unstructured};
 use raft_log::Payload;
 use raft_log::wal::{Memory, Storage, Wal};
 use raft_node::host::{Request, Response};
-use raft_node::{SnapshotReader, SnapshotWriter, backup, frame};
+use raft_node::internal::frame;
+use raft_node::{SnapshotReader, SnapshotWriter, backup};
 use twox_hash::XxHash3_64;
 
 use crate::Reached;

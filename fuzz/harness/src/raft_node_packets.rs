@@ -4,8 +4,8 @@ use std::mem;
 use std::ops::Range;
 
 use arbitrary::{Result, Unstructured};
-use raft_node::frame;
 use raft_node::host::Request;
+use raft_node::internal::frame;
 
 use crate::Reached;
 use crate::damage::{damage_bytes, one_in};

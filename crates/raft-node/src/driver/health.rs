@@ -50,7 +50,6 @@ pub(super) struct Health {
     is_digest_requested: bool,
     has_diverged: bool,
     is_confirmed: bool,
-    is_disputed: bool,
     /// The replicas that contradict this one while no quorum decides, each with the latest index at
     /// which it did.
     opponents: BTreeMap<NodeId, Index>,
@@ -119,7 +118,7 @@ impl<P, R> Driver<P, R> {
 
     /// Whether the replica has not diverged, failed or stalled. Otherwise it fails all reads, and
     /// gives up leadership.
-    pub fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         !self.health.has_diverged && !self.health.has_failed && !self.health.is_stuck
     }
 
@@ -181,18 +180,12 @@ impl<P, R> Driver<P, R> {
     /// Whether the latest decided digest comparison found that a quorum has the same digest as this
     /// replica. Unlike [`is_verified`](Self::is_verified), this does not count differing digests
     /// from other application versions.
-    pub fn is_confirmed(&self) -> bool {
+    pub(crate) fn is_confirmed(&self) -> bool {
         self.health.is_confirmed
     }
 
-    /// Whether another replica's digest contradicts this replica's, and a voter that has not
-    /// reported yet could still break the tie.
-    pub fn is_disputed(&self) -> bool {
-        self.health.is_disputed
-    }
-
     /// Whether a quorum has not contradicted one of this replica's digests since it started.
-    pub fn is_verified(&self) -> bool {
+    pub(crate) fn is_verified(&self) -> bool {
         self.health.verified.is_some()
     }
 
@@ -202,7 +195,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// On the leader, whether a new digest is needed to decide if some replica has diverged.
-    pub fn needs_digest(&self) -> bool {
+    pub(crate) fn needs_digest(&self) -> bool {
         self.health.is_digest_requested || !self.is_verified()
     }
 
@@ -330,13 +323,10 @@ impl<P, R> Driver<P, R> {
             .state_differs_at(self.raft.id(), index, members, leader);
         health.update_opponents(own, &all, differs.is_some());
         let Some(differs) = differs else {
-            if health.verified <= Some(index) && all.values().any(|other| other.contradicts(own)) {
-                health.is_disputed = !members.voters.iter().all(|id| all.contains_key(id));
-            }
             return;
         };
         let quorum = health.digests.agreeing_quorum(index, members);
-        (health.is_confirmed, health.is_disputed) = (quorum.contains(&self.raft.id()), false);
+        health.is_confirmed = quorum.contains(&self.raft.id());
         health.other_quorum = match health.is_confirmed || differs {
             true => BTreeSet::new(),
             false => quorum,
@@ -357,7 +347,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// On the leader, whether a follower has reported a nearly full disk.
-    pub fn is_disk_low_at(&self, follower: NodeId) -> bool {
+    pub(crate) fn is_disk_low_at(&self, follower: NodeId) -> bool {
         self.health.low_disks.contains(&follower)
     }
 

@@ -94,7 +94,7 @@ impl<P, R> Driver<P, R> {
     }
 
     /// Whether a read waits for a quorum or for the state machine.
-    pub fn has_reads(&self) -> bool {
+    pub(crate) fn has_reads(&self) -> bool {
         !self.reads.unconfirmed.is_empty() || !self.reads.confirmed.is_empty()
     }
 

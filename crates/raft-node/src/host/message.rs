@@ -14,7 +14,7 @@ use super::request::Operation;
 use crate::driver::HealthMessage;
 use crate::{Error, GroupId, Health, NodeId};
 
-/// The version of the protocol that this node speaks. A peer that has announced none speaks 1.
+/// The version of the protocol that this node speaks, which is also the lowest that it accepts.
 pub(super) const PROTOCOL: u64 = 3;
 
 #[derive(Serialize, Deserialize)]
@@ -28,7 +28,8 @@ pub(super) enum Message {
     /// Messages between the two nodes may have been lost.
     Reset,
     /// A node, and its address as in `PeerMeta`. With the sender's own ID and an empty address,
-    /// which version 1 ignores, the number announces the sender's version of the protocol.
+    /// the number announces the sender's version of the protocol. A node of 0.1.3 that has
+    /// restarted reports no health until it gets that announcement.
     Address(NodeId, (u64, String)),
 }
 
@@ -54,9 +55,9 @@ pub(super) enum GroupMessage {
     Deleted,
     /// The sender hosts a different group with the same ID.
     Conflict,
-    /// Since version 2. A replica sends this to its leader when its health changes.
+    /// A replica sends this to its leader when its health changes.
     Replica(Box<ReplicaReport>),
-    /// Since version 2. Asks for a `Replica` message.
+    /// Asks for a `Replica` message.
     AskReplica,
 }
 

@@ -24,7 +24,7 @@ use crate::release::Release;
 use crate::shared_log::{NodeMeta, PeerMeta};
 use crate::{Config, GroupId, NodeError, NodeId, codec, frame};
 pub(super) use admission::Phase;
-use packet::{Body, Hello, PACKET_FORMAT, Packet, Standing, has_standing, new_incarnation};
+use packet::{Body, Hello, PACKET_FORMAT, Packet, new_incarnation};
 
 const FRAGMENT_BYTES: usize = 32 << 10;
 /// The size limit for a batch of messages. The last message of a batch may exceed it.
@@ -58,8 +58,6 @@ struct Peer {
     rotate_at: Time,
     /// The peer's release, or `None` until its first heartbeat.
     release: Option<Release>,
-    /// The version of the protocol that the peer has announced since it started, or 0.
-    protocol: u64,
     /// The peer's wall-clock time minus this node's uptime, in microseconds. Adding the current
     /// uptime estimates the peer's clock.
     clock: u64,
@@ -270,18 +268,6 @@ impl Peers {
         }
     }
 
-    /// Returns the latest version of the protocol that both this node and a peer speak.
-    pub(super) fn protocol(&self, id: NodeId) -> u64 {
-        let announced = self.peers.get(&id).map_or(0, |peer| peer.protocol);
-        announced.clamp(1, PROTOCOL)
-    }
-
-    /// Records a peer's announcement, and returns whether it is new.
-    pub(super) fn set_protocol(&mut self, id: NodeId, protocol: u64) -> bool {
-        let peer = self.peers.get_mut(&id);
-        peer.is_some_and(|peer| mem::replace(&mut peer.protocol, protocol) != protocol)
-    }
-
     /// Announces this node's protocol, and sends all addresses, so that they arrive before any
     /// membership that needs them.
     pub(super) fn introduce_to(&mut self, to: NodeId) {
@@ -391,7 +377,7 @@ impl Peers {
                     refused: None,
                 };
                 let heartbeat = peer.next_packet(now, sender, body);
-                peer.send_heartbeat(now, &heartbeat, standing, outputs);
+                outputs.push(peer.output(heartbeat.encode_with(standing)));
             }
             for batch in mem::take(&mut peer.outbound) {
                 for (offset, bytes) in (0..)
@@ -423,9 +409,9 @@ impl Peers {
         bytes: &[u8],
         outputs: &mut Vec<Output>,
     ) -> Result<(), NodeError> {
-        let Some((packet, standing)) = Packet::decode(bytes) else {
-            self.warn("dropped a packet that is corrupt or has another protocol".to_owned());
-            return Ok(());
+        let (packet, standing) = match Packet::decode(bytes) {
+            Ok(decoded) => decoded,
+            Err(unreadable) => return self.drop_unreadable(&unreadable),
         };
         if self.admit(now, &packet, standing, outputs)? {
             self.receive_in_order(now, &packet);
@@ -544,25 +530,6 @@ impl Peer {
         Output::Send {
             address: self.addresses[0].clone(),
             packet,
-        }
-    }
-
-    /// Sends a heartbeat in the form that the peer reads. A silent peer gets both forms, because it
-    /// may have started with another release.
-    fn send_heartbeat(
-        &self,
-        now: Time,
-        heartbeat: &Packet<'_>,
-        standing: Standing,
-        outputs: &mut Vec<Output>,
-    ) {
-        let is_silent = now >= self.heard_until;
-        let reads_standing = has_standing(self.meta.incarnation);
-        if reads_standing || is_silent {
-            outputs.push(self.output(heartbeat.encode_with(standing)));
-        }
-        if !reads_standing || is_silent {
-            outputs.push(self.output(heartbeat.encode()));
         }
     }
 }

@@ -25,8 +25,8 @@ pub(crate) enum Operation {
     Query(#[serde(with = "serde_bytes")] Vec<u8>),
     QueryStale(#[serde(with = "serde_bytes")] Vec<u8>),
     ReadIndex,
-    /// Returns a recent commit index, for `CommandId::committed_before`. Since version 3, the
-    /// response also has the ID of a bootstrapped cluster.
+    /// Returns a recent commit index, for `CommandId::committed_before`. The response also has
+    /// the ID of a bootstrapped cluster.
     CommitIndex,
     Change(MemberChange),
     Transfer(NodeId),
@@ -34,7 +34,7 @@ pub(crate) enum Operation {
     Digest,
     Release(Release),
     Delete,
-    /// Since version 3. Returns the leader's `Status`, or else that of the replica that was asked.
+    /// Returns the leader's `Status`, or else that of the replica that was asked.
     Status,
     // The following operations never leave the node.
     /// Like `ReadIndex`, but the application does not read its engine afterwards.

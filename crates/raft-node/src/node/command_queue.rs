@@ -1,7 +1,8 @@
 //! Hands commands to the event loop, without waking it for those that it would only hold back.
 
 use std::mem;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::event_loop::Responder;
 use crate::GroupId;
@@ -21,13 +22,9 @@ struct State {
 pub(super) struct CommandQueue(Mutex<State>);
 
 impl CommandQueue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether the caller must wake the event loop, or `None` if the queue is closed.
     pub(super) fn push(&self, command: Command) -> Option<bool> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.is_closed {
             return None;
         }
@@ -40,14 +37,14 @@ impl CommandQueue {
 
     /// Swaps the queued commands with the empty `commands`. The next one wakes the event loop.
     pub(super) fn take(&self, commands: &mut Vec<Command>) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.silent = 0;
         mem::swap(&mut state.commands, commands);
     }
 
     /// Lets `count` commands arrive without a wakeup. The event loop must have set a timer.
     pub(super) fn expect(&self, count: usize) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.commands.is_empty() {
             state.silent = count;
         }
@@ -55,7 +52,7 @@ impl CommandQueue {
 
     /// Drops the queued commands, and refuses later ones.
     pub(super) fn close(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.is_closed = true;
         let commands = mem::take(&mut state.commands);
         // A responder's destructor may submit another command.

@@ -4,9 +4,10 @@
 //! the callers instead.
 
 use std::mem;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -54,7 +55,7 @@ impl Relay {
         if self.collected.len() < RESPONSES_MIN {
             return deliver(self.collected.drain(..));
         }
-        let mut relayed = self.relayed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut relayed = self.relayed.lock();
         let has_task = !relayed.is_empty();
         relayed.append(&mut self.collected);
         drop(relayed);
@@ -74,7 +75,7 @@ impl Drop for Relay {
 }
 
 fn deliver_relayed(relayed: &Mutex<Vec<Delivery>>) {
-    let deliveries = mem::take(&mut *relayed.lock().unwrap_or_else(PoisonError::into_inner));
+    let deliveries = mem::take(&mut *relayed.lock());
     deliver(deliveries);
 }
 

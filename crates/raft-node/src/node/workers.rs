@@ -5,11 +5,12 @@
 //! jobs keep waiting, and starts extra ones if slow jobs occupy them all.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle, Thread};
 use std::time::Duration;
 use std::{io, mem};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::event_loop::{Handle, Input};
@@ -40,14 +41,10 @@ struct Queue {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn run_worker_loop(&self, handle: &Handle, is_extra: bool) {
         let (this, mut worked_at) = (thread::current(), Instant::now());
         loop {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             // Remove this thread from the idle list, where it is still listed after a spurious
             // wakeup.
             state.idle.retain(|thread| thread.id() != this.id());
@@ -59,7 +56,7 @@ impl Queue {
                     Ok(done) => done,
                     Err(error) => return drop(handle.send(Input::Abort(Some(error)))),
                 };
-                state = self.lock();
+                state = self.state.lock();
                 state.done.push(done);
             }
             if is_extra && has_work {
@@ -148,7 +145,7 @@ impl Workers {
 
     /// Lets the pool be dropped without waiting for jobs that hang.
     pub(super) fn detach(&mut self) {
-        self.queue.lock().is_closed = true;
+        self.queue.state.lock().is_closed = true;
         self.threads.drain(..).for_each(|it| it.thread().unpark());
     }
 
@@ -160,7 +157,7 @@ impl Workers {
         if self.unfinished == 0 {
             return Vec::new();
         }
-        let done = mem::take(&mut self.queue.lock().done);
+        let done = mem::take(&mut self.queue.state.lock().done);
         self.unfinished -= done.len();
         done
     }
@@ -171,7 +168,7 @@ impl Workers {
         if self.unfinished == 0 && self.new_jobs.is_empty() {
             return false;
         }
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         let was_empty = state.jobs.is_empty();
         if mem::take(&mut state.has_advanced) || was_empty {
             self.advanced_at = now;
@@ -198,7 +195,7 @@ impl Workers {
 
 impl Drop for Workers {
     fn drop(&mut self) {
-        *self.queue.lock() = State {
+        *self.queue.state.lock() = State {
             is_closed: true,
             ..State::default()
         };

@@ -20,9 +20,9 @@ use crate::identity::GroupIdentity;
 use crate::state_machine::{ApplyFn, BatchSource};
 use crate::{CheckpointRecords, StateMachine, codec, frame};
 
+/// Version 1 is only read.
 const CHECKPOINT_1: &[u8] = b"RAFTCKP\x01";
-/// Version 2 differs only in how its digest treats flattened maps. Other states keep version 1,
-/// which earlier releases can load.
+/// Version 2 differs only in how its digest treats flattened maps.
 const CHECKPOINT_2: &[u8] = b"RAFTCKP\x02";
 /// Version 3 is version 2 with an [`Extension`]. A group uses it once it has an identity.
 const CHECKPOINT_3: &[u8] = b"RAFTCKP\x03";
@@ -201,8 +201,7 @@ impl<M: StateMachine> Applied<M> {
         );
         match self.state.extension() {
             Some(extension) => seal(CHECKPOINT_3, &(stored, extension)),
-            None if digest.has_flattened_map => seal(CHECKPOINT_2, &stored),
-            None => seal(CHECKPOINT_1, &stored),
+            None => seal(CHECKPOINT_2, &stored),
         }
     }
 

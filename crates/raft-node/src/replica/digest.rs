@@ -9,8 +9,8 @@ use crate::activity::Activity;
 use crate::driver::Digest;
 use crate::{SnapshotWriter, StateMachine};
 
-/// Added to `Digest::version` if the state has a flattened map. raft-node 0.1.1 hashes such a state
-/// differently, and digests of different versions do not contradict each other.
+/// Added to `Digest::version` if the state has a flattened map. A log may hold a digest from when
+/// such maps were hashed unsorted, and digests of different versions do not contradict each other.
 const FLATTENED_VERSIONS: u32 = 1 << 31;
 
 #[derive(Clone, Copy)]

@@ -21,8 +21,7 @@ pub(crate) enum EntryKind {
     Digest,
     /// This entry deletes the group.
     Delete,
-    /// All members know this kind and the following ones. From here on, checkpoints carry the
-    /// identity and the elapsed time.
+    /// From here on, checkpoints carry the identity and the elapsed time.
     Identity(GroupIdentity),
     /// Like `Commands`, with the group's elapsed time.
     TimedCommands {

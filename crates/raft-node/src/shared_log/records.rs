@@ -10,9 +10,9 @@ use crate::driver::Digest;
 use crate::identity::ClusterId;
 use crate::{GroupId, NodeId};
 
+/// Version 1 is only read.
 pub(super) const MAGIC_1: &[u8] = b"RAFTMUX\x01";
-/// Version 2 adds `Record::ClusterId`. A node without an ID keeps version 1, so that it can return
-/// to an earlier release.
+/// Version 2 adds `Record::ClusterId`.
 pub(super) const MAGIC_2: &[u8] = b"RAFTMUX\x02";
 
 /// The header of a commit, which is written twice. The first copy is followed by the entries of
@@ -71,8 +71,8 @@ pub(crate) struct GroupMeta {
     pub(crate) origin: u32,
     /// A random ID that distinguishes this replica's checkpoints from those of an earlier replica.
     pub(crate) replica_id: u64,
-    /// The ID of the removed replica that this one follows. An earlier release may have left its
-    /// checkpoint in the engine.
+    /// The ID of the removed replica that this one follows. The engine may still have its
+    /// checkpoint.
     #[serde(skip)]
     pub(crate) predecessor: Option<u64>,
     pub(crate) has_diverged: bool,

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -15,8 +16,9 @@ use super::listener::Answer;
 use super::stream::{Connection, Role, encode, write_frames};
 use crate::host::request::Operation;
 use crate::host::{Request, Response};
+use crate::internal::random;
 use crate::replica::CommandId;
-use crate::tls::{Tls, random};
+use crate::tls::Tls;
 use crate::{Error, GroupId, NodeId, StateMachine, Status};
 
 /// The maximum age of a cached commit index. An older index could predate the eviction of a
@@ -143,8 +145,7 @@ impl<M: StateMachine> Client<M> {
     ///
     /// # Errors
     ///
-    /// As [`query`](Self::query). A node of raft-node 0.1.2 refuses this request, and those that
-    /// change members.
+    /// As [`query`](Self::query).
     pub async fn status(&self, group: GroupId) -> Result<Status, Error> {
         let response = self.inner.request(group, &Operation::Status, self.timeout);
         response.await?.value()
@@ -217,7 +218,9 @@ impl Inner {
         mut operation: Operation,
         timeout: Duration,
     ) -> Result<Response, Error> {
-        let known = lock(&self.state)
+        let known = self
+            .state
+            .lock()
             .groups
             .get(&group)
             .and_then(|it| it.committed);
@@ -240,7 +243,7 @@ impl Inner {
     }
 
     fn next_command(&self, group: GroupId, committed_before: u64) -> io::Result<CommandId> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let (session, sequence) = (state.session.map_or_else(random, Ok)?, state.last_id + 1);
         (state.session, state.last_id) = (Some(session), sequence);
         let pending = &mut state.groups.entry(group).or_default().pending;
@@ -262,7 +265,7 @@ impl Inner {
     ) -> Result<Response, Error> {
         let (started, count) = (Instant::now(), self.addresses.len());
         let first = {
-            let state = lock(&self.state);
+            let state = self.state.lock();
             state
                 .groups
                 .get(&group)
@@ -273,7 +276,7 @@ impl Inner {
         for node in (0..count).cycle().skip(first) {
             let result = self.attempt(node, group, operation).await;
             {
-                let state = &mut *lock(&self.state);
+                let state = &mut *self.state.lock();
                 let known = state.groups.entry(group).or_default();
                 let error = match result {
                     Ok(response) => {
@@ -335,7 +338,7 @@ impl Inner {
     }
 
     fn check_cluster(&self, node: usize, found: Option<u64>) -> Result<(), Error> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.cluster_id == found {
             return Ok(());
         }
@@ -355,7 +358,7 @@ impl Inner {
     }
 
     fn link(&self, node: usize) -> Link {
-        let links = &mut lock(&self.state).links;
+        let links = &mut self.state.lock().links;
         if links.get(&node).is_none_or(|link| link.frames.is_closed()) {
             links.insert(node, self.connect(node));
         }
@@ -371,12 +374,12 @@ impl Inner {
     ) -> Result<Response, Error> {
         let address = &self.addresses[node];
         let id = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.last_id += 1;
             state.last_id
         };
         let (sender, result) = oneshot::channel();
-        match (&mut *lock(&link.waiting), encode(&(id, group, operation))) {
+        match (&mut *link.waiting.lock(), encode(&(id, group, operation))) {
             (Some(waiting), Ok(frame)) => {
                 waiting.insert(id, sender);
                 drop(link.frames.send((frame, ())));
@@ -447,7 +450,9 @@ struct OpenRequests(Waiting);
 impl OpenRequests {
     fn complete(&self, answer: Answer) {
         if let Some((id, result)) = answer
-            && let Some(sender) = lock(&self.0)
+            && let Some(sender) = self
+                .0
+                .lock()
                 .as_mut()
                 .and_then(|waiting| waiting.remove(&id))
         {
@@ -456,7 +461,7 @@ impl OpenRequests {
     }
 
     fn fail(&self, error: &Error) {
-        let waiting = lock(&self.0).take();
+        let waiting = self.0.lock().take();
         waiting
             .into_iter()
             .flatten()
@@ -466,7 +471,7 @@ impl OpenRequests {
 
 impl Drop for OpenRequests {
     fn drop(&mut self) {
-        lock(&self.0).take();
+        self.0.lock().take();
     }
 }
 
@@ -476,17 +481,15 @@ struct PendingCommand<'a>(&'a Inner, GroupId, u64);
 
 impl Drop for PendingCommand<'_> {
     fn drop(&mut self) {
-        lock(&self.0.state)
+        self.0
+            .state
+            .lock()
             .groups
             .entry(self.1)
             .or_default()
             .pending
             .remove(&self.2);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<M> Clone for Client<M> {

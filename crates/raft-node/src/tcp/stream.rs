@@ -14,7 +14,8 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::error::prefix_error_with;
 use crate::frame;
-use crate::tls::{Tls, describe_error, server_name};
+use crate::internal::{describe_error, server_name};
+use crate::tls::Tls;
 
 /// A connection ends after this time without progress.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,8 +5,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-/// The commits of the releases 0.1.1 and 0.1.2.
-pub(super) const RELEASED: [&str; 2] = ["1c9822df", "4f91dac4"];
+/// The commit of release 0.1.3.
+const RELEASED: &str = "d621f630";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Release {
@@ -34,17 +34,16 @@ fn run(command: &mut Command) -> Result<(), String> {
 pub(super) fn find_history() -> Result<(), String> {
     run(Command::new("git")
         .current_dir(repository())
-        .args(["cat-file", "-e", RELEASED[0]]))
+        .args(["cat-file", "-e", RELEASED]))
 }
 
-/// Makes `commit` the old release.
-pub(super) fn build(commit: &str) {
+pub(super) fn build() {
     let directory = build_directory();
-    let (released, archive) = (directory.join(commit), directory.join("released.tar"));
+    let (released, archive) = (directory.join(RELEASED), directory.join("released.tar"));
     fs::create_dir_all(&released).unwrap();
     let mut git = Command::new("git");
     git.current_dir(repository()).args(["archive", "--output"]);
-    run(git.arg(&archive).args([commit, "Cargo.toml", "crates"])).unwrap();
+    run(git.arg(&archive).args([RELEASED, "Cargo.toml", "crates"])).unwrap();
     let mut tar = Command::new("tar");
     run(tar.current_dir(&released).arg("-xf").arg(archive)).unwrap();
     build_against("new", repository());

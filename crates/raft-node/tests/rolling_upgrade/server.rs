@@ -1,4 +1,4 @@
-//! A counter service that compiles against raft-node 0.1.1, 0.1.2 and the current crate.
+//! A counter service that compiles against raft-node 0.1.3 and the current crate.
 //!
 //! It runs as `node ID ADDRESS DIRECTORY` or as `client ADDRESS...`. It answers each line of its
 //! standard input with a line that is `ok NUMBER` or `error CAUSE`, and logs to standard error.
@@ -123,7 +123,7 @@ impl log::Log for Logger {
     fn flush(&self) {}
 }
 
-/// The node's counters by name. Release 0.1.1 reports none.
+/// The node's counters by name.
 static COUNTERS: Mutex<BTreeMap<String, Arc<AtomicU64>>> = Mutex::new(BTreeMap::new());
 
 fn counter(name: &str) -> Arc<AtomicU64> {

@@ -98,7 +98,7 @@ impl Chunk {
         let read = files.read(&file_name(self.file_id), self.offset, &mut bytes);
         let payload = read.ok().and_then(|()| frame::first(&bytes).ok()?);
         let Some(Ok(entries)) = payload.map(|(it, _)| frame::decode::<Vec<Entry>>(it)) else {
-            return Entries::new();
+            return Entries::default();
         };
         let prev = Entry {
             at: self.prev,

@@ -9,7 +9,7 @@ use raft_log::{Term, Time};
 use super::{Group, Origin};
 use crate::host::Shared;
 use crate::host::request::Operation;
-use crate::identity::{ClusterId, GroupIdentity, IdSource};
+use crate::identity::{GroupIdentity, IdSource};
 
 #[derive(Clone, Copy)]
 pub(super) struct Clock {
@@ -22,21 +22,14 @@ pub(super) struct Clock {
 }
 
 impl Group {
-    /// Whether the leader should record the cluster's ID. Earlier releases cannot apply that entry.
+    /// Whether the leader should record the cluster's ID.
     pub(super) fn lacks_identity(&self, shared: &Shared) -> bool {
-        let state = &self.applier.state;
+        let Some(identity) = self.applier.state.identity else {
+            return true;
+        };
+        // A restored group starts with the identity of its backup.
         let own = shared.peers.cluster_id();
-        if let Some(identity) = state.identity {
-            // A restored group starts with the identity of its backup.
-            return own.is_some_and(|own| own != identity.cluster) || identity.group != self.id;
-        }
-        // A member that is down may return with an earlier release. As with the application's
-        // release, a new group does not wait for it.
-        let may_be_down = state.agreed.is_none() || own.is_some_and(ClusterId::is_final);
-        let mut followers = self.driver.raft().progress().map(|(node, _)| node);
-        followers.all(|node| {
-            !shared.peers.is_outdated(node) && (may_be_down || shared.peers.is_up(node))
-        })
+        own.is_some_and(|own| own != identity.cluster) || identity.group != self.id
     }
 
     /// Returns the identity to record, and draws the cluster's ID if the node has none.

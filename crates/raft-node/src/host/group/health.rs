@@ -151,20 +151,18 @@ impl Group {
     }
 
     pub(super) fn send_report(&self, shared: &mut Shared, to: NodeId) {
-        if shared.peers.protocol(to) >= 2 {
-            let report = ReplicaReport {
-                health: self.health(),
-                outage: self.outage().map(str::to_owned),
-                has_diverged: self.meta.has_diverged,
-                applied: self.applier.state.applied.index,
-                steps: self.steps(),
-            };
-            self.send(shared, to, GroupMessage::Replica(Box::new(report)));
-        }
+        let report = ReplicaReport {
+            health: self.health(),
+            outage: self.outage().map(str::to_owned),
+            has_diverged: self.meta.has_diverged,
+            applied: self.applier.state.applied.index,
+            steps: self.steps(),
+        };
+        self.send(shared, to, GroupMessage::Replica(Box::new(report)));
     }
 
     /// Repeats the report if `peer` is the leader, and returns whether it is.
-    pub(in crate::host) fn report_health_again(&mut self, peer: NodeId) -> bool {
+    pub(super) fn report_health_again(&mut self, peer: NodeId) -> bool {
         let is_leader = self.driver.raft().leader() == Some(peer);
         self.reports.sent.take_if(|_| is_leader);
         is_leader

@@ -168,20 +168,12 @@ impl Group {
                 "node {node} does not answer at {address}: {remedy}"
             )));
         };
-        if self.applier.state.identity.is_some() && shared.peers.is_outdated(node) {
-            return Some(refuse(format!(
-                "node {node} runs an earlier raft-node than all members: upgrade it"
-            )));
-        }
         if release.version < shared.release.version
             || !release.covers(self.applier.state.agreed.unwrap_or_default())
         {
             return Some(refuse(format!(
                 "node {node} has an earlier version than the leader: upgrade it"
             )));
-        }
-        if let Some(cause) = self.reason_to_upgrade(shared, node) {
-            return Some(Attempt::Wait(cause));
         }
         if self.conflict == Some(node) {
             return Some(refuse(super::CONFLICT));

@@ -9,8 +9,8 @@ use super::requests::{Attempt, Pending};
 use crate::host::request::{Operation, Proposal};
 use crate::host::{Response, Shared};
 use crate::release::Support;
-use crate::replica::{CLOCK_TERMS_FROM, Commands, EntryKind, Keys};
-use crate::{Error, NodeId, codec};
+use crate::replica::{Commands, EntryKind, Keys};
+use crate::{Error, codec};
 
 /// The size up to which commands are packed into one entry. A larger command gets its own entry.
 const ENTRY_BYTES: usize = 256 << 10;
@@ -67,7 +67,7 @@ impl Group {
             Operation::Release(release) => Some(EntryKind::Release(*release)),
             Operation::Digest => Some(EntryKind::Digest),
             Operation::Delete => Some(EntryKind::Delete),
-            // A member of an earlier release may have been added while this request waited.
+            // Another leader may have recorded it while this request waited.
             Operation::Identity if !self.lacks_identity(shared) => {
                 return Attempt::Done(Ok(Response::default()));
             }
@@ -127,12 +127,6 @@ impl Group {
                 ));
             }
         }
-        if self.has_clock_terms()
-            && let Some(cause) = (self.driver.raft().progress())
-                .find_map(|(node, _)| self.reason_to_upgrade(shared, node))
-        {
-            return Some(Attempt::Wait(cause));
-        }
         let is_exempt = proposal.frees_space && !shared.is_disk_full();
         let refusal = self.write_refusal(shared).filter(|_| !is_exempt);
         refusal.map(Attempt::Wait)
@@ -153,21 +147,6 @@ impl Group {
                 .snapshot_blocked_reason()
                 .unwrap_or("writes arrive faster than snapshots are stored");
             format!("the log is full: {cause}")
-        })
-    }
-
-    fn has_clock_terms(&self) -> bool {
-        self.driver.raft().term() >= CLOCK_TERMS_FROM
-    }
-
-    /// Returns why a node cannot be a member of this group, if it would compute other values of
-    /// `Context::index`.
-    pub(super) fn reason_to_upgrade(&self, shared: &Shared, node: NodeId) -> Option<String> {
-        let is_old = shared.peers.is_up(node) && shared.peers.protocol(node) < 2;
-        (is_old && self.has_clock_terms()).then(|| {
-            format!(
-                "node {node} runs raft-node 0.1.1, which lacks restored groups' tokens: upgrade it"
-            )
         })
     }
 

@@ -94,7 +94,7 @@ impl Group {
     /// be.
     pub(super) fn attempt_status(&self, shared: &Shared, origin: Origin) -> Attempt {
         let leader = self.driver.raft().leader();
-        let can_ask = |node| shared.peers.is_up(node) && shared.peers.protocol(node) >= 3;
+        let can_ask = |node| shared.peers.is_up(node);
         let is_forwarded = matches!(origin, Origin::Peer(..));
         if !self.driver.is_leader() && !is_forwarded && leader.is_some_and(can_ask) {
             return Attempt::Forward;

@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 
+use raft_log::internal::{DiskResult, Downloader};
 use raft_log::progress::Mode;
-use raft_log::snapshot_files::{DiskResult, Downloader, FileError, FileMessage, SnapshotFile};
+use raft_log::snapshot_files::{FileError, FileMessage, SnapshotFile};
 use raft_log::{Body, Entries, Index, Message, Time};
 
 use super::Group;
@@ -308,7 +309,7 @@ impl Group {
                 .map(|chunk| (request, chunk));
             if entries.is_none() {
                 let raft = self.driver.raft_mut();
-                raft.supply_entries(shared.now, request.to, Entries::new());
+                raft.supply_entries(shared.now, request.to, Entries::default());
             }
         }
         let download = transfers.downloader.take_disk_work();

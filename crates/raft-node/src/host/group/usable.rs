@@ -127,9 +127,7 @@ impl Group {
             _ => 0,
         };
         for &node in nodes {
-            if shared.peers.protocol(node) >= 2 {
-                self.send(shared, node, GroupMessage::AskReplica);
-            }
+            self.send(shared, node, GroupMessage::AskReplica);
             match self.reports.of(node).filter(|it| !it.health.has_outage()) {
                 Some(report) if Some(report.applied) < own => {
                     steps = steps.wrapping_add(report.steps);

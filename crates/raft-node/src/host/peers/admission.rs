@@ -8,7 +8,7 @@ use std::mem;
 
 use raft_log::Time;
 
-use super::packet::{Body, Hello, Packet, Standing, has_standing};
+use super::packet::{Body, Hello, Packet, Standing, Unreadable};
 use super::{LinkEvent, Peer, Peers};
 use crate::config::ADDRESS_MAX;
 use crate::host::Output;
@@ -69,18 +69,35 @@ impl Peers {
         self.peers.get(&id).is_some_and(|peer| peer.is_known)
     }
 
-    /// Whether a peer ran a release without cluster IDs when it was last heard.
-    pub(in crate::host) fn is_outdated(&self, id: NodeId) -> bool {
-        let peer = self.peers.get(&id);
-        peer.is_some_and(|peer| !has_standing(peer.meta.incarnation))
-    }
-
     pub(super) fn standing(&self) -> Standing {
         Standing {
             protocol: PROTOCOL,
             cluster_id: self.cluster_id(),
             has_quorum: self.has_quorum,
         }
+    }
+
+    /// Logs why a packet is dropped. An outdated node that expects this one stops it, unless it is
+    /// a member already: that node's cluster may still serve, and this node would found a second.
+    pub(super) fn drop_unreadable(&mut self, packet: &Unreadable) -> Result<(), NodeError> {
+        match *packet {
+            Unreadable::Duplicate => {}
+            Unreadable::Corrupt => {
+                self.warn("dropped a packet that is corrupt or has another protocol".to_owned());
+            }
+            Unreadable::Outdated { from, to, cluster } => {
+                let cause = format!(
+                    "refused node {from}, which runs a raft-node older than 0.1.3: stop it, and \
+                     upgrade it"
+                );
+                let expects_this_node = cluster == self.hello.cluster && to == self.node.id;
+                if expects_this_node && self.phase != Phase::Member {
+                    return Err(NodeError::Config(cause));
+                }
+                self.warn(cause);
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether to handle a packet.
@@ -92,14 +109,11 @@ impl Peers {
         outputs: &mut Vec<Output>,
     ) -> Result<bool, NodeError> {
         let from = packet.from;
-        let Body::Heartbeat { to, hello, refused } = &packet.body else {
+        let (Body::Heartbeat { to, hello, refused }, Some(standing)) = (&packet.body, standing)
+        else {
             let theirs = self.peers.get(&from).and_then(|peer| peer.cluster_id);
-            return Ok(!self.is_stranger(packet, theirs));
+            return Ok(!self.is_stranger(from, theirs));
         };
-        if standing.is_none() && has_standing(packet.incarnation) {
-            // This is the copy for earlier releases.
-            return Ok(false);
-        }
         let address = hello.address.escape_debug();
         if hello.cluster != self.hello.cluster || *to != self.node.id || from == *to {
             self.warn(format!(
@@ -114,12 +128,12 @@ impl Peers {
             }
             return Ok(false);
         }
-        let theirs = standing.and_then(|it| it.cluster_id);
+        let theirs = standing.cluster_id;
         let is_refusal = match refused {
             Some(refused) if *refused != self.incarnation => return Ok(false),
             refused => refused.is_some(),
         };
-        if !is_refusal && !self.is_stranger(packet, theirs) {
+        if !is_refusal && !self.is_stranger(from, theirs) {
             self.record_heartbeat(packet, hello, standing);
             return Ok(true);
         }
@@ -145,17 +159,15 @@ impl Peers {
         Ok(false)
     }
 
-    fn is_stranger(&self, packet: &Packet<'_>, theirs: Option<ClusterId>) -> bool {
+    fn is_stranger(&self, from: NodeId, theirs: Option<ClusterId>) -> bool {
         match (self.cluster_id(), theirs) {
             (Some(own), Some(theirs)) if own == theirs => false,
             (Some(own), Some(theirs)) if own.is_final() || theirs.is_final() => true,
-            (Some(_), Some(_)) => self.is_strict && !self.is_known(packet.from),
-            // No member of a bootstrapped cluster has ever run an earlier release.
-            (Some(own), None) => own.is_final() && !has_standing(packet.incarnation),
+            (Some(_), Some(_)) => self.is_strict && !self.is_known(from),
             (None, Some(theirs)) => {
-                theirs.is_final() && self.phase == Phase::Member && !self.is_known(packet.from)
+                theirs.is_final() && self.phase == Phase::Member && !self.is_known(from)
             }
-            (None, None) => false,
+            (_, None) => false,
         }
     }
 
@@ -181,12 +193,12 @@ impl Peers {
 
     /// Whether a stranger that expects this node keeps it from founding its cluster. A backup is
     /// restored because the quorum is lost, so survivors without one are no obstacle.
-    fn would_be_second_cluster(&self, stranger: Option<Standing>) -> bool {
+    fn would_be_second_cluster(&self, stranger: Standing) -> bool {
         match self.phase {
             Phase::Empty => true,
-            Phase::Restored => stranger.is_none_or(|it| it.has_quorum),
+            Phase::Restored => stranger.has_quorum,
             // A wiped founder may have repeated its first start while its peers were down.
-            Phase::Member => self.is_alone() && stranger.is_some_and(|it| it.has_quorum),
+            Phase::Member => self.is_alone() && stranger.has_quorum,
         }
     }
 
@@ -201,7 +213,7 @@ impl Peers {
         })
     }
 
-    fn record_heartbeat(&mut self, packet: &Packet<'_>, hello: &Hello, standing: Option<Standing>) {
+    fn record_heartbeat(&mut self, packet: &Packet<'_>, hello: &Hello, standing: Standing) {
         let from = packet.from;
         let peer = self.peers.get_mut(&from);
         let is_new = (peer.as_ref()).is_none_or(|it| it.meta.incarnation != packet.incarnation);
@@ -228,11 +240,10 @@ impl Peers {
                 (packet.incarnation, hello.progress_at_start);
             (peer.received, peer.heard_until) = (0, 0);
             peer.outbound.clear();
-            peer.protocol = standing.map_or(0, |it| it.protocol);
             self.has_changed |= peer.is_known;
         }
         if packet.sequence > peer.received {
-            peer.cluster_id = standing.and_then(|it| it.cluster_id);
+            peer.cluster_id = standing.cluster_id;
             self.adopt_cluster_id_of(from);
         }
     }
@@ -259,9 +270,6 @@ impl Peers {
         };
         let sender = (self.node.id, self.incarnation, self.progress);
         let refusal = refused.next_packet(now, sender, body);
-        refused.output(match has_standing(packet.incarnation) {
-            true => refusal.encode_with(self.standing()),
-            false => refusal.encode(),
-        })
+        refused.output(refusal.encode_with(self.standing()))
     }
 }

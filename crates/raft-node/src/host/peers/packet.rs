@@ -1,4 +1,4 @@
-//! The packets on a link, in forms that all releases can read or ignore.
+//! The packets on a link.
 
 use serde::{Deserialize, Serialize};
 
@@ -53,8 +53,7 @@ pub(super) struct Hello {
     pub(super) release: Release,
 }
 
-/// What a heartbeat says about its sender's cluster, since version 3 of the protocol. Later
-/// versions may append fields.
+/// What a heartbeat says about its sender's cluster. Later versions may append fields.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Standing {
     pub(super) protocol: u64,
@@ -62,14 +61,23 @@ pub(super) struct Standing {
     pub(super) has_quorum: bool,
 }
 
-/// Returns an even incarnation ID. Those of earlier versions of the protocol are odd.
-pub(super) fn new_incarnation(random: u64) -> u64 {
-    (random | 2) & !1
+/// Why a packet is dropped unread.
+pub(super) enum Unreadable {
+    Corrupt,
+    /// A heartbeat without a [`Standing`], which 0.1.3 sends to a silent peer beside the real one.
+    Duplicate,
+    /// A heartbeat of a protocol before version 3.
+    Outdated {
+        from: NodeId,
+        to: NodeId,
+        cluster: u64,
+    },
 }
 
-/// Whether the node with this incarnation ID sends and reads heartbeats with a [`Standing`].
-pub(super) fn has_standing(incarnation: u64) -> bool {
-    incarnation.is_multiple_of(2)
+/// Returns an even incarnation ID, because version 3 of the protocol takes an odd one for that of
+/// an outdated node.
+pub(super) fn new_incarnation(random: u64) -> u64 {
+    (random | 2) & !1
 }
 
 impl<'a> Packet<'a> {
@@ -79,8 +87,8 @@ impl<'a> Packet<'a> {
         bytes
     }
 
-    /// Encodes a heartbeat with `standing`. Earlier versions accept no further field, so both are
-    /// wrapped in a fragment with the number 0, which those versions drop as a late packet.
+    /// Encodes a heartbeat with `standing`. Both are wrapped in a fragment with the number 0, which
+    /// no other packet has.
     pub(super) fn encode_with(&self, standing: Standing) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(128);
         codec::append(&(self.sequence, &self.body, standing), &mut bytes);
@@ -96,21 +104,35 @@ impl<'a> Packet<'a> {
         wrapper.encode()
     }
 
-    pub(super) fn decode(bytes: &'a [u8]) -> Option<(Self, Option<Standing>)> {
-        let (payload, _) = frame::first(bytes).ok()??;
-        let packet = frame::decode::<Self>(payload).ok();
-        let packet = packet.filter(|packet| packet.format == PACKET_FORMAT)?;
+    /// Returns a heartbeat with its sender's standing, or a fragment without one.
+    pub(super) fn decode(bytes: &'a [u8]) -> Result<(Self, Option<Standing>), Unreadable> {
+        let packet = Self::from_frame(bytes).ok_or(Unreadable::Corrupt)?;
         match packet.body {
             Body::Fragment { bytes, .. } if packet.sequence == 0 => {
-                let (sequence, body, standing) = postcard::from_bytes(bytes).ok()?;
+                let (sequence, body, standing) =
+                    postcard::from_bytes(bytes).map_err(|_| Unreadable::Corrupt)?;
                 let heartbeat = Self {
                     sequence,
                     body,
                     ..packet
                 };
-                Some((heartbeat, Some(standing)))
+                Ok((heartbeat, Some(standing)))
             }
-            _ => Some((packet, None)),
+            Body::Fragment { .. } => Ok((packet, None)),
+            Body::Heartbeat { .. } if packet.incarnation.is_multiple_of(2) => {
+                Err(Unreadable::Duplicate)
+            }
+            Body::Heartbeat { to, hello, .. } => Err(Unreadable::Outdated {
+                from: packet.from,
+                to,
+                cluster: hello.cluster,
+            }),
         }
+    }
+
+    fn from_frame(bytes: &'a [u8]) -> Option<Self> {
+        let (payload, _) = frame::first(bytes).ok()??;
+        let packet = frame::decode::<Self>(payload).ok()?;
+        (packet.format == PACKET_FORMAT).then_some(packet)
     }
 }
