@@ -49,6 +49,7 @@ struct State {
     crashed: Option<io::Result<Image>>,
 }
 
+/// The hooks take these locks, and `parking_lot` would call the hook of the clock while it locks.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

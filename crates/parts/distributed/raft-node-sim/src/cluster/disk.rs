@@ -1,7 +1,9 @@
 //! A disk in memory that fills up and loses power.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::ops::DerefMut;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raft_log::wal::Memory;
 use raft_node::disk::{Disk, Storage, StorageError};
 
@@ -46,8 +48,8 @@ pub struct SimDisk(Arc<Mutex<Contents>>);
 
 impl SimDisk {
     /// Gives access to the contents.
-    pub fn lock(&self) -> MutexGuard<'_, Contents> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn lock(&self) -> impl DerefMut<Target = Contents> {
+        self.0.lock()
     }
 }
 
