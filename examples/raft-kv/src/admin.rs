@@ -10,8 +10,8 @@ use clap::Subcommand;
 use comfy_table::{Table, presets};
 
 use raft_kv::client::{Client, ClientError};
-use raft_kv::names::{check, resolve_all};
 use raft_kv::protocol::{Request, Status};
+use raft_server::internal::{check, resolve_all};
 
 use crate::ClientArgs;
 

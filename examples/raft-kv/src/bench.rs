@@ -6,10 +6,9 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, ValueEnum};
 use mio::{Events, Poll, Token};
 
-use raft_kv::frame;
 use raft_kv::protocol::{Effect, Hello, Numbered, Operation, ReadConsistency, Reply, Request};
 use raft_kv::server::resolve;
-use raft_kv::stream::Stream;
+use raft_server::internal::{Stream, frame};
 
 use crate::ClientArgs;
 

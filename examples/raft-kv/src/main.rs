@@ -25,10 +25,10 @@ use clap::{Args, Parser, Subcommand};
 use cli_output::Stdout;
 
 use raft_kv::client::Client;
-use raft_kv::names::check;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, VALUE_MAX};
 use raft_kv::server::{Misplaced, Server, Settings, raise_file_limit, resolve};
 use raft_kv::tls::Tls;
+use raft_server::internal::check;
 
 /// A replicated key-value store.
 #[derive(Debug, Parser)]
@@ -306,7 +306,7 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Recover(args) => return offline::recover(&args),
         Action::Keys(args) => return offline::keys(&args),
         Action::Rot { data } => {
-            let entry = raft_kv::folder::flip_a_bit(&data)?;
+            let entry = raft_server::internal::flip_a_bit(&data)?;
             println!("flipped a bit in entry {entry}");
         }
         Action::Bench(args) => {

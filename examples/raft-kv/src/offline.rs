@@ -9,8 +9,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Args;
 use cli_output::Stdout;
-use raft_kv::identity::owner_of;
-use raft_kv::recover::Remains;
+use raft_kv::KeyValue;
+use raft_server::internal::owner_of;
+use raft_server::recover::RecoverySource;
 
 #[derive(Debug, Args)]
 pub(crate) struct KeysArgs {
@@ -30,7 +31,7 @@ pub(crate) fn keys(args: &KeysArgs) -> Result<ExitCode> {
     let wanted = args.value.as_ref().map(|key| key.as_bytes());
     let mut out = BufWriter::new(Stdout);
     let mut found = wanted.is_none();
-    Remains::read(&args.from)?.values(|key, value| {
+    RecoverySource::<KeyValue>::read(&args.from)?.values(|key, value| {
         match wanted {
             None => {
                 out.write_all(key)?;
@@ -73,7 +74,7 @@ pub(crate) struct RecoverArgs {
 
 /// Reports the possible data loss, and creates the new cluster if `--accept-loss` is given.
 pub(crate) fn recover(args: &RecoverArgs) -> Result<ExitCode> {
-    let remains = Remains::read(&args.from)?;
+    let remains = RecoverySource::<KeyValue>::read(&args.from)?;
     let (cluster, id) = owner_of(&args.from)?;
     let id = args.id.unwrap_or(id);
     let cluster = args.cluster.as_ref().unwrap_or(&cluster);

@@ -9,8 +9,8 @@ use std::thread;
 use std::time::Duration;
 
 use raft_kv::client::{Client, ClientError};
-use raft_kv::folder::flip_a_bit;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, Request};
+use raft_server::internal::flip_a_bit;
 
 use crate::{Cluster, TIMEOUT, free_addresses, put_operation};
 

@@ -4,10 +4,10 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use raft_kv::authority::{Authority, Papers};
 use raft_kv::client::{Client, ClientError};
 use raft_kv::protocol::{Operation, ReadConsistency};
 use raft_kv::tls::Tls;
+use raft_server::internal::{Authority, Credentials};
 use tempfile::TempDir;
 use test_support::require;
 
@@ -21,7 +21,7 @@ struct Pair {
 }
 
 impl Pair {
-    fn start(credentials: Option<&Papers>) -> Self {
+    fn start(credentials: Option<&Credentials>) -> Self {
         let held = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let addresses = held
             .each_ref()
@@ -48,13 +48,13 @@ impl Pair {
         pair
     }
 
-    fn client(&self, credentials: Option<&Papers>) -> Client {
+    fn client(&self, credentials: Option<&Credentials>) -> Client {
         let tls =
             credentials.map(|of| Tls::from_pem(&of.authority, &of.certificate, &of.key).unwrap());
         Client::new("raft-kv", &self.addresses, TIMEOUT).with_tls(tls.as_ref())
     }
 
-    fn put(&self, credentials: Option<&Papers>) -> Result<(), ClientError> {
+    fn put(&self, credentials: Option<&Credentials>) -> Result<(), ClientError> {
         let (key, value) = (b"colour".as_slice(), b"blue".as_slice());
         let mut client = self.client(credentials);
         client.write(Operation::Put { key, value })?;
@@ -64,7 +64,7 @@ impl Pair {
     }
 
     /// The reason why a client is refused. It must be a refusal, not a timeout.
-    fn client_rejection_reason(&self, credentials: Option<&Papers>) -> String {
+    fn client_rejection_reason(&self, credentials: Option<&Credentials>) -> String {
         match self.put(credentials) {
             Err(ClientError::Refused(why)) => why,
             other => panic!("not refused: {other:?}"),
@@ -97,7 +97,7 @@ fn only_clients_certified_by_ca_are_served() {
     let unknown = pair.client_rejection_reason(Some(&stranger));
     assert!(unknown.contains("invalid peer certificate"), "{unknown}");
     // This client trusts the servers' CA, but its own certificate was issued by a different CA.
-    let intruder = Papers {
+    let intruder = Credentials {
         authority: client.authority.clone(),
         ..stranger
     };

@@ -1,9 +1,8 @@
 //! What raft-kv reads from its streams, whoever wrote it.
 
 use arbitrary::{Result, Unstructured};
-use raft_kv::frame;
-use raft_kv::message::Envelope;
 use raft_kv::protocol::{Command, Hello, Numbered, Reply, Request};
+use raft_kv::{Envelope, frame};
 use raft_log::{Body, Entry, Message, Payload, Position};
 use serde::{Deserialize, Serialize};
 

@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use raft_kv::authority::{Authority, Papers};
-use raft_kv::folder::flip_a_bit;
+use raft_server::internal::{Authority, Credentials, flip_a_bit};
 
 use crate::TlsArgs;
 
@@ -21,7 +20,7 @@ pub(crate) struct Processes {
     running: BTreeMap<u64, Child>,
     net: Option<Net>,
     /// The credentials that all servers and clients use, if TLS is on.
-    pub(crate) credentials: Option<Papers>,
+    pub(crate) credentials: Option<Credentials>,
 }
 
 impl Processes {
@@ -170,7 +169,7 @@ impl Processes {
 
     /// Flips a bit in a stopped server's log. Returns the index of the corrupted entry.
     pub(crate) fn corrupt_log(&self, id: u64) -> Result<u64> {
-        flip_a_bit(&self.data_dir(id))
+        Ok(flip_a_bit(&self.data_dir(id))?)
     }
 
     /// The standard error of all servers.
@@ -187,7 +186,7 @@ impl Processes {
 fn issue_certificate<'a>(
     directory: &Path,
     addresses: impl Iterator<Item = &'a String>,
-) -> Result<Papers> {
+) -> Result<Credentials> {
     let hosts = addresses.filter_map(|address| address.rsplit_once(':'));
     let hosts: BTreeSet<_> = hosts.map(|(host, _)| host.to_owned()).collect();
     let authority = Authority::new(&directory.join("tls"))?;

@@ -18,7 +18,7 @@ use crate::frame::{self, FrameError};
 use crate::names::resolve_with_timeout;
 use crate::program::Program;
 use crate::protocol::{
-    Effect, Hello, Numbered, ReadConsistency, Reply, Request, SEQUENCE_ZERO, Status, conditional_id,
+    Effect, Hello, Numbered, ReadConsistency, Reply, Request, Status, conditional_id,
 };
 use crate::service::ServiceId;
 use crate::tls::{Tls, describe_error, is_tls};
@@ -104,13 +104,6 @@ impl<P: Program> Client<P> {
         self
     }
 
-    /// The former name of [`with_tls`](Self::with_tls).
-    #[deprecated(since = "0.1.0", note = "renamed to `with_tls`")]
-    #[must_use]
-    pub fn over(self, tls: Option<&Tls>) -> Self {
-        self.with_tls(tls)
-    }
-
     /// Submits a write, which is applied at most once regardless of retries.
     ///
     /// # Errors
@@ -139,11 +132,6 @@ impl<P: Program> Client<P> {
     }
 
     fn submit(&mut self, sequence: u64, operation: P::Operation<'_>) -> Result<Reply, ClientError> {
-        // Reject sequence number 0 in the client, because servers of earlier releases do not check
-        // for it.
-        if sequence == 0 {
-            return Err(ClientError::Refused(SEQUENCE_ZERO.to_owned()));
-        }
         let session = self.session()?;
         self.sequence = self.sequence.max(sequence);
         let request = Request::Write {
@@ -247,12 +235,6 @@ impl<P: Program> Client<P> {
             Reply::Effect(Effect::Swapped(false)) => Ok(false),
             other => Err(ClientError::Unexpected(Box::new(other))),
         }
-    }
-
-    /// The former name of [`admin`](Self::admin).
-    #[deprecated(since = "0.1.0", note = "renamed to `admin`")]
-    pub fn order(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<(), ClientError> {
-        self.admin(request)
     }
 
     fn call(&mut self, request: &Request<'_, P::Operation<'_>>) -> Result<Reply, ClientError> {

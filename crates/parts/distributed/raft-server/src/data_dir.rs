@@ -36,15 +36,15 @@ pub(crate) const DATABASE: &str = "state.redb";
 
 /// The state recovered from a data directory at startup.
 #[derive(Debug)]
-pub struct Opened<P> {
+pub(crate) struct Opened<P> {
     /// The write-ahead log.
-    pub wal: Wal<Files>,
+    pub(crate) wal: Wal<Files>,
     /// The state machine, applied up to `boot.applied`.
-    pub store: Store<P>,
+    pub(crate) store: Store<P>,
     /// The argument of [`raft_log::Raft::new`].
-    pub boot: PersistentState,
+    pub(crate) boot: PersistentState,
     /// Acknowledged entries that are corrupt or missing on disk.
-    pub lost: Option<Lost>,
+    pub(crate) lost: Option<Lost>,
 }
 
 /// Opens or creates the data directory of server `id`. `members` is the initial membership of a new
@@ -53,15 +53,6 @@ pub struct Opened<P> {
 /// # Errors
 ///
 /// If the data directory belongs to another server, is in use, or has lost its log.
-pub fn open<P: Program>(
-    dir: &Path,
-    cluster: &str,
-    id: NodeId,
-    members: &Membership,
-) -> Result<Opened<P>, Error> {
-    Ok(open_or_create(dir, cluster, id, members)?)
-}
-
 pub(crate) fn open_or_create<P: Program>(
     dir: &Path,
     cluster: &str,

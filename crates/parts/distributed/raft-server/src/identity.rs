@@ -14,14 +14,10 @@ use crate::tls::random;
 
 /// The random ID of a data directory. A wiped directory gets a new one, which lets peers detect
 /// that the server lost its state.
-pub type DataDirId = u64;
+pub(crate) type DataDirId = u64;
 /// The ID of a cluster: the first [`DataDirId`] registered in its log. It distinguishes clusters
 /// that have the same name.
-pub type ClusterId = u64;
-
-/// The former name of [`DataDirId`].
-#[deprecated(since = "0.1.0", note = "renamed to `DataDirId`")]
-pub type FolderId = DataDirId;
+pub(crate) type ClusterId = u64;
 
 const FILE: &str = "identity";
 const IF_CORRUPT: &str = "If the file `identity` is corrupt, restore it from a backup";
@@ -82,7 +78,7 @@ pub(crate) fn read(dir: &Path, cluster: &str, id: NodeId) -> Result<Option<Ident
             expected.trim_end().replace('\n', ", ")
         );
     };
-    // Files written by the first release have no directory ID.
+    // An old file has no directory ID.
     let dir_id = match rest.trim_end() {
         "" => None,
         line => {

@@ -19,7 +19,7 @@ use crate::data_dir::write_durably;
 use crate::tls::random;
 
 /// The random ID of an incarnation: one run of a server, from start to exit.
-pub type IncarnationId = u64;
+pub(crate) type IncarnationId = u64;
 
 const FILE: &str = "lives";
 /// Maximum number of incarnations in the history. A history of this length is never considered
@@ -28,7 +28,6 @@ const INCARNATIONS_MAX: usize = 64;
 
 /// Whether a data directory contains all votes and entries that its server has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Standing")]
 pub enum DataDirState {
     /// The directory is up to date, as far as the server knows.
     Whole,
@@ -41,7 +40,6 @@ pub enum DataDirState {
 
 /// A data directory's recent incarnations, as sent in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Past")]
 pub struct IncarnationHistory {
     /// Incarnation IDs, from the last one registered in the local log to the current one.
     pub lives: Vec<IncarnationId>,
@@ -55,11 +53,10 @@ pub struct IncarnationHistory {
 }
 
 /// A server's latest registered incarnation, and the index of the entry that registered it.
-pub type RecordedIncarnation = Option<(IncarnationId, Index)>;
+pub(crate) type RecordedIncarnation = Option<(IncarnationId, Index)>;
 
 /// The part of a handshake reply that lets the initiator detect that it is stale or cloned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "View")]
 pub struct PeerView {
     /// The initiator's latest registered incarnation.
     pub recorded: RecordedIncarnation,
@@ -71,18 +68,12 @@ pub struct PeerView {
 
 impl IncarnationHistory {
     /// The current incarnation.
-    pub fn current(&self) -> IncarnationId {
+    pub(crate) fn current(&self) -> IncarnationId {
         self.lives.last().copied().unwrap_or_default()
     }
 
-    /// The former name of [`current`](Self::current).
-    #[deprecated(since = "0.1.0", note = "renamed to `current`")]
-    pub fn life(&self) -> IncarnationId {
-        self.current()
-    }
-
     /// Whether the history lacks the incarnation `recorded`, which proves the directory stale.
-    pub fn lacks(&self, recorded: RecordedIncarnation) -> bool {
+    pub(crate) fn lacks(&self, recorded: RecordedIncarnation) -> bool {
         recorded.is_some_and(|(incarnation, at)| {
             at > self.since
                 && !self.lives.contains(&incarnation)

@@ -3,17 +3,16 @@
 
 mod applied_index;
 #[cfg(feature = "authority")]
-pub mod authority;
+mod authority;
 pub mod client;
-pub mod data_dir;
+mod data_dir;
 mod error;
 mod foreign_protocol;
-pub mod frame;
-pub mod identity;
-pub mod incarnations;
+mod identity;
+mod incarnations;
 pub mod key_value;
-pub mod message;
-pub mod names;
+mod message;
+mod names;
 mod panics;
 mod program;
 pub mod protocol;
@@ -23,42 +22,25 @@ pub mod server;
 mod service;
 pub mod state_machine;
 pub mod store;
-pub mod stream;
+mod stream;
 pub mod tls;
 
 pub use error::Error;
+use internal::frame;
 pub use program::{Outcome, Program, Values};
 
-/// The former name of [`data_dir`].
-#[deprecated(since = "0.1.0", note = "renamed to `data_dir`")]
-pub mod folder {
-    pub use crate::data_dir::{Opened, flip_a_bit, open};
-}
+/// What `raft-kv` and this crate's tests need. It carries no promise, and may change in any
+/// release.
+#[doc(hidden)]
+pub mod internal {
+    pub use raft_node::internal::frame;
 
-/// The former name of [`incarnations`].
-#[deprecated(since = "0.1.0", note = "renamed to `incarnations`")]
-pub mod lives {
-    use crate::incarnations::{IncarnationHistory, IncarnationId, PeerView, RecordedIncarnation};
-
-    // A re-export, because `use Standing::*` does not compile with a type alias.
-    pub use crate::incarnations::DataDirState as Standing;
-
-    /// The former name of [`IncarnationId`].
-    #[deprecated(since = "0.1.0", note = "renamed to `incarnations::IncarnationId`")]
-    pub type LifeId = IncarnationId;
-    /// The former name of [`IncarnationHistory`].
-    #[deprecated(
-        since = "0.1.0",
-        note = "renamed to `incarnations::IncarnationHistory`"
-    )]
-    pub type Past = IncarnationHistory;
-    /// The former name of [`RecordedIncarnation`].
-    #[deprecated(
-        since = "0.1.0",
-        note = "renamed to `incarnations::RecordedIncarnation`"
-    )]
-    pub type Recorded = RecordedIncarnation;
-    /// The former name of [`PeerView`].
-    #[deprecated(since = "0.1.0", note = "renamed to `incarnations::PeerView`")]
-    pub type View = PeerView;
+    #[cfg(feature = "authority")]
+    pub use crate::authority::{Authority, Credentials};
+    pub use crate::data_dir::flip_a_bit;
+    pub use crate::identity::{Answer, Greeting, owner_of};
+    pub use crate::incarnations::{DataDirState, IncarnationHistory, PeerView};
+    pub use crate::message::Envelope;
+    pub use crate::names::{check, resolve_all};
+    pub use crate::stream::Stream;
 }

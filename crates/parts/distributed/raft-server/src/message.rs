@@ -3,28 +3,27 @@
 use raft_log::Message;
 use raft_log::follower_reads::ReadMessage;
 use raft_log::snapshot_files::FileMessage;
-use raft_node::driver::HealthMessage;
+use raft_node::internal::HealthMessage;
 use serde::{Deserialize, Serialize};
 
 /// A message between servers.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Envelope(pub Message);
 
-/// A message type that earlier releases cannot decode. They would close the connection on receiving
-/// one, so extensions are sent only to peers that have sent `ANNOUNCEMENT` as their first message.
+/// A message between servers that is not Raft's own.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Extension {
     Read(ReadMessage),
     File(FileMessage),
-    /// A health report. It is sent only to peers that have also announced their release.
+    /// A health report.
     Health(HealthMessage),
 }
 
 impl Extension {
     /// The bytes that precede each extension. No `Envelope` starts with them.
     pub(crate) const PREFIX: [u8; 2] = [0, 127];
-    /// The message that announces support for extensions. To earlier releases, this is a heartbeat
-    /// acknowledgement of term 0, which they ignore.
+    /// The first message to a peer, without which a server of 0.1.3 sends no extensions. It is a
+    /// heartbeat acknowledgement of term 0.
     pub(crate) const ANNOUNCEMENT: [u8; 3] = [0, 8, 1];
 }
 
@@ -115,16 +114,7 @@ mod tests {
         }
     }
 
-    #[test]
-    fn earlier_releases_decode_the_extension_announcement_as_a_stale_message() {
-        let Envelope(message) = frame::decode(&Extension::ANNOUNCEMENT).unwrap();
-        assert_eq!(
-            (message.term, message.body),
-            (0, Body::HeartbeatAck { round: 1 })
-        );
-    }
-
-    /// Compares the encoding of messages with the bytes that the first release produced.
+    /// A rolling upgrade needs the same bytes in both releases.
     #[test]
     fn wire_format_is_stable() {
         let expected = [

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::ops::RangeBounds;
 
 use raft_log::NodeId;
-use raft_node::release::count_variants;
+use raft_node::internal::count_variants;
 use redb::{AccessGuard, ReadableTable, Table};
 use serde::{Deserialize, Serialize};
 

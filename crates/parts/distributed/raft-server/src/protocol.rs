@@ -29,12 +29,9 @@ pub enum Hello {
         /// The name of the cluster that the client expects. An empty name matches any cluster.
         cluster: String,
     },
-    /// The legacy peer handshake, without incarnations. Raft messages follow. The reply is an
-    /// [`Answer`](crate::identity::Answer).
+    /// The obsolete peer handshake without incarnations. It is always rejected.
     Server(Greeting),
-    /// The peer handshake. Raft messages follow. The reply is an `Answer` and a
-    /// [`PeerView`](crate::incarnations::PeerView). An older server closes the connection instead,
-    /// and the sender falls back to `Server`.
+    /// The peer handshake. Raft messages follow. The reply is an `Answer` and a `PeerView`.
     Introduced(Greeting, IncarnationHistory),
 }
 
@@ -49,8 +46,7 @@ pub struct Numbered<T> {
 }
 
 /// The request ID prefix of a conditional `Request::Members`. The change applies only if the
-/// remaining bits of the ID match a hash of the current members. The condition is carried in the ID
-/// because earlier releases cannot decode a new kind of request; they ignore the condition.
+/// remaining bits of the ID match a hash of the current members.
 const CONDITIONAL_PREFIX: u64 = 0xc0_4d17;
 
 /// Returns the request ID that makes a membership change conditional on these current members.
@@ -65,7 +61,7 @@ pub(crate) fn is_conditional(request_id: u64) -> bool {
 
 /// A `Request::Snapshot` whose ID has this prefix asks for a chunk of a backup. The rest of the ID
 /// is the chunk's number. Each chunk is a `Reply::Value`: first a `BackupHeader`, then the pieces
-/// of a snapshot, then `None`. Earlier releases reply `Accepted`.
+/// of a snapshot, then `None`.
 const BACKUP_PREFIX: u64 = 0xba_c0b5;
 
 pub(crate) fn backup_id(chunk: u64) -> u64 {
@@ -138,7 +134,6 @@ pub enum Request<'a, O> {
 /// The consistency level of a read (Raft dissertation, section 6.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
-#[serde(rename = "Currency")]
 pub enum ReadConsistency {
     /// The latest value, served by the leader or a follower after a quorum has confirmed the
     /// leader's commit index (read index).
@@ -149,10 +144,6 @@ pub enum ReadConsistency {
     /// The contacted server's local value, which may be out of date.
     Stale,
 }
-
-// A re-export, because `use Currency::*` does not compile with a type alias.
-/// Deprecated: use [`ReadConsistency`].
-pub use ReadConsistency as Currency;
 
 /// The result of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -230,10 +221,6 @@ pub struct Status {
     pub addresses: Vec<(NodeId, String)>,
 }
 
-/// The error for a write with sequence number 0. A new session's latest sequence number is 0, so
-/// such a write would be taken for a retry.
-pub(crate) const SEQUENCE_ZERO: &str = "the sequence number is 0: number writes from 1";
-
 /// Maximum length of a key in bytes.
 pub const KEY_MAX: usize = 4 << 10;
 /// Maximum length of a value in bytes.
@@ -264,8 +251,7 @@ pub enum Command<'a, O> {
         address: &'a str,
     },
     /// Registers an ID for a member. The member's first ID is that of its data directory; any
-    /// different ID after that is its latest incarnation. Both share one command so that older
-    /// servers, which ignore the later IDs, can decode the log. The very first ID in the log also
+    /// different ID after that is its latest incarnation. The very first ID in the log also
     /// becomes the cluster ID.
     Folder {
         /// The member.

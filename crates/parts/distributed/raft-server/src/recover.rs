@@ -34,10 +34,6 @@ pub struct RecoverySource<P> {
     _lock: Option<File>,
 }
 
-/// The former name of [`RecoverySource`].
-#[deprecated(since = "0.1.0", note = "renamed to `RecoverySource`")]
-pub type Remains<P> = RecoverySource<P>;
-
 impl<P: Program> RecoverySource<P> {
     /// Reads the data directory of a stopped server, a copy of one, or an online backup.
     ///

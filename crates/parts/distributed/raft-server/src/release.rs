@@ -1,18 +1,10 @@
-//! Encodes a [`Release`] for the log and for peers, in forms that earlier servers tolerate.
+//! Encodes a [`Release`] for the log and for peers.
 
 use raft_log::{Body, Message, NodeId};
-use raft_node::release::Release;
+use raft_node::internal::Release;
 
 /// The reserved node ID under which the agreed release is logged, encoded as that node's address.
-/// Servers that predate release records can therefore decode the record, and keep it in their
-/// snapshots.
 pub(crate) const RECORD_NODE: NodeId = NodeId::MAX;
-
-/// The release that is assumed for a server that announces none.
-pub(crate) const UNANNOUNCED: Release = Release {
-    version: 0,
-    variants: u16::MAX,
-};
 
 pub(crate) fn to_record(release: Release) -> String {
     format!("release {} {}", release.version, release.variants)
@@ -29,8 +21,7 @@ pub(crate) fn from_record(node: NodeId, address: &str) -> Option<Release> {
     })
 }
 
-/// Encodes a release for peers, as a heartbeat acknowledgement of term 0, which earlier releases
-/// ignore.
+/// Encodes a release for peers, as a heartbeat acknowledgement of term 0, which Raft never sends.
 pub(crate) fn to_announcement(release: Release) -> Message {
     let round = 1 << 48 | u64::from(release.version) << 16 | u64::from(release.variants);
     Message {

@@ -45,7 +45,7 @@ use anyhow::{Context, Result};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
 use raft_log::{Membership, NodeId};
-use raft_node::release::Release;
+use raft_node::internal::Release;
 
 use crate::data_dir;
 use crate::error::Error;

@@ -1,5 +1,4 @@
-//! Announces the sender's [`Program::NAME`], in forms that earlier servers tolerate. Earlier
-//! clients and servers announce nothing, and are accepted.
+//! Announces the sender's [`Program::NAME`]. A client that announces none is accepted.
 
 use std::any::TypeId;
 
@@ -36,8 +35,7 @@ impl ServiceId {
         (number >> 40 == PREFIX).then_some(Self(number))
     }
 
-    /// A client's announcement is the ID of a status request. Earlier servers reply to it, and the
-    /// client ignores that reply.
+    /// A client's announcement is the ID of a status request. The client ignores a reply to it.
     pub(crate) fn to_request(self) -> Numbered<Request<'static, ()>> {
         Numbered {
             number: self.0,
@@ -50,8 +48,7 @@ impl ServiceId {
         (frame::decode(payload).ok() == Some(id.to_request())).then_some(id)
     }
 
-    /// A server's announcement is a heartbeat acknowledgement of term 0, which earlier servers
-    /// ignore.
+    /// A server's announcement is a heartbeat acknowledgement of term 0.
     pub(crate) fn to_message(self) -> Message {
         Message {
             term: 0,

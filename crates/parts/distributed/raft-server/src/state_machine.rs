@@ -8,7 +8,7 @@ use std::io::{self, Read, Write};
 use std::marker::PhantomData;
 
 use raft_log::NodeId;
-use raft_node::release::count_variants;
+use raft_node::internal::count_variants;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::Bytes;
@@ -18,9 +18,6 @@ use crate::frame::decode;
 use crate::panics::contain;
 use crate::program::{Outcome, Program, Values};
 use crate::store::StoreError;
-#[expect(deprecated, reason = "released programs use it")]
-pub use saved_value::load_value;
-pub(crate) use saved_value::without_schemas;
 pub use saved_value::{restore_value, save_value};
 
 /// An application's state machine, for `Server<Replicated<Self>>` and `Client<Replicated<Self>>`.

@@ -19,11 +19,11 @@ use std::fmt;
 use std::io;
 use std::marker::PhantomData;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raft_log::{Entry, Index, NodeId, Payload, PersistentState, Position};
-use raft_node::driver::Digest;
-use raft_node::release::Release;
+use raft_node::internal::{Digest, Release};
 use redb::{
     CompactionError, Database, Durability, ReadableTable, TableDefinition, WriteTransaction,
 };
@@ -36,14 +36,10 @@ use crate::release;
 use crate::state_machine::Instance;
 pub(crate) use changes::ChangeTracker;
 pub(crate) use checked_file::{CorruptionFlag, is_corruption};
-pub use registry::ClusterIdentity;
+pub(crate) use registry::ClusterIdentity;
 pub(crate) use registry::MemberRegistry;
 pub(crate) use snapshot::StateView;
 pub(crate) use snapshot_files::{SnapshotWriter, has_command_deltas};
-
-/// The former name of [`ClusterIdentity`].
-#[deprecated(since = "0.1.0", note = "renamed to `ClusterIdentity`")]
-pub type Roll = ClusterIdentity;
 
 type BytesTable = TableDefinition<'static, &'static [u8], &'static [u8]>;
 
@@ -58,7 +54,7 @@ const ADDRESSES: TableDefinition<'_, u64, &str> = TableDefinition::new("addresse
 const APPLY_STATE: TableDefinition<'_, (), (u64, u64, u64, u64)> = TableDefinition::new("head");
 
 /// Idle time after which a session expires, in milliseconds of log time.
-pub const SESSION_MS: u64 = 3_600_000;
+pub(crate) const SESSION_MS: u64 = 3_600_000;
 /// Interval between sweeps for expired sessions.
 const SWEEP_MS: u64 = 60_000;
 
@@ -101,7 +97,7 @@ struct ApplyState {
 }
 
 /// The state of a program `P`.
-pub struct Store<P> {
+pub(crate) struct Store<P> {
     /// Must be dropped before `database`, whose destructor waits for open transactions.
     transaction: Option<Box<WriteTransaction>>,
     database: Arc<Mutex<Database>>,
@@ -135,7 +131,7 @@ impl<P: Program> Store<P> {
     /// # Errors
     ///
     /// [`StoreError`], for example [`StoreError::Locked`].
-    pub fn open(path: &Path) -> Result<Self, StoreError> {
+    pub(crate) fn open(path: &Path) -> Result<Self, StoreError> {
         let (database, corruption) = checked_file::open(path)?;
         let mut store = Self {
             transaction: None,
@@ -225,14 +221,10 @@ impl<P: Program> Store<P> {
         }
     }
 
-    fn database(&self) -> MutexGuard<'_, Database> {
-        self.database.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Commits, and returns free pages to the file system unless a view still uses them.
     pub(crate) fn commit_and_shrink(&mut self) -> Result<(), StoreError> {
         self.commit()?;
-        match self.database().compact() {
+        match self.database.lock().compact() {
             Err(CompactionError::Storage(error)) => Err(error.into()),
             _ => Ok(()),
         }
@@ -258,12 +250,12 @@ impl<P: Program> Store<P> {
     fn take_transaction(&mut self) -> Result<Box<WriteTransaction>, StoreError> {
         match self.transaction.take() {
             Some(transaction) => Ok(transaction),
-            None => Ok(Box::new(self.database().begin_write()?)),
+            None => Ok(Box::new(self.database.lock().begin_write()?)),
         }
     }
 
     /// The last applied entry.
-    pub fn applied(&self) -> Position {
+    pub(crate) fn applied(&self) -> Position {
         Position {
             term: self.apply_state.term,
             index: self.apply_state.index,
@@ -279,7 +271,7 @@ impl<P: Program> Store<P> {
     }
 
     /// The addresses of servers.
-    pub fn addresses(&self) -> &[(NodeId, String)] {
+    pub(crate) fn addresses(&self) -> &[(NodeId, String)] {
         &self.addresses
     }
 
@@ -289,14 +281,8 @@ impl<P: Program> Store<P> {
     }
 
     /// The cluster ID and each member's data directory ID.
-    pub fn cluster_identity(&self) -> &ClusterIdentity {
+    pub(crate) fn cluster_identity(&self) -> &ClusterIdentity {
         &self.registry.identity
-    }
-
-    /// The former name of [`cluster_identity`](Self::cluster_identity).
-    #[deprecated(since = "0.1.0", note = "renamed to `cluster_identity`")]
-    pub fn roll(&self) -> &ClusterIdentity {
-        self.cluster_identity()
     }
 
     /// Each member's data directory ID and latest incarnation.
@@ -381,11 +367,8 @@ impl<P: Program> Store<P> {
     }
 
     /// Returns a key's value as of the last applied entry.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError`].
-    pub fn value(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    #[cfg(test)]
+    fn value(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         let transaction = self.take_transaction()?;
         let value = {
             let values = transaction.open_table(VALUES)?;
@@ -432,7 +415,7 @@ impl<P: Program> Store<P> {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn commit(&mut self) -> Result<(), StoreError> {
+    pub(crate) fn commit(&mut self) -> Result<(), StoreError> {
         let mut transaction = self.take_transaction()?;
         if let Some(machine) = &self.machine {
             saved_state::save(&**machine, &transaction)?;

@@ -50,29 +50,9 @@ impl Stream {
     /// # Errors
     ///
     /// If the TLS session cannot be created.
-    pub fn accept(socket: TcpStream, tls: Option<&Tls>) -> io::Result<Self> {
+    pub(crate) fn accept(socket: TcpStream, tls: Option<&Tls>) -> io::Result<Self> {
         let tls = tls.map(Tls::accept).transpose()?;
         Ok(Self::new(socket, tls.map(Into::into)))
-    }
-
-    /// Like [`connect`](Self::connect), but returns an `anyhow` error.
-    ///
-    /// # Errors
-    ///
-    /// As `connect`.
-    #[deprecated(since = "0.1.0", note = "use `connect`")]
-    pub fn dial(name: &str, address: SocketAddr, tls: Option<&Tls>) -> anyhow::Result<Self> {
-        Ok(Self::connect(name, address, tls)?)
-    }
-
-    /// Like [`accept`](Self::accept), but returns an `anyhow` error.
-    ///
-    /// # Errors
-    ///
-    /// As `accept`.
-    #[deprecated(since = "0.1.0", note = "use `accept`")]
-    pub fn accepted(socket: TcpStream, tls: Option<&Tls>) -> anyhow::Result<Self> {
-        Ok(Self::accept(socket, tls)?)
     }
 
     fn new(socket: TcpStream, tls: Option<Connection>) -> Self {
@@ -103,7 +83,7 @@ impl Stream {
     /// # Errors
     ///
     /// If the system call fails.
-    pub fn deregister(&mut self, registry: &Registry) -> io::Result<()> {
+    pub(crate) fn deregister(&mut self, registry: &Registry) -> io::Result<()> {
         self.socket.deregister(registry)
     }
 
@@ -196,13 +176,13 @@ impl Stream {
     }
 
     /// Frees memory that large messages needed.
-    pub fn shrink(&mut self) {
+    pub(crate) fn shrink(&mut self) {
         self.output.shrink_to(RETAINED_CAPACITY);
         self.input.shrink_to(RETAINED_CAPACITY);
     }
 
     /// The combined capacity of the input and output buffers, in bytes.
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.input.capacity() + self.output.capacity()
     }
 

@@ -4,9 +4,8 @@
 use std::io;
 use std::path::Path;
 
-use anyhow::Result;
-use raft_node::tls::server_name;
-pub(crate) use raft_node::tls::{describe_error, random};
+use raft_node::internal::server_name;
+pub(crate) use raft_node::internal::{describe_error, random};
 use rustls::{ClientConnection, ServerConnection};
 
 use crate::error::Error;
@@ -25,22 +24,8 @@ impl Tls {
     ///
     /// If a file cannot be used. The message names it.
     pub fn from_pem(authority: &Path, certificate: &Path, key: &Path) -> Result<Self, Error> {
-        Ok(Self::read_pem_files(authority, certificate, key)?)
-    }
-
-    /// Like [`from_pem`](Self::from_pem), but returns an `anyhow` error.
-    ///
-    /// # Errors
-    ///
-    /// As `from_pem`.
-    #[deprecated(since = "0.1.0", note = "use `from_pem`")]
-    pub fn load(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
-        Self::read_pem_files(authority, certificate, key)
-    }
-
-    fn read_pem_files(authority: &Path, certificate: &Path, key: &Path) -> Result<Self> {
-        let tls = raft_node::tls::Tls::from_pem(authority, certificate, key)?;
-        Ok(Self(tls))
+        let tls = raft_node::tls::Tls::from_pem(authority, certificate, key);
+        Ok(Self(tls.map_err(anyhow::Error::from)?))
     }
 
     /// Creates a server-side TLS session.

@@ -3,7 +3,6 @@
 mod backup;
 mod cluster;
 mod corruption;
-mod deprecated;
 mod members;
 mod panics;
 mod server;

@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
+use raft_server::Error;
 use raft_server::client::Client;
+use raft_server::internal::frame;
 use raft_server::key_value::{KeyValue, Operation};
 use raft_server::protocol::{Hello, Numbered, Reply, Request, VALUE_MAX};
 use raft_server::recover::RecoverySource;
-use raft_server::{Error, frame};
 
 use crate::cluster::{TIMEOUT, wait_until};
 

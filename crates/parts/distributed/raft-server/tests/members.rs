@@ -4,8 +4,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::net::{Shutdown, TcpListener};
 
-use raft_server::frame;
-use raft_server::identity::Answer;
+use raft_server::internal::{Answer, PeerView, frame};
 use raft_server::key_value::{KeyValue, Operation};
 use raft_server::protocol::ReadConsistency::Stale;
 use raft_server::protocol::Request;
@@ -121,7 +120,12 @@ fn leader_ignores_outdated_directory_id_in_follower_keepalive() {
                 is_member: true,
                 folder: Some(7),
             };
-            frame::push(&answer, &mut frames).unwrap();
+            let view = PeerView {
+                recorded: None,
+                elsewhere: None,
+                term: 1,
+            };
+            frame::push(&(answer, view), &mut frames).unwrap();
         }
         let closed = follower.accept().and_then(|(mut stream, _)| {
             stream.set_read_timeout(Some(TIMEOUT))?;

@@ -1,24 +1,26 @@
-//! Clients and servers of different services refuse each other. Those of earlier releases name no
-//! service, and are accepted.
+//! Clients and servers of different services refuse each other. Servers also refuse outdated peers.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 
+use parking_lot::Mutex;
 use raft_log::Body;
-use raft_server::client::Client;
+use raft_server::internal::{Envelope, frame};
 use raft_server::key_value::{KeyValue, Operation};
-use raft_server::message::Envelope;
 use raft_server::protocol::ReadConsistency::Linearizable;
-use raft_server::protocol::{Effect, Hello, Numbered, Reply, Request};
+use raft_server::protocol::{Hello, Request};
 use raft_server::store::StoreError;
-use raft_server::{Outcome, Program, Values, frame};
+use raft_server::{Outcome, Program, Values};
 use twox_hash::XxHash3_64;
 
 use crate::cluster::{Cluster, TIMEOUT, assert_refused, wait_until};
 
-static STOCK_HAS_REJECTED_A_SERVER: AtomicBool = AtomicBool::new(false);
+/// The log messages of all servers in this file.
+static REPORTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+fn has_reported(text: &str) -> bool {
+    REPORTS.lock().iter().any(|message| message.contains(text))
+}
 
 /// Two services that each store one number, and differ only in their names.
 #[derive(Debug)]
@@ -39,9 +41,7 @@ impl<const IS_BANK: bool> Program for Service<IS_BANK> {
     }
 
     fn report(_: u64, message: &str) {
-        if message.contains("it runs another service than stock") {
-            STOCK_HAS_REJECTED_A_SERVER.store(true, Ordering::Relaxed);
-        }
+        REPORTS.lock().push(message.to_owned());
     }
 }
 
@@ -113,7 +113,7 @@ fn renamed_key_value_store_serves_the_clients_of_raft_kv() {
 }
 
 #[test]
-fn released_client_is_served() {
+fn client_that_names_no_service_is_served() {
     let cluster = Cluster::<Bank>::new("127.0.124.4", 1, 1 << 20);
     let mut client = cluster.client(1);
     client.write(100).unwrap();
@@ -131,32 +131,6 @@ fn released_client_is_served() {
 }
 
 #[test]
-fn client_works_with_a_released_server() {
-    let listener = TcpListener::bind("127.0.124.5:0").unwrap();
-    let address = [listener.local_addr().unwrap().to_string()];
-    // A released server closes the connection on any other bytes, and answers every request.
-    let server = thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        assert_eq!(receive(&stream).unwrap(), [1, 0]);
-        while let Some(payload) = receive(&stream) {
-            let (number, request) = postcard::take_from_bytes::<u64>(&payload).unwrap();
-            let body = match request {
-                [0] => Reply::Effect(Effect::Opened(9)),
-                [1, 9, 1, 77] => Reply::Effect(Effect::Done),
-                [3] => Reply::Status(Box::default()),
-                other => panic!("{other:?}"),
-            };
-            let mut reply = Vec::new();
-            frame::push(&Numbered { number, body }, &mut reply).unwrap();
-            stream.write_all(&reply).unwrap();
-        }
-    });
-    let reply = Client::<Bank>::new("", &address, TIMEOUT).write(77);
-    assert_eq!(reply.unwrap(), Effect::Done);
-    server.join().unwrap();
-}
-
-#[test]
 fn server_of_another_service_gets_no_entries() {
     let mut cluster = Cluster::<Bank>::new("127.0.124.6", 1, 1 << 20);
     let mut client = cluster.client(1);
@@ -171,23 +145,23 @@ fn server_of_another_service_gets_no_entries() {
     client
         .admin(&Request::Members { voters, learners })
         .unwrap();
-    wait_until(|| STOCK_HAS_REJECTED_A_SERVER.load(Ordering::Relaxed));
+    wait_until(|| has_reported("it runs another service than stock"));
     client.write(101).unwrap();
     let status = cluster.client_as::<Stock>(2).status().unwrap();
     assert_eq!((status.node, status.last, status.leader), (2, 0, None));
 }
 
-/// The test takes the place of a learner of an earlier release.
+/// The test takes the place of a learner, with the bytes of release 0.1.3.
 #[test]
-fn server_works_with_a_released_peer() {
+fn peer_is_accepted_only_with_a_current_handshake_and_its_release() {
     let cluster = Cluster::<Bank>::new("127.0.124.7", 1, 1 << 20);
     let mut client = cluster.client(1);
     client.write(100).unwrap();
     let listener = TcpListener::bind("127.0.124.7:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    // `Hello::Server` from server 2 to server 1, with directory 7 and an empty log.
+    // A greeting from server 2 to server 1, with directory 7 and an empty log.
     let length = u8::try_from(address.len()).unwrap();
-    let hello = [&[2, 0, 2, 1, length], address.as_bytes(), &[7, 0, 1]].concat();
+    let greeting = [&[0, 2, 1, length], address.as_bytes(), &[7, 0, 1]].concat();
     client
         .admin(&Request::Address { node: 2, address })
         .unwrap();
@@ -196,8 +170,8 @@ fn server_works_with_a_released_peer() {
         .admin(&Request::Members { voters, learners })
         .unwrap();
 
-    // A released server ignores acknowledgements of term 0, but takes a round from 2^48 for the
-    // sender's release. So there must be only one such round.
+    // A server takes a round from 2^48 in an acknowledgement of term 0 for the sender's release.
+    // So there must be only one such round.
     let (inbound, _) = listener.accept().unwrap();
     frame::decode::<Hello>(&receive(&inbound).unwrap()).unwrap();
     let mut releases = 0;
@@ -213,9 +187,25 @@ fn server_works_with_a_released_peer() {
         "term {term}, {releases} releases"
     );
 
-    // The peer names no service, and acknowledges entry 1.
-    let outbound = TcpStream::connect(&cluster.peers[&1]).unwrap();
-    send(&outbound, &hello);
-    send(&outbound, &[term, 4, 1]);
+    let connect = |frames: &[&[u8]]| {
+        let stream = TcpStream::connect(&cluster.peers[&1]).unwrap();
+        frames.iter().for_each(|payload| send(&stream, payload));
+        stream
+    };
+    let without_incarnations = [&[2], &greeting[..]].concat();
+    let stream = connect(&[&without_incarnations]);
+    assert_eq!(receive(&stream), None);
+    wait_until(|| has_reported("an outdated handshake of server 2"));
+
+    // The history is that of incarnation 9, in an intact directory.
+    let hello = [&[3], &greeting[..], &[1, 9, 0, 0, 0]].concat();
+    let acknowledges_entry_1 = [term, 4, 1];
+    let _without_release = connect(&[&hello, &acknowledges_entry_1]);
+    wait_until(|| has_reported("server 2, which runs a release older than 0.1.3"));
+    assert!(!cluster.status(1).matched.contains(&(2, 1)));
+
+    let extensions = [0, 8, 1];
+    let release = [0, 8, 0x80, 0x80, 0x80, 0x80, 0x80, 0x80, 0x40];
+    let _open = connect(&[&hello, &extensions, &release, &acknowledges_entry_1]);
     wait_until(|| cluster.status(1).matched.contains(&(2, 1)));
 }

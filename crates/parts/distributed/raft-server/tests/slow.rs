@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use raft_server::Values;
 use raft_server::client::{Client, ClientError};
-use raft_server::identity::Greeting;
+use raft_server::internal::{DataDirState, Greeting, IncarnationHistory, frame};
 use raft_server::key_value::{KeyValue, Operation};
 use raft_server::protocol::ReadConsistency::Linearizable;
 use raft_server::protocol::{Hello, Numbered, Reply};
 use raft_server::state_machine::{Replicated, StateMachine};
 use raft_server::store::StoreError;
-use raft_server::{Values, frame};
 
 use crate::cluster::{Cluster, TIMEOUT, wait_until};
 
@@ -157,7 +157,13 @@ fn server_sends_keepalive_while_a_message_is_partly_received() {
         cluster_id: None,
         is_empty: true,
     };
-    send(&mut stream, &Hello::Server(greeting)).unwrap();
+    let history = IncarnationHistory {
+        lives: vec![3],
+        since: 0,
+        standing: DataDirState::Whole,
+        asks: false,
+    };
+    send(&mut stream, &Hello::Introduced(greeting, history)).unwrap();
     receive(&mut stream).unwrap();
     stream.write_all(&1_000_000u32.to_le_bytes()).unwrap();
     receive(&mut stream).unwrap();

@@ -68,10 +68,6 @@ impl<P: Program> Client<P> {
     fn backup_chunk(&mut self, number: u64) -> Result<Option<Vec<u8>>> {
         match self.call_with_id(backup_id(number), &Request::Snapshot)? {
             Reply::Value(chunk) => Ok(chunk),
-            Reply::Accepted => bail!(
-                "the server at {} has no online backup: upgrade it",
-                self.addresses[self.target]
-            ),
             other => bail!(ClientError::Unexpected(Box::new(other))),
         }
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 
 use anyhow::Result;
 use raft_log::{Entries, Index, Payload, Position};
-use raft_node::driver::{Digest, Work};
+use raft_node::internal::{Digest, Work};
 
 use super::clients::{PendingRead, Query, ReplyHandle};
 use crate::program::Program;

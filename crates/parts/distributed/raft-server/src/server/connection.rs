@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_log::NodeId;
-use raft_node::release::Release;
+use raft_node::internal::Release;
 
 use crate::stream::Stream;
 
@@ -51,8 +51,8 @@ pub(super) struct Connection {
     pub(super) last_received: Duration,
     /// Buffer capacity charged to the clients' memory limit.
     pub(super) buffer_bytes: usize,
-    /// Whether `Extension::ANNOUNCEMENT` was sent (outbound) or received (inbound).
-    pub(super) has_extensions: bool,
+    /// Whether this server has sent its announcements to an outbound peer.
+    pub(super) has_announced: bool,
     /// The release that an inbound peer has announced.
     pub(super) release: Option<Release>,
     /// Whether a client has announced another service than this server's.

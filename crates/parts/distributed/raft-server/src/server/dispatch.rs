@@ -7,6 +7,7 @@ use super::Server;
 use super::connection::Remote;
 use crate::foreign_protocol::ForeignProtocol;
 use crate::frame::{self, FrameError};
+use crate::identity::Greeting;
 use crate::message::{Envelope, Extension};
 use crate::program::Program;
 use crate::protocol::{Hello, Reply};
@@ -116,10 +117,9 @@ impl<P: Program> Server<P> {
     }
 
     pub(super) fn handle_disconnect(&mut self, peer: NodeId) {
-        let hung_up = self.sockets.has_hung_up(peer);
         self.peers
             .links
-            .record_disconnect(peer, self.started.elapsed(), hung_up);
+            .record_disconnect(peer, self.started.elapsed());
         self.log.raft_mut().unreachable(peer);
     }
 
@@ -165,12 +165,7 @@ impl<P: Program> Server<P> {
         }
         match *remote {
             Remote::Unknown => self.handle_hello(slot, remote, payload),
-            // Record the announcement even for a refused peer, because that peer may be accepted
-            // later on the same connection.
             Remote::InboundPeer(_) | Remote::Refused if payload == Extension::ANNOUNCEMENT => {
-                if let Some(connection) = self.sockets.get_mut(slot) {
-                    connection.has_extensions = true;
-                }
                 Ok(())
             }
             Remote::InboundPeer(from) => self.handle_peer_message(slot, from, payload),
@@ -194,13 +189,14 @@ impl<P: Program> Server<P> {
     ) -> Result<(), ReceiveError> {
         let ours = self.settings.cluster.clone();
         match frame::decode(payload)? {
-            Hello::Server(greeting) => return self.handle_handshake(slot, remote, greeting, None),
             Hello::Introduced(greeting, history) => {
-                return self.handle_handshake(slot, remote, greeting, Some(history));
+                return self.handle_handshake(slot, remote, greeting, history);
             }
-            Hello::Peer { from, .. } => {
+            // A server of 0.1.3 tries `Server` once after a hangup, and then `Introduced` again.
+            Hello::Peer { from, .. } | Hello::Server(Greeting { from, .. }) => {
                 self.report_once(&format!(
-                    "rejected server {from}, which runs an incompatible older release: upgrade it"
+                    "rejected an outdated handshake of server {from}: upgrade that server if it \
+                     runs a release older than 0.1.3"
                 ));
                 return Err(ReceiveError::Connection);
             }

@@ -1,11 +1,11 @@
-//! Connects [`raft_node::driver`] to the sockets, the WAL and the store.
+//! Connects `raft-node`'s driver to the sockets, the WAL and the store.
 
 use std::mem;
 use std::time::Duration;
 
 use anyhow::Result;
 use raft_log::StateRole;
-use raft_node::driver::Event;
+use raft_node::internal::Event;
 
 use super::Server;
 use super::batch::{Batch, BatchResults};

@@ -37,14 +37,12 @@ const REPORTED_MAX: usize = 64;
 pub(super) struct InboundPeer {
     pub(super) reply_to: ReplyHandle,
     pub(super) greeting: Greeting,
-    /// `None` if the peer used the legacy handshake.
-    pub(super) history: Option<IncarnationHistory>,
+    pub(super) history: IncarnationHistory,
 }
 
 impl InboundPeer {
-    /// The peer's incarnation, or 0 if it used the legacy handshake.
     pub(super) fn incarnation(&self) -> IncarnationId {
-        self.history.as_ref().map_or(0, IncarnationHistory::current)
+        self.history.current()
     }
 }
 
@@ -55,7 +53,7 @@ impl<P: Program> Server<P> {
         slot: usize,
         remote: &mut Remote,
         greeting: Greeting,
-        history: Option<IncarnationHistory>,
+        history: IncarnationHistory,
     ) -> Result<(), ReceiveError> {
         let (from, id) = (greeting.from, self.settings.id);
         let sockets = &self.sockets;
@@ -83,7 +81,7 @@ impl<P: Program> Server<P> {
             greeting,
             history,
         };
-        self.send_handshake_reply(slot, self.handshake_reply(&peer));
+        self.sockets.push(slot, &self.handshake_reply(&peer));
         if let (Some(theirs), Some(ours)) = (
             peer.greeting.cluster_id,
             self.state.registry().identity.cluster,
@@ -96,7 +94,7 @@ impl<P: Program> Server<P> {
             self.apply_decision(decision)?;
         }
         let rejection_reason = self.rejection_reason(&peer);
-        let is_probe = peer.history.as_ref().is_some_and(|history| history.asks);
+        let is_probe = peer.history.asks;
         *remote = match rejection_reason.is_none() && !is_probe {
             true => Remote::InboundPeer(from),
             false => Remote::Refused,
@@ -123,11 +121,8 @@ impl<P: Program> Server<P> {
     fn reject_other_incarnations(&mut self, peer: &InboundPeer) {
         let node = peer.greeting.from;
         let others = self.peers.other_incarnations(node, peer.incarnation());
-        let others = others.filter(|(_, other)| self.is_connected(other.reply_to));
-        for slot in others
-            .map(|(_, other)| other.reply_to.slot)
-            .collect::<Vec<_>>()
-        {
+        let others = others.filter(|other| self.is_connected(other.reply_to));
+        for slot in others.map(|other| other.reply_to.slot).collect::<Vec<_>>() {
             self.sockets.set_remote(slot, Remote::Refused);
         }
     }
@@ -154,11 +149,11 @@ impl<P: Program> Server<P> {
         all.find(|peer| peer.reply_to.slot == slot && self.is_connected(peer.reply_to))
     }
 
-    /// Sends the handshake reply again as a keepalive. It is the only frame that all releases
-    /// accept from the accepting side of a connection.
+    /// Sends the handshake reply again as a keepalive. It is the only frame that a peer
+    /// accepts from the accepting side of a connection.
     pub(super) fn repeat_handshake_reply(&mut self, slot: usize) {
         if let Some(peer) = self.inbound_peer(slot) {
-            self.send_handshake_reply(slot, self.handshake_reply(peer));
+            self.sockets.push(slot, &self.handshake_reply(peer));
         }
     }
 
@@ -191,21 +186,14 @@ impl<P: Program> Server<P> {
     }
 
     /// Builds the reply to a peer's handshake.
-    fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, Option<PeerView>) {
+    fn handshake_reply(&self, peer: &InboundPeer) -> (Answer, PeerView) {
         let node = peer.greeting.from;
-        let view = peer.history.as_ref().map(|_| PeerView {
+        let view = PeerView {
             recorded: self.state.registry().incarnation(node),
             elsewhere: self.duplicate_address(peer).map(str::to_owned),
             term: self.log.raft().term(),
-        });
+        };
         (self.build_answer(node), view)
-    }
-
-    fn send_handshake_reply(&mut self, slot: usize, answer: (Answer, Option<PeerView>)) {
-        match answer {
-            (answer, Some(view)) => self.sockets.push(slot, &(answer, view)),
-            (answer, None) => self.sockets.push(slot, &answer),
-        }
     }
 
     /// Returns the address of another live incarnation of `peer`, if there is one.
@@ -214,15 +202,15 @@ impl<P: Program> Server<P> {
         let timeout = LIVENESS_TIMEOUT.max(2 * self.settings.election_timeout);
         let node = peer.greeting.from;
         let mut others = self.peers.other_incarnations(node, peer.incarnation());
-        let other = others.find(|(incarnation, other)| {
+        let other = others.find(|other| {
             let connection = self.sockets.get(other.reply_to.slot);
             let is_alive = connection.is_some_and(|it| {
                 it.remote == Remote::InboundPeer(node)
                     && now.saturating_sub(it.last_received) < timeout
             });
-            *incarnation != 0 && self.is_connected(other.reply_to) && is_alive
+            self.is_connected(other.reply_to) && is_alive
         });
-        other.map(|(_, other)| other.greeting.address.as_str())
+        other.map(|other| other.greeting.address.as_str())
     }
 
     /// Returns the reason to ignore a peer's Raft messages, or `None` to accept them.
@@ -250,7 +238,7 @@ impl<P: Program> Server<P> {
                           replaced meanwhile, remove it, then add it again";
             return Some(reason.to_owned());
         }
-        let (history, recorded) = (peer.history.as_ref()?, registry.incarnation(greeting.from));
+        let (history, recorded) = (&peer.history, registry.incarnation(greeting.from));
         if recorded.is_some_and(|(incarnation, _)| incarnation == history.current()) {
             return None;
         }
@@ -288,11 +276,7 @@ impl<P: Program> Server<P> {
         from: NodeId,
         payload: &[u8],
     ) -> Result<(), ReceiveError> {
-        let (answer, view) = match frame::decode::<(Answer, PeerView)>(payload) {
-            Ok((answer, view)) => (answer, Some(view)),
-            // The reply to a legacy handshake has no `PeerView`.
-            Err(_) => (frame::decode(payload)?, None),
-        };
+        let (answer, view): (Answer, PeerView) = frame::decode(payload)?;
         let clusters = answer
             .cluster_id
             .zip(self.state.registry().identity.cluster);
@@ -320,9 +304,7 @@ impl<P: Program> Server<P> {
             cluster: self.state.registry().identity.cluster,
             membership_index: self.log.raft().log().membership_index(),
         };
-        if let Some(view) =
-            view.filter(|_| answer.folder.is_none_or(|known| known == self.peers.dir_id))
-        {
+        if answer.folder.is_none_or(|known| known == self.peers.dir_id) {
             let now = self.started.elapsed();
             let decision = (self.peers.admission).check_incarnation(
                 from,
@@ -421,7 +403,7 @@ impl<P: Program> Server<P> {
         });
         for (slot, remote, answer) in updates.collect::<Vec<_>>() {
             self.sockets.set_remote(slot, remote);
-            self.send_handshake_reply(slot, answer);
+            self.sockets.push(slot, &answer);
         }
         // Repeat the outbound handshakes, which were sent without a cluster ID.
         if !had_cluster {

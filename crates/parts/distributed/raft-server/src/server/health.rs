@@ -6,7 +6,7 @@ use std::{fs, io, mem};
 
 use anyhow::Result;
 use raft_log::{Index, NodeId};
-use raft_node::driver::HealthMessage;
+use raft_node::internal::HealthMessage;
 
 use super::Server;
 use super::clients::ReplyHandle;
@@ -84,7 +84,7 @@ impl<P: Program> Server<P> {
     }
 
     pub(super) fn send_health(&mut self, to: NodeId, message: HealthMessage) {
-        if self.peers.releases.get(&to).is_some_and(Option::is_some) {
+        if self.peers.releases.contains_key(&to) {
             self.send_extension(to, &Extension::Health(message));
         }
     }

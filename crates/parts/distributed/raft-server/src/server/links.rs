@@ -44,8 +44,6 @@ struct Endpoint {
     next: usize,
     is_resolving: bool,
     resolve_after: Duration,
-    /// Whether the next attempt uses the handshake of older releases.
-    use_legacy_handshake: bool,
 }
 
 #[derive(Debug, Default)]
@@ -226,14 +224,10 @@ impl Links {
             .is_some_and(|link| link.last_received > since)
     }
 
-    /// Records a lost connection. `hung_up` is true if the peer closed it.
-    pub(super) fn record_disconnect(&mut self, node: NodeId, now: Duration, hung_up: bool) {
+    /// Records a lost connection.
+    pub(super) fn record_disconnect(&mut self, node: NodeId, now: Duration) {
         if let Some(link) = self.by_node.get_mut(&node) {
             link.connection = None;
-            // An older peer hangs up on a handshake that it cannot decode. A hangup can have other
-            // causes, so alternate between both versions.
-            let legacy = &mut link.endpoints[link.current].use_legacy_handshake;
-            *legacy = hung_up && !link.handshake_done && !*legacy;
             link.reconnect_after = now + RECONNECT_BACKOFF;
         }
     }
@@ -299,10 +293,7 @@ impl Links {
             cluster_id: local.cluster,
             is_empty: local.is_empty,
         };
-        let hello = match endpoint.use_legacy_handshake {
-            true => Hello::Server(greeting),
-            false => Hello::Introduced(greeting, self.history.clone()),
-        };
+        let hello = Hello::Introduced(greeting, self.history.clone());
         sockets.push(slot, &hello);
         Some(slot)
     }
@@ -392,7 +383,7 @@ mod tests {
         assert_eq!(count_dials(&mut links, after(0)), 1);
         links.set_address(2, &new);
         assert_eq!(count_dials(&mut links, after(1)), 1);
-        links.record_disconnect(2, after(1), false);
+        links.record_disconnect(2, after(1));
         assert_eq!(count_dials(&mut links, after(2)), 2);
         links.set_address(2, &old);
         assert_eq!(count_dials(&mut links, after(3)), 3);

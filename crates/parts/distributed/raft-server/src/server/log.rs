@@ -10,7 +10,7 @@ use raft_log::wal::{Files, Wal};
 use raft_log::{
     Entry, HardState, Index, Membership, Options, PersistentState, Position, Raft, Term,
 };
-use raft_node::driver::Driver;
+use raft_node::internal::Driver;
 
 use super::Settings;
 use super::clients::{PendingRead, ReplyHandle};
@@ -124,7 +124,7 @@ impl Log {
         // Drop the last entry if the total exceeds the requested size. The WAL may return one entry
         // too many, which could overflow the frame.
         if entries.len() > 2 && entries.iter().map(Entry::size).sum::<u64>() > wanted.bytes {
-            entries.pop();
+            entries.truncate(entries.len() - 1);
         }
         let count = u64::try_from(entries.len()).unwrap_or(0);
         let now = self.now();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_log::Membership;
-use raft_node::driver::ChangeError;
+use raft_node::internal::ChangeError;
 
 use super::Server;
 use super::clients::ReplyHandle;

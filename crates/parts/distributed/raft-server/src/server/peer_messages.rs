@@ -6,6 +6,7 @@ use anyhow::Result;
 use raft_log::error::StepError;
 use raft_log::snapshot_files::{FileError, FileMessage};
 use raft_log::{Body, Entry, Message, NodeId};
+use raft_node::internal::Release;
 use serde::Serialize;
 
 use super::Server;
@@ -24,23 +25,14 @@ use crate::store::Store;
 
 impl<P: Program> Server<P> {
     pub(super) fn send(&mut self, to: NodeId, message: Message) -> Result<()> {
-        if let Body::Chunk { of, bytes, .. } = &message.body
-            && !self.may_send_snapshot(to, of.last, bytes)?
+        if let Body::Chunk { of, .. } = &message.body
+            && !self.may_send_snapshot(to, of.last)?
         {
             return Ok(());
         }
-        let Some(offer) = FileMessage::offer(&message) else {
-            self.send_frame(to, &Envelope(message));
-            return Ok(());
-        };
-        match self.peers.has_extensions.get(&to) {
-            Some(true) => self.send_extension(to, &Extension::File(offer)),
-            Some(false) => self.report_once(&format!(
-                "server {to} needs snapshot files, which its release cannot receive: upgrade it"
-            )),
-            // The peer's capabilities are not known yet. The snapshot is offered again once the
-            // peer has answered a heartbeat.
-            None => {}
+        match FileMessage::offer(&message) {
+            Some(offer) => self.send_extension(to, &Extension::File(offer)),
+            None => self.send_frame(to, &Envelope(message)),
         }
         Ok(())
     }
@@ -58,10 +50,9 @@ impl<P: Program> Server<P> {
             return;
         };
         // Announce extensions, the release and the service before the first Raft message. They
-        // cannot accompany the handshake, because earlier releases treat any Raft message as proof
-        // of admission.
+        // cannot accompany the handshake, because a peer takes a message as proof of admission.
         if let Some(connection) = self.sockets.get_mut(slot)
-            && !mem::replace(&mut connection.has_extensions, true)
+            && !mem::replace(&mut connection.has_announced, true)
         {
             self.sockets.push(slot, &Extension::ANNOUNCEMENT);
             self.sockets
@@ -79,16 +70,22 @@ impl<P: Program> Server<P> {
         from: NodeId,
         payload: &[u8],
     ) -> Result<(), ReceiveError> {
+        let Some(release) = self.sockets.get(slot).and_then(|it| it.release) else {
+            self.report_once(&format!(
+                "rejected server {from}, which runs a release older than 0.1.3: upgrade it"
+            ));
+            return Err(ReceiveError::Connection);
+        };
         let Some(payload) = payload.strip_prefix(&Extension::PREFIX) else {
             let Envelope(message) = frame::decode(payload)?;
-            if self.admit_message(slot, from) {
+            if self.admit_message(from, release) {
                 self.handle_raft_message(from, message)?;
             }
             return Ok(());
         };
         match frame::decode(payload)? {
             Extension::Health(message) => self.handle_health(from, message),
-            _ if !self.admit_message(slot, from) => {}
+            _ if !self.admit_message(from, release) => {}
             Extension::File(message) => self.handle_file_message(from, message)?,
             Extension::Read(message) => self.log.driver.receive_read(self.log.now(), from, message),
         }
@@ -117,15 +114,12 @@ impl<P: Program> Server<P> {
     }
 
     /// Records that a peer is alive. Returns whether to process its message.
-    fn admit_message(&mut self, slot: usize, from: NodeId) -> bool {
+    fn admit_message(&mut self, from: NodeId, release: Release) -> bool {
         let peers = &mut self.peers;
         if peers.partitioned.contains(&from) {
             return false;
         }
-        if let Some(connection) = self.sockets.get(slot) {
-            peers.has_extensions.insert(from, connection.has_extensions);
-            peers.releases.insert(from, connection.release);
-        }
+        peers.releases.insert(from, release);
         peers.links.record_message(from, self.started.elapsed());
         if peers.admission.may_bootstrap(true) || peers.admission.was_removed() {
             // Start participating. Receiving a Raft message means that the peer has already

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raft_log::NodeId;
-use raft_node::release::Release;
+use raft_node::internal::Release;
 
 use super::admission::Admission;
 use super::handshake::InboundPeer;
@@ -18,11 +18,8 @@ pub(super) struct Peers {
     pub(super) links: Links,
     /// Servers from which a test has isolated this one.
     pub(super) partitioned: BTreeSet<NodeId>,
-    /// For each server, whether its release supports follower reads and snapshot files.
-    pub(super) has_extensions: BTreeMap<NodeId, bool>,
-    /// The release of each server that this server has heard from. The value is `None` if the
-    /// server is too old to announce its release.
-    pub(super) releases: BTreeMap<NodeId, Option<Release>>,
+    /// The release of each server that this server has heard from.
+    pub(super) releases: BTreeMap<NodeId, Release>,
     /// The earliest time to propose the agreed release again.
     pub(super) propose_release_after: Duration,
     /// The ID of this server's data directory.
@@ -46,7 +43,6 @@ impl Peers {
         Self {
             links,
             partitioned: BTreeSet::new(),
-            has_extensions: BTreeMap::new(),
             releases: BTreeMap::new(),
             propose_release_after: Duration::ZERO,
             dir_id,
@@ -80,9 +76,8 @@ impl Peers {
         &self,
         node: NodeId,
         incarnation: IncarnationId,
-    ) -> impl Iterator<Item = (IncarnationId, &InboundPeer)> {
+    ) -> impl Iterator<Item = &InboundPeer> {
         let all = self.inbound.values();
         all.filter(move |peer| peer.greeting.from == node && peer.incarnation() != incarnation)
-            .map(|peer| (peer.incarnation(), peer))
     }
 }

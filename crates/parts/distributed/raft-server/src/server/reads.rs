@@ -29,9 +29,7 @@ impl<P: Program> Server<P> {
     }
 
     pub(super) fn begin_reads(&mut self) {
-        let has_follower_reads = |leader| self.peers.has_extensions.get(&leader) == Some(&true);
-        let may_ask_leader =
-            self.log.raft().leader().is_some_and(has_follower_reads) && !self.is_installing();
+        let may_ask_leader = self.log.raft().leader().is_some() && !self.is_installing();
         self.log.driver.begin_reads(self.log.now(), may_ask_leader);
     }
 

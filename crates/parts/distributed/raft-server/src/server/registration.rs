@@ -60,14 +60,11 @@ impl<P: Program> Server<P> {
         let registry = self.state.registry();
         let dir_id = registry.identity.folders.get(&node);
         let was_added_again = registry.incarnation(node).is_none();
-        let needs_readmission =
-            peer.history
-                .as_ref()
-                .is_some_and(|history| match history.standing {
-                    DataDirState::Whole => false,
-                    DataDirState::Old => true,
-                    DataDirState::Copy => was_added_again,
-                });
+        let needs_readmission = match peer.history.standing {
+            DataDirState::Whole => false,
+            DataDirState::Old => true,
+            DataDirState::Copy => was_added_again,
+        };
         needs_readmission
             && dir_id.is_none_or(|dir_id| *dir_id == peer.greeting.folder)
             && self.duplicate_address(peer).is_none()

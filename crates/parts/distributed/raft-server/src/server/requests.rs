@@ -12,9 +12,7 @@ use super::resources::Reserve;
 use crate::frame;
 use crate::panics::contain;
 use crate::program::Program;
-use crate::protocol::{
-    Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request, SEQUENCE_ZERO, backup_chunk,
-};
+use crate::protocol::{Command, KEY_MAX, MESSAGE_MAX, Numbered, Reply, Request, backup_chunk};
 use crate::release;
 use crate::service::ServiceId;
 
@@ -80,7 +78,8 @@ impl<P: Program> Server<P> {
                 self.reply(reply_to, Reply::Busy(reason.to_owned()));
             }
             Request::Write { sequence: 0, .. } => {
-                self.reply(reply_to, Reply::Refused(SEQUENCE_ZERO.to_owned()));
+                let reason = "the sequence number is 0: number writes from 1";
+                self.reply(reply_to, Reply::Refused(reason.to_owned()));
             }
             Request::Open => self.enqueue_command(reply_to, &Command::Open),
             Request::Write {

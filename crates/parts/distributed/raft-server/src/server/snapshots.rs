@@ -46,9 +46,6 @@ pub(super) enum Plan {
     Regular,
     /// Shrinks the database, and drops deleted values from the snapshot.
     Reclaim,
-    /// Writes a base snapshot without schemas, for an older follower that does not announce its
-    /// release.
-    Legacy,
 }
 
 /// A thread that writes a base or a delta.
@@ -75,15 +72,12 @@ pub(super) struct Snapshots {
     is_unusable: bool,
     /// The index of the snapshot that was last checked for command deltas, and whether it has any.
     inspected: (Index, bool),
-    wants_legacy: bool,
     /// The size of the values, and its maximum since space was last reclaimed.
     value_bytes: u64,
     peak_bytes: u64,
     /// The last included index of the most recent inline snapshot that this server has started to
     /// receive.
     pub(super) inline_download: Index,
-    /// The index of the latest snapshot taken as `Plan::Legacy`.
-    pub(super) legacy_index: Option<Index>,
     failed_at: Option<Instant>,
     /// The job that is writing the snapshot for the next log compaction.
     next: Option<Job>,
@@ -109,7 +103,7 @@ impl Snapshots {
         let dir = settings.folder.join(data_dir::SNAPSHOTS);
         let (storage, snapshot) = (Files::new(&dir), raft.log().snapshot());
         // The snapshot is unusable if a file is missing, or if it is inline and larger than
-        // followers accept. Earlier releases stored states of any size inline.
+        // followers accept. An old log may hold a state of any size inline.
         let is_unusable = snapshot.id().size > SnapshotWriter::INLINE_MAX
             || !manifest_snapshot_files(snapshot.data())?
                 .iter()
@@ -123,13 +117,11 @@ impl Snapshots {
             is_requested: is_unusable,
             is_unusable,
             inspected: (0, false),
-            wants_legacy: false,
             value_bytes: 0,
             // Estimate the peak size of the values as a quarter of the file size, because redb
             // rounds both its pages and its file up to a power of two.
             peak_bytes: fs::metadata(settings.folder.join(data_dir::DATABASE))?.len() / 4,
             inline_download: 0,
-            legacy_index: None,
             failed_at: None,
             next: None,
             rewrite: None,
@@ -162,10 +154,6 @@ impl Snapshots {
     pub(super) fn request_replacement(&mut self) {
         self.is_requested |= !self.is_unusable;
         self.is_unusable = true;
-    }
-
-    pub(super) fn request_legacy_snapshot(&mut self) {
-        self.wants_legacy = true;
     }
 
     /// Returns whether the current snapshot has deltas in the old format, which holds commands
@@ -223,9 +211,6 @@ impl Snapshots {
         {
             return None;
         }
-        if self.wants_legacy {
-            return Some(Plan::Legacy);
-        }
         // Clear the request flag now, so that a request that arrives later triggers another
         // snapshot.
         let is_due =
@@ -251,7 +236,7 @@ impl Snapshots {
     pub(super) fn reset(&mut self) {
         (self.next, self.rewrite, self.cleaned) = (None, None, None);
         (self.applied_bytes, self.is_unusable) = (0, false);
-        (self.inspected, self.legacy_index) = ((0, false), None);
+        self.inspected = (0, false);
     }
 
     /// Starts a snapshot of `view`, the state after the entry `last`.
@@ -271,10 +256,6 @@ impl Snapshots {
         self.applied_bytes = 0;
         let snapshot = raft.log().snapshot();
         let previous = manifest_snapshot_files(snapshot.data())?;
-        self.legacy_index.take_if(|index| *index == last.index);
-        if plan == Plan::Legacy {
-            (self.wants_legacy, self.legacy_index) = (false, Some(last.index));
-        }
         let view = Arc::new(view);
         let base_view = view.clone();
         let write_base = move |output: &mut dyn Write| base_view.write(output);
@@ -290,7 +271,7 @@ impl Snapshots {
         } else {
             Reserve::Writes
         };
-        let keys = match is_small || self.is_unusable || drops_deleted || plan == Plan::Legacy {
+        let keys = match is_small || self.is_unusable || drops_deleted {
             true => None,
             false => view.keys_changed_after(snapshot.last().index)?,
         };

@@ -40,8 +40,6 @@ pub(super) struct Sockets {
     buffer_bytes: usize,
     /// Whether `accept` ran out of slots or file descriptors and must be retried.
     accept_pending: bool,
-    /// Peers that closed this server's outbound connection.
-    hung_up: BTreeSet<NodeId>,
     /// Slots with data to read.
     readable: BTreeSet<usize>,
     /// Slots to flush.
@@ -62,7 +60,6 @@ impl Sockets {
             clients: 0,
             buffer_bytes: 0,
             accept_pending: false,
-            hung_up: BTreeSet::new(),
             readable: BTreeSet::new(),
             dirty: Vec::new(),
             scratch: vec![0; 64 << 10],
@@ -172,7 +169,7 @@ impl Sockets {
             generation: self.generation,
             last_received: Duration::ZERO,
             buffer_bytes: 0,
-            has_extensions: false,
+            has_announced: false,
             release: None,
             is_of_other_service: false,
             keepalive_after: Duration::ZERO,
@@ -204,11 +201,6 @@ impl Sockets {
         all
     }
 
-    /// Whether the peer closed the last outbound connection cleanly. Clears the flag.
-    pub(super) fn has_hung_up(&mut self, peer: NodeId) -> bool {
-        self.hung_up.remove(&peer)
-    }
-
     /// Reads from the socket and takes the connection's input buffer. Returns `None` if the slot is
     /// empty.
     ///
@@ -230,12 +222,7 @@ impl Sockets {
                 let _gone = stream.flush().is_err();
                 return Err(error);
             }
-            ended => {
-                connection.closing = true;
-                if let (Ok(_), Remote::OutboundPeer(peer)) = (ended, connection.remote) {
-                    self.hung_up.insert(peer);
-                }
-            }
+            _ => connection.closing = true,
         }
         Ok(Some((connection.remote, std::mem::take(&mut stream.input))))
     }

@@ -19,7 +19,6 @@ use super::clock::LogClock;
 use super::snapshots::Plan;
 use super::task::{Task, Worker};
 use crate::program::Program;
-use crate::state_machine::without_schemas;
 use crate::store::{MemberRegistry, Store};
 
 /// Interval between database commits. After a crash, later entries are replayed from the WAL.
@@ -164,7 +163,6 @@ impl<P: Program> State<P> {
         self.last_commit = (Instant::now(), self.store.applied());
         self.start_in_background(work, move |store, _| {
             match snapshot {
-                Some(Plan::Legacy) => without_schemas(|| store.commit())?,
                 Some(Plan::Reclaim) => store.commit_and_shrink()?,
                 _ => store.commit()?,
             }

@@ -1,9 +1,10 @@
 //! Stops a server from another thread.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mio::Waker;
+use parking_lot::Mutex;
 
 /// Stops one server.
 #[derive(Clone, Debug, Default)]
@@ -21,7 +22,7 @@ impl Stopper {
     /// data directory can be reused. The metrics port stays open until the process exits.
     pub fn stop(&self) {
         self.0.is_stopped.store(true, Ordering::SeqCst);
-        if let Some(waker) = &*self.waker() {
+        if let Some(waker) = &*self.0.waker.lock() {
             // Ignore errors, because the server may have stopped already.
             let _gone = waker.wake().is_err();
         }
@@ -32,10 +33,6 @@ impl Stopper {
     }
 
     pub(super) fn set_waker(&self, waker: Arc<Waker>) {
-        *self.waker() = Some(waker);
-    }
-
-    fn waker(&self) -> MutexGuard<'_, Option<Arc<Waker>>> {
-        self.0.waker.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.waker.lock() = Some(waker);
     }
 }

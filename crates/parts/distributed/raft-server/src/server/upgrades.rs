@@ -1,13 +1,11 @@
-//! Withholds commands and snapshots from members that could not read them; see
-//! [`raft_node::release`].
+//! Withholds commands and snapshots from members that could not read them.
 
 use anyhow::Result;
 use raft_log::{NodeId, Position};
-use raft_node::release::{Release, Support};
+use raft_node::internal::{Release, Support};
 
 use super::Server;
 use super::clients::ReplyHandle;
-use super::snapshots::manifest_snapshot_files;
 use crate::program::Program;
 use crate::protocol::{Command, Numbered, Reply, Request};
 use crate::release::{self, RECORD_NODE};
@@ -28,8 +26,7 @@ impl<P: Program> Server<P> {
             .raft()
             .progress()
             .map(|(node, _)| self.peers.releases.get(&node).copied())
-            .filter(|heard| heard.is_some() || !skips_unheard)
-            .map(Option::flatten);
+            .filter(|heard| heard.is_some() || !skips_unheard);
         if let Some(common) = self.release.next_record(agreed, releases) {
             self.peers.propose_release_after = now + self.settings.election_timeout;
             let (node, address) = (RECORD_NODE, &release::to_record(common));
@@ -56,10 +53,11 @@ impl<P: Program> Server<P> {
                 variant.saturating_add(1).min(self.release.variants)
             }),
         };
-        let heard = self.log.raft().progress().filter_map(|(node, _)| {
-            let release = self.peers.releases.get(&node)?;
-            Some((node, release.unwrap_or(release::UNANNOUNCED)))
-        });
+        let heard = self
+            .log
+            .raft()
+            .progress()
+            .filter_map(|(node, _)| Some((node, *self.peers.releases.get(&node)?)));
         match required.support(agreed, heard) {
             Support::Agreed => None,
             Support::Pending => {
@@ -72,15 +70,9 @@ impl<P: Program> Server<P> {
         }
     }
 
-    /// Whether the follower `to` can restore the snapshot that ends at `last` and contains `chunk`.
-    /// If the follower needs another snapshot format, requests a snapshot in that format. Raft
-    /// resends the chunk after each heartbeat.
-    pub(super) fn may_send_snapshot(
-        &mut self,
-        to: NodeId,
-        last: Position,
-        chunk: &[u8],
-    ) -> Result<bool> {
+    /// Whether the follower `to` can restore the snapshot that ends at `last`. If that snapshot has
+    /// deltas of commands, requests another. Raft offers it again after each heartbeat.
+    pub(super) fn may_send_snapshot(&mut self, to: NodeId, last: Position) -> Result<bool> {
         let Some(&release) = self
             .peers
             .releases
@@ -96,26 +88,19 @@ impl<P: Program> Server<P> {
             Some(_) => P::VERSION,
             None => self.state.store.cluster_version(),
         };
-        if release.unwrap_or(release::UNANNOUNCED).version < required {
+        if release.version < required {
             self.report_once(&format!(
                 "server {to} needs a snapshot of version {required}: upgrade it"
             ));
             return Ok(false);
         }
-        let needs_legacy = release.is_none()
-            && self.snapshots.legacy_index != Some(last.index)
-            && (P::STATE_MACHINE.is_some()
-                || manifest_snapshot_files(chunk).is_ok_and(|files| files.len() > 1));
-        if !needs_legacy && !self.snapshots.replace_if_command_deltas(self.log.raft())? {
+        if !self.snapshots.replace_if_command_deltas(self.log.raft())? {
             return Ok(true);
         }
         if last != self.log.raft().log().snapshot().last() {
             self.log.raft_mut().restart_snapshot(to);
         } else if !self.snapshots.is_transferring() && !self.snapshots.is_building() {
-            match needs_legacy {
-                true => self.snapshots.request_legacy_snapshot(),
-                false => self.snapshots.request_snapshot(),
-            }
+            self.snapshots.request_snapshot();
             self.ensure_entry_after_snapshot();
         }
         Ok(false)

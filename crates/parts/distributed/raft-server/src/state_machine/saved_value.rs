@@ -1,32 +1,16 @@
 //! Stores the values of an in-memory state: a little-endian length, then the encoded value.
 
 use std::any::type_name;
-use std::cell::Cell;
 use std::io::{self, ErrorKind, Read, Write};
 use std::slice;
 
-use schema_codec::SchemaError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{decode_with_error_message, encode_checked};
+use super::decode_with_error_message;
 
 /// Set in the length if the value has a schema. Otherwise it is in postcard's format.
 const HAS_SCHEMA: u64 = 1 << 63;
-
-thread_local! {
-    /// Whether values are saved without schemas. This is thread-local because `StateMachine::save`
-    /// has no argument that could pass it on.
-    static OMITS_SCHEMAS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Makes `save` write the format that servers of version 0.1.0 can read.
-pub(crate) fn without_schemas<T>(save: impl FnOnce() -> T) -> T {
-    OMITS_SCHEMAS.set(true);
-    let result = save();
-    OMITS_SCHEMAS.set(false);
-    result
-}
 
 /// Writes a value with its schema, through a copy in memory. Write large collections in chunks.
 ///
@@ -37,14 +21,8 @@ pub fn save_value<T: Serialize + DeserializeOwned>(
     value: &T,
     output: &mut dyn Write,
 ) -> io::Result<()> {
-    let (flag, bytes) = match OMITS_SCHEMAS.get().then(|| encode_checked(value)) {
-        Some(Ok(bytes)) => (0, bytes),
-        _ => (
-            HAS_SCHEMA,
-            schema_codec::to_bytes(slice::from_ref(value)).map_err(io::Error::other)?,
-        ),
-    };
-    output.write_all(&(bytes.len() as u64 | flag).to_le_bytes())?;
+    let bytes = schema_codec::to_bytes(slice::from_ref(value)).map_err(io::Error::other)?;
+    output.write_all(&(bytes.len() as u64 | HAS_SCHEMA).to_le_bytes())?;
     output.write_all(&bytes)
 }
 
@@ -55,24 +33,6 @@ pub fn save_value<T: Serialize + DeserializeOwned>(
 ///
 /// If `input` fails, or the value cannot become a `T` without loss.
 pub fn restore_value<T: Serialize + DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
-    read(input, schema_codec::from_bytes)
-}
-
-/// Like [`restore_value`], but does not detect data loss in a migration, such as when the new type
-/// is a set that merges elements.
-///
-/// # Errors
-///
-/// If `input` fails, or `T` contradicts the stored schema.
-#[deprecated(since = "0.1.0", note = "use `restore_value`, which checks migrations")]
-pub fn load_value<T: DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
-    read(input, schema_codec::from_bytes_unchecked)
-}
-
-fn read<T: DeserializeOwned>(
-    input: &mut dyn Read,
-    decode: fn(&[u8]) -> Result<Vec<T>, SchemaError>,
-) -> io::Result<T> {
     let (mut header, mut bytes) = ([0; 8], Vec::new());
     input.read_exact(&mut header)?;
     let header = u64::from_le_bytes(header);
@@ -80,7 +40,7 @@ fn read<T: DeserializeOwned>(
     if header & HAS_SCHEMA == 0 {
         return decode_with_error_message(&bytes).map_err(io::Error::other);
     }
-    let mut values = decode(&bytes)
+    let mut values = schema_codec::from_bytes(&bytes)
         .map_err(|error| io::Error::other(format!("`{}`: {error}", type_name::<T>())))?;
     values.pop().ok_or_else(|| ErrorKind::InvalidData.into())
 }

@@ -22,7 +22,7 @@ impl<P: Program> Store<P> {
     /// # Errors
     ///
     /// [`StoreError`]. The state cannot be used after it.
-    pub fn run(
+    pub(crate) fn run(
         &mut self,
         entries: &[Entry],
         mut on_result: impl FnMut(Position, Effect),

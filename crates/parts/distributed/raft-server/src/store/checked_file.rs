@@ -9,9 +9,10 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use redb::backends::FileBackend;
 use redb::{Database, StorageBackend};
 use rustix::io::Errno;
@@ -92,12 +93,6 @@ struct CheckedFile {
 }
 
 impl CheckedFile {
-    fn checksums(&self) -> MutexGuard<'_, Vec<u32>> {
-        self.checksums
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Calls `visit` with the stored and the actual checksum of each page. redb's accesses always
     /// start at a page boundary, and only header accesses end in the middle of a page.
     fn for_each_page(
@@ -107,7 +102,7 @@ impl CheckedFile {
         mut visit: impl FnMut(&mut u32, u32),
     ) -> io::Result<()> {
         let first = page_number(offset)?;
-        let mut checksums = self.checksums();
+        let mut checksums = self.checksums.lock();
         let pages = checksums
             .len()
             .max(first + bytes.len().div_ceil(PAGE_BYTES));
@@ -163,7 +158,7 @@ impl StorageBackend for CheckedFile {
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        self.checksums().truncate(page_number(length)?);
+        self.checksums.lock().truncate(page_number(length)?);
         self.file.set_len(length)
     }
 

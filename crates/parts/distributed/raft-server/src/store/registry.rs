@@ -16,16 +16,15 @@ const INCARNATIONS: TableDefinition<'_, u64, (u64, u64)> = TableDefinition::new(
 
 /// The cluster ID and the members' data directory IDs, as replicated on all servers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename = "Roll")]
-pub struct ClusterIdentity {
+pub(crate) struct ClusterIdentity {
     /// The cluster ID; `None` until the first member is registered.
-    pub cluster: Option<ClusterId>,
+    pub(crate) cluster: Option<ClusterId>,
     /// The data directory ID of each registered member.
-    pub folders: BTreeMap<NodeId, DataDirId>,
+    pub(crate) folders: BTreeMap<NodeId, DataDirId>,
 }
 
 /// The cluster's identity, plus each member's latest incarnation and the index that registered it.
-/// The two are stored separately because earlier releases know only the identity.
+/// The two are stored separately because an old database has only the identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MemberRegistry {
     pub(crate) identity: ClusterIdentity,

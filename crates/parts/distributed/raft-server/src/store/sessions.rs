@@ -59,8 +59,8 @@ impl ApplyContext<'_> {
         let Some((last, _, code)) = self.sessions.get(session)?.map(|row| row.value()) else {
             return Ok(Reply::Effect(Effect::Expired));
         };
-        // Reject old sequence numbers, and also 0. An earlier release may have logged a write with
-        // number 0, for which there is no cached result.
+        // Reject old sequence numbers, and also 0. An old log may hold a write with number 0,
+        // for which there is no cached result.
         if sequence < last || sequence == 0 {
             return Ok(Reply::Effect(Effect::Superseded));
         }

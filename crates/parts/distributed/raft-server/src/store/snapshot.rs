@@ -1,8 +1,7 @@
 //! Streams the whole state to and from a snapshot (Raft paper, section 7).
 //!
 //! The format is a sequence of postcard values: apply state, addresses, sessions, values, cluster
-//! identity, incarnations, replies and saved state. Earlier releases write only some of the last
-//! four, and ignore the others.
+//! identity, incarnations, replies and saved state. An old snapshot has only some of the last four.
 //!
 //! A delta is `DELTA_HEADER` and the same sequence, but of the values it has only those that
 //! changed: each as a key, a flag, and the value unless it was removed.
@@ -120,7 +119,8 @@ impl<P: Program> Store<P> {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn snapshot(
+    #[cfg(test)]
+    pub(crate) fn snapshot(
         &mut self,
     ) -> Result<impl FnOnce() -> Result<Vec<u8>, StoreError> + Send + 'static, StoreError> {
         self.commit()?;
@@ -138,7 +138,7 @@ impl<P: Program> Store<P> {
             .agreed
             .map(|agreed| (RECORD_NODE, release::to_record(agreed)));
         Ok(StateView {
-            transaction: self.database().begin_read()?,
+            transaction: self.database.lock().begin_read()?,
             apply_state: self.apply_state,
             addresses: self.addresses.iter().cloned().chain(record).collect(),
             registry: self.registry.clone(),
@@ -151,7 +151,7 @@ impl<P: Program> Store<P> {
     /// # Errors
     ///
     /// [`StoreError`].
-    pub fn restore(&mut self, last: Position, mut bytes: &[u8]) -> Result<(), StoreError> {
+    pub(crate) fn restore(&mut self, last: Position, mut bytes: &[u8]) -> Result<(), StoreError> {
         // Commit first: a malformed snapshot aborts the transaction, which must not discard applied
         // entries.
         self.commit()?;

@@ -31,7 +31,7 @@ pub(crate) struct SnapshotWriter<'a> {
 }
 
 impl<'a> SnapshotWriter<'a> {
-    /// The largest state that is stored inline, where earlier releases can read it.
+    /// The largest state that is stored inline.
     pub(crate) const INLINE_MAX: u64 = 16 << 20;
 
     pub(crate) fn new(storage: &'a mut Files, id: u64, last: Position, inline_max: u64) -> Self {

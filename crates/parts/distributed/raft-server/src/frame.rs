@@ -1,3 +1,0 @@
-//! Frames on a stream: length, checksum and payload.
-
-pub use raft_node::frame::{FrameError, HEADER_BYTES, PAYLOAD_MAX, decode, first, push};
