@@ -1,8 +1,9 @@
 //! Replaces the functions whose results would differ between replicas, for commands only.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::Mutex;
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::{Value, ValueRef};
 use rusqlite::{Connection, Error, Result, Row, params_from_iter};
@@ -78,7 +79,7 @@ pub(crate) fn install(db: &Connection, version: u32, clock: &Clock) -> Result<()
         let plain = plain.clone();
         let clock = clock.clone();
         db.create_scalar_function(name, 0, FunctionFlags::SQLITE_UTF8, move |_| {
-            let now = *clock.lock().unwrap_or_else(PoisonError::into_inner);
+            let now = *clock.lock();
             let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let arguments = [ValueRef::Real(seconds as f64), "unixepoch".into()];
             call(&plain, format, &arguments)
@@ -142,6 +143,6 @@ fn depends_on_host(arguments: &[ValueRef<'_>], times: &[usize]) -> bool {
 fn call(plain: &Plain, name: &str, arguments: &[ValueRef<'_>]) -> Result<Value> {
     let select = format!("SELECT {name}({})", vec!["?"; arguments.len()].join(","));
     let arguments = params_from_iter(arguments);
-    let plain = plain.lock().unwrap_or_else(PoisonError::into_inner);
+    let plain = plain.lock();
     plain.query_row(&select, arguments, |row| row.get(0))
 }

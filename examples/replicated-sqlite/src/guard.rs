@@ -1,8 +1,9 @@
 //! Refuses the statements that would leave the database file or the open transaction, or would see
 //! how this replica stores its pages.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rusqlite::hooks::{self, AuthAction as Action, AuthContext, Authorization};
 use rusqlite::{Connection, Result};
 
@@ -25,7 +26,7 @@ const RANDOM_ROWIDS: &str =
 pub(crate) enum Rules {
     Query,
     Command,
-    /// A command of a group in which a member has not run version 1 yet.
+    /// A command that the log has stored under version 0.
     CommandOfVersion0,
 }
 
@@ -40,7 +41,7 @@ pub(crate) struct Seen {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Guard {
-    seen: Arc<Mutex<Seen>>,
+    pub(crate) seen: Arc<Mutex<Seen>>,
     /// The tables that have the largest rowid, which only version 0 has accepted.
     pub(crate) full_tables: Arc<[String]>,
 }
@@ -70,12 +71,8 @@ impl Guard {
         })
     }
 
-    pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn authorize(&self, rules: Rules, context: &AuthContext<'_>) -> Authorization {
-        let seen = &mut *self.seen();
+        let seen = &mut *self.seen.lock();
         match context.action {
             // The number of the node's records depends on this replica's batches.
             Action::Analyze {
@@ -103,7 +100,7 @@ impl Guard {
 
     pub(crate) fn check_rowid(&self, change: hooks::Action, rowid: i64) {
         if rowid == i64::MAX && change != hooks::Action::SQLITE_DELETE {
-            self.seen().refusal = Some(RANDOM_ROWIDS);
+            self.seen.lock().refusal = Some(RANDOM_ROWIDS);
         }
     }
 }

@@ -8,10 +8,11 @@ mod value;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
+use parking_lot::Mutex;
 use raft_node::{
     Batch, CheckpointRecords, Context, QueryFn, SaveFn, SnapshotReader, SnapshotWriter,
     StateMachine,
@@ -132,7 +133,7 @@ impl Database {
         if self.version.replace(context.version) != Some(context.version) {
             functions::install(&self.writer, context.version, &self.clock)?;
         }
-        *self.clock.lock().unwrap_or_else(PoisonError::into_inner) = context.time;
+        *self.clock.lock() = context.time;
         if context.version == 0 {
             return run(
                 &mut self.writer,
@@ -184,13 +185,9 @@ impl StateMachine for Database {
     type Reply = Outcome;
     type Query = Sql;
     type Answer = Outcome;
-    /// Version 1 has typed parameters, times, and some pragmas.
+    /// Version 1 has typed parameters, times, and some pragmas. A stored log may still have
+    /// commands of version 0, which are replayed by its rules.
     const VERSION: u32 = 1;
-
-    // Version 0 decodes the same commands, so most writes continue during an upgrade.
-    fn required_version(command: &Sql) -> u32 {
-        command.required_version()
-    }
 
     fn frees_space(command: &Sql) -> bool {
         command.only_deletes()

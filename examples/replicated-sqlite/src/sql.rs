@@ -15,8 +15,8 @@ use crate::{functions, value};
 /// A statement ends after this many steps of SQLite, because an endless one would stop the group.
 const STEPS_MAX: i32 = 100_000_000;
 const RESULT_BYTES_MAX: usize = 4 << 20;
-/// Starts a text whose parameters are literals. It is no SQL, so no client of version 0 has sent
-/// it, and no server of version 0 runs it with other values.
+/// Starts a text whose parameters are literals. It is no SQL, so no valid request with text
+/// parameters starts like this.
 const TYPED: &str = "TYPED;";
 
 /// Statements that run as one transaction.
@@ -37,12 +37,7 @@ impl Sql {
     /// Makes the parameters literals of SQL, and lets each `?` take the next one.
     #[must_use]
     pub fn typed(mut self) -> Self {
-        let is_plain_text = |it: &String| value::parse(it) == Value::Text(it.clone());
-        let is_one_statement = self.statements().count() == 1;
-        // Such a request means the same without the mark, and so also runs during an upgrade.
-        let is_unambiguous = self.parameters.is_empty()
-            || is_one_statement && self.parameters.iter().all(is_plain_text);
-        if !is_unambiguous && !self.is_typed() {
+        if !self.is_typed() {
             self.text.insert_str(0, TYPED);
         }
         self
@@ -66,12 +61,6 @@ impl Sql {
     fn verbs(&self) -> impl Iterator<Item = &str> {
         self.statements()
             .filter_map(|it| it.split_whitespace().next())
-    }
-
-    /// Version 0 has no typed parameters, and its `ANALYZE` counts the node's own records.
-    pub(crate) fn required_version(&self) -> u32 {
-        let analyzes = self.verbs().any(|it| it.eq_ignore_ascii_case("ANALYZE"));
-        u32::from(self.is_typed() || analyzes)
     }
 
     /// Whether all statements start with `DELETE` or `DROP`. A comment, or a semicolon in a string,
@@ -119,7 +108,7 @@ pub(crate) fn run(
     db.authorizer(None::<fn(AuthContext<'_>) -> Authorization>)?;
     db.update_hook(None::<fn(Action, &str, &str, i64)>)?;
     db.progress_handler(0, None::<fn() -> bool>)?;
-    let seen = guard.seen();
+    let seen = guard.seen.lock();
     if seen.has_changed_schema && rules != Rules::Query {
         // Plans depend on the cached schema and statistics, which must be those that a restarted
         // replica would read.
@@ -197,7 +186,7 @@ fn run_statements(
             }
             result.push(row);
         }
-        guard.seen().is_dropping = false;
+        guard.seen.lock().is_dropping = false;
     }
     if sql.is_typed() && used_parameters < sql.parameters.len() {
         let given = sql.parameters.len();

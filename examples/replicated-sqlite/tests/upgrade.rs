@@ -1,4 +1,4 @@
-//! Databases and clients of version 0, and databases that were never replicated.
+//! Logs and databases of version 0, and databases that were never replicated.
 
 use std::io;
 use std::sync::Arc;
@@ -93,9 +93,6 @@ async fn parameters_stay_text_unless_the_client_asks_for_types() {
         text: "SELECT ?; SELECT ?".to_owned(),
         parameters: vec!["7".to_owned(), "NULL".to_owned()],
     };
-    assert_eq!(Database::required_version(&untyped), 0);
-    assert_eq!(Database::required_version(&untyped.clone().typed()), 1);
-    assert_eq!(Database::required_version(&sql("SELECT 1;analyze")), 1);
     for (request, rows) in [
         (untyped.clone(), [["'7'"], ["'7'"]]),
         (untyped.typed(), [["7"], ["NULL"]]),
@@ -114,8 +111,9 @@ fn schema_and_rowid_that_only_version_0_accepted_can_be_read_and_removed() {
     cluster.request(1, |host, token| host.create_group(token, 1, &members, None));
     let create = "CREATE TABLE u (a CHECK (random(a)))";
     let fill = "CREATE TABLE t (a); INSERT INTO t (rowid, a) VALUES (9223372036854775807, 'last')";
-    execute(cluster, create).unwrap();
-    execute(cluster, fill).unwrap();
+    for text in [create, fill] {
+        call(cluster, Request::propose::<Outdated>(&sql(text)).unwrap()).unwrap();
+    }
     assert!(execute(cluster, "ANALYZE").unwrap_err().contains("version"));
 
     cluster.node(3).application.0 = Some(TempDir::new().unwrap());
