@@ -53,7 +53,6 @@ pub enum Manager {
 
 /// How pages are assigned to their initial managers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename = "Spread")]
 pub enum Placement {
     /// Assigns managers by a hash of the page's number.
     Hashed,

@@ -4,7 +4,6 @@
 #![warn(clippy::missing_errors_doc)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod compat;
 mod config;
 mod error;
 #[cfg(feature = "linux")]
@@ -12,12 +11,10 @@ pub mod linux;
 #[cfg(feature = "mutation")]
 mod mutation;
 pub mod protocol;
-pub mod release;
+mod release;
 mod rules;
 mod types;
 
-pub use chandy_lamport;
-pub use compat::root::*;
 pub use config::{Config, Manager, Placement};
 pub use error::{ConfigError, ProtocolError};
 #[cfg(feature = "mutation")]
@@ -25,3 +22,11 @@ pub use mutation::Mutation;
 pub use protocol::message::Message;
 pub use protocol::node::{Memory, Node, PageStatus};
 pub use types::{Access, NodeId, NodeSet, PageId, Time};
+
+/// The parts of the feature `linux` that do no I/O, for this crate's tests. They carry no promise,
+/// and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::protocol::snapshot::{SavedPage, SnapshotAction, SnapshotChannels, assemble};
+    pub use crate::release::{Change, Merge, ReleaseMessage, ReleaseNode};
+}

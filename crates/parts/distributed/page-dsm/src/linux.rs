@@ -17,7 +17,6 @@ mod statistics;
 mod store;
 mod view;
 
-pub use crate::compat::linux::*;
 pub use links::{JoinError, Peers};
 pub use options::{Faults, Loss, OnLoss, Options};
 pub use region::{Region, RegionError};

@@ -1,4 +1,4 @@
-//! The messages and snapshots of the sequential consistency protocol that [`Node`](crate::Node)
+//! The messages of the sequential consistency protocol that [`Node`](crate::Node)
 //! implements.
 //!
 //! It is a write-invalidate protocol after Li and Hudak: a page has one writer or many readers, and
@@ -11,7 +11,6 @@ pub(crate) mod message;
 pub(crate) mod node;
 mod recovery;
 mod replication;
-mod snapshot;
+pub(crate) mod snapshot;
 
 pub use message::{Body, Grant, Report};
-pub use snapshot::{SavedPage, SnapshotAction, SnapshotChannels, assemble};

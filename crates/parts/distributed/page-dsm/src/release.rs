@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use crate::protocol::SavedPage;
+use crate::protocol::snapshot::SavedPage;
 use crate::{Access, Config, ConfigError, Memory, NodeId, NodeSet, PageId, ProtocolError};
 
 /// A word of a page that changed.

@@ -1,6 +1,5 @@
 //! All integration tests in one program, which is linked once.
 
-mod compat;
 mod exhaustive;
 mod invalid_messages;
 mod joining;

@@ -1,7 +1,7 @@
 //! Tests that invalid messages are rejected with the right error and leave the node unchanged.
 
+use page_dsm::internal::{Change, Merge, ReleaseMessage, ReleaseNode};
 use page_dsm::protocol::{Body, Grant, Report};
-use page_dsm::release::{Change, Merge, ReleaseMessage, ReleaseNode};
 use page_dsm::{
     Access, Config, ConfigError, Memory, Message, Node, NodeId, NodeSet, PageId, ProtocolError,
 };

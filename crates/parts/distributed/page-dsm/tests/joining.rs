@@ -7,7 +7,7 @@ use std::{fs, iter, thread};
 
 use page_dsm::linux::{JoinError, Options, Peers, Region};
 
-/// The greetings of two nodes with 4 pages in release 0.1.2, with the feature `mutation`.
+/// The greetings of two nodes with 4 pages in release 0.1.3, with the feature `mutation`.
 const HELLOS: [&[u8]; 2] = [
     b"\x1b\0\0\0pagedsm2\0\x02\x04\0\0\xd0\x86\x03\x01\0\x02\0\0\x01\0\x01\0\x01\0",
     b"\x1b\0\0\0pagedsm2\x01\x02\x04\0\0\xd0\x86\x03\x01\0\x02\0\0\x01\0\x01\0\x01\0",
@@ -74,12 +74,15 @@ fn node_of_another_cluster_that_connects_is_ignored() {
 }
 
 /// Starts node 1, and sends each of `answers` on one of its connections to node 0. Then replaces
-/// the file `nodes` in the snapshot directory, which is all that release 0.1.2 does there.
-fn answer(answers: &[&[u8]]) {
+/// the file `nodes` in the snapshot directory, as node 0 does once it has seen all probes.
+fn answer(answers: &[&[u8]], writes_run: bool, check: fn(Result<(), JoinError>)) {
     let directory = tempfile::tempdir().unwrap();
     let [old, new] = ["nodes", "0.unfinished"].map(|name| directory.path().join(name));
     fs::write(&old, "2\n").unwrap();
     fs::write(&new, "2\n").unwrap();
+    if writes_run {
+        fs::write(directory.path().join("run"), "7\n").unwrap();
+    }
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let addresses = vec![listener.local_addr().unwrap(), ([127, 0, 0, 1], 0).into()];
@@ -98,19 +101,23 @@ fn answer(answers: &[&[u8]]) {
     fs::rename(new, old).unwrap();
     match node.join().unwrap() {
         Err(JoinError::Memory(error)) => test_support::skip("userfaultfd", error),
-        result => result.unwrap(),
+        result => check(result),
     }
 }
 
 #[test]
-fn snapshot_directory_may_be_shared_with_a_released_node() {
-    answer(&[HELLOS[0]]);
+fn node_0_that_writes_no_run_id_is_refused() {
+    answer(&[HELLOS[0]], false, |result| match result {
+        Err(JoinError::Snapshot(error)) => assert!(error.to_string().contains("older than 0.1.3")),
+        result => panic!("{result:?}"),
+    });
 }
 
 #[test]
 fn strangers_at_the_address_of_a_node_are_dialed_again() {
     let other_cluster = with_other_options(HELLOS[0]);
-    answer(&[b"", b"HTTP/1.1 400\r\n\r\n", &other_cluster, HELLOS[0]]);
+    let answers = [b"", &b"HTTP/1.1 400\r\n\r\n"[..], &other_cluster, HELLOS[0]];
+    answer(&answers, true, Result::unwrap);
 }
 
 /// Node 1 of 4 sees a node restart that it has dialed, and one that it has accepted.

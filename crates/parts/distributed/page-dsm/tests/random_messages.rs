@@ -1,7 +1,7 @@
 //! Random messages must not make a node panic or address an invalid peer.
 
-use page_dsm::protocol::{Body, Grant, Report, SavedPage};
-use page_dsm::release::{Change, ReleaseMessage, ReleaseNode};
+use page_dsm::internal::{Change, ReleaseMessage, ReleaseNode, SavedPage};
+use page_dsm::protocol::{Body, Grant, Report};
 use page_dsm::{Access, Config, Manager, Message, Node, NodeId, NodeSet, PageId, Placement};
 
 use crate::world::{Random, TestMemory};

@@ -410,7 +410,7 @@ fn join_with_wrong_node_count_fails_and_keeps_snapshots() {
         region.leave().unwrap();
     });
     let is_numbered = || directory.path().join("kept/nodes").exists();
-    // Test each possible state of the `nodes` file: intact, missing (as in older releases), and
+    // Test each possible state of the `nodes` file: intact, missing (as in an old directory), and
     // empty or zeroed (as after a power failure).
     for left in [None, Some(None), Some(Some("")), Some(Some("\0\0"))] {
         if let Some(left) = left.filter(|_| is_numbered()) {

@@ -13,7 +13,8 @@ use super::partition::may_continue;
 use super::region::RegionError;
 use super::service::Service;
 use super::statistics::add_to_counter;
-use crate::protocol::{Body, SnapshotAction};
+use crate::protocol::Body;
+use crate::protocol::snapshot::SnapshotAction;
 use crate::release::ReleaseMessage;
 use crate::{Message, NodeId, NodeSet, ProtocolError};
 

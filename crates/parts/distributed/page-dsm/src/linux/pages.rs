@@ -12,7 +12,7 @@ use super::peer_memory::PeerMemory;
 use super::region::Shared;
 use super::statistics::{AccessEvent, add_to_counter};
 use super::view::PAGE_SIZE;
-use crate::protocol::SavedPage;
+use crate::protocol::snapshot::SavedPage;
 use crate::release::{Change, Merge};
 use crate::{Access, Memory, NodeId, PageId};
 

@@ -16,7 +16,7 @@ use super::pages::{Pages, now};
 use super::region::{RegionError, Shared};
 use super::statistics::{AccessEvent, add_to_counter};
 use super::view::FAULTS_MAX;
-use crate::protocol::{SavedPage, SnapshotChannels};
+use crate::protocol::snapshot::{SavedPage, SnapshotChannels};
 use crate::release::ReleaseNode;
 use crate::{Access, Node, NodeId, NodeSet, PageId, ProtocolError, Time};
 

@@ -3,6 +3,9 @@
 //! The handler takes locks and allocates, so it is not async-signal-safe. That is acceptable
 //! because it does so only when a thread faults on the shared region. Neither the handler's locks
 //! nor the allocator live in that region, so the thread cannot have been interrupted inside them.
+//! The locks are the standard library's, because `parking_lot` shares its wait queues with all
+//! locks of the program, and those may live in the region.
+//!
 //! Any other SIGBUS is forwarded to the previously installed handler.
 
 #![expect(

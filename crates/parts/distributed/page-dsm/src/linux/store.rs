@@ -4,8 +4,7 @@
 //! on all earlier snapshots.
 //!
 //! A file has the magic text, the pages, the checksum of the node's previous file, the ID of the
-//! run, and its own checksum. Releases up to 0.1.2 omit the previous checksum and the run's ID, and
-//! ignore them.
+//! run, and its own checksum. A file without the previous checksum and the run's ID is read too.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,7 +20,7 @@ use rustix::io::Errno;
 use serde_bytes::ByteBuf;
 use twox_hash::XxHash3_64;
 
-use crate::protocol::{SavedPage, assemble};
+use crate::protocol::snapshot::{SavedPage, assemble};
 
 const MAGIC: &[u8] = b"page-dsm snapshot 1\n";
 /// The name of the file that records how many nodes wrote the snapshots.
@@ -107,8 +106,7 @@ pub(super) fn latest_complete(directory: &Path, nodes: u8) -> io::Result<u64> {
     let nodes_with_files = parts.iter().map(|&(_, node)| u32::from(node) + 1).max();
     let nodes_with_files = nodes_with_files.unwrap_or(0);
     let stored_nodes = match fs::read_to_string(directory.join(NODES)) {
-        // Older releases did not sync this file, so a power failure may have left it empty or
-        // zeroed.
+        // In an old directory, a power failure may have left this file empty or zeroed.
         Ok(text) if text.trim_matches(['\0', '\n']).is_empty() => nodes_with_files,
         Ok(text) => text.trim().parse().map_err(|_| {
             let path = directory.join(NODES);
@@ -117,7 +115,7 @@ pub(super) fn latest_complete(directory: &Path, nodes: u8) -> io::Result<u64> {
                 path.display()
             ))
         })?,
-        // Older releases did not write this file, so infer the node count from the snapshot files.
+        // An old directory lacks this file, so infer the node count from the snapshot files.
         Err(error) if error.kind() == io::ErrorKind::NotFound => nodes_with_files,
         Err(error) => return Err(error),
     };
@@ -161,8 +159,7 @@ fn parts(directory: &Path) -> io::Result<BTreeSet<(u64, u8)>> {
 ///
 /// The greetings do not identify the directory, so the nodes use files to check that they share it.
 /// Once connected, each node creates a probe file. It waits until it sees all probes, then replaces
-/// the file `nodes`, and deletes its probe. A replaced `nodes` therefore ends the wait too. This
-/// also admits nodes of older releases, which create no probe and replace `nodes` at once.
+/// the file `nodes`, and deletes its probe. A replaced `nodes` therefore ends the wait too.
 pub(super) struct Joining<'a> {
     directory: &'a Path,
     /// The file `nodes`. It stays open, so that its replacement cannot get the same inode.
@@ -207,8 +204,12 @@ impl<'a> Joining<'a> {
         let removed = fs::remove_file(probe);
         resumed.and(removed)?;
         match fs::read(self.directory.join(RUN)) {
-            // Node 0 of an older release does not write this file.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                Err(io::Error::other(format!(
+                    "node 0 has not written {}: upgrade it if its page-dsm is older than 0.1.3",
+                    self.directory.join(RUN).display()
+                )))
+            }
             contents => Ok(XxHash3_64::oneshot(&contents?)),
         }
     }

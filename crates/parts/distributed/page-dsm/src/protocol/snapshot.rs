@@ -16,7 +16,6 @@ use crate::{Access, NodeId, PageId};
 
 /// A page in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename = "Saved")]
 pub struct SavedPage<P> {
     /// The ID of the saved page.
     pub page: PageId,
@@ -43,7 +42,8 @@ pub fn assemble<P>(
 impl<P> Node<P> {
     /// Returns the pages that this node contributes to a snapshot. Pages that have not changed
     /// since the previous snapshot are omitted.
-    pub fn state(&mut self, memory: &mut impl Memory<Page = P>) -> Vec<SavedPage<P>> {
+    #[cfg_attr(not(feature = "linux"), expect(dead_code))]
+    pub(crate) fn state(&mut self, memory: &mut impl Memory<Page = P>) -> Vec<SavedPage<P>> {
         let (me, is_replicated) = (self.me, self.is_replicated());
         let mut changed: Vec<PageId> = (0..)
             .map(PageId)
@@ -115,7 +115,7 @@ pub enum SnapshotAction<P> {
     Receive(NodeId, Message<P>),
     /// Send this message or marker to the given peer.
     Send(NodeId, Envelope<Message<P>>),
-    /// Call [`Node::state`] now.
+    /// Call `Node::state` now.
     TakeState(SnapshotId),
     /// Add this page to the snapshot, because it was in transit to this node.
     Add(SnapshotId, SavedPage<P>),
