@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use crate::read_error::{ReadError, ReadProblem};
 
 /// The maximum nesting depth of collections and tags.
-pub const DEPTH_MAX: usize = 32;
+const DEPTH_MAX: usize = 32;
 
 /// A value with its position and source text.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -163,7 +163,7 @@ impl<I, O> Recorder<I, O> {
     }
 
     /// The input of the open operation of `process`.
-    pub fn waiting(&self, process: u64) -> Option<&I> {
+    pub(crate) fn waiting(&self, process: u64) -> Option<&I> {
         let operation = self.operations[*self.open.get(&process)?].as_ref();
         operation.map(|operation| &operation.input)
     }

@@ -29,9 +29,9 @@ pub(crate) struct Jit {
 
 /// A model state and the set of open operations already linearized.
 #[derive(Clone, Debug)]
-pub(crate) struct Configuration {
-    pub(crate) state: StateId,
-    pub(crate) linearized: Slots,
+struct Configuration {
+    state: StateId,
+    linearized: Slots,
     /// The tail of this configuration's linearization in [`Jit::trace`].
     last: Option<usize>,
 }
@@ -53,33 +53,17 @@ struct Expansion {
 
 impl Jit {
     pub(crate) fn new<M: Model>(space: &mut StateSpace<'_, M>) -> Self {
-        let state = space.initial();
-        Self::from_states(space, [(state, Vec::new())])
-    }
-
-    /// Creates a search that may start from any of `states`. Each state comes with the entries that
-    /// are already linearized in it.
-    ///
-    /// Those entries must be pending, and must be invoked before all other entries.
-    pub(crate) fn from_states<M: Model>(
-        space: &StateSpace<'_, M>,
-        states: impl IntoIterator<Item = (StateId, Vec<usize>)>,
-    ) -> Self {
-        let configurations = states.into_iter().map(|(state, linearized)| {
-            let mut slots = Slots::default();
-            linearized.into_iter().for_each(|op| slots.insert(op));
-            Configuration {
-                state,
-                linearized: slots,
-                last: None,
-            }
-        });
+        let start = Configuration {
+            state: space.initial(),
+            linearized: Slots::default(),
+            last: None,
+        };
         Self {
             events: sorted_events(&space.entries),
             position: 0,
             slots: Vec::new(),
             slot_of: vec![0; space.entries.len()],
-            configurations: configurations.collect(),
+            configurations: vec![start],
             expansion: None,
             trace: Vec::new(),
         }
@@ -111,18 +95,6 @@ impl Jit {
             .first()
             .and_then(|configuration| configuration.last);
         Some(SearchResult::Yes(self.order(last)))
-    }
-
-    /// The possible final states, each with the pending entries linearized in it.
-    pub(crate) fn ends(&self) -> impl Iterator<Item = (StateId, Vec<usize>)> {
-        self.configurations.iter().map(|configuration| {
-            let open = self.slots.iter().enumerate();
-            let linearized = open.filter(|(slot, _)| configuration.linearized.contains(*slot));
-            (
-                configuration.state,
-                linearized.filter_map(|(_, op)| *op).collect(),
-            )
-        })
     }
 
     fn open(&mut self, op: usize) {

@@ -15,7 +15,6 @@ mod jepsen_log;
 mod jit;
 mod key_value;
 mod model;
-mod online;
 mod order;
 mod race;
 mod read_error;
@@ -35,12 +34,10 @@ mod zones;
 
 pub use check::{Engines, check, check_with, decide};
 pub use cycle::{Because, Link, cycle_in_words};
-pub use edn::DEPTH_MAX;
 pub use form::{Form, form};
 pub use history::{EventError, History, Operation, Recorder, Response, ReturnsBeforeInvoked};
 pub use key_value::{KeyValue, KeyValueInput, KeyValueOutput, KeyValueRequest};
 pub use model::{Joined, Model, Shortcut};
-pub use online::{Online, OnlineError, OnlineLimits};
 pub use read_error::{ReadError, ReadProblem};
 pub use register::{Register, RegisterInput, RegisterOutput};
 pub use text_history::{
@@ -49,7 +46,6 @@ pub use text_history::{
     text_register_history,
 };
 pub use timeline::timeline;
-pub use unique::unique_writes;
 pub use verdict::{Budget, Counterexample, Outcome, Reason, Witness};
 pub use verify::{WitnessError, verify};
 pub use versioned::{Versioned, VersionedRegister};

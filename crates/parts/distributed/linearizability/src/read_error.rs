@@ -23,7 +23,7 @@ pub enum ReadProblem {
     /// An integer does not fit 64 bits.
     #[error("the integer does not fit 64 bits")]
     IntegerTooLarge,
-    /// Vectors and maps are nested more deeply than [`DEPTH_MAX`](crate::DEPTH_MAX).
+    /// Vectors and maps are nested more than 32 levels deep.
     #[error("nested too deeply")]
     TooDeep,
     /// The event cannot follow those before it.

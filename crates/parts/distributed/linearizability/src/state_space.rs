@@ -114,7 +114,7 @@ impl<'a, M: Model> StateSpace<'a, M> {
         self.intern(initial)
     }
 
-    pub(crate) fn intern(&mut self, state: M::State) -> StateId {
+    fn intern(&mut self, state: M::State) -> StateId {
         if let Some(&id) = self.ids.get(&state) {
             return id;
         }
@@ -122,10 +122,6 @@ impl<'a, M: Model> StateSpace<'a, M> {
         self.states.push(Rc::clone(&state));
         self.ids.insert(state, self.states.len() - 1);
         self.states.len() - 1
-    }
-
-    pub(crate) fn state(&self, id: StateId) -> &M::State {
-        &self.states[id]
     }
 
     /// Whether `op` is read-only.

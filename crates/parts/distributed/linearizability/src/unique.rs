@@ -11,22 +11,15 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 
 use crate::failed_cas::{FailedCas, insert};
 use crate::zones::{Run, order_runs};
-use crate::{History, Operation, RegisterInput, RegisterOutput, Shortcut, Witness};
+use crate::{Operation, RegisterInput, RegisterOutput, Shortcut, Witness};
 
 type RegisterOp<'a, V> = Operation<&'a RegisterInput<V>, &'a RegisterOutput<V>>;
 
-/// Decides the history of an initially empty register in O(n log n), if no value is written twice.
+/// Decides the history of a register that starts with `initial` in O(n log n), if no value is
+/// written twice.
 ///
 /// Reads and writes are always decided, and compare-and-sets nearly always.
 /// [`Register`](crate::Register) uses this shortcut automatically.
-pub fn unique_writes<V: Eq + Hash>(
-    history: &History<RegisterInput<V>, RegisterOutput<V>>,
-) -> Shortcut {
-    let operations: Vec<_> = history.operations().iter().map(Operation::as_ref).collect();
-    unique_writes_after(None, &operations)
-}
-
-/// Like [`unique_writes`], for a register that starts with `initial`.
 pub(crate) fn unique_writes_after<'a, V: Eq + Hash>(
     initial: Option<&'a V>,
     operations: &'a [RegisterOp<'a, V>],

@@ -2,7 +2,6 @@
 
 mod brute_force;
 mod cycle;
-mod online;
 mod published_histories;
 mod timeline;
 mod unique_writes;

@@ -3,7 +3,7 @@
 use linearizability::{
     Budget, Engines, History, KeyValue, KeyValueHistory, KeyValueInput, KeyValueOutput,
     KeyValueRequest, Model, Operation, Outcome, Recorder, Register, RegisterInput, RegisterOutput,
-    Response, Shortcut, check, check_with, unique_writes, verify,
+    Response, Shortcut, check, check_with, verify,
 };
 use proptest::prelude::*;
 
@@ -217,5 +217,6 @@ fn unique_writes_check_is_not_applicable_if_a_value_is_written_twice() {
         response: None,
     };
     let history = History::new(vec![write.clone(), write]).unwrap();
-    assert_eq!(unique_writes(&history), Shortcut::NotApplicable);
+    let part = Vec::from_iter(history.operations().iter().map(Operation::as_ref));
+    assert_eq!(Register::default().shortcut(&part), Shortcut::NotApplicable);
 }
