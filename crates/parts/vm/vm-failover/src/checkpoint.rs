@@ -19,7 +19,6 @@ pub(crate) struct Checkpoint {
     /// The guest's position in the replay log at this checkpoint.
     pub(crate) log: Progress,
     /// The primary has released all output up to this log event.
-    #[serde(rename = "left")]
     pub(crate) released_up_to: u64,
     /// The saved state of the vCPUs and devices.
     pub(crate) state: ByteBuf,

@@ -7,7 +7,7 @@ use std::hash::{Hash, Hasher};
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use durable_files::{parent_dir, sync_parent};
@@ -17,6 +17,7 @@ use machine::devices::disk_image::{Access, BLOCK, Disk, DiskImage, Format, SECTO
 use machine::devices::virtio::{Backed, Backend};
 use machine::devices::{PlugError, Section, StateError, VirtioSlot};
 use machine::kernel::Ram;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 use twox_hash::XxHash3_64;
@@ -68,7 +69,7 @@ impl ReplicatedDisk {
             file.display()
         );
         let disk = Self::new(image, file)?;
-        disk.lock().is_primary = true;
+        disk.0.lock().is_primary = true;
         Ok(disk)
     }
 
@@ -81,7 +82,7 @@ impl ReplicatedDisk {
             "{} is larger than 512 MiB, the limit in a cluster, where copies of the guest contain everything written to the disk",
             file.display()
         );
-        let mut state = disk.lock();
+        let mut state = disk.0.lock();
         state.is_primary = false;
         state.original = Some(UndoLog::new(parent_dir(file))?);
         drop(state);
@@ -90,7 +91,7 @@ impl ReplicatedDisk {
 
     /// Undoes all writes of the guest.
     pub(crate) fn reset_to_start(&self) -> Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let State {
             image, original, ..
         } = &mut *state;
@@ -113,7 +114,7 @@ impl ReplicatedDisk {
     /// Returns the current content of every block written since the disk was in its original state.
     pub(crate) fn changes_from_original(&self) -> Vec<Pages> {
         let mut written = PageSet::new(self.layout().0);
-        if let Some(original) = &self.lock().original {
+        if let Some(original) = &self.0.lock().original {
             for block in original.modified_blocks() {
                 written.insert(block);
             }
@@ -149,7 +150,7 @@ impl ReplicatedDisk {
     /// Fails if the image file has had an I/O error. After such an error, this host cannot keep
     /// running the guest.
     pub(crate) fn check_io_error(&self) -> Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         match state.failure.take() {
             Some(error) => Err(error).with_context(|| format!("{}", state.file.display())),
             None => Ok(()),
@@ -159,7 +160,7 @@ impl ReplicatedDisk {
     /// Makes this copy the primary's disk. The file is synced now, and whenever the guest flushes
     /// from now on.
     pub(crate) fn promote(&self) -> Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.is_primary = true;
         let flushed = state.image.flush();
         flushed.with_context(|| format!("{}", state.file.display()))
@@ -168,20 +169,16 @@ impl ReplicatedDisk {
     /// Starts to record written blocks.
     pub(crate) fn start_dirty_log(&self) {
         let blocks = self.layout().0;
-        self.lock().dirty_blocks = Some(PageSet::new(blocks));
+        self.0.lock().dirty_blocks = Some(PageSet::new(blocks));
     }
 
     /// Returns the blocks written since the last call.
     pub(crate) fn take_dirty_blocks(&self) -> PageSet {
         let mut dirty = PageSet::new(self.layout().0);
-        if let Some(dirty_blocks) = &mut self.lock().dirty_blocks {
+        if let Some(dirty_blocks) = &mut self.0.lock().dirty_blocks {
             std::mem::swap(dirty_blocks, &mut dirty);
         }
         dirty
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -191,7 +188,7 @@ impl PageStore for ReplicatedDisk {
     }
 
     fn read_pages(&self, first: u64, into: &mut [u8]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let length = bytes_within_disk(&state.image, first, into.len());
         let read = state
             .image
@@ -200,7 +197,7 @@ impl PageStore for ReplicatedDisk {
     }
 
     fn write_pages(&self, first: u64, from: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let length = bytes_within_disk(&state.image, first, from.len());
         state.save_to_undo_log(first * SECTORS_PER_BLOCK, length);
         let written = state
@@ -269,24 +266,24 @@ impl State {
 
 impl Disk for ReplicatedDisk {
     fn sectors(&self) -> u64 {
-        self.lock().image.sectors()
+        self.0.lock().image.sectors()
     }
 
     fn read(&mut self, sector: u64, into: &mut [u8]) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let read = state.image.read(sector, into);
         state.hide_host_error(read)
     }
 
     fn write(&mut self, sector: u64, from: &[u8]) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.record_write(sector, from.len(), XxHash3_64::oneshot(from));
         let written = state.image.write(sector, from);
         state.hide_host_error(written)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.lock().flush_if_due();
+        self.0.lock().flush_if_due();
         Ok(())
     }
 
@@ -297,7 +294,7 @@ impl Disk for ReplicatedDisk {
     }
 
     fn write_zeroes(&mut self, sector: u64, count: u64, may_unmap: bool) -> io::Result<()> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let bytes = usize::try_from(count).map_err(io::Error::other)? * SECTOR;
         state.record_write(sector, bytes, count);
         let zeroed = state.image.write_zeroes(sector, count, may_unmap);
@@ -307,7 +304,7 @@ impl Disk for ReplicatedDisk {
 
 impl Backend<VirtioBlk> for ReplicatedDisk {
     fn save(&mut self, device: &VirtioBlk) -> Result<Section, StateError> {
-        let written = self.lock().write_hash;
+        let written = self.0.lock().write_hash;
         let saved = Saved {
             device: device.state(),
             written,
@@ -324,7 +321,7 @@ impl Backend<VirtioBlk> for ReplicatedDisk {
                 "the disk differs from the other host's copy",
             ));
         }
-        self.lock().write_hash = saved.written;
+        self.0.lock().write_hash = saved.written;
         Ok(())
     }
 }
@@ -382,7 +379,7 @@ impl IncomingDisk {
         let context = || self.file.display().to_string();
         self.copy.check_io_error()?;
         // Sync before the rename, so that a crash leaves either the old file or the complete copy.
-        self.copy.lock().image.flush().with_context(context)?;
+        self.copy.0.lock().image.flush().with_context(context)?;
         self.temporary.persist(&self.file).with_context(context)?;
         sync_parent(&self.file).with_context(context)
     }

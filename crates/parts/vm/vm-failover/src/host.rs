@@ -13,9 +13,10 @@ mod primary;
 
 use std::error::Error;
 use std::fmt;
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
@@ -28,7 +29,7 @@ use crate::guest::{Guest, Loaded};
 use crate::network::Cable;
 use backup::BackupHost;
 use gate::OutputGate;
-use join_requests::JoinRequests;
+use join_requests::accept_backups;
 use member::Member;
 use primary::PrimaryHost;
 
@@ -203,11 +204,11 @@ impl Host {
     }
 
     /// Accepts connections from hosts that want to join.
-    fn listen(&self, address: &str) -> Result<JoinRequests> {
+    fn listen(&self, address: &str) -> Result<Receiver<TcpStream>> {
         let context = || format!("cannot listen at {address}");
         let listener = TcpListener::bind(address).with_context(context)?;
         self.report(Event::Listens(listener.local_addr()?.to_string()));
-        Ok(JoinRequests::new(listener))
+        Ok(accept_backups(self, listener))
     }
 }
 

@@ -4,7 +4,6 @@
 
 mod arbiter;
 mod checkpoint;
-mod compat;
 mod disk;
 mod event;
 mod guest;

@@ -50,7 +50,6 @@ pub(crate) struct LogPart {
     /// The length of the log and the position of the VM, both as of the end of this segment.
     pub(crate) log: Progress,
     /// The primary has released all output up to this log event.
-    #[serde(rename = "left")]
     pub(crate) released_up_to: u64,
 }
 

@@ -4,12 +4,13 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use machine::network::Wire;
+use parking_lot::{Condvar, Mutex};
 
 /// Received frames, and when they arrived.
 #[derive(Debug, Default)]
@@ -80,7 +81,7 @@ impl Cable {
             // Retry after errors: the hub may be restarting.
             match self.socket.recv(&mut frame) {
                 Ok(length) => {
-                    let mut queue = self.queue();
+                    let mut queue = self.queue.frames.lock();
                     if queue.len() == QUEUED_FRAMES_MAX {
                         queue.pop_front();
                     }
@@ -99,7 +100,7 @@ impl Cable {
 
     /// Returns the next received frame, or `None` if the queue is empty. Does not block.
     pub fn try_recv(&self) -> Option<Vec<u8>> {
-        let (_, frame) = self.queue().pop_front()?;
+        let (_, frame) = self.queue.frames.lock().pop_front()?;
         self.received_bytes
             .fetch_add(frame.len() as u64, Ordering::Relaxed);
         Some(frame)
@@ -107,9 +108,9 @@ impl Cable {
 
     /// Waits for a frame, for at most `timeout`.
     pub fn wait(&self, timeout: Duration) {
-        let frames = self.queue();
+        let mut frames = self.queue.frames.lock();
         if frames.is_empty() {
-            drop(self.queue.not_empty.wait_timeout(frames, timeout));
+            self.queue.not_empty.wait_for(&mut frames, timeout);
         }
     }
 
@@ -123,12 +124,7 @@ impl Cable {
     /// the time of the last contact with the old primary.
     pub(crate) fn drop_frames_before(&self, time: Instant) {
         let since = time.checked_sub(REDELIVERY_WINDOW).unwrap_or(time);
-        self.queue().retain(|(at, _)| *at >= since);
-    }
-
-    fn queue(&self) -> MutexGuard<'_, VecDeque<(Instant, Vec<u8>)>> {
-        let frames = self.queue.frames.lock();
-        frames.unwrap_or_else(PoisonError::into_inner)
+        self.queue.frames.lock().retain(|(at, _)| *at >= since);
     }
 }
 

@@ -1,4 +1,3 @@
 //! Combines all tests of the public API into one binary.
 
-mod compat;
 mod hosts;

@@ -1,6 +1,5 @@
 //! Tests hosts and their network through the public API.
 
-use std::io::Read;
 use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -64,9 +63,8 @@ fn load() -> Result<Loaded, Box<dyn std::error::Error + Send + Sync>> {
     })
 }
 
-/// The primary would give up the silent connection after a minute, and then serve the next one.
 #[test]
-fn backup_overtakes_silent_connections() {
+fn backup_is_served_and_silent_connections_are_not() {
     let hub = Hub::new().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let start = |name: &str, join| {
@@ -86,14 +84,12 @@ fn backup_overtakes_silent_connections() {
         panic!("the primary does not listen");
     };
     drop(TcpStream::connect(&address).unwrap());
-    let mut silent = [(); 3].map(|()| TcpStream::connect(&address).unwrap());
-    // It may be a backup of release 0.1.2, so it is served.
-    silent[0].read_exact(&mut [0]).unwrap();
+    let _silent = [(); 3].map(|()| TcpStream::connect(&address).unwrap());
     let _backup = start("b", Some(address));
     let events = primary
         .iter()
         .take_while(|it| !matches!(it, Event::Copied { .. }));
-    assert_eq!(events.filter(|it| *it == Event::Joins).count(), 2);
+    assert_eq!(events.filter(|it| *it == Event::Joins).count(), 1);
 }
 
 #[test]

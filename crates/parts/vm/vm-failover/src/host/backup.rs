@@ -2,8 +2,8 @@
 
 use std::io::{self, BufReader};
 use std::net::TcpStream;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,6 +13,7 @@ use machine::replay::{Divergence, Output};
 use machine::snapshot::SavedState;
 use machine::vm_replay::{Ack, Backup, BackupRole, Outbox, Primary, Progress};
 use machine::{Board, kernel};
+use parking_lot::Mutex;
 use serde_bytes::ByteBuf;
 
 use super::gate::{OutputGate, PendingOutput};
@@ -153,7 +154,7 @@ impl BackupHost {
     pub(super) fn run(mut self) -> Result<Option<(Guest, OutputGate)>> {
         let mut failed_at = None;
         loop {
-            let role = self.link.backup().role();
+            let role = self.link.backup.lock().role();
             match role {
                 BackupRole::Live => break,
                 BackupRole::Halted => {
@@ -166,11 +167,11 @@ impl BackupHost {
             let timeout = self
                 .host
                 .silence
-                .saturating_sub(self.link.last_contact().elapsed());
+                .saturating_sub(self.link.last_contact.lock().elapsed());
             let job = match self.jobs.recv_timeout(timeout.max(RETRY_DELAY)) {
                 Ok(job) => job,
                 Err(RecvTimeoutError::Timeout)
-                    if self.link.last_contact().elapsed() < self.host.silence =>
+                    if self.link.last_contact.lock().elapsed() < self.host.silence =>
                 {
                     continue;
                 }
@@ -201,7 +202,7 @@ impl BackupHost {
                         self.arbiter.directory()
                     );
                     self.epoch = Some(epoch);
-                    self.link.backup().paired();
+                    self.link.backup.lock().paired();
                     self.flip_at = self.flip.map(|after| Instant::now() + after);
                 }
                 ReplayJob::End if self.epoch.is_none() => {
@@ -210,7 +211,7 @@ impl BackupHost {
                     bail!("the other host was lost before this one could take over")
                 }
                 ReplayJob::End => {
-                    if self.link.backup().silence() {
+                    if self.link.backup.lock().silence() {
                         self.host.report(Event::Silent);
                         failed_at = Some(Instant::now());
                     }
@@ -247,7 +248,7 @@ impl BackupHost {
         for (events, output) in outputs {
             self.outbox.put(events, (now, output));
         }
-        let mut backup = self.link.backup();
+        let mut backup = self.link.backup.lock();
         backup.left(released_up_to);
         self.outbox.forget(&backup);
         let ack = backup.ran(log);
@@ -260,7 +261,7 @@ impl BackupHost {
         match self.arbiter.ask(epoch, &*self.host.observer) {
             Some(won) => {
                 self.host.report(Event::Decided { won });
-                self.link.backup().decided(won);
+                self.link.backup.lock().decided(won);
             }
             // Retry: taking over without the arbiter could cause split brain.
             None => thread::sleep(RETRY_DELAY),
@@ -276,7 +277,6 @@ impl BackupHost {
         };
         self.host.report(Event::Diverged(why.clone()));
         let ack_stream = self.link.ack_stream.lock();
-        let ack_stream = ack_stream.unwrap_or_else(PoisonError::into_inner);
         link::send(&Message::Diverged { why, compared }, &*ack_stream)?;
         Ok(None)
     }
@@ -290,7 +290,7 @@ impl BackupHost {
         // Drop frames that the old primary has already delivered to the guest.
         self.host
             .cable
-            .drop_frames_before(*self.link.last_contact());
+            .drop_frames_before(*self.link.last_contact.lock());
         let gate = OutputGate::new(Primary::alone(), self.outbox, self.host);
         Ok((self.guest, gate))
     }
@@ -307,18 +307,18 @@ impl Link {
         loop {
             let job = match link::read(&mut stream)? {
                 Message::Log(segment) => {
-                    *self.last_contact() = Instant::now();
+                    *self.last_contact.lock() = Instant::now();
                     // Segments that arrive after the failure timeout are neither acknowledged nor
                     // replayed.
-                    let Some(ack) = self.backup().received(segment.log) else {
+                    let Some(ack) = self.backup.lock().received(segment.log) else {
                         return Ok(());
                     };
                     self.send_ack(ack);
                     ReplayJob::Log(segment)
                 }
                 Message::Checkpoint(checkpoint) => {
-                    *self.last_contact() = Instant::now();
-                    let Some(ack) = self.backup().received(checkpoint.log) else {
+                    *self.last_contact.lock() = Instant::now();
+                    let Some(ack) = self.backup.lock().received(checkpoint.log) else {
                         return Ok(());
                     };
                     self.send_ack(ack);
@@ -333,19 +333,8 @@ impl Link {
 
     fn send_ack(&self, ack: Ack) {
         let ack_stream = self.ack_stream.lock();
-        let ack_stream = ack_stream.unwrap_or_else(PoisonError::into_inner);
         // Ignore send errors, because the reading thread detects a broken connection.
         let _ = link::send(&Message::Ack(ack), &*ack_stream);
-    }
-
-    fn backup(&self) -> MutexGuard<'_, Backup> {
-        self.backup.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn last_contact(&self) -> MutexGuard<'_, Instant> {
-        self.last_contact
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

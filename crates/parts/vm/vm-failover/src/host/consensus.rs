@@ -209,7 +209,7 @@ impl Consensus {
         // snapshot again.
         let state = PersistentState {
             hard_state: self.raft.hard_state(),
-            entries: log.slice(first, log.last().index, u64::MAX).into_vec(),
+            entries: Vec::from_iter(log.slice(first, log.last().index, u64::MAX)),
             applied: snapshot.last().index,
             snapshot: snapshot.clone(),
             ..PersistentState::joining()

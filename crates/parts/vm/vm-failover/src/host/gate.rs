@@ -1,11 +1,11 @@
 //! Enforces the output rule: guest output is released only after the backup has acknowledged the
 //! log that produced it.
 
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use machine::replay::{LogSegment, Output};
 use machine::vm_replay::{Ack, Outbox, Pos, Primary, PrimaryRole};
+use parking_lot::{Condvar, Mutex};
 
 use super::{Host, nanos};
 use crate::event::Traffic;
@@ -95,12 +95,12 @@ impl OutputGate {
 
     /// Fault injection: releases output without waiting for acknowledgements.
     pub(super) fn disable_output_rule(&self) {
-        self.lock().enforces_output_rule = false;
+        self.state.lock().enforces_output_rule = false;
     }
 
     /// Queues a segment's output. Returns the log event up to which all output has been released.
     pub(super) fn enqueue(&self, segment: &LogSegment) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.primary_pos = segment.log.pos;
         state.primary.sent(segment.log.pos);
         let produced_at = Instant::now();
@@ -119,7 +119,7 @@ impl OutputGate {
 
     /// Returns the ID for a new backup. Messages from earlier backups are ignored from now on.
     pub(super) fn register_backup(&self) -> u64 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.backup += 1;
         state.last_contact = Instant::now();
         state.ack = Ack::default();
@@ -130,7 +130,7 @@ impl OutputGate {
     }
 
     pub(super) fn acknowledge(&self, backup: u64, ack: Ack) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // A late acknowledgement from a previous backup must not release output.
         if state.backup != backup {
             return;
@@ -152,12 +152,12 @@ impl OutputGate {
 
     /// Returns the position that the backup's guest has reached.
     pub(super) fn backup_applied_position(&self) -> Pos {
-        self.lock().ack.ran_to
+        self.state.lock().ack.ran_to
     }
 
     /// Records that the backup has diverged, and so cannot take over.
     pub(super) fn report_divergence(&self, backup: u64, why: DivergenceReport) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.backup == backup {
             state.divergence = Some(why);
             state.catch_up = None;
@@ -166,17 +166,17 @@ impl OutputGate {
 
     /// Records that the connection to the backup has ended.
     pub(super) fn mark_disconnected(&self, backup: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_disconnected |= state.backup == backup;
     }
 
     pub(super) fn take_divergence(&self) -> Option<DivergenceReport> {
-        self.lock().divergence.take()
+        self.state.lock().divergence.take()
     }
 
     /// Returns whether the backup has been silent for `timeout`, or is lost.
     pub(super) fn has_timed_out(&self, timeout: Duration) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.is_disconnected || state.last_contact.elapsed() > timeout
     }
 
@@ -185,7 +185,7 @@ impl OutputGate {
     /// [`wait_for_backup`](Self::wait_for_backup) throttles the primary so that the backup can
     /// catch up.
     pub(super) fn try_pair_with_backup(&self, lag: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // Do not pair before the first acknowledgement, which the backup sends once it has received
         // the guest's memory.
         let ack = state.ack;
@@ -204,7 +204,7 @@ impl OutputGate {
     /// Pairs immediately, for use when the other hosts already have the whole log up to `ack`. From
     /// now on, output is held until it has been acknowledged.
     pub(super) fn pair_at(&self, ack: Ack, lag: Duration) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.primary_pos, state.ack) = (ack.ran_to, ack);
         state.primary.sent(ack.ran_to);
         let pairs = state.primary.pair(ack, nanos(lag));
@@ -217,13 +217,12 @@ impl OutputGate {
     /// A backup that has stopped making progress is not waited for, because that would stall the
     /// guest forever. Such a backup can still take over later.
     pub(super) fn wait_for_backup(&self, timeout: Duration) -> bool {
-        let state = self.lock();
+        let mut state = self.state.lock();
         if !state.must_wait() || state.last_progress.elapsed() > STALL_TIMEOUT {
             return false;
         }
         let started_at = Instant::now();
-        let waited = self.acknowledged.wait_timeout(state, timeout);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        self.acknowledged.wait_for(&mut state, timeout);
         let waited = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
         state.traffic.waited_us += waited;
         state.must_wait()
@@ -231,7 +230,7 @@ impl OutputGate {
 
     /// Applies `update` to the primary's state machine, then releases any output that is unblocked.
     pub(super) fn with_primary<T>(&self, update: impl FnOnce(&mut Primary) -> T) -> T {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let result = update(&mut state.primary);
         state.release_output();
         result
@@ -239,11 +238,7 @@ impl OutputGate {
 
     /// Returns the traffic statistics gathered since the last call.
     pub(super) fn take_traffic(&self) -> Traffic {
-        std::mem::take(&mut self.lock().traffic)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut self.state.lock().traffic)
     }
 }
 
@@ -301,7 +296,7 @@ mod tests {
         let at = |milliseconds| Pos::at(milliseconds, milliseconds * MILLISECOND);
         let (mut primary_ms, mut waits) = (1_000, Vec::new());
         let paired_at = (0..60_000).find(|&backup_ms| {
-            let mut state = gate.lock();
+            let mut state = gate.state.lock();
             if state.must_wait() {
                 waits.push(backup_ms);
             } else {
@@ -319,6 +314,6 @@ mod tests {
         assert!(matches!(paired_at, Some(5_880..5_890)), "{paired_at:?}");
         assert!(waits[0] >= 4_000, "{}", waits[0]);
         assert!(waits.windows(2).all(|pair| pair[1] == pair[0] + 2));
-        assert!(!gate.lock().must_wait());
+        assert!(!gate.state.lock().must_wait());
     }
 }

@@ -1,7 +1,6 @@
 //! Finds the backups among all that connect to the primary of a pair.
 //!
-//! A backup begins with a heartbeat. Those of release 0.1.2 wait for the primary instead, so a
-//! silent connection may be a backup too. It is served until one with a heartbeat arrives.
+//! A backup begins with a heartbeat. Any other connection is closed.
 
 use std::io::{self, ErrorKind};
 use std::net::{TcpListener, TcpStream};
@@ -12,46 +11,39 @@ use std::time::{Duration, Instant};
 use machine::vm_replay::Ack;
 use tcp_mesh::Acceptor;
 
+use super::Host;
 use crate::link::{self, Message};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a connection may take to send its heartbeat before it counts as silent.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long a connection may take to send its heartbeat.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 const HEARTBEAT_BYTES_MAX: usize = 64;
-/// Further connections of the same kind are closed.
+/// Further backups are closed.
 const QUEUED_MAX: usize = 16;
+const SILENT: &str = "closed a connection that has sent no heartbeat: if it is a backup older than \
+    0.1.3, upgrade it";
 
-/// The connections that wait to be served.
-pub(super) struct JoinRequests {
-    pub(super) backups: Receiver<TcpStream>,
-    pub(super) silent: Receiver<TcpStream>,
-}
-
-impl JoinRequests {
-    pub(super) fn new(listener: TcpListener) -> Self {
-        let (backup_sender, backups) = mpsc::sync_channel(QUEUED_MAX);
-        let (silent_sender, silent) = mpsc::sync_channel(QUEUED_MAX);
-        thread::spawn(move || {
-            let mut acceptor = Acceptor::new(listener);
-            loop {
-                let Ok((stream, _, is_backup)) = acceptor.try_accept(has_sent_heartbeat) else {
-                    thread::sleep(POLL_INTERVAL);
-                    continue;
-                };
-                let queue = if is_backup {
-                    &backup_sender
-                } else {
-                    &silent_sender
-                };
-                if stream.set_nonblocking(false).is_ok()
-                    && let Err(TrySendError::Disconnected(_)) = queue.try_send(stream)
-                {
-                    return;
+/// Returns the connections of the backups that wait to be served.
+pub(super) fn accept_backups(host: &Host, listener: TcpListener) -> Receiver<TcpStream> {
+    let (sender, backups) = mpsc::sync_channel(QUEUED_MAX);
+    let observer = host.observer.clone();
+    thread::spawn(move || {
+        let mut acceptor = Acceptor::new(listener);
+        loop {
+            match acceptor.try_accept(has_sent_heartbeat) {
+                Err(_) => thread::sleep(POLL_INTERVAL),
+                Ok((_, _, false)) => observer.problem(SILENT),
+                Ok((stream, _, true)) => {
+                    if stream.set_nonblocking(false).is_ok()
+                        && let Err(TrySendError::Disconnected(_)) = sender.try_send(stream)
+                    {
+                        return;
+                    }
                 }
             }
-        });
-        Self { backups, silent }
-    }
+        }
+    });
+    backups
 }
 
 /// Fails if the connection is closed, or has sent anything else.

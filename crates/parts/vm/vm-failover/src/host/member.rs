@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::net::TcpListener;
+use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use machine::replay::RunOutcome;
 use machine::vm_replay::{Ack, Backup, Outbox, Primary, Progress};
+use parking_lot::Mutex;
 use raft_log::NodeId;
 
 use super::consensus::{Command, Consensus, Input, MachineReport};
@@ -218,7 +219,7 @@ impl Member {
             "it is the only one"
         );
         gate.pair_at(ack, self.host.lag);
-        *lock(&self.gate) = Some(Arc::clone(&gate));
+        *self.gate.lock() = Some(Arc::clone(&gate));
         self.send_report(MachineReport::Promoted(ack));
         let mut meter = TrafficMeter::new(self.host.clone());
         let mut last_segment_at = Instant::now();
@@ -281,7 +282,7 @@ impl RaftThread {
                 match command {
                     Command::Send(to, message) => self.mesh.send(to, message),
                     Command::Acknowledge(ack) => {
-                        if let Some(gate) = &*lock(&self.gate) {
+                        if let Some(gate) = &*self.gate.lock() {
                             gate.acknowledge(QUORUM_BACKUP_ID, ack);
                         }
                     }
@@ -299,10 +300,6 @@ fn boot_as_backup(host: &Host, disk: Option<ReplicatedDisk>) -> Result<Guest> {
     guest.take_segment()?;
     guest.replication.stand_by();
     Ok(guest)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Numbers the hosts in list order, starting at 1. Returns this host's node ID, and the address of

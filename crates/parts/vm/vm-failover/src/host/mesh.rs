@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read};
 use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{self, TryRecvError};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use machine::vm_replay::Ack;
+use parking_lot::Mutex;
 use raft_log::NodeId;
 use serde::{Deserialize, Serialize};
 use tcp_mesh::{Acceptor, Inbox, frame};
@@ -34,7 +35,6 @@ pub(super) struct Hello {
     pub(super) node: NodeId,
     /// A random ID of this process. It identifies restarted hosts, which have lost their Raft state
     /// and must not vote again.
-    #[serde(rename = "life")]
     pub(super) incarnation: u64,
     /// A digest of the VM that the host started with.
     pub(super) machine: u64,
@@ -56,10 +56,7 @@ impl KnownPeers {
                 "host {node} started with another guest: use the same options and the same versions of Debian's packages on all hosts"
             ));
         }
-        let mut incarnations = self
-            .incarnations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut incarnations = self.incarnations.lock();
         if *incarnations.entry(node).or_insert(other.incarnation) != other.incarnation {
             return Err(format!(
                 "host {node} was restarted and has lost its votes and its log: it is ignored until all hosts are restarted"
@@ -186,7 +183,7 @@ mod tests {
     use crate::host::NullObserver;
     use crate::network::{Cable, Hub};
 
-    /// The frames are those of release 0.1.2. The test sends them back, as if from another host.
+    /// The frames are those of release 0.1.3. The test sends them back, as if from another host.
     #[test]
     fn released_frames_are_sent_and_received_despite_strangers() {
         const FRAMES: &[u8] = b"\x04\0\0\0\0\x01\x05\x09\x06\0\0\0\x02\xac\x02\x07\0\x0e";

@@ -3,6 +3,7 @@
 use std::net::TcpStream;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -11,7 +12,6 @@ use machine::vm_replay::{Primary, PrimaryRole};
 
 use super::backup_connection::BackupConnection;
 use super::gate::{DivergenceReport, OutputGate};
-use super::join_requests::JoinRequests;
 use super::meter::TrafficMeter;
 use super::{Host, Pair};
 use crate::arbiter::Arbiter;
@@ -25,10 +25,8 @@ pub(super) struct PrimaryHost {
     checkpoints: Option<Duration>,
     guest: Guest,
     gate: Arc<OutputGate>,
-    join_requests: JoinRequests,
+    join_requests: Receiver<TcpStream>,
     backup: Option<BackupConnection>,
-    /// Whether `backup` has connected without a heartbeat, and so may be any program.
-    is_backup_unknown: bool,
     epoch: u64,
     /// When the last log segment was taken.
     last_segment_at: Instant,
@@ -42,7 +40,7 @@ impl PrimaryHost {
         pair: &Pair,
         guest: Guest,
         gate: OutputGate,
-        join_requests: JoinRequests,
+        join_requests: Receiver<TcpStream>,
     ) -> Result<Self> {
         if pair.faults.no_output_rule {
             gate.disable_output_rule();
@@ -55,7 +53,6 @@ impl PrimaryHost {
             gate: Arc::new(gate),
             join_requests,
             backup: None,
-            is_backup_unknown: false,
             epoch: 0,
             last_segment_at: Instant::now(),
             arbiter_failed_at: None,
@@ -106,24 +103,12 @@ impl PrimaryHost {
     /// Serves a waiting connection if there is no backup. A backup also replaces an unknown program
     /// that has not paired.
     fn accept_backup(&mut self) {
-        let is_kept = |backup: &BackupConnection| backup.is_paired || !self.is_backup_unknown;
-        if self.backup.as_ref().is_some_and(is_kept) {
+        if self.backup.is_some() {
             return;
         }
-        if let Ok(stream) = self.join_requests.backups.try_recv() {
-            self.serve(stream);
-            self.is_backup_unknown = false;
-        } else if self.backup.is_none()
-            && let Ok(stream) = self.join_requests.silent.try_recv()
-        {
-            self.serve(stream);
-            self.is_backup_unknown = true;
-        }
-    }
-
-    fn serve(&mut self, stream: TcpStream) {
-        // The earlier connection must stop tracking dirty pages before the new one starts to.
-        self.backup = None;
+        let Ok(stream) = self.join_requests.try_recv() else {
+            return;
+        };
         let interval = self.checkpoints;
         let backup = BackupConnection::new(&self.host, stream, &self.guest, &self.gate, interval);
         // Ignore errors, because a failed join must not affect the primary.
