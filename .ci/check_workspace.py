@@ -23,6 +23,7 @@ LAYERED_CRATES = ["dataflow"]
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
     "cli-output",
+    "released-data",
     "test-support",
     "unikernel",
     "workspace-hack",
@@ -39,6 +40,8 @@ TESTED_BY_SHARDS = {
     "crates/dataflow/tests/kafka_source.rs",
     "crates/parts/internal/blocking-store/src/settings.rs",
     "crates/parts/internal/blocking-store/src/upload.rs",
+    "crates/parts/internal/released-data/tests/kafka.rs",
+    "crates/parts/internal/released-data/tests/object_storage.rs",
     "crates/chandy-lamport/examples/verify_snapshots.rs",
     "crates/rdd/examples/copy_lines.rs",
     "crates/rdd/src/iso_dates.rs",

@@ -206,6 +206,7 @@ step_kafka() {
   # Only our own broker can be told to lose an answer.
   SOFTMETAL_ALLOWED_SKIPS+=" test-broker" .ci/with-kafka "${test[@]}" kafka broker
   .ci/with-kafka "${test[@]}" --ignored --test-threads 1 apache_kafka
+  cargo test --profile system -p released-data -F kafka -- kafka
 }
 
 # Also the other optional storage formats and backends.
@@ -220,6 +221,7 @@ step_parquet() {
   PATH=$python_environment/bin:$PATH "${test[@]}" -- --ignored parquet_rows:: long_peers_read
   cargo test --profile system -p chandy-lamport --features object-store --test all \
     --example verify_snapshots -- object_stores
+  cargo test --profile system -p released-data -F object-store -- object_storage
   cargo test --profile system -p vm-snapshot --features lz4 --test all
 }
 

@@ -21,7 +21,7 @@ EXCLUDED = {
     "virtqueue": ["testing"],
     "vtd": [],
     "x86-dbt": [],
-    "raft-log": ["bin/raft-{exam,model,sim}", "exam", "model", "mutation", "sim"],
+    "raft-log": ["bin/raft-{model,sim}", "model", "mutation", "sim"],
     "rdd": [
         "files/{csv/arrow,objects,parquet,row_groups,save/compressed,save_parquet}",
         "iso_dates",

@@ -20,7 +20,7 @@ EXPOSED = {
     "chandy-lamport": r"(?!sim|mutation|storage/|state/tree)",
     "e1000": r"",
     "guest-paging": r"",
-    "raft-log": r"(?!sim|model|exam|mutation|wal/files)",
+    "raft-log": r"(?!sim|model|mutation|wal/files)",
     "rdd": r"scheduler/|storage/(block|run_file)\.rs|plan/job\.rs|operators/shuffle\.rs",
     "virtqueue": r"(?!testing)",
     "vtd": r"",

@@ -172,7 +172,7 @@ pub(super) fn configure(config: &Config, program: &Program) -> Result<(Config, S
     let variables = environment.iter();
     let variables = variables.map(|(name, value)| format!("{name}={value}"));
     let machine = format!(
-        "boot {} {}",
+        "softmetal {} {}",
         env!("CARGO_PKG_VERSION"),
         describe_machine(&config)
     );

@@ -58,7 +58,7 @@ pub(super) fn interpreter_call_ends(interpreted: &[bool], guest: &GuestCode<'_>)
 
 /// Returns `classes` with every instruction inside a cluster marked as interpreted.
 pub(super) fn effective_classes(classes: &[Class], ends: &[u8]) -> PerOp<Class> {
-    let mut executed = PerOp::from_slice(classes);
+    let mut executed = PerOp::from(classes);
     let mut op = 0;
     while let Some(&end) = ends.get(op) {
         let end = usize::from(end);

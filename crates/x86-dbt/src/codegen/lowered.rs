@@ -66,7 +66,7 @@ pub(crate) struct UncheckedUnit {
     /// The entry point that skips the check that the unit's pages are mapped.
     pub(crate) start: u32,
     /// The offset of each link, ordered by link number.
-    pub(crate) links: SmallVec<[u32; 8]>,
+    pub(crate) links: SmallVec<u32, 8>,
     /// The offsets of the 64-bit immediates that are patched when the guest's code moves.
-    pub(crate) relocations: SmallVec<[u32; 8]>,
+    pub(crate) relocations: SmallVec<u32, 8>,
 }

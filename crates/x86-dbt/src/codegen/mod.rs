@@ -50,6 +50,6 @@ mod vex;
 mod written;
 
 /// A per-instruction vector that needs no allocation for most units.
-type PerOp<T> = smallvec::SmallVec<[T; 24]>;
+type PerOp<T> = smallvec::SmallVec<T, 24>;
 /// A list that seldom has more than one value, such as the checks of an instruction.
-type ShortVec<T> = smallvec::SmallVec<[T; 1]>;
+type ShortVec<T> = smallvec::SmallVec<T, 1>;

@@ -252,7 +252,7 @@ impl Guest {
     /// them. Otherwise they are dropped.
     pub(super) fn end_calls_of_hook(&mut self, has_jumped: bool) {
         let depth = self.cpu.depth - 1;
-        self.progress.calls.retain(|call| {
+        self.progress.calls.retain_mut(|call| {
             if has_jumped {
                 call.depth = call.depth.min(depth);
             }

@@ -26,7 +26,7 @@ const DEPTH_MAX: u32 = 64;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     /// The unfinished calls, outermost first.
-    pub(super) calls: SmallVec<[PendingCall; 1]>,
+    pub(super) calls: SmallVec<PendingCall, 1>,
     /// Set while the instruction at RIP waits to be resumed: after a stop, a fault or a part of its
     /// iterations. Completing the instruction or setting RIP clears it.
     pub(super) called: Option<CalledHooks>,

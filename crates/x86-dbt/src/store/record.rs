@@ -30,7 +30,7 @@ pub(crate) struct Query {
 }
 
 /// The page offset and the length of each run of adjacent instructions.
-pub(crate) type CodeRanges = SmallVec<[(u16, u16); 4]>;
+pub(crate) type CodeRanges = SmallVec<(u16, u16), 4>;
 
 /// Splits `bytes` into its contiguous ranges, each with its page offset.
 pub(crate) fn parts<'a>(

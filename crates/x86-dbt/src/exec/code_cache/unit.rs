@@ -22,7 +22,7 @@ pub(crate) struct Unit {
     /// The distance by which the unit's block has moved since the translation was made.
     pub(crate) relocation_delta: u64,
     /// Links that are chained to this unit.
-    pub(crate) incoming: SmallVec<[u32; 4]>,
+    pub(crate) incoming: SmallVec<u32, 4>,
     /// Whether the unit has run since [recording](crate::jit::Jit::record_recent_code) began.
     pub(crate) is_recent: bool,
     /// Number of jumps that reached this unit while different code was mapped at its guest address.

@@ -80,7 +80,7 @@ pub(crate) fn save<const VARIANT: u8, const WIDE: bool>(
     let format = FxFormat::new(WIDE, cpu.derived.code_bits == 64);
     let mut bytes = [0; AREA_MAX];
     bytes[..HEADER].copy_from_slice(&format.image(&cpu.fx));
-    let mut parts = SmallVec::<[_; 8]>::new();
+    let mut parts = SmallVec::<_, 8>::new();
     if saved & XCR0_X87 != 0 {
         parts.push(0..MXCSR);
     }

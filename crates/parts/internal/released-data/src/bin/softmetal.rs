@@ -1,5 +1,5 @@
 //! The `softmetal` command.
 
 fn main() -> std::process::ExitCode {
-    softmetal::main(include_cdylib::include_cdylib!(soft_kvm))
+    softmetal::main(kvm_launcher::include_cdylib!(soft_kvm))
 }
