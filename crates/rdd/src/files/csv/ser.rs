@@ -300,10 +300,10 @@ fn column_mismatch_error() -> RowError {
     RowError::custom("rows differ in their columns: map them to a struct, or save as JSON Lines")
 }
 
-macro_rules! numbers {
-    ($buffer:ty: $($method:ident $number:ty),*) => {$(
+macro_rules! integers {
+    ($($method:ident $number:ty),*) => {$(
         fn $method(self, value: $number) -> Result {
-            self.write_number(<$buffer>::new().format(value))
+            self.write_number(value.format_into(&mut core::fmt::NumBuffer::new()))
         }
     )*};
 }
@@ -319,12 +319,19 @@ impl Serializer for &mut RowWriter<'_> {
     type SerializeTupleVariant = Impossible<(), RowError>;
     type SerializeStructVariant = Impossible<(), RowError>;
 
-    numbers! { itoa::Buffer:
+    integers! {
         serialize_u8 u8, serialize_u16 u16, serialize_u32 u32, serialize_u64 u64,
         serialize_i8 i8, serialize_i16 i16, serialize_i32 i32, serialize_i64 i64,
         serialize_u128 u128, serialize_i128 i128
     }
-    numbers! { zmij::Buffer: serialize_f32 f32, serialize_f64 f64 }
+
+    fn serialize_f32(self, value: f32) -> Result {
+        self.write_number(zmij::Buffer::new().format(value))
+    }
+
+    fn serialize_f64(self, value: f64) -> Result {
+        self.write_number(zmij::Buffer::new().format(value))
+    }
 
     fn serialize_str(self, text: &str) -> Result {
         self.start_cell()?;
