@@ -154,7 +154,7 @@ fn is_write_denied(error: &io::Error) -> bool {
 /// An exclusive lock on a directory, which is released on drop.
 ///
 /// It locks a file in the directory, because NFS keeps a lock on a directory to one host. On Unix
-/// it also locks the directory itself, which is the only lock that release 0.1.1 takes.
+/// it also locks the directory itself, which a child process can inherit.
 #[derive(Debug)]
 pub struct DirLock {
     // The lock on the file. This field is declared first so that it is dropped first. The next

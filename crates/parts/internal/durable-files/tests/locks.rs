@@ -1,5 +1,4 @@
-//! Tests file and directory locks, including conflicts with locks taken by release 0.1.1 and by
-//! other hosts.
+//! Tests file and directory locks, including conflicts with locks taken by other hosts.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -44,22 +43,22 @@ mod unix {
 
     use super::*;
 
-    fn lock_as_released(dir: &Path) -> io::Result<File> {
+    fn lock_the_directory_itself(dir: &Path) -> io::Result<File> {
         let directory = File::open(dir)?;
         flock(&directory, FlockOperation::NonBlockingLockExclusive)?;
         Ok(directory)
     }
 
     #[test]
-    fn dir_lock_conflicts_with_lock_of_previous_release() {
+    fn dir_lock_conflicts_with_a_lock_of_the_directory_itself() {
         let dir = tempfile::tempdir().unwrap();
-        let old = lock_as_released(dir.path()).unwrap();
+        let plain = lock_the_directory_itself(dir.path()).unwrap();
         assert!(is_busy(DirLock::try_acquire(dir.path(), "lock")));
-        drop(old);
-        let new = DirLock::try_acquire(dir.path(), "lock").unwrap();
-        assert!(is_busy(lock_as_released(dir.path())));
-        drop(new);
-        lock_as_released(dir.path()).unwrap();
+        drop(plain);
+        let ours = DirLock::try_acquire(dir.path(), "lock").unwrap();
+        assert!(is_busy(lock_the_directory_itself(dir.path())));
+        drop(ours);
+        lock_the_directory_itself(dir.path()).unwrap();
     }
 
     #[test]
