@@ -6,7 +6,7 @@ use std::io::{self, Cursor, ErrorKind, Read};
 use std::vec::Vec;
 
 use flate2::read::MultiGzDecoder;
-use liblzma::read::XzDecoder;
+use lzma_rust2::XzReader;
 use ruzstd::decoding::{FrameDecoder, StreamingDecoder};
 
 /// A reader that decompresses gzip, xz and zstd. Other input passes through unchanged;
@@ -22,7 +22,7 @@ enum State<R> {
     Unread(Option<R>),
     Plain(Reader),
     Gzip(MultiGzDecoder<Reader>),
-    Xz(XzDecoder<Reader>),
+    Xz(Box<XzReader<Reader>>),
     /// A sequence of zstd frames.
     Zstd(Frame),
 }
@@ -81,7 +81,7 @@ fn open<R: Read + Send + 'static>(mut from: R) -> io::Result<State<R>> {
     Ok(if is_gzip {
         State::Gzip(MultiGzDecoder::new(whole))
     } else if is_xz {
-        State::Xz(XzDecoder::new_multi_decoder(whole))
+        State::Xz(Box::new(XzReader::new(whole, true)))
     } else if is_zstd {
         State::Zstd(frame(whole)?)
     } else {

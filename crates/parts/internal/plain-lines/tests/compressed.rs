@@ -22,7 +22,8 @@ fn zstd(text: &str) -> Vec<u8> {
 }
 
 fn xz(text: &str) -> Vec<u8> {
-    let mut to = liblzma::write::XzEncoder::new(Vec::new(), 1);
+    let options = lzma_rust2::XzOptions::with_preset(1);
+    let mut to = lzma_rust2::XzWriter::new(Vec::new(), options).unwrap();
     to.write_all(text.as_bytes()).unwrap();
     to.finish().unwrap()
 }

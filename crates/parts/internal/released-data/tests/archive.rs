@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use liblzma::read::XzDecoder;
+use lzma_rust2::XzReader;
 use tempfile::TempDir;
 
 /// A temporary copy of an archive's only top directory.
@@ -19,7 +19,7 @@ pub(crate) fn unpack(archive: &str, prefixes: &[&str]) -> Unpacked {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("data")
         .join(archive);
-    let decoder = XzDecoder::new(File::open(archive).unwrap());
+    let decoder = XzReader::new(File::open(archive).unwrap(), true);
     let mut archive = tar::Archive::new(BufReader::with_capacity(1 << 20, decoder));
     for entry in archive.entries().unwrap() {
         let mut entry = entry.unwrap();

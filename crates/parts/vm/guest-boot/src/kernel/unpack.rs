@@ -1,7 +1,7 @@
 //! Decompresses kernels on the host. This extracts the ELF kernel from a bzImage, which is much
 //! faster than letting the guest do so, and decompresses files that are compressed as a whole.
 
-use std::io::{self, Cursor, Read};
+use std::io::{self, Read};
 
 use super::bzimage::is_bzimage;
 use super::elf::is_elf_kernel;
@@ -57,7 +57,7 @@ impl KernelImage {
 fn decompress(format: Format, packed: &[u8]) -> io::Result<Option<Vec<u8>>> {
     let decoder: Box<dyn Read> = match format {
         Format::Gzip => Box::new(flate2::read::GzDecoder::new(packed)),
-        Format::Xz => Box::new(liblzma::read::XzDecoder::new(Cursor::new(packed))),
+        Format::Xz => Box::new(lzma_rust2::XzReader::new(packed, false)),
         Format::Zstd => {
             let decoder = ruzstd::decoding::StreamingDecoder::new(packed);
             Box::new(decoder.map_err(io::Error::other)?)
