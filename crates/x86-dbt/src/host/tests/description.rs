@@ -12,6 +12,7 @@ use crate::host::describe;
 use crate::host::{NativeClass, NativeMemory, NotNative, host_supports, x87_opcode};
 
 #[test]
+#[ignore = "system test"]
 fn every_supported_instruction_can_be_prepared() {
     let mut unit = NativeUnit::new().unwrap();
     let mut native = BTreeSet::new();
@@ -34,6 +35,7 @@ fn every_supported_instruction_can_be_prepared() {
 }
 
 #[test]
+#[ignore = "system test"]
 fn descriptions_match_decoder_tables() {
     use iced_x86::OpCodeOperandKind as Kind;
     for bytes in encodings() {
