@@ -16,13 +16,14 @@ from pathlib import Path
 REQUIRED_PERCENT = 90
 # Modules to leave out: test support, simulators, models, and those that `cargo test` doesn't build.
 EXCLUDED = {
-    "guest-paging": [],
+    "guest-paging": ["model"],
     "e1000": [],
     "virtqueue": ["testing"],
     "vtd": [],
     "x86-dbt": [],
     "raft-log": ["bin/raft-{model,sim}", "model", "mutation", "sim"],
     "rdd": [
+        "executor/cluster",
         "files/{csv/arrow,objects,parquet,row_groups,save/compressed,save_parquet}",
         "iso_dates",
         "row/{dates,decimals}",

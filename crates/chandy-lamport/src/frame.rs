@@ -5,7 +5,8 @@
 //! little-endian.
 //!
 //! ```
-//! use chandy_lamport::{Envelope, frame};
+//! use chandy_lamport::Envelope;
+//! use chandy_lamport::internal::frame;
 //!
 //! let mut bytes = Vec::new();
 //! frame::encode(&Envelope::End, &mut bytes);

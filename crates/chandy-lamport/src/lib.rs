@@ -20,7 +20,7 @@ mod coordinator;
 mod cut;
 mod envelope;
 pub mod error;
-pub mod frame;
+mod frame;
 mod key_group;
 mod lai_yang;
 pub mod manifest;
@@ -64,3 +64,12 @@ pub use state::{KeyedTree, Trees};
 pub use storage::Directory;
 #[doc(inline)]
 pub use storage::{MemoryStorage, Storage};
+
+/// What only softmetal's own crates need. It carries no promise, and may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    /// The frames in which envelopes cross a byte stream.
+    pub mod frame {
+        pub use crate::frame::*;
+    }
+}

@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, thread};
 
+use chandy_lamport::internal::frame;
 use chandy_lamport::tcp::{Config, Error, Event, MESSAGE_MAX, Peer};
-use chandy_lamport::{Directory, Envelope, Manifest, MemoryStorage, SnapshotId, frame};
+use chandy_lamport::{Directory, Envelope, Manifest, MemoryStorage, SnapshotId};
 
 type Connected = Result<(Peer<u64, String>, Option<u64>), Error>;
 

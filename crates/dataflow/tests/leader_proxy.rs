@@ -1,13 +1,13 @@
 //! A proxy in front of the leader, which withholds a follower's last commands.
 
 use std::io::{self, Read, Write};
-use std::iter;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
-use std::thread;
+use std::{iter, thread};
 
-use chandy_lamport::{Envelope, frame};
+use chandy_lamport::Envelope;
+use chandy_lamport::internal::frame;
 
 // The length of the greeting, and the first byte of commands, in the protocol `flow/3`.
 const GREETING_BYTES: u64 = 8;

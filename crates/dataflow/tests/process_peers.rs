@@ -6,7 +6,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::{fs, slice, thread};
 
-use chandy_lamport::{Directory, Envelope, KeyGroups, MemoryStorage, SnapshotId, Storage, frame};
+use chandy_lamport::internal::frame;
+use chandy_lamport::{Directory, Envelope, KeyGroups, MemoryStorage, SnapshotId, Storage};
 use dataflow::{
     Generator, Job, MemoryOutput, Processes, Program, Report, Stopper, TaskError, Windows,
 };

@@ -10,7 +10,6 @@ pub mod ept;
 mod format;
 mod memory;
 #[cfg(feature = "model")]
-#[doc(hidden)]
 pub mod model;
 pub mod nested;
 pub mod npt;

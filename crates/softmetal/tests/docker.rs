@@ -1,4 +1,5 @@
-//! Tests of `softmetal docker`. The images are built from Debian's busybox, so no registry is contacted.
+//! Tests of `softmetal docker`. The images are built from Debian's busybox, so no registry is
+//! contacted.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

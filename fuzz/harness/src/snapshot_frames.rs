@@ -2,7 +2,7 @@
 
 use arbitrary::{Result, Unstructured};
 use chandy_lamport::Envelope;
-use chandy_lamport::frame::{FrameError, decode, encode};
+use chandy_lamport::internal::frame::{FrameError, decode, encode};
 
 use crate::Reached;
 use crate::damage::damage_bytes;

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
-use chandy_lamport::frame::{self, FrameError};
+use chandy_lamport::internal::frame::{self, FrameError};
 use chandy_lamport::{Envelope, SnapshotId};
 
 use super::cipher::Cipher;

@@ -4,8 +4,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use chandy_lamport::internal::frame;
 use chandy_lamport::manifest::{Part, Task as TaskId};
-use chandy_lamport::{Envelope, Event, SnapshotId, frame};
+use chandy_lamport::{Envelope, Event, SnapshotId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

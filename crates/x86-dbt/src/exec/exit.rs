@@ -36,7 +36,8 @@ pub enum ExitReason {
     /// The guest executed PAUSE while [`set_pause_exit`](crate::vmm::Vmm::set_pause_exit) was
     /// enabled.
     Pause,
-    /// The kernel has returned to a program that may run [natively](crate::internal::native::Native).
+    /// The kernel has returned to a program that may run
+    /// [natively](crate::internal::native::Native).
     UserMode,
     /// The guest executed HLT and is waiting for an interrupt. Advance the clock to the next
     /// deadline and resume.

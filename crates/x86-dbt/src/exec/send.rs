@@ -37,8 +37,8 @@ impl Cpu {
     ///
     /// # Errors
     ///
-    /// Gives the vCPU back if it has an [observer](crate::internal::mmu::Mmu::set_observer). Also fails if
-    /// another clone of its [`Ram`](crate::Ram) exists, unless the RAM supports
+    /// Gives the vCPU back if it has an [observer](crate::internal::mmu::Mmu::set_observer). Also
+    /// fails if another clone of its [`Ram`](crate::Ram) exists, unless the RAM supports
     /// [parallel](crate::Ram::in_parallel) vCPUs. Use [`Cpu::ram`] instead of keeping a clone.
     pub fn into_send(self) -> Result<SendCpu, Box<Self>> {
         let is_ready = self.ram.is_parallel() || self.ram.has_one_processor();

@@ -365,8 +365,8 @@ impl Cpu {
     ///
     /// # Panics
     ///
-    /// Panics if [shadow paging](crate::internal::mmu::Mmu::set_shadow_paging) is enabled and `ram` is
-    /// incompatible with it.
+    /// Panics if [shadow paging](crate::internal::mmu::Mmu::set_shadow_paging) is enabled and `ram`
+    /// is incompatible with it.
     pub fn set_ram(&mut self, ram: Ram) {
         self.assert_can_shadow(&ram);
         self.mark_written();

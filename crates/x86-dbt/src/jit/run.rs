@@ -48,7 +48,8 @@ impl Cpu {
     ///
     /// # Panics
     ///
-    /// With [shadow paging](crate::internal::mmu::Mmu::set_shadow_paging), if a second vCPU uses the RAM.
+    /// With [shadow paging](crate::internal::mmu::Mmu::set_shadow_paging), if a second vCPU uses
+    /// the RAM.
     pub fn resume(&mut self, platform: &mut dyn Platform, budget: u64) -> ExitReason {
         if let Some(exit) = self.next_exit() {
             return exit;

@@ -65,10 +65,10 @@ impl Sandbox {
         self
     }
 
-    /// Configures the sandbox for a process whose stubs (the child processes of `native-programs`) are
-    /// supervised by another process. The stubs stay in this process's process group. If Landlock
-    /// cannot confine signals, `kill` sends no signal, and instead writes its two `i32` arguments
-    /// to `socket`.
+    /// Configures the sandbox for a process whose stubs (the child processes of `native-programs`)
+    /// are supervised by another process. The stubs stay in this process's process group. If
+    /// Landlock cannot confine signals, `kill` sends no signal, and instead writes its two `i32`
+    /// arguments to `socket`.
     pub fn relay_signals(&mut self, socket: OwnedFd) -> &mut Self {
         self.relay = Some(socket);
         self

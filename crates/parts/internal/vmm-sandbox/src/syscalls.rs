@@ -1,5 +1,5 @@
-//! The system calls that a VM's process and its stubs (the child processes of `native-programs`) may
-//! make. All others fail with `EPERM`.
+//! The system calls that a VM's process and its stubs (the child processes of `native-programs`)
+//! may make. All others fail with `EPERM`.
 
 use libc::*;
 
@@ -21,8 +21,8 @@ pub enum Calls {
     Connect,
     /// KVM's ioctls.
     Kvm,
-    /// Start and signal the processes of `native-programs`. Only Landlock limits this to memfds and to
-    /// descendants, because seccomp cannot check the targets of `execve` and `kill`.
+    /// Start and signal the processes of `native-programs`. Only Landlock limits this to memfds and
+    /// to descendants, because seccomp cannot check the targets of `execve` and `kill`.
     NativeExecution,
 }
 

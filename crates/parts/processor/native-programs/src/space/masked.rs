@@ -35,8 +35,8 @@ pub(crate) struct MaskedPages {
     /// The index of `file` among the files passed to the stub.
     number: usize,
     copies: HashMap<u64, MaskedPage>,
-    /// [`outside_write_events`](x86_dbt::internal::mmu::Mmu::outside_write_events) when the copies were last
-    /// compared with guest memory.
+    /// [`outside_write_events`](x86_dbt::internal::mmu::Mmu::outside_write_events) when the copies
+    /// were last compared with guest memory.
     compared_at: u64,
 }
 

@@ -6,9 +6,9 @@ use x86_dbt::internal::mmu::ShadowError;
 use super::DbtEngine;
 
 impl DbtEngine {
-    /// Enables [shadow paging](x86_dbt::internal::mmu::Mmu::set_shadow_paging) with `config`. With `None`,
-    /// the guest's page tables are used directly. This setting is not stored in snapshots, and
-    /// restoring a snapshot does not change it.
+    /// Enables [shadow paging](x86_dbt::internal::mmu::Mmu::set_shadow_paging) with `config`. With
+    /// `None`, the guest's page tables are used directly. This setting is not stored in snapshots,
+    /// and restoring a snapshot does not change it.
     ///
     /// Call this after all other settings, because a later setting that conflicts with shadow
     /// paging panics. Recording, replay and replication also panic, since a restored guest may not
