@@ -67,7 +67,12 @@ impl Guest {
         write
             .args(["-k", "6.12", "--run", "true", "--write-initrd"])
             .arg(&initrd);
-        assert!(quiet(&mut write).status().expect("softmetal runs").success());
+        assert!(
+            quiet(&mut write)
+                .status()
+                .expect("softmetal runs")
+                .success()
+        );
         initrd
     }
 

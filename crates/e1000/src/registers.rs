@@ -219,15 +219,15 @@ pub(crate) const STATISTICS: u32 = 0x4000;
 /// End of the statistics registers, exclusive.
 pub(crate) const STATISTICS_END: u32 = 0x4100;
 /// Missed packets.
-pub(crate) const MPC: u32 = 0x4010;
+pub const MPC: u32 = 0x4010;
 /// Number of 64-byte packets received. The next five registers count larger size ranges.
-pub(crate) const PRC64: u32 = 0x405c;
+pub const PRC64: u32 = 0x405c;
 /// Good packets received.
-pub(crate) const GPRC: u32 = 0x4074;
+pub const GPRC: u32 = 0x4074;
 /// Broadcast packets received.
-pub(crate) const BPRC: u32 = 0x4078;
+pub const BPRC: u32 = 0x4078;
 /// Multicast packets received.
-pub(crate) const MPRC: u32 = 0x407c;
+pub const MPRC: u32 = 0x407c;
 /// Good packets transmitted.
 pub const GPTC: u32 = 0x4080;
 /// Good octets received, low half.
@@ -235,33 +235,33 @@ pub const GORCL: u32 = 0x4088;
 /// Good octets received, high half.
 pub const GORCH: u32 = 0x408c;
 /// Good octets transmitted, low half.
-pub(crate) const GOTCL: u32 = 0x4090;
+pub const GOTCL: u32 = 0x4090;
 /// Good octets transmitted, high half.
-pub(crate) const GOTCH: u32 = 0x4094;
+pub const GOTCH: u32 = 0x4094;
 /// Frames that arrived when no receive buffers were available.
-pub(crate) const RNBC: u32 = 0x40a0;
+pub const RNBC: u32 = 0x40a0;
 /// Undersized frames received.
-pub(crate) const RUC: u32 = 0x40a4;
+pub const RUC: u32 = 0x40a4;
 /// Oversized frames received.
-pub(crate) const ROC: u32 = 0x40ac;
+pub const ROC: u32 = 0x40ac;
 /// Total octets received, low half.
-pub(crate) const TORL: u32 = 0x40c0;
+pub const TORL: u32 = 0x40c0;
 /// Total octets received, high half.
-pub(crate) const TORH: u32 = 0x40c4;
+pub const TORH: u32 = 0x40c4;
 /// Total octets transmitted, low half.
 pub const TOTL: u32 = 0x40c8;
 /// Total octets transmitted, high half.
 pub const TOTH: u32 = 0x40cc;
 /// Total packets received.
-pub(crate) const TPR: u32 = 0x40d0;
+pub const TPR: u32 = 0x40d0;
 /// Total packets transmitted.
-pub(crate) const TPT: u32 = 0x40d4;
+pub const TPT: u32 = 0x40d4;
 /// Number of 64-byte packets transmitted. The next five registers count larger size ranges.
-pub(crate) const PTC64: u32 = 0x40d8;
+pub const PTC64: u32 = 0x40d8;
 /// Multicast packets transmitted.
-pub(crate) const MPTC: u32 = 0x40f0;
+pub const MPTC: u32 = 0x40f0;
 /// Broadcast packets transmitted.
-pub(crate) const BPTC: u32 = 0x40f4;
+pub const BPTC: u32 = 0x40f4;
 /// TCP segmentation contexts transmitted.
 pub const TSCTC: u32 = 0x40f8;
 

@@ -9,7 +9,9 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
-use rdd::internal::cluster_protocol::{Blob, ByteBuf, Connection, Credentials, Request, receive, send};
+use rdd::internal::cluster_protocol::{
+    Blob, ByteBuf, Connection, Credentials, Request, receive, send,
+};
 use serde::Serialize;
 use tempfile::{NamedTempFile, TempDir};
 use tokio::net::TcpListener;

@@ -6,7 +6,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 
-use rdd::internal::cluster_protocol::{Connection, CredentialsDirectory, Gateway, Request, Status, from_bytes, greet, parse_address, read_frame, write_frame};
+use rdd::internal::cluster_protocol::{
+    Connection, CredentialsDirectory, Gateway, Request, Status, from_bytes, greet, parse_address,
+    read_frame, write_frame,
+};
 use test_support::require;
 
 use crate::support::{SERVER, Server, as_user, program, results, succeed, wait_until};

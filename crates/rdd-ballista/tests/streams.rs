@@ -1,13 +1,13 @@
 //! The micro-batches of the example `stream-cluster`, on a cluster on the loopback interface.
 
 use std::collections::HashMap;
-use std::{fs, thread};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::{fs, thread};
 
 use rdd::internal::cluster_protocol::parse_address;
 use tempfile::TempDir;

@@ -8,7 +8,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use rdd::internal::cluster_protocol::{CredentialsDirectory, Gateway, Request, Status, parse_address, send};
+use rdd::internal::cluster_protocol::{
+    CredentialsDirectory, Gateway, Request, Status, parse_address, send,
+};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use test_support::require;
@@ -138,7 +140,9 @@ fn issued_credentials_admit_another_host() {
 fn required_tls_is_not_downgraded() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || rdd::internal::cluster_protocol::greet(&listener.accept().unwrap().0));
+    std::thread::spawn(move || {
+        rdd::internal::cluster_protocol::greet(&listener.accept().unwrap().0)
+    });
     let error = Gateway::connect_with(&address, &CredentialsDirectory::explicit("unused".into()));
     assert!(error.unwrap_err().to_string().contains("requires TLS"));
 }

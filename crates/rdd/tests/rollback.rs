@@ -156,7 +156,7 @@ fn survive_a_killed_executor_of(address: &str) {
 /// enough to simulate that.
 #[cfg(feature = "cluster")]
 fn kill_executor() {
-    if env::var_os("RDD_TEST_KILLS_PARENT").is_some() {
+    if std::env::var_os("RDD_TEST_KILLS_PARENT").is_some() {
         let script = format!("kill -KILL {}", std::os::unix::process::parent_id());
         std::process::Command::new("sh")
             .args(["-c", &script])

@@ -37,7 +37,7 @@ pub struct Schedule {
 impl Schedule {
     /// Derives the probabilities from a seed.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         let mut random = Random::new(seed);
         let mut weights = [0; 9];
         for weight in &mut weights[..5] {

@@ -98,7 +98,7 @@ impl World {
     ///
     /// If the protocol does not support the graph.
     #[must_use]
-    pub fn new(setup: Setup) -> Self {
+    pub(crate) fn new(setup: Setup) -> Self {
         let processes = 0..setup.graph.processes;
         let mut world = Self {
             programs: processes

@@ -86,7 +86,7 @@ impl Context {
 
     /// Returns the number of levels: 4 or 5.
     #[inline(always)]
-    pub fn levels(&self) -> u8 {
+    pub(crate) fn levels(&self) -> u8 {
         self.levels
     }
 

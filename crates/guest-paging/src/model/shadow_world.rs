@@ -721,6 +721,10 @@ impl World {
     }
 
     /// Checks all invariants, and that the TLB has no entry that it should have been told to drop.
+    ///
+    /// # Errors
+    ///
+    /// The first violation.
     pub fn check(&mut self) -> Result<(), Violation> {
         self.record_cacheable_walks();
         self.shadow.check(self.guest())?;

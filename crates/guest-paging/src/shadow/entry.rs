@@ -96,7 +96,7 @@ impl ShadowEntry {
 
     /// Returns the host physical address of the page.
     #[inline]
-    pub const fn frame(self) -> Hpa {
+    pub(crate) const fn frame(self) -> Hpa {
         Hpa(self.0 & ADDRESS)
     }
 

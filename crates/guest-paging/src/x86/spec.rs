@@ -10,7 +10,7 @@ pub(crate) const CR0_PG: u64 = 1 << 31;
 /// Page size extensions: 4 MiB pages in 32-bit paging.
 pub(crate) const CR4_PSE: u64 = 1 << 4;
 /// Physical address extension.
-pub const CR4_PAE: u64 = 1 << 5;
+pub(crate) const CR4_PAE: u64 = 1 << 5;
 /// Global pages.
 pub(crate) const CR4_PGE: u64 = 1 << 7;
 /// 57-bit linear addresses.

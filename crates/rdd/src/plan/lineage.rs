@@ -78,7 +78,7 @@ impl Dependency {
 
 impl Lineage {
     /// Returns the dataset's ID.
-    pub fn id(&self) -> RddId {
+    pub(crate) fn id(&self) -> RddId {
         self.id
     }
 
@@ -88,7 +88,7 @@ impl Lineage {
     }
 
     /// Returns the number of partitions.
-    pub fn partitions(&self) -> usize {
+    pub(crate) fn partitions(&self) -> usize {
         self.partitions
     }
 
@@ -248,11 +248,6 @@ pub(crate) type MapWork =
     Box<dyn Fn(usize, &TaskContext<'_>) -> Result<Vec<Output>, Halt> + Send + Sync>;
 
 impl Shuffle {
-    /// Returns the shuffle's ID.
-    pub fn id(&self) -> ShuffleId {
-        self.id
-    }
-
     /// Returns the number of map tasks.
     pub(crate) fn maps(&self) -> usize {
         self.parent.partitions

@@ -43,7 +43,7 @@ impl Block {
     /// # Errors
     ///
     /// [`BlockError`] if the bytes are damaged, or the values are not of type `T`.
-    pub fn values<T: Data>(&self) -> Result<Arc<Vec<T>>, BlockError> {
+    pub(crate) fn values<T: Data>(&self) -> Result<Arc<Vec<T>>, BlockError> {
         if let Some(block) = self.chunked() {
             return block.read_all(0).map(Arc::new);
         }

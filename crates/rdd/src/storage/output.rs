@@ -84,7 +84,7 @@ impl Output {
     }
 
     /// Returns the output as a block of values.
-    pub fn block(&self) -> Block {
+    pub(crate) fn block(&self) -> Block {
         self.contents.block()
     }
 

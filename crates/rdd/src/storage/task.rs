@@ -96,7 +96,7 @@ impl std::fmt::Debug for TaskContext<'_> {
 
 impl<'a> TaskContext<'a> {
     /// Creates a context for the task that computes `partition`.
-    pub fn new(env: &'a dyn TaskEnv, partition: usize) -> Self {
+    pub(crate) fn new(env: &'a dyn TaskEnv, partition: usize) -> Self {
         Self {
             env,
             partition,
@@ -123,7 +123,7 @@ impl<'a> TaskContext<'a> {
     }
 
     /// Returns the partition that this task computes.
-    pub fn partition(&self) -> usize {
+    pub(crate) fn partition(&self) -> usize {
         self.partition
     }
 

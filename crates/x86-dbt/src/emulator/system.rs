@@ -88,7 +88,11 @@ impl Guest {
     ///
     /// [`Error::Exception`] if the processor refuses the selector, or [`Error::Fault`] if the
     /// descriptor table is not accessible.
-    pub fn load_segment(&mut self, register: SegmentRegister, selector: u16) -> Result<(), Error> {
+    pub(crate) fn load_segment(
+        &mut self,
+        register: SegmentRegister,
+        selector: u16,
+    ) -> Result<(), Error> {
         self.execute(|cpu, platform| match register {
             SegmentRegister::Cs if cpu.is_protected() => load_code_segment(cpu, platform, selector),
             _ => cpu.load_segment(platform, register as u8, selector),

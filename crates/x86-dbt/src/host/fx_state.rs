@@ -19,7 +19,7 @@ pub struct FxState {
 
 impl FxState {
     /// Offset of XMM0 in the image; the others follow.
-    pub const XMM0: usize = XMM;
+    pub(crate) const XMM0: usize = XMM;
     /// Offset of MXCSR in the image.
     pub(crate) const MXCSR_OFFSET: usize = MXCSR;
     /// Offset of the upper half of YMM0 in this struct; the others follow.

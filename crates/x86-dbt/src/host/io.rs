@@ -106,7 +106,7 @@ pub enum NativeMemory {
 impl NativeMemory {
     /// Number of bytes that the operation reads or writes; 1 for [`Self::Touch`].
     #[must_use]
-    pub fn size(self) -> u16 {
+    pub(crate) fn size(self) -> u16 {
         match self {
             Self::None => 0,
             Self::Touch => 1,

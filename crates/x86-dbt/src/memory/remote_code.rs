@@ -41,10 +41,10 @@ pub struct CodeChanges {
     pub everything: bool,
 }
 
+#[cfg(test)]
 impl CodeChanges {
     /// Returns whether there is nothing to send.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.found.is_empty() && self.written.is_empty() && !self.everything
     }
 }
