@@ -25,7 +25,7 @@ pub struct Task {
 /// A file of a snapshot, which later snapshots may share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct File {
-    /// The file's name in the storage: up to [`NAME_MAX`] ASCII letters, digits, `-`, `_` and `.`,
+    /// The file's name in the storage: up to 200 ASCII letters, digits, `-`, `_` and `.`,
     /// not starting with a dot.
     pub name: String,
     /// The snapshot that wrote the file.

@@ -24,7 +24,7 @@ pub const CMD_EOP: u8 = 1 << 0;
 /// Transmit command: append the frame check sequence. The model treats it as always set.
 pub const CMD_IFCS: u8 = 1 << 1;
 /// Command of a legacy descriptor: insert a checksum.
-pub(crate) const CMD_IC: u8 = 1 << 2;
+pub const CMD_IC: u8 = 1 << 2;
 /// Command of a context or data descriptor: segment the packet.
 pub const CMD_TSE: u8 = 1 << 2;
 /// Transmit command: set [`STATUS_DD`] on completion.
@@ -35,9 +35,9 @@ pub(crate) const CMD_RPS: u8 = 1 << 4;
 /// set this bit automatically.
 pub const CMD_DEXT: u8 = 1 << 5;
 /// Transmit command: insert a VLAN tag, if CTRL.VME is set.
-pub(crate) const CMD_VLE: u8 = 1 << 6;
+pub const CMD_VLE: u8 = 1 << 6;
 /// Transmit command: delay the interrupt by TIDV.
-pub(crate) const CMD_IDE: u8 = 1 << 7;
+pub const CMD_IDE: u8 = 1 << 7;
 
 /// Receive and transmit status: the adapter is done with the descriptor.
 pub const STATUS_DD: u8 = 1 << 0;
@@ -46,7 +46,7 @@ pub const STATUS_EOP: u8 = 1 << 1;
 /// Receive status: ignore the checksum bits.
 pub(crate) const STATUS_IXSM: u8 = 1 << 2;
 /// Receive status: a VLAN tag was stripped.
-pub(crate) const STATUS_VP: u8 = 1 << 3;
+pub const STATUS_VP: u8 = 1 << 3;
 /// Receive status: the TCP or UDP checksum was verified.
 pub(crate) const STATUS_TCPCS: u8 = 1 << 5;
 /// Receive status: the IPv4 header checksum was verified.

@@ -265,7 +265,7 @@ pub const BPTC: u32 = 0x40f4;
 /// TCP segmentation contexts transmitted.
 pub const TSCTC: u32 = 0x40f8;
 
-/// End of the functional registers. Above it, `Compat::Qemu` provides plain storage for [`FFMT`],
+/// End of the functional registers. Above it, `Compat::Qemu` provides plain storage for `FFMT`,
 /// [`FFVT`] and [`PBM`].
 pub const END: u32 = 0x6000;
 

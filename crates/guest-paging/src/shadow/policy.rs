@@ -6,7 +6,7 @@ pub struct Config {
     /// Number of guest frames, counted from address 0, including holes. Higher addresses belong to
     /// devices.
     pub frames: u32,
-    /// Maximum number of shadow tables, from [`TABLES_MIN`] to [`TABLES_LIMIT`]. Each table takes
+    /// Maximum number of shadow tables, from [`TABLES_MIN`] to 2^22. Each table takes
     /// 10,264 bytes.
     pub tables_max: u32,
     /// The roots that are kept when CR3 is loaded.

@@ -31,7 +31,7 @@ use crate::storage::skipped_fields::check_offsets;
 /// Values shared in memory, or their encoded form.
 #[derive(Clone)]
 pub enum Block {
-    /// An `Arc<Vec<T>>`, or a handle to spilled values. [`Block::values`] can read either form.
+    /// An `Arc<Vec<T>>`, or a handle to spilled values.
     Values(Arc<dyn Any + Send + Sync>),
     /// The output of [`encode`].
     Bytes(Arc<[u8]>),

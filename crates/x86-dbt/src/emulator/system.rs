@@ -81,13 +81,7 @@ impl Guest {
         Ok(())
     }
 
-    /// Loads a segment register from its descriptor, as MOV does. CS accepts any code segment, and
-    /// the selector's RPL becomes the privilege level.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Exception`] if the processor refuses the selector, or [`Error::Fault`] if the
-    /// descriptor table is not accessible.
+    /// Like [`Emulator::load_segment`], without the translation hooks.
     pub(crate) fn load_segment(
         &mut self,
         register: SegmentRegister,
@@ -206,11 +200,13 @@ impl Guest {
 }
 
 impl Emulator<'_> {
-    /// Like [`Guest::load_segment`], but calls translation hooks for the descriptor table.
+    /// Loads a segment register from its descriptor, as MOV does. CS accepts any code segment, and
+    /// the selector's RPL becomes the privilege level. Translation hooks are called for the table.
     ///
     /// # Errors
     ///
-    /// As for that method.
+    /// [`Error::Exception`] if the processor refuses the selector, or [`Error::Fault`] if the
+    /// descriptor table is not accessible.
     pub fn load_segment(&mut self, register: SegmentRegister, selector: u16) -> Result<(), Error> {
         self.with_translation_hooks(|guest| guest.load_segment(register, selector))
     }
