@@ -39,7 +39,8 @@ pub(super) fn find_history() -> Result<(), String> {
 
 pub(super) fn build() {
     let directory = build_directory();
-    let (released, archive) = (directory.join(RELEASED), directory.join("released.tar"));
+    let released = directory.join(RELEASED);
+    let archive = directory.join("released.tar");
     fs::create_dir_all(&released).unwrap();
     let mut git = Command::new("git");
     git.current_dir(repository()).args(["archive", "--output"]);

@@ -85,7 +85,8 @@ impl<B: VringBitmap> MissingMemory<B> {
     /// Arranges a kick for another attempt, after an address was not found in `map`. Returns
     /// `false` if the address must be treated as invalid instead.
     pub(super) fn schedule_retry(self: &Arc<Self>, map: &Map<B>) -> bool {
-        let (mut state, map) = (self.state.lock(), Arc::downgrade(map));
+        let mut state = self.state.lock();
+        let map = Arc::downgrade(map);
         if state.kick.is_none() || state.timed_out.ptr_eq(&map) {
             return false;
         }
@@ -115,7 +116,8 @@ impl<B: VringBitmap> MissingMemory<B> {
         let mut state = loop {
             // Unlike `sleep`, this needs only `futex`, which every daemon's seccomp filter allows.
             thread::park_timeout(POLL_INTERVAL);
-            let (state, current) = (self.state.lock(), self.memory.memory());
+            let state = self.state.lock();
+            let current = self.memory.memory();
             let is_current = |map: &Weak<_>| std::ptr::eq(map.as_ptr(), &*current);
             if !state.watched.as_ref().is_some_and(is_current) || Instant::now() >= state.deadline {
                 break state;

@@ -128,7 +128,8 @@ impl SharedPool {
         scheduler: Scheduler,
         driver: Sender<DriverMessage>,
     ) -> PoolMembership<'_> {
-        let (mut state, mut actions) = (self.state.lock(), Vec::new());
+        let mut state = self.state.lock();
+        let mut actions = Vec::new();
         let job = state.pool.submit(scheduler, self.clock.now(), &mut actions);
         state.drivers.insert(job, driver);
         state.dispatch(actions);
@@ -158,7 +159,8 @@ pub(super) struct PoolMembership<'a> {
 
 impl PoolMembership<'_> {
     fn handle(&self, event: Event) {
-        let (mut state, mut actions) = (self.pool.state.lock(), Vec::new());
+        let mut state = self.pool.state.lock();
+        let mut actions = Vec::new();
         let (now, pool) = (self.pool.clock.now(), &mut state.pool);
         match event {
             Event::WorkerJoined { worker, slots, .. } => {
@@ -174,7 +176,8 @@ impl PoolMembership<'_> {
 
 impl Drop for PoolMembership<'_> {
     fn drop(&mut self) {
-        let (mut state, mut actions) = (self.pool.state.lock(), Vec::new());
+        let mut state = self.pool.state.lock();
+        let mut actions = Vec::new();
         state.drivers.remove(&self.job);
         let now = self.pool.clock.now();
         state.pool.remove_job(self.job, now, &mut actions);

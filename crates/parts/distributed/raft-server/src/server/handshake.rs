@@ -238,7 +238,8 @@ impl<P: Program> Server<P> {
                           replaced meanwhile, remove it, then add it again";
             return Some(reason.to_owned());
         }
-        let (history, recorded) = (&peer.history, registry.incarnation(greeting.from));
+        let history = &peer.history;
+        let recorded = registry.incarnation(greeting.from);
         if recorded.is_some_and(|(incarnation, _)| incarnation == history.current()) {
             return None;
         }

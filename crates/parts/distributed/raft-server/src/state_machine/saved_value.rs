@@ -33,7 +33,8 @@ pub fn save_value<T: Serialize + DeserializeOwned>(
 ///
 /// If `input` fails, or the value cannot become a `T` without loss.
 pub fn restore_value<T: Serialize + DeserializeOwned>(input: &mut dyn Read) -> io::Result<T> {
-    let (mut header, mut bytes) = ([0; 8], Vec::new());
+    let mut header = [0; 8];
+    let mut bytes = Vec::new();
     input.read_exact(&mut header)?;
     let header = u64::from_le_bytes(header);
     input.take(header & !HAS_SCHEMA).read_to_end(&mut bytes)?;
