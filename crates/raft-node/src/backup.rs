@@ -58,7 +58,7 @@ impl PinnedSnapshot {
     /// Replaces the file `path` by a backup, atomically and durably.
     pub(crate) fn write_backup_file(&self, path: &Path) -> io::Result<()> {
         let write = || {
-            let new = NewFile::create_private(path)?;
+            let new = NewFile::create(path)?;
             self.write_backup(&mut new.file())?;
             new.keep().map(drop)
         };
@@ -167,7 +167,7 @@ pub fn recover<M: StateMachine>(
         .into());
     }
     // A wrong path or a wrong engine must leave the directory usable, so both are tried first.
-    NewFile::create_private(path).map_err(prefix_error_with(path.display()))?;
+    NewFile::create(path).map_err(prefix_error_with(path.display()))?;
     if path.is_dir() {
         let error = io::Error::from(io::ErrorKind::IsADirectory);
         return Err(prefix_error_with(path.display())(error).into());

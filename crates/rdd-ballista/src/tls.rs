@@ -113,7 +113,7 @@ fn write_credentials(
         durable_files::create_dir_all(parent)?;
         let staging = private_directory(parent)?;
         for (name, bytes) in Credentials::FILES.into_iter().zip(contents).chain([extra]) {
-            let new = NewFile::create_private(&staging.path().join(name))?;
+            let new = NewFile::create(&staging.path().join(name))?;
             new.file().write_all(bytes)?;
             new.keep()?;
         }

@@ -42,7 +42,7 @@ impl Storage for Directory {
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.0.join(name);
         durable_files::create_dir_all(path.parent().unwrap_or(&self.0))?;
-        let new = NewFile::create_private(&path)?;
+        let new = NewFile::create(&path)?;
         new.file().write_all(bytes)?;
         new.keep().map(drop)
     }

@@ -116,7 +116,7 @@ impl Results {
 
     pub(super) fn write(&self, file: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(self)? + "\n";
-        let written = new_file::write(file, text.as_bytes());
+        let written = new_file::publish(file, text.as_bytes());
         written.with_context(|| format!("cannot write {}", file.display()))
     }
 }

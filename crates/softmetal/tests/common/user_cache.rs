@@ -64,6 +64,6 @@ fn copy_answer(from: &Path, to: &Path) {
     let Ok(answer) = fs::read(from) else {
         return;
     };
-    new_file::write(to, &answer).unwrap();
+    new_file::publish(to, &answer).unwrap();
     lchown(to, NOBODY, NOBODY).unwrap();
 }

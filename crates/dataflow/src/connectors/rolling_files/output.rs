@@ -151,7 +151,7 @@ impl RollingOutput {
             created_at: now(),
         };
         self.step()?;
-        durable_files::create_dir_all(&self.hidden_directory())?;
+        durable_files::create_published_dir_all(&self.hidden_directory())?;
         self.step()?;
         File::create_new(self.hidden_path(part))?.sync_all()?;
         sync_dir(&self.hidden_directory())?;

@@ -145,7 +145,7 @@ fn read_or_derive(file: &Path, derive: impl FnOnce() -> Result<String>) -> Resul
     let stored = format!("{}\n{text}", short_hash(text.as_bytes()));
     // Ignore write errors. Without the cache file, the next run is merely slower.
     let _ = file.parent().map(fs::create_dir_all);
-    let _ = new_file::write(file, stored.as_bytes());
+    let _ = new_file::publish(file, stored.as_bytes());
     Ok(text)
 }
 

@@ -1,7 +1,9 @@
 //! Creates and syncs directories, so that changes to their entries survive a crash.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
+#[cfg(unix)]
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 /// Makes the creations, renames and removals in `dir` durable. This does nothing on Windows, or on
@@ -30,12 +32,32 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     sync_dir(parent_dir(path))
 }
 
-/// Like [`fs::create_dir_all`], but also syncs the parent of each new directory.
+/// Creates `dir` durably and for its owner alone, unless it exists. Missing parents follow the
+/// umask, because they may also lead to published outputs.
 ///
 /// # Errors
 ///
 /// If a directory cannot be created or synced.
 pub fn create_dir_all(dir: &Path) -> io::Result<()> {
+    if dir.as_os_str().is_empty() || dir.is_dir() {
+        return Ok(());
+    }
+    create_published_dir_all(parent_dir(dir))?;
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    // This accepts a directory that another process has just created.
+    builder.recursive(true).create(dir)?;
+    sync_parent(dir)
+}
+
+/// Like [`fs::create_dir_all`], which follows the umask, but also syncs the parent of each new
+/// directory.
+///
+/// # Errors
+///
+/// If a directory cannot be created or synced.
+pub fn create_published_dir_all(dir: &Path) -> io::Result<()> {
     let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !dir.exists();
     let missing: Vec<_> = dir.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(dir)?;

@@ -1,14 +1,24 @@
 //! Atomic, durable file replacement.
 
-use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::hash::{BuildHasher, RandomState};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
 #[cfg(unix)]
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{self, Path, PathBuf};
 
+use tempfile::TempPath;
+
 use crate::directory::{parent_dir, sync_parent};
+
+/// Options that create a file for its owner alone. An existing file keeps its permissions.
+#[must_use]
+pub fn private_options() -> OpenOptions {
+    #[cfg_attr(not(unix), expect(unused_mut, reason = "only Unix has modes"))]
+    let mut options = File::options();
+    #[cfg(unix)]
+    options.mode(0o600);
+    options
+}
 
 /// A temporary file that atomically replaces its target once complete. Dropping it earlier deletes
 /// it.
@@ -16,103 +26,78 @@ use crate::directory::{parent_dir, sync_parent};
 pub struct NewFile {
     file: File,
     path: PathBuf,
-    temporary: Temporary,
-}
-
-/// The path of a temporary file, which is deleted on drop. The path is `None` if the target is a
-/// pipe or device, because those are written directly.
-#[derive(Debug)]
-struct Temporary(Option<PathBuf>);
-
-impl Drop for Temporary {
-    fn drop(&mut self) {
-        if let Some(path) = &self.0 {
-            // Ignore errors, because the caller already has the error that made it abandon the
-            // file.
-            let _ = fs::remove_file(path);
-        }
-    }
+    /// `None` if the target is a pipe or device, because those are written directly.
+    temporary: Option<TempPath>,
 }
 
 impl NewFile {
-    /// Starts writing a replacement for `path`. This method is suitable for user-supplied paths: it
-    /// follows symbolic links, keeps a private file private, and writes directly to a pipe or
-    /// device.
+    /// Starts writing a replacement for `path` that only this user can read. This method is
+    /// suitable for user-supplied paths: it follows symbolic links, and writes directly to a pipe
+    /// or device.
     ///
     /// # Errors
     ///
     /// If its directory cannot be written.
     pub fn create(path: &Path) -> io::Result<Self> {
-        let path = link_target(path);
-        let old = fs::metadata(&path).ok();
-        if old.as_ref().is_some_and(|old| !old.is_file()) {
-            return Ok(Self {
-                file: File::options().write(true).open(&path)?,
-                path,
-                temporary: Temporary(None),
-            });
-        }
-        let mut options = File::options();
-        // Pass the old file's mode to `open`, where the umask still applies, because a sandbox may
-        // deny `chmod`.
-        #[cfg(unix)]
-        options.mode(old.map_or(0o666, |old| old.permissions().mode() & 0o666));
-        let prefix = path.file_name().unwrap_or_default();
-        Self::create_with_random_name(&path, prefix, &mut options)
+        Self::create_with(path, private_options())
     }
 
-    /// Starts writing a replacement for `path` that only this user can read. Its temporary name is
-    /// hidden.
+    /// Like [`create`](Self::create), for an output that is meant for others. It follows the umask,
+    /// and is never more open than the file that it replaces.
     ///
     /// # Errors
     ///
     /// If its directory cannot be written.
-    pub fn create_private(path: &Path) -> io::Result<Self> {
+    pub fn create_published(path: &Path) -> io::Result<Self> {
+        #[cfg_attr(not(unix), expect(unused_mut, reason = "only Unix has modes"))]
         let mut options = File::options();
+        // Pass the old file's mode to `open`, where the umask still applies, because a sandbox may
+        // deny `chmod`.
         #[cfg(unix)]
-        options.mode(0o600);
-        Self::create_with_random_name(path, OsStr::new(""), &mut options)
+        if let Ok(old) = fs::metadata(path) {
+            options.mode(old.permissions().mode() & 0o666);
+        }
+        Self::create_with(path, options)
     }
 
-    /// Starts writing a replacement for `path` at `temporary`, which no other writer may use. A
-    /// fixed name lets the next run overwrite or remove what a crash has left.
+    /// Starts writing a private replacement for `path` at `temporary`, which no other writer may
+    /// use. A fixed name lets the next run overwrite or remove what a crash has left.
     ///
     /// # Errors
     ///
     /// If `temporary` cannot be written.
     pub fn create_at(temporary: PathBuf, path: &Path) -> io::Result<Self> {
+        let mut options = private_options();
+        options.write(true).create(true).truncate(true);
         Ok(Self {
-            file: File::create(&temporary)?,
+            file: options.open(&temporary)?,
             path: path.to_owned(),
-            temporary: Temporary(Some(temporary)),
+            temporary: Some(TempPath::try_from_path(temporary)?),
         })
     }
 
-    fn create_with_random_name(
-        path: &Path,
-        prefix: &OsStr,
-        options: &mut fs::OpenOptions,
-    ) -> io::Result<Self> {
+    fn create_with(path: &Path, mut options: OpenOptions) -> io::Result<Self> {
         // Make the path absolute, because the current directory may change before the rename.
-        let path = path::absolute(path)?;
-        let options = options.read(true).write(true).create_new(true);
-        loop {
-            // Keep the random suffix short, because the target's name may be close to the length
-            // limit.
-            let (mut name, random) = (prefix.to_owned(), RandomState::new().hash_one(()) >> 40);
-            name.push(format!(".new-{random:06x}"));
-            let temporary = parent_dir(&path).join(name);
-            match options.open(&temporary) {
-                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-                opened => {
-                    return Ok(Self {
-                        file: opened?,
-                        path,
-                        temporary: Temporary(Some(temporary)),
-                    });
-                }
-            }
+        let path = path::absolute(link_target(path))?;
+        if fs::metadata(&path).is_ok_and(|old| !old.is_file()) {
+            return Ok(Self {
+                file: File::options().write(true).open(&path)?,
+                path,
+                temporary: None,
+            });
         }
+        let mut prefix = path.file_name().unwrap_or_default().to_owned();
+        prefix.push(".new-");
+        options.read(true).write(true).create_new(true);
+        let (file, temporary) = tempfile::Builder::new()
+            .prefix(&prefix)
+            .make_in(parent_dir(&path), |temporary| options.open(temporary))?
+            .into_parts();
+        Ok(Self {
+            file,
+            path,
+            temporary: Some(temporary),
+        })
     }
 
     /// The file being written.
@@ -126,11 +111,12 @@ impl NewFile {
     /// # Errors
     ///
     /// On I/O errors. The old file is intact unless only the directory sync failed.
-    pub fn keep(mut self) -> io::Result<File> {
-        if let Some(temporary) = &self.temporary.0 {
+    pub fn keep(self) -> io::Result<File> {
+        if let Some(mut temporary) = self.temporary {
             self.file.sync_all()?;
-            fs::rename(temporary, &self.path)?;
-            self.temporary.0 = None;
+            // On Windows, `TempPath::persist` cannot replace a file that a reader has open.
+            fs::rename(&temporary, &self.path)?;
+            temporary.disable_cleanup(true);
             sync_parent(&self.path)?;
         }
         Ok(self.file)

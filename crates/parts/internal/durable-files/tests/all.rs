@@ -3,4 +3,6 @@
 mod directories;
 mod eviction;
 mod locks;
+#[cfg(unix)]
+mod modes;
 mod new_files;

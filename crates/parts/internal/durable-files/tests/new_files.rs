@@ -15,7 +15,7 @@ fn write(new: io::Result<NewFile>, bytes: &[u8]) -> NewFile {
 #[test]
 fn file_is_replaced_whole_or_not_at_all() {
     let at_fixed_name = |path: &Path| NewFile::create_at(path.with_extension("new"), path);
-    for create in [NewFile::create, NewFile::create_private, at_fixed_name] {
+    for create in [NewFile::create, NewFile::create_published, at_fixed_name] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         let found = || {
@@ -38,10 +38,9 @@ fn file_is_replaced_whole_or_not_at_all() {
 fn failed_rename_leaves_no_temporary_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("directory");
+    let new = write(NewFile::create(&path), b"new");
     fs::create_dir(&path).unwrap();
-    write(NewFile::create_private(&path), b"new")
-        .keep()
-        .unwrap_err();
+    new.keep().unwrap_err();
     assert_eq!(dir.path().read_dir().unwrap().count(), 1);
 }
 
@@ -80,7 +79,7 @@ mod unix {
     fn replacing_a_private_file_keeps_its_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
-        for create in [NewFile::create_private, NewFile::create] {
+        for create in [NewFile::create, NewFile::create_published] {
             write(create(&path), b"new").keep().unwrap();
             assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         }

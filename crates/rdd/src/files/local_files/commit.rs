@@ -47,7 +47,7 @@ impl<'a> LocalSave<'a> {
         } else if fs::symlink_metadata(&self.destination).is_ok() {
             return Err(destination_exists());
         }
-        durable_files::create_dir_all(&self.staging)?;
+        durable_files::create_published_dir_all(&self.staging)?;
         inherit_group(&self.destination, &self.staging)
     }
 

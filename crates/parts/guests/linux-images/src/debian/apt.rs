@@ -227,7 +227,7 @@ impl Apt {
         // The query may have fetched an index. Caching the result is best effort.
         if let Some(state) = self.index_state() {
             let _ = fs::create_dir_all(self.cache.join("answers"));
-            let _ = new_file::write(&cached, format!("{state}\n{output}").as_bytes());
+            let _ = new_file::publish(&cached, format!("{state}\n{output}").as_bytes());
         }
         Ok(output)
     }

@@ -79,7 +79,7 @@ fn relocate(makefile: &Path) -> Result<()> {
         return Ok(());
     }
     let text = PRELUDE.to_owned() + &text.replace(INSTALLED, "$(usr_src)/");
-    new_file::write(makefile, text.as_bytes()).at(makefile)
+    new_file::publish(makefile, text.as_bytes()).at(makefile)
 }
 
 fn missing_compiler(headers: &Path) -> Option<String> {

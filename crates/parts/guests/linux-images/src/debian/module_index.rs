@@ -178,7 +178,7 @@ fn write_index(modules: &Modules, tree: &Path, directory: &Path) -> io::Result<(
         (DEVICES, devices),
         (ModuleIndex::KMOD_CONFIG, kmod),
     ] {
-        new_file::write(&directory.join(name), text.as_bytes())?;
+        new_file::publish(&directory.join(name), text.as_bytes())?;
     }
     Ok(())
 }

@@ -42,7 +42,7 @@ pub(in crate::debian) fn has_sources() -> bool {
     let listed = apt.args(LIST_SOURCES).output();
     let found = listed.is_ok_and(|listed| listed.status.success() && !listed.stdout.is_empty());
     if found && let Some(file) = cached {
-        let _ = new_file::write(&file, &state);
+        let _ = new_file::publish(&file, &state);
     }
     found
 }

@@ -59,7 +59,7 @@ impl Apt {
             }
             new_file::sync_below(&directory).at(&directory)?;
             let path = directory.join(CHECKSUMS);
-            new_file::write(&path, checksum_file_contents(group).as_bytes()).at(&path)?;
+            new_file::publish(&path, checksum_file_contents(group).as_bytes()).at(&path)?;
         }
         for archive in archives {
             fs::remove_file(&archive).at(&archive)?;
