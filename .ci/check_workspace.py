@@ -22,7 +22,6 @@ VMM_CRATES_MAX = 18
 LAYERED_CRATES = ["dataflow"]
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
-    "cli-output",
     "released-data",
     "test-support",
     "unikernel",

@@ -1,6 +1,7 @@
 //! The command `rdd-ballista`.
 
 use std::ffi::OsString;
+use std::io::{Write, stdout};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
@@ -67,7 +68,9 @@ struct ClusterArgs {
 
 /// The `main` of the command. It is not for other programs.
 pub fn run_command() -> ExitCode {
-    run(cli_output::arguments()).unwrap_or_else(|error| {
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    run(Args::parse()).unwrap_or_else(|error| {
         eprintln!("rdd-ballista: {error:#}");
         ExitCode::FAILURE
     })
@@ -106,10 +109,11 @@ fn run(args: Args) -> Result<ExitCode> {
 
 fn issue_credentials(own: &CredentialsDirectory, target: &Path) -> Result<ExitCode> {
     tls::issue(own, target)?;
-    cli_output::println!(
+    writeln!(
+        stdout(),
         "Move {} to ~/.config/rdd-ballista on the other host. Restart clusters that have no TLS.",
         target.display()
-    );
+    )?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -156,7 +160,7 @@ async fn cluster(
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let Some((program, arguments)) = args.command.split_first() else {
-        cli_output::println!("{address}");
+        writeln!(stdout(), "{address}")?;
         return std::future::pending().await;
     };
     let mut command = Command::new(program);

@@ -234,12 +234,12 @@ pub(crate) fn print_usage(usage: &clap::Error) -> ExitCode {
     }
 }
 
-pub(crate) fn print_completions(shell: Shell) -> ExitCode {
+pub(crate) fn print_completions(shell: Shell) -> anyhow::Result<ExitCode> {
     // Generate the script into a buffer, because the generator panics if a write fails.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command(), "softmetal", &mut script);
-    cli_output::print!("{}", String::from_utf8_lossy(&script));
-    ExitCode::SUCCESS
+    invocation::print(String::from_utf8_lossy(&script))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) fn write_man_pages(dir: &Path) -> anyhow::Result<ExitCode> {

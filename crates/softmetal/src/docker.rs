@@ -151,7 +151,7 @@ pub(crate) fn main(line: &DockerArgs) -> Result<ExitCode> {
             let variables = client_variables(&store)?;
             let script = export_script(&variables)?;
             join(Purpose::Keep)?.end()?;
-            cli_output::print!("{script}");
+            crate::invocation::print(script)?;
             say(format_args!(
                 "docker:  the daemon runs until \"softmetal docker stop\""
             ));

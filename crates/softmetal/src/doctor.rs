@@ -4,11 +4,11 @@ use std::fmt::Display;
 use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use cli_output::println;
 use linux_guests::{cache, debian, host, limits};
 use machine::engines::Probe;
 use vmm_sandbox::{Landlock, Sandbox};
 
+use crate::invocation::print;
 use crate::{config, sandbox};
 
 /// A missing feature of the host.
@@ -24,7 +24,7 @@ fn gap(problem: impl Display, remedy: &'static str) -> Gap {
 
 /// Prints the report. Missing features do not cause a failure, because the program remains usable
 /// without any one of them.
-pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
+pub(crate) fn run(kvm_library: Option<&[u8]>) -> anyhow::Result<ExitCode> {
     let cache = cache::directory().map(|dir| dir.display().to_string());
     let library = kvm_launcher::library_path(kvm_library).map(|path| path.display().to_string());
     for (name, result) in [
@@ -44,16 +44,16 @@ pub(crate) fn run(kvm_library: Option<&[u8]>) -> ExitCode {
         ("QEMU", check_qemu()),
     ] {
         match result {
-            Ok(detail) => println!("ok   {name}: {detail}"),
+            Ok(detail) => print(format_args!("ok   {name}: {detail}\n"))?,
             Err(Gap { problem, remedy }) => {
-                println!("gap  {name}: {problem}");
+                print(format_args!("gap  {name}: {problem}\n"))?;
                 for line in remedy.lines() {
-                    println!("     {line}");
+                    print(format_args!("     {line}\n"))?;
                 }
             }
         }
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 fn check_kvm() -> Result<String, Gap> {

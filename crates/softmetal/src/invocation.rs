@@ -1,8 +1,10 @@
 //! The command that the user typed, and messages that name it.
 
 use std::fmt::Display;
+use std::io::{ErrorKind, Write, stdout};
 use std::sync::OnceLock;
 
+use anyhow::Context;
 use linux_guests::output::{complain, say};
 
 static NAME: OnceLock<String> = OnceLock::new();
@@ -35,4 +37,12 @@ pub(crate) fn inform(message: impl Display) {
 /// Like [`inform`], while the guest may be in the middle of a line on a raw terminal.
 pub(crate) fn inform_on_new_line(message: impl Display) {
     say(format_args!("\r\n{}: {message}", name()));
+}
+
+/// Writes a result to standard output. A reader such as `head -1` may leave before its end.
+pub(crate) fn print(text: impl Display) -> anyhow::Result<()> {
+    match write!(stdout(), "{text}").and_then(|()| stdout().flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+        written => written.context("cannot write to standard output"),
+    }
 }

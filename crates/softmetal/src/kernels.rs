@@ -13,7 +13,7 @@ use linux_guests::{Flavour, debian, host};
 use rustix::fs::{SeekFrom, seek, tell};
 
 use crate::config::{Config, DEFAULT_KERNEL, is_kernel_version};
-use crate::invocation::warn;
+use crate::invocation::{print, warn};
 use crate::session::shutdown;
 use crate::{signals, subprocess};
 
@@ -30,7 +30,7 @@ pub(crate) fn list() -> anyhow::Result<ExitCode> {
                 if source.suite == Some("unstable") {
                     versions.push(debian::LATEST.to_owned());
                 }
-                cli_output::println!("{name:24} {}", versions.join(" "));
+                print(format_args!("{name:24} {}\n", versions.join(" ")))?;
                 code = ExitCode::SUCCESS;
             }
             Err(error) => warn(format_args!("{name}: {error}")),
@@ -54,7 +54,7 @@ pub(crate) fn print_headers(kernel: Option<&str>) -> anyhow::Result<ExitCode> {
         None if debian::has_apt() => debian::obtain_preferred(DEFAULT_KERNEL, Flavour::Full, None)?,
         None => host::obtain(None)?,
     };
-    cli_output::println!("{}", files.headers()?.display());
+    print(format_args!("{}\n", files.headers()?.display()))?;
     Ok(ExitCode::SUCCESS)
 }
 

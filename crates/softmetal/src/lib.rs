@@ -25,6 +25,7 @@ mod job_control;
 mod kernel_log;
 mod kernels;
 mod keyboard;
+mod logging;
 mod media;
 mod module_files;
 mod native;
@@ -65,7 +66,7 @@ use invocation::warn;
 /// Runs the `softmetal` command. `kvm_library` is the embedded `libsoft_kvm.so`, if any.
 pub fn main(kvm_library: Option<&[u8]>) -> ExitCode {
     let request = cli::parse_process_args();
-    cli_output::logger::init();
+    logging::init();
     let result = match request {
         Ok(Request::Guest(config)) => {
             let code = run_guest(*config).unwrap_or_else(|error| fail_to_start(&error));
@@ -83,8 +84,8 @@ pub fn main(kvm_library: Option<&[u8]>) -> ExitCode {
         Ok(Request::Kernels) => kernels::list(),
         Ok(Request::Headers(version)) => kernels::print_headers(version.as_deref()),
         Ok(Request::Network) => network_process::serve(),
-        Ok(Request::Doctor) => Ok(doctor::run(kvm_library)),
-        Ok(Request::Completions(shell)) => Ok(cli::print_completions(shell)),
+        Ok(Request::Doctor) => doctor::run(kvm_library),
+        Ok(Request::Completions(shell)) => cli::print_completions(shell),
         Ok(Request::Man(dir)) => cli::write_man_pages(&dir),
         Err(usage) => Ok(cli::print_usage(&usage)),
     };

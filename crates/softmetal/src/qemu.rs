@@ -33,7 +33,7 @@ fn run(arguments: &[OsString]) -> Result<ExitCode> {
             vm.notes.iter().for_each(warn);
             return crate::run::run(&to_run_config(*vm)?.resolve()?);
         }
-        Action::Print(text) => cli_output::print!("{text}"),
+        Action::Print(text) => invocation::print(text)?,
         Action::ServeQmp => qemu_compat::serve_qmp_on_stdio(),
         Action::Idle => loop {
             std::thread::park();

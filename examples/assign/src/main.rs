@@ -1,12 +1,9 @@
 //! Assigns a device to a guest: one in another process through vfio-user, or one of the host's
 //! through VFIO.
 
-#[macro_use]
-extern crate cli_output;
-
 mod sriov;
 
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
 use std::time::Duration;
@@ -15,6 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use comfy_table::Table;
 use example_assign::{DmaWay, Guest, Report, VfioPciDevice, VfioUserDevice, serve};
+use example_support::program;
 use linux_guests::Net;
 use linux_guests::scripted::{self, Scripted};
 use machine::EngineChoice;
@@ -115,26 +113,18 @@ enum EngineArg {
 }
 
 fn main() -> ExitCode {
-    let done = match cli_output::arguments::<Cli>().command {
-        Subcommands::Serve { socket, tap, once } => {
-            serve(&socket, once, || wire(tap.as_deref())).map(|()| true)
+    program::run_check("assign", |cli: Cli| {
+        match cli.command {
+            Subcommands::Serve { socket, tap, once } => {
+                serve(&socket, once, || wire(tap.as_deref()))?;
+            }
+            Subcommands::Probe { socket } => probe(&socket)?,
+            Subcommands::Guest(args) => return guest(&args).map(program::verdict),
+            Subcommands::Demo => return demo().map(program::verdict),
+            Subcommands::Sriov => writeln!(stdout(), "{}", sriov::run()?)?,
         }
-        Subcommands::Probe { socket } => probe(&socket).map(|()| true),
-        Subcommands::Guest(args) => guest(&args),
-        Subcommands::Demo => demo(),
-        Subcommands::Sriov => sriov::run().map(|report| {
-            println!("{report}");
-            true
-        }),
-    };
-    match done {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("assign: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+        Ok(ExitCode::SUCCESS)
+    })
 }
 
 fn wire(tap: Option<&str>) -> Result<Box<dyn Wire>> {
@@ -149,11 +139,12 @@ fn probe(socket: &Path) -> Result<()> {
     let mut id = [0; 4];
     device.read(machine::iommu::CONFIGURATION, 0, &mut id, &NoMemory)?;
     let [a, b, c, d] = id;
-    println!(
+    writeln!(
+        stdout(),
         "{:04x}:{:04x}",
         u16::from_le_bytes([a, b]),
         u16::from_le_bytes([c, d])
-    );
+    )?;
     let mut table = Table::new();
     table.set_header(["", "number", "size"]);
     for region in device.regions().iter().filter(|region| region.size > 0) {
@@ -168,7 +159,7 @@ fn probe(socket: &Path) -> Result<()> {
         let name = IRQS.get(irq.index as usize).unwrap_or(&"interrupts");
         table.add_row([(*name).into(), irq.index.to_string(), irq.count.to_string()]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 
@@ -238,7 +229,7 @@ fn demo() -> Result<bool> {
         ("has all memory mapped", DmaWay::Mapped, false),
         ("has mapped what VT-d permits", DmaWay::Mapped, true),
     ] {
-        println!("== the device {name}");
+        writeln!(stdout(), "== the device {name}")?;
         server.check()?;
         let ram = Guest::ram()?;
         let device = VfioUserDevice::connect(&socket, ram.clone(), way)?;
@@ -259,7 +250,7 @@ fn demo() -> Result<bool> {
         );
         reports.push((name, report, pinned.most()));
     }
-    println!("{}", table(&reports));
+    writeln!(stdout(), "{}", table(&reports))?;
     Ok(true)
 }
 

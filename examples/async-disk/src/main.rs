@@ -38,8 +38,9 @@ struct Options {
 }
 
 fn main() -> Result<()> {
-    cli_output::logger::init();
-    let options = cli_output::arguments::<Options>();
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    let options = Options::parse();
     let image = File::options().read(true).write(true).open(&options.image);
     let image = image.with_context(|| format!("cannot open {}", options.image.display()))?;
     let disk = Disk::new(image, Duration::from_millis(options.max_delay.into()))?;

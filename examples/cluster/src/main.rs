@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use example_support::program;
 use linux_guests::output;
 use machine::cluster::virtual_lan::{Lan, Link};
 use vm_cluster::{Cluster, Guests, LogLine, Run, Scenario, Verdict};
@@ -18,14 +19,7 @@ use vm_cluster::{Cluster, Guests, LogLine, Run, Scenario, Verdict};
 use args::{Args, Plan};
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            output::complain(format_args!("cluster: {error:#}"));
-            ExitCode::from(2)
-        }
-    }
+    program::run_check("cluster", |args| run(&args).map(program::verdict))
 }
 
 /// Returns whether the run passed.
@@ -48,9 +42,7 @@ fn run(args: &Args) -> Result<bool> {
     );
     let began = Instant::now();
     // The list of packages is shown only if building the guests fails.
-    output::hold_back();
-    let guests = Guests::new(&plan.software, plan.nodes, plan.memory);
-    let guests = guests.inspect_err(|_| output::let_out())?;
+    let guests = Guests::new(&plan.software, plan.nodes, plan.memory)?;
     let has_servers = plan.software.start.is_some();
     let mut cluster = Cluster::new(guests, lan, threads, has_servers)?;
     if has_servers {

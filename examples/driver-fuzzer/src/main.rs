@@ -2,18 +2,17 @@
 //! state and receives another frame.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod coverage;
 mod frames;
 
+use std::io::{Write, stdout};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Parser;
 use comfy_table::Table;
+use example_support::program;
 use linux_guests::output::say;
 
 use coverage::Seen;
@@ -87,15 +86,7 @@ struct Found {
 }
 
 fn main() -> ExitCode {
-    let args: Args = cli_output::arguments();
-    match run(&args) {
-        Ok(is_as_wanted) if is_as_wanted => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
-        Err(error) => {
-            say(format_args!("driver-fuzzer: {error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+    program::run("driver-fuzzer", |args| run(&args).map(program::verdict))
 }
 
 fn run(args: &Args) -> Result<bool> {
@@ -118,7 +109,7 @@ fn run(args: &Args) -> Result<bool> {
         Some(found) => format!("{}\nby the frame\n{}", found.what, hex(&found.frame)),
         None => "no frame triggered an error in the kernel".to_owned(),
     };
-    println!("{table}\n{verdict}");
+    writeln!(stdout(), "{table}\n{verdict}")?;
     Ok(search.found.is_some() != args.no_fault)
 }
 

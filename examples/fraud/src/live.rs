@@ -23,6 +23,7 @@ use anyhow::{Context, Error, Result, anyhow};
 use chandy_lamport::{KeyGroups, MemoryStorage};
 use dataflow::lines::LogTruncated;
 use dataflow::{Continuous, Program, RestoreError, Stopper, TaskError};
+use example_support::program;
 
 use answers::Answers;
 use arguments::{Arguments, Command, Lines, Question};
@@ -31,17 +32,10 @@ use keep::Pauses;
 
 /// Runs the command `live`.
 pub fn main() -> ExitCode {
-    let result = match cli_output::arguments::<Arguments>().command {
+    program::run("live", |arguments: Arguments| match arguments.command {
         Command::Question(question) => run_query(question),
         Command::Savepoint(savepoint) => savepoint.run(),
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("live: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    })
 }
 
 fn run_query(mut question: Question) -> Result<()> {

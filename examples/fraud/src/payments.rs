@@ -8,6 +8,7 @@ mod rule;
 use std::collections::HashMap;
 use std::fmt::Write;
 use std::fs;
+use std::io::{Write as _, stdout};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
@@ -17,8 +18,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Directory, KeyGroups};
 use clap::{Parser, Subcommand};
-use cli_output::println;
 use dataflow::{Continuous, Ended, FileOutput, Generator, Job, Processes, Program, Stopper};
+use example_support::program;
 
 use crate::savepoints::Savepoint;
 use cards::Payment;
@@ -66,19 +67,11 @@ enum Action {
 
 /// Runs the command `fraud`.
 pub fn main() -> ExitCode {
-    let args: Args = cli_output::arguments();
-    let done = match (&args.action, &args.run_in) {
+    program::run("fraud", |args: Args| match (&args.action, &args.run_in) {
         (Some(Action::Savepoint(savepoint)), _) => savepoint.run(),
         (None, Some(folder)) => run_job(&args, folder),
         (None, None) => run_with_kills(&args),
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("fraud: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    })
 }
 
 /// Runs the job in this process. One task reads the payments, and two tasks check them and write
@@ -175,11 +168,15 @@ fn run_with_kills(args: &Args) -> Result<()> {
         stolen,
         ..
     } = expected;
-    println!(
+    writeln!(
+        stdout(),
         "{} payments in {seconds:.1} s, killed {killed} times: {refused} refused, {right} of them stolen, of {stolen}",
         args.payments
-    );
-    println!("every refusal is written once, byte for byte as a plain loop writes them");
+    )?;
+    writeln!(
+        stdout(),
+        "every refusal is written once, byte for byte as a plain loop writes them"
+    )?;
     Ok(())
 }
 

@@ -1,11 +1,11 @@
 //! The savepoint commands of `fraud` and `live`.
 
+use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use chandy_lamport::{Directory, savepoint};
 use clap::{Args, Subcommand};
-use cli_output::println;
 
 /// An operation on the savepoints of a job.
 #[derive(Debug, Subcommand)]
@@ -42,18 +42,18 @@ impl Savepoint {
         match self {
             Self::Create(Named { directory, name }) => {
                 let id = savepoint::create(&mut open(directory)?, name)?;
-                println!("saved snapshot {} as {name}", id.0);
+                writeln!(stdout(), "saved snapshot {} as {name}", id.0)?;
             }
             Self::Restore(Named { directory, name }) => {
                 savepoint::restore(&mut open(directory)?, name)?;
-                println!("the next run continues from {name}");
+                writeln!(stdout(), "the next run continues from {name}")?;
             }
             Self::Delete(Named { directory, name }) => {
                 savepoint::delete(&mut open(directory)?, name)?;
             }
             Self::List { directory } => {
                 for name in savepoint::list(&open(directory)?)? {
-                    println!("{name}");
+                    writeln!(stdout(), "{name}")?;
                 }
             }
         }

@@ -1,11 +1,11 @@
 //! The serial port, the real-time clock, and the ACPI registers through which Linux powers off.
 
 use std::convert::Infallible;
+use std::io::{Stdout, stdout};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, UNIX_EPOCH};
 
 use anyhow::{Result, anyhow};
-use cli_output::Stdout;
 use guest_boot::layout::{ACPI_PM, COM1, S5_SLEEP_TYPE};
 use kvm_host::SplitIrqchip;
 use pc_devices::{AcpiPm, Mc146818, TimerWidth};
@@ -31,7 +31,7 @@ struct State {
 impl LegacyDevices {
     pub(crate) fn register(bus: &mut IoManager, irqchip: &SplitIrqchip) -> Result<Arc<Self>> {
         let state = State {
-            serial: Serial::new(SerialIrq(irqchip.clone()), Stdout),
+            serial: Serial::new(SerialIrq(irqchip.clone()), stdout()),
             rtc: Mc146818::new(UNIX_EPOCH.elapsed()?.as_secs().try_into()?),
             pm: AcpiPm::new(ACPI_PM, TimerWidth::Bits32),
             is_powered_off: false,

@@ -21,6 +21,7 @@ use anyhow::{Context, Result, ensure};
 use apic::{IoApic, IoApicVersion};
 use disk_image::{Access, DiskImage};
 use e1000::{Compat, E1000, E1000Config};
+use example_support::program;
 use guest_boot::kernel::{ElfEntry, Guest, KernelImage, Loader, ram_ranges};
 use guest_boot::layout::{IOAPIC, IOAPIC_ID};
 use guest_boot::{AcpiTables, PciRoot, StartState};
@@ -109,13 +110,7 @@ struct Running {
 type Paused = (Vec<VcpuFd>, Reflector);
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("kvm-vmm: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("kvm-vmm", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {

@@ -1,15 +1,13 @@
 //! Keeps the errors of a log in memory and runs several queries on them, while a worker and all its
 //! data is lost.
 
-#[macro_use]
-extern crate cli_output;
-
 mod line;
 mod log;
 mod own;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -18,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 use rdd::executor::{Faults, RunCounters};
 use rdd::{Cluster, ClusterOptions, Context, Rdd, StorageLevel, ThreadOptions, Threads};
 
@@ -51,23 +50,17 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let args: Args = cli_output::arguments();
-    // A cluster's workers run this program too. They get the path of the log from the driver.
-    let log = args.log.as_deref().filter(|_| !Cluster::is_worker());
-    let own = match log.map(own::Log::open).transpose() {
-        Ok(own) => own,
-        Err(error) => {
-            eprintln!("log-mining: {error:#}");
-            return ExitCode::from(2);
+    program::run("log-mining", |args: Args| {
+        // A cluster's workers run this program too. They get the path of the log from the driver.
+        let log = args.log.as_deref().filter(|_| !Cluster::is_worker());
+        match log.map(own::Log::open).transpose() {
+            Ok(own) => run(&args, own.as_ref()).map(|()| ExitCode::SUCCESS),
+            Err(error) => {
+                eprintln!("log-mining: {error:#}");
+                Ok(ExitCode::from(2))
+            }
         }
-    };
-    match run(&args, own.as_ref()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("log-mining: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    })
 }
 
 type Counters = Box<dyn Fn() -> RunCounters>;
@@ -126,7 +119,7 @@ fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
         .flat_map(|line| line)
         .set_name("errors")
         .persist_copies(StorageLevel::MemoryOnly, args.copies);
-    println!("{}", errors.to_debug_string());
+    writeln!(stdout(), "{}", errors.to_debug_string())?;
 
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN).set_header([
@@ -158,21 +151,23 @@ fn run(args: &Args, own: Option<&own::Log>) -> Result<()> {
         ]);
         rows.push(row);
     }
-    println!("{table}");
-    println!(
+    writeln!(stdout(), "{table}")?;
+    writeln!(
+        stdout(),
         "a plain loop reads {} lines for each query: {:.1} ms",
         plain.lines,
         plain.time.as_secs_f64() * 1e3
-    );
+    )?;
     let lost = counts().workers_lost;
     ensure!(
         args.kill_worker_at.is_some() || lost > 0,
         "no worker was lost"
     );
     let again: u64 = rows.iter().skip(1).map(|row| row.lines).sum();
-    println!(
+    writeln!(
+        stdout(),
         "every answer is the plain loop's; {again} lines were read again for {lost} lost workers"
-    );
+    )?;
     Ok(())
 }
 

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read, Write, stdout};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
@@ -57,7 +57,10 @@ fn check(text: &str) -> Result<()> {
         "none of its {all} lines has a level, such as ERROR or [error], before the message"
     );
     if left_out > 0 {
-        println!("{left_out} of {all} lines have no level, and are left out");
+        writeln!(
+            stdout(),
+            "{left_out} of {all} lines have no level, and are left out"
+        )?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Queries on logs while a worker is lost, and logs as people save them.
 
-use example_support::cli::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{ends_quietly_unread, ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_log-mining");
 
@@ -12,7 +12,7 @@ fn worker_loss_does_not_change_results() {
     let printed = succeed(PROGRAM, &["--lines", "20000", "--copies", "2"]);
     let last = "; 0 lines were read again for 1 lost workers\n";
     assert!(printed.ends_with(last), "{printed}");
-    succeeds_unread(PROGRAM, &["--lines", "2000"]);
+    ends_quietly_unread(PROGRAM, &["--lines", "2000"]);
 }
 
 #[test]

@@ -25,6 +25,7 @@ mod work;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand, ValueEnum};
+use example_support::program;
 use live_migration::Config;
 
 use curves::Curves;
@@ -138,7 +139,7 @@ impl Strategy {
 }
 
 fn main() -> ExitCode {
-    let done = match cli_output::arguments::<Args>().command {
+    program::run("migrate", |args: Args| match args.command {
         Command::Demo(demo) => demo::run(&demo),
         Command::Curves(curves) => curves::run(&curves),
         Command::Send {
@@ -173,12 +174,5 @@ fn main() -> ExitCode {
             let on_to = on_to.as_deref().map(|to| (to, strategy.config()));
             destination::receive(&listen, engine, (&shape, &network), faults, on_to)
         }
-    };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            linux_guests::output::say(format_args!("migrate: {error:#}"));
-            ExitCode::FAILURE
-        }
-    }
+    })
 }

@@ -6,20 +6,21 @@ mod queries;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Write, stdout};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use chandy_lamport::{Directory, KeyGroups, savepoint};
 use clap::Parser;
-use cli_output::println;
 use dataflow::lines::DirectoryLines;
 use dataflow::{
     Continuous, FileOutput, Fingerprint, Lines, Poll, Program, Source, SplitSource, TaskError,
     Time, Timing,
 };
+use example_support::program;
 
 use events::{DISORDER, Event};
 use queries::Query;
@@ -78,8 +79,8 @@ struct Run {
 }
 
 /// Runs the command `nexmark`. It is in a library, so that `released-data` can run it too.
-pub fn main() -> Result<()> {
-    match cli_output::arguments() {
+pub fn main() -> ExitCode {
+    program::run("nexmark", |args| match args {
         Args::Generate(args) => {
             generate(&args).with_context(|| format!("cannot write {}", args.input.display()))
         }
@@ -87,7 +88,7 @@ pub fn main() -> Result<()> {
             Some(path) => operation::with_metrics(path, || run(&args)),
             None => run(&args),
         },
-    }
+    })
 }
 
 fn generate(args: &Generate) -> Result<()> {
@@ -144,7 +145,7 @@ fn run(args: &Run) -> Result<()> {
     let stopper = operation::stop_on_signals(name.clone())?;
     runtime.run(&program.job(), snapshots, &stopper)?;
     if savepoint::list(&Directory::open(&path)?)?.contains(&name) {
-        println!("savepoint {name}");
+        writeln!(stdout(), "savepoint {name}")?;
     }
     Ok(())
 }

@@ -1,12 +1,10 @@
 //! PageRank with lineage: first four pages whose ranks can be checked by hand, then a generated
 //! graph or an edge list, optionally with failures.
 
-#[macro_use]
-extern crate cli_output;
-
 mod edge_list;
 mod graph;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
@@ -16,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
 use comfy_table::{Table, presets};
+use example_support::program;
 use indicatif::ProgressBar;
 use rdd::executor::{Faults, ProcessOptions, Processes, RunCounters};
 use rdd::{ClusterOptions, Context, ThreadOptions, Threads};
@@ -67,27 +66,23 @@ enum Cluster {
 }
 
 fn main() -> ExitCode {
-    let mut args: Args = cli_output::arguments();
-    if args.cluster == Cluster::Ballista {
-        match std::env::var("RDD_ADDRESS") {
-            Ok(address) => args.address = Some(address),
-            Err(_) => return start_ballista(&args),
+    program::run("pagerank", |mut args: Args| {
+        if args.cluster == Cluster::Ballista {
+            match std::env::var("RDD_ADDRESS") {
+                Ok(address) => args.address = Some(address),
+                Err(_) => return Ok(start_ballista(&args)),
+            }
         }
-    }
-    // In a worker process, this runs tasks and does not return.
-    let program = args.clone();
-    rdd::executor::serve_if_worker(move |context| {
-        rdd::internal::runner::collect_job(
-            &ranks(context, &program).expect("the driver has listed the input"),
-        )
-    });
-    match run(&args) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("pagerank: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+        // In a worker process, this runs tasks and does not return.
+        let program = args.clone();
+        rdd::executor::serve_if_worker(move |context| {
+            rdd::internal::runner::collect_job(
+                &ranks(context, &program).expect("the driver has listed the input"),
+            )
+        });
+        run(&args)?;
+        Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Has `rdd-ballista` start a cluster, and run this program again with its address.
@@ -172,7 +167,7 @@ fn run(args: &Args) -> Result<()> {
     let (context, counts) = executor(args)?;
     let ranks = ranks(&context, args)?;
     if args.dot {
-        println!("{}", ranks.lineage().to_dot());
+        writeln!(stdout(), "{}", ranks.lineage().to_dot())?;
     }
     let tasks = u64::from(args.iterations + 2) * 4;
     let began = Instant::now();
@@ -186,16 +181,20 @@ fn run(args: &Args) -> Result<()> {
         .take(3)
         .map(|(page, rank)| format!("{page} ({rank:.3})"))
         .collect();
-    println!(
+    writeln!(
+        stdout(),
         "{} pages ranked in {seconds:.2} s, sum {total:.3}, best {}",
         ranked.len(),
         best.join(", ")
-    );
+    )?;
     let counts = counts();
-    println!(
+    writeln!(
+        stdout(),
         "{} attempts at {tasks} tasks, {} backups, {} workers lost",
-        counts.attempts, counts.backups, counts.workers_lost
-    );
+        counts.attempts,
+        counts.backups,
+        counts.workers_lost
+    )?;
     ensure!(
         args.kill_worker_at.is_none_or(|at| at > tasks) || counts.workers_lost > 0,
         "no worker was lost"
@@ -237,7 +236,7 @@ fn four_pages() -> Result<()> {
             format!("{rank:.3}"),
         ]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 

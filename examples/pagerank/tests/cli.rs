@@ -1,6 +1,6 @@
 //! Worker failures do not change the ranks.
 
-use example_support::cli::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{ends_quietly_unread, ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_pagerank");
 
@@ -28,7 +28,7 @@ fn lost_and_slow_workers_change_no_rank() {
 
 #[test]
 fn errors_set_exit_code() {
-    succeeds_unread(PROGRAM, &["--edges", "1000", "--iterations", "2"]);
+    ends_quietly_unread(PROGRAM, &["--edges", "1000", "--iterations", "2"]);
     ends_with(2, PROGRAM, &["--iterations", "0"]);
     ends_with(1, PROGRAM, &["--address", "no-scheme"]);
     let without_server = std::process::Command::new(PROGRAM)

@@ -82,7 +82,9 @@ type Addresses = BTreeMap<NodeId, String>;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    match cli_output::arguments::<Args>().role {
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    match Args::parse().role {
         Some(Role::Node {
             id,
             data,

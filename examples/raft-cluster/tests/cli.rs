@@ -1,6 +1,6 @@
 //! Runs the example as a user would.
 
-use example_support::cli::{fails_on_a_full_disk, succeeds_unread};
+use example_support::cli::{fails_on_a_full_disk, run_unread};
 use example_support::demo::Ports;
 use example_support::demo_tests::{Running, assert_cleans_up_when_interrupted, assert_timeline};
 
@@ -25,7 +25,7 @@ fn interrupted_demo_leaves_nothing() {
 
 #[test]
 fn closed_output_is_ignored_and_full_output_is_an_error() {
-    succeeds_unread(PROGRAM, &[]);
+    assert_eq!(run_unread(PROGRAM, &[]), Some(0));
     fails_on_a_full_disk(PROGRAM, &[]);
 }
 

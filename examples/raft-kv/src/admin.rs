@@ -1,6 +1,7 @@
 //! The `admin` subcommands: status, membership changes, leadership transfer and snapshots.
 
 use std::collections::BTreeSet;
+use std::io::{Write, stdout};
 use std::panic::resume_unwind;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -52,13 +53,13 @@ pub(crate) enum Admin {
 
 pub(crate) fn run(command: &Admin) -> Result<()> {
     match command {
-        Admin::Status { to } => println!("{}", table(&discover_statuses(to)?)),
+        Admin::Status { to } => writeln!(stdout(), "{}", table(&discover_statuses(to)?))?,
         Admin::Add { id, address, to } => add_server(to, *id, address)?,
         Admin::Remove { id, to } => remove_server(to, *id)?,
         Admin::Transfer { id, to } => {
             let mut leader = connect_to_leader(to)?;
             if leader.status.node == *id {
-                println!("server {id} leads already");
+                writeln!(stdout(), "server {id} leads already")?;
                 return Ok(());
             }
             leader.client.admin(&Request::Transfer { to: *id })?;
@@ -170,7 +171,7 @@ fn add_server(to: &ClientArgs, id: u64, address: &str) -> Result<()> {
             "server {id} is a member already, at {present}. To move it, stop it, and start it with its folder at {address}: the others \
              then learn where it is"
         );
-        println!("server {id} is a member already");
+        writeln!(stdout(), "server {id} is a member already")?;
         return Ok(());
     }
     check_server_id(to, id, address)?;

@@ -1,5 +1,6 @@
 //! A closed-loop benchmark: each client has one request in flight. All clients share a thread.
 
+use std::io::{Write, stdout};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -57,14 +58,15 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
     ensure!(!latencies.is_empty(), "no request completed");
     latencies.sort_unstable();
     let at = |part: usize| latencies[(latencies.len() * part / 100).min(latencies.len() - 1)];
-    println!(
+    writeln!(
+        stdout(),
         "raft-kv: {} clients, {} connections: {:.0} a second, p50 {:.3} ms, p99 {:.3} ms",
         args.clients,
         generator.streams.len(),
         f64::from(u32::try_from(latencies.len())?) / seconds,
         at(50).as_secs_f64() * 1e3,
         at(99).as_secs_f64() * 1e3,
-    );
+    )?;
     Ok(())
 }
 

@@ -108,7 +108,7 @@ impl Demo {
         } else {
             ""
         };
-        self.log_event(&format!("{} servers, {how}{speak}", self.first));
+        self.log_event(&format!("{} servers, {how}{speak}", self.first))?;
         for id in 1..=self.first {
             self.servers.start(id, self.first)?;
         }
@@ -127,15 +127,15 @@ impl Demo {
     fn kill_and_corrupt(&mut self, load: &Load) -> Result<()> {
         let victim = self.leader()?;
         self.servers.kill(victim)?;
-        self.log_event(&format!("server {victim}, the leader, was killed"));
+        self.log_event(&format!("server {victim}, the leader, was killed"))?;
         let term = self.wait_for_statuses("another leader", |all| current_leader(all).is_some())?;
         let next = current_leader(&term).map_or(0, |status| status.node);
-        self.log_event(&format!("server {next} leads"));
+        self.log_event(&format!("server {next} leads"))?;
         self.run_load(load)?;
         let entry = self.servers.corrupt_log(victim)?;
         self.log_event(&format!(
             "a bit was flipped in entry {entry} of server {victim}'s log, and it was started again"
-        ));
+        ))?;
         self.servers.start(victim, self.first)?;
         let all = self.wait_for_statuses("the log's repair", |all| {
             let repaired =
@@ -149,7 +149,7 @@ impl Demo {
             .context("nothing was lost")?;
         self.log_event(&format!(
             "server {victim} noticed, has had {lost} from the others, and serves"
-        ));
+        ))?;
         self.run_load(load)
     }
 
@@ -158,7 +158,7 @@ impl Demo {
         let victim = self.leader()?;
         self.write_probe("first")?;
         self.set_partitioned(victim, true)?;
-        self.log_event(&format!("server {victim}, the leader, was cut off"));
+        self.log_event(&format!("server {victim}, the leader, was cut off"))?;
         self.wait_for_statuses("another leader", |all| {
             current_leader(all).is_some_and(|status| status.node != victim)
         })?;
@@ -173,10 +173,10 @@ impl Demo {
             current.is_none(),
             "a server without a majority returned {current:?}"
         );
-        self.log_event("cut off, it still tells the old value to who asks for a stale one, and nothing to others");
+        self.log_event("cut off, it still tells the old value to who asks for a stale one, and nothing to others")?;
         self.run_load(load)?;
         self.set_partitioned(victim, false)?;
-        self.log_event(&format!("server {victim} is back"));
+        self.log_event(&format!("server {victim} is back"))?;
         self.wait_for_statuses("the server to catch up", |all| {
             let Some(leader) = current_leader(all) else {
                 return false;
@@ -197,14 +197,14 @@ impl Demo {
         let to = self.client_args();
         admin::run(&admin::Admin::Add { id, address, to })?;
         self.members.insert(new);
-        self.log_event(&format!("server {new} has joined"));
+        self.log_event(&format!("server {new} has joined"))?;
         self.run_load(load)?;
         let old = self.leader()?;
         let to = self.client_args();
         admin::run(&admin::Admin::Remove { id: old, to })?;
         self.members.remove(&old);
         self.servers.kill(old)?;
-        self.log_event(&format!("server {old}, the leader, was removed"));
+        self.log_event(&format!("server {old}, the leader, was removed"))?;
         self.wait_for_statuses("another leader", |all| current_leader(all).is_some())?;
         self.run_load(load)
     }
@@ -238,7 +238,7 @@ impl Demo {
             "{} servers have run the same {} entries and hold the same",
             all.len(),
             all[0].applied
-        ));
+        ))?;
         Ok(())
     }
 
@@ -265,12 +265,12 @@ impl Demo {
             "linearizable: {} operations, {unanswered} of them never answered; drawn in {}",
             operations.len(),
             page.display()
-        ));
+        ))?;
         Ok(())
     }
 
-    fn log_event(&mut self, what: &str) {
-        self.screen.log_event(what);
+    fn log_event(&mut self, what: &str) -> Result<()> {
+        Ok(self.screen.log_event(what)?)
     }
 
     fn client_args(&self) -> ClientArgs {
@@ -304,7 +304,7 @@ impl Demo {
             let mut client = self.client_of(id, Duration::from_millis(200))?;
             all.extend(client.status().ok());
         }
-        self.screen.show_statuses(&all);
+        self.screen.show_statuses(&all)?;
         Ok(all)
     }
 

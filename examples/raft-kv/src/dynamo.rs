@@ -3,6 +3,7 @@
 //! virtual.
 
 use std::collections::BTreeMap;
+use std::io::{Write, stdout};
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -76,7 +77,7 @@ pub(crate) fn run(args: &DynamoArgs) -> Result<()> {
             format!("{wrong} of {}", args.runs),
         ]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     example.map_or(Ok(()), |(seed, history)| {
         explain_violation(seed, &history, args)
     })
@@ -100,10 +101,11 @@ fn explain_violation(seed: u64, history: &RegisterHistory, args: &DynamoArgs) ->
         }
     };
     if let Some(cycle) = found.cycle(&REGISTER, history) {
-        println!(
+        writeln!(
+            stdout(),
             "\nWhy, in run {seed} of the first kind: {}.",
             cycle_in_words(&cycle, name)
-        );
+        )?;
     }
     Ok(())
 }

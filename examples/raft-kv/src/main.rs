@@ -1,9 +1,6 @@
 //! A replicated key-value store: server, client, administration and a fault-injection demo.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod admin;
 mod bench;
 mod clients;
@@ -13,7 +10,7 @@ mod offline;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{Read, Write};
+use std::io::{Read, Write, stdout};
 use std::net::SocketAddr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
@@ -22,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
-use cli_output::Stdout;
+use example_support::program;
 
 use raft_kv::client::Client;
 use raft_kv::protocol::{Effect, Operation, ReadConsistency, VALUE_MAX};
@@ -236,13 +233,7 @@ struct ServerArgs {
 }
 
 fn main() -> ExitCode {
-    match run(cli_output::arguments::<Command>().action) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("raft-kv: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("raft-kv", |command: Command| run(command.action))
 }
 
 fn run(action: Action) -> Result<ExitCode> {
@@ -262,7 +253,7 @@ fn run(action: Action) -> Result<ExitCode> {
                 if !exact {
                     value.push(b'\n');
                 }
-                if let Err(error) = Stdout.write_all(&value).and_then(|()| Stdout.flush()) {
+                if let Err(error) = stdout().write_all(&value).and_then(|()| stdout().flush()) {
                     return Ok(report_failed_request(&error.into()));
                 }
             }
@@ -301,13 +292,17 @@ fn run(action: Action) -> Result<ExitCode> {
         Action::Admin { action } => admin::run(&action)?,
         Action::Backup { directory, to } => {
             let last = to.client()?.backup(&directory)?.index;
-            println!("{} has the state up to entry {last}", directory.display());
+            writeln!(
+                stdout(),
+                "{} has the state up to entry {last}",
+                directory.display()
+            )?;
         }
         Action::Recover(args) => return offline::recover(&args),
         Action::Keys(args) => return offline::keys(&args),
         Action::Rot { data } => {
             let entry = raft_server::internal::flip_a_bit(&data)?;
-            println!("flipped a bit in entry {entry}");
+            writeln!(stdout(), "flipped a bit in entry {entry}")?;
         }
         Action::Bench(args) => {
             raise_file_limit();

@@ -1,14 +1,13 @@
 //! The subcommands that work on a data directory without a running cluster: `keys` and `recover`.
 
 use std::ffi::OsString;
-use std::io::{BufWriter, Write};
+use std::io::{BufWriter, Write, stdout};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::Args;
-use cli_output::Stdout;
 use raft_kv::KeyValue;
 use raft_server::internal::owner_of;
 use raft_server::recover::RecoverySource;
@@ -29,7 +28,7 @@ pub(crate) struct KeysArgs {
 /// Prints all keys, or one value. Exits with 1 if the requested key is absent.
 pub(crate) fn keys(args: &KeysArgs) -> Result<ExitCode> {
     let wanted = args.value.as_ref().map(|key| key.as_bytes());
-    let mut out = BufWriter::new(Stdout);
+    let mut out = BufWriter::new(stdout());
     let mut found = wanted.is_none();
     RecoverySource::<KeyValue>::read(&args.from)?.values(|key, value| {
         match wanted {
@@ -79,25 +78,30 @@ pub(crate) fn recover(args: &RecoverArgs) -> Result<ExitCode> {
     let id = args.id.unwrap_or(id);
     let cluster = args.cluster.as_ref().unwrap_or(&cluster);
     let last = remains.last();
-    println!(
+    writeln!(
+        stdout(),
         "{} has the log up to entry {} of term {}, and knows term {}",
         args.from.display(),
         last.index,
         last.term,
         remains.term()
-    );
+    )?;
     if let Some(lost) = remains.lost() {
-        println!("its disk has lost {lost}: what clients wrote there is missing");
+        writeln!(
+            stdout(),
+            "its disk has lost {lost}: what clients wrote there is missing"
+        )?;
     }
     if remains.is_backup() {
-        println!("writes made after this backup are missing");
+        writeln!(stdout(), "writes made after this backup are missing")?;
     } else {
         let members = remains.members().members();
-        println!(
+        writeln!(
+            stdout(),
             "entries that the other {} servers have acknowledged after entry {} are missing; this folder does not show how many there were",
             members.len().saturating_sub(1),
             last.index
-        );
+        )?;
     }
     if !args.accept_loss {
         eprintln!(
@@ -113,11 +117,12 @@ pub(crate) fn recover(args: &RecoverArgs) -> Result<ExitCode> {
             name => format!(" --cluster {name}"),
         },
     );
-    println!(
+    writeln!(
+        stdout(),
         "{data} is the first server of a new cluster, which servers of the old one cannot join. Start it, and add others with empty directories:\n  \
          raft-kv server --id {id} --peers {id}=HOST:PORT --data {data}{named}\n  \
          raft-kv server --id N --join --peers {id}=HOST:PORT,N=HOST:PORT --data EMPTY{named}\n  \
          raft-kv admin add N HOST:PORT --to HOST:PORT"
-    );
+    )?;
     Ok(ExitCode::SUCCESS)
 }

@@ -36,7 +36,9 @@ enum Role {
 }
 
 fn main() -> Result<()> {
-    match cli_output::arguments::<Args>().role {
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    match Args::parse().role {
         Some(Role::Driver { address, file }) => driver(address.as_deref(), &file),
         None => demo::run(),
     }

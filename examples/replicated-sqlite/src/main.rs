@@ -48,12 +48,9 @@ enum Role {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let Args { nodes, role } = cli_output::arguments();
-    if matches!(role, Role::Serve(_)) && std::env::var_os("RUST_LOG").is_none() {
-        // SAFETY: The program has started no other thread yet.
-        unsafe { std::env::set_var("RUST_LOG", "warn") };
-    }
-    cli_output::logger::init();
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    let Args { nodes, role } = Args::parse();
     let addresses = nodes.iter().filter_map(|it| it.rsplit('=').next());
     let client = Client::<Database>::new(CLUSTER, addresses, None);
     let nodes = parse_nodes(&nodes)?;

@@ -1,12 +1,10 @@
 //! Counts the money of a bank whose branches transfer money continuously.
 
-#[macro_use]
-extern crate cli_output;
-
 mod bank;
 mod diagram;
 
 use std::fs;
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -14,6 +12,7 @@ use anyhow::{Context, Result, ensure};
 use chandy_lamport::Protocol;
 use clap::{Parser, ValueEnum};
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use bank::{Bank, Counted};
 
@@ -53,13 +52,7 @@ enum Algorithm {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("snapshot-bank: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("snapshot-bank", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
@@ -78,7 +71,7 @@ fn run(args: &Args) -> Result<()> {
     )?;
     bank.run()?;
     let counted = bank.counted();
-    println!("{}", table(&counted));
+    writeln!(stdout(), "{}", table(&counted))?;
     if let Some(path) = &args.svg {
         let svg = diagram::space_time(bank.graph().processes, bank.events());
         fs::write(path, svg).with_context(|| path.display().to_string())?;
@@ -92,12 +85,13 @@ fn run(args: &Args) -> Result<()> {
             one.total()
         );
     }
-    println!(
+    writeln!(
+        stdout(),
         "{} branches, {} channels, {} payments: every snapshot counts {total}",
         bank.graph().processes,
         bank.graph().links.len(),
         args.payments
-    );
+    )?;
     Ok(())
 }
 

@@ -45,7 +45,7 @@ fn a_wrong_count_is_an_error() {
         (Some(0), vec![500; 20]),
         "{run:?}"
     );
-    cli::succeeds_unread(env!("CARGO_BIN_EXE_snapshot-bank"), &[]);
+    cli::ends_quietly_unread(env!("CARGO_BIN_EXE_snapshot-bank"), &[]);
     assert_eq!(bank(&many).status.code(), Some(1));
     assert_eq!(bank(&["--payments", "0"]).status.code(), Some(2));
 }

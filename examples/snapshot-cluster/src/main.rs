@@ -57,7 +57,9 @@ struct State {
 }
 
 fn main() -> Result<()> {
-    let Some(Role::Branch(branch)) = cli_output::arguments::<Args>().role else {
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    let Some(Role::Branch(branch)) = Args::parse().role else {
         return demo::run();
     };
     let balance = loop {

@@ -61,7 +61,9 @@ enum Runtime {
 
 // The workers of a cluster run `main` too, so it does nothing that must happen only once.
 fn main() -> Result<()> {
-    let args: Args = cli_output::arguments();
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
+    let args = Args::parse();
     let storage = Directory::open(&args.output.join("snapshots"))
         .with_context(|| format!("cannot create {}", args.output.display()))?;
     let interval = Duration::from_millis(args.interval);

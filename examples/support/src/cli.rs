@@ -2,6 +2,8 @@
 
 use std::process::{Command, Output, Stdio};
 
+use crate::program::CLOSED_PIPE;
+
 /// The exit code of a program, and its output.
 pub fn output(program: &str, arguments: &[&str]) -> Output {
     Command::new(program)
@@ -35,10 +37,16 @@ pub fn ends_with(wanted: i32, program: &str, arguments: &[&str]) {
     assert_eq!(code, Some(wanted), "{arguments:?}: {printed}");
 }
 
-/// Runs a program whose output is a closed pipe, as after `| head -1`. It must succeed without an
-/// error message.
+/// Runs a program that stops when its output is a closed pipe, as if by SIGPIPE.
 #[track_caller]
-pub fn succeeds_unread(program: &str, arguments: &[&str]) {
+pub fn ends_quietly_unread(program: &str, arguments: &[&str]) {
+    assert_eq!(run_unread(program, arguments), Some(CLOSED_PIPE.into()));
+}
+
+/// Runs a program whose output is a closed pipe, as after `| head -1`, and returns its exit code.
+/// It must print no error message.
+#[track_caller]
+pub fn run_unread(program: &str, arguments: &[&str]) -> Option<i32> {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut command = Command::new(program);
@@ -50,13 +58,11 @@ pub fn succeeds_unread(program: &str, arguments: &[&str]) {
     let complains = ["panicked", "roken pipe"]
         .iter()
         .any(|word| said.contains(word));
-    assert!(
-        ended.status.success() && !complains,
-        "{arguments:?}: {said}"
-    );
+    assert!(!complains, "{arguments:?}: {said}");
+    ended.status.code()
 }
 
-/// Runs a program whose output is a full disk: it must report that, and exit with 1.
+/// Runs a program whose output is a full disk: it must report that, and fail.
 #[track_caller]
 pub fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
     let full = std::fs::File::options().write(true).open("/dev/full");
@@ -65,9 +71,9 @@ pub fn fails_on_a_full_disk(program: &str, arguments: &[&str]) {
     let ended = command.stdout(full.expect("/dev/full")).output();
     let ended = ended.unwrap_or_else(|error| panic!("{program}: {error}"));
     let said = String::from_utf8_lossy(&ended.stderr);
-    let names_the_cause = said.contains("cannot write to standard output");
+    let names_the_cause = said.contains("No space left on device") && !said.contains("panicked");
     assert!(
-        ended.status.code() == Some(1) && names_the_cause,
+        matches!(ended.status.code(), Some(1 | 2)) && names_the_cause,
         "{arguments:?}: {:?}, {said}",
         ended.status
     );

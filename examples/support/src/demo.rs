@@ -35,7 +35,9 @@ const IDLE_POLLS_MAX: u32 = 6_000;
 /// Reports a step of this process, which calls itself `source`. Without a demo, prints it.
 pub fn event(source: impl Display, text: impl Display) {
     let Some(path) = std::env::var_os(SOCKET_VARIABLE) else {
-        return cli_output::println!("{source}: {text}");
+        // A node keeps serving when nobody reads its output.
+        let _ = writeln!(io::stdout(), "{source}: {text}");
+        return;
     };
     let report = || {
         // A demo that is killed cannot stop its processes, so the kernel does.
@@ -225,9 +227,12 @@ impl Demo {
 
     fn print(&self, source: &str, text: impl Display) -> Result<()> {
         let seconds = self.start.elapsed().as_secs_f64();
-        let line = format!("{seconds:6.3} s  {source:<14} {text}\n");
-        let written = cli_output::Stdout.write_all(line.as_bytes());
-        written.context("cannot write to standard output")
+        let written = writeln!(io::stdout(), "{seconds:6.3} s  {source:<14} {text}");
+        match written {
+            // The cluster is still tried to its end, so that the exit code is a verdict.
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+            written => written.context("cannot write to standard output"),
+        }
     }
 
     /// Prints and returns the next event. Returns `None` once the running processes satisfy `stop`.

@@ -15,6 +15,7 @@ pub mod demo;
 pub mod demo_tests;
 #[cfg(feature = "load")]
 pub mod load;
+pub mod program;
 #[cfg(feature = "under-kvm")]
 pub mod under_kvm;
 

@@ -2,7 +2,7 @@
 //! `kvm-amd` (L1), in which this program runs again as the VMM of a nested guest (L2).
 
 use std::fs;
-use std::io::stdin;
+use std::io::{Write, stdin, stdout};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -127,7 +127,7 @@ pub fn measure<E: MachineEngine, T>(
 ) -> Result<[T; 2]> {
     let mut at = |mark| -> Result<T> {
         machine.run_until(mark)?;
-        cli_output::write(format_args!("{WAITS}\n"));
+        writeln!(stdout(), "{WAITS}")?;
         stdin().read_line(&mut String::new())?;
         let counted = count(machine);
         machine.type_text("\n");

@@ -2,6 +2,7 @@
 //! Debian, in which this program runs again as VMM and client. That host's clock counts
 //! instructions, so the rates do not depend on the real host.
 
+use std::io::{Write, stdout};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::thread;
 use std::time::Duration;
@@ -122,7 +123,7 @@ impl Inner {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let rates = rates(address, None, exchanges, load, 1)?;
         let rates = rates.iter().map(|rate| format!("{:.0}", rate.per_second));
-        println!("{RATES}{}", rates.collect::<Vec<_>>().join(" "));
+        writeln!(stdout(), "{RATES}{}", rates.collect::<Vec<_>>().join(" "))?;
         Ok(())
     }
 }

@@ -1,13 +1,12 @@
 //! Builds unikernels and runs them on a machine made of this workspace's crates.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod kvm;
 mod on_demand_args;
 mod program_args;
 
+use std::fmt::Display;
+use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use clap::{Parser, Subcommand};
 use comfy_table::Table;
+use example_support::program;
 use example_unikernels::guest::{Description, Guest};
 use example_unikernels::image::Image;
 use example_unikernels::load::Load;
@@ -210,7 +210,7 @@ impl Server {
 }
 
 fn main() -> ExitCode {
-    let done = match cli_output::arguments::<Args>().command {
+    program::run_check("unikernels", |args: Args| match args.command {
         Command::Run {
             image,
             command_line,
@@ -228,7 +228,7 @@ fn main() -> ExitCode {
         } => match restore {
             Some(file) if measure.is_some() => {
                 let request = measure.unwrap_or_default();
-                saved::measure::table(&file, &request).map(|table| show(&table))
+                show(saved::measure::table(&file, &request)?)
             }
             Some(file) => saved::run(&file, port, program.name()).map_err(Into::into),
             None if port.is_some_and(|(_, inner)| inner == 0) => {
@@ -249,12 +249,12 @@ fn main() -> ExitCode {
         Command::Image { image, file } => write_image(&image, &file),
         Command::Kv { server } => match server.measure {
             Some(requests) => kv::table(server.memory << 20, server.to_load(requests), RUNS)
-                .map(|table| show_beside_published(&table, kv::PUBLISHED)),
+                .and_then(|table| show_beside_published(&table, kv::PUBLISHED)),
             None => serve_kv(server),
         },
         Command::Web { volume, server } => match (server.measure, volume) {
             (Some(requests), _) => web::table(server.memory << 20, server.to_load(requests), RUNS)
-                .map(|table| show_beside_published(&table, web::PUBLISHED)),
+                .and_then(|table| show_beside_published(&table, web::PUBLISHED)),
             (None, volume) => serve_web(&volume.unwrap_or_default(), server),
         },
         Command::Kvm {
@@ -272,63 +272,57 @@ fn main() -> ExitCode {
         ),
         Command::Inner(inner) => inner.run().map(|()| ExitCode::SUCCESS),
         Command::OnDemand(front) => front.run(),
-        Command::Lookup => lookup::table().map(|table| show(&table)),
-        Command::Graph => graph::table().map(|table| show(&table)),
-        Command::Modules { linux: true } => linux_modules::report().map(|report| {
-            print!("{report}");
-            ExitCode::SUCCESS
-        }),
-        Command::Modules { linux: false } => modules::picture().map(|picture| {
-            print!("{picture}");
-            ExitCode::SUCCESS
-        }),
-        Command::Allocators => allocators::table().map(|table| show(&table)),
-        Command::Calls => calls::table().map(|table| {
-            println!("{table}");
-            if let Some(reason) = calls::mitigations(Path::new(calls::MITIGATIONS)) {
-                println!("{reason}");
-            }
-            ExitCode::SUCCESS
-        }),
-        Command::Boot { runs } => boot_times::table(runs).and_then(|table| {
-            print!("{table}\n{}", systems::left_out()?);
+        Command::Lookup => show(lookup::table()?),
+        Command::Graph => show(graph::table()?),
+        Command::Modules { linux: true } => show(linux_modules::report()?.trim_end()),
+        Command::Modules { linux: false } => show(modules::picture()?.trim_end()),
+        Command::Allocators => show(allocators::table()?),
+        Command::Calls => {
+            writeln!(stdout(), "{}", calls::table()?)?;
+            let reason = calls::mitigations(Path::new(calls::MITIGATIONS));
+            reason.map_or(Ok(ExitCode::SUCCESS), show)
+        }
+        Command::Boot { runs } => {
+            let table = boot_times::table(runs)?;
+            write!(stdout(), "{table}\n{}", systems::left_out()?)?;
             Ok(ExitCode::SUCCESS)
-        }),
-        Command::Systems { runs } => systems::table(runs).map(|table| {
-            println!("{table}\n{}\n\n{}", systems::REMARK, systems::published());
-            ExitCode::SUCCESS
-        }),
-    };
-    done.unwrap_or_else(|error| {
-        eprintln!("unikernels: {error:#}");
-        ExitCode::from(2)
+        }
+        Command::Systems { runs } => {
+            let table = systems::table(runs)?;
+            show(format_args!(
+                "{table}\n{}\n\n{}",
+                systems::REMARK,
+                systems::published()
+            ))
+        }
     })
 }
 
 fn write_initramfs(program: &Program, file: &Path) -> Result<ExitCode> {
     std::fs::write(file, program.archive()?).with_context(|| file.display().to_string())?;
-    println!("{}", program.command_line());
+    writeln!(stdout(), "{}", program.command_line())?;
     Ok(ExitCode::SUCCESS)
 }
 
 fn write_image(image: &str, file: &Path) -> Result<ExitCode> {
     let kernel = Image::build(image)?.kernel()?;
     std::fs::write(file, &kernel.bytes).with_context(|| file.display().to_string())?;
-    println!("{} bytes", kernel.bytes.len());
+    writeln!(stdout(), "{} bytes", kernel.bytes.len())?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn show(table: &Table) -> ExitCode {
-    println!("{table}");
-    ExitCode::SUCCESS
+fn show(result: impl Display) -> Result<ExitCode> {
+    writeln!(stdout(), "{result}")?;
+    Ok(ExitCode::SUCCESS)
 }
 
-fn show_beside_published(table: &Table, published: &str) -> ExitCode {
-    println!(
+fn show_beside_published(table: &Table, published: &str) -> Result<ExitCode> {
+    writeln!(
+        stdout(),
         "{table}\nPublished, with KVM: {published}.\nHere all rows but the last run on a software \
          processor, so compare those: the Debian guest is that processor's bare Linux."
-    );
-    ExitCode::SUCCESS
+    )?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn show_kvm_benchmark(server: kvm::Server, load: Load) -> Result<ExitCode> {
@@ -336,11 +330,12 @@ fn show_kvm_benchmark(server: kvm::Server, load: Load) -> Result<ExitCode> {
         kvm::Server::Redis => kv::PUBLISHED,
         kvm::Server::Nginx => web::PUBLISHED,
     };
-    println!(
+    writeln!(
+        stdout(),
         "{}\nPublished: {published}.\nHere bare Linux wins, because client, monitor and guest share \
          one processor, and the monitor passes each packet to a socket.",
         kvm::table(server, load)?
-    );
+    )?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -366,7 +361,7 @@ fn serve(description: Description, port: u16, usage: &str) -> Result<ExitCode> {
         ..description
     };
     let guest = Guest::start_at(port, description, Duration::from_secs(30))?;
-    println!("{usage}{}", guest.address.port());
+    writeln!(stdout(), "{usage}{}", guest.address.port())?;
     guest.wait();
     // The server should run forever, so its exit is a failure.
     Ok(ExitCode::FAILURE)

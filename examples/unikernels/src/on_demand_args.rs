@@ -1,5 +1,6 @@
 //! The `on-demand` subcommand.
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -86,13 +87,17 @@ impl OnDemand {
         if let Some(request) = &self.measure {
             (policy.idle, policy.is_per_client) = (Duration::ZERO, true);
             let front = Front::start(server, &ports, policy)?;
-            println!("{}", measure::table(&front, request, policy.guests)?);
+            writeln!(
+                stdout(),
+                "{}",
+                measure::table(&front, request, policy.guests)?
+            )?;
             return Ok(ExitCode::SUCCESS);
         }
         let front = Front::start(server, &ports, policy)?;
         let last = front.addresses.last().filter(|_| ports.len() > 1);
         let last = last.map_or(String::new(), |last| format!(" to {}", last.port()));
-        println!("{}{last} waits for clients", front.addresses[0]);
+        writeln!(stdout(), "{}{last} waits for clients", front.addresses[0])?;
         front.wait()?;
         Ok(ExitCode::FAILURE)
     }

@@ -1,6 +1,7 @@
 //! Compares each of our sides with DPDK's, alternating with DPDK's two sides connected to each
 //! other.
 
+use std::io::{Write, stdout};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use example_vhost_user::server::{Server, Waiting};
 use example_vhost_user::testpmd::{Forward, Peer, Testpmd, socket_path};
 use vhost_user::linux::socket::Socket;
 
-use crate::{OFFERED, WANTED, say, stay_on};
+use crate::{OFFERED, WANTED, stay_on};
 
 #[derive(Debug, Args)]
 pub(crate) struct Compare {
@@ -78,7 +79,7 @@ pub(crate) fn run(options: &Compare) -> Result<()> {
             table.add_row(row(kind, direction, options)?);
         }
     }
-    say(&table.to_string());
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 

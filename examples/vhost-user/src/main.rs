@@ -1,16 +1,14 @@
 //! Serves a virtio device over a vhost-user socket, drives one, or compares both with DPDK's.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod compare;
 
 use std::fs::{self, Metadata};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Write, stdout};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -18,6 +16,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
 use comfy_table::Table;
 use disk_image::{Access, DiskImage};
+use example_support::program;
 use example_vhost_user::device::{Device, Role};
 use example_vhost_user::driver::{Driver, DriverOptions, Traffic};
 use example_vhost_user::layout::{
@@ -30,14 +29,14 @@ use vhost_user::linux::socket::Socket;
 use virtio_blk::{BlkConfig, VirtioBlk};
 use virtio_rng::{RngFeatures, VirtioRng};
 
-fn main() -> Result<()> {
-    match cli_output::arguments::<Options>().command {
+fn main() -> ExitCode {
+    program::run("vhost-user", |options: Options| match options.command {
         Command::Device(options) => device(&options),
         Command::Driver(options) => driver(&options),
         Command::Blk(options) => blk(&options),
         Command::Rng(options) => rng(&options),
         Command::Compare(options) => compare::run(&options),
-    }
+    })
 }
 
 /// Both sides of vhost-user, with our virtqueues.
@@ -150,7 +149,7 @@ fn rng(options: &Rng) -> Result<()> {
         passed.calls,
     ];
     table.add_row(row.map(|count| count.to_string()));
-    say(&table.to_string());
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 
@@ -194,7 +193,7 @@ fn blk(options: &Blk) -> Result<()> {
         passed.calls,
     ];
     table.add_row(row.map(|count| count.to_string()));
-    say(&table.to_string());
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 
@@ -229,7 +228,7 @@ fn device(options: &DeviceOptions) -> Result<()> {
             .into_iter()
             .chain([seconds]),
     );
-    say(&table.to_string());
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 
@@ -270,7 +269,7 @@ fn driver(options: &Drive) -> Result<()> {
             .into_iter()
             .chain([seconds]),
     );
-    say(&table.to_string());
+    writeln!(stdout(), "{table}")?;
     ensure!(moved.out_of_order == 0, "packets came out of order");
     Ok(())
 }
@@ -317,10 +316,6 @@ fn stay_on(cpu: Option<usize>) -> Result<()> {
     let mut set = CpuSet::new();
     set.set(cpu);
     sched_setaffinity(None, &set).with_context(|| format!("staying on processor {cpu}"))
-}
-
-fn say(line: &str) {
-    println!("{line}");
 }
 
 const OFFERED: u64 = VERSION_1 | RING_PACKED | IN_ORDER | EVENT_IDX | MRG_RXBUF;

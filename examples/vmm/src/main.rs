@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::Parser;
 use guest_boot::kernel::{ElfEntry, Guest, Loader, allocate_ram};
 use guest_boot::{PciRoot, StartState};
 use linux_images::initramfs::{self, Addressing, quoted};
@@ -47,7 +48,7 @@ const TOUR: &str = r"set -e
     printf '\nFor a shell in this guest, run: cargo run --release -p example-vmm -- sh\n'";
 
 /// Boot Linux, run shell commands in it, and exit with their status.
-#[derive(clap::Parser)]
+#[derive(Parser)]
 #[command(name = "vmm", version)]
 struct Args {
     /// Commands for the guest, which get the standard input; `sh` gives a shell. By default, the
@@ -66,9 +67,12 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    // Notes such as the checksums of downloaded packages only matter if loading fails.
-    output::hold_back();
-    run(&cli_output::arguments()).unwrap_or_else(|error| {
+    let mut logger = env_logger::builder();
+    logger
+        .parse_filters("warn,progress=info")
+        .parse_default_env()
+        .init();
+    run(&Args::parse()).unwrap_or_else(|error| {
         output::complain(format_args!("vmm: {error:#}"));
         VMM_FAILED.into()
     })
@@ -90,7 +94,7 @@ fn run(args: &Args) -> Result<ExitCode> {
     let mut board = create_board(&ram, iommu, serial_ports)?;
     // The guest finds its vCPU, the PCI bus and the IOMMU in the ACPI tables.
     let acpi = pc_chipset::describe(1, PciRoot::Shown, Some(&iommu));
-    let entry = load_linux(args, input, &ram, &acpi.bytes()).inspect_err(|_| output::let_out())?;
+    let entry = load_linux(args, input, &ram, &acpi.bytes())?;
     let mut vcpu = create_vcpu(ram, &entry)?;
 
     // Time is virtual: it advances with the instruction count, not with the host's clock.

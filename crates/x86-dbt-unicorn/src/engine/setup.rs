@@ -20,8 +20,7 @@ pub(super) fn new_emulator(width: Width) -> Result<Emulator<'static>> {
         Width::Bits32 => Mode::Kernel32,
         Width::Bits64 => Mode::Kernel64,
     };
-    let mut emulator =
-        reserve(mode, MEMORY_MAX).inspect_err(|error| eprintln!("x86-dbt: {error}"))?;
+    let mut emulator = reserve(mode, MEMORY_MAX).inspect_err(|error| log::error!("{error}"))?;
     let mut state = emulator.state();
     state.cr0 &= CR0_PE | CR0_ET;
     emulator.set_state(&state)?;
@@ -54,7 +53,7 @@ fn open_store() -> Result<Option<TranslationStore>> {
     let store = TranslationStore::open(&directory)
         .or_else(|error| TranslationStore::open_read_only(&directory).or(Err(error)));
     store.map(Some).map_err(|error| {
-        eprintln!("x86-dbt: cannot use {directory:?}: {error}; correct {STORE_VARIABLE}");
+        log::error!("cannot use {directory:?}: {error}; correct {STORE_VARIABLE}");
         Status::Resource
     })
 }

@@ -31,6 +31,9 @@ pub extern "C" fn uc_arch_supported(architecture: u32) -> bool {
 #[unsafe(no_mangle)]
 pub extern "C" fn uc_open(architecture: u32, mode: u32, uc: Out<'_, *mut Engine>) -> Status {
     guard(|| {
+        // A program in C cannot install a logger for this library. Only the first call succeeds.
+        let mut logger = env_logger::builder();
+        let _ = logger.parse_filters("warn").parse_default_env().try_init();
         require(architecture == ARCHITECTURE_X86, Status::Architecture)?;
         output(uc, || Engine::open(Width::new(mode).ok_or(Status::Mode)?))
     })

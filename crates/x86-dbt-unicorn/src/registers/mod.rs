@@ -123,7 +123,7 @@ fn warn_undefined() -> Result {
         return Err(Status::Argument);
     }
     WARNING.call_once(|| {
-        eprintln!("x86-dbt: ignoring a register that the engine's mode does not have");
+        log::warn!("ignoring a register that the engine's mode does not have");
     });
     Ok(())
 }

@@ -167,9 +167,8 @@ impl Drop for CpuHandle {
     }
 }
 
-/// A panic would unwind through code that still uses the `Cpu`.
+/// Unwinding would pass through code that still uses the `Cpu`. With this ABI, a panic aborts.
 #[cold]
-fn abort_for_replaced_guest() -> ! {
-    eprintln!("a hook has replaced its own running emulator; restore a snapshot instead");
-    std::process::abort()
+extern "C" fn abort_for_replaced_guest() -> ! {
+    panic!("a hook has replaced its own running emulator; restore a snapshot instead")
 }

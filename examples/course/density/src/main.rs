@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::program;
 use linux_guests::size::mebibytes;
 
 use budget::Budget;
@@ -49,13 +50,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments::<Args>(), &mut cli_output::Stdout) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("density: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("density", |args| run(&args, &mut std::io::stdout()))
 }
 
 fn run(args: &Args, out: &mut impl Write) -> Result<()> {

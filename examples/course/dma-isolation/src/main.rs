@@ -1,8 +1,5 @@
 //! A malicious bus master, and the memory that it can access with each way to attach it.
 
-#[macro_use]
-extern crate cli_output;
-
 mod design;
 mod faults;
 mod interrupts;
@@ -10,12 +7,14 @@ mod svg;
 mod tables;
 mod world;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 use vtd::SourceId;
 
 use design::{BUFFER_IOVA, CARD, Design, MaliciousDevice};
@@ -51,20 +50,14 @@ impl AccessedPages {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(true) => {
-            println!("every access that should be blocked was blocked");
-            ExitCode::SUCCESS
+    program::run_check("dma-isolation", |args| {
+        let is_isolated = run(&args)?;
+        match is_isolated {
+            true => writeln!(stdout(), "every access that should be blocked was blocked")?,
+            false => writeln!(stdout(), "an access was allowed or blocked unexpectedly")?,
         }
-        Ok(false) => {
-            println!("an access was allowed or blocked unexpectedly");
-            ExitCode::FAILURE
-        }
-        Err(error) => {
-            eprintln!("dma-isolation: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+        Ok(program::verdict(is_isolated))
+    })
 }
 
 fn run(args: &Args) -> Result<bool> {
@@ -87,9 +80,9 @@ fn run(args: &Args) -> Result<bool> {
         lines.extend(probes(&card, &world).into_iter().map(|line| (design, line)));
         columns.push((design.name(), reached));
     }
-    println!("{}", table(&columns));
+    writeln!(stdout(), "{}", table(&columns))?;
     for (design, line) in &lines {
-        println!("{:33} {line}", design.name());
+        writeln!(stdout(), "{:33} {line}", design.name())?;
     }
     right &= spoofed()?;
     right &= interrupts()?;
@@ -174,7 +167,7 @@ fn spoofed() -> Result<bool> {
         let lines = card.with_unit(|unit| faults::take(unit, &world.host));
         right &= lines.len() == 1;
         for line in lines {
-            println!("{:33} {line}", "as 00:1f.7");
+            writeln!(stdout(), "{:33} {line}", "as 00:1f.7")?;
         }
     }
     Ok(right)
@@ -194,6 +187,6 @@ fn interrupts() -> Result<bool> {
         let fault = attempt.faults.join("\n");
         table.add_row([attempt.what, &without, &with, &fault]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     Ok(attempts.iter().all(interrupts::Attempt::is_right))
 }

@@ -1,6 +1,6 @@
 //! The accessible memory, and the mistake that the program must detect.
 
-use example_support::cli::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{ends_quietly_unread, ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_dma-isolation");
 
@@ -14,7 +14,7 @@ fn device_reaches_only_its_own_memory() {
 
 #[test]
 fn errors_set_exit_code() {
-    succeeds_unread(PROGRAM, &[]);
+    ends_quietly_unread(PROGRAM, &[]);
     ends_with(1, PROGRAM, &["--careless"]);
     ends_with(2, PROGRAM, &["--svg", "no-such-folder/reach.svg"]);
     ends_with(2, PROGRAM, &["--stages", "3"]);

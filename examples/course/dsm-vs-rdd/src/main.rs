@@ -1,19 +1,18 @@
 //! Checks the claims of table 1 in the RDD paper (NSDI 2012) about datasets and shared memory, by
 //! running one job with both.
 
-#[macro_use]
-extern crate cli_output;
-
 mod job;
 mod pages;
 mod plot;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 use job::{Run, RunConditions, Size};
 use rdd::executor::Faults;
 
@@ -36,13 +35,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("dsm-vs-rdd: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+    program::run_check("dsm-vs-rdd", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
@@ -160,12 +153,13 @@ fn run(args: &Args) -> Result<()> {
     for (what, pages, datasets) in rows {
         table.add_row([what.to_owned(), pages, datasets]);
     }
-    println!("{table}");
-    println!(
+    writeln!(stdout(), "{table}")?;
+    writeln!(
+        stdout(),
         "the sum of ranks was {} in each of {} runs",
         plain.sum,
         6 + lost.len() + lost_after.len()
-    );
+    )?;
     if let Some(path) = &args.svg {
         let series = [
             ("from the beginning", from_scratch),

@@ -2,9 +2,6 @@
 //! implementation.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod ideas;
 mod plot;
 mod rng;
@@ -12,12 +9,14 @@ mod sweep;
 mod world;
 
 use std::fs;
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use sweep::{FailureRates, Point, SimulationBudget};
 use world::Environment;
@@ -107,13 +106,7 @@ const AS_GOOD: f64 = 2.0;
 const BAD: f64 = 100.0;
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("election-sweep: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("election-sweep", |args| run(&args))
 }
 
 fn run(args: &Arguments) -> Result<()> {
@@ -129,12 +122,20 @@ fn run(args: &Arguments) -> Result<()> {
         equal: false,
     };
     if args.rejected {
-        println!("Servers with equal timeouts vote for themselves each time:");
-        println!("{}", ideas::ties(around, 150 * MS, 10_000)?);
-        println!(
+        writeln!(
+            stdout(),
+            "Servers with equal timeouts vote for themselves each time:"
+        )?;
+        writeln!(stdout(), "{}", ideas::ties(around, 150 * MS, 10_000)?)?;
+        writeln!(
+            stdout(),
             "\nIf the highest commit index won elections, each answer would need two majorities:"
-        );
-        println!("{}", ideas::answers(around, 150 * MS, args.crashes)?);
+        )?;
+        writeln!(
+            stdout(),
+            "{}",
+            ideas::answers(around, 150 * MS, args.crashes)?
+        )?;
         return Ok(());
     }
     let failure_rates = FailureRates {
@@ -151,7 +152,7 @@ fn run(args: &Arguments) -> Result<()> {
     for (timeout, _) in TIMEOUTS {
         points.push(sweep::point(around, timeout, failure_rates, budget)?);
     }
-    println!("{}", table(&points));
+    writeln!(stdout(), "{}", table(&points))?;
     if let Some(path) = &args.svg {
         fs::write(path, plot::svg(&points)?).with_context(|| path.display().to_string())?;
     }
@@ -165,10 +166,13 @@ fn judge(points: &[Point]) -> Result<()> {
     let good = |place: &usize| unavailable(*place) <= AS_GOOD * unavailable(best);
     let first = (0..=best).rev().take_while(good).last().unwrap_or(best);
     let last = (best..points.len()).take_while(good).last().unwrap_or(best);
-    println!(
+    writeln!(
+        stdout(),
         "best: {}; {} to {} are as good within a factor of {AS_GOOD}",
-        TIMEOUTS[best].1, TIMEOUTS[first].1, TIMEOUTS[last].1
-    );
+        TIMEOUTS[best].1,
+        TIMEOUTS[first].1,
+        TIMEOUTS[last].1
+    )?;
     for end in [0, points.len() - 1] {
         ensure!(
             unavailable(end) >= BAD * unavailable(best),

@@ -1,21 +1,20 @@
 //! An exokernel: applications use disk blocks and network packets directly, and the kernel only
 //! isolates them from each other.
 
-#[macro_use]
-extern crate cli_output;
-
 mod apps;
 mod filter;
 mod kernel;
 mod process;
 
 use std::fs::File;
+use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use filter::Filter;
 use kernel::{BLOCK, Kernel};
@@ -31,19 +30,13 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    let args: Args = cli_output::arguments();
-    let result = match &args.check {
-        Some(path) => check(path),
-        None => run(),
-    };
-    match result {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("exokernel: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+    program::run_check("exokernel", |args: Args| {
+        let has_passed = match &args.check {
+            Some(path) => check(path)?,
+            None => run()?,
+        };
+        Ok(program::verdict(has_passed))
+    })
 }
 
 /// Prints whether the kernel accepts the program.
@@ -55,8 +48,12 @@ fn check(path: &Path) -> Result<bool> {
     let code = code.with_context(name)?;
     let checked = Filter::check(&code);
     match &checked {
-        Ok(_) => println!("it may run: {} instructions, and it ends", code.len() / 8),
-        Err(refusal) => println!("refused: {refusal}"),
+        Ok(_) => writeln!(
+            stdout(),
+            "it may run: {} instructions, and it ends",
+            code.len() / 8
+        )?,
+        Err(refusal) => writeln!(stdout(), "refused: {refusal}")?,
     }
     Ok(checked.is_ok())
 }
@@ -124,11 +121,12 @@ fn run() -> Result<bool> {
             refusals.join("; "),
         ]);
     }
-    println!("{table}");
-    println!(
+    writeln!(stdout(), "{table}")?;
+    writeln!(
+        stdout(),
         "{} packets were sent, and {} came that nobody wanted.",
         kernel.sent().len(),
         kernel.unwanted()
-    );
+    )?;
     Ok(is_right)
 }

@@ -1,12 +1,12 @@
 //! The five applications, and packet filters from a user.
 
-use example_support::cli::{self, ends_with, succeed, succeeds_unread};
+use example_support::cli::{self, ends_quietly_unread, ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_exokernel");
 
 #[test]
 fn applications_get_only_their_own_resources() {
-    succeeds_unread(PROGRAM, &[]);
+    ends_quietly_unread(PROGRAM, &[]);
     let out = succeed(PROGRAM, &[]);
     for expected in [
         "with 36",

@@ -11,6 +11,7 @@ mod work;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use example_support::program;
 
 use demo::DemoArgs;
 use host::HostArgs;
@@ -40,17 +41,8 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let args: Args = cli_output::arguments();
-    let done = match &args.command {
-        None => demo::run(&args.demo),
-        Some(Command::Host(host)) => host::run(host).map(|()| true),
-    };
-    match done {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(1),
-        Err(error) => {
-            linux_guests::output::say(format_args!("fault-tolerant: {error:#}"));
-            ExitCode::from(2)
-        }
-    }
+    program::run_check("fault-tolerant", |args: Args| match &args.command {
+        None => demo::run(&args.demo).map(program::verdict),
+        Some(Command::Host(host)) => host::run(host).map(|()| ExitCode::SUCCESS),
+    })
 }

@@ -1,18 +1,17 @@
 //! Measures the cost of an interrupt with different designs of its delivery, by replaying the
 //! record of a real guest.
 
-#[macro_use]
-extern crate cli_output;
-
 mod measure;
 mod picture;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::program;
 use indicatif::{ProgressBar, ProgressStyle};
 use linux_guests::Net;
 
@@ -38,18 +37,15 @@ struct Args {
 const LOADS: [(&str, Net); 2] = [("e1000, INTA#", Net::E1000), ("virtio, MSI-X", Net::Virtio)];
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("interrupt-paths: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("interrupt-paths", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
     linux_guests::output::can_write(args.svg.as_ref())?;
-    println!("engine: dbt (the history of a guest must be exact, and is repeatable here)");
+    writeln!(
+        stdout(),
+        "engine: dbt (the history of a guest must be exact, and is repeatable here)"
+    )?;
     let boots = LOADS.len() * measure::BOOTS;
     let bar = ProgressBar::new(u64::try_from(boots).unwrap_or(0));
     let style = ProgressStyle::with_template("{bar:30} boot {pos} of {len}: {msg}")?;
@@ -63,22 +59,26 @@ fn run(args: &Args) -> Result<()> {
         rows.push((name, measured.with_context(|| name.to_owned())?));
     }
     bar.finish_and_clear();
-    println!("{WORDS}");
+    writeln!(stdout(), "{WORDS}")?;
     for (name, rows) in &rows {
-        println!(
+        writeln!(
+            stdout(),
             "\n{name}: {} segments, boot left out\n{}",
             args.segments,
             listing(rows)
-        );
+        )?;
     }
     if let Some(path) = &args.svg {
         std::fs::write(path, picture::paths(&rows)).with_context(|| path.display().to_string())?;
-        println!("picture: {}", path.display());
+        writeln!(stdout(), "picture: {}", path.display())?;
     }
     for (name, rows) in &rows {
         check(rows).with_context(|| (*name).to_owned())?;
     }
-    println!("the virtual-APIC page and the local APIC agreed at every interrupt");
+    writeln!(
+        stdout(),
+        "the virtual-APIC page and the local APIC agreed at every interrupt"
+    )?;
     Ok(())
 }
 

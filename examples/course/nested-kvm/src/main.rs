@@ -1,15 +1,13 @@
 //! Measures what an exit of a nested guest costs its hypervisor: Debian's kvm-amd or kvm-intel runs
 //! guests on an emulated processor, and every instruction between two VM entries is counted.
 
-#[macro_use]
-extern crate cli_output;
-
 mod guest;
 mod kinds;
 mod levels;
 mod program;
 mod report;
 
+use std::io::{Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -76,13 +74,7 @@ impl From<Walks> for NestedWalks {
 }
 
 fn main() -> ExitCode {
-    match measure(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("nested-kvm: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    example_support::program::run("nested-kvm", |args| measure(&args))
 }
 
 fn measure(args: &Args) -> Result<()> {
@@ -115,13 +107,13 @@ fn measure(args: &Args) -> Result<()> {
             format!("no exit for {name}, of {} asked for", args.count)
         })?);
     }
-    println!("{}", report::summary(&rows, args.maker));
-    println!("{}", report::table(&rows, args.maker));
+    writeln!(stdout(), "{}", report::summary(&rows, args.maker))?;
+    writeln!(stdout(), "{}", report::table(&rows, args.maker))?;
     if args.walks.is_some() {
-        println!("{}", report::walks_table(&rows));
+        writeln!(stdout(), "{}", report::walks_table(&rows))?;
     }
     if args.list {
-        println!("{}", report::listing(&rows));
+        writeln!(stdout(), "{}", report::listing(&rows))?;
     }
     if let Some(path) = &args.svg {
         write(path, &report::chart(&rows, args.maker)?)?;

@@ -2,6 +2,8 @@
 //!
 //! L0 is the hypervisor on the hardware, L1 the hypervisor that is its guest, and L2 L1's guest.
 
+use std::io::{self, Write, stdout};
+
 use comfy_table::{Table, presets};
 use nested_walk::control::{ControlBlock, ControlBlocks, STATE_WORDS, Shadowing};
 
@@ -27,13 +29,14 @@ const NESTED: ControlBlock = ControlBlock {
 };
 
 /// Prints the three blocks, and which hypervisor handles each exit of L2.
-pub(crate) fn show() {
+pub(crate) fn show() -> io::Result<()> {
     let mut blocks = ControlBlocks::new(OWN, NESTED, Shadowing::Trapping);
     let merged = blocks.compose(crate::merge::ROOT);
-    println!(
+    writeln!(
+        stdout(),
         "The hardware has one level: L0 merges its block for L1 with L1's block for L2, and runs L2 \
          with the result."
-    );
+    )?;
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["field", "VMCS0-1", "VMCS1-2", "VMCS0-2", "because"]);
@@ -58,13 +61,20 @@ pub(crate) fn show() {
         |block| block.tsc_offset.to_string(),
         "both offsets apply",
     );
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     for (bit, name) in (0..).zip(EVENTS) {
         match blocks.exit(bit, merged.guest_state) {
-            Some([rip, ..]) => println!("{name} in L2: L0 passes the exit on to L1, at {rip:#x}"),
-            None => println!("{name} in L2: L0 handles the exit, and L1 does not see it"),
+            Some([rip, ..]) => writeln!(
+                stdout(),
+                "{name} in L2: L0 passes the exit on to L1, at {rip:#x}"
+            )?,
+            None => writeln!(
+                stdout(),
+                "{name} in L2: L0 handles the exit, and L1 does not see it"
+            )?,
         }
     }
+    Ok(())
 }
 
 fn hex(value: u64) -> String {

@@ -1,20 +1,19 @@
 //! Prints a nested page walk, reference by reference.
 
-#[macro_use]
-extern crate cli_output;
-
 mod blocks;
 mod merge;
 mod registers;
 mod svg;
 mod tables;
 
+use std::io::{self, Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 use guest_paging::nested::{self, BackingMemory, Failure, Layer, Stage, Trace};
 use guest_paging::x86::{Access, Privilege};
 use guest_paging::{Gpa, Gva, PinnedMemory, Reference, ReferenceKind, Unbacked, arm};
@@ -42,24 +41,17 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("nested-walk: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+    program::run_check("nested-walk", |args| run(&args).map(program::verdict))
 }
 
 /// Returns whether the walk found a translation.
 fn run(args: &Args) -> Result<bool> {
     if args.arm_registers {
-        registers::show();
+        registers::show()?;
         return Ok(true);
     }
     if args.control_blocks {
-        blocks::show();
+        blocks::show()?;
         return Ok(true);
     }
     let text = match &args.file {
@@ -72,7 +64,7 @@ fn run(args: &Args) -> Result<bool> {
     };
     let tables = tables::parse(&text).with_context(name)?;
     let (outcome, references) = walk(&tables)?;
-    show(&tables, spaces(tables.stages.len()), &outcome, &references);
+    show(&tables, spaces(tables.stages.len()), &outcome, &references)?;
     if let Some(path) = &args.svg {
         let found = outcome.as_ref().ok();
         let drawn = svg::grid(&references, spaces(tables.stages.len()), found);
@@ -102,17 +94,22 @@ fn merged(
     let merged = merge::merge(text, tables, (found, references), below)?;
     let one = tables::parse(&merged).context("the merged tables")?;
     let (outcome, fewer) = walk(&one)?;
-    println!("\nthe stages below the guest's, merged into one:");
+    writeln!(stdout(), "\nthe stages below the guest's, merged into one:")?;
     let last = spaces(tables.stages.len());
     show(
         &one,
         &[last[0], last[1], last[last.len() - 1]],
         &outcome,
         &fewer,
-    );
+    )?;
     let same = outcome.is_ok_and(|other| other.address == found.address);
     ensure!(same, "the merged tables give a different translation");
-    println!("{} references, not {}", fewer.len(), references.len());
+    writeln!(
+        stdout(),
+        "{} references, not {}",
+        fewer.len(),
+        references.len()
+    )?;
     Ok(merged)
 }
 
@@ -121,19 +118,24 @@ fn show(
     spaces: &[&str],
     outcome: &Result<WalkResult, Failure>,
     references: &[Reference],
-) {
-    println!("{}", listing(references, spaces));
+) -> io::Result<()> {
+    writeln!(stdout(), "{}", listing(references, spaces))?;
     let count = references.len();
     match outcome {
-        Ok(found) => println!(
+        Ok(found) => writeln!(
+            stdout(),
             "{} {:#x} -> {} {} after {count} references",
             spaces[0],
             tables.gva,
             spaces[spaces.len() - 1],
             found.address
-        ),
-        Err(failure) => println!("no translation after {count} references: {failure}"),
+        )?,
+        Err(failure) => writeln!(
+            stdout(),
+            "no translation after {count} references: {failure}"
+        )?,
     }
+    Ok(())
 }
 
 fn read(file: &Path) -> Result<String> {

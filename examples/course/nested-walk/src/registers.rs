@@ -1,5 +1,7 @@
 //! The cost of a nested hypervisor on Arm, by the registers that it uses: which accesses trap.
 
+use std::io::{self, Write, stdout};
+
 use comfy_table::{CellAlignment, Table, presets};
 use nested_walk::el2::{El2Access, El2Register, NestedSupport};
 
@@ -37,7 +39,7 @@ fn words(access: El2Access) -> &'static str {
 
 /// Prints the effect of each access, and the number of traps that an exit of the inner guest
 /// causes.
-pub(crate) fn show() {
+pub(crate) fn show() -> io::Result<()> {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     let mut header = vec!["register", "accesses for an exit"];
@@ -58,7 +60,8 @@ pub(crate) fn show() {
     if let Some(column) = table.column_mut(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
+    Ok(())
 }
 
 /// Number of traps for one exit of the inner guest: the exit itself, the accesses that trap, and

@@ -1,6 +1,6 @@
 //! The walk of `two-stages.walk`, and invalid descriptions.
 
-use example_support::cli::{self, ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
+use example_support::cli::{self, ends_quietly_unread, ends_with, fails_on_a_full_disk, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_nested-walk");
 
@@ -13,7 +13,7 @@ fn walk_reaches_expected_address_and_is_drawn() {
         assert!(printed.contains(word), "{word}: {printed}");
     }
     for arguments in [&[][..], &["--help"]] {
-        succeeds_unread(PROGRAM, arguments);
+        ends_quietly_unread(PROGRAM, arguments);
         fails_on_a_full_disk(PROGRAM, arguments);
     }
     let drawing = std::fs::read_to_string(drawing).unwrap();

@@ -1,6 +1,8 @@
 //! Shows why a translator cannot work ahead of time: compares the sensitive instructions that a
 //! scan finds in small programs with those that a processor executes.
 
+use std::io::{Write, stdout};
+
 use anyhow::{Context, Result, bail};
 use comfy_table::{Table, presets};
 use popek_goldberg::{Environment, Finding, scan};
@@ -41,10 +43,11 @@ const PROGRAMS: [(&str, u32, &[u8]); 6] = [
 
 /// Prints both lists for each program.
 pub(crate) fn compare() -> Result<()> {
-    println!(
+    writeln!(
+        stdout(),
         "A static translator must find each sensitive instruction before the program runs; a \
          dynamic one sees what is executed."
-    );
+    )?;
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["program", "found ahead", "executed", "static translation"]);
@@ -60,7 +63,7 @@ pub(crate) fn compare() -> Result<()> {
         };
         table.add_row([name, &listed(&found), &listed(&executed), verdict]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }
 

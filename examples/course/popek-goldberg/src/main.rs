@@ -1,13 +1,11 @@
 //! Prints Robin and Irvine's table, scans programs for its instructions, and shows how they break a
 //! trap-and-emulate hypervisor.
 
-#[macro_use]
-extern crate cli_output;
-
 mod ahead;
 mod monitor;
 
 use std::collections::BTreeMap;
+use std::io::{self, Write, stdout};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -15,6 +13,7 @@ use anyhow::{Context, Result};
 use clap::{Parser, Subcommand};
 use comfy_table::{CellAlignment, Table, presets};
 use example_support::code_file;
+use example_support::program;
 use popek_goldberg::{Entry, Environment, Finding, Group, Mode, Outcome, TABLE, scan, scan_elf};
 
 /// Show which x86 instructions are sensitive but do not trap.
@@ -51,37 +50,23 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let result = match cli_output::arguments::<Args>()
-        .command
-        .unwrap_or(Command::Table)
-    {
-        Command::Table => {
-            print_table();
-            Ok(())
+    program::run_check("popek-goldberg", |args: Args| {
+        match args.command.unwrap_or(Command::Table) {
+            Command::Table => print_table()?,
+            Command::Scan {
+                file,
+                flat,
+                at,
+                all,
+            } => print_scan(&file, flat.as_deref(), at, all)?,
+            Command::Static => ahead::compare()?,
+            Command::Monitor => return monitor::compare().map(program::verdict),
         }
-        Command::Scan {
-            file,
-            flat,
-            at,
-            all,
-        } => print_scan(&file, flat.as_deref(), at, all),
-        Command::Static => ahead::compare(),
-        Command::Monitor => match monitor::compare() {
-            Ok(true) => Ok(()),
-            Ok(false) => return ExitCode::FAILURE,
-            Err(error) => Err(error),
-        },
-    };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("popek-goldberg: {error:#}");
-            ExitCode::from(2)
-        }
-    }
+        Ok(ExitCode::SUCCESS)
+    })
 }
 
-fn print_table() {
+fn print_table() -> io::Result<()> {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header([
@@ -117,12 +102,14 @@ fn print_table() {
             outcome(v86),
         ]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     let broken = TABLE.iter().filter(|entry| entry.violates()).count();
-    println!(
+    writeln!(
+        stdout(),
         "{broken} of {} entries are sensitive and do not trap: x86 breaks the condition.",
         TABLE.len()
-    );
+    )?;
+    Ok(())
 }
 
 fn print_scan(file: &Path, flat: Option<&str>, at: u64, all: bool) -> Result<()> {
@@ -143,12 +130,13 @@ fn print_scan(file: &Path, flat: Option<&str>, at: u64, all: bool) -> Result<()>
         .collect();
     if all {
         for finding in &silent {
-            println!(
+            writeln!(
+                stdout(),
                 "{:#018x}  {:<40} {}",
                 finding.address,
                 finding.text,
                 group(finding.entry.group)
-            );
+            )?;
         }
     }
     let mut counts = BTreeMap::new();
@@ -168,12 +156,13 @@ fn print_scan(file: &Path, flat: Option<&str>, at: u64, all: bool) -> Result<()>
     if let Some(column) = table.column_mut(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
-    println!(
+    writeln!(stdout(), "{table}")?;
+    writeln!(
+        stdout(),
         "{} places need more than trap-and-emulate, {} trap.",
         silent.len(),
         findings.len() - silent.len()
-    );
+    )?;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! The table, and the scanner with a program and with another file.
 
-use example_support::cli::{cells, ends_with, run, succeed, succeeds_unread};
+use example_support::cli::{cells, ends_quietly_unread, ends_with, run, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_popek-goldberg");
 
@@ -8,7 +8,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_popek-goldberg");
 fn the_table_is_printed_and_programs_are_scanned() {
     // One of the seventeen instructions that Robin and Irvine found.
     assert!(succeed(PROGRAM, &[]).contains("SIDT"));
-    succeeds_unread(PROGRAM, &[]);
+    ends_quietly_unread(PROGRAM, &[]);
     succeed(PROGRAM, &["scan", PROGRAM]);
 }
 

@@ -2,68 +2,61 @@
 //! possible, and who can win the next election?
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
-use std::io::Read;
+use std::io::{Write, stdout};
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::{env, fs, io};
+use std::{fs, io};
 
+use anyhow::{Context, Result, anyhow};
+use clap::Parser;
+use example_support::program;
 use raft_exam::{Answer, LeaderRule, Question, TermHistory};
 
-const USAGE: &str = "usage: raft-exam [FILE]
-
-Reads the logs of some servers, a line each, from a file or what is typed:
+const QUESTION: &str = "Each line is the log of one server:
     S1: 1 1 1 3
     S2: 1 1 1 3
     S3: 1 1 1 2 2    x
 Numbers are the terms of entries; a server with an x is down. Entries with the same index and term
 hold the same command. Exits with 1 if there cannot be such logs.";
 
-fn main() -> ExitCode {
-    let arguments: Vec<_> = env::args_os().skip(1).collect();
-    let text = match &arguments[..] {
-        [] => {
-            let mut text = String::new();
-            io::stdin().read_to_string(&mut text).map(|_| text)
-        }
-        [file] if !file.to_string_lossy().starts_with('-') => fs::read_to_string(file),
-        _ => {
-            println!("{USAGE}");
-            let help = arguments
-                .iter()
-                .any(|argument| argument == "--help" || argument == "-h");
-            return ExitCode::from(if help { 0 } else { 2 });
-        }
-    };
-    let question = text
-        .map_err(|error| error.to_string())
-        .and_then(|text| Question::parse(&text).map_err(|error| error.to_string()));
-    match question {
-        Ok(question) => print_answer(&question),
-        Err(error) => {
-            eprintln!("raft-exam: {error}\n\n{USAGE}");
-            ExitCode::from(2)
-        }
-    }
+/// Answers an exam question about the logs of some servers.
+#[derive(Parser)]
+#[command(name = "raft-exam", after_help = QUESTION)]
+struct Args {
+    /// The file with the logs [default: what is typed].
+    file: Option<PathBuf>,
 }
 
-fn print_answer(question: &Question) -> ExitCode {
+fn main() -> ExitCode {
+    program::run_check("raft-exam", |args: Args| {
+        let text = match args.file {
+            Some(file) => fs::read_to_string(&file).with_context(|| file.display().to_string())?,
+            None => io::read_to_string(io::stdin())?,
+        };
+        let question = Question::parse(&text).map_err(|error| anyhow!("{error}\n\n{QUESTION}"))?;
+        print_answer(&question)
+    })
+}
+
+fn print_answer(question: &Question) -> Result<ExitCode> {
     let answer = question.can_happen(LeaderRule::AddAnEntry);
     // If the logs are impossible, there is no election to predict.
     if let Answer::No(reason) = answer {
         let reason = too_few_votes(question).unwrap_or(reason);
-        println!("there cannot be such logs: {reason}");
-        return ExitCode::FAILURE;
+        writeln!(stdout(), "there cannot be such logs: {reason}")?;
+        return Ok(ExitCode::FAILURE);
     }
-    print_winners(question);
+    print_winners(question)?;
     if let Answer::Yes(history) = answer {
-        println!("there can be such logs:");
-        print_history(&history);
-        return ExitCode::SUCCESS;
+        writeln!(stdout(), "there can be such logs:")?;
+        print_history(&history)?;
+        return Ok(ExitCode::SUCCESS);
     }
-    println!("whether there can be such logs would take too long to find out");
-    ExitCode::from(3)
+    writeln!(
+        stdout(),
+        "whether there can be such logs would take too long to find out"
+    )?;
+    Ok(ExitCode::from(3))
 }
 
 /// Returns an explanation if the leader of the last term cannot have won a majority.
@@ -133,7 +126,7 @@ impl LogTable {
 
 /// Prints the servers that can win the next election, and the entries that survive no matter which
 /// server wins.
-fn print_winners(question: &Question) {
+fn print_winners(question: &Question) -> io::Result<()> {
     let servers = question.servers();
     let width = servers
         .iter()
@@ -141,7 +134,7 @@ fn print_winners(question: &Question) {
         .max();
     let width = width.unwrap_or(0);
     let logs = LogTable::of(question);
-    println!("{:width$} {}", "", logs.indexes());
+    writeln!(stdout(), "{:width$} {}", "", logs.indexes())?;
     let mut winners = Vec::new();
     for (index, server) in servers.iter().enumerate() {
         let votes = question.votes_for(index);
@@ -156,27 +149,31 @@ fn print_winners(question: &Question) {
             (true, true) => format!("can win: votes of {}", voters.join(", ")),
             (true, false) => format!("cannot win: only votes of {}", voters.join(", ")),
         };
-        println!(
+        writeln!(
+            stdout(),
             "{:width$} {}  {verdict}",
             server.name,
             logs.row(&server.log)
-        );
+        )?;
     }
     // Every possible winner has all committed entries.
     let mut logs = winners.iter().map(|winner| &servers[*winner].log);
     if let Some(first) = logs.next() {
         let same = |other: &Vec<u64>| first.iter().zip(other).take_while(|(a, b)| a == b).count();
         let common_prefix = logs.map(same).min().unwrap_or(first.len());
-        println!(
+        writeln!(
+            stdout(),
             "whoever wins, the first {common_prefix} entries stay; nothing after them can have been committed"
-        );
+        )?;
     } else {
-        println!("nobody can win while so many are down");
+        writeln!(stdout(), "nobody can win while so many are down")?;
     }
+    Ok(())
 }
 
-fn print_history(history: &[TermHistory]) {
+fn print_history(history: &[TermHistory]) -> io::Result<()> {
     for events in history {
-        println!("  {events}");
+        writeln!(stdout(), "  {events}")?;
     }
+    Ok(())
 }

@@ -247,23 +247,11 @@ fn exam_tool_prints_answers() {
 }
 
 #[test]
-fn broken_pipe_is_ignored_but_full_disk_fails() {
+fn closed_pipe_ends_quietly_but_full_disk_fails() {
     let logs = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(&logs, "1 1 3\n1 1 3\n1 1 2 2").expect("written");
-    let run = |stdout: Stdio| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_raft-exam"));
-        let output = command.arg(logs.path()).stdout(stdout).output();
-        output.expect("it starts")
-    };
-    let (_, writer) = std::io::pipe().expect("a pipe");
-    let piped = run(writer.into());
-    assert!(
-        piped.status.success() && piped.stderr.is_empty(),
-        "{piped:?}"
-    );
-    let full = std::fs::File::options().write(true).open("/dev/full");
-    let failed = run(full.expect("/dev/full").into());
-    assert_eq!(failed.status.code(), Some(1));
-    let text = String::from_utf8_lossy(&failed.stderr);
-    assert!(text.contains("cannot write to standard output"), "{text}");
+    let program = env!("CARGO_BIN_EXE_raft-exam");
+    let arguments = [logs.path().to_str().expect("UTF-8")];
+    example_support::cli::ends_quietly_unread(program, &arguments);
+    example_support::cli::fails_on_a_full_disk(program, &arguments);
 }

@@ -1,9 +1,6 @@
 //! The sum of N numbers on P workers: speedup, efficiency, and how N must grow to keep the
 //! efficiency constant.
 
-#[macro_use]
-extern crate cli_output;
-
 mod distances;
 mod jobs;
 mod plot;
@@ -11,6 +8,7 @@ mod simulation;
 mod threads;
 
 use std::fs;
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -18,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use distances::Distance;
 use jobs::{Job, Load};
@@ -61,28 +60,24 @@ fn power_of_two(text: &str) -> Result<u32, String> {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("scalability: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("scalability", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
     let rows = simulated(args)?;
-    println!(
+    writeln!(
+        stdout(),
         "Sum of {} numbers on P workers: time T, speedup S, efficiency S / P",
         args.numbers
-    );
-    println!("{}", simulation_table(&rows, args));
+    )?;
+    writeln!(stdout(), "{}", simulation_table(&rows, args))?;
     let most = rows.iter().skip(1).map(Row::ratio).fold(0.0, f64::max);
     let least = rows.iter().skip(1).map(Row::ratio).fold(f64::MAX, f64::min);
-    println!(
+    writeln!(
+        stdout(),
         "an efficiency of {} % takes N = {least:.2} to {most:.2} P log P",
         args.efficiency
-    );
+    )?;
     let mut measured = Vec::new();
     for numbers in [
         args.thread_numbers / 1_000,
@@ -93,19 +88,27 @@ fn run(args: &Args) -> Result<()> {
             measured.push(threads::measure(numbers.max(1), workers)?);
         }
     }
-    println!("\nThe same on this machine's threads, where a loop does without workers");
-    println!("{}", thread_table(&measured));
-    println!("\nWhat a message costs, and how much work makes up for it");
+    writeln!(
+        stdout(),
+        "\nThe same on this machine's threads, where a loop does without workers"
+    )?;
+    writeln!(stdout(), "{}", thread_table(&measured))?;
+    writeln!(
+        stdout(),
+        "\nWhat a message costs, and how much work makes up for it"
+    )?;
     let distances = distances::all()?;
-    println!("{}", distance_table(&distances, &measured, args)?);
+    writeln!(stdout(), "{}", distance_table(&distances, &measured, args)?)?;
     for reason in distances.iter().filter_map(Distance::explained) {
-        println!("{reason}");
+        writeln!(stdout(), "{reason}")?;
     }
-    println!(
+    writeln!(
+        stdout(),
         "\n{} jobs on the same {} workers: times in tasks",
-        args.jobs, args.workers
-    );
-    println!("{}", job_table(args));
+        args.jobs,
+        args.workers
+    )?;
+    writeln!(stdout(), "{}", job_table(args))?;
     if let Some(path) = &args.svg {
         let svg = plot::panels(&rows, &measured, args)?;
         fs::write(path, svg).with_context(|| path.display().to_string())?;

@@ -1,6 +1,6 @@
 //! Speedup, and the work that keeps an efficiency constant.
 
-use example_support::cli::{ends_with, succeed, succeeds_unread};
+use example_support::cli::{ends_quietly_unread, ends_with, succeed};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_scalability");
 
@@ -62,6 +62,6 @@ fn isoefficiency_matches_formula() {
         "50",
     ];
     assert!(succeed(PROGRAM, &dear).contains("4.00"));
-    succeeds_unread(PROGRAM, &dear);
+    ends_quietly_unread(PROGRAM, &dear);
     ends_with(2, PROGRAM, &["--workers", "3"]);
 }

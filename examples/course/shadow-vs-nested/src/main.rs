@@ -1,9 +1,6 @@
 //! Guest kernels with shadow, nested and direct paging: the cost of each, and when each one is the
 //! best.
 
-#[macro_use]
-extern crate cli_output;
-
 mod clusters;
 mod direct;
 mod kernel;
@@ -16,6 +13,7 @@ mod real;
 mod round_trips;
 mod shadowed;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -23,6 +21,7 @@ use anyhow::{Context, Result};
 use clap::Parser;
 use comfy_table::{Table, presets};
 use direct::DirectPaging;
+use example_support::program;
 use guest_paging::shadow::{Config, RootPolicy, SyncPolicy, WritePolicy};
 use guest_paging::vm_memory::GuestMemoryMmap;
 use kernel::{Kernel, Workload};
@@ -85,13 +84,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("shadow-vs-nested: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("shadow-vs-nested", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
@@ -102,12 +95,19 @@ fn run(args: &Args) -> Result<()> {
         return round_trips::show();
     }
     if args.clusters {
-        println!("Exits that come close together cost less if the monitor handles them as one:");
-        println!("{}", clusters::table(args.rounds, args.exit_cycles)?);
+        writeln!(
+            stdout(),
+            "Exits that come close together cost less if the monitor handles them as one:"
+        )?;
+        writeln!(
+            stdout(),
+            "{}",
+            clusters::table(args.rounds, args.exit_cycles)?
+        )?;
         return Ok(());
     }
     if let Some(kernel) = args.kernel.as_ref().filter(|_| !args.shadow.is_empty()) {
-        println!("{}", on_shadow::table(kernel, args)?);
+        writeln!(stdout(), "{}", on_shadow::table(kernel, args)?)?;
         return Ok(());
     }
     let workloads = if args.workload.is_empty() && args.kernel.is_none() {
@@ -123,15 +123,16 @@ fn run(args: &Args) -> Result<()> {
     if let Some(kernel) = &args.kernel {
         measured.push(real::costs(kernel, args)?);
     }
-    println!(
+    writeln!(
+        stdout(),
         "What it costs to virtualize memory, in million cycles for {} rounds:",
         args.rounds
-    );
+    )?;
     for (title, costs) in &measured {
-        println!("{title}: {}", in_short(costs, args));
+        writeln!(stdout(), "{title}: {}", in_short(costs, args))?;
     }
     for (title, costs) in &measured {
-        println!("\n{title}\n{}", listing(costs, args));
+        writeln!(stdout(), "\n{title}\n{}", listing(costs, args))?;
     }
     if let Some(path) = &args.svg {
         let drawn = plot::panels(&measured, u64::from(args.reference_cycles))?;

@@ -1,6 +1,8 @@
 //! Counts the exits of a KVM guest for each network round trip, one by one and with nearby exits
 //! handled together.
 
+use std::io::{Write, stdout};
+
 use ::machine::Machine;
 use ::machine::devices::{Chipset, DeviceKind};
 use ::machine::engines::{Engine, KvmEngine};
@@ -53,7 +55,10 @@ pub(crate) fn show() -> Result<()> {
                 .chain([published.to_owned()]),
         );
     }
-    println!("Exits to devices for each round trip of a ping:\n{table}\n{WHY}");
+    writeln!(
+        stdout(),
+        "Exits to devices for each round trip of a ping:\n{table}\n{WHY}"
+    )?;
     Ok(())
 }
 
@@ -95,7 +100,7 @@ pub(crate) fn inner(adapter: Adapter) -> Result<()> {
     let [before, after] = under_kvm::measure(&mut described.build()?, counters)?;
     let (before, after) = before.zip(after).context("the engine has no counters")?;
     let [adapter, exits, saved] = std::array::from_fn(|n| after[n] - before[n]);
-    println!("{COUNTED} {adapter} {exits} {saved}");
+    writeln!(stdout(), "{COUNTED} {adapter} {exits} {saved}")?;
     Ok(())
 }
 

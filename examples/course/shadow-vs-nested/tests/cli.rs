@@ -2,7 +2,7 @@
 
 mod on_shadow;
 
-use example_support::cli::{self, ends_with, fails_on_a_full_disk, succeed, succeeds_unread};
+use example_support::cli::{self, ends_quietly_unread, ends_with, fails_on_a_full_disk, succeed};
 use test_support::require;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_shadow-vs-nested");
@@ -24,7 +24,7 @@ fn report_compares_clustered_and_single_exits() {
     let printed = succeed(PROGRAM, &["--clusters", "--rounds", "20"]);
     assert!(printed.contains("VMREADs"), "{printed}");
     ends_with(2, PROGRAM, &["--clusters", "--workload", "fork"]);
-    succeeds_unread(PROGRAM, &["--workload", "fork", "--rounds", "2"]);
+    ends_quietly_unread(PROGRAM, &["--workload", "fork", "--rounds", "2"]);
     fails_on_a_full_disk(PROGRAM, &["--workload", "fork", "--rounds", "2"]);
 }
 

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use counting::Sharing;
 use home::{Home, Setup};
@@ -112,16 +113,13 @@ impl RunOptions {
 }
 
 fn main() -> ExitCode {
-    match run(cli_output::arguments::<Command>().what) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
+    program::run("shared-guest", |command: Command| match run(command.what) {
+        Err(error) if error.is::<PeerLost>() => {
             eprintln!("shared-guest: {error:#}");
-            if error.is::<PeerLost>() {
-                return u8::try_from(LOST).map_or(ExitCode::FAILURE, ExitCode::from);
-            }
-            ExitCode::FAILURE
+            Ok(ExitCode::from(u8::try_from(LOST)?))
         }
-    }
+        ended => ended.map(|()| ExitCode::SUCCESS),
+    })
 }
 
 fn run(what: Action) -> Result<()> {

@@ -1,9 +1,6 @@
 //! Runs programs written for threads on processes that share memory page by page.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-extern crate cli_output;
-
 mod bookkeeping;
 mod intervals;
 mod job;
@@ -14,12 +11,14 @@ mod picture;
 mod programs;
 
 use std::fs;
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Parser, Subcommand};
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use job::{Cost, Ended, FaultHandling, Job, LOST, SharingMode};
 use latency::Latency;
@@ -174,13 +173,7 @@ struct RunOptions {
 }
 
 fn main() -> ExitCode {
-    match run(cli_output::arguments::<Command>().what) {
-        Ok(code) => code,
-        Err(error) => {
-            eprintln!("shared-memory: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("shared-memory", |command: Command| run(command.what))
 }
 
 fn run(what: Action) -> Result<ExitCode> {
@@ -201,7 +194,7 @@ fn run(what: Action) -> Result<ExitCode> {
             svg,
         } => {
             let rows = intervals::measure(size.try_into()?, steps, processes)?;
-            println!("{}", intervals::table(&rows));
+            writeln!(stdout(), "{}", intervals::table(&rows))?;
             if let Some(path) = svg {
                 let drawn = fs::write(&path, intervals::curves(&rows)?);
                 drawn.with_context(|| path.display().to_string())?;
@@ -209,8 +202,10 @@ fn run(what: Action) -> Result<ExitCode> {
         }
         Action::Litmus { runs, faults } => return litmus(runs, faults),
         Action::Latency { rounds } => latency(rounds)?,
-        Action::Bookkeeping { memory } => println!("{}", bookkeeping::measure(memory)?),
-        Action::Managers { processes, uses } => println!("{}", managers::compare(processes, uses)?),
+        Action::Bookkeeping { memory } => writeln!(stdout(), "{}", bookkeeping::measure(memory)?)?,
+        Action::Managers { processes, uses } => {
+            writeln!(stdout(), "{}", managers::compare(processes, uses)?)?;
+        }
         Action::BookkeepingWorker {
             pages,
             parts,
@@ -288,7 +283,7 @@ fn compare(program: Program, how: &RunOptions) -> Result<ExitCode> {
                 name(remedy)
             );
             if how.snapshots.is_none() {
-                println!("{loss}");
+                writeln!(stdout(), "{loss}")?;
                 return Ok(ExitCode::from(LOST));
             }
             notes.push(format!("{loss}; went on from a snapshot"));
@@ -321,11 +316,11 @@ fn compare(program: Program, how: &RunOptions) -> Result<ExitCode> {
             fs::write(path, svg).with_context(|| path.display().to_string())?;
         }
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     for note in notes {
-        println!("{note}");
+        writeln!(stdout(), "{note}")?;
     }
-    println!("the result was {:x} each time", threads.result);
+    writeln!(stdout(), "the result was {:x} each time", threads.result)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -398,15 +393,16 @@ fn litmus(runs: u64, faults: FaultHandling) -> Result<ExitCode> {
             broken += forbidden;
         }
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     let relaxed = litmus::run(runs, litmus::Mode::Release, faults)?;
     ensure!(relaxed.len() == 2, "the processes gave no answer");
     let (released, not) = (relaxed[0].1, relaxed[1].1);
-    println!(
+    writeln!(
+        stdout(),
         "release consistency, MP, {} runs: x = 1 is missed {released} times with a release and an acquire, {not} times \
          without, which is allowed",
         litmus::rounded(1)
-    );
+    )?;
     broken += released;
     Ok(if broken == 0 {
         ExitCode::SUCCESS
@@ -448,6 +444,6 @@ fn latency(rounds: u32) -> Result<()> {
         let [time, fault, trip] = times.map(|time| format!("{:.1}", time as f64 / 1e3));
         table.add_row([name, &*time, &fault, &trip, &*format!("{ratio:.2}")]);
     }
-    println!("{table}");
+    writeln!(stdout(), "{table}")?;
     Ok(())
 }

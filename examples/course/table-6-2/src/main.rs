@@ -1,20 +1,19 @@
 //! Measures exits and interrupts per TCP segment, with an emulated and a paravirtual network
 //! adapter.
 
-#[macro_use]
-extern crate cli_output;
-
 mod compared;
 mod plot;
 mod readable;
 mod run;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use comfy_table::{CellAlignment, Table, presets};
+use example_support::program;
 use linux_guests::Net;
 use serde::Serialize;
 
@@ -68,13 +67,7 @@ struct Point {
 }
 
 fn main() -> ExitCode {
-    match measure(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("table-6-2: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("table-6-2", |args| measure(&args))
 }
 
 fn measure(args: &Args) -> Result<()> {
@@ -82,7 +75,7 @@ fn measure(args: &Args) -> Result<()> {
     linux_guests::output::can_write(args.json.as_ref())?;
     if args.readable_status {
         let guest = Prepared::new(Net::E1000, !args.intx, args.ns_per_instruction)?;
-        println!("{}", readable::compare(guest, args.segments)?);
+        writeln!(stdout(), "{}", readable::compare(guest, args.segments)?)?;
         return Ok(());
     }
     let mut points = Vec::new();
@@ -102,7 +95,7 @@ fn measure(args: &Args) -> Result<()> {
             points.push(point);
         }
     }
-    println!("{}", listing(&points, args));
+    writeln!(stdout(), "{}", listing(&points, args))?;
     if let Some(path) = &args.svg {
         write(path, &plot::curves(&points)?)?;
     }

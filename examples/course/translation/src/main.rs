@@ -7,12 +7,14 @@ mod page;
 mod prices;
 mod text;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 use example_support::code_file;
+use example_support::program;
 
 use alone::Width;
 
@@ -58,13 +60,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match show(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("translation: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("translation", |args| show(&args))
 }
 
 fn show(args: &Args) -> Result<()> {
@@ -97,7 +93,7 @@ fn show(args: &Args) -> Result<()> {
     for block in &shown.blocks {
         all += &format!("\n{}\n{}\n", block.title, text::table(block, args.rare));
     }
-    cli_output::write(format_args!("{all}"));
+    write!(stdout(), "{all}")?;
     if let Some(path) = &args.html {
         std::fs::write(path, page::page(&shown, args.rare))
             .with_context(|| format!("cannot write {}", path.display()))?;

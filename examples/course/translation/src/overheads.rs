@@ -1,6 +1,7 @@
 //! Compares the sources of overhead of the translator with those of virtualization hardware, for
 //! the same commands: the events of each kind are counted, and multiplied by the cost of one.
 
+use std::io::{Write, stdout};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -81,11 +82,12 @@ pub(crate) fn show(commands: &str, svg: Option<&Path>) -> Result<()> {
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    cli_output::write(format_args!(
+    writeln!(
+        stdout(),
         "Events that cost more than without virtualization, and their time (figure 5 of Adams and \
          Agesen, 2006):\n{table}\nAn exit counts {EXIT} ns, without its handler. The translator's \
-         events are timed in loops on this host; returns are sampled.\n"
-    ));
+         events are timed in loops on this host; returns are sampled."
+    )?;
     if let Some(path) = svg {
         let drawn = bars::draw("Sources of overhead", "milliseconds", &DESIGNS, &times)?;
         std::fs::write(path, drawn).with_context(|| format!("cannot write {}", path.display()))?;

@@ -1,9 +1,6 @@
 //! Runs one job with five designs and a crash. Shows the cost of each design, and checks that every
 //! word was counted once.
 
-#[macro_use]
-extern crate cli_output;
-
 mod designs;
 mod fork;
 mod job;
@@ -11,6 +8,7 @@ mod plot;
 mod workers;
 
 use std::fs;
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -18,6 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use comfy_table::{Table, presets};
+use example_support::program;
 
 use designs::{Design, Run};
 
@@ -68,13 +67,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match run(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("wordcount-stream: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("wordcount-stream", |args| run(&args))
 }
 
 fn run(args: &Args) -> Result<()> {
@@ -85,19 +78,19 @@ fn run(args: &Args) -> Result<()> {
         micros: args.work,
     };
     if let Some(times) = args.slow {
-        println!("{}", workers::slow(&options, times)?);
+        writeln!(stdout(), "{}", workers::slow(&options, times)?)?;
         return Ok(());
     }
     if args.fork {
-        println!("{}", fork::table(args.words, args.vocabulary)?);
+        writeln!(stdout(), "{}", fork::table(args.words, args.vocabulary)?)?;
         return Ok(());
     }
     if args.skewed {
-        println!("{}", workers::skewed(&options)?);
+        writeln!(stdout(), "{}", workers::skewed(&options)?)?;
         return Ok(());
     }
     if args.grow {
-        println!("{}", workers::grow(&options)?);
+        writeln!(stdout(), "{}", workers::grow(&options)?)?;
         return Ok(());
     }
     let length = args.words * 1_000 / args.rate;
@@ -115,7 +108,7 @@ fn run(args: &Args) -> Result<()> {
         designs::run(design, args)
     });
     let runs: Vec<Run> = runs.collect::<Result<_>>()?;
-    println!("{}", table(&runs, args));
+    writeln!(stdout(), "{}", table(&runs, args))?;
     if let Some(path) = &args.svg {
         let svg = plot::latency(&runs, args.kill_at)?;
         fs::write(path, svg).with_context(|| path.display().to_string())?;
@@ -123,18 +116,20 @@ fn run(args: &Args) -> Result<()> {
     for run in &runs {
         let (name, wrong) = (run.design.name(), run.wrong);
         if run.design == Design::DoesNotWait {
-            println!(
+            writeln!(
+                stdout(),
                 "{name}: {wrong} counts of {} are wrong after the crash",
                 args.words
-            );
+            )?;
         } else {
             ensure!(wrong == 0, "{name}: {wrong} counts are wrong");
         }
     }
-    println!(
+    writeln!(
+        stdout(),
         "the right designs counted each of {} words once",
         args.words
-    );
+    )?;
     Ok(())
 }
 

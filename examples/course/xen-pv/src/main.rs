@@ -1,9 +1,6 @@
 //! The cost of a fork in a paravirtual guest: Debian's Xen boots Debian's kernel as its Dom0 on an
 //! emulated processor, and each entry from that kernel to Xen is counted.
 
-#[macro_use]
-extern crate cli_output;
-
 mod dom0;
 mod hypercall;
 mod model;
@@ -12,11 +9,13 @@ mod script;
 mod tally;
 mod watch;
 
+use std::io::{Write, stdout};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::Parser;
+use example_support::program;
 
 use dom0::Dom0;
 
@@ -32,13 +31,7 @@ struct Args {
 }
 
 fn main() -> ExitCode {
-    match measure(&cli_output::arguments()) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("xen-pv: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::run("xen-pv", |args| measure(&args))
 }
 
 fn measure(args: &Args) -> Result<()> {
@@ -47,7 +40,7 @@ fn measure(args: &Args) -> Result<()> {
     dom0.boot()?;
     let watched = watch::run(&mut dom0, &ram)?;
     let report = report::Report::new(&watched, args.count)?;
-    println!("{report}");
+    writeln!(stdout(), "{report}")?;
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&report)?;
         std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;

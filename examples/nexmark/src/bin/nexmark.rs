@@ -1,5 +1,5 @@
 //! The command `nexmark`.
 
-fn main() -> anyhow::Result<()> {
+fn main() -> std::process::ExitCode {
     example_nexmark::main()
 }

@@ -1,6 +1,6 @@
 //! Prints events line by line, above a live table of the servers' status.
 
-use std::io::{IsTerminal, Write, stdout};
+use std::io::{self, IsTerminal, Write, stdout};
 use std::time::Instant;
 
 use crossterm::cursor::MoveUp;
@@ -26,19 +26,25 @@ impl Screen {
         }
     }
 
-    pub(crate) fn log_event(&mut self, what: &str) {
+    pub(crate) fn log_event(&mut self, what: &str) -> io::Result<()> {
         self.clear_table();
-        println!("{:6.2} s  {what}", self.began.elapsed().as_secs_f64());
+        writeln!(
+            stdout(),
+            "{:6.2} s  {what}",
+            self.began.elapsed().as_secs_f64()
+        )?;
+        Ok(())
     }
 
-    pub(crate) fn show_statuses(&mut self, all: &[Status]) {
+    pub(crate) fn show_statuses(&mut self, all: &[Status]) -> io::Result<()> {
         if !self.live {
-            return;
+            return Ok(());
         }
         self.clear_table();
         let table = admin::table(all).to_string();
-        println!("{table}");
+        writeln!(stdout(), "{table}")?;
         self.lines = u16::try_from(table.lines().count()).unwrap_or(0);
+        Ok(())
     }
 
     fn clear_table(&mut self) {

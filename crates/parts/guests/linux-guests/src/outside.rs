@@ -19,7 +19,7 @@ use machine::network::{ConnectionId, Nat, NatRequest, UserAddresses, Wire};
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 
-use crate::{output, share};
+use crate::share;
 use datagrams::Datagrams;
 use links::Links;
 use ports::PortRequest;
@@ -288,9 +288,7 @@ impl Outside {
 impl Drop for Outside {
     fn drop(&mut self) {
         if !self.links.flush(&mut self.nat, FLUSH_TIMEOUT) {
-            output::complain(
-                "softmetal: reset a TCP connection whose peer did not read the guest's last data",
-            );
+            log::warn!("reset a TCP connection whose peer did not read the guest's last data");
         }
     }
 }

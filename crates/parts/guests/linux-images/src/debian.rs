@@ -20,7 +20,6 @@ mod trees;
 
 use std::path::{Path, PathBuf};
 
-use crate::output::say;
 use crate::{Error, Flavour, Net, Result, cache, programs};
 use apt::Apt;
 use modules::Modules;
@@ -136,10 +135,10 @@ fn busybox(apt: &Apt) -> Result<PathBuf> {
     let busybox = busybox.and_then(|dir| busybox_in(&dir));
     busybox.or_else(|error| match programs::find("busybox") {
         Some(own) => {
-            say(format_args!(
+            log::info!(
                 "busybox: this host's own, {}, since {error:#}",
                 own.display()
-            ));
+            );
             Ok(own)
         }
         None => Err(error),

@@ -1,4 +1,4 @@
-//! Lossless writes to standard output and standard error.
+//! Lossless writes to standard output and standard error, for programs. Our libraries use `log`.
 //!
 //! The parent process may have made them non-blocking, as Node.js and some CI runners do. A write
 //! to a full pipe then fails, and `print!` and `eprintln!` lose bytes or panic.

@@ -5,8 +5,6 @@ use std::fs::{FileType, Metadata};
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 
-use crate::output::say;
-
 /// Collects skipped files for a single warning.
 #[derive(Debug, Default)]
 pub struct SkippedFiles {
@@ -47,10 +45,10 @@ impl SkippedFiles {
         (self.count > 0).then(|| format!("left out: {names}{more}"))
     }
 
-    /// Prints the warning, if any file was skipped.
+    /// Logs the warning, if any file was skipped.
     pub fn warn(&self) {
         if let Some(line) = self.line() {
-            say(line);
+            log::warn!("{line}");
         }
     }
 }

@@ -100,7 +100,7 @@ fn collect_build_output(name: &str, stderr: Option<ChildStderr>) -> Result<Strin
     for line in BufReader::new(stderr.context("cannot read cargo's output")?).lines() {
         let line = line?;
         if !is_announced && line.trim_start().starts_with("Compiling") {
-            eprintln!("building the image {name}, which the next run finds built ...");
+            log::info!(target: "progress", "building the image {name}, which the next run finds built ...");
             is_announced = true;
         }
         printed += &line;

@@ -15,9 +15,5 @@ pub fn log_rejection(kind: &str, request: u32, errno: i32) {
     }
     let name = codes::name(request).unwrap_or("unknown");
     // Avoid `strerror`, which may open a message catalogue under the VMM's seccomp filter.
-    cli_output::logger::log(
-        log::Level::Debug,
-        "soft_kvm::requests",
-        format_args!("rejected {kind} ioctl {request:#x} ({name}): errno {errno}"),
-    );
+    log::debug!(target: "soft_kvm::requests", "rejected {kind} ioctl {request:#x} ({name}): errno {errno}");
 }

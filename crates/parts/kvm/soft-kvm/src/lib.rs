@@ -9,6 +9,7 @@ mod fork;
 mod host_kvm;
 mod host_memory;
 mod interpose;
+mod logger;
 mod objects;
 mod requests;
 mod server;

@@ -1,7 +1,6 @@
 //! Passes the ioctls of a VMM in this process to the core.
 
 use std::ffi::c_int;
-use std::io::{self, Write};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::sync::Arc;
 use std::{fs, ptr};
@@ -12,13 +11,16 @@ use soft_kvm_core::{
 };
 
 use crate::objects::{self, Object};
-use crate::{allocator, errno, host_memory};
+use crate::{allocator, errno, host_memory, logger};
 
 /// # Safety
 ///
 /// `value` must be valid for `request`, as KVM's API documentation specifies.
 pub(crate) unsafe fn ioctl(object: &Object, request: u32, value: u64) -> IoctlResult {
     let _internal = host_memory::InternalCallGuard::enter();
+    if matches!(object, Object::System) {
+        logger::init_if_preloaded();
+    }
     let argument = Argument::new(&ThisProcess, value);
     let (kind, result) = match (object, request) {
         // Only the default VM type, 0, is supported.
@@ -37,12 +39,14 @@ pub(crate) unsafe fn ioctl(object: &Object, request: u32, value: u64) -> IoctlRe
 }
 
 fn create_vm() -> IoctlResult {
-    let checked = kvm_launcher::check_in_process(has_seccomp());
-    if let Ok(Some(message)) | Err(message) = &checked {
-        // Avoid `eprintln!`, which panics if a daemon's standard error is a closed pipe.
-        let _ = writeln!(io::stderr(), "soft-kvm: {message}");
+    match kvm_launcher::check_in_process(has_seccomp()) {
+        Ok(None) => {}
+        Ok(Some(message)) => log::warn!("{message}"),
+        Err(message) => {
+            log::error!("{message}");
+            return Err(libc::EPERM);
+        }
     }
-    checked.map_err(|_| libc::EPERM)?;
     allocator::preload_overcommit_setting();
     soft_kvm_core::translations::open(true);
     let vm = Vm::new();

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::Command;
 use std::slice;
 
-use crate::host_kvm;
+use crate::{host_kvm, logger};
 
 /// The ELF entry point. It passes the initial stack to the C library, as the psABI describes.
 #[unsafe(naked)]
@@ -46,6 +46,7 @@ unsafe extern "C" fn main(count: c_int, words: *const *const c_char) -> c_int {
     let words: Vec<_> = words
         .map(|word| OsStr::from_bytes(word.to_bytes()))
         .collect();
+    logger::init();
     match words[..] {
         [_, role] if role == "vm" => soft_kvm_core::server::serve_vm(),
         [library, role, path, name, ref arguments @ ..]
@@ -77,9 +78,7 @@ fn launch(command: &mut Command, library: &Path, is_required: bool) -> String {
             Ok(()) => command.env("SOFT_KVM", "host"),
             Err(error) if is_required => return format!("cannot start the server: {error}"),
             Err(error) => {
-                eprintln!(
-                    "soft-kvm: using the preloaded library instead of the server, because {error}"
-                );
+                log::warn!("using the preloaded library instead of the server, because {error}");
                 command.env("LD_PRELOAD", kvm_launcher::preload_list(library))
             }
         };

@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use linux_guests::output::{self, complain};
+use linux_guests::output;
 use machine::network::Wire;
 use parking_lot::Mutex;
 use rustix::net::{Shutdown, sockopt};
@@ -149,9 +149,7 @@ fn serve(socket: File, peer: &Peer, incoming: &SyncSender<Vec<u8>>) {
         match read_frame(&mut reader).map(|frame| incoming.send(frame)) {
             Ok(Ok(())) => continue,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                complain(format_args!(
-                    "qemu-system-x86_64 (softmetal): -netdev: {error}"
-                ));
+                log::warn!("-netdev: {error}");
             }
             _ => {}
         }

@@ -3,7 +3,6 @@
 use std::str::FromStr;
 
 use linux_guests::gdb::{Left, Screen, Server, Way, debug};
-use linux_guests::output;
 use machine::cluster::Machines;
 use machine::cluster::virtual_lan::Fault;
 
@@ -45,9 +44,7 @@ pub(crate) fn serve_session(machines: &mut Machines, node: usize) -> Result<bool
     let left = machines.look_back(node, move |machine, travel| {
         // Print the command only once reverse execution is set up, because gdb times out after two
         // seconds without a reply.
-        output::complain(format_args!(
-            "n{node} waits for gdb: gdb -ex 'set architecture i386:x86-64' -ex 'target remote {address}'"
-        ));
+        log::info!(target: "progress", "n{node} waits for gdb: gdb -ex 'set architecture i386:x86-64' -ex 'target remote {address}'");
         let way = Way {
             travel,
             is_recorded: true,
@@ -58,7 +55,7 @@ pub(crate) fn serve_session(machines: &mut Machines, node: usize) -> Result<bool
     });
     let left = left?.map_err(|source| Error::Gdb { node, source })?;
     if left != Left::Killed {
-        output::complain("gdb has left: the run goes on from where it was");
+        log::info!(target: "progress", "gdb has left: the run goes on from where it was");
     }
     Ok(left == Left::Killed)
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use linux_guests::{cache, new_file, output};
+use linux_guests::{cache, new_file};
 
 use crate::error::{Error, Result};
 
@@ -26,7 +26,7 @@ pub(crate) fn package(name: &str) -> Result<PathBuf> {
     if directory.exists() {
         return Ok(directory);
     }
-    output::complain(format_args!("package: {name}, downloading"));
+    log::info!(target: "progress", "package: {name}, downloading");
     let new = cache_dir.join(format!("{name}.{}", std::process::id()));
     let _ = fs::remove_dir_all(&new);
     let (download, unpacked) = (new.join("download"), new.join("unpacked"));

@@ -5,6 +5,8 @@ mod kernel;
 mod machine;
 mod ring1;
 
+use std::io::{Write, stdout};
+
 use anyhow::Result;
 use comfy_table::{CellAlignment, Table, presets};
 
@@ -92,10 +94,13 @@ pub(crate) fn compare() -> Result<bool> {
     for column in table.column_iter_mut().skip(1) {
         column.set_cell_alignment(CellAlignment::Right);
     }
-    println!("{table}");
-    println!("What the processor does in ring 1, without a trap:");
+    writeln!(stdout(), "{table}")?;
+    writeln!(
+        stdout(),
+        "What the processor does in ring 1, without a trap:"
+    )?;
     for broken in &runs[1].1.broken {
-        println!("- {broken}");
+        writeln!(stdout(), "- {broken}")?;
     }
     let others = runs.iter().enumerate().filter(|(number, _)| *number != 1);
     Ok(others.into_iter().all(|(_, (_, run))| run.is_right()))

@@ -18,7 +18,6 @@ use machine::snapshot::{ForkPoint, SavedMachine};
 use machine::{Board, Machine, Stop};
 
 use super::system::{System, is_on_tmpfs};
-use crate::output::say;
 use crate::outside::{Outside, Ports};
 use crate::{Error, Result, limits};
 
@@ -184,7 +183,7 @@ fn run_vm(mut machine: Machine, commands: &Receiver<VmRequest>) -> Result<()> {
             .devices_of::<VirtioSlot<VirtioDirectory>>();
         for warning in shares.flat_map(|slot| slot.device().behind().warnings()) {
             if warnings.insert(warning.clone()) {
-                say(format_args!("warning: {warning}"));
+                log::warn!("{warning}");
             }
         }
         failures.extend(machine.board_mut().take_failures());

@@ -12,7 +12,6 @@ use serde::Deserialize;
 use super::api::Api;
 use super::guest;
 use crate::limits;
-use crate::output::say;
 
 /// Keeps the host's ports in step with the running containers.
 #[derive(Debug)]
@@ -150,7 +149,7 @@ impl PublishedPorts {
         };
         let containers: Vec<Container> = match serde_json::from_str(&list) {
             Ok(containers) => containers,
-            Err(error) => return say(format_args!("docker: its list of containers: {error}")),
+            Err(error) => return log::warn!("docker: its list of containers: {error}"),
         };
         let wanted: BTreeSet<_> = containers.iter().flat_map(Container::bindings).collect();
         state.open.retain(|binding, proxy| {
@@ -163,7 +162,7 @@ impl PublishedPorts {
         });
         for container in containers {
             if let Err(reason) = self.open_ports(&container, &mut state.open) {
-                say(format_args!("docker: killed {}: {reason}", container.id));
+                log::warn!("docker: killed {}: {reason}", container.id);
                 let kill = format!("/containers/{}/kill", container.id);
                 let _ = self.api.request("POST", &kill);
                 state.refused.retain(|(other, _)| other.id != container.id);

@@ -12,7 +12,6 @@ use machine::{Machine, MachineBuilder};
 
 use crate::initramfs::{self, Addressing, RamDisk};
 use crate::new_file::NewFile;
-use crate::output::say;
 use crate::outside::Outside;
 use crate::{Error, Flavour, Net, Result, debian, kernel};
 
@@ -65,7 +64,7 @@ impl System {
         let new = NewFile::create(saved).at(saved)?;
         let files = debian::obtain(Flavour::Full, Some(Net::Virtio))?;
         let initrd = ram_disk(&files)?;
-        say("docker:  booting a machine to keep; later runs continue from it");
+        log::info!(target: "progress", "docker:  booting a machine to keep; later runs continue from it");
         let mut seed = [0; 32];
         getrandom::fill(&mut seed).map_err(Error::random)?;
         let kernel = kernel::read(&files.kernel)?;

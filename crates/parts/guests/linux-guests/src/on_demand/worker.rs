@@ -13,7 +13,6 @@ use super::guest::Guest;
 use super::template::TemplateVm;
 use super::{Counts, Policy};
 use crate::Result;
-use crate::output::say;
 
 pub(super) struct Worker {
     poll: Poll,
@@ -180,7 +179,7 @@ impl Worker {
         };
         refused.fetch_add(1, Ordering::Relaxed);
         if !std::mem::replace(&mut self.is_full, true) {
-            say(format_args!("clients are refused: {why}"));
+            log::warn!("clients are refused: {why}");
         }
         None
     }
@@ -204,7 +203,7 @@ impl Worker {
                 && guest.live.due.is_some_and(|due| due <= now)
                 && let Err(error) = guest.run_slice()
             {
-                say(format_args!("a guest has ended: {error:#}"));
+                log::warn!("a guest has ended: {error:#}");
                 is_stopped = true;
             }
             if is_stopped {

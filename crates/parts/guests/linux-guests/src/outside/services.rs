@@ -6,8 +6,6 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
 
-use crate::output::say;
-
 /// The shell command for each address, and the running processes.
 #[derive(Debug, Default)]
 pub(super) struct Services {
@@ -37,7 +35,7 @@ impl Services {
             running.push(shell.stdout(its).spawn()?);
             Ok(ours)
         });
-        Some(started.inspect_err(|error| say(format_args!("cannot run {command}: {error}"))))
+        Some(started.inspect_err(|error| log::warn!("cannot run {command}: {error}")))
     }
 }
 

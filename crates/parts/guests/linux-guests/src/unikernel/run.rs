@@ -13,7 +13,6 @@ use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token};
 
 use super::{Program, Share};
-use crate::output::say;
 use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Description, stamp_boot_time};
 use crate::{Error, Result, share};
@@ -65,7 +64,7 @@ pub(crate) fn open_forward(poll: &Poll, (own, inner): (u16, u16)) -> Result<Port
     let listen = SocketAddr::from((Ipv4Addr::LOCALHOST, own));
     let mut listener = TcpListener::bind(listen).doing(|| format!("listen on port {own}"))?;
     let address = listener.local_addr()?;
-    say(format_args!("port {inner} of the program is at {address}"));
+    log::info!(target: "progress", "port {inner} of the program is at {address}");
     let registry = poll.registry();
     registry.register(&mut listener, LISTENER, Interest::READABLE)?;
     Ok((listener, inner))
@@ -105,9 +104,9 @@ fn run_until_exit(
         }
         if let Some(port) = live.take_refused_port().filter(|_| !has_warned) {
             has_warned = true;
-            say(format_args!(
+            log::warn!(
                 "a client was refused: the program does not listen on port {port} now. If it has another one, name both: --port {port}:PORT"
-            ));
+            );
         }
         let next = [live.due, next_poll].into_iter().flatten().min();
         let wait = next.map(|next| next.saturating_duration_since(Instant::now()));

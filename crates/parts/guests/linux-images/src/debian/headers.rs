@@ -7,7 +7,6 @@ use std::process::Command;
 use super::apt::Apt;
 use super::{Files, release, suites};
 use crate::error::ErrorContext;
-use crate::output::complain;
 use crate::{Error, Result, cache, new_file, programs};
 
 /// Where the packages expect to be installed.
@@ -55,7 +54,7 @@ impl Files {
             .iter()
             .flatten()
         {
-            complain(format_args!("headers: {obstacle}"));
+            log::warn!("headers: {obstacle}");
         }
         Ok(headers)
     }

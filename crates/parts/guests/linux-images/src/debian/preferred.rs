@@ -7,7 +7,6 @@ use std::time::Duration;
 use super::apt::Apt;
 use super::suites::unavailability_note;
 use super::{Files, busybox, kernel_in};
-use crate::output::{complain, say};
 use crate::{Flavour, Net, Result, cache};
 
 /// How long to skip a kernel that was unavailable, so that an offline host does not wait for apt in
@@ -46,7 +45,7 @@ fn preferred_or_fallback<T>(
     let known = fs::read_to_string(note).unwrap_or_default();
     let written = note.metadata().and_then(|file| file.modified());
     if written.is_ok_and(|time| time.elapsed().is_ok_and(|age| age < RETRY_INTERVAL)) {
-        say(known);
+        log::info!("{known}");
         return fallback();
     }
     let reason = match wanted() {
@@ -59,8 +58,8 @@ fn preferred_or_fallback<T>(
     let message =
         format!("package: using the distribution's kernel instead of {version}: {reason}");
     match message == known {
-        true => say(&message),
-        false => complain(&message),
+        true => log::info!("{message}"),
+        false => log::warn!("{message}"),
     }
     // Best effort: without the note, the next run merely retries.
     let _ = fs::write(note, message);

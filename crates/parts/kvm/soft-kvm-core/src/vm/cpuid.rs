@@ -88,8 +88,8 @@ pub(crate) fn from_entries(entries: &[kvm_cpuid_entry2], rate: TscRate) -> Resul
         found.copied().unwrap_or_default()
     };
     if leaf(HYPERVISOR + 1).eax.to_le_bytes() == *b"Hv#1" {
-        // Print the cause, as VMMs show only errno. QEMU would abort at the first Hyper-V MSR.
-        eprintln!("soft-kvm: Hyper-V's interface is not supported: remove the CPU's hv-* options");
+        // Log the cause, as VMMs show only errno. QEMU would abort at the first Hyper-V MSR.
+        log::error!("Hyper-V's interface is not supported: remove the CPU's hv-* options");
         return Err(libc::EINVAL);
     }
     let features = Features {

@@ -1,6 +1,5 @@
 //! Native execution of the guest's user-mode code.
 
-use std::io::{self, Write};
 use std::ops::Range;
 use std::sync::{LazyLock, Once, OnceLock};
 use std::thread::{self, ThreadId};
@@ -123,10 +122,7 @@ impl NativeExecution {
             Ok(programs) => programs.resume(cpu, platform, length),
             Err(reason) => {
                 static REPORTED: Once = Once::new();
-                REPORTED.call_once(|| {
-                    let line = format!("soft-kvm: native execution is off: {reason}\n");
-                    let _ = io::stderr().write_all(line.as_bytes());
-                });
+                REPORTED.call_once(|| log::warn!("native execution is off: {reason}"));
                 self.is_disabled = true;
                 cpu.native_mut().set_address_spaces(UserStops::Never);
                 cpu.resume(platform, length)

@@ -5,7 +5,6 @@
 //! for SMM. Only OVMF builds with SMM make that query.
 
 use std::ffi::c_int;
-use std::io::{self, Write};
 
 use x86_dbt::Cpu;
 
@@ -37,10 +36,10 @@ impl SmmProbe {
         if !std::mem::take(&mut self.is_queried) || cpu.registers().rip >> 32 != 0 {
             return Ok(());
         }
-        // Print the cause, because VMMs report only the errno.
-        let _ = io::stderr().write_all(
-            b"soft-kvm: the firmware needs System Management Mode (SMM), which is not supported: \
-              use a build without Secure Boot, such as OVMF_CODE_4M.fd\n",
+        // Log the cause, because VMMs report only the errno.
+        log::error!(
+            "the firmware needs System Management Mode (SMM), which is not supported: \
+             use a build without Secure Boot, such as OVMF_CODE_4M.fd"
         );
         Err(libc::EOPNOTSUPP)
     }

@@ -24,7 +24,8 @@ RUST_LOG=soft_kvm=debug logs each rejected ioctl.
 ";
 
 fn main() -> ExitCode {
-    cli_output::logger::init();
+    let mut logger = env_logger::builder();
+    logger.parse_filters("warn").parse_default_env().init();
     let mut arguments = env::args_os().skip(1).peekable();
     if arguments.next_if(|first| first == "--").is_none()
         && arguments

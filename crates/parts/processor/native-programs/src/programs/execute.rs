@@ -1,6 +1,5 @@
 //! One native run: enters the stub, handles its page faults, and returns to the emulator.
 
-use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -61,8 +60,8 @@ impl NativePrograms {
             .is_some_and(|space| space.stub.has_lost_registers())
         {
             user.registers.rip = NON_CANONICAL_RIP;
-            // Print the real cause, because the guest will only report a segmentation fault.
-            let _ = writeln!(io::stderr(), "{KILLED}");
+            // Log the real cause, because the guest will only report a segmentation fault.
+            log::error!("{KILLED}");
         }
         if let Ok(NativeStop::Segments(_, selectors)) = stop {
             user.selectors = selectors_to_array(selectors);
@@ -382,5 +381,5 @@ const STEP_BUDGET: u64 = 80;
 /// short runs.
 const LOOP_BUDGET: u64 = 200_000;
 const CURRENT: &str = "the current program has the last space";
-const KILLED: &str = "softmetal: the host process `user-stub` ended while it ran a guest program, \
+const KILLED: &str = "the host process `user-stub` ended while it ran a guest program, \
     so that program crashes; check the host's memory limit, or turn native execution off";

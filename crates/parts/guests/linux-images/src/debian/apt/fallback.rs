@@ -8,7 +8,6 @@ use super::index::{fingerprint, is_younger};
 use super::unpack::CHECKSUMS;
 use super::{Apt, host};
 use crate::debian::kernel_packages;
-use crate::output::complain;
 use crate::{Flavour, Result};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(3600);
@@ -53,7 +52,7 @@ impl Apt {
             // Both records are best effort: without them, a later run merely asks apt again.
             match newest {
                 Err(error) if previous.is_some() && self.is_outdated.get() => {
-                    complain(format_args!("package: {error}"));
+                    log::warn!("package: {error}");
                     let _ = fs::write(failure, self.index_state().unwrap_or_default());
                 }
                 Ok(Some(newest)) if Some(&newest) != previous.as_ref() => {
@@ -66,9 +65,7 @@ impl Apt {
                 result => return result,
             }
         }
-        complain(format_args!(
-            "package: using the cached {name}, since apt's sources fail"
-        ));
+        log::warn!("package: using the cached {name}, since apt's sources fail");
         Ok(previous)
     }
 }

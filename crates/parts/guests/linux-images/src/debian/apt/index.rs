@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 use super::{Apt, host};
 use crate::debian::commands::{run, update_failure};
 use crate::error::ErrorContext;
-use crate::output::complain;
 use crate::{Error, Result, new_file};
 
 pub(super) const UPDATE: &str = "apt-get update";
@@ -66,7 +65,7 @@ impl Apt {
     fn refresh(&self) {
         let had_fallback = self.has_fallback.replace(true);
         if let Err(error) = self.fetch_index() {
-            complain(format_args!("package: keeping the old index: {error}"));
+            log::warn!("package: keeping the old index: {error}");
         }
         self.has_fallback.set(had_fallback);
     }
@@ -75,11 +74,11 @@ impl Apt {
     pub(super) fn fetch_index(&self) -> Result<()> {
         self.has_fetched.set(true);
         match self.cache.file_name().filter(|_| self.source.is_some()) {
-            Some(suite) => complain(format_args!(
-                "package: downloading the index of Debian {}",
-                suite.display()
-            )),
-            None => complain("package: downloading the package index"),
+            Some(suite) => {
+                let suite = suite.display();
+                log::info!(target: "progress", "package: downloading the index of Debian {suite}");
+            }
+            None => log::info!(target: "progress", "package: downloading the package index"),
         }
         let lists = self.private_index_dir();
         let new = lists.with_extension("new");
@@ -101,7 +100,7 @@ impl Apt {
         }
         let is_failure = |line: &&str| line.starts_with("E: ") || line.starts_with("W: Failed");
         if let Some(failure) = stderr.lines().find(is_failure) {
-            complain(format_args!("package: a source was not updated: {failure}"));
+            log::warn!("package: a source was not updated: {failure}");
             if let Some(old) = self.current_index() {
                 copy_missing_lists(&old, &new)?;
             }

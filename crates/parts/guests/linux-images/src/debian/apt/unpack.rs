@@ -8,7 +8,6 @@ use crate::cache::sha256_hex;
 use crate::debian::commands::run;
 use crate::debian::record::Record;
 use crate::error::ErrorContext;
-use crate::output::{complain, say};
 use crate::{Error, Result, new_file, programs};
 
 /// The file with the checksums of a directory's packages. It is written last.
@@ -27,9 +26,7 @@ impl Apt {
             if cached.is_ok_and(|cached| cached == checksum_file_contents(group)) {
                 for record in group.iter().filter(|_| lists_checksums) {
                     let sum = record.sha256;
-                    say(format_args!(
-                        "package: {record}, kept from before, sha256 {sum}"
-                    ));
+                    log::info!("package: {record}, kept from before, sha256 {sum}");
                 }
             } else {
                 missing.push((group, directory.clone()));
@@ -52,9 +49,7 @@ impl Apt {
                 )?;
                 if lists_checksums {
                     let Record { name, sha256, .. } = record;
-                    say(format_args!(
-                        "package: {name}, sha256 {sha256} as in the index"
-                    ));
+                    log::info!("package: {name}, sha256 {sha256} as in the index");
                 }
             }
             new_file::sync_below(&directory).at(&directory)?;
@@ -86,11 +81,11 @@ impl Apt {
         // Report the download even in a quiet run, since it causes a delay.
         match records[..] {
             [] => {}
-            [only] => complain(format_args!("package: downloading {only}")),
-            [first, ref rest @ ..] => complain(format_args!(
-                "package: downloading {first} and {} more",
-                rest.len()
-            )),
+            [only] => log::info!(target: "progress", "package: downloading {only}"),
+            [first, ref rest @ ..] => {
+                let more = rest.len();
+                log::info!(target: "progress", "package: downloading {first} and {more} more");
+            }
         }
         for record in records {
             command.arg(format!("{}={}", record.name, record.version));
