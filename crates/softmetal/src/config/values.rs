@@ -191,17 +191,13 @@ pub(super) fn parse_memory_size(text: &str) -> Result<u64, String> {
 
 /// Parses a duration into seconds.
 pub(super) fn parse_duration(text: &str) -> Result<u64, String> {
-    let (number, unit) = size::with_unit(text);
-    let seconds = match unit {
-        "" | "s" | "sec" => 1,
-        "m" | "min" => 60,
-        "h" => 3600,
-        _ => 0,
-    };
-    let time = number.parse::<u64>().ok();
-    time.filter(|_| seconds > 0)
-        .and_then(|time| time.checked_mul(seconds))
-        .ok_or_else(|| "seconds, or a time such as 90s, 5m or 1h".to_owned())
+    if let Ok(seconds) = text.parse() {
+        return Ok(seconds);
+    }
+    match humantime::parse_duration(text) {
+        Ok(time) if time.subsec_nanos() == 0 => Ok(time.as_secs()),
+        _ => Err("whole seconds, or a time such as 90s, 5m or 1h".to_owned()),
+    }
 }
 
 const MEMORY_MAX: u64 = 64 << 10;
@@ -250,17 +246,19 @@ mod tests {
             ("96M", 96),
             ("1G", 1024),
             ("2 GiB", 2048),
+            ("2GB", 2048),
+            ("1.5G", 1536),
             ("2048k", 2),
         ] {
             assert_eq!(parse_memory_size(text), Ok(mib), "{text}");
         }
-        for text in ["0", "", "G", "1.5G", "65G", "1X", "100k", "-1"] {
+        for text in ["0", "", "G", "512B", "65G", "1X", "100k", "-1"] {
             assert!(parse_memory_size(text).is_err(), "{text}");
         }
-        for (text, seconds) in [("90", 90), ("90s", 90), ("5m", 300), ("1h", 3600)] {
+        for (text, seconds) in [("90", 90), ("90s", 90), ("5m", 300), ("1h 30m", 5400)] {
             assert_eq!(parse_duration(text), Ok(seconds), "{text}");
         }
-        assert!(parse_duration("1w").is_err() && parse_duration("m").is_err());
+        assert!(parse_duration("500ms").is_err() && parse_duration("m").is_err());
     }
 
     #[test]

@@ -78,13 +78,6 @@ fn await_room(to: impl AsFd, deadline: Option<Instant>) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::TimedOut, text))
 }
 
-/// Escapes untrusted text for HTML content and double-quoted attributes.
-#[must_use]
-pub fn escaped(text: &str) -> String {
-    let text = text.replace('&', "&amp;").replace('<', "&lt;");
-    text.replace('"', "&quot;")
-}
-
 /// Checks early that an output file is writable, without truncating it.
 ///
 /// # Errors

@@ -18,33 +18,26 @@ impl fmt::Display for Seconds {
 
 /// Parses a time; the default unit is seconds.
 pub(crate) fn parse_time(text: &str) -> Option<u64> {
-    parse_duration(text).or_else(|| parse_fixed_point(text, 9))
+    parse_duration(text).or_else(|| parse_duration(&format!("{text}s")))
 }
 
 /// Parses a duration with a unit, such as `50ms`, as nanoseconds.
 pub(crate) fn parse_duration(text: &str) -> Option<u64> {
-    let units = [("ns", 0), ("us", 3), ("ms", 6), ("s", 9)];
-    let mut units = units.into_iter();
-    units.find_map(|(unit, digits)| parse_fixed_point(text.strip_suffix(unit)?.trim_end(), digits))
+    let duration = humantime::parse_duration(text).ok()?;
+    duration.as_nanos().try_into().ok()
 }
 
 /// Parses a percentage, such as `20%`, as parts per million.
 pub(crate) fn parse_percent(text: &str) -> Option<u32> {
-    let per_million = parse_fixed_point(text.strip_suffix('%')?.trim_end(), 4)?;
-    u32::try_from(per_million)
-        .ok()
-        .filter(|&per_million| per_million <= 1_000_000)
-}
-
-/// Parses a decimal number scaled by 10^`digits`. Returns `None` if that is not an integer.
-fn parse_fixed_point(text: &str, digits: usize) -> Option<u64> {
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    const DIGITS: usize = 4;
+    let number = text.strip_suffix('%')?.trim_end();
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     let fraction = fraction.trim_end_matches('0');
-    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    if whole.is_empty() || !is_number(whole) || !is_number(fraction) || fraction.len() > digits {
+    if whole.is_empty() || fraction.len() > DIGITS {
         return None;
     }
-    format!("{whole}{fraction:0<digits$}").parse().ok()
+    let per_million = format!("{whole}{fraction:0<DIGITS$}").parse().ok()?;
+    (per_million <= 1_000_000).then_some(per_million)
 }
 
 const SECOND: u64 = 1_000_000_000;

@@ -27,9 +27,10 @@ pub(crate) fn package(name: &str) -> Result<PathBuf> {
         return Ok(directory);
     }
     log::info!(target: "progress", "package: {name}, downloading");
-    let new = cache_dir.join(format!("{name}.{}", std::process::id()));
-    let _ = fs::remove_dir_all(&new);
-    let (download, unpacked) = (new.join("download"), new.join("unpacked"));
+    fs::create_dir_all(&cache_dir)?;
+    let new = tempfile::tempdir_in(&cache_dir)?;
+    let download = new.path().join("download");
+    let unpacked = new.path().join("unpacked");
     fs::create_dir_all(&unpacked)?;
     let arguments = [
         "pip",
@@ -52,7 +53,6 @@ pub(crate) fn package(name: &str) -> Result<PathBuf> {
             source,
         }));
     }
-    let _ = fs::remove_dir_all(new);
     Ok(directory)
 }
 

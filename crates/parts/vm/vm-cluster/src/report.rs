@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use linux_guests::output::escaped;
+use html_escape::encode_double_quoted_attribute as escaped;
 
 use crate::clients::{ClientOperation, Verdict};
 use crate::run::{LogLine, Run};
@@ -95,7 +95,8 @@ fn write_log_table<'a>(page: &mut String, lines: impl Iterator<Item = &'a LogLin
 }
 
 fn write_operation_bar(page: &mut String, class: &str, position: &str, answer: &ClientOperation) {
-    let title = escaped(&answer.to_string());
+    let text = answer.to_string();
+    let title = escaped(&text);
     let _ = write!(
         page,
         "<i class={class} style=\"{position}\" title=\"{title}\"></i>"

@@ -2,10 +2,10 @@
 
 use std::fs::{self, OpenOptions};
 use std::io;
-use std::path::{Path, PathBuf};
-use std::process;
+use std::path::Path;
 
 use disk_image::{Access, DiskImage, Format, OpenError, Options};
+use durable_files::NewFile;
 use shfs::{Device, HostFile, Store};
 
 use crate::Result;
@@ -65,9 +65,8 @@ impl Device for Image {
 /// The destination of a new volume: a temporary file that replaces the old one when complete, or a
 /// block device.
 pub(crate) struct NewImage {
-    path: PathBuf,
-    /// The temporary file; `None` for a device.
-    beside: Option<PathBuf>,
+    /// `None` for a device.
+    replacement: Option<NewFile>,
     /// The old image, locked until the new one is complete.
     _old: Option<Image>,
 }
@@ -75,63 +74,34 @@ pub(crate) struct NewImage {
 impl NewImage {
     /// Starts a volume of `length` bytes at `path`.
     pub(crate) fn create(path: &Path, length: u64) -> Result<(Self, HostFile)> {
-        // Resolve symbolic links, so that a link is kept and refers to the new file afterwards.
-        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
-        let old = fs::metadata(&path);
-        let has_content = old
-            .as_ref()
-            .is_ok_and(|old| !old.is_file() || old.len() > 0);
-        let old_image = has_content.then(|| Image::open(&path, true)).transpose()?;
-        if old.as_ref().is_ok_and(|old| !old.is_file()) {
-            let file = OpenOptions::new().read(true).write(true).open(&path);
-            let file = file.map_err(|error| failed(&path, error))?;
-            let new = Self {
-                path,
-                beside: None,
-                _old: old_image,
-            };
-            return Ok((new, HostFile::new(file)?));
-        }
-        let name = path.file_name().ok_or("a volume needs a name")?;
-        let mut name = name.to_owned();
-        name.push(format!(".new-{}", process::id()));
-        let beside = path.with_file_name(name);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(&beside);
-        let file = file.map_err(|error| failed(&beside, error))?;
-        let new = Self {
-            path,
-            beside: Some(beside),
-            _old: old_image,
+        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        let old = fs::metadata(path).ok();
+        let is_device = old.as_ref().is_some_and(|old| !old.is_file());
+        let has_content = is_device || old.as_ref().is_some_and(|old| old.len() > 0);
+        let mut image = Self {
+            replacement: None,
+            _old: has_content.then(|| Image::open(path, true)).transpose()?,
         };
+        if is_device {
+            let device = OpenOptions::new().read(true).write(true).open(path);
+            return Ok((image, HostFile::new(device.map_err(failed)?)?));
+        }
+        let replacement = NewFile::create_published(path).map_err(failed)?;
+        let file = replacement.file().try_clone()?;
         file.set_len(length)?;
-        if let Ok(old) = old {
+        if let Some(old) = old {
             file.set_permissions(old.permissions())?;
         }
-        Ok((new, HostFile::new(file)?))
+        image.replacement = Some(replacement);
+        Ok((image, HostFile::new(file)?))
     }
 
     /// Moves the complete volume to its final path.
-    pub(crate) fn finish(mut self, device: &HostFile) -> Result<()> {
+    pub(crate) fn finish(self, device: &HostFile) -> Result<()> {
         device.sync()?;
-        if let Some(beside) = &self.beside {
-            fs::rename(beside, &self.path)?;
-            self.beside = None;
-            durable_files::sync_parent(&self.path)?;
+        if let Some(replacement) = self.replacement {
+            replacement.keep()?;
         }
         Ok(())
-    }
-}
-
-impl Drop for NewImage {
-    /// Removes an incomplete volume; the old one is unchanged.
-    fn drop(&mut self) {
-        if let Some(beside) = &self.beside {
-            let _ = fs::remove_file(beside);
-        }
     }
 }

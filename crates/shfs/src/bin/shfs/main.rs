@@ -12,6 +12,7 @@ use std::io::{self, Read};
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 
+use bytesize::{ParseOptions, UnitSystem};
 use image::{Image, NewImage};
 use shfs::{BLOCK, Key, NAME_MAX, Store, Volume};
 
@@ -42,11 +43,16 @@ fn main() -> ExitCode {
             Ok(())
         }
         ["make", image, folder] => make_volume(Path::new(image), Path::new(folder), 0),
-        ["make", image, folder, free] => parse_byte_size(free)
-            .ok_or_else(|| {
-                format!("{free:?} is not a number of bytes, such as 500000, 64M or 2G").into()
-            })
-            .and_then(|free| make_volume(Path::new(image), Path::new(folder), free)),
+        ["make", image, folder, free] => {
+            let binary = ParseOptions::default().short_units(UnitSystem::Iec);
+            match binary.parse(free) {
+                Ok(free) => make_volume(Path::new(image), Path::new(folder), free.0),
+                Err(_) => Err(format!(
+                    "{free:?} is not a number of bytes, such as 500000, 64M or 2G"
+                )
+                .into()),
+            }
+        }
         ["list", image] => list(image),
         ["check", image] => check_volume(image),
         ["extract", image, folder] => extract(image, Path::new(folder)),
@@ -76,7 +82,10 @@ fn make_volume(image: &Path, folder: &Path, free: u64) -> Result<()> {
     let seed = random_seed();
     let buckets = choose_bucket_count(&files, blocks, seed)?;
     let all = 1 + buckets + blocks.max(1);
-    let (new, device) = NewImage::create(image, all * BLOCK as u64)?;
+    let length = all
+        .checked_mul(BLOCK as u64)
+        .ok_or("the volume is too large")?;
+    let (new, device) = NewImage::create(image, length)?;
     let mut store = Store::make(device.without_flushes(), buckets, seed)?;
     for (path, name) in &files {
         let contents = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
@@ -85,7 +94,7 @@ fn make_volume(image: &Path, folder: &Path, free: u64) -> Result<()> {
             .map_err(|error| format!("{name}: {error}"))?;
     }
     new.finish(&store.into_device())?;
-    println!("{} files, {} KiB", files.len(), all * BLOCK as u64 / 1024);
+    println!("{} files, {} KiB", files.len(), length / 1024);
     Ok(())
 }
 
@@ -249,14 +258,4 @@ fn random_seed() -> [u8; 16] {
 
 fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn parse_byte_size(text: &str) -> Option<u64> {
-    let (number, unit) = match text.as_bytes().last()? {
-        b'K' => (&text[..text.len() - 1], 1 << 10),
-        b'M' => (&text[..text.len() - 1], 1 << 20),
-        b'G' => (&text[..text.len() - 1], 1 << 30),
-        _ => (text, 1),
-    };
-    number.parse::<u64>().ok()?.checked_mul(unit)
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use linux_guests::output::escaped;
+use html_escape::encode_double_quoted_attribute as escaped;
 
 use super::clients::ClientHistory;
 use super::side::HostProcess;

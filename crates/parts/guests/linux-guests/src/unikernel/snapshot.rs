@@ -14,14 +14,14 @@ use machine::snapshot::ForkPoint;
 use machine::x86_dbt::vmm::warm_up;
 use mio::Poll;
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 use vm_memory::{Bytes, GuestAddress};
 
 use super::Program;
 use super::run::{Lines, open_forward, serve, server};
+use crate::new_file::NewFile;
 use crate::realtime::{Network, RealtimeVm};
 use crate::server::{Generations, boot};
-use crate::{Error, Result, new_file};
+use crate::{Error, Result};
 
 /// The metadata stored with a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
@@ -52,12 +52,8 @@ pub fn save(
     to: &Path,
 ) -> Result<()> {
     let action = || format!("write {}", to.display());
-    // Create the file before booting, to fail early. Replace a symlink's target rather than the
-    // link.
-    let target = to.canonicalize().unwrap_or_else(|_| to.to_owned());
-    let dir = target.parent();
-    let dir = dir.filter(|dir| !dir.as_os_str().is_empty());
-    let file = NamedTempFile::new_in(dir.unwrap_or_else(|| Path::new("."))).doing(action)?;
+    // Create the file before booting, to fail early.
+    let new = NewFile::create(to).doing(action)?;
     let mut server = server(kernel, program, memory, ports.1, "")?;
     server.shown = true;
     let (mut machine, _) = boot(server, Generations::new()?.next())?;
@@ -68,10 +64,11 @@ pub fn save(
         ports,
         clock,
     };
-    let saved = machine.save_to_map(file.reopen().doing(action)?, &Section::new(1, &metadata));
-    saved.doing(action)?.sync_all().doing(action)?;
-    file.persist(&target).doing(action)?;
-    new_file::sync_name(&target).doing(action)
+    let file = new.file().try_clone().doing(action)?;
+    machine
+        .save_to_map(file, &Section::new(1, &metadata))
+        .doing(action)?;
+    new.keep().map(drop).doing(action)
 }
 
 /// Restores a program, runs it to completion with its output on standard output, and returns its
