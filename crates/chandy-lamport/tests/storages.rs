@@ -274,3 +274,19 @@ fn unusable_file_is_not_reported_as_missing() {
     storage.read("a").unwrap_err();
     storage.delete("a").unwrap_err();
 }
+
+#[cfg(unix)]
+#[test]
+fn only_the_owner_can_read_snapshots() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let parent = tempfile::tempdir().unwrap();
+    let path = parent.path().join("snapshots");
+    Directory::open(&path)
+        .unwrap()
+        .put("state", b"secret")
+        .unwrap();
+    let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode(&path), 0o700);
+    assert_eq!(mode(&path.join("state")), 0o600);
+}

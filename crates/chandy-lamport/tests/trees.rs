@@ -396,3 +396,16 @@ fn refused_epoch_is_no_base() {
         assert_eq!(files.all(|file| file.is_ok()), is_valid, "epoch {epoch}");
     }
 }
+
+#[cfg(unix)]
+#[test]
+fn trees_are_private_even_in_an_open_directory() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let (directory, _trees) = open_trees();
+    let trees = directory.path().join("chandy-lamport-trees");
+    assert_eq!(
+        trees.metadata().unwrap().permissions().mode() & 0o777,
+        0o700
+    );
+}

@@ -158,3 +158,18 @@ fn flip_command(directory: &Path) {
     bytes[hello.expect("the command")] ^= 1;
     fs::write(&path, bytes).expect("a segment");
 }
+
+#[cfg(unix)]
+#[test]
+fn only_the_owner_can_read_the_log() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let directory = tempfile::tempdir().expect("a directory");
+    create_log(directory.path());
+    let names = Files::new(directory.path()).list().expect("a listing");
+    assert!(!names.is_empty());
+    for name in names {
+        let file = directory.path().join(&name).metadata().expect("a file");
+        assert_eq!(file.permissions().mode() & 0o777, 0o600, "{name}");
+    }
+}

@@ -62,7 +62,9 @@ impl KernelLog {
     /// Creates the log's file, which must happen outside the sandbox.
     pub(crate) fn open(settings: &KernelReports) -> Result<Self> {
         let file = settings.file.as_ref().map(|path| {
-            File::create(path).with_context(|| format!("cannot write {}", path.display()))
+            let mut options = durable_files::private_options();
+            let file = options.write(true).create(true).truncate(true).open(path);
+            file.with_context(|| format!("cannot write {}", path.display()))
         });
         Ok(Self {
             messages: KernelMessages::default(),

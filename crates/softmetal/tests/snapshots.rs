@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Output, Stdio};
@@ -92,6 +92,25 @@ fn snapshot_restores_repeatedly() {
         "{}",
         wrong.errors
     );
+}
+
+/// They hold the guest's memory and input, and so the caller's variables.
+#[test]
+fn only_the_owner_can_read_snapshots_and_recordings() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let guest = ["--engine", "dbt", "--guest", "embedded"];
+    for options in [
+        &["--save", &path("saved.vm"), "--expect", "sum"][..],
+        &["--record", &path("recorded.vm")],
+    ] {
+        let ended = run(&[&guest, options].concat());
+        assert_eq!(ended.code, Some(0), "{}", ended.errors);
+    }
+    for name in ["saved.vm", "recorded.vm", "recorded.vm.log"] {
+        let file = dir.path().join(name).metadata().unwrap();
+        assert_eq!(file.permissions().mode() & 0o777, 0o600, "{name}");
+    }
 }
 
 #[test]

@@ -101,13 +101,15 @@ impl Trees {
     ///
     /// If the directory cannot be created or emptied, or another process is using it.
     pub fn open(directory: impl AsRef<Path>, cache_bytes: u64) -> Result<Self, TreeError> {
-        fs::create_dir_all(&directory)?;
+        durable_files::create_dir_all(directory.as_ref())?;
         let lock = FileLock::try_acquire(&directory.as_ref().join("lock"))?;
         let path = directory.as_ref().join(TREES_DIRECTORY);
         if path.try_exists()? {
             // Remove trees left by a process that was killed.
             fs::remove_dir_all(&path)?;
         }
+        // The engine would follow the umask, and `directory` may be open to others.
+        durable_files::create_dir_all(&path)?;
         let database = Database::builder(path)
             .cache_size(cache_bytes)
             // These files need not survive a crash.

@@ -2,7 +2,7 @@
 
 mod lock;
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{Error, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,8 @@ use lock::{LOCK_FILE, Writer};
 
 /// WAL storage in a directory.
 ///
-/// Files are synced with `fdatasync`. The first sync of a file also syncs the directory.
+/// Files are synced with `fdatasync`. The first sync of a file also syncs the directory. Only
+/// their owner can read new files.
 ///
 /// A [`Wal`](super::Wal) locks the file `raft-log.lock` in the directory, so a second process gets
 /// [`StorageError::IN_USE`]. The same process may reopen the log, after which the older `Wal` gets
@@ -116,7 +117,7 @@ impl Storage for Files {
                 // of an earlier write.
                 self.open.retain(|_, opened| !opened.is_clean);
             }
-            let mut options = OpenOptions::new();
+            let mut options = durable_files::private_options();
             options.write(true).create(true).truncate(false);
             let opened = OpenFile {
                 file: options.open(self.directory.join(name))?,
