@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -100,6 +100,68 @@ fn exit_codes_match_qemu() {
     let ended = qemu(&given, &[&["-kernel", given.path()], &full[..]].concat());
     assert_eq!(ended.code, Some(1), "{ended:?}");
     assert!(ended.errors.contains("No space left"), "{ended:?}");
+}
+
+#[test]
+fn tcp_server_beyond_loopback_needs_insecure() {
+    // An address of its own in a new namespace reaches nobody else.
+    let setup = "ip link set lo up && ip address add 10.9.0.1/24 dev lo";
+    test_support::run_in_namespaces("--net", setup, || {
+        let given = TempFile::new("kernel", &kernel(|_| {}));
+        let start = |option: &str, value: &str| {
+            qemu(
+                &given,
+                &[
+                    "-kernel",
+                    given.path(),
+                    "-display",
+                    "none",
+                    "-no-reboot",
+                    option,
+                    value,
+                ],
+            )
+        };
+        for [option, value] in [
+            ["-serial", "tcp:10.9.0.1:4000,server=on,wait=off"],
+            ["-qmp", "tcp:0.0.0.0:4001,server=on,wait=off"],
+            ["-nic", "socket,listen=10.9.0.1:4002"],
+        ] {
+            let refused = start(option, value);
+            assert_eq!(refused.code, Some(1), "{refused:?}");
+            assert!(refused.errors.contains("insecure=on"), "{refused:?}");
+            for value in [
+                format!("{value},insecure=on"),
+                value
+                    .replace("10.9.0.1", "127.0.0.1")
+                    .replace("0.0.0.0", "localhost"),
+            ] {
+                let ended = start(option, &value);
+                assert_eq!(ended.code, Some(0), "{value}: {ended:?}");
+            }
+        }
+    });
+}
+
+#[test]
+#[ignore = "system test"]
+fn init_of_a_shared_root_gets_its_words_as_text() {
+    require!(program "apt-get");
+    let files = debian::obtain(Flavour::Full, None).unwrap();
+    let given = TempFile::new(
+        "my $(init)",
+        b"#!/busybox sh\nprintf '<%s>' \"$@\"; /busybox stty cs8; /busybox poweroff -f\n",
+    );
+    fs::set_permissions(given.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    fs::copy(&files.busybox, given.dir().join("busybox")).unwrap();
+    fs::create_dir(given.dir().join("dev")).unwrap();
+    let line = "-nodefaults -m 256M -no-reboot -serial stdio \
+                -virtfs local,path=.,mount_tag=/dev/root,security_model=none";
+    let append = r#"console=ttyS0 quiet panic=-1 rootfstype=9p init="/my $(init)" -- "a b" c;d $e"#;
+    let mut line: Vec<_> = line.split(' ').collect();
+    line.extend(["-kernel", files.kernel.to_str().unwrap(), "-append", append]);
+    let ended = qemu(&given, &line);
+    assert!(ended.out.contains("<a b><c;d><$e>"), "{ended:?}");
 }
 
 /// xv6 and other kernels stop if the cursor position is off the screen.

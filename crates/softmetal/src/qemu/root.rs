@@ -30,18 +30,23 @@ pub(crate) fn build_initramfs(qemu: &QemuSettings, kernel: &CustomKernel) -> Opt
 
 /// Extracts a 9p root from the kernel command line.
 fn shared_root(command_line: &str) -> Option<SharedRoot> {
-    let (line, arguments) = command_line
-        .split_once(" -- ")
-        .unwrap_or((command_line, ""));
+    // As in the kernel, double quotes protect spaces, and the words after `--` belong to init.
+    let mut is_quoted = false;
+    let words = command_line.split(|character: char| {
+        is_quoted ^= character == '"';
+        character.is_whitespace() && !is_quoted
+    });
+    let words: Vec<_> = words.take_while(|word| *word != "--").collect();
     let value = |name: &str| {
-        let words = line.split_whitespace().rev();
-        let mut values = words.filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
-        values.next()
+        let mut values = words
+            .iter()
+            .filter_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        Some(values.next_back()?.trim_matches('"'))
     };
     (value("rootfstype") == Some("9p")).then(|| SharedRoot {
         tag: value("root").unwrap_or("/dev/root").to_owned(),
         options: value("rootflags").unwrap_or("trans=virtio").to_owned(),
-        init: format!("{} {arguments}", value("init").unwrap_or("/sbin/init")),
+        init: value("init").unwrap_or("/sbin/init").to_owned(),
     })
 }
 
@@ -54,11 +59,11 @@ mod tests {
     #[test]
     fn parses_9p_root_from_cmdline() {
         let line =
-            "rootfstype=9p rootflags=trans=virtio,cache=mmap rw init=/tmp/init.sh panic=-1 -- a b";
+            r#"rootfstype=9p rootflags=trans=virtio,cache=mmap init="/my init" panic=-1 -- init=b"#;
         let root = SharedRoot {
             tag: "/dev/root".into(),
             options: "trans=virtio,cache=mmap".into(),
-            init: "/tmp/init.sh a b".into(),
+            init: "/my init".into(),
         };
         assert_eq!(shared_root(line), Some(root));
         assert_eq!(shared_root("root=/dev/vda"), None);

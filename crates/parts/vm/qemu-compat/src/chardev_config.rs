@@ -36,6 +36,8 @@ pub(crate) struct Socket {
     pub(crate) is_server: bool,
     /// The guest starts only after a client has connected.
     pub(crate) waits: bool,
+    /// `insecure=on`: a server may listen beyond loopback, although it has no credentials.
+    pub(crate) is_insecure: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -142,6 +144,7 @@ impl Socket {
             waits: is_server
                 && properties.is_on("wait", true)
                 && !properties.is_on("nowait", false),
+            is_insecure: properties.is_on("insecure", false),
         }
     }
 }

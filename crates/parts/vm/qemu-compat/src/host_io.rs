@@ -2,14 +2,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::net::{TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream, ToSocketAddrs};
 use std::os::fd::{AsFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::net::{SocketFlags, accept_with};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags};
 
@@ -25,7 +25,7 @@ pub(crate) fn serve_connections(
         thread::spawn(move || serve(peer));
         return Ok(None);
     }
-    let (listener, file) = Listener::bind(&socket.address)?;
+    let (listener, file) = Listener::bind(socket)?;
     let first = socket.waits.then(|| listener.accept()).transpose();
     let mut first = first.context("cannot wait for a connection")?;
     thread::spawn(move || {
@@ -47,8 +47,8 @@ enum Listener {
 pub(crate) struct SocketFile(PathBuf);
 
 impl Listener {
-    fn bind(address: &Address) -> Result<(Self, Option<SocketFile>)> {
-        match address {
+    fn bind(server: &Socket) -> Result<(Self, Option<SocketFile>)> {
+        match &server.address {
             Address::Unix(path) => {
                 // Remove a stale socket, but no other kind of file.
                 let old = fs::symlink_metadata(path);
@@ -61,8 +61,16 @@ impl Listener {
                 Ok((Self::Unix(listener.with_context(named)?), Some(file)))
             }
             Address::Tcp(address) => {
-                let listener = TcpListener::bind(address);
                 let named = || format!("cannot listen at {address}");
+                let resolved: Vec<_> = address.to_socket_addrs().with_context(named)?.collect();
+                let is_loopback = resolved
+                    .iter()
+                    .all(|at| at.ip().to_canonical().is_loopback());
+                ensure!(
+                    is_loopback || server.is_insecure,
+                    "anyone who reaches {address} would control the guest: listen at 127.0.0.1 or on a Unix socket, or add insecure=on"
+                );
+                let listener = TcpListener::bind(&resolved[..]);
                 Ok((Self::Tcp(listener.with_context(named)?), None))
             }
             Address::Inherited(number) => Ok((Self::Inherited(socket(*number)?), None)),

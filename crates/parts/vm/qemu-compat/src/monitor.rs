@@ -73,6 +73,7 @@ impl Monitors {
             address,
             is_server: true,
             waits: false,
+            is_insecure: false,
         });
         Ok(self.add_monitor(MonitorMode::Qmp, &ChardevConfig::for_backend(to))?)
     }

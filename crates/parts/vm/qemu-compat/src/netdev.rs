@@ -72,7 +72,7 @@ impl SocketNetdev {
             .or(seconds);
         Ok(Self {
             reconnect: reconnect.filter(|time| !time.is_zero()),
-            ..Self::new(address, properties.is_on("server", false))
+            ..Self::new(address, properties.is_on("server", false), properties)
         })
     }
 
@@ -83,20 +83,23 @@ impl SocketNetdev {
             false => Address::Tcp(text.to_owned()),
         };
         match ["listen", "connect", "fd"].map(|name| properties.get(name)) {
-            [Some(at), None, None] => Ok(Self::new(tcp(at), true)),
-            [None, Some(to), None] => Ok(Self::new(tcp(to), false)),
-            [None, None, Some(number)] => {
-                Ok(Self::new(Address::parse_inherited_fd(number)?, false))
-            }
+            [Some(at), None, None] => Ok(Self::new(tcp(at), true, properties)),
+            [None, Some(to), None] => Ok(Self::new(tcp(to), false, properties)),
+            [None, None, Some(number)] => Ok(Self::new(
+                Address::parse_inherited_fd(number)?,
+                false,
+                properties,
+            )),
             _ => bail!("it needs one of listen, connect and fd"),
         }
     }
 
-    fn new(address: Address, is_server: bool) -> Self {
+    fn new(address: Address, is_server: bool, properties: &Properties) -> Self {
         let socket = Socket {
             address,
             is_server,
             waits: false,
+            is_insecure: properties.is_on("insecure", false),
         };
         let reconnect = None;
         Self { socket, reconnect }

@@ -66,7 +66,7 @@ pub struct SharedRoot {
     pub tag: String,
     /// The 9p mount options (`rootflags=`).
     pub options: String,
-    /// The init program and its arguments.
+    /// The path of the init program.
     pub init: String,
 }
 

@@ -56,10 +56,12 @@ pub(super) fn mount_shared_root(tag: &str, options: &str) -> String {
     )
 }
 
-/// An `/init` script that switches to the mounted root and runs its `init`.
+/// An `/init` script that switches to the mounted root and runs its `init`, with the arguments that
+/// the kernel has taken from its command line.
 pub(super) fn switch_root_script(init: &str) -> String {
+    let init = quoted(init);
     format!(
-        "#!/bin/sh\n/etc/rc\nmount --move /dev {ROOT}/dev\numount /sys /proc\nexec switch_root {ROOT} {init}\n"
+        "#!/bin/sh\n/etc/rc\nmount --move /dev {ROOT}/dev\numount /sys /proc\nexec switch_root {ROOT} {init} \"$@\"\n"
     )
 }
 

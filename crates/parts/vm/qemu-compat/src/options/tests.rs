@@ -184,6 +184,7 @@ fn parses_port_and_monitor_backends() {
             address: Address::Unix(path.into()),
             is_server: true,
             waits: false,
+            is_insecure: false,
         })
     };
     assert_eq!(
