@@ -22,6 +22,7 @@ VMM_CRATES_MAX = 18
 LAYERED_CRATES = ["dataflow"]
 # No rule names their users: any program, any test, images outside the workspace, or none.
 WITHOUT_EDGE_RULE = {
+    "documented-programs",
     "released-data",
     "test-support",
     "unikernel",
@@ -107,12 +108,14 @@ def deprecations() -> Iterator[str]:
 
 def edges() -> Iterator[str]:
     """deny.toml has a rule for each crate, and allows each dependency between ours."""
-    rules = tomllib.loads(Path("deny.toml").read_text())["bans"]["deny"]
-    users = {rule["crate"]: rule.get("wrappers", []) for rule in rules}
+    config = tomllib.loads(Path("deny.toml").read_text())
+    users = {rule["crate"]: rule.get("wrappers", []) for rule in config["bans"]["deny"]}
     for directory, package in packages().items():
         name = package["name"]
         if directory.is_relative_to("crates") and name not in users.keys() | WITHOUT_EDGE_RULE:
             yield f"deny.toml has no rule for {name}: list the packages that may use it"
+        if name in config["graph"]["exclude"]:
+            continue
         for used in {dependency["name"] for dependency in package["dependencies"]}:
             if used in users and name not in users[used]:
                 yield f"deny.toml does not let {name} use {used}: add the edge and its reason"

@@ -1,21 +1,10 @@
 //! The search as its users start it.
 
-use std::process::{Command, Output};
-
 /// An Ethernet broadcast with the payload "BUG".
 const FOUND: &str = "ff ff ff ff ff ff 52 54 00 00 00 09 08 00 42 55 47";
 
 fn run(arguments: &[&str]) -> (Option<i32>, String) {
-    let Output {
-        status,
-        stdout,
-        stderr,
-    } = Command::new(env!("CARGO_BIN_EXE_driver-fuzzer"))
-        .args(arguments)
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&stdout).into_owned();
-    (status.code(), text + &String::from_utf8_lossy(&stderr))
+    example_support::cli::run(env!("CARGO_BIN_EXE_driver-fuzzer"), arguments)
 }
 
 #[test]

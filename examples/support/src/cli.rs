@@ -2,10 +2,23 @@
 
 use std::process::{Command, Output, Stdio};
 
+use test_support::has_warning;
+
 use crate::program::CLOSED_PIPE;
 
-/// The exit code of a program, and its output.
+/// The exit code of a program, and its output. If it succeeds, it must print no warning.
+#[track_caller]
 pub fn output(program: &str, arguments: &[&str]) -> Output {
+    let ended = output_with_warnings(program, arguments);
+    if ended.status.success() {
+        let errors = String::from_utf8_lossy(&ended.stderr);
+        assert!(!has_warning(&errors), "{arguments:?}: {errors}");
+    }
+    ended
+}
+
+/// Like [`output`], for a case that is meant to warn.
+pub fn output_with_warnings(program: &str, arguments: &[&str]) -> Output {
     Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
@@ -119,6 +132,8 @@ pub fn run_course_commands(program: &str) {
             let ended = ended.unwrap_or_else(|error| panic!("{program}: {error}"));
             let code = i32::from(row.contains("exit code 1"));
             assert_eq!(ended.status.code(), Some(code), "{command}: {ended:?}");
+            let errors = String::from_utf8_lossy(&ended.stderr);
+            assert!(!has_warning(&errors), "{command}: {errors}");
             commands += 1;
         }
     }

@@ -57,12 +57,14 @@ impl Drop for Running {
     }
 }
 
-/// Runs a demo, which must succeed, leave nothing behind, and print these texts in this order.
+/// Runs a demo, which must succeed without a warning, leave nothing behind, and print these texts in
+/// this order.
 #[track_caller]
 pub fn assert_timeline(program: &str, texts: &[&str]) {
     let directory = tempfile::tempdir().expect("a directory");
     let (code, printed) = Running::start(program, directory.path(), "").finish();
     assert_eq!(code, Some(0), "{printed}");
+    assert!(!test_support::has_warning(&printed), "{printed}");
     let mut rest = &printed[..];
     for text in texts {
         let found = rest.split_once(text);

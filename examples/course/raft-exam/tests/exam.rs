@@ -1,8 +1,9 @@
 //! Tests the parser of exam questions, and compares the answers with an exhaustive search.
 
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
+use example_support::cli::{ends_quietly_unread, ends_with, fails_on_a_full_disk};
 use raft_exam::{Answer, LeaderRule, Question, QuestionError, Server};
 
 fn question(text: &str) -> Question {
@@ -185,20 +186,6 @@ fn terms_beyond_the_search_limit_are_unknown() {
     }
 }
 
-#[track_caller]
-fn assert_exit_code(code: i32, program: &str, arguments: &[&str]) {
-    let output = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-        .expect("it starts");
-    assert_eq!(
-        output.status.code(),
-        Some(code),
-        "{arguments:?}: {output:?}"
-    );
-}
-
 #[test]
 fn exam_tool_prints_answers() {
     let program = env!("CARGO_BIN_EXE_raft-exam");
@@ -211,7 +198,7 @@ fn exam_tool_prints_answers() {
         ("3 1", 2),
     ] {
         std::fs::write(&file, logs).expect("a file");
-        assert_exit_code(code, program, &[path]);
+        ends_with(code, program, &[path]);
     }
     std::fs::write(&file, "S1: 1 1 1 3 x\nS2: 1 1 1 3\nS3: 1 1 1 2 2").expect("a file");
     let text = Command::new(program).arg(path).output().expect("it starts");
@@ -243,7 +230,7 @@ fn exam_tool_prints_answers() {
         let text = String::from_utf8_lossy(&text.stdout);
         assert_eq!(text, format!("there cannot be such logs: {reason}\n"));
     }
-    assert_exit_code(2, program, &["no/such/file"]);
+    ends_with(2, program, &["no/such/file"]);
 }
 
 #[test]
@@ -252,6 +239,6 @@ fn closed_pipe_ends_quietly_but_full_disk_fails() {
     std::fs::write(&logs, "1 1 3\n1 1 3\n1 1 2 2").expect("written");
     let program = env!("CARGO_BIN_EXE_raft-exam");
     let arguments = [logs.path().to_str().expect("UTF-8")];
-    example_support::cli::ends_quietly_unread(program, &arguments);
-    example_support::cli::fails_on_a_full_disk(program, &arguments);
+    ends_quietly_unread(program, &arguments);
+    fails_on_a_full_disk(program, &arguments);
 }

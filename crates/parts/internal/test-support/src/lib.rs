@@ -18,7 +18,7 @@ use std::sync::{Mutex, Once, PoisonError};
 use std::{env, thread};
 
 pub use heap::{AllocationCounter, HeapMeter};
-pub use logs::capture_logs;
+pub use logs::{capture_logs, has_warning};
 pub use namespaces::run_in_namespaces;
 pub use qtest::Qtest;
 pub use size::{cases, sized};

@@ -41,3 +41,11 @@ pub fn capture_logs<T>(action: impl FnOnce() -> T) -> (T, Vec<String>) {
     MESSAGES.set(Some(Vec::new()));
     (action(), MESSAGES.take().unwrap_or_default())
 }
+
+/// Whether a program's standard error has a warning or an error, in the words of `env_logger` or of
+/// our own programs.
+#[must_use]
+pub fn has_warning(errors: &str) -> bool {
+    let marks = ["[WARN ", "[ERROR ", "warning: "];
+    marks.iter().any(|mark| errors.contains(mark))
+}
