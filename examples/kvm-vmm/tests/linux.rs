@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use example_support::cli::run;
+use example_support::cli::{output_with_warnings, run};
 use linux_guests::initramfs::{Addressing, RamDisk, quoted};
 use linux_guests::{Flavour, Net, debian};
-use test_support::require;
+use test_support::{has_warning, require};
 
 const VMM: &str = env!("CARGO_BIN_EXE_kvm-vmm");
 const MIB: usize = 1 << 20;
@@ -34,8 +34,15 @@ fn boot(transport: &str, script: &str, check: &str) -> (String, Vec<u8>) {
 
     let paths = [&files.kernel, &initrd, &disk].map(|path| path.to_str().unwrap());
     let options = [check, "--disk-transport", transport, "--timeout=900"];
-    let (code, printed) = run(VMM, &[&paths[..], &options].concat());
-    assert_eq!(code, Some(0), "{printed}");
+    let ended = output_with_warnings(VMM, &[&paths[..], &options].concat());
+    let printed = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
+    assert_eq!(ended.status.code(), Some(0), "{printed}");
+    // Under soft-kvm, the check of the dirty log turns native execution off.
+    let mut warnings = printed.lines().filter(|line| has_warning(line));
+    assert!(
+        warnings.all(|line| line.contains("dirty logging")),
+        "{printed}"
+    );
     assert!(printed.contains("data intact") && printed.contains(" 0 faults"));
     (printed, fs::read(disk).unwrap())
 }

@@ -40,8 +40,14 @@ fn run_or_exit_with<A: Parser, T: Termination>(
         .parse_filters("warn,progress=info")
         .parse_default_env()
         .init();
-    let error = match body(A::parse()) {
-        Ok(outcome) => return outcome.report(),
+    let outcome = match A::try_parse() {
+        Ok(options) => body(options).map(Termination::report),
+        Err(usage) if usage.use_stderr() => usage.exit(),
+        // `exit` would succeed even if the text of `--help` cannot be written.
+        Err(help) => help.print().map(|()| ExitCode::SUCCESS).map_err(Into::into),
+    };
+    let error = match outcome {
+        Ok(code) => return code,
         Err(error) => error,
     };
     // A reader such as `head -1` has left. That needs no message, but the work is unfinished.

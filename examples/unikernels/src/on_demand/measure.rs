@@ -41,6 +41,8 @@ pub fn table(front: &Front, request: &str, guests: usize) -> Result<Table> {
         .collect::<Result<Vec<_>>>()?;
     let all = began.elapsed();
     let memory = proportional_set_size()?;
+    // The next refusal is intended, so it needs no warning.
+    log::set_max_level(log::LevelFilter::Error);
     let began = Instant::now();
     let refused = connect_and_send(server, request).and_then(wait_for_response);
     ensure!(refused.is_err(), "there are more guests than {guests}");

@@ -118,6 +118,8 @@ fn user_code_sees_code_written_by_vmm() {
 }
 
 fn expect(program: &[u8], results: &[u8]) {
+    // A program that links the library installs the logger.
+    let _ = env_logger::builder().parse_filters("warn").try_init();
     expect_with(program, results, |_| {});
 }
 
