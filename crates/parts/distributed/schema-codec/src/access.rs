@@ -7,6 +7,7 @@ use serde::de::value::{BorrowedStrDeserializer, UsizeDeserializer};
 use serde::de::{DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 
 use crate::de::Stored;
+use crate::depth::Depth;
 use crate::error::Error;
 use crate::graph::{Kind, Member, Node};
 use crate::reader::{EMPTY_VALUES_MAX, Reader, Result};
@@ -15,6 +16,8 @@ use crate::reader::{EMPTY_VALUES_MAX, Reader, Result};
 pub(crate) struct Members<'a, 'de> {
     pub(crate) reader: &'a mut Reader<'de>,
     node: &'de Node,
+    /// The depth of the members.
+    depth: Depth,
     read: usize,
     /// The number of members; in the tagged form, `usize::MAX` until the end is found.
     count: usize,
@@ -41,11 +44,19 @@ impl<'a, 'de> Members<'a, 'de> {
         Ok(Self {
             reader,
             node,
+            depth: Depth::default(),
             read: 0,
             count,
             mask,
             field: None,
         })
+    }
+
+    /// States the depth of the container, for members that are going to be deserialized.
+    #[inline]
+    pub(crate) fn within(mut self, outer: Depth) -> Result<Self> {
+        self.depth = outer.deeper()?;
+        Ok(self)
     }
 
     #[inline]
@@ -75,7 +86,7 @@ impl<'a, 'de> Members<'a, 'de> {
         member: &Member,
         seed: S,
     ) -> Result<S::Value> {
-        match seed.deserialize(Stored::new(self.reader, member.node)?) {
+        match seed.deserialize(Stored::new(self.reader, member.node, self.depth)?) {
             Ok(value) => Ok(value),
             Err(error) => Err(add_member_to_error_path(error, self.node, member)),
         }
@@ -159,11 +170,15 @@ pub(crate) struct Variant<'a, 'de> {
 
 impl<'a, 'de> Variant<'a, 'de> {
     #[inline]
-    pub(crate) fn new(reader: &'a mut Reader<'de>, member: &'de Member) -> Result<Self> {
+    pub(crate) fn new(
+        reader: &'a mut Reader<'de>,
+        member: &'de Member,
+        outer: Depth,
+    ) -> Result<Self> {
         Ok(Self {
             name: reader.garble_if_probed(&member.name),
             index: None,
-            contents: Stored::new(reader, member.node)?,
+            contents: Stored::new(reader, member.node, outer.deeper()?)?,
         })
     }
 

@@ -7,6 +7,7 @@ use serde::de::value::SeqDeserializer;
 use serde::de::{DeserializeOwned, Error as _, Visitor};
 
 use crate::access::{Members, Variant};
+use crate::depth::Depth;
 use crate::error::Error;
 use crate::graph::{Kind, Node};
 use crate::known_types::{is_unambiguous, keeps_distinct_keys, keeps_duplicates};
@@ -19,20 +20,25 @@ pub(crate) fn deserialize<T: DeserializeOwned>(
     matching: Matching,
 ) -> Result<T> {
     (reader.matching, reader.is_partial, reader.may_lose) = (matching, false, false);
-    T::deserialize(Stored::new(reader, 0)?)
+    T::deserialize(Stored::new(reader, 0, Depth::default())?)
 }
 
 /// The deserializer of one value.
 pub(crate) struct Stored<'a, 'de> {
     reader: &'a mut Reader<'de>,
     node: &'de Node,
+    depth: Depth,
 }
 
 impl<'a, 'de> Stored<'a, 'de> {
     #[inline]
-    pub(crate) fn new(reader: &'a mut Reader<'de>, id: usize) -> Result<Self> {
+    pub(crate) fn new(reader: &'a mut Reader<'de>, id: usize, depth: Depth) -> Result<Self> {
         let node = reader.node(id)?;
-        Ok(Self { reader, node })
+        Ok(Self {
+            reader,
+            node,
+            depth,
+        })
     }
 
     #[inline]
@@ -62,7 +68,7 @@ impl<'a, 'de> Stored<'a, 'de> {
 
     #[inline]
     fn read_sequence<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let mut members = Members::new(self.reader, self.node)?;
+        let mut members = Members::new(self.reader, self.node)?.within(self.depth)?;
         let value = visitor.visit_seq(&mut members)?;
         members.finish()?;
         Ok(value)
@@ -71,9 +77,18 @@ impl<'a, 'de> Stored<'a, 'de> {
     /// Reads a set of scalars, and flags a possible loss if it has duplicate elements. Searching
     /// for duplicates is much cheaper than encoding the set again.
     fn read_set<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let Self { reader, node } = self;
+        let Self {
+            reader,
+            node,
+            depth,
+        } = self;
         let start = reader.rest;
-        let set = Stored { reader, node }.read_sequence(visitor)?;
+        let set = Stored {
+            reader,
+            node,
+            depth,
+        }
+        .read_sequence(visitor)?;
         (reader.rest, reader.has_set) = (start, true);
         reader.may_lose |= has_duplicates(reader, node)?;
         Ok(set)
@@ -88,7 +103,7 @@ impl<'a, 'de> Stored<'a, 'de> {
                 // Present the variant as JSON would, as a string or a one-entry map. serde's buffer
                 // for untagged enums expects that form.
                 let member = self.reader.variant(self.node)?;
-                let variant = Variant::new(self.reader, member)?;
+                let variant = Variant::new(self.reader, member, self.depth)?;
                 if variant.contents.node.kind == Kind::Unit {
                     return visitor.visit_borrowed_str(variant.name);
                 }
@@ -99,7 +114,7 @@ impl<'a, 'de> Stored<'a, 'de> {
     }
 
     fn read_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let mut members = Members::new(self.reader, self.node)?;
+        let mut members = Members::new(self.reader, self.node)?.within(self.depth)?;
         let value = visitor.visit_map(&mut members)?;
         members.finish()?;
         Ok(value)
@@ -190,32 +205,24 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        let Self { reader, node } = self;
-        (reader.may_differ, reader.may_lose) = (true, true);
-        reader.is_buffered |= reader.skip_depth == 0 && !is_unambiguous::<V::Value>();
-        // Limit the nesting depth, because a damaged schema can contain a cycle that consumes no
-        // bytes.
-        if reader.any_depth >= ANY_DEPTH_MAX {
-            return Err(Error::new("it is nested too deeply"));
-        }
-        reader.any_depth += 1;
-        let value = Stored { reader, node }.read_any(visitor);
-        reader.any_depth -= 1;
-        value
+        (self.reader.may_differ, self.reader.may_lose) = (true, true);
+        self.reader.is_buffered |= !self.reader.is_skipping && !is_unambiguous::<V::Value>();
+        self.read_any(visitor)
     }
 
     #[inline]
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
         if self.node.kind != Kind::Option {
             self.reader.may_differ = true;
-            return visitor.visit_some(self);
+            let depth = self.depth.deeper()?;
+            return visitor.visit_some(Self { depth, ..self });
         }
         if !self.reader.flag()? {
             self.reader.is_partial = true;
             return visitor.visit_none();
         }
         let member = self.node.members.first().ok_or_else(Error::corrupt_data)?;
-        visitor.visit_some(Stored::new(self.reader, member.node)?)
+        visitor.visit_some(Stored::new(self.reader, member.node, self.depth.deeper()?)?)
     }
 
     fn deserialize_unit<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -326,7 +333,7 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         }
         self.reader.may_lose |= !is_declared;
         let by_index = !is_declared && self.reader.matching == Matching::ByPosition;
-        let mut variant = Variant::new(self.reader, member)?;
+        let mut variant = Variant::new(self.reader, member, self.depth)?;
         variant.index = by_index.then_some(member.index);
         visitor.visit_enum(variant)
     }
@@ -336,19 +343,28 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
     }
 
     fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        // Limit the nesting depth and the number of empty values. For an ignored field they depend
-        // only on the stored schema, and the Rust type does not bound them.
-        let Self { reader, node } = self;
-        if reader.skip_depth == 0 {
+        // Limit the number of empty values. For an ignored field it depends only on the stored
+        // schema, and the Rust type does not bound it.
+        let Self {
+            reader,
+            node,
+            depth,
+        } = self;
+        if !reader.is_skipping {
             reader.skipped_empty = 0;
         }
-        if reader.skip_depth >= SKIP_DEPTH_MAX || reader.skipped_empty > EMPTY_VALUES_MAX {
+        if reader.skipped_empty > EMPTY_VALUES_MAX {
             return Err(Error::new("the removed field is too large to skip"));
         }
         let before = reader.rest.len();
-        reader.skip_depth += 1;
-        let value = Stored { reader, node }.deserialize_any(visitor);
-        reader.skip_depth -= 1;
+        let was_skipping = core::mem::replace(&mut reader.is_skipping, true);
+        let value = Stored {
+            reader,
+            node,
+            depth,
+        }
+        .deserialize_any(visitor);
+        reader.is_skipping = was_skipping;
         reader.skipped_empty += usize::from(reader.rest.len() == before);
         value
     }
@@ -357,6 +373,3 @@ impl<'de> Deserializer<'de> for Stored<'_, 'de> {
         false
     }
 }
-
-const SKIP_DEPTH_MAX: usize = 128;
-const ANY_DEPTH_MAX: usize = 512;

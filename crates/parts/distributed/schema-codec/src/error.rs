@@ -5,6 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt::Display;
 
+use crate::depth::{Depth, TooDeep};
+
 /// Why bytes are not valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
@@ -42,6 +44,12 @@ pub enum SchemaError {
         /// The error of serde.
         reason: String,
     },
+    /// A value is past the [limit](crate#limits) on nesting.
+    #[error(
+        "a value is nested more than {} levels deep: keep its parts in a Vec",
+        Depth::MAX
+    )]
+    TooDeep,
 }
 
 /// The error that passes through serde. It is boxed to keep results in registers.
@@ -97,9 +105,17 @@ impl Error {
     pub(crate) fn into_unreadable_type_error(self, type_name: &'static str) -> SchemaError {
         let reason = match self.into_error_under_root("value") {
             SchemaError::Incompatible { field, reason } => format!("`{field}`: {reason}"),
+            SchemaError::TooDeep => return SchemaError::TooDeep,
             other => other.to_string(),
         };
         SchemaError::Unreadable { type_name, reason }
+    }
+}
+
+impl From<TooDeep> for Error {
+    #[cold]
+    fn from(_: TooDeep) -> Self {
+        Self(Box::new(SchemaError::TooDeep))
     }
 }
 

@@ -10,6 +10,7 @@ mod comparable;
 mod compare;
 mod de;
 mod decoder;
+mod depth;
 mod encoder;
 mod error;
 mod graph;

@@ -8,6 +8,7 @@ use core::fmt::Error as NeedsSchema;
 
 use serde::{Serialize, Serializer, ser};
 
+use crate::depth::Depth;
 use crate::known_types::is_hash_table;
 use crate::writer::{exact_length, length_prefixed, varint, zigzag};
 
@@ -76,6 +77,7 @@ pub(crate) fn write<T: Serialize>(value: &T, branches: &mut Branches, out: &mut 
         out,
         branches,
         path: 1,
+        depth: Depth::default(),
     })
 }
 
@@ -84,6 +86,7 @@ struct Slot<'a> {
     out: &'a mut Vec<u8>,
     branches: &'a mut Branches,
     path: u64,
+    depth: Depth,
 }
 
 impl<'a> Slot<'a> {
@@ -95,6 +98,7 @@ impl<'a> Slot<'a> {
             out: self.out,
             branches: self.branches,
             path,
+            depth: self.depth,
         }
     }
 
@@ -107,16 +111,23 @@ impl<'a> Slot<'a> {
         self
     }
 
+    /// The serializer with a schema, which is tried next, names the cause of a failure.
     #[inline]
-    fn begin_variant(self, index: u32) -> Self {
+    fn nested(mut self) -> Result<Self> {
+        self.depth = self.depth.deeper().map_err(|_| NeedsSchema)?;
+        Ok(self)
+    }
+
+    #[inline]
+    fn begin_variant(self, index: u32) -> Result<Self> {
         varint(self.out, index.into());
-        self.enter_branch(index as usize)
+        self.enter_branch(index as usize).nested()
     }
 
     #[inline]
     fn begin_container(self, announced: usize) -> Result<Container<'a>> {
         Ok(Container {
-            slot: self,
+            slot: self.nested()?,
             announced,
             written: 0,
         })
@@ -210,12 +221,12 @@ impl<'a> Serializer for Slot<'a> {
 
     #[inline]
     fn serialize_none(self) -> Result {
-        self.begin_variant(0).serialize_unit()
+        self.begin_variant(0)?.serialize_unit()
     }
 
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result {
-        value.serialize(self.begin_variant(1))
+        value.serialize(self.begin_variant(1)?)
     }
 
     #[inline]
@@ -230,7 +241,7 @@ impl<'a> Serializer for Slot<'a> {
 
     #[inline]
     fn serialize_unit_variant(self, _: &str, index: u32, _: &str) -> Result {
-        self.begin_variant(index).serialize_unit()
+        self.begin_variant(index)?.serialize_unit()
     }
 
     #[inline]
@@ -243,7 +254,7 @@ impl<'a> Serializer for Slot<'a> {
     where
         T: Serialize + ?Sized,
     {
-        value.serialize(self.begin_variant(index))
+        value.serialize(self.begin_variant(index)?)
     }
 
     #[inline]
@@ -283,7 +294,7 @@ impl<'a> Serializer for Slot<'a> {
         _: &str,
         arity: usize,
     ) -> Result<Container<'a>> {
-        self.begin_variant(index).serialize_tuple_struct("", arity)
+        self.begin_variant(index)?.serialize_tuple_struct("", arity)
     }
 
     #[inline]
@@ -294,7 +305,7 @@ impl<'a> Serializer for Slot<'a> {
         _: &str,
         arity: usize,
     ) -> Result<Container<'a>> {
-        self.begin_variant(index).begin_container(arity)
+        self.begin_variant(index)?.begin_container(arity)
     }
 
     #[inline]

@@ -40,8 +40,6 @@ pub(crate) struct Reader<'de> {
     /// The stored string to replace with an invalid variant name, identified by its address. This
     /// is used to probe whether an enum declares that variant.
     pub(crate) garbled: Option<&'de str>,
-    /// The nesting depth of `deserialize_any`.
-    pub(crate) any_depth: usize,
     nodes: &'de [Node],
     pub(crate) rest: &'de [u8],
     pub(crate) tagged: bool,
@@ -53,8 +51,8 @@ pub(crate) struct Reader<'de> {
     /// Whether the last value does not reveal its whole type (as with `None`), or postcard encodes
     /// it differently.
     pub(crate) is_partial: bool,
-    /// The nesting depth within a removed field.
-    pub(crate) skip_depth: usize,
+    /// Whether the current value is within a removed field.
+    pub(crate) is_skipping: bool,
     /// The number of zero-length values that were skipped in the current removed field.
     pub(crate) skipped_empty: usize,
     /// A cache of structs whose stored fields equal those of the program.
@@ -74,14 +72,13 @@ impl<'de> Reader<'de> {
             has_set: false,
             ignored: Vec::new(),
             garbled: None,
-            any_depth: 0,
             nodes: &schema.nodes,
             rest,
             tagged,
             may_differ: false,
             is_buffered: false,
             is_partial: false,
-            skip_depth: 0,
+            is_skipping: false,
             skipped_empty: 0,
             unchanged: [None; 4],
         }

@@ -141,7 +141,7 @@ fn take_with_schema<T: Serialize + DeserializeOwned>(rest: &mut &[u8]) -> Result
 ///
 /// # Errors
 ///
-/// Bytes that are no such value; `rest` is then unchanged.
+/// Bytes that are no such value, or one that is nested too deeply; `rest` is then unchanged.
 #[inline]
 pub fn take_positional<T: DeserializeOwned>(rest: &mut &[u8]) -> Result<T, FormatError> {
     take_positional_with::<T, ()>(rest)

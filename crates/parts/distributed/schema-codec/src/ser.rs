@@ -10,6 +10,7 @@ use core::any::type_name;
 
 use serde::{Serialize, Serializer, ser};
 
+use crate::depth::Depth;
 use crate::error::Error;
 use crate::graph::{Kind, Schema};
 use crate::known_types::{is_hash_table, is_hash_table_iterator};
@@ -30,7 +31,11 @@ pub(crate) fn write<T: Serialize>(
         tagged,
         out,
     };
-    value.serialize(Slot { writer, node: 0 })
+    value.serialize(Slot {
+        writer,
+        node: 0,
+        depth: Depth::default(),
+    })
 }
 
 /// Appends the compact form without consulting the schema, which must describe the whole type.
@@ -48,6 +53,7 @@ pub(crate) fn write_known<T: Serialize>(
     value.serialize(Slot {
         writer,
         node: KNOWN,
+        depth: Depth::default(),
     })
 }
 
@@ -55,6 +61,7 @@ pub(crate) fn write_known<T: Serialize>(
 struct Slot<'a, 'b> {
     writer: &'a mut Writer<'b>,
     node: usize,
+    depth: Depth,
 }
 
 impl<'a, 'b> Slot<'a, 'b> {
@@ -69,18 +76,27 @@ impl<'a, 'b> Slot<'a, 'b> {
         if self.node == KNOWN {
             return Err(needs_tags());
         }
+        let depth = self.depth.deeper()?;
         let writer = self.writer;
         let node = writer.begin(self.node, Kind::Enum, 0)?;
         if node == SORT_KEY {
             varint(writer.out, index.into());
-            return Ok(Self { writer, node });
+            return Ok(Self {
+                writer,
+                node,
+                depth,
+            });
         }
         let (position, node) =
             writer
                 .schema
                 .find_or_add_member(node, (name, index as usize), rust_type);
         varint(writer.out, position as u64);
-        Ok(Self { writer, node })
+        Ok(Self {
+            writer,
+            node,
+            depth,
+        })
     }
 
     #[inline]
@@ -88,6 +104,7 @@ impl<'a, 'b> Slot<'a, 'b> {
         Ok(Container {
             node: self.writer.begin(self.node, kind, arity)?,
             writer: self.writer,
+            depth: self.depth.deeper()?,
             announced: arity,
             written: 0,
         })
@@ -117,10 +134,9 @@ impl<'a, 'b> Slot<'a, 'b> {
         let mut container = self.begin_collection(kind, exact_length(&entries))?;
         if is_hash_table::<I>() && container.writer.schema.is_canonical {
             let entries = Vec::from_iter(entries);
-            let order =
-                indices_sorted_by_key(container.writer.schema, entries.len(), &|index, slot| {
-                    write_key(&entries[index], slot)
-                })?;
+            let order = indices_sorted_by_key(&mut container, entries.len(), &|index, slot| {
+                write_key(&entries[index], slot)
+            })?;
             for index in order {
                 write(&mut container, &entries[index])?;
             }
@@ -135,13 +151,13 @@ impl<'a, 'b> Slot<'a, 'b> {
 
 /// The indices of `count` entries, in the order of their sort keys.
 fn indices_sorted_by_key(
-    schema: &mut Schema,
+    container: &mut Container<'_, '_>,
     count: usize,
     write_key: &dyn Fn(usize, Slot<'_, '_>) -> Result,
 ) -> Result<Vec<usize>> {
     let (mut keys, mut bounds) = (Vec::new(), Vec::from([0]));
     let writer = &mut Writer {
-        schema,
+        schema: container.writer.schema,
         tagged: true,
         out: &mut keys,
     };
@@ -151,6 +167,7 @@ fn indices_sorted_by_key(
             Slot {
                 writer,
                 node: SORT_KEY,
+                depth: container.depth,
             },
         )?;
         bounds.push(writer.out.len());
@@ -350,6 +367,8 @@ impl<'a, 'b> Serializer for Slot<'a, 'b> {
 struct Container<'a, 'b> {
     writer: &'a mut Writer<'b>,
     node: usize,
+    /// The depth of the members.
+    depth: Depth,
     announced: usize,
     written: usize,
 }
@@ -367,7 +386,11 @@ impl Container<'_, '_> {
             KNOWN => KNOWN,
             node => writer.begin_member(node, position, name, type_name::<T>())?,
         };
-        value.serialize(Slot { writer, node })
+        value.serialize(Slot {
+            writer,
+            node,
+            depth: self.depth,
+        })
     }
 
     #[inline]

@@ -8,6 +8,7 @@ macro_rules! types {
 }
 
 mod comparable;
+mod depth;
 mod migration;
 mod positional;
 mod round_trips;

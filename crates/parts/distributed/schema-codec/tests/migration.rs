@@ -182,20 +182,17 @@ fn numbers_widen_only_without_loss() {
 }
 
 #[test]
-fn recursive_type_has_finite_schema_and_bounded_skip_depth() {
+fn recursive_type_has_finite_schema_and_can_be_skipped() {
     let nested = |depth| {
         (0..depth).fold(Status::Open, |inner, _| Status::Split {
             parts: vec![inner],
         })
     };
     let [shallow, deep] = [40, 50].map(|depth| to_bytes(&[nested(depth)]).unwrap());
-    // Each nesting level adds two bytes, for a variant and a length. It also uses three of the 128
-    // levels that can be skipped.
+    // Each nesting level adds two bytes, for a variant and a length.
     assert_eq!(deep.len() - shallow.len(), 2 * 10);
     assert_eq!(from_bytes(&deep), Ok(vec![nested(50)]));
-    assert_eq!(from_bytes_unchecked(&shallow), Ok(vec![IgnoredAny]));
-    let error = from_bytes_unchecked::<IgnoredAny>(&deep).unwrap_err();
-    assert!(error.to_string().ends_with("too large to skip"));
+    assert_eq!(from_bytes_unchecked(&deep), Ok(vec![IgnoredAny]));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, Visit
 use serde::{Deserialize, Deserializer};
 
 use crate::FormatError;
+use crate::depth::Depth;
 
 type Error = DeserializerError<UnexpectedEnd, Infallible>;
 type Result<T> = core::result::Result<T, Error>;
@@ -43,13 +44,14 @@ impl TextTypes for () {}
 ///
 /// # Errors
 ///
-/// Bytes that are no such value; `rest` is then unchanged.
+/// Bytes that are no such value, or one that is nested too deeply; `rest` is then unchanged.
 #[inline(always)]
 pub fn take_positional_with<T: DeserializeOwned, X: TextTypes>(
     rest: &mut &[u8],
 ) -> core::result::Result<T, FormatError> {
     let mut reader = Reader::<X> {
         rest,
+        depth: Depth::default(),
         text_types: PhantomData,
     };
     let value = T::deserialize(&mut reader).map_err(|_| FormatError::Form)?;
@@ -59,10 +61,23 @@ pub fn take_positional_with<T: DeserializeOwned, X: TextTypes>(
 
 struct Reader<'de, X> {
     rest: &'de [u8],
+    depth: Depth,
     text_types: PhantomData<X>,
 }
 
 impl<'de, X> Reader<'de, X> {
+    /// Reads the members of a value.
+    #[inline(always)]
+    fn nested<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let outer = self.depth;
+        self.depth = outer
+            .deeper()
+            .map_err(|_| <Error as de::Error>::custom("too deep"))?;
+        let value = read(self);
+        self.depth = outer;
+        value
+    }
+
     #[inline]
     fn scalar<T: Deserialize<'de>>(&mut self) -> Result<T> {
         let value;
@@ -144,18 +159,19 @@ impl<'de, X: TextTypes> Deserializer<'de> for &mut Reader<'de, X> {
         deserialize_string() => visitor.visit_borrowed_str(self.text()?);
         deserialize_unit() => visitor.visit_unit();
         deserialize_option() => if self.scalar()? {
-            visitor.visit_some(self)
+            self.nested(|this| visitor.visit_some(this))
         } else {
             visitor.visit_none()
         };
         deserialize_unit_struct(_: Name) => visitor.visit_unit();
         deserialize_newtype_struct(_: Name) => visitor.visit_newtype_struct(self);
-        deserialize_seq() => visitor.visit_seq(Members(self.scalar()?, self));
-        deserialize_map() => visitor.visit_map(Members(self.scalar()?, self));
-        deserialize_tuple(count: usize) => visitor.visit_seq(Members(count, self));
+        deserialize_seq() => self.nested(|this| visitor.visit_seq(Members(this.scalar()?, this)));
+        deserialize_map() => self.nested(|this| visitor.visit_map(Members(this.scalar()?, this)));
+        deserialize_tuple(count: usize) =>
+            self.nested(|this| visitor.visit_seq(Members(count, this)));
         deserialize_tuple_struct(_: Name, count: usize) => self.deserialize_tuple(count, visitor);
         deserialize_struct(_: Name, names: &[Name]) => self.deserialize_tuple(names.len(), visitor);
-        deserialize_enum(_: Name, _: &[Name]) => visitor.visit_enum(self);
+        deserialize_enum(_: Name, _: &[Name]) => self.nested(|this| visitor.visit_enum(this));
     }
 
     fn is_human_readable(&self) -> bool {
