@@ -2,6 +2,9 @@
 //! interpreted.
 //!
 //! JSON uses the same rules, except that a colon is a separator, like a comma.
+//!
+//! A parsed value takes 30 times the memory of its text. So only what describes an operation is
+//! kept: the fields of an event, and pairs.
 
 use std::borrow::Cow;
 
@@ -9,6 +12,10 @@ use crate::read_error::{ReadError, ReadProblem};
 
 /// The maximum nesting depth of collections and tags.
 const DEPTH_MAX: usize = 32;
+/// The maximum depth of a pair whose items are kept. In a tagged event within a vector, the
+/// innermost pair of `[key [version [old new]]]` is at depth 5.
+const PAIR_DEPTH_MAX: usize = 6;
+const FIELDS_MAX: usize = 1_000;
 
 /// A value with its position and source text.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,8 +33,11 @@ pub(crate) enum Value<'t> {
     Text(Cow<'t, str>),
     /// A keyword, without its colon.
     Keyword(&'t str),
-    /// A vector or a list.
+    /// A vector or a list of at most two items.
     Vector(Vec<Edn<'t>>),
+    /// A longer or deeper one, as a reader at its opening bracket.
+    LongVector(Box<Reader<'t>>),
+    /// A map. One within an event has no entries here.
     Map(Vec<(Edn<'t>, Edn<'t>)>),
     Set,
     /// A boolean, symbol, character, or number other than an `i64`.
@@ -45,6 +55,22 @@ impl<'t> Edn<'t> {
 
     pub(crate) fn expected(&self, what: &'static str) -> ReadError {
         self.error(ReadProblem::Expected(what))
+    }
+
+    pub(crate) fn is_vector(&self) -> bool {
+        matches!(self.value, Value::Vector(_) | Value::LongVector(_))
+    }
+
+    /// Calls `take` with each item, if this is a vector.
+    pub(crate) fn for_each_item(
+        &self,
+        mut take: impl FnMut(&Self) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        match &self.value {
+            Value::Vector(items) => items.iter().try_for_each(take),
+            Value::LongVector(reader) => reader.clone().sequence(0, &mut |item| take(&item)),
+            _ => Ok(()),
+        }
     }
 
     /// Replaces the value of an existing field of this map.
@@ -80,19 +106,21 @@ impl<'t> Edn<'t> {
     }
 }
 
-/// Reads all values of `text`.
-pub(crate) fn read(text: &str) -> Result<Vec<Edn<'_>>, ReadError> {
+/// Passes each value of `text` to `take`.
+pub(crate) fn read_each<'t>(
+    text: &'t str,
+    mut take: impl FnMut(Edn<'t>) -> Result<(), ReadError>,
+) -> Result<(), ReadError> {
     let mut reader = Reader::new(text, 1, 1);
     // Detect JSON by the first key or value of the history, which is a string in JSON and a keyword
     // in EDN.
     reader.json = text
         .trim_start_matches(|c: char| c.is_whitespace() || "[{".contains(c))
         .starts_with('"');
-    let mut values = Vec::new();
     while reader.skip_blank(0)?.is_some() {
-        values.push(reader.value(0)?);
+        take(reader.value(0)?)?;
     }
-    Ok(values)
+    Ok(())
 }
 
 /// Reads up to `count` values from `text`, which starts at the given line and column.
@@ -103,6 +131,7 @@ pub(crate) fn read_line(
     count: usize,
 ) -> Result<Vec<Edn<'_>>, ReadError> {
     let mut reader = Reader::new(text, line, column);
+    reader.is_in_event = true;
     let mut values = Vec::with_capacity(count);
     while values.len() < count && reader.skip_blank(0)?.is_some() {
         values.push(reader.value(0)?);
@@ -110,13 +139,15 @@ pub(crate) fn read_line(
     Ok(values)
 }
 
-struct Reader<'t> {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Reader<'t> {
     text: &'t str,
     /// The cursor, as a byte offset.
     at: usize,
     line: usize,
     column: usize,
     json: bool,
+    is_in_event: bool,
 }
 
 impl<'t> Reader<'t> {
@@ -127,6 +158,7 @@ impl<'t> Reader<'t> {
             line,
             column,
             json: false,
+            is_in_event: false,
         }
     }
 
@@ -136,9 +168,8 @@ impl<'t> Reader<'t> {
             return Err(self.error(ReadProblem::TooDeep));
         }
         let value = match self.peek() {
-            Some('[') => Value::Vector(self.sequence(']', depth)?),
-            Some('(') => Value::Vector(self.sequence(')', depth)?),
-            Some('{') => Value::Map(self.parse_map_entries(depth)?),
+            Some('[' | '(') => self.vector(depth)?,
+            Some('{') => self.map(depth)?,
             Some('"') => Value::Text(self.string()?),
             Some('\\') => self.parse_character(),
             Some('#') => self.dispatch_form(depth)?,
@@ -159,7 +190,7 @@ impl<'t> Reader<'t> {
     fn dispatch_form(&mut self, depth: usize) -> Result<Value<'t>, ReadError> {
         self.bump();
         match self.peek() {
-            Some('{') => self.sequence('}', depth).map(|_| Value::Set),
+            Some('{') => self.sequence(depth, &mut |_| Ok(())).map(|()| Value::Set),
             Some('"') => self.string().map(Value::Text),
             Some('<') => {
                 while self.bump().is_some_and(|next| next != '>') {}
@@ -180,32 +211,66 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Parses the values from the opening bracket at the cursor up to `end`.
-    fn sequence(&mut self, end: char, depth: usize) -> Result<Vec<Edn<'t>>, ReadError> {
-        self.bump();
-        let mut values = Vec::new();
+    /// Passes the values between the bracket at the cursor and its partner to `take`.
+    fn sequence(
+        &mut self,
+        depth: usize,
+        take: &mut dyn FnMut(Edn<'t>) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let end = match self.bump() {
+            Some('[') => ']',
+            Some('(') => ')',
+            _ => '}',
+        };
         loop {
             match self.skip_blank(depth)? {
                 Some(next) if next == end => {
                     self.bump();
-                    return Ok(values);
+                    return Ok(());
                 }
-                Some(_) => values.push(self.value(depth + 1)?),
+                Some(_) => take(self.value(depth + 1)?)?,
                 None => return Err(self.expected("a closing bracket")),
             }
         }
     }
 
-    fn parse_map_entries(&mut self, depth: usize) -> Result<Vec<(Edn<'t>, Edn<'t>)>, ReadError> {
-        let mut values = self.sequence('}', depth)?.into_iter();
-        let mut pairs = Vec::with_capacity(values.len() / 2);
-        while let Some(key) = values.next() {
-            let value = values
-                .next()
-                .ok_or_else(|| key.expected("a key with its value"))?;
-            pairs.push((key, value));
+    fn vector(&mut self, depth: usize) -> Result<Value<'t>, ReadError> {
+        let start = self.clone();
+        let mut items = Vec::new();
+        let mut is_long = depth > PAIR_DEPTH_MAX;
+        self.sequence(depth, &mut |item| {
+            is_long |= items.len() == 2;
+            if !is_long {
+                items.push(item);
+            }
+            Ok(())
+        })?;
+        Ok(match is_long {
+            true => Value::LongVector(Box::new(start)),
+            false => Value::Vector(items),
+        })
+    }
+
+    fn map(&mut self, depth: usize) -> Result<Value<'t>, ReadError> {
+        let was_in_event = std::mem::replace(&mut self.is_in_event, true);
+        let mut fields = Vec::new();
+        let mut pending_key = None;
+        self.sequence(depth, &mut |item| {
+            match pending_key.take() {
+                None => pending_key = Some(item),
+                Some(_) if was_in_event => {}
+                Some(key) if fields.len() == FIELDS_MAX => {
+                    return Err(key.expected("an event with at most 1,000 fields"));
+                }
+                Some(key) => fields.push((key, item)),
+            }
+            Ok(())
+        })?;
+        self.is_in_event = was_in_event;
+        match pending_key {
+            Some(key) => Err(key.expected("a key with its value")),
+            None => Ok(Value::Map(fields)),
         }
-        Ok(pairs)
     }
 
     fn string(&mut self) -> Result<Cow<'t, str>, ReadError> {
@@ -250,8 +315,8 @@ impl<'t> Reader<'t> {
                     self.bump();
                     units.push(self.utf16_code_unit().ok_or(error)?);
                 }
-                let text = String::from_utf16_lossy(&units);
-                Ok(text.chars().next().unwrap_or(char::REPLACEMENT_CHARACTER))
+                let letter = char::decode_utf16(units).next().and_then(Result::ok);
+                letter.ok_or_else(|| self.expected("both halves of a surrogate pair"))
             }
             _ => Err(error),
         }
@@ -360,6 +425,15 @@ impl<'t> Reader<'t> {
 mod tests {
     use super::*;
 
+    fn read(text: &str) -> Result<Vec<Edn<'_>>, ReadError> {
+        let mut values = Vec::new();
+        read_each(text, |value| {
+            values.push(value);
+            Ok(())
+        })?;
+        Ok(values)
+    }
+
     fn error(text: &str) -> (usize, usize, ReadProblem) {
         let error = read(text).unwrap_err();
         (error.line, error.column, error.problem)
@@ -378,17 +452,19 @@ mod tests {
         let vector = values[0].field("a").unwrap();
         assert_eq!((vector.line, vector.column), (2, 6));
         assert_eq!(vector.text, "[1 -2 nil true]");
-        let Value::Vector(items) = &vector.value else {
-            panic!("{vector:?}")
+        let mut items = Vec::new();
+        let keep = |item: &_| {
+            items.push(Edn::clone(item).value);
+            Ok(())
         };
-        let items: Vec<_> = items.iter().map(|item| &item.value).collect();
+        vector.for_each_item(keep).unwrap();
         let expected = [
             Value::Integer(1),
             Value::Integer(-2),
             Value::Nil,
             Value::Word,
         ];
-        assert_eq!(items, expected.each_ref());
+        assert_eq!(items, expected);
         assert_eq!(
             values[0].field("b").unwrap().value,
             Value::Text("x\n".into())
@@ -457,6 +533,10 @@ mod tests {
         assert!(matches!(
             error("\"\\ud8\""),
             (1, 3, ReadProblem::Expected(_))
+        ));
+        assert!(matches!(
+            error("\"\\ud800\""),
+            (1, 8, ReadProblem::Expected(_))
         ));
         assert_eq!(error("]"), (1, 1, ReadProblem::Expected("a value")));
         assert_eq!(

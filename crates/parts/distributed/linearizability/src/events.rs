@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use crate::client_lines;
-use crate::edn::{Edn, Value, read};
+use crate::edn::{Edn, Value, read_each};
 use crate::jepsen_log::{is_log, read_log};
 use crate::order::sort_events;
 use crate::read_error::{ReadError, ReadProblem};
@@ -32,15 +32,8 @@ pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
     } else if is_log(text) {
         read_log(text)?
     } else {
-        let values = read(text)?;
-        // A history without client events is valid, and trivially linearizable.
-        is_history = !values.is_empty();
-        let flat = values.into_iter().flat_map(|value| match value.value {
-            Value::Vector(events) => events,
-            _ => vec![value],
-        });
         let mut events = Vec::new();
-        for edn in flat {
+        let mut add = |edn| {
             if is_client(&edn)? {
                 events.push(Event {
                     edn,
@@ -48,7 +41,16 @@ pub(crate) fn events(text: &str) -> Result<Vec<Event<'_>>, ReadError> {
                     tie_group: None,
                 });
             }
-        }
+            Ok(())
+        };
+        read_each(text, |value| {
+            // A history without client events is valid, and trivially linearizable.
+            is_history = true;
+            match value.is_vector() {
+                true => value.for_each_item(|event| add(event.clone())),
+                false => add(value),
+            }
+        })?;
         events
     };
     if events.is_empty() && !is_history {
@@ -134,19 +136,22 @@ pub(crate) fn record<I, O>(
 
 /// Whether an event is an Elle-style transaction: `:value [[:append 8 1] [:r 9 nil]]`.
 fn is_transaction(event: &Edn<'_>) -> bool {
-    let is_operation = |item: &Edn<'_>| match &item.value {
-        Value::Vector(parts) => parts.first().and_then(Edn::name).is_some(),
-        _ => false,
-    };
-    match event.field("f") {
-        Some(function) => matches!(function.name(), Some("txn" | "transaction")),
-        None => event
-            .field("value")
-            .is_some_and(|value| match &value.value {
-                Value::Vector(items) => !items.is_empty() && items.iter().all(is_operation),
-                _ => false,
-            }),
+    if let Some(function) = event.field("f") {
+        return matches!(function.name(), Some("txn" | "transaction"));
     }
+    let operation = event.field("value").and_then(first_item);
+    let function = operation.as_ref().and_then(first_item);
+    function.is_some_and(|function| function.name().is_some())
+}
+
+fn first_item<'t>(vector: &Edn<'t>) -> Option<Edn<'t>> {
+    let mut first = None;
+    let keep_first = |item: &Edn<'t>| {
+        first.get_or_insert_with(|| item.clone());
+        Ok(())
+    };
+    vector.for_each_item(keep_first).ok()?;
+    first
 }
 
 /// Reads events of one kind of object.
@@ -229,12 +234,16 @@ pub(crate) fn canonical_text(value: &Edn<'_>) -> Result<String, ReadError> {
             Err(value.expected("a number, a string, a keyword or a vector of them"))
         }
         Value::Integer(number) => Ok(number.to_string()),
-        Value::Vector(items) => {
-            let items = items
-                .iter()
-                .map(canonical_text)
-                .collect::<Result<Vec<_>, _>>()?;
-            Ok(format!("[{}]", items.join(" ")))
+        Value::Vector(_) | Value::LongVector(_) => {
+            let mut text = String::from("[");
+            value.for_each_item(|item| {
+                if text.len() > 1 {
+                    text.push(' ');
+                }
+                text += &canonical_text(item)?;
+                Ok(())
+            })?;
+            Ok(text + "]")
         }
         _ => Ok(value.text.to_owned()),
     }
