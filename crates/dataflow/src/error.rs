@@ -2,10 +2,7 @@
 
 pub(crate) mod restore_error;
 
-use std::collections::BTreeSet;
-use std::io::{self, Write};
-
-use parking_lot::Mutex;
+use std::io;
 
 /// The failure of a task, which ends the run. The next run resumes from the last snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -67,20 +64,4 @@ pub(crate) fn ensure_not_zero(setting: &str, value: usize) -> Result<(), TaskErr
     let text = format!("{setting} is 0, so no record could flow. Set it to at least 1");
     let cause = io::Error::new(io::ErrorKind::InvalidInput, text);
     Err(TaskError::io("starting the job")(cause))
-}
-
-pub(crate) fn warn(text: &str) {
-    // There is nowhere else to report a failure.
-    _ = writeln!(io::stderr(), "dataflow: warning: {text}");
-}
-
-/// Prints a warning that each listing or batch would otherwise repeat.
-pub(crate) fn warn_once(text: String) {
-    const TEXTS_MAX: usize = 1_000;
-    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = PRINTED.lock();
-    if printed.len() < TEXTS_MAX && !printed.contains(&text) {
-        warn(&text);
-        printed.insert(text);
-    }
 }

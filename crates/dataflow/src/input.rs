@@ -16,7 +16,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
-use crate::error::warn_once;
 use crate::input::lister::{Lister, Listing, RestoredSplits};
 use crate::time::split::LatestRecord;
 use crate::{TaskError, Time};
@@ -80,14 +79,18 @@ impl Inputs {
 
     /// Warns that the source `paused`, which has ended, may hold back one that never does.
     pub(crate) fn warn_if_pause_is_endless(&self, paused: &str) {
+        // `MicroBatch` gets here in each batch.
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
         let mut inputs = self.0.values();
-        if let Some(endless) = inputs.find(|input| input.progress().is_endless) {
-            warn_once(format!(
+        if let Some(endless) = inputs.find(|input| input.progress().is_endless)
+            && !HAS_WARNED.swap(true, Ordering::Relaxed)
+        {
+            log::warn!(
                 "source \"{paused}\" has ended, but under Job::pause_at_end it holds back the \
                  watermark until the next run. No window or timer fires where it meets \"{}\", \
                  which never ends. Follow both sources, or remove the pause",
                 endless.name
-            ));
+            );
         }
     }
 

@@ -247,6 +247,17 @@ impl Job {
         self
     }
 
+    /// Lets a split source with event time read new records after a run that has ended without
+    /// [`pause_at_end`](Self::pause_at_end). A window that both runs have records for is then
+    /// emitted twice, each time with a part of them.
+    #[must_use]
+    pub fn allow_repeated_windows(mut self) -> Self {
+        for node in &mut self.tasks {
+            node.ports.allows_repeated_windows = true;
+        }
+        self
+    }
+
     /// Keeps windows, sessions and timers open when the sources end, so that the next run continues
     /// them from the last snapshot. Use this for periodic runs over a growing log. By default, they
     /// all fire at the end of input.

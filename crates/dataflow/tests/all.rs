@@ -30,6 +30,7 @@ mod ordered;
 mod ordered_input;
 mod outages;
 mod outputs;
+mod permissions;
 mod piped;
 mod process_peers;
 mod processes;

@@ -150,6 +150,25 @@ fn bounded_read_stops_at_end_offset() {
 }
 
 #[test]
+fn damaged_batch_fails_the_read() {
+    let topic = Topic::new(1);
+    let broker = require!("test-broker", topic.broker());
+    topic.send([(0, "paid 100")]);
+    broker.set_faults(&[Fault::DamageFetches]);
+    let mut source = KafkaTopic::of(&topic.config, &topic.name, text);
+    let error = read_until(&mut source, Poll::Ended).unwrap_err();
+    assert!(
+        error.source().unwrap().to_string().contains("BadMessage"),
+        "{error:?}"
+    );
+    broker.set_faults(&[]);
+    assert_eq!(
+        read(&mut reopen(&topic, &source.cursor())).unwrap(),
+        ["paid 100"]
+    );
+}
+
+#[test]
 fn messages_are_readable_with_every_compression_codec() {
     for codec in ["none", "gzip", "snappy", "lz4", "zstd"] {
         let topic = Topic::new(1);
@@ -353,6 +372,8 @@ fn output_needs_no_admin_protocol() {
     cluster.create_topic("lines", 1, 1).unwrap();
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", cluster.bootstrap_servers());
+    // The mock writes 0 as the checksum of a transaction marker.
+    config.set("check.crcs", "false");
     let mut output = KafkaOutput::new(&config, "lines", 0);
     output.check_record(b"a\n").unwrap();
     output.write_at(0, b"a\n").unwrap();

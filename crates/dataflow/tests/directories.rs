@@ -13,7 +13,7 @@ use chandy_lamport::{Manifest, MemoryStorage, Storage, savepoint};
 use dataflow::lines::DirectoryLines;
 use dataflow::{
     Fingerprint, Job, Lines, MemoryOutput, MicroBatch, RollingFiles, SplitSource, Stopper,
-    TaskError,
+    TaskError, Timing, Windows,
 };
 use tempfile::TempDir;
 
@@ -185,6 +185,10 @@ impl SplitSource for Watched {
         self.files.skips_vanished()
     }
 
+    fn allows_repeats(&self) -> bool {
+        self.files.allows_repeats()
+    }
+
     fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError> {
         self.files.fingerprint(name, length)
     }
@@ -216,7 +220,7 @@ fn renamed_linked_and_touched_files_are_read_once() {
 }
 
 #[test]
-fn reused_names_and_equal_deliveries_are_new_files() {
+fn reused_names_and_allowed_repeats_are_new_files() {
     let (inbox, [local, ..]) = (Inbox::new(), Runtime::with_storage());
     inbox.deliver("a", "same\n");
     inbox.deliver("b", "same\n");
@@ -224,7 +228,9 @@ fn reused_names_and_equal_deliveries_are_new_files() {
     inbox.rename("a", "a.1");
     inbox.deliver("a", "same\n");
     inbox.deliver("b", "next\n");
-    assert_eq!(inbox.run(&local), "next same same same");
+    let job = inbox.job(inbox.files().allow_repeats());
+    assert!(local.run(&job, &inbox.storage).is_empty());
+    assert_eq!(inbox.copied(), "next same same same");
 }
 
 #[test]
@@ -310,42 +316,80 @@ fn incomplete_copy_on_another_disk_repeats_no_line() {
 }
 
 #[test]
-fn incomplete_copy_during_a_run_gets_a_warning() {
-    crate::warnings::assert_warns_once("its lines are repeated", || {
-        let inbox = Inbox::new();
-        inbox.deliver("a", "first\nsecond\n");
-        inbox.deliver("b", "other\n");
-        let files = inbox.followed_files().on_finished(|path| {
-            if fs::read(path).unwrap().ends_with(b"second\n") {
-                let copy = path.with_file_name(".copy");
-                fs::write(&copy, "first\n").unwrap();
-                fs::rename(copy, path).unwrap();
-            }
-        });
-        let lines = inbox.follow_with(files, 10, || {}).unwrap();
-        assert_eq!(lines, "first first other second");
+fn incomplete_copy_during_a_run_is_refused() {
+    let inbox = Inbox::new();
+    inbox.deliver("a", "first\nsecond\n");
+    inbox.deliver("b", "other\n");
+    let files = inbox.followed_files().on_finished(|path| {
+        if fs::read(path).unwrap().ends_with(b"second\n") {
+            let copy = path.with_file_name(".copy");
+            fs::write(&copy, "first\n").unwrap();
+            fs::rename(copy, path).unwrap();
+        }
     });
+    let refusal = cause(inbox.follow_with(files, 10, || {}));
+    assert!(refusal.contains("incomplete copy"), "{refusal}");
+    assert_eq!(inbox.copied(), "first other second");
 }
 
 #[test]
-fn copy_under_another_name_gets_a_warning() {
-    crate::warnings::assert_warns_once("has the contents that log had", || {
+fn copy_under_another_name_is_refused() {
+    for runtime in &Runtime::with_storage() {
         let inbox = Inbox::new();
         inbox.deliver("log", "old\n");
-        assert_eq!(inbox.follow(3).unwrap(), "old");
-        inbox.deliver("log.1", "old\n");
-        assert_eq!(inbox.follow(3).unwrap(), "old old");
-    });
+        assert_eq!(inbox.run(runtime), "old");
+        fs::copy(inbox.path("log"), inbox.path("log.bak")).unwrap();
+        let job = inbox.job(inbox.files());
+        runtime.assert_fails(&job, &inbox.storage, "has the contents that log had");
+        inbox.rename("log.bak", "_log.bak");
+        assert_eq!(inbox.run(runtime), "old");
+    }
 }
 
 #[test]
-fn link_to_a_missing_file_gets_a_warning() {
-    crate::warnings::assert_warns_once("a link to a missing file", || {
+fn link_to_a_missing_file_is_refused() {
+    let inbox = Inbox::new();
+    inbox.deliver("a", "line\n");
+    symlink("missing", inbox.path("b")).unwrap();
+    let refusal = cause(inbox.follow(3));
+    assert!(
+        refusal.contains("b is a link to a missing file"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn second_run_does_not_publish_a_window_again() {
+    for runtime in &Runtime::with_storage() {
         let inbox = Inbox::new();
-        inbox.deliver("a", "line\n");
-        symlink("/missing/mount", inbox.path("b")).unwrap();
-        assert_eq!(inbox.follow(3).unwrap(), "line");
-    });
+        let job = || {
+            let program = program();
+            let output = inbox.output.clone();
+            let time = |line: &String| line.parse().unwrap();
+            let lines = program.timed_source("files", 1, 4, inbox.files(), time, Timing::new(0));
+            let count = |count: &mut u64, _| *count += 1;
+            let keyed = lines.key_by(|_| ());
+            let windows = keyed.window("w", 1, Windows::tumbling(60), time, || 0, count);
+            windows.sink(
+                move |_| output.clone(),
+                |((), start, count), bytes| bytes.extend(format!("{start}:{count}\n").bytes()),
+            );
+            program.job()
+        };
+        inbox.deliver("first", "1\n2\n");
+        assert!(runtime.run(&job(), &inbox.storage).is_empty());
+        inbox.deliver("second", "30\n200\n");
+        for _ in 0..2 {
+            runtime.assert_fails(&job(), &inbox.storage, "Job::pause_at_end");
+            assert_eq!(inbox.copied(), "0:2");
+        }
+        assert!(
+            runtime
+                .run(&job().allow_repeated_windows(), &inbox.storage)
+                .is_empty()
+        );
+        assert_eq!(inbox.copied(), "0:1 0:2 180:1");
+    }
 }
 
 #[test]

@@ -4,12 +4,13 @@ use std::error::Error;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::outputs::read_until;
+use dataflow::lines::Rotation;
 use dataflow::{Lines, Poll, Source, TaskError};
 use tempfile::TempDir;
+use test_support::{compress, require};
 
 struct Log {
     _directory: TempDir,
@@ -101,101 +102,187 @@ fn lines_are_read_once_across_rotations() {
     }
 }
 
-#[test]
-fn a_log_that_was_rotated_twice_is_read_in_order() {
-    let log = Log::new(b"a1\n");
+fn set_modified(path: &Path, seconds: u64) {
+    let time = UNIX_EPOCH + Duration::from_secs(seconds);
+    File::open(path).unwrap().set_modified(time).unwrap();
+}
+
+/// Returns a log that was read up to `a1`, and then rotated to each of the names in turn.
+fn rotated_twice(names: [&str; 2], rotation: Option<&Rotation>) -> (Log, [Lines; 2]) {
+    let log = Log::new(format!("{}\n", "a1".repeat(50)).as_bytes());
     let mut lines = Lines::follow(&log.path);
-    assert_eq!(read(&mut lines).unwrap(), ["a1"]);
+    assert_eq!(read(&mut lines).unwrap().len(), 1);
     log.append("a2\n");
-    fs::write(log.rotated_path(".idx"), "no old log\n").unwrap();
-    for (text, day, seconds) in [("b1\n", "-20261219", 1_000), ("c1\n", "-20261220", 2_000)] {
-        log.rename(day);
-        let written = UNIX_EPOCH + Duration::from_secs(seconds);
-        let old = File::options()
-            .append(true)
-            .open(log.rotated_path(day))
-            .unwrap();
-        old.set_modified(written).unwrap();
+    for (name, seconds, text) in [(names[0], 1_000, "b1\n"), (names[1], 2_000, "c1\n")] {
+        let old = log.path.with_file_name(name);
+        fs::rename(&log.path, &old).unwrap();
+        set_modified(&old, seconds);
         log.append(text);
     }
-    assert_eq!(read(&mut lines).unwrap(), ["a2", "b1", "c1"]);
+    for other in ["apple-3.log", "7-app.log", "app.log.idx1", "app.log.1.idx"] {
+        fs::write(log.path.with_file_name(other), "other\n").unwrap();
+    }
+    let restarted = reopen(&lines, &log.path);
+    let stated = |lines: Lines| match rotation {
+        Some(rotation) => lines.rotated_as(rotation.clone()),
+        None => lines,
+    };
+    (log, [lines, restarted].map(stated))
+}
+
+#[test]
+fn rotated_files_are_read_in_the_stated_order_or_not_at_all() {
+    use Rotation::{ByModificationTime, CountsDown, CountsUp};
+
+    for (names, rotation) in [
+        (["app-2.log", "app-1.log"], CountsDown("app-*.log".into())),
+        (["app-9.log", "app-10.log"], CountsUp("app-*.log".into())),
+        (["app.log.1", "app.log.2"], CountsUp("app.log.*".into())),
+        (
+            ["app.log-20261231", "app.log-20270101"],
+            CountsUp("app.log-*".into()),
+        ),
+        (
+            ["app.2026-12-20.log", "app.2026-12-20.1.log"],
+            CountsUp("app.*.log".into()),
+        ),
+        (
+            ["app.log-Tue", "app.log-Mon"],
+            ByModificationTime("app.log-*".into()),
+        ),
+        (
+            ["app.log.Mon", "app.log.Tue"],
+            ByModificationTime("app.log.*".into()),
+        ),
+    ] {
+        let (_log, readers) = rotated_twice(names, None);
+        for mut lines in readers {
+            let error = read(&mut lines).expect_err("the order is unknown");
+            assert!(
+                cause_text(&error).contains("Lines::rotated_as"),
+                "{error:?}"
+            );
+        }
+        let (log, readers) = rotated_twice(names, Some(&rotation));
+        for other in [".idx1", ".1.idx"] {
+            // Any text matches the last pattern.
+            if names[0] == "app.log.Mon" {
+                fs::remove_file(log.rotated_path(other)).unwrap();
+            }
+        }
+        for mut lines in readers {
+            assert_eq!(read(&mut lines).unwrap(), ["a2", "b1", "c1"], "{names:?}");
+        }
+    }
 }
 
 /// Copying with `cp -r` leaves modification times in an arbitrary order.
 #[test]
-fn copied_logs_are_ordered_by_name() {
-    let log = Log::new(b"a1\na2\n");
-    let mut lines = Lines::follow(&log.path);
-    assert_eq!(read(&mut lines).unwrap(), ["a1", "a2"]);
-    log.append("a3\n");
-    log.rename(".2");
-    log.append("b1\nb2\n");
-    log.rename(".1");
-    log.append("c1\n");
-    let (first, last) = (UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(9));
-    for (suffix, written) in [("", first), (".1", first), (".2", last)] {
-        let old = File::options()
-            .append(true)
-            .open(log.rotated_path(suffix))
-            .unwrap();
-        old.set_modified(written).unwrap();
+fn stated_order_needs_no_modification_times() {
+    let rotation = Rotation::CountsDown("app.log.*".into());
+    let (log, readers) = rotated_twice(["app.log.2", "app.log.1"], Some(&rotation));
+    set_modified(&log.rotated_path(".1"), 0);
+    for mut lines in readers {
+        assert_eq!(read(&mut lines).unwrap(), ["a2", "b1", "c1"]);
     }
-    let mut lines = reopen(&lines, &log.path);
-    assert_eq!(read(&mut lines).unwrap(), ["a3", "b1", "b2", "c1"]);
 }
 
-/// PowerShell writes UTF-16 logs, with a byte-order mark only at the start.
 #[test]
-fn a_log_in_utf16_is_followed() {
-    let log = Log::new(b"");
-    let mut lines = Lines::follow(&log.path);
-    assert_eq!(read(&mut lines).unwrap(), [""; 0]);
-    let append = |text: &str| {
-        let units: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let mut file = OpenOptions::new().append(true).open(&log.path).unwrap();
-        // Write the bytes in two parts, which may split a character.
-        for half in units.chunks(units.len() / 2 + 1) {
-            file.write_all(half).unwrap();
+fn missing_rotated_file_fails_unless_it_is_skipped() {
+    for (names, rest) in [
+        (["app.log.3", "app.log.1"], &["b1", "c1"][..]),
+        (["archive", "app.log.1"], &["b1", "c1"]),
+        (["app.log.2", "deleted"], &["c1"]),
+    ] {
+        let (_log, readers) = rotated_twice(names, None);
+        for mut lines in readers {
+            let mut first = Vec::new();
+            lines.read(&mut first, 1).unwrap();
+            assert_eq!(first, ["a2"]);
+            let error = read(&mut lines).expect_err("lines are missing");
+            assert!(
+                cause_text(&error).contains("skip_missing_files"),
+                "{error:?}"
+            );
+            assert_eq!(read(&mut lines.skip_missing_files()).unwrap(), rest);
         }
-    };
-    append("\u{feff}Grüße\r");
-    assert_eq!(read(&mut lines).unwrap(), [""; 0]);
-    append("\nਊ 🚀\r\n");
-    assert_eq!(read(&mut lines).unwrap(), ["Grüße", "ਊ 🚀"]);
-    let mut stopped = reopen(&lines, &log.path);
-    append("more\n");
-    log.rename(".1");
-    log.append("in UTF-8\n");
-    for lines in [&mut lines, &mut stopped] {
-        assert_eq!(read(lines).unwrap(), ["more", "in UTF-8"]);
     }
 }
 
-/// A bare CR ends a line in a complete file. In a followed file, an LF may still arrive.
+/// Earlier releases read such files, and have stored positions in them.
 #[test]
-fn lines_may_end_in_carriage_returns_alone() {
+fn utf16_and_carriage_returns_are_refused_at_any_position() {
+    let wide = "\u{feff}one\ntwo\n"
+        .encode_utf16()
+        .flat_map(u16::to_le_bytes);
+    for (text, first_line, cause) in [
+        (wide.collect(), 10, "not UTF-8 text"),
+        (b"one\rtwo\r".to_vec(), 4, "carriage return"),
+    ] {
+        let log = Log::new(&text);
+        let stored = [&(first_line as u64).to_le_bytes(), &text[..first_line]].concat();
+        let mut resumed = Lines::follow(&log.path).lossy();
+        resumed.seek(&stored).unwrap();
+        for mut lines in [
+            Lines::of(&log.path),
+            Lines::available_now(&log.path),
+            resumed,
+        ] {
+            let error = read(&mut lines).expect_err(cause);
+            assert!(cause_text(&error).contains(cause), "{error:?}");
+        }
+    }
+}
+
+#[test]
+fn progress_bar_in_a_followed_log_is_one_line() {
     let log = Log::new(b"one\rtwo\r");
-    assert_eq!(read(&mut Lines::of(&log.path)).unwrap(), ["one", "two"]);
     let mut lines = Lines::follow(&log.path);
     assert_eq!(read(&mut lines).unwrap(), [""; 0]);
     log.append("done\n");
     assert_eq!(read(&mut lines).unwrap(), ["one\rtwo\rdone"]);
-    let many = "a line\r".repeat(20_000);
-    let log = Log::new(many.as_bytes());
-    let mut lines = Lines::follow(&log.path);
-    assert_eq!(read(&mut lines).unwrap().len(), 20_000);
-    log.append("more\r");
-    assert_eq!(read(&mut reopen(&lines, &log.path)).unwrap(), ["more"]);
-    assert_eq!(read(&mut lines).unwrap(), ["more"]);
+}
+
+/// The damage is in the last member, long after the lines that the first reads would return.
+#[test]
+fn no_line_of_a_damaged_rotated_file_is_emitted() {
+    let lines = String::from_iter((0..20_000).map(|number| format!("line {number}\n")));
+    for (program, extension, checksum_from_end) in
+        [("gzip", "gz", 8), ("xz", "xz", 24), ("zstd", "zst", 4)]
+    {
+        let first = require!("compressors", compress(program, lines.as_bytes()));
+        let mut packed = [first, compress(program, b"paid 100\n").unwrap()].concat();
+        let log = Log::new(b"wednesday\n");
+        let old = log.rotated_path(&format!(".1.{extension}"));
+        fs::write(log.rotated_path(".2"), "monday\n").unwrap();
+        fs::write(&old, &packed).unwrap();
+        let start = |path: &Path| Lines::available_now(&log.path).starting_at(path);
+        let mut before = start(&log.rotated_path(".2"));
+        before.read(&mut Vec::new(), 1).unwrap();
+        let mut within = start(&old);
+        within.read(&mut Vec::new(), 5).unwrap();
+        let all = read(&mut reopen(&before, &log.path)).unwrap();
+        assert_eq!(all[20_000..], ["paid 100", "wednesday"]);
+
+        let at = packed.len() - checksum_from_end;
+        packed[at] ^= 1;
+        fs::write(&old, &packed).unwrap();
+        let resumed = [&before, &within].map(|lines| reopen(lines, &log.path));
+        for mut lines in resumed.into_iter().chain([before, start(&old)]) {
+            let mut records = Vec::new();
+            let error = lines.read(&mut records, 1).expect_err(program);
+            assert!(
+                cause_text(&error).contains(&format!("`{program} -t`")),
+                "{error:?}"
+            );
+            assert_eq!(records, [""; 0]);
+        }
+    }
 }
 
 fn gzip(path: &Path) {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".gz");
-    let compressed = File::create(name).unwrap();
-    let mut compressed = flate2::write::GzEncoder::new(compressed, flate2::Compression::fast());
-    compressed.write_all(&fs::read(path).unwrap()).unwrap();
-    compressed.finish().unwrap();
+    let packed = compress("gzip", &fs::read(path).unwrap()).unwrap();
+    fs::write(path.with_added_extension("gz"), packed).unwrap();
     fs::remove_file(path).unwrap();
 }
 
@@ -216,109 +303,28 @@ fn compressed_rotations_are_read_in_order() {
     for lines in [&mut lines, &mut stopped] {
         assert_eq!(read(lines).unwrap(), ["a3", "b1", "b2", "c1"]);
     }
-    let mut since = Lines::follow_since(&log.rotated_path(".1.gz")).unwrap();
+    let mut since = Lines::follow(&log.path).starting_at(&log.rotated_path(".1.gz"));
     assert_eq!(read(&mut since).unwrap(), ["b1", "b2", "c1"]);
     log.append("c2\n");
     let mut reopened = reopen(&since, &log.path);
     for lines in [&mut since, &mut reopened] {
         assert_eq!(read(lines).unwrap(), ["c2"]);
     }
-    fs::remove_file(&log.path).unwrap();
-    Lines::follow_since(&log.rotated_path(".1.gz")).expect_err("there is no log");
 }
 
 #[test]
 fn unsupported_compression_error_names_file() {
-    let log = Log::new(b"a1\na2\n");
-    let mut lines = Lines::follow(&log.path);
-    assert_eq!(read(&mut lines).unwrap(), ["a1", "a2"]);
-    log.append("a3\n");
-    log.rename(".2.bz2");
-    log.append("b1\n");
-    log.rename(".1.bz2");
-    log.append("c1\n");
-    let mut stopped = reopen(&lines, &log.path);
-    let error = read(&mut stopped).expect_err("they are packed");
-    assert!(
-        cause_text(&error).contains("unpack app.log.1.bz2"),
-        "{error:?}"
-    );
-    // The original reader still has the first file open, so it can read that file to its end.
-    let mut first = Vec::new();
-    lines.read(&mut first, 1).unwrap();
-    assert_eq!(first, ["a3"]);
-    let error = read(&mut lines).expect_err("the next one is packed");
-    assert!(
-        cause_text(&error).contains("`bunzip2 app.log.1.bz2`"),
-        "{error:?}"
-    );
-    for number in [1, 2] {
-        fs::rename(
-            log.rotated_path(&format!(".{number}.bz2")),
-            log.rotated_path(&format!(".{number}")),
-        )
-        .unwrap();
-    }
-    assert_eq!(read(&mut lines).unwrap(), ["b1", "c1"]);
-    assert_eq!(read(&mut stopped).unwrap(), ["a3", "b1", "c1"]);
-}
-
-/// A number or a date determines the order, at any position in the name.
-#[test]
-fn rotation_number_may_precede_extension() {
-    for names in [
-        ["app-1.log", "app-2.log"],
-        ["app-2.log", "app-1.log"],
-        ["app.2026-12-20.log", "app.2026-12-21.log"],
-        ["app-20261220.log", "app-20261221.log"],
-        ["app.log.1", "app.log.2"],
-    ] {
-        for stopped in [false, true] {
-            let log = Log::new(b"a1\n");
-            let mut lines = Lines::follow(&log.path);
-            assert_eq!(read(&mut lines).unwrap(), ["a1"]);
-            log.append("a2\n");
-            for (name, seconds, text) in [(names[0], 1_000, "b1\n"), (names[1], 2_000, "c1\n")] {
-                let old = log.path.with_file_name(name);
-                fs::rename(&log.path, &old).unwrap();
-                let written = UNIX_EPOCH + Duration::from_secs(seconds);
-                let old = File::options().append(true).open(old).unwrap();
-                old.set_modified(written).unwrap();
-                log.append(text);
-            }
-            // Create other programs' logs with similar names, which must be ignored.
-            for other in ["apple-3.log", "7-app.log", "8-app.log"] {
-                fs::write(log.path.with_file_name(other), "other\n").unwrap();
-            }
-            if stopped {
-                lines = reopen(&lines, &log.path);
-            }
-            assert_eq!(read(&mut lines).unwrap(), ["a2", "b1", "c1"], "{names:?}");
-        }
-    }
-}
-
-#[test]
-fn possibly_missed_rotation_is_reported() {
-    let notes = Arc::new(Mutex::new(Vec::new()));
-    let take = notes.clone();
-    let log = Log::new(format!("{}\n", "a".repeat(100)).as_bytes());
-    let lines = Lines::follow(&log.path);
-    let cursor = {
-        let mut lines = lines;
-        assert_eq!(read(&mut lines).unwrap().len(), 1);
-        lines.cursor()
-    };
-    log.append("a2\n");
-    fs::rename(&log.path, log.path.with_file_name("archive")).unwrap();
-    log.append("b1\n");
-    let mut lines =
-        Lines::follow(&log.path).on_warning(move |note| take.lock().unwrap().push(note.to_owned()));
-    lines.seek(&cursor).unwrap();
-    assert_eq!(read(&mut lines).unwrap(), ["a2", "b1"]);
-    let notes = notes.lock().unwrap();
-    assert_eq!(notes.len(), 1, "{notes:?}");
-    assert!(notes[0].contains("more than once"), "{notes:?}");
+    let (log, readers) = rotated_twice(["app.log.2", "app.log.1.bz2"], None);
+    let mut readers = readers.map(|mut lines| {
+        let error = read(&mut lines).expect_err("it is packed");
+        assert!(
+            cause_text(&error).contains("app.log.1.bz2: it is compressed"),
+            "{error:?}"
+        );
+        lines
+    });
+    fs::rename(log.rotated_path(".1.bz2"), log.rotated_path(".1")).unwrap();
+    assert_eq!(read(&mut readers[1]).unwrap(), ["a2", "b1", "c1"]);
 }
 
 #[test]
@@ -397,8 +403,6 @@ fn common_text_encodings_are_read() {
         &b"one\none\n"[..],
         b"\xef\xbb\xbfone\r\none\r\n",
         b"one\r\none",
-        b"\xff\xfeo\0n\0e\0\r\0\n\0o\0n\0e\0\n\0",
-        b"\xfe\xff\0o\0n\0e\0\n\0o\0n\0e",
     ] {
         let log = Log::new(text);
         assert_eq!(read(&mut Lines::of(&log.path)).unwrap(), ["one"; 2]);
@@ -409,8 +413,8 @@ fn common_text_encodings_are_read() {
         );
     }
     for (text, cause) in [
-        (&b"o\0n\0e\0\n\0"[..], "UTF-16LE"),
-        (b"\x1f\x8b\x08\0\0\0\n", "gunzip"),
+        (&b"o\0n\0e\0\n\0"[..], "not UTF-8 text"),
+        (b"\x1f\x8b\x08\0\0\0\n", "not UTF-8 text"),
         (b"caf\xc3\xa9\ncaf\xe9\n", "byte 9 "),
     ] {
         let log = Log::new(text);

@@ -17,22 +17,21 @@ fn read(lines: &mut PipedLines) -> Result<Vec<String>, TaskError> {
 #[test]
 fn pipe_reads_like_file() {
     let text = b"\xef\xbb\xbfone\r\ntw\xf6\n\nthree".as_slice();
-    let mut lines = PipedLines::new(text);
+    let mut lines = PipedLines::new(text).lossy();
     assert_eq!(
         read(&mut lines).unwrap(),
         ["one", "tw\u{fffd}", "", "three"]
     );
-    let wide = "\u{feff}one\r\ntwo".encode_utf16();
-    let wide: Vec<u8> = wide.flat_map(u16::to_le_bytes).collect();
-    let mut lines = PipedLines::new(Cursor::new(wide));
-    assert_eq!(read(&mut lines).unwrap(), ["one", "two"]);
-    assert_eq!(
-        read(&mut piped_lines("one\rtwo\r")).unwrap(),
-        ["one", "two"]
-    );
     assert_eq!(read(&mut piped_lines("")).unwrap(), [""; 0]);
-    let error = read(&mut PipedLines::new(&b"\x1f\x8b\x08\0\n"[..])).expect_err("it is packed");
-    assert!(error.source().unwrap().to_string().contains("gunzip"));
+    for (text, cause) in [
+        (text, "byte 10 is not UTF-8"),
+        (b"\xff\xfeo\0\n\0", "not UTF-8 text"),
+        (b"\x1f\x8b\x08\0\n", "not UTF-8 text"),
+        (b"one\rtwo\r", "carriage return"),
+    ] {
+        let error = read(&mut PipedLines::new(text)).expect_err(cause);
+        assert!(error.source().unwrap().to_string().contains(cause));
+    }
 }
 
 #[test]

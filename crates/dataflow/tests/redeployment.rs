@@ -325,6 +325,11 @@ fn restoring_later_savepoint_needs_identical_records_or_new_output() {
         deployment.run(&moved(40)),
         Err(RestoreError::OutputDiverged { .. })
     ));
+    assert!(matches!(
+        deployment.run(&moved(40).allow_new_outputs()),
+        Err(RestoreError::ChangedOutput(_))
+    ));
+    fs::write(deployment.path("main-0"), "").unwrap();
     for end in [40, 50] {
         deployment.run(&moved(end).allow_new_outputs()).unwrap();
         assert_eq!(deployment.lines("new"), expected_lines(30..end, 'a'));
@@ -666,25 +671,25 @@ impl Output for Minimal {
 }
 
 #[test]
-fn a_move_warns_only_if_the_old_output_has_other_records() {
-    assert_warns_once("has other records than the snapshot", || {
-        for label in ['a', 'b'] {
-            let deployment = Deployment::new(Runtime::Continuous);
-            deployment.deploy(release(10, 1)).unwrap();
-            deployment.save("early");
-            deployment.deploy(release(20, 1)).unwrap();
-            deployment.save("late");
-            deployment.restore("early");
-            deployment
-                .deploy(Release {
-                    label,
-                    ..release(20, 1)
-                })
-                .unwrap();
-            deployment.restore("late");
-            deployment.move_to("second", 30).unwrap();
-        }
-    });
+fn a_move_is_refused_if_the_old_output_has_other_records() {
+    for label in ['a', 'b'] {
+        let deployment = Deployment::new(Runtime::Continuous);
+        deployment.deploy(release(10, 1)).unwrap();
+        deployment.save("early");
+        deployment.deploy(release(20, 1)).unwrap();
+        deployment.save("late");
+        deployment.restore("early");
+        deployment
+            .deploy(Release {
+                label,
+                ..release(20, 1)
+            })
+            .unwrap();
+        deployment.restore("late");
+        let moved = format!("{:?}", deployment.move_to("second", 30));
+        let expected = if label == 'a' { "Ok" } else { "ChangedOutput" };
+        assert!(moved.contains(expected), "{moved}");
+    }
 }
 
 #[test]

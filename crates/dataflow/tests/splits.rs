@@ -105,7 +105,7 @@ fn each_file_is_read_once_through_crashes() {
 fn stateless_workers_continue_with_new_files_and_replicas_refuse() {
     let (directory, steps) = (directory_of(7, 100), tempfile::tempdir().unwrap());
     let output = MemoryOutput::default();
-    let job = job(directory.path(), 2, &output);
+    let job = job(directory.path(), 2, &output).allow_repeated_windows();
     for end in [100, 200] {
         let storage = Directory::open(steps.path()).unwrap();
         Durable::new(2)

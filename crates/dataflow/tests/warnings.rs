@@ -9,9 +9,7 @@ use std::{env, fs, thread};
 
 use chandy_lamport::Storage;
 use dataflow::lines::DirectoryLines;
-use dataflow::{
-    Continuous, FileOutput, Generator, Job, MicroBatch, Stopper, Time, Timing, Windows,
-};
+use dataflow::{FileOutput, Generator, Job, MicroBatch, Stopper, Time, Timing, Windows};
 
 use crate::oracle::program;
 use crate::ordered_input::{Input, KILLED};
@@ -24,6 +22,9 @@ const CHILD: &str = "DATAFLOW_PRINTS_WARNINGS";
 /// has `text`.
 pub(crate) fn assert_warns_once(text: &str, test: impl FnOnce()) {
     if env::var_os(CHILD).is_some() {
+        env_logger::builder()
+            .filter_level(log::LevelFilter::Warn)
+            .init();
         return test();
     }
     let mut command = Command::new(env::current_exe().unwrap());
@@ -33,34 +34,6 @@ pub(crate) fn assert_warns_once(text: &str, test: impl FnOnce()) {
     assert!(output.status.success(), "{output:?}");
     let warnings = String::from_utf8_lossy(&output.stderr);
     assert_eq!(warnings.matches(text).count(), 1, "{warnings}");
-}
-
-#[test]
-fn input_after_the_end_of_a_job_with_event_time() {
-    assert_warns_once("an earlier run had ended", || {
-        for pauses in [true, false] {
-            let directory = tempfile::tempdir().unwrap();
-            let storage = SharedStorage::default();
-            for time in ["1", "2"] {
-                fs::write(directory.path().join(time), format!("{time}\n")).unwrap();
-                let time = |line: &String| line.parse().unwrap();
-                let program = program();
-                let files = DirectoryLines::of(directory.path());
-                let lines = program.timed_source("files", 1, 4, files, time, Timing::new(0));
-                let keyed = lines.key_by(|_| ());
-                let windows = keyed.window("w", 1, Windows::tumbling(10), time, || (), |(), _| {});
-                windows.for_each(|_| drop);
-                let job = match pauses {
-                    true => program.job().pause_at_end(),
-                    false => program.job(),
-                };
-                let stopper = Stopper::default();
-                Continuous::new()
-                    .run(&job, storage.clone(), &stopper)
-                    .unwrap();
-            }
-        }
-    });
 }
 
 #[test]

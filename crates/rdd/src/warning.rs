@@ -1,15 +1,15 @@
-//! Warnings on standard error.
+//! Warnings that each task would otherwise repeat.
 
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-/// Prints `message`, unless this process has printed it before.
+/// Logs `message`, unless this process has logged it before.
 pub(crate) fn warn_once(message: String) {
-    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = PRINTED.lock();
-    if !printed.contains(&message) {
-        eprintln!("rdd: warning: {message}");
-        printed.insert(message);
+    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut logged = LOGGED.lock();
+    if !logged.contains(&message) {
+        log::warn!("{message}");
+        logged.insert(message);
     }
 }

@@ -108,7 +108,11 @@ fn equal_closures_are_accepted() {
 
     if let Some(output) = rerun_in_child_process() {
         let stderr = String::from_utf8(output.stderr).unwrap();
-        return assert_eq!(stderr.matches("rdd: warning").count(), 1, "{stderr}");
+        return assert_eq!(
+            stderr.matches("cannot compare the closure").count(),
+            1,
+            "{stderr}"
+        );
     }
     assert_equal_to_threads(5, |context, case| {
         let numbers = context.parallelize(0..200u64, 4);

@@ -127,7 +127,7 @@ fn check_partition_columns(format: Format, locate: LocateFn<'_>) {
         "01/shop=a%2Fb%3D",
         "02/shop=__HIVE_DEFAULT_PARTITION__",
         "03/shop=007/cents=1",
-        "x",
+        "x/shop=a",
     ] {
         format
             .save(&rows, locate(&format!("table/_day={name}")))
@@ -385,13 +385,12 @@ fn utf16_line_endings_match_utf8() {
             let units = [0xfeff].into_iter().chain(text.encode_utf16());
             numbered_files(&[Vec::from_iter(units.flat_map(order))])
         };
-        for text in ["a\rb", "a\rb\r", "a\r\nb\r\n"] {
+        let lines = |text| {
             let directory = file(text);
-            assert_eq!(
-                context.text_file(&directory, 2).collect().unwrap(),
-                ["a", "b"]
-            );
-        }
+            context.text_file(&directory, 2).collect()
+        };
+        assert_eq!(lines("a\r\nb\r\n").unwrap(), ["a", "b"]);
+        assert_fails(lines("a\rb\r"), "carriage return");
         let directory = file("town,cents\r\n\"a\r\nb\nc\rd\",1");
         let rows = context.read_csv(&directory).unwrap().collect();
         assert_eq!(rows, Ok(vec![sale("a\r\nb\nc\rd", 1)]));

@@ -137,10 +137,7 @@ fn mismatched_columns_are_rejected() {
         &[["id", "cents"], ["cents", "id"]].map(|names| file(&names, Compression::SNAPPY)),
     );
     assert_fails(
-        context
-            .read_parquet_with::<Sale>(&directory, &options)
-            .unwrap()
-            .count(),
+        context.read_parquet_with::<Sale>(&directory, &options),
         "town",
     );
     assert_fails(

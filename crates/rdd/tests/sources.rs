@@ -115,7 +115,7 @@ mod csv {
     #[test]
     fn columns_may_be_renamed_but_not_moved() {
         assert_eq!(
-            read(&["x,y\n1,2\n", "X,z\r3,4\r"], |plain| plain).unwrap(),
+            read(&["x,y\n1,2\n", "X,z\r\n3,4\r\n"], |plain| plain).unwrap(),
             "13"
         );
         assert_eq!(
@@ -364,15 +364,19 @@ mod parquet {
 
 #[cfg(unix)]
 #[test]
-fn dangling_links_in_a_directory_are_skipped() {
+fn dangling_links_in_a_directory_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("a"), "line\n").unwrap();
     for (link, target) in [("alias", "a"), ("gone", "missing"), ("loop", "loop")] {
         std::os::unix::fs::symlink(target, dir.path().join(link)).unwrap();
     }
     let context = rdd::Context::local(2).unwrap();
-    let lines = context.text_file(dir.path(), 3).collect().unwrap();
-    assert_eq!(lines, ["line", "line"]);
+    let lines = || context.text_file(dir.path(), 3).collect();
+    for link in ["gone", "loop"] {
+        crate::datasets::assert_fails(lines(), "link to a missing file");
+        std::fs::remove_file(dir.path().join(link)).unwrap();
+    }
+    assert_eq!(lines().unwrap(), ["line", "line"]);
     assert!(
         context
             .text_file(dir.path().join("gone"), 1)

@@ -87,17 +87,18 @@ fn text_is_decoded_or_format_is_reported() {
     let utf16: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
     assert_eq!(lines("utf16", &utf16), Ok(clean.clone()));
     let error = lines("unmarked", &utf16[2..]).expect_err("UTF-16 without a mark");
-    assert!(error.contains("UTF-16LE"), "{error}");
+    assert!(error.contains("not UTF-8 text"), "{error}");
     let macintosh = text.replace('\n', "\r");
-    assert_eq!(lines("macintosh", macintosh.as_bytes()), Ok(clean.clone()));
+    let error = lines("macintosh", macintosh.as_bytes()).expect_err("CR line endings");
+    assert!(error.contains("carriage return"), "{error}");
+    for invalid in [&b"\xff\xfea\0\0\xd8b\0"[..], b"\xff\xfea\0b"] {
+        let error = lines("invalid", invalid).expect_err("half a character");
+        assert!(error.contains("malformed"), "{error}");
+    }
     // Use more data than a task reads at once, so that splits begin in the middle of lines.
     let many: Vec<_> = (0..50_000).map(|n| format!("line {n}")).collect();
-    let text = many.join("\r");
-    assert_eq!(lines("long", text.as_bytes()), Ok(many.clone()));
-    let utf16 = std::iter::once(0xfeff).chain(text.encode_utf16().map(|unit| match unit {
-        0xd => 0xa,
-        unit => unit,
-    }));
+    let text = many.join("\n");
+    let utf16 = std::iter::once(0xfeff).chain(text.encode_utf16());
     let utf16: Vec<u8> = utf16.flat_map(u16::to_be_bytes).collect();
     assert_eq!(lines("wide", &utf16), Ok(many));
     #[cfg(feature = "gzip")]
@@ -108,7 +109,7 @@ fn text_is_decoded_or_format_is_reported() {
         let packed = packed.finish().expect("packed");
         assert_eq!(lines("text.gz", &packed), Ok(clean));
         let error = lines("unnamed", &packed).expect_err("packed");
-        assert!(error.contains("gunzip"), "{error}");
+        assert!(error.contains("not UTF-8 text"), "{error}");
     }
 }
 

@@ -14,6 +14,10 @@ use rdd::{Context, Data, JobError, Rdd};
 /// `None` in the child.
 pub(crate) fn rerun_in_child_process() -> Option<Output> {
     if env::var_os("RDD_TEST_ISOLATED").is_some() {
+        // A test may get here twice.
+        _ = env_logger::builder()
+            .filter_level(log::LevelFilter::Warn)
+            .try_init();
         return None;
     }
     let output = Command::new(env::current_exe().unwrap())

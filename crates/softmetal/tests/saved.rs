@@ -37,7 +37,7 @@ impl Guest {
             .build()
             .unwrap();
         let kernel = KernelImage::read(&files.kernel).unwrap();
-        let kernel = kernel.unpacked().unwrap_or(kernel);
+        let kernel = kernel.unpacked().unwrap().unwrap_or(kernel);
         Some(Self { kernel, initrd })
     }
 

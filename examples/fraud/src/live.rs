@@ -121,14 +121,11 @@ fn to_user_error(error: TaskError, lines: &Lines) -> Error {
     let keep = name(&lines.keep);
     if let Some(cut) = cause.and_then(|cause| cause.downcast_ref::<LogTruncated>()) {
         let file = name(&lines.from.file);
-        let unpack = cut.compressed_file().map(|(name, unpack)| {
-            format!(" If it was rotated and packed, unpack it: `{unpack} {name}`. Otherwise")
-        });
         return anyhow!(
-            "{file} was read to byte {}, and does not have these lines any more.{} put them back, or continue with the lines that it \
-             has by --restart-when-cut",
+            "{file} was read to byte {}, and does not have these lines any more. If it was \
+             rotated, pass the names to --rotated. Otherwise put the lines back, or continue with \
+             those that it has by --restart-when-cut",
             cut.offset(),
-            unpack.as_deref().unwrap_or(" It was emptied or replaced:")
         );
     }
     match cause.and_then(|cause| cause.downcast_ref::<RestoreError>()) {

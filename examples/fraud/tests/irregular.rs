@@ -188,7 +188,7 @@ fn answers_are_unaffected_by_log_rotation_and_savepoint_restore() {
     fs::write(path(&directory, "log-20201221"), "\0".repeat(14) + second).unwrap();
     fs::write(&log, "").unwrap();
     assert_eq!(
-        run(&["--complete"]),
+        run(&["--complete", "--rotated", "log-*"]),
         run_query(TRENDING, [first, second].concat())
     );
     assert_eq!(

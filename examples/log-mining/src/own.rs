@@ -6,7 +6,7 @@ use std::io::{self, Read, Write, stdout};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use plain_lines::{Unpacked, decode_lossy};
+use checked_unpack::Compression;
 use tempfile::NamedTempFile;
 
 use crate::line;
@@ -21,15 +21,20 @@ impl Log {
     /// Reads a log, and prints which lines cannot be used.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         let name = || path.display().to_string();
-        let from: Box<dyn Read + Send> = if path == Path::new("-") {
+        let mut from: Box<dyn Read> = if path == Path::new("-") {
             Box::new(io::stdin())
         } else {
             Box::new(File::open(path).with_context(name)?)
         };
         let mut bytes = Vec::new();
-        let read = Unpacked::new(from).read_to_end(&mut bytes);
-        read.with_context(name)?;
-        let text = decode_lossy(&bytes).with_context(name)?;
+        from.read_to_end(&mut bytes).with_context(name)?;
+        if let Some(compression) = Compression::of_contents(&bytes) {
+            let unpacked = compression.reader(&bytes[..])?;
+            bytes = unpacked.into_bytes(UNPACKED_MAX).with_context(name)?;
+        }
+        let begin = plain_lines::opening(&bytes).with_context(name)?;
+        // One letter in another encoding does not change the level of a line.
+        let text = String::from_utf8_lossy(&bytes[begin..]);
         let text = without_colours(&text).replace('\u{a0}', " ");
         check(&text).with_context(name)?;
         if path.is_file() && fs::read(path).with_context(name)? == text.as_bytes() {
@@ -82,3 +87,5 @@ fn without_colours(text: &str) -> Cow<'_, str> {
 }
 
 const BEGIN: &str = "\u{1b}[";
+/// The whole text is held in memory.
+const UNPACKED_MAX: u64 = 2 << 30;

@@ -55,7 +55,7 @@ fn load(u: &mut Unstructured<'_>, reached: &mut Reached) -> Result<()> {
         assert!(!is_valid);
         return Ok(());
     };
-    let kernel = kernel.unpacked().unwrap_or(kernel);
+    let kernel = kernel.unpacked().ok().flatten().unwrap_or(kernel);
     let mut loader = Loader::new(Guest {
         kernel: &kernel,
         initrd: u.arbitrary::<bool>()?.then_some(b"initrd"),

@@ -28,6 +28,8 @@ pub struct Ports {
     pub(crate) overwrites_outputs: bool,
     /// Whether a sink may resume into a new, empty output. See `Job::allow_new_outputs`.
     pub(crate) allows_new_outputs: bool,
+    /// See `Job::allow_repeated_windows`.
+    pub(crate) allows_repeated_windows: bool,
     /// A source of the job that may delete its input, so that no record can be produced again.
     pub(crate) deleting_source: Option<String>,
     /// Whether the run has restored this sink before, as `MicroBatch` does for each commit.

@@ -32,14 +32,16 @@ use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::message::BorrowedMessage;
 
-use crate::error::warn;
 use events::Reader;
 use retry::is_temporary;
 
-/// Sets a default `group.id`, which librdkafka requires although no group is joined. A configured
-/// ID takes precedence, because the broker's ACLs may permit no other.
-fn set_default_group_id(config: &mut ClientConfig) {
+/// Adds the settings that each consumer of messages needs.
+fn configure_consumer(config: &mut ClientConfig) {
+    // librdkafka requires a group although none is joined. A configured ID takes precedence,
+    // because the broker's ACLs may permit no other.
     set_default(config, "group.id", "dataflow");
+    // Unlike Java's client, librdkafka ignores the checksums of batches by default.
+    set_default(config, "check.crcs", "true");
 }
 
 fn set_default(config: &mut ClientConfig, name: &str, value: impl Into<String>) {
@@ -51,14 +53,14 @@ fn set_default(config: &mut ClientConfig, name: &str, value: impl Into<String>) 
 /// Warns once if a setting has another value than the `harmless` ones. It is not refused, because
 /// programs share one configuration between these connectors and their own clients.
 fn warn_if_unused(config: &ClientConfig, name: &str, harmless: &[&str], remedy: &str) {
-    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let Some(value) = config.get(name).filter(|value| !harmless.contains(value)) else {
         return;
     };
     let text = format!("a Kafka connector does not use {name}={value}. {remedy}");
-    let mut printed = PRINTED.lock();
-    if printed.insert(text.clone()) {
-        warn(&text);
+    let mut logged = LOGGED.lock();
+    if logged.insert(text.clone()) {
+        log::warn!("{text}");
     }
 }
 

@@ -1,10 +1,6 @@
 //! Sources that read lines from files, directories, rotated logs and pipes.
 
-mod age;
 mod checked;
-#[cfg(feature = "unpack")]
-mod compressed;
-mod diagnostics;
 mod directory;
 mod log;
 mod piped;
@@ -14,20 +10,18 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use plain_lines::Format;
+use self::log::{Log, ReadLimit};
 
-use log::{Log, ReadLimit};
-
-pub use diagnostics::LogTruncated;
 pub use directory::DirectoryLines;
 pub use piped::PipedLines;
+pub use rotated::Rotation;
 
 use crate::{InputShare, Poll, Source, TaskError};
 
 /// A source that reads the lines of a text file, and can follow the file as it grows. Line endings
-/// are stripped. Lines end in LF or CRLF, or in CR if the file contains no LF.
+/// are stripped. Lines end in LF or CRLF.
 ///
-/// The text must be UTF-8, with or without a byte-order mark, or UTF-16 with a byte-order mark.
+/// The text must be UTF-8, with or without a byte-order mark.
 /// Invalid text causes an error that reports its position. To accept such text, use
 /// [`bytes`](Self::bytes) or [`lossy`](Self::lossy).
 ///
@@ -59,38 +53,17 @@ impl Lines {
     ///
     /// When the log is rotated, the source finishes the old file before it starts on the new file.
     /// This also works if the job is not running during the rotation, or if the log is copied and
-    /// then truncated. Rotated files must stay in the same directory, and their names must add a
-    /// number or date to the log's name, as in `app.log.1`, `app-1.log`, `app.log-20261220` or
-    /// `app.2026-12-20.log`.
+    /// then truncated. The source recognizes the file that it last read by its contents.
     ///
-    /// The source orders files by name and recognizes the file that it last read by content, so the
-    /// whole set of files can be copied elsewhere. If the direction of the numbering is ambiguous,
-    /// modification times decide.
+    /// Rotated files must stay in the same directory, and have logrotate's names: `app.log.1` is
+    /// the newest, and `app.log.2` the one before it. State any other names with
+    /// [`rotated_as`](Self::rotated_as). With the `unpack` feature, they may be compressed with
+    /// gzip, xz or zstd, and their checksums are verified before their first line is emitted.
     ///
-    /// With the `unpack` feature, the source reads files compressed with gzip, xz or zstd. Other
-    /// formats must be decompressed first.
-    ///
-    /// Reading fails if no file contains the most recently read lines, unless
-    /// [`restart_on_truncation`](Self::restart_on_truncation) is set. If an intermediate file may
-    /// be missing, the source reports this through [`on_warning`](Self::on_warning).
+    /// Reading fails if lines are missing, or if it is unknown which file comes next.
     #[must_use]
     pub fn follow(path: &Path) -> Self {
         Self::with_read_limit(path, ReadLimit::Stopped)
-    }
-
-    /// Like [`follow`](Self::follow), but starts at the compressed rotated file `old`, and then
-    /// continues with the newer files.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the log from which `old` was rotated is not in the same directory.
-    #[cfg(feature = "unpack")]
-    pub fn follow_since(old: &Path) -> io::Result<Self> {
-        let lines = Self::follow(&rotated::find_active_log(old)?);
-        Ok(Self {
-            log: lines.log.starting_at(old),
-            ..lines
-        })
     }
 
     /// Like [`follow`](Self::follow), but stops at the current end of the log. Use this for a
@@ -116,15 +89,27 @@ impl Lines {
     }
 
     /// Holds back an unterminated last line until the file has been unchanged for `time`.
-    fn settling_after(self, time: Duration) -> Self {
-        Self {
-            log: self.log.settling_after(time),
-            ..self
-        }
+    fn settling_after(mut self, time: Duration) -> Self {
+        self.log.options.settling_after = Some(time);
+        self
+    }
+
+    /// States the names and the order of the rotated files.
+    #[must_use]
+    pub fn rotated_as(mut self, rotation: Rotation) -> Self {
+        self.log.options.rotated_as = Some(rotation);
+        self
+    }
+
+    /// Lets a job without a snapshot start at the rotated file `old` instead of the log itself.
+    #[must_use]
+    pub fn starting_at(mut self, old: &Path) -> Self {
+        self.log.options.starting_at = Some(old.into());
+        self
     }
 
     /// Replaces invalid UTF-8 in a line, such as a single character in another encoding. A file
-    /// that is entirely in another encoding, or compressed, is still an error.
+    /// that is binary or in UTF-16 is still an error.
     #[must_use]
     pub fn lossy(self) -> Self {
         Self {
@@ -133,43 +118,35 @@ impl Lines {
         }
     }
 
-    /// Sets a callback for non-fatal warnings. The source warns if lines may be missing after a
-    /// rotation, or if a rotated file cannot be read.
+    /// Continues with the next file that exists, instead of failing, if a rotated file is or may be
+    /// missing. Its lines are lost.
     #[must_use]
-    pub fn on_warning(self, callback: impl FnMut(&str) + Send + Sync + 'static) -> Self {
-        Self {
-            log: self.log.on_warning(callback),
-            ..self
-        }
+    pub fn skip_missing_files(mut self) -> Self {
+        self.log.options.skip_missing_files = true;
+        self
     }
 
     /// Restarts at the beginning of the current file, instead of failing, if no file contains the
     /// previously read lines. Truncated lines are lost if they had not been read yet, or were read
     /// only after the last snapshot.
     #[must_use]
-    pub fn restart_on_truncation(self) -> Self {
-        Self {
-            log: self.log.restart_on_truncation(),
-            ..self
-        }
+    pub fn restart_on_truncation(mut self) -> Self {
+        self.log.options.restart_on_truncation = true;
+        self
     }
 
     /// Converts this source into a source that yields each line as raw bytes.
     #[must_use]
-    pub fn bytes(self) -> ByteLines {
-        ByteLines {
-            log: self.log.bytes(),
-        }
+    pub fn bytes(mut self) -> ByteLines {
+        self.log.options.bytes = true;
+        ByteLines { log: self.log }
     }
 
     fn read_line(&mut self) -> io::Result<Option<String>> {
         let Some(begin) = self.log.read_line()? else {
             return Ok(None);
         };
-        let format = self.log.format();
-        let skip = if begin == 0 { format.begin() } else { 0 };
-        let line = &self.log.line()[skip..];
-        decode_text_line(format, line, begin + skip as u64, self.lossy).map(Some)
+        decode_text_line(self.log.line(), begin, self.lossy).map(Some)
     }
 }
 
@@ -180,14 +157,38 @@ impl ByteLines {
     }
 }
 
-/// Decodes a line and strips its line ending. `offset` is the line's position in the file, for
-/// error messages.
-fn decode_text_line(format: Format, line: &[u8], offset: u64, lossy: bool) -> io::Result<String> {
-    if lossy {
-        return Ok(format.line_lossy(line).into_owned());
+/// The error of a log in which no file contains the most recently read lines. It is wrapped in the
+/// [`io::Error`] of a [`TaskError::Io`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "it was read to byte {offset}, and does not have these lines any more. If it was rotated, \
+     state the names with Lines::rotated_as. Otherwise restore the file, or read its new contents \
+     with Lines::restart_on_truncation"
+)]
+pub struct LogTruncated {
+    offset: u64,
+}
+
+impl LogTruncated {
+    /// Returns the byte offset up to which the log had been read.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        self.offset
     }
-    let line = format.line(line, offset).map_err(io::Error::other)?;
-    Ok(line.into_owned())
+}
+
+/// Decodes the line that begins at `offset` in its file, and strips its line ending.
+fn decode_text_line(line: &[u8], offset: u64, lossy: bool) -> io::Result<String> {
+    let mark = match offset {
+        0 => plain_lines::opening(line).map_err(io::Error::other)?,
+        _ => 0,
+    };
+    let line = &line[mark..];
+    if lossy {
+        return Ok(String::from_utf8_lossy(plain_lines::without_ending(line)).into_owned());
+    }
+    let text = plain_lines::line(line, offset + mark as u64);
+    text.map(str::to_owned).map_err(io::Error::other)
 }
 
 const LINE_MAX: usize = 64 << 20;

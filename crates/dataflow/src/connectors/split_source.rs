@@ -64,6 +64,12 @@ pub trait SplitSource: Send {
         false
     }
 
+    /// Returns whether a new split is read, instead of failing the job, if its
+    /// [fingerprint](Self::fingerprint) suggests that it is a copy of a known one.
+    fn allows_repeats(&self) -> bool {
+        false
+    }
+
     /// Returns whether the splits are logs that grow, such as the partitions of a topic. A task
     /// then opens all its readers before it reads one, and keeps them open. A split that has ended
     /// is continued by the next run, and a task without splits does not hold back the watermark.
@@ -128,6 +134,10 @@ impl<S: SplitSource> Listable for S {
 
     fn listing_interval(&self) -> Option<Time> {
         SplitSource::listing_interval(self)
+    }
+
+    fn allows_repeats(&self) -> bool {
+        SplitSource::allows_repeats(self)
     }
 
     fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError> {

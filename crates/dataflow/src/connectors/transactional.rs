@@ -20,7 +20,6 @@ use crate::connectors::files::FileOutput;
 use crate::connectors::output_state::{
     Contents, FormerOutput, OutputState, Publication, SinkState,
 };
-use crate::error::warn;
 use crate::{Output, Record, RestoreError, Sink, TaskError, Time};
 
 /// A pseudo snapshot ID whose completion signals that the restore has succeeded.
@@ -294,11 +293,11 @@ impl Committer {
     fn warn_of_unannounced_move(&self, old: &OutputState) {
         let is_expected = self.ports.allows_new_outputs || self.ports.has_checked_outputs;
         if let Some(old) = old.location.as_ref().filter(|_| !is_expected) {
-            warn(&format!(
+            log::warn!(
                 "the snapshot is of a job that writes to {old}, and this one writes to {}: make \
                  sure that it uses its own storage",
                 self.output_name()
-            ));
+            );
         }
     }
 
@@ -356,10 +355,7 @@ impl Committer {
             }
         }
         if self.has_other_records(state, &location) {
-            warn(&format!(
-                "the old output {location} has other records than the snapshot had committed, and \
-                 the new one continues after the snapshot's: check for missing or repeated records"
-            ));
+            return Err(RestoreError::ChangedOutput(location).into());
         }
         self.former.push(FormerOutput {
             subtask: state.subtask,
@@ -376,7 +372,8 @@ impl Committer {
         if !is_file && state.is_complete() {
             return false;
         }
-        let Ok(Some(length)) = self.output.length_at(location) else {
+        // An empty output is how an operator gives up the old records.
+        let Ok(Some(length @ 1..)) = self.output.length_at(location) else {
             return false;
         };
         #[cfg(feature = "files")]

@@ -155,6 +155,13 @@ pub enum RestoreError {
         /// The parameters in the snapshot.
         snapshot: String,
     },
+    /// The output that a sink leaves has other records than the snapshot had committed.
+    #[error(
+        "the old output {0} has other records than the snapshot, so a new output would miss or \
+         repeat some. Restore a copy of the output or the savepoint that matches it. To accept \
+         that instead, archive the output and leave an empty one"
+    )]
+    ChangedOutput(String),
     /// An output lacks records that were committed before the snapshot.
     #[error(
         "output {output} of operator \"{operator}\" lacks the records from before the snapshot: it \

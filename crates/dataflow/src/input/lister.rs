@@ -10,8 +10,9 @@ use chandy_lamport::KeyGroups;
 use chandy_lamport::state::stable_hash;
 use serde::{Deserialize, Serialize};
 
-use crate::error::warn;
-use crate::input::recognition::{Listable, Recognized, SplitIdentity, is_not_found, recognize};
+use crate::input::recognition::{
+    Listable, Recognized, SplitIdentity, is_not_found, recognize, refuse_twins,
+};
 use crate::time::split::LatestRecord;
 use crate::{TaskError, Time};
 
@@ -35,6 +36,8 @@ pub(crate) struct Listing {
     pub(crate) floor: Option<LatestRecord>,
     /// The highest [`SplitIdentity::serial`] that has been assigned.
     pub(crate) last_serial: u64,
+    /// Whether all tasks of the earlier run had ended without a pause, which closed all windows.
+    pub(crate) follows_end: bool,
     /// The splits, by their keys.
     pub(crate) splits: BTreeMap<String, ListedSplit>,
 }
@@ -58,6 +61,8 @@ pub(crate) struct RestoredSplits {
     pub(crate) is_new: bool,
     /// The [`Listing::last_serial`] of the last listing that the task had seen, if that is known.
     pub(crate) last_serial: Option<u64>,
+    /// Whether the task had ended without a pause, if that is known.
+    pub(crate) has_ended: Option<bool>,
     pub(crate) splits: BTreeMap<String, SplitIdentity>,
 }
 
@@ -102,7 +107,6 @@ pub(crate) struct Lister {
     /// their files may still be on their way.
     unseen: BTreeSet<String>,
     has_warned_of_copy: bool,
-    has_warned_of_twin: bool,
     /// When the lister was first asked after its last listing.
     listed_at: Option<Time>,
     listing: Listing,
@@ -118,7 +122,6 @@ impl Lister {
             is_new: false,
             unseen: BTreeSet::new(),
             has_warned_of_copy: false,
-            has_warned_of_twin: false,
             listed_at: None,
             listing: Listing::default(),
         }
@@ -131,6 +134,11 @@ impl Lister {
             return;
         }
         self.is_new = restored.values().any(|task| task.is_new);
+        let mut ends = restored
+            .values()
+            .filter_map(|task| task.has_ended)
+            .peekable();
+        self.listing.follows_end = ends.peek().is_some() && ends.all(|has_ended| has_ended);
         let serials = || restored.values().filter_map(|task| task.last_serial);
         let oldest_serial = serials().min();
         self.listing.last_serial = serials().max().unwrap_or(0);
@@ -176,14 +184,16 @@ impl Lister {
             known,
             new,
             first_copy,
-            possible_parts,
-            first_twin,
             ..
         } = if is_first && !is_followed {
             self.recognize_until_stable()?
         } else {
             self.recognize()?
         };
+        if !self.source.allows_repeats() {
+            let splits = self.listing.splits.values();
+            refuse_twins(&self.operator, &new, splits.map(|split| &split.identity))?;
+        }
         for name in known
             .iter()
             .flatten()
@@ -194,27 +204,11 @@ impl Lister {
         }
         if let Some(name) = first_copy.filter(|_| !self.has_warned_of_copy) {
             self.has_warned_of_copy = true;
-            warn(&format!(
+            log::warn!(
                 "source \"{}\" takes {name}, and any others like it, for a copy of the file that \
                  had this name, and does not read its old lines again. Give new files new names",
                 self.operator
-            ));
-        }
-        if let Some((name, known)) = first_twin.filter(|_| !self.has_warned_of_twin) {
-            self.has_warned_of_twin = true;
-            warn(&format!(
-                "source \"{}\" reads {name}, and any others like it, as a new file, although it \
-                 has the contents that {known} had. If it is a copy, its lines are repeated",
-                self.operator
-            ));
-        }
-        for name in possible_parts {
-            warn(&format!(
-                "source \"{}\" reads {name} as a new file, although it begins like the longer one \
-                 that had this name. If it is a copy, its lines are repeated. Copy under a name \
-                 that begins with a dot, and then rename",
-                self.operator
-            ));
+            );
         }
         // An input that is only missing, such as an unmounted directory, must not be read again.
         let is_missing = new.is_empty() && known.iter().all(Option::is_none);
@@ -374,6 +368,10 @@ mod tests {
 
         fn listing_interval(&self) -> Option<Time> {
             self.interval
+        }
+
+        fn allows_repeats(&self) -> bool {
+            false
         }
 
         fn fingerprint(&mut self, name: &str, _: u64) -> Result<Option<Fingerprint>, TaskError> {

@@ -17,6 +17,7 @@ pub(crate) trait Listable: Send {
     fn list(&mut self) -> Result<BTreeMap<String, String>, TaskError>;
     fn first_cursors(&mut self) -> Result<BTreeMap<String, Vec<u8>>, TaskError>;
     fn listing_interval(&self) -> Option<Time>;
+    fn allows_repeats(&self) -> bool;
     fn fingerprint(&mut self, name: &str, length: u64) -> Result<Option<Fingerprint>, TaskError>;
 }
 
@@ -49,10 +50,6 @@ pub(crate) struct Recognized {
     pub(crate) has_missed_entry: bool,
     /// The name of an entry that was taken for the copy of a known split.
     pub(crate) first_copy: Option<String>,
-    /// The names of the new entries that may be incomplete copies of the splits that they replace.
-    pub(crate) possible_parts: Vec<String>,
-    /// The name of a new entry that has the contents of a known split, and that split's name.
-    pub(crate) first_twin: Option<(String, String)>,
 }
 
 /// Lists the splits of the source `operator`, and finds the `known` ones among them. `unseen` has
@@ -99,7 +96,6 @@ pub(crate) fn recognize(
         entries = unmatched;
     }
     let mut whole = Vec::new();
-    let mut possible_parts = Vec::new();
     for entry in entries {
         if matcher.may_be_part(&entry) {
             let is_empty = entry.fingerprint.is_some_and(|it| it.length == 0);
@@ -107,34 +103,43 @@ pub(crate) fn recognize(
             if is_empty {
                 continue;
             }
-            if unseen.contains(&entry.name) {
+            // While a job runs, this may also be a log that was deleted and begun anew.
+            if unseen.contains(&entry.name) || !matcher.source.allows_repeats() {
                 return Err(split_error(operator, &entry.name, PARTLY_COPIED));
             }
-            // While a job runs, a log that was deleted and begun anew is more likely.
-            possible_parts.push(entry.name.clone());
         }
         whole.push(entry);
     }
     let new = matcher.without_links(whole)?;
     Ok(Recognized {
-        first_twin: first_twin(&new, known),
         new,
         known: matcher.claims,
         has_missed_entry,
-        possible_parts,
         first_copy: matcher.first_copy,
     })
 }
 
-/// Finds a new entry that may be a copy under another name, as logrotate's `copytruncate` makes.
-fn first_twin(new: &[SplitIdentity], known: &[&SplitIdentity]) -> Option<(String, String)> {
+/// Fails if a new entry may be a copy under another name, as logrotate's `copytruncate` makes.
+pub(crate) fn refuse_twins<'a>(
+    operator: &str,
+    new: &[SplitIdentity],
+    known: impl Iterator<Item = &'a SplitIdentity>,
+) -> Result<(), TaskError> {
     let contents = |split: &SplitIdentity| split.fingerprint?.contents();
     let new = new.iter().filter_map(|it| Some((contents(it)?, &it.name)));
     let new = BTreeMap::from_iter(new);
-    known.iter().find_map(|split| {
-        let name = *new.get(&contents(split)?)?;
-        (*name != split.name).then(|| (name.clone(), split.name.clone()))
-    })
+    for split in known {
+        let twin = contents(split).and_then(|contents| new.get(&contents));
+        if let Some(name) = twin.filter(|name| ***name != split.name) {
+            let text = format!(
+                "it has the contents that {} had, so its lines would be repeated. Move it away if \
+                 it is a copy, or else call DirectoryLines::allow_repeats",
+                split.name
+            );
+            return Err(split_error(operator, name, &text));
+        }
+    }
+    Ok(())
 }
 
 struct Matcher<'a> {

@@ -10,7 +10,6 @@ use crate::body::metrics::TaskLabels;
 use crate::body::ports::Ports;
 use crate::body::push::{Push, delegate_to_next};
 use crate::body::{CapturedState, Emitter, RestoredState};
-use crate::error::warn;
 use crate::operators::time_check::TimeCheck;
 use crate::time::IDLE;
 use crate::time::split::{ENDED, IdleTimers, Split, TimeBounds};
@@ -332,10 +331,10 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             .resumed_name
             .take_if(|_| records.iter().any(is_behind))
         {
-            warn(&format!(
+            log::warn!(
                 "{name} has grown after it was read to its end, and its new records may be late. \
                  Deliver complete files, or allow a longer delay in the job's Timing"
-            ));
+            );
         }
         let (mut late, mut ahead, mut jumps) = (0, 0, 0);
         records.retain(|record| {
@@ -357,7 +356,7 @@ impl<T: Record, F: Fn(&T) -> Time + Send> Push<T> for EventTime<F, T> {
             && let Some(warning) = self.check.warning_of_late_records()
         {
             self.has_warned_of_mixing = true;
-            warn(&warning);
+            log::warn!("{warning}");
         }
         self.timing.counters.add([late, ahead, jumps]);
         self.dropped_ahead.increment(ahead);

@@ -9,7 +9,6 @@ use chandy_lamport::recovery::{Recovered, SkipReason};
 use chandy_lamport::{Manifest, Schedule, SnapshotId, Storage, recover};
 
 use crate::error::restore_error::RestoreError;
-use crate::error::warn;
 use crate::restore::identity::renumber_namesakes;
 use crate::restore::metadata::JobMetadata;
 use crate::restore::output_history::OutputHistory;
@@ -34,9 +33,9 @@ where
         return Ok(recovered);
     }
     if recovered.manifest.is_none() && job.starts_fresh() {
-        warn(
+        log::warn!(
             "no snapshot can be read, so the job starts from scratch. Delete the outputs of tasks \
-             and sinks that it no longer has, because their records are written again",
+             and sinks that it no longer has, because their records are written again"
         );
         return Ok(recovered);
     }
@@ -55,11 +54,11 @@ where
         return Err(RestoreError::DeletedInput { input, skipped }.into());
     }
     for (id, reason) in &recovered.skipped {
-        warn(&format!(
+        log::warn!(
             "snapshot {} is skipped ({reason}). The job resumes from an older one, so if \
              you had restored a savepoint, restore it again",
             id.0
-        ));
+        );
     }
     Ok(recovered)
 }

@@ -32,7 +32,6 @@ use super::stopper::{Ended, Stopper};
 use super::thread_pool::{LocalTasks, ThreadPool};
 use super::worker::{Command, WorkerEvent};
 use crate::connectors::listing_check::{CHECK_INTERVAL, Digests};
-use crate::error::warn;
 use crate::input::Told;
 use crate::restore::recovery;
 use crate::{Job, TaskError};
@@ -82,7 +81,7 @@ impl Processes {
     {
         static WARNING: Once = Once::new();
         if self.addresses.len() > 1 {
-            WARNING.call_once(|| warn(NO_TLS_WARNING));
+            WARNING.call_once(|| log::warn!("{NO_TLS_WARNING}"));
         }
         let mut storage = storage;
         self.run_erased(job, AnyStorage::new(&mut storage), stopper, None)

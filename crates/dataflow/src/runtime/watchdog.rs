@@ -9,7 +9,6 @@ use std::{io, thread};
 
 use super::Stopper;
 use super::activity::{Activity, HungCall};
-use crate::error::warn;
 use crate::{Job, TaskError};
 
 /// The reason why a thread has no result.
@@ -116,7 +115,7 @@ pub(super) fn warn_if_slow<R>(what: &str, step: impl FnOnce() -> R) -> R {
 
 pub(super) fn warn_of_wait(what: &str, since: Instant) {
     let seconds = since.elapsed().as_secs();
-    warn(&format!("the job has waited for {what} for {seconds} s"));
+    log::warn!("the job has waited for {what} for {seconds} s");
 }
 
 /// The longest call of a task. It exceeds the time that the connectors wait for a server.

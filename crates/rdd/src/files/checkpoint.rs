@@ -4,13 +4,13 @@
 //! block's name includes its digest. The manifest is written last and commits the checkpoint.
 
 use std::any::type_name;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::data::Data;
+use crate::files::save::random_name;
 use crate::plan::context::Context;
 use crate::plan::job::{Job, JobError};
 use crate::plan::partitioner::PartitionerId;
@@ -101,10 +101,7 @@ impl<T: Data> Rdd<T> {
             if self.context.replay_log().is_none() {
                 return Ok(None);
             }
-            let marker = format!(
-                "{name}/started-{:016x}",
-                RandomState::new().hash_one(std::process::id())
-            );
+            let marker = format!("{name}/started-{}", random_name());
             let written = storage.write(&marker, &[]);
             written
                 .map(|()| Some(marker))
@@ -132,7 +129,7 @@ impl<T: Data> Rdd<T> {
             if let Some(marker) = marker
                 && let Err(error) = storage.remove(&marker)
             {
-                eprintln!("rdd: warning: {marker} is left ({error}): remove it");
+                log::warn!("{marker} is left ({error}): remove it");
             }
         });
         let digests = digests(outputs?).map_err(|error| failed(&error.to_string()))?;

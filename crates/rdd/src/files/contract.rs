@@ -1,8 +1,6 @@
 //! Checks on the driver that the input has a column for each field.
 //!
-//! A reader takes a missing column for null, so a misspelled `Option` would go unnoticed. That is
-//! an error for a derived row. Other types only get a warning, because released programs rely on
-//! it.
+//! A reader takes a missing column for null, so a misspelled `Option` would go unnoticed.
 
 use std::io::{self, ErrorKind};
 
@@ -11,7 +9,6 @@ use crate::files::file_system::{invalid_data, with_path};
 use crate::files::listing::InputFile;
 use crate::files::row_type::{FieldInfo, names_match};
 use crate::row::is_derived_row;
-use crate::warning::warn_once;
 
 pub(crate) struct Contract {
     /// For each field that needs a column, its name and its aliases.
@@ -19,13 +16,13 @@ pub(crate) struct Contract {
     /// The paths of the nested fields that may be absent.
     #[cfg_attr(not(feature = "parquet"), expect(dead_code))]
     optional: Vec<String>,
-    is_strict: bool,
 }
 
 impl Contract {
     /// Returns the contract of `T`, in which the columns `optional` may be absent.
     pub(crate) fn of<T: Data>(optional: &[String]) -> io::Result<Self> {
-        let is_strict = is_derived_row::<T>();
+        // A field of a serde type may have a default, which cannot be seen here.
+        let is_derived = is_derived_row::<T>();
         let fields = FieldInfo::all::<T>();
         for column in optional {
             let outer = column.split_once('.').map(|(outer, _)| outer);
@@ -35,7 +32,7 @@ impl Contract {
             let problem = match fields.iter().find(|field| field.has_name(column)) {
                 None if is_nested => continue,
                 None => "is no field of the row type: correct it",
-                Some(field) if is_strict && !field.is_option() => "is no Option: make it one",
+                Some(field) if is_derived && !field.is_option() => "is no Option: make it one",
                 Some(_) => continue,
             };
             let message = format!("may_be_absent names {column}, which {problem}");
@@ -47,7 +44,6 @@ impl Contract {
         Ok(Self {
             required: required.map(|field| field.names).collect(),
             optional: optional.to_vec(),
-            is_strict,
         })
     }
 
@@ -55,37 +51,30 @@ impl Contract {
         self.required.is_empty()
     }
 
-    /// Turns further errors into warnings.
-    pub(crate) fn relax(&mut self) {
-        self.is_strict = false;
-    }
-
-    /// Reports that `file` lacks the nested field at `path`.
+    /// Checks that `file` may lack the nested field at `path`.
     #[cfg(feature = "parquet")]
-    pub(crate) fn report_nested(&mut self, file: &InputFile, path: String) -> io::Result<()> {
-        if self.optional.contains(&path) {
+    pub(crate) fn check_absent(&self, file: &InputFile, path: &str) -> io::Result<()> {
+        if self.optional.iter().any(|optional| optional == path) {
             return Ok(());
         }
-        report(file, &format!("no column {path}"), self.is_strict)?;
-        self.optional.push(path);
-        Ok(())
+        Err(missing_column(file, path))
     }
 
     /// Checks a file that has the columns `stored`.
-    pub(crate) fn check_file(&mut self, file: &InputFile, stored: &[String]) -> io::Result<()> {
+    pub(crate) fn check_file(&self, file: &InputFile, stored: &[String]) -> io::Result<()> {
         let has_column = |field: &str| stored.iter().any(|name| names_match(name, field));
         self.check(file, &has_column, &format!("its columns are {stored:?}"))
     }
 
     /// Checks a file of JSON. `keys` are those of some first rows.
-    pub(crate) fn check_keys(&mut self, file: &InputFile, keys: &[String]) -> io::Result<()> {
+    pub(crate) fn check_keys(&self, file: &InputFile, keys: &[String]) -> io::Result<()> {
         let has_key = |field: &str| keys.iter().any(|key| key == field);
         let found = format!("the first rows have the keys {keys:?}");
         self.check(file, &has_key, &found)
     }
 
     fn check(
-        &mut self,
+        &self,
         file: &InputFile,
         is_stored: &dyn Fn(&str) -> bool,
         found: &str,
@@ -94,23 +83,20 @@ impl Contract {
             let mut directories = file.partition_columns.iter();
             is_stored(field) || directories.any(|column| names_match(&column.name, field))
         };
-        // Each field is reported once, for the first file that lacks it.
-        let is_missing = |names: &mut Vec<&str>| !names.iter().any(has_column);
-        for names in self.required.extract_if(.., is_missing) {
-            let problem = format!("no column {}; {found:.500}", names.join(" or "));
-            report(file, &problem, self.is_strict)?;
+        let mut required = self.required.iter();
+        match required.find(|names| !names.iter().any(has_column)) {
+            Some(names) => {
+                let column = format!("{}; {found:.500}", names.join(" or "));
+                Err(missing_column(file, &column))
+            }
+            None => Ok(()),
         }
-        Ok(())
     }
 }
 
-fn report(file: &InputFile, problem: &str, is_strict: bool) -> io::Result<()> {
-    let message =
-        format!("{problem}: correct the field's name, or pass it to ReadOptions::may_be_absent");
-    let error = with_path(&file.path, &invalid_data(message));
-    if is_strict {
-        return Err(error);
-    }
-    warn_once(error.to_string());
-    Ok(())
+fn missing_column(file: &InputFile, column: &str) -> io::Error {
+    let message = format!(
+        "no column {column}: correct the field's name, or pass it to ReadOptions::may_be_absent"
+    );
+    with_path(&file.path, &invalid_data(message))
 }

@@ -26,7 +26,7 @@ use crate::files::bad_rows::Place;
 use crate::files::buffered;
 use crate::files::cell::RowError;
 use crate::files::file_system::{Location, invalid_data, map_concurrently};
-use crate::files::kept_files::{check_kept_files, warn_of_other_columns};
+use crate::files::kept_files::{check_columns, check_kept_files};
 use crate::files::listing::InputFile;
 use crate::files::row_type::{FieldInfo, RowType};
 use crate::files::rows::{FileSplit, ReadOptions, RowSink};
@@ -313,7 +313,7 @@ fn check_headers<T: Data>(
     if !format.header {
         return options.check_no_columns();
     }
-    let mut contract = options.contract::<T>()?;
+    let contract = options.contract::<T>()?;
     if contract.is_empty() {
         return Ok(());
     }
@@ -359,8 +359,7 @@ fn check_kept_header<T: Data>(
             let name = |cell| field_of(cell).map_or(cell, |index| fields[index].names[0]);
             let old = cells.iter().map(String::as_str).map(name);
             let new = fields.iter().map(|field| field.names[0]);
-            warn_of_other_columns(location, &old.collect(), &new.collect());
-            return Ok(());
+            return check_columns(location, file, &old.collect(), &new.collect());
         }
     };
     Err(problem.to_owned())
@@ -390,7 +389,7 @@ fn read_split<T: Data>(
     };
     if file.title_lines > 0 && split.range.start == 0 {
         let (path, lines) = (split.file.path.display(), file.title_lines);
-        eprintln!("rdd: {path}: skipping {lines} line(s) above the header");
+        log::warn!("{path}: skipping {lines} line(s) above the header");
     }
     if format.header && row_type.is_positional() {
         file.check_column_order(split.listing, format, row_type)?;

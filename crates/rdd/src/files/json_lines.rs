@@ -16,7 +16,7 @@ use crate::files::bad_rows::Place;
 use crate::files::buffered;
 use crate::files::contract::Contract;
 use crate::files::file_system::{Location, map_concurrently};
-use crate::files::kept_files::{check_kept_files, warn_of_other_columns};
+use crate::files::kept_files::{check_columns, check_kept_files};
 use crate::files::listing::InputFile;
 use crate::files::partition_columns::deserialize_row;
 use crate::files::row_type::{FieldInfo, RowType};
@@ -61,7 +61,7 @@ impl Context {
             &location.into(),
             options,
             &|file| Some(leading_rows(file).into_iter().next().unwrap_or_default()),
-            &|files| check_keys(options.contract::<T>()?, files),
+            &|files| check_keys(&options.contract::<T>()?, files),
             read_split,
         )
     }
@@ -100,7 +100,7 @@ fn keys_at(text: &TextInput<'_>, offset: u64) -> Option<Vec<String>> {
     Some(row.into_keys().collect())
 }
 
-fn check_keys(mut contract: Contract, files: &[InputFile]) -> io::Result<()> {
+fn check_keys(contract: &Contract, files: &[InputFile]) -> io::Result<()> {
     if contract.is_empty() {
         return Ok(());
     }
@@ -118,9 +118,12 @@ fn check_keys(mut contract: Contract, files: &[InputFile]) -> io::Result<()> {
         contract.check_keys(file, &keys)?;
     }
     // A row may omit its nulls, so a key that only other files have is no error.
-    contract.relax();
-    for (file, own) in with_rows {
-        contract.check_keys(file, &Vec::from_iter(own.iter().cloned()))?;
+    let mut lacks = with_rows.filter_map(|(file, own)| {
+        let own = Vec::from_iter(own.iter().cloned());
+        contract.check_keys(file, &own).err()
+    });
+    if let Some(lack) = lacks.next() {
+        log::warn!("{lack}");
     }
     Ok(())
 }
@@ -210,8 +213,7 @@ impl<T: Data> Rdd<T> {
             let known = Vec::from_iter(fields.iter().flat_map(|field| &field.names));
             let mut dropped = BTreeSet::from_iter(rows.iter().flatten().map(String::as_str));
             dropped.retain(|key| !known.is_empty() && !known.contains(&key));
-            warn_of_other_columns(&location, &dropped, &BTreeSet::new());
-            Ok(())
+            check_columns(&location, file, &dropped, &BTreeSet::new())
         })?;
         self.save_parts(&location, ".jsonl", |rows, part, failed| {
             rows.write_lines(part, failed, |value, line| {

@@ -9,7 +9,6 @@ use crate::files::save::write_error;
 use crate::files::save_mode::SaveMode;
 use crate::plan::context::Context;
 use crate::plan::job::JobError;
-use crate::warning::warn_once;
 
 /// Calls `check` on the driver for each of the dataset's files, if the save may keep any. One file
 /// cannot stand for the others, because it may lack some of their columns.
@@ -45,25 +44,24 @@ pub(crate) fn check_kept_files(
     checked.map_err(|message| write_error(location, &message))
 }
 
-/// A table may gain or lose a column, but readers must then be told.
-pub(crate) fn warn_of_other_columns(
+/// Other readers take the columns of one file for those of all, and drop or invent values.
+pub(crate) fn check_columns(
     location: &Location,
+    file: &InputFile,
     old: &BTreeSet<&str>,
     new: &BTreeSet<&str>,
-) {
+) -> Result<(), String> {
+    // The commit compares the partition columns.
     let is_stored = |name: &&&str| {
-        !location
-            .saving
-            .partition_columns
-            .iter()
-            .any(|it| it == **name)
+        let is_old_partition = file.partition_columns.iter().any(|it| it.name == **name);
+        let mut new_partitions = location.saving.partition_columns.iter();
+        !is_old_partition && !new_partitions.any(|it| it == **name)
     };
     let others = Vec::from_iter(old.symmetric_difference(new).filter(is_stored));
-    if !others.is_empty() {
-        warn_once(format!(
-            "only some files of {} have the columns {others:?}: pass them to \
-             ReadOptions::may_be_absent when you read it",
-            location.path.display()
-        ));
+    if others.is_empty() {
+        return Ok(());
     }
+    Err(format!(
+        "the columns differ from the new rows' by {others:?}"
+    ))
 }

@@ -115,7 +115,7 @@ impl FileSystem for LocalFiles {
         // On NFS, a cancelled attempt's open file prevents the removal. The staging directory is
         // outside the dataset, so no reader is misled.
         if let Err(error) = self.abort_save(save, &[]) {
-            eprintln!("rdd: warning: temporary files are left ({error}): remove them");
+            log::warn!("temporary files are left ({error}): remove them");
         }
         Ok(())
     }

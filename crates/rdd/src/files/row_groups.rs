@@ -74,7 +74,7 @@ impl Context {
         let (files, condition) = self.files_and_condition(location, options, field_type)?;
         let schema = self.io_on_driver(|| {
             let (contract, shape) = contract(options)?;
-            DatasetSchema::resolve(&files, identify, &condition, contract, shape)
+            DatasetSchema::resolve(&files, identify, &condition, &contract, shape)
         })?;
         let listing = Listing::of(
             schema

@@ -56,8 +56,7 @@ impl ReadOptions {
     }
 
     /// States that files may lack these columns, whose fields are then `None`. Any other missing
-    /// column is an error for a derived row, and gives a warning for another type. In Parquet, a
-    /// path such as `address.zip` names a nested field.
+    /// column is an error. In Parquet, a path such as `address.zip` names a nested field.
     pub fn may_be_absent(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let columns = columns.into_iter().map(Into::into);
         self.optional_columns.extend(columns);

@@ -11,7 +11,6 @@ mod directories;
 mod projection;
 
 use std::fmt::Display;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufWriter, Write};
 
 use serde::Serialize;
@@ -350,7 +349,7 @@ pub(crate) fn write_error(location: &Location, error: &dyn Display) -> JobError 
     }
 }
 
-fn random_name() -> String {
-    // A forked process inherits the keys of `RandomState`.
-    format!("{:016x}", RandomState::new().hash_one(std::process::id()))
+pub(crate) fn random_name() -> String {
+    let number = getrandom::u64().expect("the operating system has random numbers");
+    format!("{number:016x}")
 }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::io;
 
+use checked_unpack::Compression;
 use chrono::{DateTime, FixedOffset};
 use serde::{Deserialize, Serialize};
 
@@ -158,7 +159,10 @@ fn normal_spelling(text: &str) -> Option<String> {
 fn layout(name: &str) -> (Vec<&str>, &str) {
     let (directory, file) = name.rsplit_once('/').unwrap_or(("", name));
     let columns = directory.split('/').filter_map(|part| part.split_once('='));
-    let uncompressed = file.trim_end_matches(".zst").trim_end_matches(".gz");
+    let uncompressed = match file.rsplit_once('.') {
+        Some((stem, _)) if Compression::of_name(file.as_ref()).is_some() => stem,
+        _ => file,
+    };
     let extension = uncompressed.rsplit_once('.').map_or("", |(_, end)| end);
     (columns.map(|(column, _)| column).collect(), extension)
 }

@@ -9,7 +9,8 @@ use parquet::errors::ParquetError;
 
 use crate::data::Data;
 use crate::files::file_system::Location;
-use crate::files::kept_files::{check_kept_files, warn_of_other_columns};
+use crate::files::kept_files::{check_columns, check_kept_files};
+use crate::files::listing::InputFile;
 use crate::files::parquet::builder::{Builder, OutputSchema, no_columns_error};
 use crate::files::parquet::chunks::io_error;
 use crate::files::parquet::format::ParquetFormat;
@@ -72,7 +73,7 @@ impl<T: Data> Rdd<T> {
             let Ok(old) = ParquetInput::for_arrow(file).and_then(|it| it.plain_schema()) else {
                 return Ok(());
             };
-            check_column_types(&location, &old, &schema.arrow())
+            check_column_types(&location, file, &old, &schema.arrow())
         })?;
         self.save_parts(&location, PARQUET_SUFFIX, move |rows, part, failed| {
             let failed = |error: ParquetError| failed(io_error(error));
@@ -158,14 +159,18 @@ impl<T: Data> Rdd<T> {
 }
 
 /// Other readers convert all files to the types of one, and may round a value without a word.
-fn check_column_types(location: &Location, old: &Schema, new: &Schema) -> Result<(), String> {
+fn check_column_types(
+    location: &Location,
+    file: &InputFile,
+    old: &Schema,
+    new: &Schema,
+) -> Result<(), String> {
     let new = ArrowSchemaConverter::new().convert(new);
     let new = new.and_then(|stored| parquet_to_arrow_schema(&stored, None));
     let new = new.map_err(|error| error.to_string())?;
     check_fields("", old.fields(), new.fields())?;
     let [old, new] = [old, &new].map(|it| it.fields().iter().map(|it| &it.name()[..]).collect());
-    warn_of_other_columns(location, &old, &new);
-    Ok(())
+    check_columns(location, file, &old, &new)
 }
 
 fn check_fields(prefix: &str, old: &Fields, new: &Fields) -> Result<(), String> {

@@ -32,8 +32,8 @@ impl Context {
     /// symbolic links are skipped too, with a note on standard error. A path that does not exist
     /// may be a pattern with `*`, `?`, `[a-z]`, `{a,b}` and `**`, such as `logs/**/*.gz`.
     ///
-    /// Files whose names end in `.gz` or `.zst` are decompressed (features `gzip` and `zstd`).
-    /// Compressed files, UTF-16 files and files with CR-only line endings cannot be split, so each
+    /// Files whose names end in `.gz`, `.xz` or `.zst` are decompressed (features `gzip`, `xz` and
+    /// `zstd`). Compressed files and UTF-16 files cannot be split, so each
     /// is read by a single task.
     ///
     /// An action fails if there is no file, or if one cannot be read, is a pipe or device, has a

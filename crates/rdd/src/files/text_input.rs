@@ -1,15 +1,15 @@
-//! Reads an input file as UTF-8 lines, regardless of its compression, encoding and line endings.
-
-mod transcoder;
+//! Reads an input file as UTF-8 lines, regardless of its compression and encoding.
 
 use std::cell::Cell;
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::ops::Range;
 
-use plain_lines::{Format, HEAD_BYTES};
+use checked_unpack::Compression;
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_rw::DecodingReader;
+use plain_lines::HEAD_BYTES;
 
-use self::transcoder::Transcoder;
 use crate::files::file_system::{ByteStream, invalid_data};
 use crate::files::listing::InputFile;
 use crate::storage::task::Halt;
@@ -23,12 +23,14 @@ const LONG_LINE_BYTES: usize = 4 << 20;
 /// is not valid UTF-8 is passed as `None`.
 pub(crate) type LineReader<'a> = &'a mut dyn FnMut(Option<&str>, u64) -> Result<(), Halt>;
 
-/// An open text file. Offsets are positions in the decoded text, plus the length of the byte-order
-/// mark. In a splittable file they equal file offsets.
+/// An open text file. Offsets are positions in the decoded text with its byte-order mark. In a
+/// splittable file they equal file offsets.
 pub(crate) struct TextInput<'a> {
     pub(crate) file: &'a InputFile,
-    format: Format,
-    /// The first bytes of the file. They are cached so that a small file needs only one request.
+    encoding: &'static Encoding,
+    /// The offset of the first line.
+    start: usize,
+    /// The first bytes of the text. They are cached so that a small file needs only one request.
     head: Vec<u8>,
     /// Where [`Self::line_number`] has stopped, so that many bad rows need only one pass.
     line_counter: Cell<Option<LineCounter>>,
@@ -43,39 +45,38 @@ struct LineCounter {
 impl<'a> TextInput<'a> {
     /// Opens the file and detects its encoding. Fails if the file is not text.
     pub(crate) fn open(file: &'a InputFile) -> io::Result<Self> {
-        let mut head = Vec::with_capacity(HEAD_BYTES);
-        decompressed(file, 0)?
-            .take(HEAD_BYTES as u64)
-            .read_to_end(&mut head)?;
+        let mut head = read_head(decoded(file, UTF_8, 0)?)?;
+        let encoding = Encoding::for_bom(&head).map_or(UTF_8, |(encoding, _)| encoding);
+        if encoding != UTF_8 {
+            head = read_head(decoded(file, encoding, 0)?)?;
+        }
         if head.starts_with(b"PAR1\x15") {
             return Err(invalid_data(
                 "the file is Parquet, not text: use read_parquet",
             ));
         }
-        let format = Format::of(&head).map_err(invalid_data)?;
+        let start = plain_lines::opening(&head).map_err(invalid_data)?;
         Ok(Self {
             file,
-            format,
+            encoding,
+            start,
             head,
             line_counter: Cell::new(None),
         })
     }
 
-    pub(crate) fn is_transcoded(&self) -> bool {
-        !self.format.is_plain()
-    }
-
     /// Returns the offset of the first line.
     pub(crate) fn start(&self) -> u64 {
-        self.format.begin() as u64
+        self.start as u64
     }
 
     /// Converts a split's byte range to the range of text to read, where `u64::MAX` means the end
     /// of the file. An unsplittable file belongs entirely to the split that contains its first
     /// byte.
     pub(crate) fn text_range(&self, range: &Range<u64>) -> Option<Range<u64>> {
+        let can_seek = self.encoding == UTF_8 && Compression::of_name(&self.file.path).is_none();
         match self.file.version.length {
-            Some(length) if !self.is_transcoded() && !is_compressed(self.file) => Some(
+            Some(length) if can_seek => Some(
                 range.start..if range.end < length {
                     range.end
                 } else {
@@ -86,18 +87,10 @@ impl<'a> TextInput<'a> {
         }
     }
 
-    pub(crate) fn read_from(&self, offset: u64) -> io::Result<ByteStream> {
-        if !self.is_transcoded() {
-            return self.raw_stream_from(offset);
-        }
-        let text = Transcoder::new(&self.head, self.raw_stream_from(self.start())?);
-        skip_bytes(Box::new(text), offset - self.start())
-    }
-
     /// Returns about [`HEAD_BYTES`] of text from `offset`, and whether the file ends with them.
     pub(crate) fn peek(&self, offset: u64) -> io::Result<(Vec<u8>, bool)> {
-        if offset == self.start() && !self.is_transcoded() {
-            let text = self.head[self.format.begin()..].to_vec();
+        if offset == self.start() {
+            let text = self.head[self.start..].to_vec();
             return Ok((text, self.head.len() < HEAD_BYTES));
         }
         let (mut input, mut text) = (self.read_from(offset)?.take(HEAD_BYTES as u64), Vec::new());
@@ -105,13 +98,13 @@ impl<'a> TextInput<'a> {
         Ok((text, input.limit() > 0))
     }
 
-    fn raw_stream_from(&self, offset: u64) -> io::Result<ByteStream> {
+    pub(crate) fn read_from(&self, offset: u64) -> io::Result<ByteStream> {
         let mut head = Cursor::new(self.head.clone());
         head.set_position(offset);
         if self.head.len() < HEAD_BYTES {
             return Ok(Box::new(head));
         }
-        let rest = decompressed(self.file, offset.max(HEAD_BYTES as u64))?;
+        let rest = decoded(self.file, self.encoding, offset.max(HEAD_BYTES as u64))?;
         Ok(Box::new(head.chain(rest)))
     }
 
@@ -157,7 +150,8 @@ impl<'a> TextInput<'a> {
                     .read_exact(&mut line[LONG_LINE_BYTES..])
                     .map_err(failed)?;
             }
-            f(plain_lines::line(&line, offset).ok(), offset)?;
+            f(plain_lines::line(&line, offset).ok(), offset)
+                .map_err(|halt| verify_if_stopped(self.file, halt))?;
             offset += line.len() as u64;
         }
         Ok(())
@@ -215,31 +209,40 @@ impl<'a> TextInput<'a> {
 pub(crate) const NOT_UTF8_ERROR: &str =
     "the text is not UTF-8: convert the file, as by `iconv -f WINDOWS-1252 -t UTF-8`";
 
-/// As in Spark, the name of a file says whether it is compressed, and not its content.
-fn has_extension(file: &InputFile, extension: &str) -> bool {
-    let own = file.path.extension();
-    own.is_some_and(|own| own.eq_ignore_ascii_case(extension))
-}
-
-fn is_compressed(file: &InputFile) -> bool {
-    (cfg!(feature = "gzip") && has_extension(file, "gz"))
-        || (cfg!(feature = "zstd") && has_extension(file, "zst"))
-}
-
-fn decompressed(file: &InputFile, offset: u64) -> io::Result<ByteStream> {
-    #[cfg(feature = "gzip")]
-    if has_extension(file, "gz") {
-        let text = flate2::read::MultiGzDecoder::new(file.open(0)?);
-        return skip_bytes(Box::new(text), offset);
+/// A checksum is at the end of a compressed file. So if a job stops early, as `take` does, the
+/// whole file is read before its rows count.
+pub(crate) fn verify_if_stopped(file: &InputFile, halt: Halt) -> Halt {
+    if !matches!(halt, Halt::LimitReached) || Compression::of_name(&file.path).is_none() {
+        return halt;
     }
-    #[cfg(feature = "zstd")]
-    if has_extension(file, "zst") {
-        return skip_bytes(Box::new(zstd::Decoder::new(file.open(0)?)?), offset);
+    match decoded(file, UTF_8, u64::MAX) {
+        Ok(_) => halt,
+        Err(error) => file.error(error).into(),
     }
-    file.open(offset)
 }
 
-fn skip_bytes(mut stream: ByteStream, bytes: u64) -> io::Result<ByteStream> {
-    io::copy(&mut stream.by_ref().take(bytes), &mut io::sink())?;
+fn read_head(text: ByteStream) -> io::Result<Vec<u8>> {
+    let mut head = Vec::with_capacity(HEAD_BYTES);
+    text.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
+/// Returns the text from `offset`. UTF-8 is not validated here, so that one bad row can be skipped.
+fn decoded(file: &InputFile, encoding: &'static Encoding, offset: u64) -> io::Result<ByteStream> {
+    // As in Spark, the name of a file says whether it is compressed, and not its content.
+    let compression = Compression::of_name(&file.path);
+    if compression.is_none() && encoding == UTF_8 {
+        return file.open(offset);
+    }
+    let buffered = |stream| BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+    let mut stream = file.open(0)?;
+    if let Some(compression) = compression {
+        stream = Box::new(compression.reader(buffered(stream))?);
+    }
+    if encoding != UTF_8 {
+        let decoder = encoding.new_decoder_without_bom_handling();
+        stream = Box::new(DecodingReader::new(buffered(stream), decoder));
+    }
+    io::copy(&mut stream.by_ref().take(offset), &mut io::sink())?;
     Ok(stream)
 }

@@ -104,9 +104,7 @@ impl ClosureChecks {
         let is_enabled = log.is_some()
             && std::env::var_os(CHECK_VARIABLE).is_none_or(|value| {
                 if value != "0" && value != "1" {
-                    eprintln!(
-                        "rdd: warning: {CHECK_VARIABLE} must be 0 or 1; closures are checked"
-                    );
+                    log::warn!("{CHECK_VARIABLE} must be 0 or 1; closures are checked");
                 }
                 value != "0"
             });
@@ -243,8 +241,8 @@ impl ClosureChecks {
         let mut warned = self.warned.lock();
         if !warned.iter().any(|other| other == location) {
             warned.push(location.to_owned());
-            eprintln!(
-                "rdd: warning: cannot compare the closure at {location} between driver and \
+            log::warn!(
+                "cannot compare the closure at {location} between driver and \
                  workers, since {cause}: send its captured values with Rdd::with"
             );
         }

@@ -248,24 +248,19 @@ fn an_append_that_would_not_fit_is_refused() {
 
 #[cfg(feature = "parquet")]
 #[test]
-fn append_compares_a_column_that_only_some_files_have() {
-    const TOWNS: [&str; 3] = ["a", "b", "c"];
-    for town_with_day in TOWNS {
-        let directory = tempdir().unwrap();
-        let location = Location::from(directory.path().join("sales"));
-        let location = location.partition_by(["town"]).append();
-        for town in TOWNS {
-            let saved = if town == town_with_day {
-                daily(town, 1, 1).save_as_parquet_rows(location.clone())
-            } else {
-                rows(&[(town, 1)]).save_as_parquet_rows(location.clone())
-            };
-            saved.unwrap();
-        }
-        let day_as_float = rdd::ParquetFormat::default().column("day", rdd::ColumnType::Float64);
-        let appended = daily("d", 1, 1).save_as_parquet_rows_with(location, &day_as_float);
-        assert_fails(appended, "and not Float64");
-    }
+fn append_with_more_or_fewer_columns_is_refused() {
+    let directory = tempdir().unwrap();
+    let table = |name| Location::from(directory.path().join(name)).append();
+    let narrow = rows(&[("a", 1)]);
+    let wide = daily("a", 1, 1);
+    narrow.save_as_parquet_rows(table("narrow")).unwrap();
+    assert_fails(wide.save_as_parquet_rows(table("narrow")), r#"by ["day"]"#);
+    wide.save_as_parquet_rows(table("wide")).unwrap();
+    assert_fails(narrow.save_as_parquet_rows(table("wide")), r#"by ["day"]"#);
+    wide.save_as_csv(table("csv")).unwrap();
+    assert_fails(narrow.save_as_csv(table("csv")), r#"by ["day"]"#);
+    wide.save_as_json_lines(table("json")).unwrap();
+    assert_fails(narrow.save_as_json_lines(table("json")), r#"by ["day"]"#);
 }
 
 #[test]

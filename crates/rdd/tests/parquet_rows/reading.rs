@@ -195,7 +195,10 @@ fn attributes_of_serde_apply() {
         ("day", array(Date32Array::from(vec![31; 2]))),
         ("b", integer(1)),
     ])];
-    assert_eq!(read_files(&files), Ok(vec![Plain { a: 1, c: 0 }; 2]));
+    assert_fails(read_files::<Plain>(&files), "no column c");
+    let options = rdd::ReadOptions::default().may_be_absent(["c"]);
+    let plain = super::read_with(numbered_files(&files).path(), &options);
+    assert_eq!(plain, Ok(vec![Plain { a: 1, c: 0 }; 2]));
     assert_eq!(read_files(&files), Ok(flat(31)));
     assert_eq!(
         read_files(&files),

@@ -216,7 +216,8 @@ fn released_row_types_keep_their_arrow_types() {
         vec![1u8],
         Seconds::default(),
     )];
-    let saved = arrays(&save(&rows, &[]).unwrap());
+    assert_fails(save(&rows, &[]), "without its finer digits");
+    let saved = arrays(&save(&rows, &[("4", ColumnType::Int64)]).unwrap());
     assert_eq!(
         Vec::from_iter(saved.iter().map(|array| array.data_type().to_string())),
         [

@@ -1,12 +1,14 @@
 //! Text is the same date or decimal in CSV, JSON and Parquet, or is refused in all of them.
 
+use std::any::type_name;
+
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Utc};
 use rdd::arrow_array::StringArray;
-use rdd::{Context, Data};
+use rdd::{Context, CsvFormat, Data, ReadOptions};
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 
-use super::{Flattened, array, encode, parse, read_files};
+use super::{Flattened, array, encode, parse};
 use crate::datasets::{assert_fails, numbered_files};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -24,13 +26,18 @@ fn read<T: Data>(column: &str, text: &str) -> [Result<Vec<T>, String>; 3] {
     let context = Context::local(1).unwrap();
     let csv = numbered_files(&[format!("{column}\n{text}")]);
     let json = numbered_files(&[format!("{{{column:?}: {text:?}}}")]);
-    let [csv, json] = [context.read_csv(&csv), context.read_json_lines(&json)]
-        .map(|rows| rows.unwrap().collect().map_err(|error| error.to_string()));
+    let parquet = numbered_files(&[encode([(column, array(StringArray::from(vec![text])))])]);
+    // The fields of `Flattened` are hidden, so they cannot be named.
+    let mut options = ReadOptions::default();
+    if type_name::<T>() == type_name::<Row>() {
+        options = options.may_be_absent(["date", "time", "local", "instant", "decimal", "text"]);
+    }
     [
-        csv,
-        json,
-        read_files(&[encode([(column, array(StringArray::from(vec![text])))])]),
+        context.read_csv_with(&csv, &CsvFormat::default(), &options),
+        context.read_json_lines_with(&json, &options),
+        context.read_parquet_with(&parquet, &options),
     ]
+    .map(|rows| rows.unwrap().collect().map_err(|error| error.to_string()))
 }
 
 #[test]

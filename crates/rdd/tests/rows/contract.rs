@@ -124,7 +124,7 @@ fn nested_fields_need_columns_and_conditions_are_exact() {
 }
 
 #[test]
-fn a_serde_type_gets_one_warning_for_each_missing_column() {
+fn a_serde_type_needs_its_columns_too() {
     #[derive(Clone, Serialize, Deserialize)]
     struct Plain {
         #[serde(alias = "number")]
@@ -135,19 +135,14 @@ fn a_serde_type_gets_one_warning_for_each_missing_column() {
         flag: bool,
     }
 
-    if let Some(warnings) = warnings_of_child() {
-        assert_eq!(warnings.lines().count(), 2, "{warnings}");
-        assert!(warnings.contains("no column flag"), "{warnings}");
-        return assert!(warnings.contains("no column discuont"), "{warnings}");
-    }
-    let options = ReadOptions::default().may_be_absent(["note"]);
-    let files = ["id,discount\n1,5\n", "number,discount\n2,5\n"];
-    assert_eq!(
-        read_csv::<Plain>(&files, &CsvFormat::default(), &options)
-            .unwrap()
-            .len(),
-        2
-    );
+    let read = |absent: &[&str]| {
+        let options = ReadOptions::default().may_be_absent(absent.iter().copied());
+        let files = ["id,discount\n1,5\n", "number,discount\n2,5\n"];
+        read_csv::<Plain>(&files, &CsvFormat::default(), &options).map(|rows| rows.len())
+    };
+    assert_fails(read(&["note", "flag"]), "no column discuont");
+    assert_fails(read(&["note", "discuont"]), "no column flag");
+    assert_eq!(read(&["note", "flag", "discuont"]).unwrap(), 2);
 }
 
 #[test]
@@ -258,13 +253,14 @@ fn formats_and_conditions_apply_to_the_aliases_of_a_field() {
         }
         let context = with_budget(1 << 30);
         let directory = tempfile::tempdir().unwrap();
-        let location = rdd::Location::from(directory.path()).append();
         let old = context.parallelize([Zahlung { betrag: 5 }], 1);
-        old.save_as_parquet_rows(location.clone()).unwrap();
+        old.save_as_parquet_rows(directory.path().join("old"))
+            .unwrap();
         let new = context.parallelize(payments, 1);
-        new.save_as_parquet_rows(location).unwrap();
+        new.save_as_parquet_rows(directory.path().join("new"))
+            .unwrap();
         let options = ReadOptions::default().filter(Condition::lt("amount", 2000));
-        let small = context.read_parquet_with::<Payment>(directory.path(), &options);
+        let small = context.read_parquet_with::<Payment>(directory.path().join("*"), &options);
         assert_eq!(small.unwrap().count(), Ok(2));
     }
 }

@@ -44,7 +44,7 @@ fn check(path: &Path) -> Result<bool> {
     let name = || path.display().to_string();
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {}", name()))?;
     let text = plain_lines::decode(&bytes).with_context(name)?;
-    let code = rbpf::assembler::assemble(&text).map_err(anyhow::Error::msg);
+    let code = rbpf::assembler::assemble(text).map_err(anyhow::Error::msg);
     let code = code.with_context(name)?;
     let checked = Filter::check(&code);
     match &checked {

@@ -141,7 +141,7 @@ fn show(
 fn read(file: &Path) -> Result<String> {
     let bytes = std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
     let text = plain_lines::decode(&bytes).with_context(|| file.display().to_string())?;
-    Ok(text.into_owned())
+    Ok(text.to_owned())
 }
 
 /// The result of a walk.

@@ -120,11 +120,12 @@ fn description_file_is_decoded_or_rejected() {
     for saved in [
         text.into(),
         format!("\u{feff}{}", text.replace('\n', "\r\n")).into_bytes(),
-        utf16(text),
     ] {
         std::fs::write(path, saved).unwrap();
         ends_with(1, PROGRAM, &[path]);
     }
+    std::fs::write(path, utf16(text)).unwrap();
+    ends_with(2, PROGRAM, &[path]);
     std::fs::write(path, "stage legacy no-number\n").unwrap();
     ends_with(2, PROGRAM, &[path]);
     ends_with(2, PROGRAM, &["no-such-file"]);

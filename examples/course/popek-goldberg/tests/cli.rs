@@ -32,7 +32,7 @@ fn raw_mode_rejects_text_and_compressed_files() {
     assert_eq!(code, Some(0), "{counted}");
     assert!(counted.contains("2 places need more"), "{counted}");
     for (bytes, cause) in [
-        (&b"\x1f\x8b\x08\0packed\xff"[..], "gunzip"),
+        (&b"\x1f\x8b\x08\0packed\xff"[..], "gzip -d"),
         (b"\x7fELF\x02", "leave out --flat"),
         (b"9d 0f 01 00 c3\r\n", "xxd -r -p"),
         (b"", "is empty"),

@@ -36,7 +36,7 @@ impl<'a> Linux<'a> {
             image.bytes[XLOADFLAGS] |= XLF_KERNEL_64;
             Entry::Bits32(payload(&image))
         } else {
-            image = image.unpacked().unwrap_or(image);
+            image = image.unpacked()?.unwrap_or(image);
             Entry::Bits64
         };
         Ok(Self {

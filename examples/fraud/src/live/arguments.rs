@@ -84,6 +84,10 @@ pub(crate) struct Lines {
     /// rotated files and then with the current log.
     #[arg(long, conflicts_with = "listen")]
     pub(crate) follow: bool,
+    /// The names of the rotated files, with `*` for a date or a growing number, such as
+    /// `access.log-*`. Without this, `access.log.1` is the newest.
+    #[arg(long, value_name = "PATTERN", conflicts_with_all = ["listen", "kafka"])]
+    pub(crate) rotated: Option<String>,
     /// Stop waiting for a Kafka partition that has had no message for this many seconds. Its later
     /// messages may be ignored.
     #[arg(long, value_name = "SECONDS", default_value_t = 30, conflicts_with_all = ["file", "listen"])]
@@ -110,7 +114,7 @@ pub(crate) struct Lines {
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct From {
-    /// Read this file, or standard input if it is `-`. The input may be compressed with gzip, xz or
+    /// Read this file, or standard input if it is `-`. A file may be compressed with gzip, xz or
     /// zstd.
     pub(crate) file: Option<PathBuf>,
     /// Read lines from clients that connect to this address, for example `nc`.

@@ -7,11 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
+use checked_unpack::Compression;
+use dataflow::lines::Rotation;
 use dataflow::{
     Lines as FileLines, PipedLines, Program, Record, Source, Stream, TcpLines, Time, Timing,
 };
 use parking_lot::Mutex;
-use plain_lines::Unpacked;
 use tempfile::TempDir;
 
 use super::arguments::Lines;
@@ -85,7 +86,7 @@ fn open_tcp_lines(listener: &TcpListener, log: &Path) -> io::Result<TcpLines> {
 fn open_path(path: &Path, follow: bool) -> Result<Origin> {
     let pipe = |from| Origin::Pipe(Arc::new(Mutex::new(Some(from))));
     if path == Path::new("-") {
-        return Ok(pipe(Box::new(Unpacked::new(io::stdin()))));
+        return Ok(pipe(Box::new(io::stdin())));
     }
     let there = fs::metadata(path).with_context(|| path.display().to_string())?;
     ensure!(
@@ -95,19 +96,29 @@ fn open_path(path: &Path, follow: bool) -> Result<Origin> {
     );
     let mut file = File::open(path).with_context(|| path.display().to_string())?;
     if !there.is_file() {
-        return Ok(pipe(Box::new(Unpacked::new(file))));
+        return Ok(pipe(Box::new(file)));
     }
     let mut head = Vec::new();
-    file.by_ref().take(4).read_to_end(&mut head)?;
-    let is_packed = [&b"\x1f\x8b"[..], b"\x28\xb5\x2f\xfd", b"\xfd7zX"];
-    if !is_packed.iter().any(|begin| head.starts_with(begin)) {
+    file.by_ref().take(6).read_to_end(&mut head)?;
+    let Some(compression) = Compression::of_contents(&head) else {
         return Ok(Origin::File(path.into()));
-    }
+    };
     if !follow {
-        return Ok(pipe(Box::new(Unpacked::new(File::open(path)?))));
+        let text = compression.verified_reader(File::open(path)?);
+        let text = text.with_context(|| path.display().to_string())?;
+        return Ok(pipe(Box::new(text)));
     }
-    FileLines::follow_since(path).with_context(|| path.display().to_string())?;
+    ensure!(
+        log_of(path).is_file(),
+        "{} has no log beside it, as access.log.2.gz has access.log: follow the log itself",
+        path.display()
+    );
     Ok(Origin::Old(path.into()))
+}
+
+/// Returns `access.log` for `access.log.2.gz`.
+fn log_of(old: &Path) -> PathBuf {
+    old.with_extension("").with_extension("")
 }
 
 /// Checks timestamps for plausibility against the host's clock.
@@ -179,7 +190,7 @@ impl Input {
                 let from = from.clone();
                 program.source("lines", 1, 256, move |_| {
                     let from = from.lock().take();
-                    PipedLines::new(from.unwrap_or_else(|| Box::new(io::empty())))
+                    PipedLines::new(from.unwrap_or_else(|| Box::new(io::empty()))).lossy()
                 })
             }
             Origin::File(path) => {
@@ -189,8 +200,7 @@ impl Input {
             Origin::Old(path) => {
                 let (path, lines) = (path.clone(), self.lines.clone());
                 program.source("lines", 1, 256, move |_| {
-                    let log = FileLines::follow_since(&path);
-                    apply_options(log.expect("this was possible a moment ago"), &lines)
+                    open_file_lines(&log_of(&path), &lines).starting_at(&path)
                 })
             }
         };
@@ -256,13 +266,12 @@ fn open_file_lines(path: &Path, lines: &Lines) -> FileLines {
     } else {
         FileLines::of(path)
     };
-    apply_options(file, lines)
-}
-
-fn apply_options(file: FileLines, lines: &Lines) -> FileLines {
-    let file = file.lossy().on_warning(|note| eprintln!("live: {note}"));
+    let mut file = file.lossy();
+    if let Some(pattern) = &lines.rotated {
+        file = file.rotated_as(Rotation::CountsUp(pattern.clone()));
+    }
     if lines.restart_when_cut {
-        file.restart_on_truncation()
+        file.restart_on_truncation().skip_missing_files()
     } else {
         file
     }

@@ -15,7 +15,7 @@ use super::output_end::{End, WriteStarts};
 use super::probe::Probe;
 use super::producer::TransactionalProducer;
 use super::retry::{ask, io_error, persist};
-use super::{BROKER_TIMEOUT, KafkaMessage, next_message, set_default, set_default_group_id};
+use super::{BROKER_TIMEOUT, KafkaMessage, configure_consumer, next_message, set_default};
 use crate::{CommitPoint, Output};
 
 /// An output that sends each line from a sink to a Kafka partition as one message. Consumers that
@@ -166,7 +166,7 @@ impl KafkaOutput {
     /// follow it. `None` if the broker has deleted all messages.
     fn committed_end(&self) -> KafkaResult<Option<End>> {
         let mut config = self.destination.config.clone();
-        set_default_group_id(&mut config);
+        configure_consumer(&mut config);
         config.set("enable.auto.commit", "false");
         config.set("enable.partition.eof", "true");
         config.set("isolation.level", "read_committed");

@@ -19,9 +19,8 @@ use super::lag::{Lag, Lags};
 use super::probe::Probe;
 use super::retry::{ask, io_error, is_caused_by_outage, is_temporary};
 use super::{
-    BROKER_TIMEOUT, message_max_bytes, number, set_default, set_default_group_id, warn_if_unused,
+    BROKER_TIMEOUT, configure_consumer, message_max_bytes, number, set_default, warn_if_unused,
 };
-use crate::error::warn;
 use crate::{Poll, TaskError};
 
 #[derive(Clone)]
@@ -86,7 +85,7 @@ impl Settings {
         for (name, value) in REQUIRED_CONFIG {
             config.set(*name, *value);
         }
-        set_default_group_id(&mut config);
+        configure_consumer(&mut config);
         // librdkafka applies its limits to each queue, and checks them before a fetch. So half of a
         // partition's share is for its queue, and half for the fetch.
         let budget = number(&config, QUEUE_KIB)
@@ -232,10 +231,10 @@ impl TopicReader {
                 return (partition, readable_end);
             }
             if readable_end < end {
-                warn(&format!(
+                log::warn!(
                     "partition {partition} of topic {topic} has an open transaction at offset \
                      {readable_end}. The read ends after its producer has committed or aborted it"
-                ));
+                );
             }
             (partition, end)
         };

@@ -14,7 +14,6 @@ use super::cursor::{self, CURSOR_FORMAT, Position, Progress};
 use super::identity::histories_before;
 use super::reader::{ReadLimit, Settings, TopicReader};
 use super::retry::ask;
-use crate::error::warn;
 use crate::{Poll, Source, SplitSource, TaskError, Time};
 
 /// A source that reads a Kafka topic, in order within each partition. Add it to a job with
@@ -128,11 +127,11 @@ fn first_offsets(reader: &mut TopicReader, start: KafkaStart) -> KafkaResult<BTr
         let offset = Offset::Offset(time.try_into().unwrap_or(i64::MAX));
         let found = probe.offsets_at(partitions.into_iter(), offset, BROKER_TIMEOUT)?;
         if found.len() < offsets.len() {
-            warn(&format!(
+            log::warn!(
                 "some partitions of topic {} have no message with a timestamp of at least {time} \
                  yet, and are read from their ends. Filter the messages if older ones may follow",
                 reader.settings.topic
-            ));
+            );
         }
         offsets.extend(found);
     }

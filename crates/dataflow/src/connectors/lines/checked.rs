@@ -1,17 +1,23 @@
 //! A file reader that detects concurrent truncation and rewriting.
 
 use std::fs::{File, Metadata};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, Cursor, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use checked_unpack::{Compression, Unpacked};
+use parking_lot::Mutex;
 use plain_lines::HEAD_BYTES;
+
+use super::rotated::is_unsupported;
 
 /// Reads a file, and stops if the bytes just before the read position change.
 #[derive(Debug)]
 pub(super) struct CheckedReader {
     path: PathBuf,
-    backing: Backing,
+    file: File,
+    /// The contents of the file, if it is compressed.
+    unpacked: Option<UnpackedFile>,
     position: u64,
     /// The bytes that immediately precede `position`.
     before: Vec<u8>,
@@ -19,11 +25,10 @@ pub(super) struct CheckedReader {
 }
 
 #[derive(Debug)]
-enum Backing {
-    File(File),
-    /// The decompressed bytes, and the metadata of the compressed file.
-    #[cfg(feature = "unpack")]
-    Compressed(Box<super::compressed::Compressed>, Metadata),
+struct UnpackedFile {
+    head: Vec<u8>,
+    /// The unread data. The mutex exists only to make sources `Sync`.
+    rest: Mutex<io::Chain<Cursor<Vec<u8>>, Unpacked<'static>>>,
 }
 
 impl CheckedReader {
@@ -37,42 +42,58 @@ impl CheckedReader {
         let same = read == before.len() && before.ends_with(fingerprint(tail));
         Ok(same.then(|| Self {
             path: path.into(),
-            backing: Backing::File(file),
+            file,
+            unpacked: None,
             position,
             before,
             changed: false,
         }))
     }
 
-    /// Like [`open`](Self::open), for a compressed file. Positions count decompressed bytes.
-    #[cfg(feature = "unpack")]
-    pub(super) fn open_compressed(
+    /// Like [`open`](Self::open), for a file that may be compressed. Positions count decompressed
+    /// bytes. The checksums are verified first, because a line may be published soon after it is
+    /// read.
+    pub(super) fn open_rotated(
         path: &Path,
         position: u64,
         tail: &[u8],
     ) -> io::Result<Option<Self>> {
+        let opened = match Compression::of_name(path) {
+            Some(compression) => Self::open_compressed(path, compression, position, tail),
+            None if is_unsupported(path) => Err(io::Error::other("it is compressed: unpack it")),
+            None => Self::open(path, position, tail),
+        };
+        opened.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+    }
+
+    fn open_compressed(
+        path: &Path,
+        compression: Compression,
+        position: u64,
+        tail: &[u8],
+    ) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
-        let metadata = file.metadata()?;
-        let length = fingerprint_length(position);
-        let (compressed, before) = super::compressed::Compressed::open(file, position, length)?;
-        let same = before.len() == length && before.ends_with(fingerprint(tail));
+        let mut contents = compression.verified_reader(file.try_clone()?)?;
+        let mut head = Vec::new();
+        contents
+            .by_ref()
+            .take(HEAD_BYTES as u64)
+            .read_to_end(&mut head)?;
+        let mut rest = Cursor::new(head.clone()).chain(contents);
+        let length = fingerprint_length(position) as u64;
+        io::copy(&mut rest.by_ref().take(position - length), &mut io::sink())?;
+        let mut before = Vec::new();
+        rest.by_ref().take(length).read_to_end(&mut before)?;
+        let same = before.len() as u64 == length && before.ends_with(fingerprint(tail));
+        let rest = Mutex::new(rest);
         Ok(same.then(|| Self {
             path: path.into(),
-            backing: Backing::Compressed(Box::new(compressed), metadata),
+            file,
+            unpacked: Some(UnpackedFile { head, rest }),
             position,
             before,
             changed: false,
         }))
-    }
-
-    /// Without the feature `unpack` no compressed file can be opened.
-    #[cfg(not(feature = "unpack"))]
-    pub(super) fn open_compressed(
-        _path: &Path,
-        _position: u64,
-        _seen: &[u8],
-    ) -> io::Result<Option<Self>> {
-        Ok(None)
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -90,32 +111,27 @@ impl CheckedReader {
 
     /// Returns the present metadata of the file.
     pub(super) fn metadata(&self) -> io::Result<Metadata> {
-        match &self.backing {
-            Backing::File(file) => file.metadata(),
-            #[cfg(feature = "unpack")]
-            Backing::Compressed(_, metadata) => Ok(metadata.clone()),
-        }
+        self.file.metadata()
     }
 
     /// Returns the first bytes of the text.
     pub(super) fn head(&self) -> io::Result<Vec<u8>> {
-        match &self.backing {
-            Backing::File(file) => {
-                let mut head = vec![0; HEAD_BYTES];
-                let read = read_at(file, &mut head, 0)?;
-                head.truncate(read);
-                Ok(head)
-            }
-            #[cfg(feature = "unpack")]
-            Backing::Compressed(compressed, _) => Ok(compressed.head().to_vec()),
+        if let Some(unpacked) = &self.unpacked {
+            return Ok(unpacked.head.clone());
         }
+        let mut head = vec![0; HEAD_BYTES];
+        let read = read_at(&self.file, &mut head, 0)?;
+        head.truncate(read);
+        Ok(head)
     }
 }
 
 impl Read for CheckedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = match &mut self.backing {
-            Backing::File(file) => {
+        let read = match &mut self.unpacked {
+            Some(unpacked) => unpacked.rest.get_mut().read(buffer)?,
+            None => {
+                let file = &self.file;
                 let read = file.read_at(buffer, self.position)?;
                 // Verify the preceding bytes after reading, so that a rewrite before the read
                 // cannot be missed. The next read detects any later rewrite.
@@ -128,8 +144,6 @@ impl Read for CheckedReader {
                 }
                 read
             }
-            #[cfg(feature = "unpack")]
-            Backing::Compressed(compressed, _) => compressed.read(buffer)?,
         };
         append_to_tail(&mut self.before, &buffer[..read]);
         let more = self.before.len().saturating_sub(FINGERPRINT_BYTES);

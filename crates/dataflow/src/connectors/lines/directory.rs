@@ -14,7 +14,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use chandy_lamport::state::stable_hash;
 
 use super::Lines;
-use crate::error::warn_once;
 use crate::input::fingerprint::END_BYTES;
 use crate::{Fingerprint, SplitSource, TaskError, Time};
 
@@ -26,8 +25,8 @@ use crate::{Fingerprint, SplitSource, TaskError, Time};
 /// A file is known by its contents, together with either its name or its inode. So it is read once
 /// if it is renamed, linked or touched, or if the directory is copied. A file that grows is
 /// continued, and another file under a used name is new. The job fails if a file is overwritten in
-/// place, or if a file of an earlier run seems to be only partly copied. Only the length and the
-/// first and last 4 KiB are compared.
+/// place, or if a new file seems to be a whole or partial copy of a known one. Only the length and
+/// the first and last 4 KiB are compared.
 ///
 /// A file holds back the watermark only until it is read to its end, so lines that are appended
 /// later count as a new file. The job warns if they are late.
@@ -66,6 +65,7 @@ pub struct DirectoryLines {
     allows_empty: bool,
     is_lossy: bool,
     skips_vanished: bool,
+    allows_repeats: bool,
     filter: Option<Arc<NameFilter>>,
     on_finished: Option<Arc<FileCallback>>,
     /// The last fingerprint of each whole file, so that a listing reads only changed files.
@@ -98,6 +98,7 @@ impl DirectoryLines {
             allows_empty: false,
             is_lossy: false,
             skips_vanished: false,
+            allows_repeats: false,
             filter: None,
             on_finished: None,
             fingerprints: BTreeMap::new(),
@@ -132,6 +133,14 @@ impl DirectoryLines {
     #[must_use]
     pub fn skip_vanished(mut self) -> Self {
         self.skips_vanished = true;
+        self
+    }
+
+    /// Reads a new file even if it has the contents of an earlier one, or begins like the longer one
+    /// that it replaces. Use this if deliveries can be equal. The lines of a copy are then repeated.
+    #[must_use]
+    pub fn allow_repeats(mut self) -> Self {
+        self.allows_repeats = true;
         self
     }
 
@@ -185,13 +194,15 @@ impl DirectoryLines {
             let metadata = match fs::metadata(entry.path()) {
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     // Unless this is a link, the file has just been deleted.
-                    if entry.path().is_symlink() {
-                        warn_once(format!(
-                            "{} is not read, because it is a link to a missing file",
-                            entry.path().display()
-                        ));
+                    if !entry.path().is_symlink() {
+                        continue;
                     }
-                    continue;
+                    let text = format!(
+                        "{} is a link to a missing file. Restore that, or exclude the link with \
+                         DirectoryLines::filter",
+                        name.display()
+                    );
+                    return Err(io::Error::new(ErrorKind::NotFound, text));
                 }
                 metadata => metadata?,
             };
@@ -281,6 +292,10 @@ impl SplitSource for DirectoryLines {
 
     fn skips_vanished(&self) -> bool {
         self.skips_vanished
+    }
+
+    fn allows_repeats(&self) -> bool {
+        self.allows_repeats
     }
 
     fn listing_interval(&self) -> Option<Time> {

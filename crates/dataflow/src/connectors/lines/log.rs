@@ -4,16 +4,14 @@ use std::fs::{self, Metadata};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use plain_lines::Format;
+use checked_unpack::Compression;
+use plain_lines::{HEAD_BYTES, TextError};
 
 use super::checked::{CheckedReader, append_to_tail, fingerprint};
-use super::diagnostics::{LogTruncated, WarningHandler};
-use super::rotated::{
-    RotatedFile, Successor, is_same_inode, list_rotated_files, siblings, successor,
-};
-use super::{LINE_MAX, line_too_long};
+use super::rotated::{RotatedFile, RotatedFiles, Rotation, is_same_inode, modified_at, siblings};
+use super::{LINE_MAX, LogTruncated, line_too_long};
 use crate::TaskError;
 
 /// The point up to which a log is read.
@@ -29,24 +27,24 @@ pub(super) enum ReadLimit {
     Stopped,
 }
 
+/// What the methods of [`Lines`](super::Lines) with these names have set.
+#[derive(Debug, Default)]
+pub(super) struct LogOptions {
+    pub(super) rotated_as: Option<Rotation>,
+    pub(super) starting_at: Option<PathBuf>,
+    pub(super) settling_after: Option<Duration>,
+    pub(super) restart_on_truncation: bool,
+    pub(super) skip_missing_files: bool,
+    pub(super) bytes: bool,
+}
+
 /// A line reader that follows a log file across rotations.
 #[derive(Debug)]
 pub(super) struct Log {
     path: PathBuf,
-    /// The rotated file at which reading starts.
-    first: Option<PathBuf>,
+    pub(super) options: LogOptions,
     until: ReadLimit,
-    /// Under [`ReadLimit::End`], the time without a change after which the file counts as complete.
-    settles_after: Option<Duration>,
-    warnings: WarningHandler,
-    /// When `path` was last observed to refer to the open file.
-    last_seen_at_path: Option<Instant>,
-    restart_on_truncation: bool,
     reader: Option<BufReader<CheckedReader>>,
-    /// Whether to detect the encoding and line endings. If not, lines are split at LF.
-    is_text: bool,
-    /// The text format of the open file.
-    format: Format,
     /// The offset of the next line in the open file.
     offset: u64,
     /// The last bytes before `offset`, which identify the file.
@@ -69,15 +67,9 @@ impl Log {
     pub(super) fn new(path: &Path, until: ReadLimit) -> Self {
         Self {
             path: path.into(),
-            first: None,
+            options: LogOptions::default(),
             until,
-            settles_after: None,
-            warnings: WarningHandler::default(),
-            last_seen_at_path: None,
-            restart_on_truncation: false,
             reader: None,
-            is_text: true,
-            format: Format::default(),
             offset: 0,
             tail: Vec::new(),
             line: Vec::new(),
@@ -88,52 +80,9 @@ impl Log {
         }
     }
 
-    /// Starts reading at a rotated file instead of the active log.
-    #[cfg(feature = "unpack")]
-    pub(super) fn starting_at(self, old: &Path) -> Self {
-        Self {
-            first: Some(old.into()),
-            ..self
-        }
-    }
-
-    pub(super) fn settling_after(self, time: Duration) -> Self {
-        Self {
-            settles_after: Some(time),
-            ..self
-        }
-    }
-
     /// Returns whether the last read has held back a line because the file has not settled.
     pub(super) fn awaits_line_ending(&self) -> bool {
-        self.settles_after.is_some() && !self.is_line_consumed && !self.line.is_empty()
-    }
-
-    pub(super) fn restart_on_truncation(self) -> Self {
-        Self {
-            restart_on_truncation: true,
-            ..self
-        }
-    }
-
-    pub(super) fn on_warning(self, callback: impl FnMut(&str) + Send + Sync + 'static) -> Self {
-        Self {
-            warnings: WarningHandler::new(callback),
-            ..self
-        }
-    }
-
-    /// Disables format detection, so that lines are split only at LF.
-    pub(super) fn bytes(self) -> Self {
-        Self {
-            is_text: false,
-            ..self
-        }
-    }
-
-    /// Returns the text format of the most recently read line.
-    pub(super) fn format(&self) -> Format {
-        self.format
+        self.options.settling_after.is_some() && !self.is_line_consumed && !self.line.is_empty()
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -159,32 +108,20 @@ impl Log {
         loop {
             if self.reader.is_none() {
                 self.reader = Some(self.open()?);
-                self.format = self.detect_format()?;
+                self.check_is_text()?;
                 self.check_last_line_was_whole()?;
-            } else if self.offset == 0 && self.is_text {
-                // Detect the format again, because the file may have been too short the last time.
-                let format = self.detect_format()?;
-                if std::mem::replace(&mut self.format, format) != format {
-                    self.line.clear();
-                    self.reader = None;
-                    continue;
-                }
+            } else if self.offset == 0 {
+                // The file may have been too short to tell the last time.
+                self.check_is_text()?;
             }
             let Some(reader) = &mut self.reader else {
                 return Ok(None);
             };
             // Append to `self.line`, which may already hold the start of an incomplete line.
-            let mut read = 0;
-            loop {
-                let remaining = (LINE_MAX + 1).saturating_sub(self.line.len());
-                let mut limited = reader.by_ref().take(remaining as u64);
-                let more = limited.read_until(self.format.last_byte(), &mut self.line)?;
-                read += more;
-                if more == 0 || self.format.has_ended(&self.line) {
-                    break;
-                }
-            }
-            if self.format.has_ended(&self.line) {
+            let remaining = (LINE_MAX + 1).saturating_sub(self.line.len());
+            let mut limited = reader.by_ref().take(remaining as u64);
+            let read = limited.read_until(b'\n', &mut self.line)?;
+            if self.line.ends_with(b"\n") {
                 return Ok(Some(self.consume_line()));
             }
             if self.line.len() > LINE_MAX {
@@ -220,12 +157,12 @@ impl Log {
             self.previous_file_end = Some((self.offset, fingerprint(&self.tail).to_vec()));
             self.offset = 0;
             self.tail.clear();
-            self.format = self.detect_format()?;
         }
     }
 
     fn has_settled(&self) -> io::Result<bool> {
-        let Some((reader, settles_after)) = self.reader.as_ref().zip(self.settles_after) else {
+        let Some((reader, settles_after)) = self.reader.as_ref().zip(self.options.settling_after)
+        else {
             return Ok(true);
         };
         // A time far in the future was not set by a write that is still going on.
@@ -238,12 +175,12 @@ impl Log {
         let Some(reader) = self
             .reader
             .as_ref()
-            .filter(|_| self.settles_after.is_some())
+            .filter(|_| self.options.settling_after.is_some())
         else {
             return Ok(());
         };
-        let is_after_hole = self.format.is_plain() && self.tail.last() == Some(&0);
-        let is_at_line = self.offset == 0 || is_after_hole || self.format.has_ended(&self.tail);
+        // A zero is the end of a hole.
+        let is_at_line = self.offset == 0 || matches!(self.tail.last(), Some(b'\n' | 0));
         if is_at_line || reader.get_ref().metadata()?.len() <= self.offset {
             return Ok(());
         }
@@ -258,14 +195,15 @@ impl Log {
     /// Skips a hole in the file, which appears as leading zero bytes in an overlong line.
     fn skip_hole(&mut self) -> io::Result<()> {
         let zeros = self.line.iter().take_while(|byte| **byte == 0).count();
-        if zeros == 0 || !self.is_text || !self.format.is_plain() {
+        if zeros == 0 || self.options.bytes {
             return Err(line_too_long(self.offset));
         }
-        let (path, offset) = (self.path.display(), self.offset);
         if self.tail.last() != Some(&0) {
-            self.warnings.warn(&format!(
-                "{path} has a hole at byte {offset}, which is skipped"
-            ));
+            let path = self.path.display();
+            log::warn!(
+                "{path} has a hole at byte {}, which is skipped",
+                self.offset
+            );
         }
         append_to_tail(&mut self.tail, &self.line[..zeros]);
         self.line.drain(..zeros);
@@ -278,20 +216,19 @@ impl Log {
         &self.line
     }
 
-    /// Detects the format by the first bytes of the file.
-    fn detect_format(&self) -> io::Result<Format> {
-        let Some(reader) = self.reader.as_ref().filter(|_| self.is_text) else {
-            return Ok(Format::default());
+    /// Fails if the first bytes of the file show that it has no lines of UTF-8.
+    fn check_is_text(&self) -> io::Result<()> {
+        let Some(reader) = self.reader.as_ref().filter(|_| !self.options.bytes) else {
+            return Ok(());
         };
         let head = reader.get_ref().head()?;
-        // The format of a growing file remains uncertain until its first line is complete.
         let may_grow = self.until == ReadLimit::Stopped || !self.has_settled()?;
-        let format = if may_grow && self.offset == 0 {
-            Format::of_growing(&head)
-        } else {
-            Format::of(&head)
-        };
-        format.map_err(io::Error::other)
+        let is_in_first_line = may_grow && self.offset == 0 && head.len() < HEAD_BYTES;
+        match plain_lines::opening(&head) {
+            // A progress bar may yet be followed by LF.
+            Err(TextError::CarriageReturns) if is_in_first_line => Ok(()),
+            checked => checked.map(drop).map_err(io::Error::other),
+        }
     }
 
     pub(super) fn cursor(&self) -> Vec<u8> {
@@ -337,78 +274,51 @@ impl Log {
         if let Some(previous_file_end) = self.previous_file_end.take() {
             (self.offset, self.tail) = previous_file_end;
         }
-        if let Some(first) = self.first.take().filter(|_| self.offset == 0) {
-            let file =
-                CheckedReader::open_compressed(&first, 0, &[])?.ok_or(ErrorKind::NotFound)?;
-            return Ok(BufReader::with_capacity(BUFFER_BYTES, file));
+        let first = self.options.starting_at.take();
+        if let Some(first) = first.filter(|_| self.offset == 0) {
+            return from_beginning(CheckedReader::open_rotated(&first, 0, &[]));
         }
         let mut found = match CheckedReader::open(&self.path, self.offset, &self.tail) {
             // The log has been rotated, and the new log file does not exist yet.
             Err(error) if error.kind() == ErrorKind::NotFound && self.offset > 0 => None,
             opened => opened?,
         };
-        let mut compressed = Vec::new();
         if found.is_none() && self.until != ReadLimit::End {
-            for old in list_rotated_files(&self.path)? {
-                match old.decompressor() {
-                    Some(_) => compressed.push(old),
-                    None => found = found.or_else(|| self.try_open(&old.path)),
-                }
-            }
+            found = self.find_rotated()?;
         }
-        if found.is_none()
-            && self.until != ReadLimit::End
-            && self.tail.len() >= FINGERPRINT_BYTES_MIN
-        {
-            // No rotated file matches, so search all files in the directory for one that contains
-            // the last bytes read.
-            let others = siblings(&self.path)?.into_iter();
-            found = others
-                .map(|(path, _)| path)
-                .find_map(|path| self.try_open(&path));
-        }
-        if found.is_none() {
-            // Try the compressed files from newest to oldest, because the newest most likely
-            // contains the last lines read.
-            let mut newest = compressed.iter().rev().filter(|old| old.can_decompress());
-            found = newest.find_map(|old| self.try_open_compressed(old));
-        }
-        if found.is_none() && self.restart_on_truncation {
+        if found.is_none() && self.options.restart_on_truncation {
             self.offset = 0;
             self.tail.clear();
             found = CheckedReader::open(&self.path, 0, &[])?;
         }
-        let file = found.ok_or_else(|| {
-            let unread = compressed.iter().rev().find(|old| !old.can_decompress());
-            self.truncation_error(unread)
-        })?;
+        let offset = self.offset;
+        let file = found
+            .ok_or_else(|| io::Error::new(ErrorKind::UnexpectedEof, LogTruncated { offset }))?;
         self.tail = file.preceding_bytes().to_vec();
         Ok(BufReader::with_capacity(BUFFER_BYTES, file))
     }
 
-    /// Opens an old file that may contain the lines read so far. Unreadable files are skipped.
-    fn try_open(&mut self, path: &Path) -> Option<CheckedReader> {
-        let opened = CheckedReader::open(path, self.offset, &self.tail);
-        opened.unwrap_or_else(|error| self.skip_file(path, &error))
+    fn rotated_files(&self) -> io::Result<RotatedFiles> {
+        RotatedFiles::list(&self.path, self.options.rotated_as.as_ref())
     }
 
-    fn try_open_compressed(&mut self, old: &RotatedFile) -> Option<CheckedReader> {
-        let opened = CheckedReader::open_compressed(&old.path, self.offset, &self.tail);
-        opened.unwrap_or_else(|error| self.skip_file(&old.path, &error))
-    }
-
-    fn skip_file(&mut self, path: &Path, error: &io::Error) -> Option<CheckedReader> {
-        let name = path.display();
-        self.warnings
-            .warn(&format!("{name} cannot be read, and is skipped: {error}"));
-        None
-    }
-
-    /// Builds the error for a truncated log, naming a compressed file that may hold its lines.
-    fn truncation_error(&self, compressed: Option<&RotatedFile>) -> io::Error {
-        let compressed = compressed.and_then(|old| Some((old.name(), old.decompressor()?)));
-        let cut = LogTruncated::new(self.offset, compressed);
-        io::Error::new(ErrorKind::UnexpectedEof, cut)
+    /// Opens the other file that contains the lines read so far.
+    fn find_rotated(&self) -> io::Result<Option<CheckedReader>> {
+        // The newest file is the most likely one.
+        for old in self.rotated_files()?.files.iter().rev() {
+            if let Some(file) = CheckedReader::open_rotated(&old.path, self.offset, &self.tail)? {
+                return Ok(Some(file));
+            }
+        }
+        if self.tail.len() < FINGERPRINT_BYTES_MIN {
+            return Ok(None);
+        }
+        // The file may have any name. Other programs' files need not be readable.
+        let mut others = siblings(&self.path)?.into_iter();
+        Ok(
+            others
+                .find_map(|(path, _)| CheckedReader::open(&path, self.offset, &self.tail).ok()?),
+        )
     }
 
     /// Returns whether the writer has moved on from the open file to a newer file. A new log that
@@ -423,9 +333,6 @@ impl Log {
             at_path => {
                 let at_path = at_path?;
                 let is_other = !is_same_inode(&at_path, &current);
-                if !is_other {
-                    self.last_seen_at_path = Some(Instant::now());
-                }
                 if !is_other || at_path.len() > 0 {
                     return Ok(is_other);
                 }
@@ -435,78 +342,77 @@ impl Log {
                 if self.adjacent_inodes == Some(files) {
                     return Ok(false);
                 }
-                let all = list_rotated_files(&self.path)?;
-                let is_listed = all.iter().any(|old| is_same_inode(&old.metadata, &current));
-                let has_next =
-                    is_listed && matches!(successor(all, &current)?, Successor::RotatedFile(_));
+                let has_next = self.successor(&current)?.is_some();
                 self.adjacent_inodes = (!has_next).then_some(files);
                 Ok(has_next)
             }
         }
     }
 
-    /// Finds the compressed copy of the open file, so that its lines are not read a second time.
-    fn find_compressed_copy(&self, all: &[RotatedFile], current: &Metadata) -> Option<Metadata> {
-        if self.offset == 0 || all.iter().any(|old| is_same_inode(&old.metadata, current)) {
-            return None;
+    /// Returns the place of the open file among the rotated ones, or that of its compressed copy.
+    fn index_among(&self, files: &[RotatedFile], current: &Metadata) -> io::Result<Option<usize>> {
+        let index = files
+            .iter()
+            .position(|old| is_same_inode(&old.metadata, current));
+        // Any file begins like an empty one.
+        if index.is_some() || self.offset == 0 {
+            return Ok(index);
         }
-        let mut newest = all.iter().rev().filter(|old| old.can_decompress());
-        let has_this = |old: &&RotatedFile| {
-            let opened = CheckedReader::open_compressed(&old.path, self.offset, &self.tail);
-            opened.is_ok_and(|file| file.is_some())
+        for (index, old) in files.iter().enumerate().rev() {
+            let is_compressed = Compression::of_name(&old.path).is_some();
+            if is_compressed
+                && CheckedReader::open_rotated(&old.path, self.offset, &self.tail)?.is_some()
+            {
+                return Ok(Some(index));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the rotated file that follows the open file, or `None` if the log itself does.
+    fn successor(&self, current: &Metadata) -> io::Result<Option<RotatedFile>> {
+        let rotated = self.rotated_files()?;
+        let may_skip = self.options.skip_missing_files;
+        let Some(index) = self.index_among(&rotated.files, current)? else {
+            // An empty file has no fingerprint by which its compressed copy could be found.
+            if !may_skip && self.offset > 0 {
+                return Err(io::Error::other(UNKNOWN_ROTATION));
+            }
+            let is_later = |old: &RotatedFile| modified_at(&old.metadata) > modified_at(current);
+            return Ok(rotated.files.into_iter().find(is_later));
         };
-        newest.find(has_this).map(|old| old.metadata.clone())
+        rotated.check_order(index)?;
+        if !may_skip && rotated.has_gap_after(index) {
+            return Err(io::Error::other(MISSING_FILE));
+        }
+        Ok(rotated.files.into_iter().nth(index + 1))
     }
 
     /// Opens the file that follows the open file in rotation order.
-    fn open_successor(&mut self) -> io::Result<BufReader<CheckedReader>> {
-        let all = list_rotated_files(&self.path)?;
+    fn open_successor(&self) -> io::Result<BufReader<CheckedReader>> {
         let next = match &self.reader {
-            Some(reader) => {
-                let current = reader.get_ref().metadata()?;
-                let current = self.find_compressed_copy(&all, &current).unwrap_or(current);
-                successor(all, &current)?
-            }
-            None => Successor::Log,
+            Some(reader) => self.successor(&reader.get_ref().metadata()?)?,
+            None => None,
         };
-        let last_seen = self.last_seen_at_path.take();
-        if matches!(next, Successor::Unknown)
-            && last_seen.is_none_or(|at| at.elapsed() > ROTATION_INTERVAL_MIN)
-        {
-            let path = self.path.display();
-            self.warnings.warn(&format!(
-                "{path} was rotated, and the old file is gone or has a name that does not tell \
-                 which one comes next. If it was rotated more than once since it was last read, \
-                 lines are missing"
-            ));
-        }
-        let old = match next {
-            Successor::RotatedFile(old) => Some(*old),
-            Successor::Log | Successor::Unknown => None,
-        };
-        if let Some(old) = old.as_ref().filter(|old| old.can_decompress()) {
-            let file =
-                CheckedReader::open_compressed(&old.path, 0, &[])?.ok_or(ErrorKind::NotFound)?;
-            return Ok(BufReader::with_capacity(BUFFER_BYTES, file));
-        }
-        if let Some((name, command)) = old
-            .as_ref()
-            .and_then(|old| Some((old.name(), old.decompressor()?)))
-        {
-            let text = format!(
-                "the log continues in {name}, which is compressed: unpack it with `{command} \
-                 {name}`"
-            );
-            return Err(io::Error::new(ErrorKind::InvalidData, text));
-        }
-        let path = old.as_ref().map_or(&self.path, |old| &old.path);
-        let file = CheckedReader::open(path, 0, &[])?.ok_or(ErrorKind::NotFound)?;
-        Ok(BufReader::with_capacity(BUFFER_BYTES, file))
+        from_beginning(match next {
+            Some(old) => CheckedReader::open_rotated(&old.path, 0, &[]),
+            None => CheckedReader::open(&self.path, 0, &[]),
+        })
     }
+}
+
+fn from_beginning(
+    opened: io::Result<Option<CheckedReader>>,
+) -> io::Result<BufReader<CheckedReader>> {
+    let file = opened?.ok_or(ErrorKind::NotFound)?;
+    Ok(BufReader::with_capacity(BUFFER_BYTES, file))
 }
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// Minimum fingerprint length for recognizing a file regardless of its name.
 const FINGERPRINT_BYTES_MIN: usize = 64;
-/// We assume that a log is never rotated twice within this interval.
-const ROTATION_INTERVAL_MIN: Duration = Duration::from_millis(50);
+const UNKNOWN_ROTATION: &str = "the log was rotated, and this file is gone or has an unexpected \
+    name, so it is unknown which one comes next. State the names with Lines::rotated_as, or accept \
+    a loss with Lines::skip_missing_files";
+const MISSING_FILE: &str = "the rotated file that follows it is missing. Put that back, or accept \
+    the loss with Lines::skip_missing_files";

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read};
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::{fmt, thread};
 
-use plain_lines::{Format, HEAD_BYTES};
+use plain_lines::HEAD_BYTES;
 use serde::{Deserialize, Serialize};
 
 use super::{LINE_MAX, decode_text_line, line_too_long};
@@ -12,7 +12,7 @@ use crate::body::message::{from_bytes, to_bytes};
 use crate::{Poll, Source, TaskError};
 
 /// A source that reads lines from a pipe, standard input or a decompressor. LF and CRLF line
-/// endings are stripped, and invalid UTF-8 is replaced.
+/// endings are stripped. The text must be UTF-8, unless the source is [`lossy`](Self::lossy).
 ///
 /// A background thread reads ahead, so that an empty pipe does not block the job.
 ///
@@ -25,8 +25,9 @@ pub struct PipedLines {
     bytes: Vec<u8>,
     /// The number of buffered bytes that have already been returned as lines.
     consumed: usize,
-    /// The format of the text, once it is detected.
-    format: Option<Format>,
+    /// Whether the first bytes have shown that the input is text.
+    is_text: bool,
+    lossy: bool,
     cursor: PipeCursor,
     /// The position that the previous run reached. It is cleared once the input has been skipped up
     /// to that position, or once the input is found to differ from the previous run's.
@@ -69,11 +70,19 @@ impl PipedLines {
             chunks,
             bytes: Vec::new(),
             consumed: 0,
-            format: None,
+            is_text: false,
+            lossy: false,
             cursor: PipeCursor::default(),
             resume_from: None,
             ended: false,
         }
+    }
+
+    /// Replaces invalid UTF-8, as [`Lines::lossy`](super::Lines::lossy) does.
+    #[must_use]
+    pub fn lossy(mut self) -> Self {
+        self.lossy = true;
+        self
     }
 
     /// Receives bytes from the thread. Returns whether there were any.
@@ -92,17 +101,18 @@ impl PipedLines {
         }
     }
 
-    /// Detects the format, if enough of the first line has arrived.
-    fn detect_format(&mut self) -> io::Result<Option<Format>> {
-        while self.format.is_none() {
+    /// Fails unless the input is text. Returns `false` while too little has arrived to tell.
+    fn check_is_text(&mut self) -> io::Result<bool> {
+        while !self.is_text {
             let is_enough = self.ended || self.bytes.len() >= HEAD_BYTES;
             if is_enough || self.bytes.contains(&b'\n') {
-                self.format = Some(Format::of(&self.bytes).map_err(io::Error::other)?);
+                plain_lines::opening(&self.bytes).map_err(io::Error::other)?;
+                self.is_text = true;
             } else if !self.receive_chunk()? && !self.ended {
                 break;
             }
         }
-        Ok(self.format)
+        Ok(self.is_text)
     }
 
     /// Skips input that the previous run has already read. Returns `true` once nothing is left to
@@ -154,9 +164,9 @@ impl PipedLines {
 
     /// Returns the next line, if it has arrived.
     fn read_line(&mut self) -> io::Result<Option<String>> {
-        let Some(format) = self.detect_format()? else {
+        if !self.check_is_text()? {
             return Ok(None);
-        };
+        }
         let mut scanned = 0;
         loop {
             if !self.skip_already_read()? {
@@ -166,9 +176,9 @@ impl PipedLines {
                 continue;
             }
             let remaining = &self.bytes[self.consumed..];
-            let end = end_of_line(format, remaining, scanned);
+            let end = remaining[scanned..].iter().position(|byte| *byte == b'\n');
             let length = match end {
-                Some(end) => end,
+                Some(end) => scanned + end + 1,
                 None if self.ended => remaining.len(),
                 None if remaining.len() > LINE_MAX => {
                     return Err(line_too_long(self.cursor.position));
@@ -184,33 +194,11 @@ impl PipedLines {
             if length == 0 {
                 return Ok(None);
             }
-            let begin = if self.cursor.position == 0 {
-                format.begin().min(length)
-            } else {
-                0
-            };
-            let line = decode_text_line(
-                format,
-                &remaining[begin..length],
-                self.cursor.position,
-                true,
-            )?;
+            let line = decode_text_line(&remaining[..length], self.cursor.position, self.lossy)?;
             self.consume(length);
             return Ok(Some(line));
         }
     }
-}
-
-/// Returns the end of the first line in `bytes`. The search starts at index `from`.
-fn end_of_line(format: Format, bytes: &[u8], mut from: usize) -> Option<usize> {
-    let is_last = |byte: &u8| *byte == format.last_byte();
-    while let Some(found) = bytes[from..].iter().position(is_last) {
-        from += found + 1;
-        if format.has_ended(&bytes[..from]) {
-            return Some(from);
-        }
-    }
-    None
 }
 
 impl Source for PipedLines {

@@ -24,7 +24,6 @@ use crate::connectors::source::{
     check_labels, labelled_cursor, signal_end, signal_idleness, strip_labels,
 };
 use crate::connectors::transactional::RESTORED;
-use crate::error::warn;
 use crate::input::SharedInput;
 use crate::input::lister::{Lister, Listing, RestoredSplits, Tasks};
 use crate::input::recognition::{SplitIdentity, is_in_place, is_unchanged, split_error};
@@ -117,11 +116,12 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         let table = &mut self.stored.table;
         table.for_each(|key, split| _ = entries.insert(key.clone(), split.clone()))?;
         let mut last_serials = Vec::new();
+        let mut was_running = false;
         for (key, mut split) in entries {
             if key.starts_with(LISTING_KEY) {
                 // After a rescale, the task may have the entries of several tasks.
                 last_serials.push(split.serial);
-                self.follows_end |= split.has_ended;
+                was_running |= !split.has_ended;
                 self.stored.table.remove(&key)?;
                 continue;
             }
@@ -152,6 +152,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         };
         Ok(RestoredSplits {
             is_new,
+            has_ended: (!last_serials.is_empty()).then_some(!was_running),
             last_serial: last_serials.into_iter().min(),
             splits: self.known.clone(),
         })
@@ -227,6 +228,9 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
         }
         self.unlisted_time.label = Some(stable_hash(&self.unlisted_time.latest));
         self.unlisted_time.is_drained = true;
+        if self.listing == 0 {
+            self.follows_end = listing.follows_end;
+        }
         self.listing = listing.number;
         self.has_listed_itself = false;
         Ok(())
@@ -277,9 +281,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
                 return Err(self.split_error(&self.known[&key].name, text));
             }
             let name = &self.known[&key].name;
-            warn(&format!(
-                "{name} has vanished, so its unread records are skipped"
-            ));
+            log::warn!("{name} has vanished, so its unread records are skipped");
             TaskLabels::new(&self.ports).skipped_splits().increment(1);
             self.end_split(id)?;
         }
@@ -492,16 +494,18 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
     }
 
     /// The end of the input has closed all windows, and new records would open them again.
-    fn warn_if_records_follow_end(&mut self, id: u32) {
+    fn check_records_after_end(&mut self, id: u32) -> Result<(), TaskError> {
         let has_event_time = self.active.get_mut(id).time.read_at.is_some();
-        if std::mem::take(&mut self.follows_end) && has_event_time {
-            warn(&format!(
-                "source \"{}\" has new records, but an earlier run had ended without \
-                 Job::pause_at_end, so windows that it has emitted may be emitted again in part. \
-                 Call that in every run over an input that grows",
-                self.ports.operator
-            ));
+        if self.follows_end && has_event_time && !self.ports.allows_repeated_windows {
+            let text = "it has new records, but an earlier run has ended and emitted all windows. \
+                        Start anew with Job::pause_at_end in every run, or accept partial results \
+                        with Job::allow_repeated_windows";
+            let key = &self.active.get_mut(id).key;
+            let name = self.known[key].name.clone();
+            return Err(self.split_error(&name, text));
         }
+        self.follows_end = false;
+        Ok(())
     }
 
     /// Returns whether the task, which has read all its splits, must wait for the others. Before a
@@ -559,11 +563,11 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> SplitBody<S> 
             return;
         }
         let name = &self.known[&self.active.get_mut(id).key].name;
-        warn(&format!(
+        log::warn!(
             "no window or timer fires, because split {name} of source \"{}\" has had no record \
              yet. Use Timing::idle_after if it may stay empty",
             self.ports.operator
-        ));
+        );
     }
 }
 
@@ -596,7 +600,7 @@ impl<S: SplitSource<Reader: Source<Item: Send>> + Clone + 'static> Body for Spli
                 out.splits = vec![id];
                 self.unlisted_time.restart_idle_timer();
                 self.push(out, |head, out| head.batch(records, out))?;
-                self.warn_if_records_follow_end(id);
+                self.check_records_after_end(id)?;
                 if has_ended {
                     self.end_split(id)?;
                     self.idle(out)?;

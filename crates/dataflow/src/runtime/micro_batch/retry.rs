@@ -6,7 +6,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::TaskError;
-use crate::error::warn;
 use crate::runtime::Stopper;
 
 /// Returns whether a source or a sink has failed to reach its server.
@@ -43,7 +42,7 @@ pub(super) fn retry<T>(
         if failed_at.get_or_insert_with(Instant::now).elapsed() >= limit {
             return Err(error);
         }
-        warn(&format!("{}. Trying again", error.message_with_cause()));
+        log::warn!("{}. Trying again", error.message_with_cause());
         thread::sleep(backoff);
         backoff = BACKOFF_MAX.min(2 * backoff);
     }

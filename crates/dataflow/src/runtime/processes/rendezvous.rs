@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tcp_mesh::Acceptor;
 
 use super::handshake::{ConnectionKind, Expected, Handshake, StartTls};
-use super::{Processes, connection_error, warn};
+use super::{Processes, connection_error};
 use crate::runtime::channel::Endpoint;
 use crate::runtime::connection::{Incoming, Outgoing};
 use crate::runtime::control_link::ControlLink;
@@ -64,7 +64,7 @@ impl<'a> Rendezvous<'a> {
                 && let Some(place) = process.checked_sub(1).and_then(|at| controls.get_mut(at))
                 && place.replace(control).is_some()
             {
-                warn(&format!("process {process} has restarted, or runs twice"));
+                log::warn!("process {process} has restarted, or runs twice");
             }
         }
         Ok(controls.into_iter().flatten().collect())
@@ -195,7 +195,7 @@ fn report_refusal(peer: IpAddr, error: &io::Error, last: &mut Option<String>) {
     }
     let reason = format!("a peer at {peer} was refused: {error}");
     if last.as_ref() != Some(&reason) {
-        warn(last.insert(reason));
+        log::warn!("{}", last.insert(reason));
     }
 }
 

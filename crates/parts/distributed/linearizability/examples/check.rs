@@ -108,7 +108,7 @@ impl Request {
     fn check_and_report(&self, out: &mut impl Write) -> Result<u8, Box<dyn Error>> {
         let bytes = std::fs::read(&self.path)?;
         let text = plain_lines::decode(&bytes)?;
-        let form = self.history_form(&text)?;
+        let form = self.history_form(text)?;
         let initial = self.initial.clone().or_else(|| Some(NIL.to_owned()));
         let (register, page) = (Register { initial }, self.page.as_deref());
         let versioned = VersionedRegister {
@@ -118,18 +118,18 @@ impl Request {
             |found: &Counterexample, history: &_| explain_counterexample(&register, found, history);
         match form {
             Form::Register => {
-                let history = nullable_register_history(&text)?;
+                let history = nullable_register_history(text)?;
                 check_with_model(&register, &history, page, why, out)
             }
             Form::VersionedRegister => {
-                let history = versioned_register_history(&text)?;
+                let history = versioned_register_history(text)?;
                 check_with_model(&versioned, &history, page, |_, _| None, out)
             }
-            Form::Registers => check_each_key(nullable_registers(&text)?, out, |history, out| {
+            Form::Registers => check_each_key(nullable_registers(text)?, out, |history, out| {
                 check_with_model(&register, history, None, why, out)
             }),
             Form::VersionedRegisters => {
-                check_each_key(versioned_registers(&text)?, out, |history, out| {
+                check_each_key(versioned_registers(text)?, out, |history, out| {
                     check_with_model(&versioned, history, None, |_, _| None, out)
                 })
             }
@@ -137,7 +137,7 @@ impl Request {
                 Err("--initial is for registers: keys hold the empty string at first".into())
             }
             Form::KeyValue => {
-                let history = key_value_history(&text)?;
+                let history = key_value_history(text)?;
                 check_with_model(&KeyValue, &history, page, |_, _| None, out)
             }
             _ => Err("unsupported kind of history".into()),

@@ -3,14 +3,13 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::fmt;
-use std::io::Read;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use flate2::read::GzDecoder;
+use checked_unpack::Compression;
 use linux_guests::initramfs::{Addressing, RamDisk};
 use linux_guests::{Flavour, Net, debian};
 use machine::Machine;
@@ -177,9 +176,11 @@ impl Target {
 
 /// Decodes the output of `gzip | base64`.
 fn unpack(text: &str) -> Result<String> {
-    let mut unpacked = String::new();
-    GzDecoder::new(&*BASE64.decode(text)?).read_to_string(&mut unpacked)?;
-    Ok(unpacked)
+    let packed = BASE64.decode(text)?;
+    let bytes = Compression::Gzip
+        .reader(&packed[..])?
+        .into_bytes(256 << 20)?;
+    Ok(String::from_utf8(bytes)?)
 }
 
 /// The module under test, whose memory is watched.

@@ -39,7 +39,7 @@ fn read_with_cache(path: &Path, cached: Option<&Path>) -> Result<KernelImage, Lo
         });
     }
     let kernel = KernelImage::read(path)?.decompressed()?;
-    let Some(unpacked) = kernel.unpacked() else {
+    let Some(unpacked) = kernel.unpacked()? else {
         return Ok(kernel);
     };
     // If caching fails, the next run decompresses the kernel again.

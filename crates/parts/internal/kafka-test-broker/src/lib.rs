@@ -39,6 +39,8 @@ pub enum Fault {
     DenyGroups,
     /// Answers each `DescribeConfigs` with `TopicAuthorizationFailed`.
     DenySettings,
+    /// Flips a bit in the last record of each partition in the answer to a `Fetch`.
+    DamageFetches,
     /// Answers each request to commit a transaction with this error, and leaves it open.
     RefuseCommits(ResponseError),
 }
@@ -169,7 +171,7 @@ fn accept(shared: &Shared, listener: &TcpListener) {
                 if let Err(error) = connection::serve(shared, stream)
                     && !error.is::<io::Error>()
                 {
-                    eprintln!("the test broker has closed a connection: {error:#}");
+                    ::log::warn!("the test broker has closed a connection: {error:#}");
                 }
                 shared.state.lock().connections.remove(&peer);
             });

@@ -20,7 +20,7 @@ use kafka_protocol::records::RecordBatchDecoder;
 use crate::coordinator::Coordinator;
 use crate::log::{Log, READ_COMMITTED};
 use crate::topics::Topics;
-use crate::{ResponseError, Shared, code};
+use crate::{Fault, ResponseError, Shared, code};
 
 pub(crate) fn produce(
     topics: &mut Topics,
@@ -79,10 +79,11 @@ pub(crate) fn fetch(shared: &Shared, request: &FetchRequest) -> FetchResponse {
     let mut state = shared.state.lock();
     loop {
         let (mut bytes, mut has_error) = (0, false);
+        let damages = state.faults.contains(&Fault::DamageFetches);
         let topics = request.topics.iter().map(|topic| {
             let partitions = topic.partitions.iter().map(|wanted| {
                 let log = state.topics.log(&topic.topic, wanted.partition);
-                let data = log.and_then(|log| read(log, request, wanted, &mut bytes));
+                let data = log.and_then(|log| read(log, request, wanted, damages, &mut bytes));
                 has_error |= data.is_err();
                 let error = code(&data);
                 let data =
@@ -109,6 +110,7 @@ fn read(
     log: &Log,
     request: &FetchRequest,
     wanted: &FetchPartition,
+    damages: bool,
     total: &mut usize,
 ) -> Result<PartitionData, ResponseError> {
     if !(log.start..=log.end).contains(&wanted.fetch_offset) {
@@ -118,7 +120,11 @@ fn read(
         .saturating_sub(*total)
         .min(size(wanted.partition_max_bytes));
     let end = log.visible_end(request.isolation_level);
-    let (bytes, aborted) = log.read(wanted.fetch_offset, end, limit, *total == 0);
+    let (mut bytes, aborted) = log.read(wanted.fetch_offset, end, limit, *total == 0);
+    // A record ends with its value and the number of its headers.
+    if damages && let [.., last_of_value, _] = &mut bytes[..] {
+        *last_of_value ^= 1;
+    }
     *total += bytes.len();
     let aborted = aborted.into_iter().map(|aborted| {
         AbortedTransaction::default()

@@ -3,8 +3,10 @@
 //! Rust's test harness cannot skip a test at run time, and hides the output of passing tests. Skips
 //! are therefore written directly to standard error, and counted when the process exits.
 
+mod compress;
 mod heap;
 mod logs;
+mod modes;
 mod namespaces;
 mod qtest;
 mod size;
@@ -17,8 +19,10 @@ use std::path::PathBuf;
 use std::sync::{Mutex, Once, PoisonError};
 use std::{env, thread};
 
+pub use compress::compress;
 pub use heap::{AllocationCounter, HeapMeter};
 pub use logs::{capture_logs, has_warning};
+pub use modes::{modes_below, with_open_umask};
 pub use namespaces::run_in_namespaces;
 pub use qtest::Qtest;
 pub use size::{cases, sized};

@@ -137,6 +137,9 @@ pub enum LoadError {
         /// The host's error.
         source: io::Error,
     },
+    /// A compressed archive of the initramfs is damaged, or larger than the guest's memory.
+    #[error("cannot load the initramfs")]
+    Initramfs(#[source] io::Error),
     /// The image has neither a boot sector nor an ELF header.
     #[error("{name} is neither a Linux bzImage nor a 64-bit x86 ELF kernel nor a Multiboot image")]
     NotAKernel {

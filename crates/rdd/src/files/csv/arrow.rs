@@ -13,7 +13,7 @@ use crate::data::Data;
 use crate::files::file_system::{ByteStream, Location, invalid_data};
 use crate::files::listing::{DeferredListing, InputFile, Listing};
 use crate::files::row_type::names_match;
-use crate::files::text_input::TextInput;
+use crate::files::text_input::{TextInput, verify_if_stopped};
 use crate::plan::context::Context;
 use crate::plan::rdd::Rdd;
 
@@ -74,7 +74,7 @@ impl Context {
                     for batch in open(file, &first, reader()).map_err(|error| file.error(error))? {
                         let batch = batch.map_err(|error| file.error(to_io_error(error)))?;
                         task.count_records(batch.num_rows())?;
-                        sink(rows(&batch))?;
+                        sink(rows(&batch)).map_err(|halt| verify_if_stopped(file, halt))?;
                     }
                 }
                 Ok(())
@@ -181,11 +181,6 @@ impl Settings {
 
     fn text(&self, file: &InputFile) -> io::Result<ByteStream> {
         let text = TextInput::open(file)?;
-        if text.is_transcoded() && self.terminator.is_some_and(|byte| byte != b'\n') {
-            return Err(invalid_data(
-                "the line ends of this file are converted to LF: omit with_terminator",
-            ));
-        }
         text.read_from(text.start())
     }
 

@@ -9,7 +9,7 @@ use super::tokenizer::{Record, ScanError, Tokenizer, UNCLOSED_QUOTE_ERROR};
 use crate::files::file_system::invalid_data;
 use crate::files::listing::{InputFile, Listing};
 use crate::files::row_type::{RowType, names_match};
-use crate::files::text_input::TextInput;
+use crate::files::text_input::{TextInput, verify_if_stopped};
 use crate::storage::task::Halt;
 
 /// The initial distance to look back when searching for the first record of a split.
@@ -141,7 +141,7 @@ impl<'a> CsvFile<'a> {
         };
         scan()
             .map_err(|error| scan_error(&self.text, error))?
-            .map_or(Ok(()), Err)
+            .map_or(Ok(()), |halt| Err(verify_if_stopped(self.text.file, halt)))
     }
 
     /// Returns the start of the first record at or after `offset`.

@@ -5,7 +5,7 @@ use std::io::{self, BufRead};
 use serde::de::IgnoredAny;
 
 use crate::files::row_type::RowType;
-use crate::files::text_input::TextInput;
+use crate::files::text_input::{TextInput, verify_if_stopped};
 use crate::storage::task::Halt;
 
 const ELEMENT_BYTES_MAX: usize = 16 << 20;
@@ -72,7 +72,7 @@ pub(super) fn for_each_element(
         if end.is_some() {
             is_closed = element.pop() == Some(b']');
             if !(is_first && is_closed && element.is_empty()) {
-                f(&element, offset)?;
+                f(&element, offset).map_err(|halt| verify_if_stopped(text.file, halt))?;
             }
             (offset, is_first) = (offset + element.len() as u64 + 1, false);
             element.clear();

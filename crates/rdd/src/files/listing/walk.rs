@@ -77,9 +77,8 @@ impl Found {
                 self.directories.push(at);
             }
             Entry::DanglingLink => {
-                eprintln!(
-                    "rdd: skipped {}, a dangling symbolic link",
-                    at.path.display()
+                return refuse(
+                    "a symbolic link to a missing file: restore that, or remove the link",
                 );
             }
             _ if selection == Selection::MayContainMatches => {}

@@ -136,7 +136,7 @@ impl ObjectSave<'_> {
         })?;
         if let Some(error) = refusals.iter().flatten().next() {
             let prefix = &self.prefix;
-            eprintln!("rdd: warning: empty objects are left in {prefix} ({error}): allow deletes");
+            log::warn!("empty objects are left in {prefix} ({error}): allow deletes");
         }
         Ok(())
     }
@@ -214,7 +214,7 @@ impl ObjectSave<'_> {
         let discarded = map_concurrently(&unused, &|key| match self.store.discard(key) {
             // No reader sees the upload, but the store charges for it.
             Err(error) if is_denied(&error) => {
-                eprintln!("rdd: warning: an upload is left ({error}): allow AbortMultipartUpload");
+                log::warn!("an upload is left ({error}): allow AbortMultipartUpload");
                 Ok(())
             }
             result => Ok(result?),

@@ -16,7 +16,6 @@ use super::format::{ColumnType, ParquetFormat, TimeUnit};
 use super::scalar::{DAY, Result, Scalar, Zone, rescale};
 use super::trace::{DEFAULT_DECIMAL, Form, Shape};
 use crate::files::cell::RowError;
-use crate::warning::warn_once;
 
 /// The columns of a saved dataset.
 pub(crate) struct OutputSchema(Shape);
@@ -91,15 +90,11 @@ fn state_types(path: &str, shape: &mut Shape, format: &mut ParquetFormat) -> Res
         {
             return refuse("a decimal's precision must be from 1 to 38, and at least its scale");
         }
-        (Form::CountedTimestamp, None) => {
-            warn_once(format!(
-                "serde(with) saves the timestamp {path} as an integer, without its finer digits: \
-                 derive rdd::Row to save a timestamp"
-            ));
-            Form::Leaf(ColumnType::Int64)
-        }
-        (Form::CountedTimestamp, _) => {
-            return refuse("serde(with) makes this timestamp an integer: remove the attribute");
+        (Form::CountedTimestamp, stated) if stated != Some(ColumnType::Int64) => {
+            return refuse(
+                "serde(with) makes this timestamp an integer, without its finer digits: remove \
+                 the attribute, or state Int64 with ParquetFormat::column",
+            );
         }
         (_, Some(stated)) => Form::Leaf(stated),
         (Form::Unknown | Form::Struct, None) => {

@@ -56,7 +56,7 @@ impl DatasetSchema {
         files: &[InputFile],
         identify: Identify,
         condition: &Tree<Test>,
-        mut contract: Contract,
+        contract: &Contract,
         find_shape: FindShape,
     ) -> io::Result<Self> {
         let shape = LazyCell::new(find_shape);
@@ -82,7 +82,7 @@ impl DatasetSchema {
                             find_missing_fields(shape, columns, "", &mut missing);
                         }
                         for path in missing {
-                            contract.report_nested(file, path)?;
+                            contract.check_absent(file, &path)?;
                         }
                     }
                     schema.files.push(round * FILES_PER_ROUND + index);

@@ -3,8 +3,6 @@
 //! A value of its column's own type is stored in a few inlined instructions. All other cases go
 //! through [`Scalar`], out of line, and give the same results.
 
-use std::sync::atomic::Ordering;
-
 use chrono::{DateTime, NaiveDateTime, Utc};
 use known_types::downcast;
 use rust_decimal::Decimal;
@@ -402,13 +400,11 @@ impl Members<'_, '_> {
             }
             _ => {}
         }
-        if let Some(name) = &self.unknown
-            && !self.builder.shape.has_warned.swap(true, Ordering::Relaxed)
-        {
-            eprintln!(
-                "rdd: the field {name} is not saved as Parquet, because its type does not \
-                 deserialize it: replace skip_deserializing by default to save it"
-            );
+        if let Some(name) = &self.unknown {
+            return Err(RowError::custom(format!(
+                "the field {name} has no column, because its type does not deserialize it: \
+                 replace skip_deserializing by default to save it, or by skip to leave it out"
+            )));
         }
         self.builder.end_value(true);
         Ok(())

@@ -1,7 +1,6 @@
 //! Derives the columns of a row type, by deserializing it from sample values.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, Utc};
 use known_types::shortcut;
@@ -40,8 +39,6 @@ pub(crate) struct Shape {
     pub(super) children: Vec<Self>,
     /// Maps the aliases of a struct's fields to their names.
     pub(super) aliases: BTreeMap<&'static str, &'static str>,
-    /// Whether a save has reported that this struct serializes a field without a column.
-    pub(super) has_warned: AtomicBool,
     /// Whether the user has chosen the type.
     pub(super) is_stated: bool,
     /// Whether this field's parser has refused all samples, so that it is no longer offered any.

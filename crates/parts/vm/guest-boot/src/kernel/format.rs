@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use checked_unpack::Compression;
+
 use object::{LittleEndian, elf, read::elf::FileHeader};
 
 use super::{u32_at, u64_at};
@@ -57,13 +59,12 @@ impl Format {
     /// Returns the compression format of a whole file.
     #[must_use]
     pub fn compression(bytes: &[u8]) -> Option<Self> {
-        let magics: [(&[u8], Self); 4] = [
-            (&[0x1f, 0x8b, 8], Self::Gzip),
-            (b"\xfd7zXZ\0", Self::Xz),
-            (&[0x28, 0xb5, 0x2f, 0xfd], Self::Zstd),
-            (b"BZh", Self::Bzip2),
-        ];
-        starts_with_one_of(bytes, &magics)
+        match Compression::of_contents(bytes) {
+            Some(Compression::Gzip) => Some(Self::Gzip),
+            Some(Compression::Xz) => Some(Self::Xz),
+            Some(Compression::Zstd) => Some(Self::Zstd),
+            None => bytes.starts_with(b"BZh").then_some(Self::Bzip2),
+        }
     }
 
     /// Returns the format of a virtual disk, unless it is raw. The first

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
-use vm_memory::GuestMemoryBackend;
+use vm_memory::{GuestMemoryBackend, GuestMemoryRegion};
 
 use super::format::Format;
 use super::image::Notes;
+use super::unpack::verify_initramfs;
 use super::{Guest, KernelImage, LoadError, Ram, Screen, bzimage, elf, multiboot};
 use pc_platform::start::StartState;
 
@@ -119,6 +120,10 @@ impl<'a> Loader<'a> {
         if given > limit {
             let name = kernel.name.clone();
             return Err(GuestError::Modules { name, given, limit });
+        }
+        if let Some(initrd) = self.guest.initrd {
+            let memory = ram.iter().map(GuestMemoryRegion::len).sum();
+            verify_initramfs(initrd, memory).map_err(LoadError::Initramfs)?;
         }
         let started = match protocol {
             Protocol::BzImage => bzimage::load(ram, self),

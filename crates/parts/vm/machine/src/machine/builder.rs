@@ -470,7 +470,7 @@ impl<E: MachineEngine> MachineBuilder<E> {
         if self.board.generation.is_some() {
             acpi = acpi.with_generation_id();
         }
-        let unpacked = image.unpacked();
+        let unpacked = image.unpacked()?;
         let acpi = acpi.bytes();
         let guest = Loaded {
             kernel: unpacked.as_ref().unwrap_or(image),
