@@ -211,8 +211,8 @@ step_kafka() {
 
 # Also the other optional storage formats and backends.
 step_parquet() {
-  local test=(cargo test --profile system -p rdd -p blocking-store -F "csv,object-store,parquet")
-  "${test[@]}" -- sources object datasets parquet settings blocking memory::exact_values rows:: \
+  local test=(cargo test --profile system -p rdd -p blocking-store -F "csv,object-store,parquet,xz")
+  "${test[@]}" -- compressed sources object datasets parquet settings blocking memory::exact_values rows:: \
     iso_dates
   # Files of these old releases must stay readable. Two of them have no build for Python 3.15.
   install_with_debian_python "$tools/old-peers" duckdb==1.1.3 polars==1.17.1 pyarrow==18.1.0

@@ -1,6 +1,6 @@
 //! The `main` of an example: it parses the options, shows the log, and reports an error.
 
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::process::{ExitCode, Termination};
 
 use anyhow::Result;
@@ -35,11 +35,7 @@ fn run_or_exit_with<A: Parser, T: Termination>(
     name: &str,
     body: impl FnOnce(A) -> Result<T>,
 ) -> ExitCode {
-    let mut logger = env_logger::builder();
-    logger
-        .parse_filters("warn,progress=info")
-        .parse_default_env()
-        .init();
+    init_logger();
     let outcome = match A::try_parse() {
         Ok(options) => body(options).map(Termination::report),
         Err(usage) if usage.use_stderr() => usage.exit(),
@@ -58,4 +54,17 @@ fn run_or_exit_with<A: Parser, T: Termination>(
     }
     eprintln!("{name}: {error:#}");
     ExitCode::from(failure)
+}
+
+/// Shows warnings, errors and progress, or what `RUST_LOG` selects.
+fn init_logger() {
+    let mut logger = env_logger::builder();
+    logger
+        .parse_filters("warn,progress=info")
+        .parse_default_env();
+    logger.format(|out, record| match record.target() {
+        "progress" => writeln!(out, "{}", record.args()),
+        target => writeln!(out, "[{:<5} {target}] {}", record.level(), record.args()),
+    });
+    logger.init();
 }

@@ -115,8 +115,8 @@ fn unikernel_server() {
     let mut messages = BufReader::new(server.0.stderr.take().unwrap());
     let mut message = String::new();
     messages.read_line(&mut message).unwrap();
-    let address = message.strip_prefix("port 8080 of the program is at ");
-    let address = address.unwrap_or_else(|| panic!("no address: {message}"));
+    let address = message.split_once("port 8080 of the program is at ");
+    let (_, address) = address.unwrap_or_else(|| panic!("no address: {message}"));
 
     let mut connection = TcpStream::connect(address.trim_end()).unwrap();
     connection.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 
 fn main() -> Result<ExitCode> {
+    env_logger::builder().parse_filters("progress=info").init();
     let arguments: Vec<_> = std::env::args().collect();
     let [_, file, guest_port] = &arguments[..] else {
         bail!("usage: released-unikernel FILE GUEST_PORT");
