@@ -4,7 +4,9 @@
 //! are therefore written directly to standard error, and counted when the process exits.
 
 mod compress;
+mod credentials;
 mod heap;
+mod hosts;
 mod logs;
 mod modes;
 mod namespaces;
@@ -20,10 +22,12 @@ use std::sync::{Mutex, Once, PoisonError};
 use std::{env, thread};
 
 pub use compress::compress;
+pub use credentials::openssl_credentials;
 pub use heap::{AllocationCounter, HeapMeter};
+pub use hosts::{Hosts, documented_commands};
 pub use logs::{capture_logs, has_warning};
-pub use modes::{modes_below, with_open_umask};
-pub use namespaces::run_in_namespaces;
+pub use modes::{assert_private, modes_below, with_open_umask};
+pub use namespaces::{SECOND_ADDRESS, run_in_namespaces, run_with_second_address};
 pub use qtest::Qtest;
 pub use size::{cases, sized};
 

@@ -44,3 +44,20 @@ pub fn modes_below(path: &Path) -> Vec<String> {
     }
     modes.into_iter().collect()
 }
+
+/// Asserts that a file, or a directory and all files below it, are for their owner alone. Lock
+/// files hold no data, and do not count.
+#[track_caller]
+pub fn assert_private(path: &Path) {
+    let metadata = path.symlink_metadata().unwrap();
+    let mode = metadata.permissions().mode() & 0o777;
+    let is_lock = path.extension().is_some_and(|it| it == "lock") && metadata.len() == 0;
+    if metadata.is_dir() {
+        assert_eq!(mode, 0o700, "{} has the mode {mode:o}", path.display());
+        for entry in path.read_dir().unwrap() {
+            assert_private(&entry.unwrap().path());
+        }
+    } else if metadata.is_file() && !is_lock {
+        assert_eq!(mode, 0o600, "{} has the mode {mode:o}", path.display());
+    }
+}

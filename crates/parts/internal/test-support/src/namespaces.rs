@@ -8,6 +8,21 @@ use crate::require;
 /// Set in the child process, which is inside the namespaces.
 const INSIDE: &str = "SOFTMETAL_TEST_IN_NAMESPACES";
 
+/// The address beyond loopback that [`run_with_second_address`] gives a test.
+pub const SECOND_ADDRESS: &str = "192.0.2.1";
+
+/// Calls `body` in a network of its own, which has the loopback addresses and [`SECOND_ADDRESS`].
+/// All its ports are free. The umask is 0 there, so that it hides no mode of a file.
+///
+/// # Panics
+///
+/// If the test fails there.
+pub fn run_with_second_address(body: fn()) {
+    require!(program "ip");
+    let setup = format!("umask 0 && ip link set lo up && ip address add {SECOND_ADDRESS} dev lo");
+    run_in_namespaces("--net", &setup, body);
+}
+
 /// Runs the current test again under `unshare` with `options`, and calls `body` there. The shell
 /// command `setup` runs first, with an empty directory as `$1`.
 ///
